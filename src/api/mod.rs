@@ -81,4 +81,4 @@ mod watch;
 
 pub use gateway::GatewayConfig;
 pub use lock::HeldLock;
-pub use server::{ServeError, serve, serve_gateway, threads};
+pub use server::{ServeError, serve, serve_gateway};

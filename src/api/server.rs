@@ -3,13 +3,10 @@
 use std::convert::Infallible;
 use std::io;
 use std::panic::resume_unwind;
-use std::sync::LazyLock;
-use std::thread::available_parallelism;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::{self, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
@@ -39,7 +36,7 @@ use super::maintenance::MaintenanceService;
 use super::reflection::with_reflection;
 use super::session::Sessions;
 use super::watch::WatchService;
-use crate::node::Node;
+use crate::node::{CLIENT_THREADS, Node};
 use crate::tls::{ClientPolicy, ServerStream, ServerTls};
 use crate::transport::{Acceptor, Gate};
 use crate::warnings::RepeatedWarning;
@@ -88,24 +85,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// How many connections may wait to be accepted; the system may have a lower limit. If there are more, clients try again
 /// only after a second. The default of 128 is not enough for hundreds of clients that arrive at the same time.
 const BACKLOG: i32 = 4096;
-
-/// The threads that serve clients. The protocol and its links run on the caller's. If they shared them, each of their
-/// steps would have to wait until all calls that clients have made had a turn. That can be hundreds of thousands, which
-/// takes longer than an election timeout.
-static CLIENT_THREADS: LazyLock<Runtime> = LazyLock::new(|| {
-    let runtime = runtime::Builder::new_multi_thread()
-        .worker_threads(threads())
-        .thread_name("clients")
-        .enable_all()
-        .build();
-    runtime.expect("the system can start a few threads")
-});
-
-/// How many threads a process should have for the protocol and its links, and again as many for clients. Together, these
-/// are as many threads as the machine has cores. With more, they would spend much of their time waking each other.
-pub fn threads() -> usize {
-    available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))
-}
 
 /// Why a port is no longer served.
 #[derive(Debug, thiserror::Error)]
@@ -318,11 +297,14 @@ async fn open(
         opened = opened => opened,
         () = slot.evicted() => None,
     };
-    if let Some(stream) = opened {
+    if let Some(mut stream) = opened {
         let server = if stream.caller().subject().is_some() {
             slot.keep();
             accepted.members
         } else {
+            if let Err(error) = stream.move_to(CLIENT_THREADS.handle()) {
+                tracing::debug!(%error, "the protocol's threads have to wait for a client's connection");
+            }
             accepted.clients
         };
         // An error means that the server has stopped.

@@ -6,11 +6,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::unfold;
+use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval, interval_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 use tokio_stream::Stream;
+use tokio_stream::wrappers::IntervalStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backend::Backend;
@@ -109,11 +110,8 @@ impl pb::watch_server::Watch for WatchService {
             watches: Watches::default(),
             memory: Arc::clone(&self.memory),
             permits: BTreeMap::new(),
-            // A client may end its requests and still listen.
-            requests: Some(requests),
-            leader,
-            stopped: self.stopped.clone(),
-            progress: interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL),
+            requests: select_all([requests]),
+            signals: signals(leader, self.stopped.clone()),
             past: JoinSet::new(),
             backend,
             waiting: None,
@@ -141,11 +139,9 @@ struct Session {
     /// The memory that all watches of the port may take, and how much of it each watch of this stream takes.
     memory: Arc<Semaphore>,
     permits: BTreeMap<i64, OwnedSemaphorePermit>,
-    requests: Option<Streaming<pb::WatchRequest>>,
-    /// Whether there is a leader, if the client requires one.
-    leader: Option<watch::Receiver<bool>>,
-    stopped: watch::Receiver<bool>,
-    progress: Interval,
+    /// A `SelectAll` polls a stream only when that has woken it. So these two cost nothing while changes are passed on.
+    requests: SelectAll<Streaming<pb::WatchRequest>>,
+    signals: SelectAll<BoxStream<'static, Signal>>,
     /// Reads changes for a watch, even while the client does not read.
     past: JoinSet<<PastChanges as Future>::Output>,
     /// Asks the store what the client may read.
@@ -191,12 +187,13 @@ impl Session {
     /// Waits for the next event, and handles it.
     async fn handle_event(&mut self) -> Result<(), Status> {
         tokio::select! {
-            request = next_request(&mut self.requests), if self.waiting.is_none() => match request? {
-                Some(pb::WatchRequest { request_union: Some(request) }) => self.on_request(request),
+            // A client may end its requests and still listen.
+            Some(request) = self.requests.next(), if self.waiting.is_none() => {
                 // As in etcd, a request of an unknown kind has no effect.
-                Some(_) => {}
-                None => self.requests = None,
-            },
+                if let Some(request) = request?.request_union {
+                    self.on_request(request);
+                }
+            }
             admitted = admitted(&mut self.waiting) => match admitted? {
                 (request, Ok(())) => self.carry_out(request),
                 (_, Err(why)) => self.watches.refuse(WatchError::Denied(why), &self.follower.recent()),
@@ -209,9 +206,10 @@ impl Session {
                     Err(end) => self.watches.on_failed_read(end.to_string()),
                 }
             }
-            _ = self.progress.tick() => self.watches.notify_progress(),
-            () = leader_lost(&mut self.leader) => return Err(no_leader()),
-            () = closing(&mut self.stopped) => return Err(node_error(NodeError::Stopped)),
+            Some(signal) = self.signals.next() => match signal {
+                Signal::Progress => self.watches.notify_progress(),
+                Signal::End(why) => return Err(why),
+            },
         }
         Ok(())
     }
@@ -261,16 +259,6 @@ impl Session {
     }
 }
 
-/// The next request; `None` if there will be no more. Waits forever after that.
-async fn next_request(
-    requests: &mut Option<Streaming<pb::WatchRequest>>,
-) -> Result<Option<pb::WatchRequest>, Status> {
-    match requests {
-        Some(requests) => requests.message().await,
-        None => std::future::pending().await,
-    }
-}
-
 /// Waits until the waiting request can be handled, if there is one. Returns it, and whether the client may read the keys.
 async fn admitted(
     waiting: &mut Option<(RequestUnion, Admission)>,
@@ -283,19 +271,32 @@ async fn admitted(
     }
 }
 
-/// Waits until the port is closed.
-async fn closing(stopped: &mut watch::Receiver<bool>) {
-    // An error means that it is closed already.
-    drop(stopped.wait_for(|stopped| *stopped).await);
+/// What happens to a stream apart from requests and changes.
+enum Signal {
+    /// It is time for progress notifications.
+    Progress,
+    /// The stream must end.
+    End(Status),
 }
 
-/// Waits until there is no leader, if the client requires one.
-async fn leader_lost(leader: &mut Option<watch::Receiver<bool>>) {
-    match leader {
-        // An error means that the port is no longer served.
-        Some(leader) => drop(leader.wait_for(|has_leader| !has_leader).await),
-        None => std::future::pending().await,
-    }
+/// The signals for a stream. `leader` is given if the client requires one.
+fn signals(
+    leader: Option<watch::Receiver<bool>>,
+    stopped: watch::Receiver<bool>,
+) -> SelectAll<BoxStream<'static, Signal>> {
+    let end_when = |mut flag: watch::Receiver<bool>, value: bool, why: fn() -> Status| {
+        let end = async move {
+            // An error means that the port is no longer served.
+            drop(flag.wait_for(|flag| *flag == value).await);
+            Signal::End(why())
+        };
+        once(end).boxed()
+    };
+    let progress = IntervalStream::new(interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL));
+    let closed = end_when(stopped, true, || node_error(NodeError::Stopped));
+    let mut signals = select_all([progress.map(|_| Signal::Progress).boxed(), closed]);
+    signals.extend(leader.map(|has_leader| end_when(has_leader, false, no_leader)));
+    signals
 }
 
 /// Converts a request. As in etcd, an empty key is the smallest one, and unknown filters have no effect.

@@ -57,7 +57,7 @@ use nix::sys::signal::Signal;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::api;
+use crate::node::worker_threads;
 
 pub use args::{Cli, Command};
 pub use context::{Context, Interrupt, interrupted};
@@ -103,7 +103,7 @@ fn run(cli: Cli, output: &mut Output) -> CliResult {
         // Clients are served by threads of their own.
         Command::Node(_) | Command::SupervisedNode(_) => {
             let mut threads = Builder::new_multi_thread();
-            threads.worker_threads(api::threads()).thread_name("protocol").enable_all().build()
+            threads.worker_threads(worker_threads()).thread_name("protocol").enable_all().build()
         }
         // Servers and load generators use all cores; the other commands need only one.
         Command::Gateway(_) | Command::Supervisor(_) | Command::Cluster(_) | Command::Bench(_) => {

@@ -1,4 +1,7 @@
 //! The stage that owns the store.
+//!
+//! Work that grows with the store, the digest of a checkpoint and what is left of a large deletion, is done in steps of
+//! a few milliseconds. Each step [queues the next](Executed::unfinished) behind everything that is waiting.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +35,8 @@ pub enum ExecutorWork {
     },
     /// Take a checkpoint at this index, the last one executed: compute the digest of the state, and keep the state.
     Checkpoint(Index),
+    /// Do the next step of [unfinished](Executed::unfinished) work.
+    Continue,
     /// Look up what the store knows about these requests.
     Recall(Vec<RequestId>),
     /// Replace the store with a received snapshot, which is durable and verified.
@@ -71,6 +76,8 @@ pub struct Executed {
     pub installed: Option<Installed>,
     /// The store's changes, if it is [watched](Executor::set_watched).
     pub updates: Vec<Update>,
+    /// Whether the caller must queue an [`ExecutorWork::Continue`]. At most one is queued at a time.
+    pub unfinished: bool,
 }
 
 /// A read and its own copy of the state, so that the store can continue in the meantime.
@@ -152,6 +159,18 @@ pub struct Executor {
     reads: BTreeMap<(Index, ReadId), Op>,
     /// Whether to report changes.
     is_watched: bool,
+    /// The checkpoint whose digest is being computed.
+    checkpoint: Option<Checkpoint>,
+    /// Whether an [`ExecutorWork::Continue`] is queued.
+    will_continue: bool,
+}
+
+/// The state at a checkpoint, before it has a digest.
+#[derive(Debug)]
+struct Checkpoint {
+    store: Store,
+    epoch: Epoch,
+    configuration: Arc<Configuration>,
 }
 
 /// The members that can find that a lease has expired, and how many of them must.
@@ -178,6 +197,8 @@ impl Executor {
             piece_bytes,
             reads: BTreeMap::new(),
             is_watched: false,
+            checkpoint: None,
+            will_continue: false,
         }
     }
 
@@ -203,12 +224,26 @@ impl Executor {
                 self.reads.insert((at, id), op);
             }
             ExecutorWork::Checkpoint(index) => self.checkpoint(index, done),
+            ExecutorWork::Continue => self.step(done),
             ExecutorWork::Recall(ids) => {
                 done.recalled.extend(ids.into_iter().map(|id| (id, self.store.recall(id))));
             }
             ExecutorWork::Replace { meta, store, repair } => {
                 self.replace(Installed { meta, repair }, *store, done);
             }
+        }
+        if !self.will_continue && (self.checkpoint.is_some() || !self.store.is_settled()) {
+            (self.will_continue, done.unfinished) = (true, true);
+        }
+    }
+
+    /// Does a step of unfinished work. A checkpoint comes first, because the protocol waits for it.
+    fn step(&mut self, done: &mut Executed) {
+        self.will_continue = false;
+        if self.checkpoint.is_some() {
+            self.continue_checkpoint(done);
+        } else {
+            self.store.settle();
         }
     }
 
@@ -289,13 +324,27 @@ impl Executor {
             return; // A snapshot from a peer has overtaken it, or taken the store back.
         }
         assert_eq!(index, applied, "a checkpoint is of the last slot executed");
-        let frozen = Arc::new(self.store.freeze_in(self.piece_bytes));
-        done.checkpointed = Some((index, frozen.digest()));
-        done.archive.push(ArchiveWork::Keep(Kept {
-            epoch: self.epoch,
-            configuration: Arc::clone(&self.configuration),
-            frozen,
-        }));
+        let store = self.store.clone_for_digest();
+        let checkpoint =
+            Checkpoint { store, epoch: self.epoch, configuration: Arc::clone(&self.configuration) };
+        match self.checkpoint.replace(checkpoint) {
+            // Digests do not keep up, so commands have to wait for them.
+            Some(previous) => self.finish_checkpoint(previous, done),
+            None => self.continue_checkpoint(done),
+        }
+    }
+
+    fn continue_checkpoint(&mut self, done: &mut Executed) {
+        if let Some(checkpoint) = self.checkpoint.take_if(|checkpoint| checkpoint.store.prepare_digest()) {
+            self.finish_checkpoint(checkpoint, done);
+        }
+    }
+
+    fn finish_checkpoint(&self, checkpoint: Checkpoint, done: &mut Executed) {
+        let Checkpoint { mut store, epoch, configuration } = checkpoint;
+        let frozen = Arc::new(store.freeze_in(self.piece_bytes));
+        done.checkpointed = Some((frozen.index(), frozen.digest()));
+        done.archive.push(ArchiveWork::Keep(Kept { epoch, configuration, frozen }));
     }
 
     /// Invariant 4: a snapshot never takes the store back, unless the store is known to be wrong.
@@ -306,6 +355,7 @@ impl Executor {
             done.archive.push(ArchiveWork::Discard);
         }
         if *repair || meta.index > self.store.applied() {
+            self.checkpoint = None; // The snapshot has overtaken it, or its state was wrong.
             self.epoch = meta.epoch;
             self.store = store;
             let (members, findings) = (self.electorate)(&meta.configuration);
@@ -339,7 +389,7 @@ impl Executor {
 
 /// Reports the changes from a revision on to the store's watches.
 fn report(store: &Store, from: i64, updates: &mut Vec<Update>) {
-    if store.count_changes(from) > MAX_REPORTED {
+    if store.changes_exceed(from, MAX_REPORTED) {
         updates.push(Update::Jump(store.revision()));
         return;
     }

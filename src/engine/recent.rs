@@ -1,5 +1,6 @@
 //! [`Recent`]: the latest changes of a store, which all its watches share.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use imbl::Vector;
@@ -26,7 +27,8 @@ pub struct Recent {
     /// All changes after this revision, up to `through`, are here.
     after: i64,
     through: i64,
-    changes: Vector<Arc<Change>>,
+    /// Behind a single pointer, because every stream takes a clone for every change.
+    changes: Arc<Vector<Arc<Change>>>,
     bytes: usize,
     max_bytes: usize,
 }
@@ -40,7 +42,7 @@ impl Default for Recent {
 impl Recent {
     /// Keeps about `max_bytes` of changes.
     pub fn new(max_bytes: usize) -> Self {
-        Self { after: 0, through: 0, changes: Vector::new(), bytes: 0, max_bytes }
+        Self { after: 0, through: 0, changes: Arc::default(), bytes: 0, max_bytes }
     }
 
     /// Adds what the store has reported. A jump drops everything before it.
@@ -53,7 +55,7 @@ impl Recent {
             }
         };
         self.bytes += changes.iter().map(Change::bytes).sum::<usize>();
-        self.changes.extend(changes.into_iter().map(Arc::new));
+        Arc::make_mut(&mut self.changes).extend(changes.into_iter().map(Arc::new));
         self.through = through;
         while self.bytes > self.max_bytes {
             self.drop_oldest();
@@ -65,7 +67,7 @@ impl Recent {
         let Some(oldest) = self.changes.front().map(|change| change.revision()) else { return };
         while let Some(change) = self.changes.front().filter(|change| change.revision() == oldest) {
             self.bytes -= change.bytes();
-            self.changes.pop_front();
+            Arc::make_mut(&mut self.changes).pop_front();
         }
         self.after = oldest;
     }
@@ -82,11 +84,18 @@ impl Recent {
 
     /// The changes from `revision` on.
     pub fn from(&self, revision: i64) -> impl Iterator<Item = &Arc<Change>> {
-        let first = self.changes.binary_search_by(|change| {
+        // Most streams lack only the last few changes. A revision usually has exactly one.
+        let revisions = self.through.saturating_sub(revision).saturating_add(1).max(0) as usize;
+        let guess = self.changes.len().saturating_sub(revisions);
+        let is_earlier = |at: usize| self.changes.get(at).is_some_and(|change| change.revision() < revision);
+        let first = if guess.checked_sub(1).is_none_or(is_earlier) && !is_earlier(guess) {
+            guess
+        } else {
             // No change compares as equal, so the result is the position of the first one.
-            if change.revision() < revision { std::cmp::Ordering::Less } else { std::cmp::Ordering::Greater }
-        });
-        self.changes.focus().narrow(first.unwrap_or_else(|position| position)..).into_iter()
+            let side = |change: &Arc<Change>| change.revision().cmp(&revision).then(Ordering::Greater);
+            self.changes.binary_search_by(side).unwrap_or_else(|position| position)
+        };
+        self.changes.focus().narrow(first..).into_iter()
     }
 }
 

@@ -46,7 +46,7 @@ pub struct EngineConfig<P: Protocol> {
     pub piece_bytes: usize,
     /// The [number of sessions](Rules::max_sessions) that stores keep. Must be the same on all replicas.
     pub max_sessions: usize,
-    /// How much work a compaction does [after each slot](Rules::compaction_step). Must be the same on all replicas.
+    /// How much work a [step](Rules::compaction_step) of a compaction does. Must be the same on all replicas.
     pub compaction_step: usize,
     /// The protocol's settings.
     pub options: P::Options,

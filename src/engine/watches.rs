@@ -267,7 +267,7 @@ impl Watches {
                 }
             }
         }
-        if recent.from(through + 1).next().is_none() {
+        if through < recent.through() && recent.from(through + 1).next().is_none() {
             through = recent.through();
         }
         self.position = through;
@@ -342,11 +342,15 @@ impl Watches {
         let Some(watch) = self.by_id.get_mut(&id).filter(|_| !changes.is_empty()) else { return };
         watch.is_quiet = false;
         let WatchRequest { prev_kv, fragment, .. } = watch.request;
+        if !fragment {
+            let what = NoticeKind::Changes { changes, prev_kv, more: false };
+            return self.notices.push_back(Notice { id, revision, what });
+        }
         let mut parts = vec![Vec::new()];
         let mut bytes = 0;
         for change in changes {
             bytes += change.bytes();
-            if fragment && bytes > FRAGMENT_BYTES && parts.last().is_some_and(|part| !part.is_empty()) {
+            if bytes > FRAGMENT_BYTES && parts.last().is_some_and(|part| !part.is_empty()) {
                 parts.push(Vec::new());
                 bytes = change.bytes();
             }

@@ -102,6 +102,6 @@ impl Rights<'_> {
         if self.auth.check_root(self.requester).is_ok() {
             return Ok(());
         }
-        keys.iter().try_for_each(|key| self.keys(key, &[], access))
+        keys.keys().try_for_each(|key| self.keys(key, &[], access))
     }
 }

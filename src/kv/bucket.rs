@@ -1,6 +1,6 @@
 //! [`Bucket`]: the histories of the keys whose hashes begin alike.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::hash::{Domain, EMPTY, Hasher};
 use super::history::{Compaction, History, Key, Moment, Size, Version};
@@ -33,15 +33,6 @@ impl Name {
     pub(super) fn bucket(self) -> usize {
         (self.0 >> 52) as usize
     }
-}
-
-/// A key that is being deleted.
-#[derive(Clone, Debug)]
-pub(super) struct Deletion {
-    pub(super) name: Name,
-    pub(super) key: Key,
-    /// When it is deleted.
-    pub(super) at: Moment,
 }
 
 /// What was done to compact a bucket.
@@ -87,14 +78,14 @@ impl Slot {
 /// A part of the histories, sorted by name, or by key if names collide.
 #[derive(Clone, Debug)]
 pub(super) struct Bucket {
-    /// `None` if it must be recomputed.
-    digest: Option<Digest>,
+    /// Computed when it is needed, by whichever clone of the store needs it first.
+    digest: OnceLock<Digest>,
     slots: Vec<Slot>,
 }
 
 impl Bucket {
-    pub(super) const fn new() -> Self {
-        Self { digest: Some(EMPTY), slots: Vec::new() }
+    pub(super) fn new() -> Self {
+        Self { digest: EMPTY.into(), slots: Vec::new() }
     }
 
     /// The slots, in the order in which they are hashed.
@@ -116,9 +107,9 @@ impl Bucket {
         self.slots.iter().map(|slot| (slot.name, &*slot.history))
     }
 
-    /// The bucket's digest, which must be up to date.
+    /// The bucket's digest.
     pub(super) fn digest(&self) -> &Digest {
-        self.digest.as_ref().expect("digests are recomputed before they are read")
+        self.digest.get_or_init(|| digest_of(&self.slots))
     }
 
     fn find(&self, name: Name, key: &[u8]) -> Result<usize, usize> {
@@ -130,21 +121,24 @@ impl Bucket {
         self.find(name, key).ok().map(|at| &*self.slots[at].history)
     }
 
-    /// Whether the digest is up to date.
+    /// Whether the digest has been computed.
     pub(super) fn is_hashed(&self) -> bool {
-        self.digest.is_some()
-    }
-
-    /// Updates the digest.
-    pub(super) fn rehash(&mut self) {
-        self.digest.get_or_insert_with(|| digest_of(&self.slots));
+        self.digest.get().is_some()
     }
 
     /// Inserts slots from a snapshot before the existing ones. Their order is not checked: if it is wrong, so is the
     /// digest.
     pub(super) fn restore(&mut self, slots: Vec<Slot>) {
-        self.digest = None;
+        self.digest.take();
+        self.make_room(slots.len());
         self.slots.splice(0..0, slots);
+    }
+
+    /// Grows in small steps. All buckets have about the same size, so doubling would waste half of all their memory at once.
+    fn make_room(&mut self, slots: usize) {
+        if self.slots.capacity() - self.slots.len() < slots {
+            self.slots.reserve_exact(slots.max(self.slots.len() / 16));
+        }
     }
 
     /// Appends a version to a key's history, or starts the history if there is none. `version` creates it from the last
@@ -155,7 +149,7 @@ impl Bucket {
         key: &[u8],
         version: impl FnOnce(Option<&Version>) -> Version,
     ) -> (Key, Size) {
-        self.digest = None;
+        self.digest.take();
         let name = Name::from_hash(hash);
         match self.find(name, key) {
             Ok(at) => {
@@ -170,19 +164,18 @@ impl Bucket {
                 let chain = version.link(hash);
                 let history = Arc::new(History::new(Key::clone(&key), version));
                 let added = history.size();
+                self.make_room(1);
                 self.slots.insert(at, Slot { name, chain, history });
                 (key, added)
             }
         }
     }
 
-    /// Appends a tombstone to the history of each of these keys, which all exist.
-    pub(super) fn delete(&mut self, deletions: &[Deletion]) {
-        self.digest = None;
-        for Deletion { name, key, at } in deletions {
-            let found = self.find(*name, key).expect("a key that exists has a history");
-            self.slots[found].push(Version { at: *at, create: 0, count: 0, value: None, lease: 0 });
-        }
+    /// Appends a tombstone to the history of a key that exists.
+    pub(super) fn delete(&mut self, name: Name, key: &[u8], at: Moment) {
+        self.digest.take();
+        let found = self.find(name, key).expect("a key that exists has a history");
+        self.slots[found].push(Version { at, create: 0, count: 0, value: None, lease: 0 });
     }
 
     /// Whether there is anything that is not needed to read the keys at `revision` or later.
@@ -192,7 +185,7 @@ impl Bucket {
 
     /// Drops what is not needed to read the keys at `revision` or later.
     pub(super) fn compact(&mut self, revision: i64) -> Compacted {
-        self.digest = None;
+        self.digest.take();
         let mut compacted =
             Compacted { work: 1 + self.slots.len(), removed: Vec::new(), freed: Size::default() };
         self.slots.retain_mut(|slot| {

@@ -131,7 +131,7 @@ pub(super) fn lease(mvcc: &mut Mvcc, rules: &Rules, op: &LeaseOp) -> Result<Resp
             LeaseResult::Expired(expired)
         }
         LeaseOp::Show { id, keys } => LeaseResult::Shown(mvcc.leases.get(*id).map(|(renewal, attached)| {
-            let keys = attached.iter().filter(|_| *keys).map(|key| own(key)).collect();
+            let keys = attached.keys().take_while(|_| *keys).map(|key| own(key)).collect();
             LeaseInfo { ttl: renewal.ttl, renewal: renewal.number, keys }
         })),
         LeaseOp::List => LeaseResult::Listed(mvcc.leases.ids().collect()),

@@ -3,171 +3,140 @@
 //! The keys are in leaves, and each leaf knows how many of its keys exist. So a count examines only the keys of two
 //! leaves, and adds up those in between: a million keys take about a tenth of a millisecond.
 
-use std::ops::{Bound, Range};
-use std::sync::Arc;
+use std::ops::Bound;
 
 use imbl::OrdMap;
 
-use super::bucket::Name;
 use super::history::Key;
 use super::interval::Bounds;
+use super::leaf::{Entry, LEAF, Leaf, Positions};
 
-/// How many keys a leaf can have. A write that creates a key copies a leaf if it is shared with a clone.
-const LEAF: usize = 128;
-
-/// Every key that has a history.
+/// Keys in order: all that have a history, or those of a lease.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Index {
     /// A leaf has the keys from its name on, up to the name of the next one. The first leaf may have a name that is
     /// lower than all keys.
-    leaves: OrdMap<Key, Arc<Leaf>>,
-}
-
-/// Some consecutive keys.
-#[derive(Clone, Debug, Default)]
-struct Leaf {
-    entries: Vec<Entry>,
-    /// How many of the keys exist.
-    existing: usize,
-}
-
-/// What the index knows about a key.
-#[derive(Clone, Debug)]
-pub(super) struct Entry {
-    pub(super) key: Key,
-    /// Where its history is.
-    pub(super) name: Name,
-    /// Whether its last version is not a tombstone.
-    pub(super) exists: bool,
-    /// The lease that it is attached to, while it exists; 0 if there is none.
-    pub(super) lease: i64,
-}
-
-impl Leaf {
-    fn new(entries: Vec<Entry>) -> Self {
-        let existing = count(&entries);
-        Self { entries, existing }
-    }
-
-    fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        self.entries.binary_search_by(|entry| entry.key[..].cmp(key))
-    }
-
-    /// The positions of the keys within these bounds.
-    fn within(&self, (start, end): Bounds<'_>) -> Range<usize> {
-        let before = |bound: Bound<&[u8]>, included: usize, unbounded: usize| match bound {
-            Bound::Included(key) => self.find(key).map_or_else(|at| at, |at| at + included),
-            Bound::Excluded(key) => self.find(key).map_or_else(|at| at, |at| at + 1 - included),
-            Bound::Unbounded => unbounded,
-        };
-        before(start, 0, 0)..before(end, 1, self.entries.len())
-    }
-}
-
-fn count(entries: &[Entry]) -> usize {
-    entries.iter().filter(|entry| entry.exists).count()
+    leaves: OrdMap<Key, Leaf>,
 }
 
 impl Index {
     /// The leaves that may have keys within these bounds.
-    fn leaves(&self, (start, end): Bounds<'_>) -> impl DoubleEndedIterator<Item = &Leaf> {
+    fn leaves(&self, bounds: Bounds<'_>) -> impl DoubleEndedIterator<Item = &Leaf> {
+        self.named_leaves(bounds).map(|(_, leaf)| leaf)
+    }
+
+    fn named_leaves(&self, (start, end): Bounds<'_>) -> impl DoubleEndedIterator<Item = (&Key, &Leaf)> {
         let first = match start {
             Bound::Included(key) | Bound::Excluded(key) => self.leaves.get_prev(key),
             Bound::Unbounded => None,
         };
         let start = first.map_or(start, |(name, _)| Bound::Included(&name[..]));
-        self.leaves.range::<_, [u8]>((start, end)).map(|(_, leaf)| &**leaf)
+        self.leaves.range::<_, [u8]>((start, end))
     }
 
-    /// The entries within these bounds, in order.
-    pub(super) fn range<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = &'a Entry> {
-        self.leaves(bounds).flat_map(move |leaf| &leaf.entries[leaf.within(bounds)])
+    /// The keys that exist, in order.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.leaves.values().flat_map(Leaf::existing).map(|(_, entry)| &entry.key)
+    }
+
+    /// All leaves.
+    pub(super) fn into_leaves(self) -> impl Iterator<Item = Leaf> {
+        self.leaves.into_iter().map(|(_, leaf)| leaf)
+    }
+
+    /// The entries within these bounds, in order, and whether each key exists.
+    pub(super) fn range<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = (&'a Entry, bool)> {
+        self.leaves(bounds).flat_map(move |leaf| leaf.range(bounds))
     }
 
     /// How many keys within these bounds exist.
     pub(super) fn count(&self, bounds: Bounds<'_>) -> usize {
         let mut leaves = self.leaves(bounds);
-        let part = |leaf: &Leaf| count(&leaf.entries[leaf.within(bounds)]);
+        let part = |leaf: &Leaf| leaf.existing_within(bounds).count_ones() as usize;
         let (first, last) = (leaves.next().map_or(0, part), leaves.next_back().map_or(0, part));
-        first + leaves.map(|leaf| leaf.existing).sum::<usize>() + last
+        first + leaves.map(Leaf::count).sum::<usize>() + last
     }
 
     /// Whether a key exists.
     pub(super) fn exists(&self, key: &[u8]) -> bool {
-        let leaf = self.leaves.get_prev(key).map(|(_, leaf)| leaf);
-        leaf.is_some_and(|leaf| leaf.find(key).is_ok_and(|at| leaf.entries[at].exists))
+        self.leaves.get_prev(key).is_some_and(|(_, leaf)| leaf.exists(key))
     }
 
-    /// Notes that a key exists now, and is attached to a lease; to none if it is 0.
-    pub(super) fn insert(&mut self, key: Key, name: Name, lease: i64) {
-        let entry = Entry { key, name, exists: true, lease };
+    /// Notes that a key exists now.
+    pub(super) fn insert(&mut self, entry: Entry) {
         let Some((_, leaf)) = self.leaves.get_prev_mut(&entry.key[..]) else {
-            let leaf = Leaf::new(vec![entry]);
-            self.leaves.insert(Key::from(&[][..]), Arc::new(leaf));
+            self.leaves.insert(Key::from(&[][..]), Leaf::from_iter([(entry, true)]));
             return;
         };
-        let leaf = Arc::make_mut(leaf);
-        match leaf.find(&entry.key) {
-            Ok(at) => {
-                leaf.existing += usize::from(!leaf.entries[at].exists);
-                leaf.entries[at] = entry;
-            }
-            Err(at) => {
-                leaf.existing += 1;
-                leaf.entries.insert(at, entry);
-            }
-        }
-        if leaf.entries.len() > LEAF {
-            let upper = Leaf::new(leaf.entries.split_off(LEAF / 2));
-            leaf.entries.shrink_to_fit();
-            leaf.existing -= upper.existing;
-            self.leaves.insert(Key::clone(&upper.entries[0].key), Arc::new(upper));
+        if let Some(upper) = leaf.insert(entry) {
+            self.leaves.insert(Key::clone(upper.first()), upper);
         }
     }
 
-    /// Marks the keys within these bounds as deleted, and passes on each one that existed, in order.
-    pub(super) fn delete(&mut self, bounds: Bounds<'_>, mut deleted: impl FnMut(&Entry)) {
-        let has_some = |leaf: &&Leaf| leaf.entries[leaf.within(bounds)].iter().any(|entry| entry.exists);
-        let affected = self.leaves(bounds).filter(has_some);
-        let affected: Vec<Key> = affected.map(|leaf| Key::clone(&leaf.entries[0].key)).collect();
-        for first in affected {
-            let (_, leaf) = self.leaves.get_prev_mut(&first[..]).expect("the leaf was just found");
-            let leaf = Arc::make_mut(leaf);
-            let within = leaf.within(bounds);
-            for entry in leaf.entries[within].iter_mut().filter(|entry| entry.exists) {
-                deleted(entry);
-                entry.exists = false;
-                leaf.existing -= 1;
-            }
-        }
+    /// The leaf of a key that is in the index.
+    fn leaf_mut(&mut self, key: &[u8]) -> &mut Leaf {
+        self.leaves.get_prev_mut(key).expect("the key is in the index").1
     }
 
-    /// Removes a key that no longer has a history.
+    /// Marks the keys within these bounds as deleted. Returns those that existed, in order.
+    pub(super) fn delete(&mut self, bounds: Bounds<'_>) -> Vec<Leaf> {
+        let select = |leaf: &Leaf| {
+            let positions = leaf.existing_within(bounds);
+            (positions != 0).then(|| (Key::clone(leaf.first()), positions))
+        };
+        let selected: Vec<(Key, Positions)> = self.leaves(bounds).filter_map(select).collect();
+        selected.into_iter().map(|(first, positions)| self.leaf_mut(&first).delete(positions)).collect()
+    }
+
+    /// Like [`delete`](Self::delete), for the keys of a lease. `keys` must be all of them, in order.
+    pub(super) fn delete_attached<'a>(
+        &mut self,
+        lease: i64,
+        mut keys: impl Iterator<Item = &'a Key>,
+    ) -> Vec<Leaf> {
+        let (mut deleted, mut next) = (Vec::new(), keys.next());
+        while let Some(key) = next {
+            let leaf = self.leaf_mut(key);
+            let taken = leaf.delete(leaf.attached_to(lease));
+            let others = taken.count().checked_sub(1).expect("the index knows the lease of each key");
+            next = keys.nth(others);
+            deleted.push(taken);
+        }
+        deleted
+    }
+
+    /// Removes the keys within these bounds, and returns them.
+    pub(super) fn cut(&mut self, bounds: Bounds<'_>) -> Vec<Leaf> {
+        let names: Vec<Key> = self.named_leaves(bounds).map(|(name, _)| Key::clone(name)).collect();
+        let cut = |name: Key| {
+            let leaf = self.leaf_mut(&name);
+            let cut = leaf.cut(bounds);
+            if leaf.is_empty() {
+                self.leaves.remove(&name);
+            }
+            cut
+        };
+        names.into_iter().map(cut).collect()
+    }
+
+    /// Removes a key.
     pub(super) fn remove(&mut self, key: &[u8]) {
         let Some((name, leaf)) = self.leaves.get_prev_mut(key) else { return };
-        let Ok(at) = leaf.find(key) else { return };
-        let leaf = Arc::make_mut(leaf);
-        leaf.existing -= usize::from(leaf.entries.remove(at).exists);
-        if leaf.entries.len() < leaf.entries.capacity() / 4 {
-            leaf.entries.shrink_to_fit();
-        }
-        if leaf.entries.is_empty() {
+        leaf.remove(key);
+        if leaf.is_empty() {
             let name = Key::clone(name);
             self.leaves.remove(&name);
         }
     }
 }
 
-impl FromIterator<Entry> for Index {
-    /// Builds the index of entries that are in order.
-    fn from_iter<I: IntoIterator<Item = Entry>>(entries: I) -> Self {
-        let (mut entries, mut leaves) = (entries.into_iter().peekable(), Vec::new());
-        while let Some(first) = entries.peek() {
-            let name = Key::clone(&first.key);
-            let leaf: Vec<Entry> = entries.by_ref().take(LEAF / 2).collect();
-            leaves.push((name, Arc::new(Leaf::new(leaf))));
-        }
-        Self { leaves: leaves.into_iter().collect() }
+impl FromIterator<(Entry, bool)> for Index {
+    /// Builds the index from entries that are in order, each with whether its key exists.
+    fn from_iter<I: IntoIterator<Item = (Entry, bool)>>(entries: I) -> Self {
+        let mut entries = entries.into_iter();
+        let leaves = std::iter::repeat_with(|| entries.by_ref().take(LEAF / 2).collect::<Leaf>());
+        let leaves = leaves.take_while(|leaf| !leaf.is_empty());
+        Self { leaves: leaves.map(|leaf| (Key::clone(leaf.first()), leaf)).collect() }
     }
 }
 
@@ -177,6 +146,7 @@ mod tests {
 
     use proptest::prelude::*;
 
+    use super::super::bucket::Name;
     use super::super::interval::Interval;
     use super::*;
 
@@ -187,8 +157,8 @@ mod tests {
         Key::from(&number.to_be_bytes()[..])
     }
 
-    fn entry(number: u16, exists: bool) -> Entry {
-        Entry { key: key(number), name: Name::of(&key(number)), exists, lease: 0 }
+    fn entry(number: u16) -> Entry {
+        Entry { key: key(number), name: Name::of(&key(number)), lease: 0 }
     }
 
     #[derive(Clone, Copy, Debug)]
@@ -215,11 +185,11 @@ mod tests {
             end in 0..KEYS,
         ) {
             let mut expected: BTreeMap<u16, bool> = (0..kept).map(|number| (number, number % 3 > 0)).collect();
-            let mut index: Index = expected.iter().map(|(number, exists)| entry(*number, *exists)).collect();
+            let mut index: Index = expected.iter().map(|(number, exists)| (entry(*number), *exists)).collect();
             for step in steps {
                 match step {
                     Step::Insert(number) => {
-                        index.insert(key(number), Name::of(&key(number)), 0);
+                        index.insert(entry(number));
                         expected.insert(number, true);
                     }
                     Step::Delete(first, end) => {
@@ -227,10 +197,8 @@ mod tests {
                         let deleted: Vec<Key> = found.map(|(number, exists)| { *exists = false; key(*number) }).collect();
                         let (low, high) = (key(first), key(end));
                         let bounds = Interval::Between(&low, &high).bounds();
-                        let mut found = Vec::new();
-                        if let Some(bounds) = bounds {
-                            index.delete(bounds, |entry| found.push(Key::clone(&entry.key)));
-                        }
+                        let leaves = bounds.map(|bounds| index.delete(bounds)).unwrap_or_default();
+                        let found: Vec<Key> = leaves.iter().flat_map(Leaf::existing).map(|(_, entry)| entry.key.clone()).collect();
                         prop_assert_eq!(found, deleted);
                     }
                     Step::Remove(number) => {
@@ -247,7 +215,7 @@ mod tests {
                     .filter(|(key, _)| interval.contains(key))
                     .collect();
                 let Some(bounds) = interval.bounds() else { continue };
-                let found: Vec<(Key, bool)> = index.range(bounds).map(|entry| (entry.key.clone(), entry.exists)).collect();
+                let found: Vec<(Key, bool)> = index.range(bounds).map(|(entry, exists)| (entry.key.clone(), exists)).collect();
                 prop_assert_eq!(&found, &inside);
                 prop_assert_eq!(index.count(bounds), inside.iter().filter(|(_, exists)| *exists).count());
             }

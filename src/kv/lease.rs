@@ -9,12 +9,15 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
-use imbl::{OrdMap, OrdSet};
+use imbl::{OrdMap, Vector};
 
 use super::codec::i64;
 use super::error::KvError;
 use super::hash::{Domain, Hasher};
 use super::history::Key;
+use super::index::Index;
+use super::interval::Bounds;
+use super::leaf::{Entry, Leaf};
 use super::request::{Finding, MAX_LEASES};
 use crate::consensus::{DecodeError, Digest, NodeId, Reader};
 
@@ -41,6 +44,8 @@ pub struct Leases {
     by_renewal: OrdMap<u64, i64>,
     /// The digests of sections that have not changed since they were computed.
     digests: OrdMap<u64, Digest>,
+    /// Keys that were detached together. Dropping a million at once would hold up other commands.
+    detached: Vector<Leaf>,
 }
 
 /// One lease.
@@ -48,7 +53,7 @@ pub struct Leases {
 struct Lease {
     terms: Terms,
     /// The keys that are attached to it. Not part of the digest, because it follows from the histories.
-    keys: OrdSet<Key>,
+    keys: Index,
 }
 
 /// The part of a lease that is hashed.
@@ -113,7 +118,7 @@ impl Leases {
     }
 
     /// The latest renewal of a lease, and its keys.
-    pub(super) fn get(&self, id: i64) -> Option<(Renewal, &OrdSet<Key>)> {
+    pub(super) fn get(&self, id: i64) -> Option<(Renewal, &Index)> {
         let Lease { terms, keys } = self.table.get(&id)?;
         Some((Renewal { number: terms.renewal, lease: id, ttl: terms.ttl }, keys))
     }
@@ -134,7 +139,7 @@ impl Leases {
         }
         let ttl = ttl.max(MIN_LEASE_TTL);
         let terms = Terms { ttl, renewal: 0, found_by: 0 };
-        self.table.insert(id, Lease { terms, keys: OrdSet::new() });
+        self.table.insert(id, Lease { terms, keys: Index::default() });
         self.renew(id);
         Ok(ttl)
     }
@@ -176,17 +181,18 @@ impl Leases {
     }
 
     /// Removes a lease, and returns the keys that were attached to it.
-    pub(super) fn remove(&mut self, id: i64) -> Option<OrdSet<Key>> {
+    pub(super) fn remove(&mut self, id: i64) -> Option<Index> {
         let Lease { terms, keys } = self.table.remove(&id)?;
         self.by_renewal.remove(&terms.renewal);
         self.digests.remove(&section_of(id));
+        self.detached.extend(keys.clone().into_leaves());
         Some(keys)
     }
 
-    /// Attaches a key to a lease; to none if the id is 0.
-    pub(super) fn attach(&mut self, id: i64, key: &Key) {
-        if let Some(lease) = self.table.get_mut(&id) {
-            lease.keys.insert(Key::clone(key));
+    /// Attaches a key to its lease, if it has one.
+    pub(super) fn attach(&mut self, entry: &Entry) {
+        if let Some(lease) = self.table.get_mut(&entry.lease) {
+            lease.keys.insert(entry.clone());
         }
     }
 
@@ -194,6 +200,27 @@ impl Leases {
     pub(super) fn detach(&mut self, id: i64, key: &Key) {
         if let Some(lease) = self.table.get_mut(&id) {
             lease.keys.remove(key);
+        }
+    }
+
+    /// Detaches all keys of a lease within these bounds.
+    pub(super) fn detach_within(&mut self, id: i64, bounds: Bounds<'_>) {
+        if let Some(lease) = self.table.get_mut(&id) {
+            self.detached.extend(lease.keys.cut(bounds));
+        }
+    }
+
+    /// Whether all keys that were detached have been dropped.
+    pub(super) fn is_settled(&self) -> bool {
+        self.detached.is_empty()
+    }
+
+    /// Drops about as many keys that were detached.
+    pub(super) fn settle(&mut self, mut keys: usize) {
+        while keys > 0
+            && let Some(leaf) = self.detached.pop_back()
+        {
+            keys = keys.saturating_sub(leaf.count());
         }
     }
 
@@ -239,7 +266,7 @@ impl Leases {
     pub(super) fn restore_section(&mut self, section: Section) {
         for (id, terms) in section.0 {
             self.by_renewal.insert(terms.renewal, id);
-            self.table.insert(id, Lease { terms, keys: OrdSet::new() });
+            self.table.insert(id, Lease { terms, keys: Index::default() });
         }
     }
 

@@ -110,6 +110,7 @@ mod ids;
 mod index;
 mod interval;
 mod layout;
+mod leaf;
 mod lease;
 mod lives;
 mod model;
@@ -128,6 +129,7 @@ mod tree;
 mod txn;
 mod validate;
 mod words;
+mod writes;
 
 pub use auth_request::{Access, AuthOp, AuthResult, Author, Password, Permission, ROOT, Token};
 pub use changes::{Change, Changes, Compacted};

@@ -1,22 +1,23 @@
 //! The keys with their revisions: etcd's `mvcc` package, but without disk and locks.
 
-use std::cmp::Ordering;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use imbl::Vector;
 
-use super::bucket::{Deletion, Name};
+use super::bucket::Name;
 use super::changes::{Changes, Compacted};
 use super::error::KvError;
 use super::history::{History, Key, Moment, Version};
-use super::index::{Entry, Index};
+use super::index::Index;
 use super::interval::Interval;
 use super::interval::KeyRange;
+use super::leaf::{Deleted, Entry, Leaf};
 use super::lease::Leases;
 use super::request::Finding;
 use super::response::KeyValue;
 use super::tree::{BUCKETS, Tree};
+use super::writes::Writes;
 
 /// How many writes are examined before a partial result is returned, if few of them are selected.
 const MAX_VISITED: usize = 50_000;
@@ -36,13 +37,12 @@ pub(super) struct Mvcc {
     index: Index,
     /// The revision of the last write. From there on, the index alone shows which keys exist.
     last_write: i64,
-    /// All writes from the compacted revision on, in order, for watches. There may be some older ones that were not
-    /// removed yet. Not part of the digest, because it follows from the histories.
-    writes: Vector<Write>,
+    /// All writes from the compacted revision on. There may be some older ones that were not removed yet.
+    pub(super) writes: Writes,
 }
 
 /// How far a compaction has come. It takes effect at once, but drops old versions bucket by bucket, a
-/// [step](super::Rules::compaction_step) after each slot, so that it never delays other commands for long. This is part
+/// [step](super::Rules::compaction_step) at a time, so that it never delays other commands for long. This is part
 /// of the state, because replicas must drop the same versions at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sweep {
@@ -50,25 +50,6 @@ pub(super) struct Sweep {
     pub(super) next: u32,
     /// How many buckets are left.
     pub(super) left: u32,
-}
-
-/// A write, as an entry in the index of writes.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Write {
-    revision: i64,
-    sub: u32,
-    key: Key,
-}
-
-impl Write {
-    fn new(at: Moment, key: Key) -> Self {
-        Self { revision: at.revision, sub: at.sub, key }
-    }
-
-    /// When it was written.
-    fn at(&self) -> Moment {
-        Moment { revision: self.revision, sub: self.sub }
-    }
 }
 
 impl Mvcc {
@@ -81,7 +62,7 @@ impl Mvcc {
             sweep: Sweep::default(),
             index: Index::default(),
             last_write: 0,
-            writes: Vector::new(),
+            writes: Writes::default(),
         }
     }
 
@@ -110,11 +91,10 @@ impl Mvcc {
     pub(super) fn count(&self, interval: Interval<'_>, revision: i64) -> usize {
         let Some(bounds) = interval.bounds() else { return 0 };
         let now = self.index.count(bounds);
-        let later = self.first_write(revision + 1)..;
-        if self.writes.len() - later.start > now {
+        if self.writes.exceed(revision + 1, now) {
             return self.scan(interval, revision).count();
         }
-        let later = self.writes.focus().narrow(later).into_iter().map(|write| &write.key);
+        let later = self.writes.since(revision + 1).map(|(_, key)| key);
         let changed: BTreeSet<&Key> = later.filter(|key| interval.contains(key)).collect();
         let exists_now = changed.iter().filter(|key| self.index.exists(key)).count();
         let history = |key: &&&Key| self.tree.get(Name::of(key), key);
@@ -131,7 +111,7 @@ impl Mvcc {
         };
         let is_present = revision >= self.last_write;
         let entries = bounds.into_iter().flat_map(|bounds| self.index.range(bounds));
-        entries.filter(move |entry| entry.exists || !is_present)
+        entries.filter(move |(_, exists)| *exists || !is_present).map(|(entry, _)| entry)
     }
 
     /// The revision that a read at `requested` sees while the store is at `current`.
@@ -170,12 +150,7 @@ impl Mvcc {
     /// Continues a compaction, if there is one, with about this much work; see [`Compacted::work`](super::bucket::Compacted).
     pub(super) fn continue_compaction(&mut self, mut work: usize) {
         // This is much less work than anything else.
-        for _ in 0..10 * work {
-            if self.writes.front().is_none_or(|write| write.revision >= self.compacted) {
-                break;
-            }
-            self.writes.pop_front();
-        }
+        self.writes.drop_before(self.compacted, 10 * work);
         while self.sweep.left > 0 && work > 0 {
             let Sweep { next, left } = self.sweep;
             let compacted = self.tree.compact(next as usize, self.compacted);
@@ -188,18 +163,7 @@ impl Mvcc {
     /// Does a part of the work that deletions have left, up to about as many keys.
     pub(super) fn settle(&mut self, keys: usize) {
         self.tree.settle(keys);
-    }
-
-    /// The position of the first write at or after `revision`.
-    fn first_write(&self, revision: i64) -> usize {
-        // No write compares as equal, so the result is always the position at which such a write would be inserted.
-        let side = |write: &Write| if write.revision < revision { Ordering::Less } else { Ordering::Greater };
-        self.writes.binary_search_by(side).unwrap_or_else(|position| position)
-    }
-
-    /// The number of writes from a revision on.
-    pub(super) fn writes_from(&self, revision: i64) -> usize {
-        self.writes.len() - self.first_write(revision)
+        self.leases.settle(keys);
     }
 
     /// The changes of the selected keys from revision `from` on, up to about `max_bytes`.
@@ -208,15 +172,13 @@ impl Mvcc {
             return Err(Compacted { revision: self.compacted });
         }
         let (mut changes, mut bytes, mut last) = (Vec::new(), 0, from);
-        let writes = self.writes.focus().narrow(self.first_write(from)..).into_iter();
-        for (visited, write) in writes.enumerate() {
-            let at = write.at();
+        for (visited, (at, key)) in self.writes.since(from).enumerate() {
             if at.revision > last && (bytes >= max_bytes || visited >= MAX_VISITED) {
                 return Ok(Changes { through: last, changes });
             }
             last = at.revision;
-            if keys.contains(&write.key) {
-                let history = self.tree.get(Name::of(&write.key), &write.key);
+            if keys.contains(key) {
+                let history = self.tree.get(Name::of(key), key);
                 let change = history.and_then(|history| history.change(at));
                 let change =
                     change.expect("invariant 8: the index of writes contains no write without its version");
@@ -230,22 +192,33 @@ impl Mvcc {
     /// Completes a restoration, which fills only the tree: adds the keys to the index. They are sorted first, because
     /// this makes it several times as fast.
     pub(super) fn index_restored_tree(&mut self) {
-        let (mut entries, mut writes) = (Vec::new(), Vec::new());
+        let keys = (0..BUCKETS).map(|number| self.tree.bucket(number).slots().len()).sum();
+        let (mut entries, mut writes) = (Vec::with_capacity(keys), Vec::with_capacity(keys));
         for bucket in (0..BUCKETS).map(|number| self.tree.bucket(number)) {
             for (name, history) in bucket.histories() {
                 let (key, last) = (Key::clone(&history.key), history.last());
-                entries.push(Entry { key, name, exists: last.value.is_some(), lease: last.lease });
-                self.leases.attach(last.lease, &history.key);
+                entries.push((front(&key), Entry { key, name, lease: last.lease }, last.value.is_some()));
                 let kept = history.versions().filter(|version| version.at.revision >= self.compacted);
-                writes.extend(kept.map(|version| Write::new(version.at, Key::clone(&history.key))));
+                writes.extend(kept.map(|version| (version.at, Key::clone(&history.key))));
             }
         }
-        entries.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-        writes.sort_unstable();
-        self.index = entries.into_iter().collect();
+        entries.sort_unstable_by(|(a, of_a, _), (b, of_b, _)| a.cmp(b).then_with(|| of_a.key.cmp(&of_b.key)));
+        writes.sort_unstable_by_key(|(at, _)| *at);
+        for (_, entry, _) in &entries {
+            self.leases.attach(entry);
+        }
+        self.index = entries.into_iter().map(|(_, entry, exists)| (entry, exists)).collect();
         self.last_write = self.revision;
         self.writes = writes.into_iter().collect();
     }
+}
+
+/// The first bytes of a key, as numbers that are in the same order as the keys. If these differ, a sort need not read the
+/// keys themselves, which are all over the memory.
+fn front(key: &[u8]) -> [u64; 3] {
+    let mut words = [[0; 8]; 3];
+    words.as_flattened_mut().iter_mut().zip(key).for_each(|(to, from)| *to = *from);
+    words.map(u64::from_be_bytes)
 }
 
 /// Writes that share one revision. They take effect immediately, and [`finish`](Self::finish) advances the revision.
@@ -265,16 +238,17 @@ impl Writer<'_> {
         self.mvcc.revision + i64::from(self.changes > 0)
     }
 
-    fn moment(&mut self) -> Moment {
+    /// Numbers the next writes, and returns the moment of the first.
+    fn moment(&mut self, writes: usize) -> Moment {
         let moment = Moment { revision: self.mvcc.revision + 1, sub: self.changes };
-        self.changes += 1;
+        self.changes += writes as u32;
         self.mvcc.last_write = moment.revision;
         moment
     }
 
     /// Writes a key, and attaches it to this lease only; to none if it is 0.
     pub(super) fn put(&mut self, key: &[u8], value: Bytes, lease: i64) {
-        let at = self.moment();
+        let at = self.moment(1);
         let (mut existed, mut lease_before) = (false, 0);
         let (name, key) = self.mvcc.tree.push(key, |last| {
             let last = last.filter(|last| last.value.is_some());
@@ -283,31 +257,41 @@ impl Writer<'_> {
             let (create, count) = last.map_or((at.revision, 1), |last| (last.create, last.count + 1));
             Version { at, create, count, value: Some(value), lease }
         });
+        let entry = || Entry { key: Key::clone(&key), name, lease };
         if lease != lease_before {
             self.mvcc.leases.detach(lease_before, &key);
-            self.mvcc.leases.attach(lease, &key);
+            self.mvcc.leases.attach(&entry());
         }
         if !existed || lease != lease_before {
-            self.mvcc.index.insert(Key::clone(&key), name, lease);
+            self.mvcc.index.insert(entry());
         }
-        self.mvcc.writes.push_back(Write::new(at, key));
+        self.mvcc.writes.push(at, key);
     }
 
     /// Deletes the keys in the interval, and returns their number.
     pub(super) fn delete(&mut self, interval: Interval<'_>) -> i64 {
         let Some(bounds) = interval.bounds() else { return 0 };
-        let (before, revision) = (self.changes, self.mvcc.revision + 1);
-        let Mvcc { index, tree, leases, writes, last_write, .. } = &mut *self.mvcc;
-        index.delete(bounds, |Entry { key, name, lease, .. }| {
-            let at = Moment { revision, sub: self.changes };
-            self.changes += 1;
-            leases.detach(*lease, key);
-            writes.push_back(Write::new(at, Key::clone(key)));
-            tree.delete(Deletion { name: *name, key: Key::clone(key), at });
-        });
-        if self.changes > before {
-            *last_write = revision;
+        let leaves = self.mvcc.index.delete(bounds);
+        let mut leases = BTreeSet::new();
+        leases.extend(
+            leaves.iter().flat_map(Leaf::existing).map(|(_, entry)| entry.lease).filter(|id| *id != 0),
+        );
+        for lease in leases {
+            self.mvcc.leases.detach_within(lease, bounds);
         }
+        self.record_deleted(leaves)
+    }
+
+    /// Records the deletion of keys that the index has marked, and returns their number.
+    fn record_deleted(&mut self, leaves: Vec<Leaf>) -> i64 {
+        let before = self.changes;
+        let record = |keys: Leaf| {
+            let deleted = Arc::new(Deleted { at: self.moment(keys.count()), keys });
+            self.mvcc.writes.push_deleted(Arc::clone(&deleted));
+            deleted
+        };
+        let deleted = leaves.into_iter().map(record).collect();
+        self.mvcc.tree.delete(deleted);
         i64::from(self.changes - before)
     }
 
@@ -319,9 +303,8 @@ impl Writer<'_> {
     /// Ends a lease and deletes its keys. Returns whether there was one.
     pub(super) fn revoke(&mut self, lease: i64) -> bool {
         let Some(keys) = self.mvcc.leases.remove(lease) else { return false };
-        keys.iter().for_each(|key| {
-            self.delete(Interval::One(key));
-        });
+        let leaves = self.mvcc.index.delete_attached(lease, keys.keys());
+        self.record_deleted(leaves);
         true
     }
 

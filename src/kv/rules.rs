@@ -6,7 +6,7 @@ use super::requests::Retention;
 use super::session::MAX_SESSIONS;
 use crate::consensus::NodeId;
 
-/// How much work a compaction usually does after each slot: a few milliseconds.
+/// How much work a step of a compaction usually does: a few milliseconds.
 pub const COMPACTION_STEP: usize = 10_000;
 
 /// The settings that must be the same for all stores of a cluster, because the state depends on them.
@@ -23,13 +23,20 @@ pub struct Rules {
     pub trusts_nodes: bool,
     /// How many sessions are kept. If there is one more, the least recently used one expires.
     pub max_sessions: usize,
-    /// How much work a compaction does after each slot, as the number of keys and versions that it examines.
+    /// How much work a step of a compaction does, as the number of keys and versions that it examines. Large deletions and
+    /// digests take steps of about the same length.
     pub compaction_step: usize,
 }
 
 impl Rules {
-    /// How many deletions are completed together with the command that made them. The others are completed after each
-    /// slot, a [step](Self::compaction_step) at a time, or when their keys are read.
+    /// How much work a compaction does after each slot. This is a small part of a step, because a caller may wait behind
+    /// hundreds of slots. Whole steps are [commands](super::Op::ContinueCompaction), which take turns with the others.
+    pub(super) fn compacted_after_slot(&self) -> usize {
+        self.compaction_step.div_ceil(100)
+    }
+
+    /// How many deletions are completed together with the command that made them. The others are completed
+    /// [in steps](super::Store::settle), or when their keys are read.
     pub(super) fn settled_at_once(&self) -> usize {
         self.compaction_step / 10
     }

@@ -162,9 +162,19 @@ impl Store {
             (proposal.id, answered)
         };
         let answered = committed.proposals.iter().map(apply).collect();
-        self.mvcc.continue_compaction(self.rules.compaction_step);
-        self.mvcc.settle(self.rules.compaction_step);
+        self.mvcc.continue_compaction(self.rules.compacted_after_slot());
         answered
+    }
+
+    /// Whether large deletions have left no work for [`settle`](Self::settle).
+    pub fn is_settled(&self) -> bool {
+        self.mvcc.tree.is_settled() && self.mvcc.leases.is_settled()
+    }
+
+    /// Does a step of the work that large deletions have left. This changes no answer and no digest, so each replica
+    /// does it when it has time.
+    pub fn settle(&mut self) {
+        self.mvcc.settle(self.rules.compaction_step);
     }
 
     fn apply_request(&mut self, proposal: &Proposal) -> Answered {
@@ -233,8 +243,12 @@ impl Store {
         self.alarms.check(op)?;
         // A refused command must change nothing, so a write whose result is too large is undone.
         let before = op.may_write_and_return_much().then(|| self.mvcc.clone());
+        let was_settled = self.is_settled();
         let response = self.execute_checked(op)?;
-        self.mvcc.settle(self.rules.settled_at_once());
+        // A command does not pay for the deletions of others.
+        if was_settled {
+            self.mvcc.settle(self.rules.settled_at_once());
+        }
         if response.fits() {
             return Ok(response);
         }
@@ -322,9 +336,9 @@ impl Store {
         self.mvcc.changes(keys, from, max_bytes)
     }
 
-    /// The number of changes from a revision on.
-    pub fn count_changes(&self, from: i64) -> usize {
-        self.mvcc.writes_from(from)
+    /// Whether there are more than `limit` changes from a revision on.
+    pub fn changes_exceed(&self, from: i64, limit: usize) -> bool {
+        self.mvcc.writes.exceed(from, limit)
     }
 
     /// Answers an operation from the current state. If it writes, it is answered as if it were executed, but nothing
@@ -351,6 +365,19 @@ impl Store {
     pub fn digest(&mut self) -> Digest {
         let tree = self.mvcc.tree.rehash();
         self.summary().digest(&tree)
+    }
+
+    /// Does a step of the work for the [digest](Self::digest). Returns whether the rest takes no time worth mentioning.
+    pub fn prepare_digest(&self) -> bool {
+        self.mvcc.tree.hash_some(self.rules.compaction_step)
+    }
+
+    /// A clone whose digest will be needed. Hashes everything but the keys first, because clones do not share these
+    /// digests once they have parted.
+    #[must_use]
+    pub fn clone_for_digest(&mut self) -> Self {
+        self.summary();
+        self.clone()
     }
 
     /// Everything that the state digest covers in addition to the keys. Hashes only what has changed since the last

@@ -3,11 +3,13 @@
 //! Every node keeps its digest until something below it changes. Clones share all nodes, and a node is copied when it
 //! is written. So a clone costs 64 reference counts, and the first write after it copies one path.
 
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-use super::bucket::{Bucket, Compacted, Deletion, Name, Slot};
+use super::bucket::{Bucket, Compacted, Name, Slot};
 use super::hash::{Domain, EMPTY, Hasher};
 use super::history::{History, Key, Size, Version};
+use super::leaf::Deleted;
 use crate::consensus::Digest;
 
 /// The number of children of the root and of each group. With a million keys, a bucket holds 250. This is few enough to
@@ -16,6 +18,9 @@ const FANOUT: usize = 64;
 
 /// The number of buckets.
 pub(super) const BUCKETS: usize = FANOUT * FANOUT;
+
+/// Hashing this many keys of a bucket takes as long as carrying out one deletion.
+const HASHED_PER_DELETION: usize = 8;
 
 /// A bucket, and deletions that are not in its histories yet.
 ///
@@ -30,39 +35,102 @@ struct Place {
 
 #[derive(Clone, Debug, Default)]
 struct Noted {
-    deletions: Vec<Deletion>,
+    /// The bucket's part of each command's deletions.
+    deletions: Vec<(Arc<Deletions>, Range<usize>)>,
     /// The bucket after the deletions, once somebody has read it.
     after: OnceLock<Arc<Bucket>>,
 }
 
-impl Place {
-    fn bucket(&self) -> &Bucket {
-        let Some(noted) = &self.noted else { return &self.bucket };
-        noted.after.get_or_init(|| {
-            let mut bucket = Bucket::clone(&self.bucket);
-            bucket.delete(&noted.deletions);
+/// The keys that one command has deleted.
+#[derive(Debug)]
+struct Deletions {
+    leaves: Vec<Arc<Deleted>>,
+    /// Sorted by bucket.
+    keys: Vec<DeletedKey>,
+}
+
+/// One of these keys. Small, because there can be millions, and other commands wait while they are sorted.
+#[derive(Clone, Copy, Debug)]
+struct DeletedKey {
+    bucket: u16,
+    leaf: u32,
+    position: u8,
+}
+
+impl Deletions {
+    fn new(leaves: Vec<Arc<Deleted>>) -> Self {
+        let mut keys = Vec::with_capacity(leaves.iter().map(|deleted| deleted.keys.count()).sum());
+        for (leaf, deleted) in (0..).zip(&leaves) {
+            for (position, entry) in deleted.keys.existing() {
+                keys.push(DeletedKey { bucket: entry.name.bucket() as u16, leaf, position: position as u8 });
+            }
+        }
+        keys.sort_unstable_by_key(|key| key.bucket);
+        Self { leaves, keys }
+    }
+}
+
+impl Noted {
+    fn count(&self) -> usize {
+        self.deletions.iter().map(|(_, part)| part.len()).sum()
+    }
+
+    fn carry_out(&self, bucket: &mut Bucket) {
+        for (deletions, part) in &self.deletions {
+            for key in &deletions.keys[part.clone()] {
+                let (entry, at) = deletions.leaves[key.leaf as usize].get(key.position.into());
+                bucket.delete(entry.name, &entry.key, at);
+            }
+        }
+    }
+
+    fn after(&self, before: &Bucket) -> &Arc<Bucket> {
+        self.after.get_or_init(|| {
+            let mut bucket = before.clone();
+            self.carry_out(&mut bucket);
             Arc::new(bucket)
         })
     }
+}
 
-    /// Notes the deletion of a key that exists. Returns whether it is the only one that is noted.
-    fn note(&mut self, deletion: Deletion) -> bool {
-        if self.noted.as_ref().is_some_and(|noted| noted.after.get().is_some()) {
-            self.settle();
-        }
+impl Place {
+    fn bucket(&self) -> &Bucket {
+        self.noted.as_ref().map_or(&self.bucket, |noted| noted.after(&self.bucket))
+    }
+
+    /// Notes the deletion of keys that exist. Returns whether no others are noted.
+    fn note(&mut self, deletions: &Arc<Deletions>, part: Range<usize>) -> bool {
         let noted = Arc::make_mut(self.noted.get_or_insert_default());
-        noted.deletions.push(deletion);
+        // Only now, because a clone on another thread may read the bucket as long as it shares `noted`.
+        if let Some(after) = noted.after.take() {
+            self.bucket = after;
+            noted.deletions.clear();
+        }
+        noted.deletions.push((Arc::clone(deletions), part));
         noted.deletions.len() == 1
     }
 
     /// Carries out the deletions, and returns their number.
     fn settle(&mut self) -> usize {
         let Some(noted) = self.noted.take() else { return 0 };
-        match noted.after.get() {
-            Some(after) => self.bucket = Arc::clone(after),
-            None => Arc::make_mut(&mut self.bucket).delete(&noted.deletions),
+        // Clones share the result, so that the work is done only once.
+        if noted.after.get().is_some() || Arc::strong_count(&noted) > 1 {
+            self.bucket = Arc::clone(noted.after(&self.bucket));
+        } else {
+            noted.carry_out(Arc::make_mut(&mut self.bucket));
         }
-        noted.deletions.len()
+        noted.count()
+    }
+
+    /// Computes the bucket's digest. Returns how much work that was, counted in deletions.
+    fn hash(&self) -> usize {
+        let bucket = self.bucket();
+        if bucket.is_hashed() {
+            return 0;
+        }
+        bucket.digest();
+        let deletions = self.noted.as_ref().map_or(0, |noted| noted.count());
+        deletions + bucket.slots().len().div_ceil(HASHED_PER_DELETION)
     }
 
     fn bucket_mut(&mut self) -> &mut Bucket {
@@ -73,20 +141,13 @@ impl Place {
 
 #[derive(Clone, Debug)]
 struct Group {
-    /// `None` if it must be recomputed.
-    digest: Option<Digest>,
+    digest: OnceLock<Digest>,
     places: Vec<Place>,
 }
 
 impl Group {
-    fn rehash(&mut self) {
-        for place in &mut self.places {
-            place.settle();
-            if !place.bucket.is_hashed() {
-                Arc::make_mut(&mut place.bucket).rehash();
-            }
-        }
-        self.digest = Some(group_digest(self.places.iter().map(|place| *place.bucket.digest())));
+    fn digest(&self) -> Digest {
+        *self.digest.get_or_init(|| group_digest(self.places.iter().map(|place| *place.bucket().digest())))
     }
 }
 
@@ -122,7 +183,7 @@ impl Tree {
     pub(super) fn new() -> Self {
         // All empty nodes are the same allocation until they are written.
         let place = Place { bucket: Arc::new(Bucket::new()), noted: None };
-        let group = Arc::new(Group { digest: Some(EMPTY), places: vec![place; FANOUT] });
+        let group = Arc::new(Group { digest: EMPTY.into(), places: vec![place; FANOUT] });
         Self { groups: vec![group; FANOUT], size: Size::default(), unsettled: Vec::new() }
     }
 
@@ -138,7 +199,7 @@ impl Tree {
     /// Returns a bucket's place for writing, and marks the digests above it as outdated.
     fn place_mut(&mut self, number: usize) -> &mut Place {
         let group = Arc::make_mut(&mut self.groups[number / FANOUT]);
-        group.digest = None;
+        group.digest.take();
         &mut group.places[number % FANOUT]
     }
 
@@ -182,12 +243,21 @@ impl Tree {
         (name, key)
     }
 
-    /// Deletes a key that exists. Takes effect at once, but most of the work is left to [`settle`](Self::settle).
-    pub(super) fn delete(&mut self, deletion: Deletion) {
-        let number = deletion.name.bucket();
-        if self.place_mut(number).note(deletion) {
-            self.unsettled.push(number);
+    /// Deletes keys that exist. Takes effect at once, but most of the work is left to [`settle`](Self::settle).
+    pub(super) fn delete(&mut self, leaves: Vec<Arc<Deleted>>) {
+        let (deletions, mut start) = (Arc::new(Deletions::new(leaves)), 0);
+        for part in deletions.keys.chunk_by(|a, b| a.bucket == b.bucket) {
+            let number = part[0].bucket.into();
+            if self.place_mut(number).note(&deletions, start..start + part.len()) {
+                self.unsettled.push(number);
+            }
+            start += part.len();
         }
+    }
+
+    /// Whether deletions have left no work.
+    pub(super) fn is_settled(&self) -> bool {
+        self.unsettled.is_empty()
     }
 
     /// Does the work that deletions have left, up to about as many keys.
@@ -199,12 +269,23 @@ impl Tree {
         }
     }
 
+    /// Computes missing digests, for about as long as `work` deletions take. Returns whether none is missing any more.
+    pub(super) fn hash_some(&self, mut work: usize) -> bool {
+        for group in self.groups.iter().filter(|group| group.digest.get().is_none()) {
+            for place in &group.places {
+                if work == 0 {
+                    return false;
+                }
+                work = work.saturating_sub(place.hash());
+            }
+            group.digest();
+        }
+        true
+    }
+
     /// Updates all digests, and returns the digest of the root.
     pub(super) fn rehash(&mut self) -> Digest {
-        self.unsettled.clear();
-        for group in self.groups.iter_mut().filter(|group| group.digest.is_none()) {
-            Arc::make_mut(group).rehash();
-        }
-        root_digest(self.groups.iter().map(|group| group.digest.unwrap_or(EMPTY)))
+        self.settle(usize::MAX);
+        root_digest(self.groups.iter().map(|group| group.digest()))
     }
 }

@@ -20,26 +20,50 @@ use crate::kv::{Changes, Compacted, KeyRange};
 /// The maximum number of updates that are published together.
 const MAX_BATCH: usize = 1024;
 
+/// Followers are woken in groups, so that the first changes are on their way to clients while the others are still being
+/// encoded. Each group takes this many followers in turn: enough to make a system call worth its time.
+const GROUP_SIZE: usize = 32;
+const GROUPS: usize = 8;
+
 /// How many reads of past changes may be in progress. The others wait, so that they do not delay other reads.
 const MAX_PAST_READS: usize = 2;
 
 /// What all followers of a node share.
 #[derive(Clone, Debug)]
 pub(super) struct Publisher {
-    recent: Arc<watch::Sender<Recent>>,
+    groups: Arc<[watch::Sender<Recent>; GROUPS]>,
     past_reads: Arc<Semaphore>,
 }
 
 impl Default for Publisher {
     fn default() -> Self {
-        Self { recent: Arc::default(), past_reads: Arc::new(Semaphore::new(MAX_PAST_READS)) }
+        Self { groups: Arc::default(), past_reads: Arc::new(Semaphore::new(MAX_PAST_READS)) }
     }
 }
 
 impl Publisher {
     /// Whether anyone follows the changes.
     pub(super) fn has_followers(&self) -> bool {
-        self.recent.receiver_count() > 0
+        self.followers() > 0
+    }
+
+    fn followers(&self) -> usize {
+        self.groups.iter().map(watch::Sender::receiver_count).sum()
+    }
+
+    /// Adds a follower.
+    fn subscribe(&self) -> watch::Receiver<Recent> {
+        self.groups[self.followers() / GROUP_SIZE % GROUPS].subscribe()
+    }
+
+    /// Wakes one group after the other.
+    async fn publish(&self, recent: &Recent) {
+        for group in self.groups.iter() {
+            group.send_replace(recent.clone());
+            if !group.is_closed() {
+                tokio::task::yield_now().await;
+            }
+        }
     }
 }
 
@@ -66,7 +90,7 @@ pub(super) async fn run_hub(mut messages: async_mpsc::UnboundedReceiver<ToHub>, 
             }
         }
         if is_new {
-            publisher.recent.send_replace(recent.clone());
+            publisher.publish(&recent).await;
         }
         for reply in waiting {
             // The caller may have given up.
@@ -89,8 +113,8 @@ impl Follower {
         publisher: &Publisher,
         store: mpsc::Sender<ToStore>,
     ) -> Result<Self, NodeError> {
-        let Publisher { recent, past_reads } = publisher;
-        let follower = Self { recent: recent.subscribe(), past_reads: Arc::clone(past_reads), store };
+        let follower =
+            Self { recent: publisher.subscribe(), past_reads: Arc::clone(&publisher.past_reads), store };
         follower.sync().await?;
         Ok(follower)
     }

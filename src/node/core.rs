@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::Instant;
 
+use super::batches::answer_all;
 use super::clock::Clock;
 use super::counters::Counters;
-use super::messages::{CoreStatus, Request, ToArchive, ToLog, ToStore};
-use super::reply::{Answer, Reply};
+use super::messages::{Call, CoreStatus, Request, ToArchive, ToLog, ToStore};
+use super::reply::Reply;
 use crate::consensus::{
     Answers, Committed, Configuration, Epoch, Index, Message as _, Misbehaviour, NodeId, Protocol, RequestId,
     Role, TraceEvent,
@@ -21,6 +22,9 @@ use crate::transport::{Gate, Inbox, InboxSender, Links, Received, Wire};
 
 /// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
 const MAX_BATCH: usize = 1024;
+
+/// The same for requests, each of which may be a [batch](super::batches) of calls.
+const MAX_REQUESTS: usize = 8;
 
 /// How many requests of one pass are recorded. Under load, this shows the way of a few instead of filling the record with the
 /// beginnings of many.
@@ -85,6 +89,11 @@ impl<P: Wire> Core<P> {
         let (reports, messages, refused, requests) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let mut batch = InputBatch { reports, messages, refused, requests };
         while wait_for_input(&mut inputs, &mut batch, self.due()).await {
+            if self.waiting.len() > 1 {
+                // Under load, other links probably have something, too.
+                tokio::task::yield_now().await;
+            }
+            take_arrived(&mut inputs, &mut batch);
             self.gate.wait_until_open().await;
             self.process(&mut batch);
             self.follow_members();
@@ -139,30 +148,10 @@ impl<P: Wire> Core<P> {
     }
 
     fn process_requests(&mut self, batch: &mut InputBatch<P>) {
-        let (mut proposals, mut reads) = (Vec::new(), Vec::new());
-        let mut recorded = if self.recorder.is_on() { 0 } else { MAX_RECORDED };
+        let mut calls = Vec::new();
         for request in batch.requests.drain(..) {
             match request {
-                // The caller gave up before the request was started.
-                Request::Propose(_, reply) | Request::Read(_, _, reply) if reply.is_abandoned() => {}
-                Request::Propose(proposal, mut reply) => {
-                    if recorded < MAX_RECORDED {
-                        recorded += 1;
-                        self.recorder.proposed(proposal.id, &proposal.command);
-                        reply.record(&self.recorder, telemetry::Request::Command(proposal.id));
-                    }
-                    self.waiting.insert(Ticket::Command(proposal.id), reply);
-                    proposals.push(proposal);
-                }
-                Request::Read(id, op, mut reply) => {
-                    if recorded < MAX_RECORDED {
-                        recorded += 1;
-                        self.recorder.record(|| Happening::Read(id, op.to_string().into()));
-                        reply.record(&self.recorder, telemetry::Request::Read(id));
-                    }
-                    self.waiting.insert(Ticket::Read(id), reply);
-                    reads.push((id, op));
-                }
+                Request::Calls(more) => calls.extend(more),
                 Request::Status(reply) => {
                     let mut status = self.sequencer.status();
                     status.why.extend(self.links.refusals());
@@ -181,6 +170,36 @@ impl<P: Wire> Core<P> {
                 Request::TransferLeadership(to) => self.handle(Event::TransferLeadership(to)),
                 Request::Misbehave(how, reply) => {
                     let _ = reply.send(self.misbehave(how));
+                }
+            }
+        }
+        self.process_calls(calls);
+    }
+
+    fn process_calls(&mut self, calls: Vec<Call>) {
+        let (mut proposals, mut reads) = (Vec::new(), Vec::new());
+        let mut recorded = if self.recorder.is_on() { 0 } else { MAX_RECORDED };
+        for call in calls {
+            match call {
+                // The caller gave up before the request was started.
+                Call::Propose(_, reply) | Call::Read(_, _, reply) if reply.is_abandoned() => {}
+                Call::Propose(proposal, mut reply) => {
+                    if recorded < MAX_RECORDED {
+                        recorded += 1;
+                        self.recorder.proposed(proposal.id, &proposal.command);
+                        reply.record(&self.recorder, telemetry::Request::Command(proposal.id));
+                    }
+                    self.waiting.insert(Ticket::Command(proposal.id), reply);
+                    proposals.push(proposal);
+                }
+                Call::Read(id, op, mut reply) => {
+                    if recorded < MAX_RECORDED {
+                        recorded += 1;
+                        self.recorder.record(|| Happening::Read(id, op.to_string().into()));
+                        reply.record(&self.recorder, telemetry::Request::Read(id));
+                    }
+                    self.waiting.insert(Ticket::Read(id), reply);
+                    reads.push((id, op));
                 }
             }
         }
@@ -237,19 +256,12 @@ impl<P: Wire> Core<P> {
             tracing::debug!(target: super::MESSAGES, "{} to {to}", message.kind());
             self.links.send(to, message);
         }
-        for work in std::mem::take(&mut self.effects.execute) {
-            let replies = self.take_replies(&work);
-            self.work.store.send(ToStore::Work { work, replies }).map_err(|_| Disconnected)?;
-        }
+        self.dispatch_to_store()?;
         for work in self.effects.archive.drain(..) {
             self.work.archive.send(ToArchive::Work(work)).map_err(|_| Disconnected)?;
         }
         let epoch = self.epoch.load(Ordering::Relaxed);
-        for (ticket, reply) in self.effects.answered.drain(..) {
-            if let Some(channel) = self.waiting.remove(&ticket) {
-                channel.send(Ok(Answer { reply, epoch }));
-            }
-        }
+        answer_all(&mut self.effects.answered, &mut self.waiting, epoch);
         for (ticket, rejection) in self.effects.rejected.drain(..) {
             if let Some(reply) = self.waiting.remove(&ticket) {
                 reply.send(Err(rejection.into()));
@@ -259,32 +271,42 @@ impl<P: Wire> Core<P> {
         Ok(())
     }
 
-    /// Takes the reply channels for this work, which travel with it. Where clients count votes, the channels for
-    /// commands stay here, because the protocol decides the replies.
-    fn take_replies(&mut self, work: &ExecutorWork) -> Vec<(Ticket, Reply)> {
-        match work {
-            ExecutorWork::Commit(slots) => {
-                if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
-                    let (first, last) = (first.index, last.index);
-                    self.recorder.record(|| Happening::Committed { first, last });
+    /// Passes work to the store thread, with the reply channels for it. Reads come last, and together: their read point
+    /// decides when they are served, not their place in the queue.
+    fn dispatch_to_store(&mut self) -> Result<(), Disconnected> {
+        let mut reads = Vec::new();
+        for work in std::mem::take(&mut self.effects.execute) {
+            let replies = match &work {
+                ExecutorWork::Read { id, .. } => {
+                    reads.extend(self.waiting.remove(&Ticket::Read(*id)).map(|reply| (work, reply)));
+                    continue;
                 }
-                let (mut replies, origin) = (Vec::new(), self.origin);
-                for Committed { index, proposals, .. } in slots {
-                    let ids = proposals.iter().map(|proposal| proposal.id);
-                    for id in ids.filter(|id| (id.origin, id.incarnation) == origin) {
-                        replies.extend(self.take_reply(*index, id));
-                    }
-                }
-                replies
-            }
-            ExecutorWork::Read { id, .. } => {
-                let ticket = Ticket::Read(*id);
-                self.waiting.remove(&ticket).map(|reply| (ticket, reply)).into_iter().collect()
-            }
-            ExecutorWork::Checkpoint(_) | ExecutorWork::Recall(_) | ExecutorWork::Replace { .. } => {
-                Vec::new()
+                ExecutorWork::Commit(slots) => self.take_replies(slots),
+                _ => Vec::new(),
+            };
+            self.work.store.send(ToStore::Work { work, replies }).map_err(|_| Disconnected)?;
+        }
+        if reads.is_empty() {
+            return Ok(());
+        }
+        self.work.store.send(ToStore::Reads(reads)).map_err(|_| Disconnected)
+    }
+
+    /// Takes the reply channels for these slots. Where clients count votes, the channels stay here, because the protocol
+    /// decides the replies.
+    fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Reply)> {
+        if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
+            let (first, last) = (first.index, last.index);
+            self.recorder.record(|| Happening::Committed { first, last });
+        }
+        let (mut replies, origin) = (Vec::new(), self.origin);
+        for Committed { index, proposals, .. } in slots {
+            let ids = proposals.iter().map(|proposal| proposal.id);
+            for id in ids.filter(|id| (id.origin, id.incarnation) == origin) {
+                replies.extend(self.take_reply(*index, id));
             }
         }
+        replies
     }
 
     /// Takes the reply channel of a command that is committed at `index`, unless clients count votes.
@@ -329,8 +351,7 @@ impl<P: Wire> Core<P> {
     }
 }
 
-/// Waits until something arrives or is due, and takes everything that has arrived. Returns `false` when the node has
-/// ended.
+/// Waits until something arrives or is due. Returns `false` when the node has ended.
 async fn wait_for_input<P: Protocol>(
     inputs: &mut Inputs<P>,
     batch: &mut InputBatch<P>,
@@ -346,15 +367,19 @@ async fn wait_for_input<P: Protocol>(
         biased;
         count = inputs.reports.recv_many(&mut batch.reports, MAX_BATCH) => if count == 0 { return false },
         count = inputs.messages.recv_many(&mut batch.messages, MAX_BATCH) => if count == 0 { return false },
-        count = inputs.requests.recv_many(&mut batch.requests, MAX_BATCH) => if count == 0 { return false },
+        count = inputs.requests.recv_many(&mut batch.requests, MAX_REQUESTS) => if count == 0 { return false },
         () = timer => {}
     }
+    true
+}
+
+/// Adds everything else that has arrived.
+fn take_arrived<P: Protocol>(inputs: &mut Inputs<P>, batch: &mut InputBatch<P>) {
     drain(MAX_BATCH, || inputs.reports.try_recv().ok(), &mut batch.reports);
     let room = MAX_BATCH.saturating_sub(batch.messages.len());
     inputs.messages.take(&mut batch.messages, room);
     batch.refused = inputs.messages.take_refused();
-    drain(MAX_BATCH, || inputs.requests.try_recv().ok(), &mut batch.requests);
-    true
+    drain(MAX_REQUESTS, || inputs.requests.try_recv().ok(), &mut batch.requests);
 }
 
 /// The members and their addresses.

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 
+use super::batches::Batcher;
 use super::changes::{Follower, Publisher};
 use super::clock::{Clock, wall_time};
 use super::config::Member;
 use super::counters::{Counters, CountersSnapshot, Timings};
-use super::messages::{CoreStatus, RemainingTime, Request, ToStore};
+use super::messages::{Call, CoreStatus, RemainingTime, Request, ToStore};
 use super::reply::{Answer, NodeError, Reply, ReplyReceiver};
 use crate::consensus::{
     self, Answers, Configuration, Digest, Index, Misbehaviour, NodeId, Pressure, Proofs, Proposal, ReadId,
@@ -45,6 +46,8 @@ struct Shared {
     parts: Parts,
     /// Limits the requests in progress, and thereby every queue that they pass through.
     permits: Arc<Semaphore>,
+    calls: Batcher<async_mpsc::UnboundedSender<Request>>,
+    local_reads: Batcher<mpsc::Sender<ToStore>>,
     next_command: AtomicU64,
     next_read: AtomicU64,
 }
@@ -109,7 +112,11 @@ impl Handle {
     pub(super) fn new(about: About, parts: Parts) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
         let (next_command, next_read) = (AtomicU64::new(0), AtomicU64::new(0));
-        Self { shared: Arc::new(Shared { about, parts, permits, next_command, next_read }) }
+        let (calls, local_reads) =
+            (Batcher::start(parts.requests.clone()), Batcher::start(parts.store.clone()));
+        Self {
+            shared: Arc::new(Shared { about, parts, permits, calls, local_reads, next_command, next_read }),
+        }
     }
 
     /// The node's id.
@@ -183,7 +190,7 @@ impl Handle {
             RequestId { origin: self.shared.about.id, incarnation: self.shared.about.incarnation, counter };
         let proposal =
             Proposal { id, time: wall_time(), command: crate::consensus::Encode::to_bytes(command) };
-        self.ask(Request::Propose(proposal, reply))?;
+        self.shared.calls.send(Call::Propose(proposal, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
@@ -194,7 +201,7 @@ impl Handle {
             return self.execute(&kv::Command { session: None, op }).await;
         }
         let (reply, answer) = self.admit()?;
-        self.ask(Request::Read(self.next_read(), op, reply))?;
+        self.shared.calls.send(Call::Read(self.next_read(), op, reply), self.pending() == 1)?;
         // The protocol rejects a read that gets no read point. A read that has one waits for the store, which may take
         // forever if the node was cut off in the meantime.
         let timeout = self.shared.about.request_timeout + READ_GRACE;
@@ -208,7 +215,7 @@ impl Handle {
     pub async fn read_serializable(&self, op: kv::Op) -> Result<Answer, NodeError> {
         let (reply, answer) = self.admit()?;
         let work = ExecutorWork::Read { id: self.next_read(), op, at: Index::ZERO };
-        self.shared.parts.store.send(ToStore::Read { work, reply }).map_err(|_| NodeError::Stopped)?;
+        self.shared.local_reads.send((work, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 

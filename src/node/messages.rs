@@ -11,11 +11,17 @@ use crate::kv::{self, Changes, Compacted, KeyRange, Renewal};
 use crate::transport::LinkCounters;
 use crate::wal::{Preparation, Prepared};
 
+/// A request of a client that needs the protocol.
+#[derive(Debug)]
+pub(super) enum Call {
+    Propose(Proposal, Reply),
+    Read(ReadId, kv::Op, Reply),
+}
+
 /// Requests from the handle to the core.
 #[derive(Debug)]
 pub(super) enum Request {
-    Propose(Proposal, Reply),
-    Read(ReadId, kv::Op, Reply),
+    Calls(Vec<Call>),
     Status(oneshot::Sender<CoreStatus>),
     Evidence(oneshot::Sender<Proofs>),
     TransferLeadership(Option<NodeId>),
@@ -54,8 +60,8 @@ pub(super) enum ToLog {
 pub(super) enum ToStore {
     /// Work from the sequencer, with the reply channels for it.
     Work { work: ExecutorWork, replies: Vec<(Ticket, Reply)> },
-    /// A read that needs no read point, directly from the handle.
-    Read { work: ExecutorWork, reply: Reply },
+    /// Reads that have their read point, or need none.
+    Reads(Vec<(ExecutorWork, Reply)>),
     /// Asks for the status of the store with its digest.
     Digest(oneshot::Sender<StoreStatus>),
     /// Asks for a copy of the store.

@@ -35,6 +35,7 @@
 //! [`Handle`].
 
 mod anchor;
+mod batches;
 mod changes;
 mod clock;
 mod config;
@@ -45,6 +46,7 @@ mod leases;
 mod members;
 mod messages;
 mod reply;
+mod runtime;
 mod shell;
 mod threads;
 mod upkeep;
@@ -61,6 +63,7 @@ pub use counters::{CountersSnapshot, Timings};
 pub use handle::{Handle, NodeStatus};
 pub use members::MemberChangeError;
 pub use reply::{Answer, NodeError};
+pub use runtime::{CLIENT_THREADS, worker_threads};
 pub use shell::{Node, NodeFailure, StartError};
 
 #[cfg(test)]

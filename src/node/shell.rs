@@ -17,6 +17,7 @@ use super::counters::Counters;
 use super::handle::{About, Handle, Parts};
 use super::leases::run_leases;
 use super::messages::{ToArchive, ToLog, ToStore};
+use super::runtime::CLIENT_THREADS;
 use super::threads::{self, StoreOutputs, ThreadContext};
 use super::upkeep::run_upkeep;
 use crate::consensus::{Answers, DataId, NodeId, Protocol};
@@ -394,7 +395,8 @@ fn start_threads<P: Protocol>(
     let (to_queries, for_queries) = mpsc::channel();
     let (to_archive, for_archive) = mpsc::channel();
     let (to_hub, for_hub) = async_mpsc::unbounded_channel();
-    tokio::spawn(run_hub(for_hub, publisher.clone()));
+    // Next to the streams that it wakes.
+    CLIENT_THREADS.spawn(run_hub(for_hub, publisher.clone()));
     let work = Work { log: to_log, store: to_store, archive: to_archive };
     let log_thread = spawn(format!("log-{id}"), failed.clone(), {
         let (context, work) = (context.clone(), work.clone());
@@ -407,6 +409,7 @@ fn start_threads<P: Protocol>(
     let store_thread = spawn(format!("store-{id}"), failed.clone(), {
         let (context, epoch) = (context.clone(), epoch.clone());
         let outputs = StoreOutputs {
+            store: work.store.clone(),
             queries: to_queries,
             archive: work.archive.clone(),
             hub: to_hub,

@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
+use super::batches::answer_all;
 use super::changes::{Publisher, ToHub};
 use super::clock::Clock;
 use super::counters::Counters;
@@ -125,12 +126,21 @@ fn report_pressure<P: Protocol>(context: &ThreadContext<P>, before: Pressure, no
 
 /// Where the results of the store thread go, apart from the core and the callers.
 pub(super) struct StoreOutputs {
+    /// Its own queue, for work that is done in steps.
+    pub(super) store: Sender<ToStore>,
     pub(super) queries: Sender<ToQueries>,
     pub(super) archive: Sender<ToArchive>,
     pub(super) hub: UnboundedSender<ToHub>,
     /// Has receivers only while someone follows the changes.
     pub(super) publisher: Publisher,
     pub(super) status: watch::Sender<StoreStatus>,
+}
+
+impl StoreOutputs {
+    /// Puts work behind everything that is waiting for the store thread.
+    fn requeue(&self, work: ToStore) {
+        self.store.send(work).expect("the store thread holds the receiver");
+    }
 }
 
 /// Executes commands and reads, and sends the replies.
@@ -160,15 +170,18 @@ pub(super) fn run_store<P: Protocol>(
                     context.counters.timings.apply.add(took);
                 }
             }
-            // The caller gave up before the request was started.
-            ToStore::Read { reply, .. } if reply.is_abandoned() => continue,
-            ToStore::Digest(reply) if reply.is_closed() => continue,
-            ToStore::Read { work, reply } => {
-                if let ExecutorWork::Read { id, .. } = &work {
-                    waiting.insert(Ticket::Read(*id), reply);
+            ToStore::Reads(reads) => {
+                for (work, reply) in reads.into_iter().filter(|(_, reply)| !reply.is_abandoned()) {
+                    if let ExecutorWork::Read { id, .. } = &work {
+                        waiting.insert(Ticket::Read(*id), reply);
+                    }
+                    executor.handle(work, &mut done);
                 }
-                executor.handle(work, &mut done);
             }
+            // The caller gave up before the request was started.
+            ToStore::Digest(reply) if reply.is_closed() => continue,
+            // A status must not hold up commands for the whole of a large deletion. It waits for its next turn.
+            ToStore::Digest(_) if !executor.store().is_settled() => outputs.requeue(item),
             ToStore::Digest(reply) => {
                 // The caller may have stopped waiting.
                 let _ = reply.send(executor.status(true));
@@ -182,6 +195,9 @@ pub(super) fn run_store<P: Protocol>(
                 let _ = outputs.queries.send(ToQueries::Changes(executor.past_changes(keys, from), reply));
             }
             ToStore::Stop => return,
+        }
+        if std::mem::take(&mut done.unfinished) {
+            outputs.requeue(ToStore::Work { work: ExecutorWork::Continue, replies: Vec::new() });
         }
         // Before the answers, so that a caller that gets one finds its effect in the status.
         outputs.status.send_replace(executor.status(false));
@@ -241,11 +257,7 @@ fn dispatch_results<P: Protocol>(
     archive: &Sender<ToArchive>,
     epoch: u64,
 ) {
-    for (ticket, reply) in done.answers.drain(..) {
-        if let Some(channel) = waiting.remove(&ticket) {
-            channel.send(Ok(Answer { reply, epoch }));
-        }
-    }
+    answer_all(&mut done.answers, waiting, epoch);
     for ticket in done.unanswered.drain(..) {
         if let Some(channel) = waiting.remove(&ticket) {
             let (reason, leader) = (RejectReason::TimedOut, None);

@@ -1,6 +1,7 @@
 //! [`accept`]: the called node's side of a connection, with or without TLS.
 
 use std::io;
+use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -8,6 +9,7 @@ use std::task::{Context, Poll};
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 use tonic::transport::server::{Connected, TcpConnectInfo};
@@ -99,6 +101,18 @@ impl ServerStream {
     /// Who opened the connection.
     pub fn caller(&self) -> &Caller {
         &self.caller
+    }
+
+    /// Lets another runtime wait for the socket. Otherwise, everything that arrives would wake a thread of the runtime that
+    /// accepted the connection, only to wake one of `runtime`. After an error, the connection works as before.
+    pub fn move_to(&mut self, runtime: &Handle) -> io::Result<()> {
+        let socket = match &mut self.stream {
+            Either::Left(socket) => socket,
+            Either::Right(tls) => tls.get_mut().0,
+        };
+        let _entered = runtime.enter();
+        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
     }
 }
 

@@ -24,6 +24,10 @@ struct Replica {
 
 impl Replica {
     fn open(disk: &FaultyDisk) -> Self {
+        Self::with_steps_of(COMPACTION_STEP, disk)
+    }
+
+    fn with_steps_of(compaction_step: usize, disk: &FaultyDisk) -> Self {
         let config = EngineConfig {
             keys: Keys::default(),
             id: NodeId(1),
@@ -39,7 +43,7 @@ impl Replica {
             wal: WalOptions::with_segment_bytes(16 << 10),
             piece_bytes: PIECE_BYTES,
             max_sessions: MAX_SESSIONS,
-            compaction_step: COMPACTION_STEP,
+            compaction_step,
             options: NoOptions::default(),
             misbehaviour: None,
         };
@@ -226,6 +230,44 @@ fn a_repair_resets_the_store_and_the_slots_after_it_are_executed_again() {
     let mut other = Replica::open(&FaultyDisk::new());
     other.commit(1..=7, "right");
     assert_eq!(replica.stages.executor.status(true), other.stages.executor.status(true));
+}
+
+/// A replica that has begun the checkpoint at index 3, which takes several steps.
+fn in_a_checkpoint(value: &str) -> Replica {
+    let mut replica = Replica::with_steps_of(1, &FaultyDisk::new());
+    replica.commit(1..=3, value);
+    let done = replica.do_work(ExecutorWork::Checkpoint(Index(3)));
+    assert_eq!((done.checkpointed, done.unfinished), (None, true));
+    replica
+}
+
+/// Does all steps, and returns the result of the last one.
+fn finish(replica: &mut Replica) -> Executed {
+    (0..100).map(|_| replica.do_work(ExecutorWork::Continue)).find(|done| !done.unfinished).unwrap()
+}
+
+#[test]
+fn slots_overtake_a_checkpoint_without_changing_its_digest() {
+    let mut replica = in_a_checkpoint("right");
+    let done = replica.commit(4..=5, "later");
+    assert_eq!((done.applied, done.unfinished), (Some(Index(5)), false), "a step is queued already");
+    assert_eq!(finish(&mut replica).checkpointed, Some((Index(3), right()[0].meta.digest)));
+}
+
+#[test]
+fn the_next_checkpoint_finishes_the_one_before_it() {
+    let mut replica = in_a_checkpoint("right");
+    replica.commit(4..=5, "later");
+    let done = replica.do_work(ExecutorWork::Checkpoint(Index(5)));
+    assert_eq!(done.checkpointed, Some((Index(3), right()[0].meta.digest)));
+    assert_eq!(finish(&mut replica).checkpointed.unwrap().0, Index(5));
+}
+
+#[test]
+fn a_repair_ends_the_checkpoint_of_the_wrong_state() {
+    let mut replica = in_a_checkpoint("wrong");
+    replica.install(right(), true);
+    assert_eq!(finish(&mut replica).checkpointed, None);
 }
 
 #[test]

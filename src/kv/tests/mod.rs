@@ -3,6 +3,7 @@
 mod alarms;
 mod auth;
 mod codec;
+mod deletions;
 mod etcd;
 mod generate;
 mod leases;

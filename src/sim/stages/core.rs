@@ -358,7 +358,10 @@ impl<P: Simulated> World<P> {
                 let committed = self.replica(n).core.asked_at.remove(id).unwrap_or_default();
                 Agreement::read_point(node, *at, committed)
             }
-            ExecutorWork::Checkpoint(_) | ExecutorWork::Recall(_) | ExecutorWork::Replace { .. } => Ok(()),
+            ExecutorWork::Checkpoint(_)
+            | ExecutorWork::Continue
+            | ExecutorWork::Recall(_)
+            | ExecutorWork::Replace { .. } => Ok(()),
         }
     }
 

@@ -19,6 +19,9 @@ const DIGEST_EVERY: u64 = 64;
 /// and for reads of single keys.
 const MAX_DELAY: u64 = 100_000;
 
+/// How long a step of unfinished work takes, in microseconds: long enough for slots to overtake a checkpoint.
+const STEP: u64 = 500;
+
 impl<P: Simulated> World<P> {
     pub(super) fn give_store(&mut self, n: usize, work: ExecutorWork) {
         let now = self.now;
@@ -47,6 +50,7 @@ impl<P: Simulated> World<P> {
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
         let mut cost = match &work {
             ExecutorWork::Commit(slots) => self.costs.of_slots(slots, replica.executor.store()),
+            ExecutorWork::Continue => STEP,
             _ => 0,
         };
         if !matches!(work, ExecutorWork::Read { .. }) {
@@ -128,6 +132,9 @@ impl<P: Simulated> World<P> {
         }
         for work in done.archive.drain(..) {
             self.give_archive(n, work);
+        }
+        if std::mem::take(&mut done.unfinished) {
+            self.give_store(n, ExecutorWork::Continue);
         }
         self.publish(n, &mut done);
         self.report_executed(n, &mut done)?;
