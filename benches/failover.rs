@@ -12,73 +12,22 @@
 #![expect(clippy::print_stdout, reason = "the output of a benchmark is its result")]
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures time")]
 
-use std::path::PathBuf;
+mod lab;
+
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use consensusctl::client::{Client, Consistency, Options};
-use consensusctl::cluster::{
-    Boot, Cluster, Condition, FreePorts, KillSignal, LaunchOptions, StateDir, Target, UpOutcome, free_ports,
-    up,
-};
+use consensusctl::client::{Client, Consistency};
+use consensusctl::cluster::{Condition, Target};
 use consensusctl::kv::{PutRequest, RangeRequest};
 
-const NODES: u16 = 5;
+use self::lab::{Failure, Lab, TIMEOUT};
+
+const NODES: u64 = 5;
 const MEDIAN_LIMIT: Duration = Duration::from_secs(1);
 const WORST_LIMIT: Duration = Duration::from_millis(2500);
-const TIMEOUT: Duration = Duration::from_mins(1);
-
-type Failure = Box<dyn std::error::Error>;
-
-struct Lab {
-    cluster: Cluster,
-    endpoints: Vec<String>,
-    _ports: FreePorts,
-    _dir: tempfile::TempDir,
-}
-
-impl Lab {
-    async fn start() -> Result<Self, Failure> {
-        let (dir, ports) =
-            (tempfile::Builder::new().prefix("bench-").tempdir_in("target")?, free_ports(NODES)?);
-        let boot = Boot {
-            dir: StateDir::new(Some(dir.path().canonicalize()?))?.cluster("bench")?,
-            options: LaunchOptions {
-                nodes: Some(NODES.into()),
-                port: Some(ports.first()),
-                ..LaunchOptions::default()
-            },
-            in_process: false,
-            fresh: false,
-            backup: None,
-            program: PathBuf::from(env!("CARGO_BIN_EXE_consensusctl")),
-            log: None,
-        };
-        let (UpOutcome::Started(cluster) | UpOutcome::AlreadyRunning(cluster)) =
-            up(&boot, std::future::pending(), |_| {}).await?;
-        let endpoints = ports.ports().map(|port| format!("127.0.0.1:{port}")).collect();
-        Ok(Self { cluster, endpoints, _ports: ports, _dir: dir })
-    }
-
-    async fn client(&self) -> Result<Client, Failure> {
-        Ok(Client::connect(&self.endpoints, Options { timeout: TIMEOUT, ..Options::default() }).await?)
-    }
-
-    async fn kill(&mut self, target: Target) -> Result<(), Failure> {
-        let ids = self.cluster.resolve(&[target]).await?;
-        self.cluster.kill(ids, KillSignal::Kill).await?;
-        Ok(())
-    }
-
-    async fn restart(&mut self) -> Result<(), Failure> {
-        let down = self.cluster.status(false).await?.nodes.into_iter().filter(|node| !node.reachable);
-        self.cluster.restart(down.map(|node| node.id).collect(), false, |_| {}).await?;
-        self.cluster.wait(&[Condition::Healthy], TIMEOUT).await?;
-        Ok(())
-    }
-}
 
 /// Writes until `stop` is set. Returns the time at which each write was acknowledged.
 async fn write(client: Client, stop: Arc<AtomicBool>) -> Result<Vec<Instant>, consensusctl::client::Error> {
@@ -122,7 +71,7 @@ async fn count_lost(lab: &mut Lab, written: usize) -> Result<usize, Failure> {
 }
 
 async fn run(count: usize) -> Result<bool, Failure> {
-    let mut lab = Lab::start().await?;
+    let mut lab = Lab::start(NODES).await?;
     let (mut gaps, written) = run_rounds(&mut lab, count).await?;
     gaps.sort();
     let (median, worst) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);

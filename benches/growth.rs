@@ -1,0 +1,213 @@
+//! Measures what a large store costs: memory, the time for a restart, and how long work on all keys holds up a writer.
+//!
+//! ```text
+//! cargo bench --bench growth [-- KEYS [NODES]]
+//! ```
+//!
+//! The defaults are a million keys and three nodes. Values have 256 bytes. The command fails if an answer is wrong, or if a
+//! writer waits longer than the shortest election timeout.
+
+#![expect(clippy::print_stdout, reason = "the output of a benchmark is its result")]
+#![expect(clippy::disallowed_methods, reason = "a benchmark measures time")]
+
+mod lab;
+
+use std::cell::Cell;
+use std::process::{Command, ExitCode};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use consensusctl::client::{Client, Consistency};
+use consensusctl::cluster::{Condition, Target};
+use consensusctl::kv::{
+    CompactionRequest, DeleteRangeRequest, LeaseOp, PutRequest, RangeRequest, TxnOp, TxnRequest,
+};
+use futures_util::future::try_join_all;
+use tokio::time::sleep;
+
+use self::lab::{Failure, Lab, TIMEOUT};
+
+const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
+/// All keys are in this range.
+const FIRST: &str = "key/";
+const END: &str = "key0";
+const LEASE: i64 = 1;
+
+/// The shortest election timeout with the default settings.
+const WAIT_LIMIT: Duration = Duration::from_millis(300);
+/// How many keys a transaction writes when the store is filled, and how many such transactions are in progress.
+const BATCH: usize = 100;
+const FILLERS: usize = 4;
+/// How many callers overwrite keys, and how many keys each of them writes: in all, enough for a snapshot.
+const CALLERS: usize = 64;
+const CALLS: usize = 1000;
+
+struct Bench {
+    lab: Lab,
+    client: Client,
+    keys: usize,
+    /// The longest wait of the writer so far.
+    longest: Cell<Duration>,
+}
+
+impl Bench {
+    /// The keys are written in no particular order, so that neighbours are not next to each other in memory.
+    fn put(&self, number: usize, lease: i64) -> PutRequest {
+        let scattered = ((number % self.keys) as u32).wrapping_mul(0x9e37_79b1);
+        PutRequest {
+            key: format!("{FIRST}{scattered:010}").into(),
+            value: VALUE,
+            lease,
+            ..Default::default()
+        }
+    }
+
+    async fn fill(&self, lease: i64) -> Result<(), Failure> {
+        let filler = async |filler: usize| {
+            for first in (filler * BATCH..self.keys).step_by(FILLERS * BATCH) {
+                let puts = (first..self.keys.min(first + BATCH)).map(|key| TxnOp::Put(self.put(key, lease)));
+                self.client.txn(TxnRequest { success: puts.collect(), ..TxnRequest::default() }).await?;
+            }
+            Ok::<_, Failure>(())
+        };
+        try_join_all((0..FILLERS).map(filler)).await.map(drop)
+    }
+
+    async fn overwrite(&self) -> Result<(), Failure> {
+        let caller = async |caller: usize| {
+            for call in 0..CALLS {
+                self.client.put(self.put(caller * CALLS + call, 0)).await?;
+            }
+            Ok::<_, Failure>(())
+        };
+        try_join_all((0..CALLERS).map(caller)).await.map(drop)
+    }
+
+    /// Reads the first thousand keys, and checks the number of all of them.
+    async fn list(&self, expected: usize) -> Result<(), Failure> {
+        let range =
+            RangeRequest { key: FIRST.into(), range_end: END.into(), limit: 1000, ..Default::default() };
+        match self.client.get(range, Consistency::Linearizable).await?.count as usize {
+            count if count == expected => Ok(()),
+            count => Err(format!("there are {count} keys instead of {expected}").into()),
+        }
+    }
+
+    async fn delete(&self) -> Result<(), Failure> {
+        let all = DeleteRangeRequest { key: FIRST.into(), range_end: END.into(), prev_kv: false };
+        Ok(self.client.delete(all).await.map(drop)?)
+    }
+
+    async fn revoke(&self) -> Result<(), Failure> {
+        Ok(self.client.lease(LeaseOp::Revoke(LEASE)).await.map(drop)?)
+    }
+
+    async fn compact(&self) -> Result<(), Failure> {
+        let revision = self.client.revision().await?;
+        Ok(self.client.compact(CompactionRequest { revision }).await.map(drop)?)
+    }
+
+    /// Enough time for the nodes to finish what they do in the background.
+    fn aftermath(&self) -> Duration {
+        Duration::from_secs(1) + Duration::from_micros(5 * self.keys as u64)
+    }
+
+    /// Prints how long `work` takes, and the longest wait of another writer during the work and its aftermath.
+    async fn observe(
+        &self,
+        what: &str,
+        work: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<(), Failure> {
+        let (writer, is_over) = (self.lab.client().await?, Cell::new(false));
+        let writing = async {
+            let mut longest = Duration::ZERO;
+            while !is_over.get() {
+                let began = Instant::now();
+                writer.put(PutRequest { key: "other".into(), ..PutRequest::default() }).await?;
+                longest = longest.max(began.elapsed());
+            }
+            Ok::<_, Failure>(longest)
+        };
+        let working = async {
+            let began = Instant::now();
+            work.await?;
+            let took = began.elapsed();
+            sleep(self.aftermath()).await;
+            is_over.set(true);
+            Ok(took)
+        };
+        let (longest, took) = tokio::try_join!(writing, working)?;
+        println!(
+            "{what:<44}{:>7} ms; another writer waits up to {} ms",
+            took.as_millis(),
+            longest.as_millis()
+        );
+        self.longest.set(self.longest.get().max(longest));
+        Ok(())
+    }
+
+    async fn print_memory(&self, what: &str) -> Result<(), Failure> {
+        let mut most = 0;
+        for pid in self.lab.cluster.info().await?.nodes.iter().filter_map(|node| node.pid) {
+            let kib = Command::new("ps").args(["-o", "rss=", "-p", &pid.to_string()]).output()?.stdout;
+            most = most.max(String::from_utf8(kib)?.trim().parse::<u64>()?);
+        }
+        println!("{what:<44}{:>7} MiB", most >> 10);
+        Ok(())
+    }
+
+    async fn restart(&mut self) -> Result<(), Failure> {
+        self.lab.kill(Target::All).await?;
+        let began = Instant::now();
+        self.lab.restart().await?;
+        self.list(self.keys).await?;
+        println!("{:<44}{:>7} ms", "restart after all nodes were killed", began.elapsed().as_millis());
+        Ok(())
+    }
+
+    async fn run(&mut self) -> Result<(), Failure> {
+        self.fill(0).await?;
+        sleep(self.aftermath()).await;
+        self.print_memory("memory of the largest node").await?;
+        self.restart().await?;
+        self.observe("read 1000 keys, and count all", self.list(self.keys)).await?;
+        self.print_memory("memory after the restart").await?;
+        let puts = format!("{} puts by {CALLERS} callers, with a snapshot", CALLERS * CALLS);
+        self.observe(&puts, self.overwrite()).await?;
+        self.observe("delete all keys", self.delete()).await?;
+        self.list(0).await?;
+        self.observe("compact them", self.compact()).await?;
+        self.client.lease(LeaseOp::Grant { id: LEASE, ttl: 100_000 }).await?;
+        self.fill(LEASE).await?;
+        // The nodes are still busy with snapshots of the new keys.
+        self.observe("revoke a lease with as many keys", self.revoke()).await?;
+        self.list(0).await?;
+        Ok(self.lab.cluster.wait(&[Condition::Converged], TIMEOUT).await.map(drop)?)
+    }
+}
+
+async fn run(keys: usize, nodes: usize) -> Result<(), Failure> {
+    let lab = Lab::start(nodes as u64).await?;
+    println!("keys: {keys}, nodes: {nodes}");
+    let mut bench = Bench { client: lab.client().await?, lab, keys, longest: Cell::default() };
+    let result = bench.run().await;
+    bench.lab.cluster.down().await?;
+    result?;
+    if bench.longest.get() > WAIT_LIMIT {
+        return Err(format!("a writer waited longer than {WAIT_LIMIT:?}").into());
+    }
+    Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    let mut numbers =
+        std::env::args().filter_map(|argument| argument.parse().ok()).filter(|number| *number > 0);
+    match run(numbers.next().unwrap_or(1_000_000), numbers.next().unwrap_or(3)).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            println!("benchmark failed: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
