@@ -237,14 +237,11 @@ impl Executor {
         }
     }
 
-    /// Does a step of unfinished work. A checkpoint comes first, because the protocol waits for it.
+    /// Does a step of unfinished work. Both kinds advance, so that neither can starve the other.
     fn step(&mut self, done: &mut Executed) {
         self.will_continue = false;
-        if self.checkpoint.is_some() {
-            self.continue_checkpoint(done);
-        } else {
-            self.store.settle();
-        }
+        self.continue_checkpoint(done);
+        self.store.settle();
     }
 
     /// Invariant 4: slots that a snapshot already covers are not executed.

@@ -123,7 +123,7 @@ impl Leaf {
         let upper =
             Self { entries: Arc::new(entries.split_off(LEAF / 2)), existing: self.existing >> (LEAF / 2) };
         // A new allocation, because allocators do not move one that shrinks only by half.
-        *entries = entries.drain(..).collect();
+        *entries = entries.drain(..LEAF / 2).collect();
         self.existing &= below(LEAF / 2);
         Some(upper)
     }

@@ -193,6 +193,8 @@ impl Leases {
     pub(super) fn attach(&mut self, entry: &Entry) {
         if let Some(lease) = self.table.get_mut(&entry.lease) {
             lease.keys.insert(entry.clone());
+            // So keys are dropped at least as fast as they are attached, however busy the store is.
+            self.settle(1);
         }
     }
 

@@ -272,11 +272,10 @@ impl Writer<'_> {
     pub(super) fn delete(&mut self, interval: Interval<'_>) -> i64 {
         let Some(bounds) = interval.bounds() else { return 0 };
         let leaves = self.mvcc.index.delete(bounds);
-        let mut leases = BTreeSet::new();
-        leases.extend(
-            leaves.iter().flat_map(Leaf::existing).map(|(_, entry)| entry.lease).filter(|id| *id != 0),
-        );
-        for lease in leases {
+        let mut attached_to = BTreeSet::new();
+        let entries = leaves.iter().flat_map(Leaf::existing);
+        attached_to.extend(entries.map(|(_, entry)| entry.lease).filter(|id| *id != 0));
+        for lease in attached_to {
             self.mvcc.leases.detach_within(lease, bounds);
         }
         self.record_deleted(leaves)

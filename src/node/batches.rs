@@ -109,15 +109,15 @@ mod tests {
 
     #[test]
     fn all_items_arrive_in_order_and_in_limited_batches() {
-        let (receiver, batches) = mpsc::channel::<Vec<usize>>();
+        let (receiver, arrived) = mpsc::channel::<Vec<usize>>();
         let batcher = Batcher::start(receiver);
         batcher.send(0, true).unwrap();
-        assert_eq!(batches.try_recv(), Ok(vec![0]), "an item that is alone does not wait");
+        assert_eq!(arrived.try_recv(), Ok(vec![0]), "an item that is alone does not wait");
         let items = 1..10 * MAX_BATCH;
         let sent = items.clone();
         CLIENT_THREADS.spawn(async move { sent.for_each(|item| batcher.send(item, false).unwrap()) });
-        let batches: Vec<_> = batches.iter().collect();
-        assert!(batches.iter().all(|batch| batch.len() <= MAX_BATCH));
-        assert_eq!(batches.concat(), Vec::from_iter(items));
+        let arrived: Vec<_> = arrived.iter().collect();
+        assert!(arrived.iter().all(|batch| batch.len() <= MAX_BATCH));
+        assert_eq!(arrived.concat(), items.collect::<Vec<_>>());
     }
 }

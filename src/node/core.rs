@@ -23,9 +23,6 @@ use crate::transport::{Gate, Inbox, InboxSender, Links, Received, Wire};
 /// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
 const MAX_BATCH: usize = 1024;
 
-/// The same for requests, each of which may be a [batch](super::batches) of calls.
-const MAX_REQUESTS: usize = 8;
-
 /// How many requests of one pass are recorded. Under load, this shows the way of a few instead of filling the record with the
 /// beginnings of many.
 const MAX_RECORDED: usize = 2;
@@ -367,7 +364,7 @@ async fn wait_for_input<P: Protocol>(
         biased;
         count = inputs.reports.recv_many(&mut batch.reports, MAX_BATCH) => if count == 0 { return false },
         count = inputs.messages.recv_many(&mut batch.messages, MAX_BATCH) => if count == 0 { return false },
-        count = inputs.requests.recv_many(&mut batch.requests, MAX_REQUESTS) => if count == 0 { return false },
+        count = inputs.requests.recv_many(&mut batch.requests, 1) => if count == 0 { return false },
         () = timer => {}
     }
     true
@@ -375,11 +372,18 @@ async fn wait_for_input<P: Protocol>(
 
 /// Adds everything else that has arrived.
 fn take_arrived<P: Protocol>(inputs: &mut Inputs<P>, batch: &mut InputBatch<P>) {
-    drain(MAX_BATCH, || inputs.reports.try_recv().ok(), &mut batch.reports);
+    let room = MAX_BATCH - batch.reports.len();
+    batch.reports.extend(std::iter::from_fn(|| inputs.reports.try_recv().ok()).take(room));
     let room = MAX_BATCH.saturating_sub(batch.messages.len());
     inputs.messages.take(&mut batch.messages, room);
     batch.refused = inputs.messages.take_refused();
-    drain(MAX_REQUESTS, || inputs.requests.try_recv().ok(), &mut batch.requests);
+    let mut taken: usize = batch.requests.iter().map(Request::count).sum();
+    while taken < MAX_BATCH
+        && let Ok(request) = inputs.requests.try_recv()
+    {
+        taken += request.count();
+        batch.requests.push(request);
+    }
 }
 
 /// The members and their addresses.
@@ -389,11 +393,3 @@ pub(super) fn peers(configuration: &Configuration) -> impl Iterator<Item = (Node
 
 /// A thread that receives effects has ended.
 struct Disconnected;
-
-fn drain<T>(limit: usize, mut next: impl FnMut() -> Option<T>, into: &mut Vec<T>) {
-    while into.len() < limit
-        && let Some(item) = next()
-    {
-        into.push(item);
-    }
-}

@@ -37,6 +37,13 @@ pub(super) struct CoreStatus {
     pub(super) misbehaviour: Option<Misbehaviour>,
 }
 
+impl Request {
+    /// How many requests this stands for.
+    pub(super) fn count(&self) -> usize {
+        if let Self::Calls(calls) = self { calls.len() } else { 1 }
+    }
+}
+
 /// A question to the task that ends leases: how much of a renewal's time is left.
 #[derive(Debug)]
 pub(super) struct RemainingTime {
