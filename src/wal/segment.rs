@@ -14,8 +14,9 @@ pub(super) const HEADER_BYTES: u64 = 512;
 pub(super) const BATCH_HEADER_BYTES: u64 = 40;
 /// Length of the field before each record that holds the record's length.
 pub(super) const RECORD_HEADER_BYTES: u64 = 4;
-/// The format of segments, snapshots and data directories that this version writes and reads.
-pub const FORMAT: u32 = 5;
+/// The format of segments, snapshots and data directories that this version writes and reads. It also changes if the same
+/// log would lead to another state.
+pub const FORMAT: u32 = 6;
 
 /// Refuses a file with another format.
 pub(super) fn check_format(path: &Path, found: u32) -> Result<(), WalError> {
