@@ -91,7 +91,7 @@ impl Cluster {
                 let leads = handle
                     .status(false)
                     .await
-                    .is_ok_and(|status| status.status.leader == Some(handle.id().0));
+                    .is_ok_and(|status| status.replica.leader == Some(handle.id().0));
                 if leads && handle.execute(&put(0, 0)).await.is_ok() {
                     return handle;
                 }

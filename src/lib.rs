@@ -11,7 +11,7 @@
 //! | [`warnings`] | limits how often a recurring problem is logged | nothing |
 //! | [`consensus`] | the interface that every protocol implements, and the protocols as pure state machines | nothing |
 //! | [`kv`] | the deterministic store: MVCC, transactions, sessions, snapshots, digest | nothing |
-//! | [`telemetry`] | what happens in a cluster, as one stream of events: recorded in nodes, and made by the simulator | the two above |
+//! | [`telemetry`] | the status of a node, and one stream of events from nodes and from the simulator | the two above |
 //! | [`wal`] | the log and the snapshots on disk, recovery, inspection | a [`wal::Disk`] |
 //! | [`engine`] | one replica, synchronous: protocol, store, log, waiting clients, recovery | the three above |
 //! | [`wire`] | the messages between clients and nodes, and conversions to the store's types | nothing |

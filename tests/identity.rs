@@ -8,9 +8,10 @@ mod support;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use consensusctl::client::{ControlClient, NodeReport};
+use consensusctl::client::ControlClient;
 use consensusctl::config::{ClusterConfig, Draft};
 use consensusctl::registry::{Entry, PROTOCOLS};
+use consensusctl::telemetry::NodeStatus;
 use consensusctl::tls::ClientTls;
 use support::{Lab, Mode, Node, eventually};
 use tokio::runtime::Runtime;
@@ -52,7 +53,7 @@ impl Hosts {
         self.lab.run(&args).ok().stdout.trim_end().to_owned()
     }
 
-    fn report(&self, id: u64) -> Option<NodeReport> {
+    fn report(&self, id: u64) -> Option<NodeStatus> {
         let address = format!("127.0.0.1:{}", self.lab.ports[id as usize - 1]);
         let operator = fs::read_to_string(self.lab.dir.path().join("keys/operator.pem")).unwrap();
         let tls = ClientTls::issued(&operator).unwrap();
@@ -64,7 +65,7 @@ impl Hosts {
     #[track_caller]
     fn reports(&self, id: u64, words: &[&str]) {
         eventually("the node reports what is wrong with its links", || {
-            let why = self.report(id)?.why;
+            let why = self.report(id)?.replica.why;
             why.iter().any(|line| words.iter().all(|word| line.contains(word))).then_some(())
         });
     }
@@ -232,7 +233,7 @@ fn a_recreated_cluster_takes_no_data_of_the_old_one() {
         hosts.kv(&["put", "age", "new"]);
         assert_eq!(hosts.kv(&["get", "age"]), "new");
         for id in 1..=3 {
-            assert!(hosts.report(id).unwrap().convicted.is_empty(), "an honest node is convicted");
+            assert!(hosts.report(id).unwrap().replica.convicted.is_empty(), "an honest node is convicted");
         }
     }
 }

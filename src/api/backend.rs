@@ -15,7 +15,8 @@ use super::turns::{Turn, Turns};
 use super::version::VERSION;
 use crate::consensus::{Answers, NodeId};
 use crate::kv::{AuthOp, Author, Command, Op, Renewal};
-use crate::node::{Answer, Handle, NodeError, NodeStatus};
+use crate::node::{Answer, Handle, NodeError};
+use crate::telemetry::NodeStatus;
 use crate::wire::Header;
 use crate::wire::pb::etcdserverpb as pb;
 
@@ -163,7 +164,7 @@ impl Backend {
     pub(super) async fn stream_header(&self) -> Result<Header, Status> {
         match &self.server {
             Server::Node(node) => {
-                let epoch = node.status(false).await.map_err(node_error)?.status.epoch;
+                let epoch = node.status(false).await.map_err(node_error)?.replica.epoch;
                 Ok(Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch })
             }
             Server::Gateway(gateway) => Ok(gateway.base_header()),
@@ -173,7 +174,9 @@ impl Backend {
     /// Whether the node knows a leader, or the cluster answers the gateway.
     pub(super) async fn has_leader(&self) -> bool {
         match &self.server {
-            Server::Node(node) => node.status(false).await.is_ok_and(|status| status.status.leader.is_some()),
+            Server::Node(node) => {
+                node.status(false).await.is_ok_and(|status| status.replica.leader.is_some())
+            }
             Server::Gateway(gateway) => {
                 // A gateway that is busy says nothing about the cluster.
                 gateway.header().await.map_or_else(|error| error.code() == Code::ResourceExhausted, |_| true)
@@ -214,13 +217,13 @@ fn node_response(node: &Handle, answer: Result<Answer, NodeError>) -> ExecuteRes
 }
 
 fn header_at(node: &Handle, status: &NodeStatus) -> pb::ResponseHeader {
-    let header = Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch: status.status.epoch };
-    header.at(status.store.revision)
+    let header = Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch: status.replica.epoch };
+    header.at(status.revision)
 }
 
 fn status_of(node: &Handle, status: NodeStatus, on_disk: u64) -> pb::StatusResponse {
     let header = Some(header_at(node, &status));
-    let NodeStatus { status, store, .. } = status;
+    let NodeStatus { replica: status, store_bytes, .. } = status;
     pb::StatusResponse {
         header,
         version: VERSION.to_owned(),
@@ -230,12 +233,12 @@ fn status_of(node: &Handle, status: NodeStatus, on_disk: u64) -> pb::StatusRespo
         raft_term: status.epoch,
         raft_applied_index: status.applied,
         errors: status.why,
-        db_size_in_use: store.bytes as i64,
-        is_learner: store.configuration.get(node.id()).is_some_and(|member| !member.votes()),
+        db_size_in_use: store_bytes as i64,
+        is_learner: node.configuration().get(node.id()).is_some_and(|member| !member.votes()),
     }
 }
 
 fn members_of(node: &Handle, status: &NodeStatus) -> pb::MemberListResponse {
-    let members = membership::members(&status.store.configuration);
+    let members = membership::members(&node.configuration());
     pb::MemberListResponse { header: Some(header_at(node, status)), members }
 }

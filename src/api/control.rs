@@ -9,12 +9,9 @@ use tonic::{Request, Response, Status};
 use super::errors::node_error;
 use super::leadership::{TRANSFER_TIMEOUT, TransferError, transfer};
 use super::membership::change_members;
-use crate::consensus::{
-    Configuration, Conviction, Index, Member, MemberChange, NodeId, Pressure, Proofs, Shortage, Suspicion,
-    WantedMember,
-};
-use crate::node::{Handle, NodeStatus};
-use crate::telemetry::{Position, Recorded};
+use crate::consensus::{Index, MemberChange, NodeId, Proofs, WantedMember};
+use crate::node::Handle;
+use crate::telemetry::{ConfigurationReport, Position, Recorded};
 use crate::tls::{Caller, Subject};
 use crate::transport::{Direction, Effect, Rule};
 use crate::wal::DiskFault;
@@ -117,53 +114,8 @@ impl ControlService for Control {
         request: Request<pb::GetStatusRequest>,
     ) -> Result<Response<pb::GetStatusResponse>, Status> {
         admit_operator(&request)?;
-        let node = self.node.status(!request.into_inner().brief).await.map_err(node_error)?;
-        let counters = counters_to_pb(&node);
-        let digest = node.digest();
-        let status = node.status;
-        let peers = status.peers.into_iter().map(|peer| pb::PeerStatus {
-            id: peer.id,
-            matched: peer.matched,
-            active: peer.active,
-            state: peer.state.to_owned(),
-            why: peer.why.unwrap_or_default(),
-        });
-        let convicted = status.convicted.into_iter().map(conviction_to_pb).collect();
-        let suspicions = status.suspicions.into_iter().map(suspicion_to_pb).collect();
-        Ok(Response::new(pb::GetStatusResponse {
-            node_id: self.node.id().0,
-            cluster_id: self.node.cluster_id(),
-            cluster_name: self.node.cluster_name().to_owned(),
-            protocol: self.node.protocol().to_owned(),
-            incarnation: self.node.incarnation(),
-            role: status.role.name().to_owned(),
-            epoch: status.epoch,
-            leader: status.leader.unwrap_or(0),
-            last: status.last,
-            committed: status.committed,
-            applied: status.applied,
-            snapshot: status.snapshot,
-            digest: digest.map_or_else(String::new, |(digest, _)| digest.to_string()),
-            digest_at: digest.map_or(0, |(_, at)| at.0),
-            revision: node.store.revision as u64,
-            peers: peers.collect(),
-            why: status.why,
-            counters: Some(counters),
-            blocked: node.blocked.iter().map(|id| id.0).collect(),
-            store_bytes: node.store.bytes,
-            pid: std::process::id().into(),
-            laboratory: self.node.laboratory(),
-            details: status.details.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
-            malicious: node
-                .misbehaviour
-                .as_ref()
-                .map_or_else(String::new, |misbehaviour| misbehaviour.behaviour.clone()),
-            misbehaviour: node.misbehaviour.map(Into::into),
-            convicted,
-            suspicions,
-            disk_full: node.pressure == Pressure::Full(Shortage::Disk),
-            configuration: Some(configuration_to_pb(&node.store.configuration)),
-        }))
+        let status = self.node.status(!request.into_inner().brief).await.map_err(node_error)?;
+        Ok(Response::new((&status).into()))
     }
 
     async fn get_events(
@@ -259,7 +211,7 @@ impl ControlService for Control {
         };
         let configuration = change_members(&self.node, &change).await?;
         Ok(Response::new(pb::ChangeMembersResponse {
-            configuration: Some(configuration_to_pb(&configuration)),
+            configuration: Some(ConfigurationReport::from(&*configuration).into()),
         }))
     }
 
@@ -327,44 +279,5 @@ fn fault_of(fault: Option<Fault>) -> DiskFault {
         Some(Fault::Stall(true)) => DiskFault::Stall,
         Some(Fault::Fail(true)) => DiskFault::Fail,
         Some(Fault::Full(true)) => DiskFault::Full,
-    }
-}
-
-fn configuration_to_pb(configuration: &Configuration) -> pb::Configuration {
-    let member = |(id, member): (NodeId, &Member)| pb::Member {
-        id: id.0,
-        address: member.address.clone(),
-        standing: member.standing().name().to_owned(),
-    };
-    let members = configuration.members().map(member).collect();
-    pb::Configuration { index: configuration.index.0, joint: configuration.is_joint(), members }
-}
-
-fn conviction_to_pb(conviction: Conviction) -> pb::Conviction {
-    let Conviction { id, pieces, newest } = conviction;
-    pb::Conviction { id, pieces, newest }
-}
-
-fn suspicion_to_pb(suspicion: Suspicion) -> pb::Suspicion {
-    let Suspicion { id, what, why, times } = suspicion;
-    pb::Suspicion { id, what: what.to_owned(), why, times }
-}
-
-fn counters_to_pb(node: &NodeStatus) -> pb::Counters {
-    let (counters, links) = (&node.counters, &node.links);
-    pb::Counters {
-        fsyncs: counters.fsyncs,
-        wal_batches: counters.wal_batches,
-        wal_records: counters.wal_records,
-        wal_bytes: counters.wal_bytes,
-        messages_sent: links.messages_sent,
-        messages_received: links.messages_received,
-        bytes_sent: links.bytes_sent,
-        proposals: counters.proposals,
-        applied_commands: counters.applied_commands,
-        fsync_max_us: counters.fsync_max_us,
-        fsync_last_us: counters.fsync_last_us,
-        signatures: counters.signatures,
-        verifications: counters.verifications,
     }
 }

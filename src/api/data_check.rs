@@ -110,7 +110,7 @@ impl Checker {
         let (me, revision) = (self.node.id(), store.revision());
         self.is_wrong.store(has_alarm(&store, me), Ordering::Relaxed);
         drop(store);
-        if self.node.status(false).await?.status.role != Role::Leader {
+        if self.node.status(false).await?.replica.role != Role::Leader {
             self.due = None;
             return Ok(());
         }

@@ -78,7 +78,7 @@ impl Backend {
     async fn deadline_exceeded(&self, writes: bool) -> Status {
         match self.server() {
             Server::Node(node) => {
-                let leaderless = node.status(false).await.is_ok_and(|status| status.status.leader.is_none());
+                let leaderless = node.status(false).await.is_ok_and(|status| status.replica.leader.is_none());
                 super::errors::deadline_exceeded(leaderless, writes)
             }
             // There, the leader's identity would only be one replica's claim.

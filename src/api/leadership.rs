@@ -31,7 +31,7 @@ impl From<NodeError> for TransferError {
 /// Transfers leadership from `node` to another member, or to one of the node's choice. Returns the new leader.
 pub(super) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<u64, TransferError> {
     let me = node.id();
-    let status = node.status(false).await?.status;
+    let status = node.status(false).await?.replica;
     if status.role != Role::Leader {
         return Err(TransferError::NotLeader(status.leader));
     }
@@ -41,7 +41,7 @@ pub(super) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<u64, T
     node.transfer_leadership(to)?;
     let transferred = async {
         loop {
-            let status = node.status(false).await?.status;
+            let status = node.status(false).await?.replica;
             if let Some(leader) = status.leader.filter(|&leader| leader != me.0) {
                 return Ok(leader);
             }

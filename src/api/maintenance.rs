@@ -12,7 +12,7 @@ use super::kv::mismatch;
 use super::leadership::{TransferError, transfer};
 use super::membership;
 use super::snapshot;
-use crate::consensus::{Digest, NodeId, Pressure, Role, Shortage};
+use crate::consensus::{Digest, NodeId, Role};
 use crate::kv::{self, Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthOp, KvError, Op, Store};
 use crate::node::{Handle, NodeError};
 use crate::tls::Caller;
@@ -61,8 +61,7 @@ impl MaintenanceService {
     async fn full_disk(&self) -> Option<Alarm> {
         let Server::Node(node) = self.backend.server() else { return None };
         let status = node.status(false).await.ok()?;
-        (status.pressure == Pressure::Full(Shortage::Disk))
-            .then(|| Alarm { kind: AlarmKind::NoSpace, member: node.id() })
+        status.disk_full.then(|| Alarm { kind: AlarmKind::NoSpace, member: node.id() })
     }
 
     /// Refuses a caller who needs the role `root` and does not have it.
@@ -190,7 +189,7 @@ impl Maintenance for MaintenanceService {
         let (node, to) = (self.node()?, NodeId(request.into_inner().target_id));
         let is_member = node.members().iter().any(|member| member.id == to);
         // The order of the checks is that of etcd.
-        let leads = node.status(false).await.map_err(node_error)?.status.role == Role::Leader;
+        let leads = node.status(false).await.map_err(node_error)?.replica.role == Role::Leader;
         if leads && !is_member {
             return Err(Status::failed_precondition("etcdserver: bad leader transferee"));
         }

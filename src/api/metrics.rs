@@ -10,8 +10,8 @@ use axum::http::HeaderMap;
 use axum::http::header::ACCEPT;
 
 use crate::consensus::Role;
-use crate::node::{Handle, NodeStatus, Timings};
-use crate::telemetry::Histogram;
+use crate::node::{Handle, Timings};
+use crate::telemetry::{Histogram, NodeStatus};
 
 /// The formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +99,7 @@ impl Metrics {
 pub(super) fn of_node(format: Format, node: &Handle, status: &NodeStatus, bytes_on_disk: u64) -> String {
     let mut metrics = Metrics::new(format);
     add_etcd(&mut metrics, status, bytes_on_disk, node.pending());
-    add_own(&mut metrics, node, status);
+    add_own(&mut metrics, status);
     add_timings(&mut metrics, node.timings());
     add_process(&mut metrics);
     metrics.finish()
@@ -114,7 +114,7 @@ pub(super) fn of_gateway(format: Format, has_leader: bool) -> String {
 }
 
 fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, bytes_on_disk: u64, pending: usize) {
-    let (status, counters) = (&node.status, &node.counters);
+    let (status, counters) = (&node.replica, &node.counters);
     let leads = u8::from(status.role == Role::Leader);
     metrics.gauge(
         "etcd_server_has_leader",
@@ -136,7 +136,7 @@ fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, bytes_on_disk: u64, pendin
     metrics.gauge(
         "etcd_server_proposals_applied_total",
         "The index of the last executed slot.",
-        node.store.applied,
+        status.applied,
     );
     metrics.gauge("etcd_server_proposals_pending", "Requests of clients in progress.", pending);
     metrics.counter(
@@ -152,15 +152,15 @@ fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, bytes_on_disk: u64, pendin
     metrics.gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
         "The size of all keys and values, including old revisions.",
-        node.store.bytes,
+        node.store_bytes,
     );
 }
 
-fn add_own(metrics: &mut Metrics, handle: &Handle, node: &NodeStatus) {
-    let (status, links, counters) = (&node.status, &node.links, &node.counters);
+fn add_own(metrics: &mut Metrics, node: &NodeStatus) {
+    let (status, links, counters) = (&node.replica, &node.counters.links, &node.counters);
     let info = [(env!("CARGO_PKG_VERSION"), 1)];
     metrics.labelled(("consensusctl_build_info", "gauge"), "The version of the program.", "version", &info);
-    let protocol = [(handle.protocol(), 1)];
+    let protocol = [(&*node.protocol, 1)];
     metrics.labelled(
         ("consensusctl_protocol_info", "gauge"),
         "The protocol of the cluster.",
@@ -168,7 +168,7 @@ fn add_own(metrics: &mut Metrics, handle: &Handle, node: &NodeStatus) {
         &protocol,
     );
     metrics.gauge("consensusctl_epoch", "Raft's term, PBFT's view.", status.epoch);
-    metrics.gauge("consensusctl_revision", "The store's revision.", node.store.revision);
+    metrics.gauge("consensusctl_revision", "The store's revision.", node.revision);
     metrics.gauge(
         "consensusctl_snapshot_index",
         "The index of the newest durable snapshot.",

@@ -7,8 +7,9 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::client::{ControlClient, CounterReport, Error};
+use crate::client::{ControlClient, Error};
 use crate::cluster::Access;
+use crate::telemetry::Totals;
 
 /// How long a node may take to report its counters while it is under load.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,7 +22,7 @@ pub struct Meter {
 
 /// The counters of all nodes at one time, by address. Each comes with the incarnation of the node, since a restart
 /// resets them.
-pub(super) type Reading = BTreeMap<String, (u64, CounterReport)>;
+pub(super) type Reading = BTreeMap<String, (u64, Totals)>;
 
 /// What one command cost all nodes together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
@@ -84,13 +85,13 @@ pub(super) fn costs(before: &Reading, after: &Reading, commands: u64) -> Option<
     if commands == 0 || before.is_empty() || incarnations(before) != incarnations(after) {
         return None;
     }
-    let each = |counter: fn(&CounterReport) -> u64| {
+    let each = |counter: fn(&Totals) -> u64| {
         let sum = |reading: &Reading| reading.values().map(|(_, counters)| counter(counters)).sum::<u64>();
         sum(after).saturating_sub(sum(before)) as f64 / commands as f64
     };
     Some(Costs {
-        messages: each(|counters| counters.messages_sent),
-        message_bytes: each(|counters| counters.bytes_sent),
+        messages: each(|counters| counters.links.messages_sent),
+        message_bytes: each(|counters| counters.links.bytes_sent),
         signatures: each(|counters| counters.signatures),
         verifications: each(|counters| counters.verifications),
         fsyncs: each(|counters| counters.fsyncs),
@@ -103,7 +104,7 @@ mod tests {
     use super::*;
 
     fn reading(incarnation: u64, fsyncs: [u64; 2], signatures: u64) -> Reading {
-        let counters = |fsyncs| CounterReport { fsyncs, signatures, ..CounterReport::default() };
+        let counters = |fsyncs| Totals { fsyncs, signatures, ..Totals::default() };
         let [one, two] = fsyncs.map(counters);
         [("a:1".to_owned(), (1, one)), ("a:2".to_owned(), (incarnation, two))].into()
     }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::fault::{TargetArgs, targets};
 use super::{CliError, CliResult, Context, candidates, status};
 use crate::cluster::lie::per_mille;
-use crate::cluster::{Lie, NodeStatus, Target};
+use crate::cluster::{Lie, ObservedNode, Target};
 use crate::consensus::Proof;
 use crate::registry::{self, Entry, PROTOCOLS};
 
@@ -149,9 +149,9 @@ async fn apply(context: &mut Context<'_>, targets: Vec<Target>, lie: Option<Lie>
     for warning in &status.warnings {
         context.out.warn(warning);
     }
-    let nodes: Vec<&NodeStatus> = status.nodes.iter().filter(|node| ids.contains(&node.id)).collect();
+    let nodes: Vec<&ObservedNode> = status.nodes.iter().filter(|node| ids.contains(&node.id)).collect();
     if context.out.is_json() {
-        let object = |node: &&NodeStatus| {
+        let object = |node: &&ObservedNode| {
             serde_json::json!({
                 "id": node.id, "malicious": node.malicious, "misbehaviour": node.misbehaviour,
             })

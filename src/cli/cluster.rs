@@ -13,9 +13,10 @@ use super::recover::{self, RecoverArgs};
 use super::{CliError, CliResult, Context, Exit, interrupted, logging, member, new, parse, status, ui};
 use crate::cluster::{
     self, Boot, Cluster, ClusterDir, ClusterStatus, Info, LaunchOptions, Lock, MaliciousChoice,
-    MaliciousNodes, NodeState, NodeStatus, Target, UpOutcome, remove,
+    MaliciousNodes, NodeState, ObservedNode, Target, UpOutcome, remove,
 };
 use crate::config::ClusterConfig;
+use crate::consensus::Role;
 
 const UP_EXAMPLES: &str = "\
 Examples:
@@ -223,7 +224,7 @@ async fn up(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
 
 /// The error for a cluster that came up without some of its nodes.
 fn incomplete(status: &ClusterStatus, dir: &ClusterDir) -> Option<CliError> {
-    let failed: Vec<&NodeStatus> =
+    let failed: Vec<&ObservedNode> =
         status.nodes.iter().filter(|node| node.state == NodeState::Failed).collect();
     let ids: Vec<String> = failed.iter().map(|node| node.id.to_string()).collect();
     let [first, ..] = failed.as_slice() else { return None };
@@ -253,7 +254,7 @@ fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
             node.address.clone(),
             status::or_dash(node.pid.as_ref()),
             node.state.name().to_owned(),
-            status::or_dash(node.role.as_deref().map(|role| words.role(role)).as_ref()),
+            status::or_dash(node.role().map(Role::name).map(|role| words.role(role)).as_ref()),
             status::or_dash(node.log.as_ref().map(|log| log.display()).as_ref()),
         ]
     });

@@ -8,10 +8,10 @@ use indicatif::ProgressBar;
 
 use super::select::SelectArgs;
 use super::{CliError, CliResult, Context, interrupted, parse};
-use crate::client::{ConfigurationReport, MemberReport};
 use crate::cluster::{AnyCluster, ChangeProgress, WantedMembers};
 use crate::consensus::Index;
 use crate::registry::Entry;
+use crate::telemetry::{ConfigurationReport, MemberReport};
 use crate::text::counted;
 
 const EXAMPLES: &str = "\

@@ -6,7 +6,7 @@ use clap::Args;
 
 use super::select::SelectArgs;
 use super::{CliResult, Context, Output, Page, Span, Tone, interrupted, parse};
-use crate::cluster::{ClusterStatus, Condition, NodeState, NodeStatus};
+use crate::cluster::{ClusterStatus, Condition, NodeState, ObservedNode};
 
 /// Arguments of `status`.
 #[derive(Debug, Args)]
@@ -152,7 +152,7 @@ fn render(status: &ClusterStatus, widths: &Widths) -> Page {
 }
 
 /// The reasons why a node is unhealthy, except for its conviction, which has its own line below.
-fn other_reasons<'a>(status: &ClusterStatus, node: &'a NodeStatus) -> &'a [String] {
+fn other_reasons<'a>(status: &ClusterStatus, node: &'a ObservedNode) -> &'a [String] {
     let convicted = status.convicted.iter().any(|one| one.id == node.id);
     &node.why[usize::from(convicted)..]
 }
@@ -180,12 +180,12 @@ struct Column {
     title: &'static str,
     /// Columns with higher ranks are dropped first when there is little room.
     rank: u8,
-    cell: Box<dyn Fn(&NodeStatus) -> Span>,
+    cell: Box<dyn Fn(&ObservedNode) -> Span>,
 }
 
 /// The columns for this cluster, from left to right. Some appear only if a node has a value for them.
 fn columns(status: &ClusterStatus) -> Vec<Column> {
-    fn column(title: &'static str, rank: u8, cell: impl Fn(&NodeStatus) -> String + 'static) -> Column {
+    fn column(title: &'static str, rank: u8, cell: impl Fn(&ObservedNode) -> String + 'static) -> Column {
         Column { title, rank, cell: Box::new(move |node| Span::plain(&cell(node))) }
     }
     let (words, show_epoch) = (status.entry().words, status.entry().show_epoch);
@@ -194,19 +194,21 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
         column("address", 5, |node| node.address.clone()),
         column("pid", 12, |node| or_dash(node.pid.as_ref())),
         Column { title: "state", rank: 1, cell: Box::new(|node| Span::new(state(node), tone(node))) },
-        column("role", 2, move |node| or_dash(node.role.as_deref().map(|role| words.role(role)).as_ref())),
-        column(words.epoch, 3, move |node| or_dash(node.epoch.map(show_epoch).as_ref())),
-        column(words.leader, 8, |node| or_dash(node.leader.as_ref())),
-        column("last", 11, |node| or_dash(node.last.as_ref())),
-        column("committed", 10, |node| or_dash(node.committed.as_ref())),
-        column("applied", 4, |node| or_dash(node.applied.as_ref())),
+        column("role", 2, move |node| or_dash(node.role().map(|role| words.role(role.name())).as_ref())),
+        column(words.epoch, 3, move |node| or_dash(node.epoch().map(show_epoch).as_ref())),
+        column(words.leader, 8, |node| or_dash(node.leader().as_ref())),
+        column("last", 11, |node| or_dash(node.last().as_ref())),
+        column("committed", 10, |node| or_dash(node.committed().as_ref())),
+        column("applied", 4, |node| or_dash(node.applied().as_ref())),
         column("behind", 9, |node| or_dash(node.behind.as_ref())),
         column("digest", 7, |node| {
-            or_dash(node.digest.as_ref().map(|digest| digest.chars().take(8).collect::<String>()).as_ref())
+            or_dash(node.digest().map(|digest| digest.chars().take(8).collect::<String>()).as_ref())
         }),
     ];
     for &(name, title) in words.details {
-        columns.push(column(title, 13, move |node| or_dash(node.details.get(name))));
+        columns.push(column(title, 13, move |node| {
+            or_dash(node.replica().and_then(|replica| replica.details.get(name)))
+        }));
     }
     if status.nodes.iter().any(|node| node.standing.as_ref().is_some_and(|standing| standing != "voter")) {
         columns.push(column("member", 5, |node| or_dash(node.standing.as_ref())));
@@ -243,14 +245,14 @@ fn fitting(columns: Vec<Column>, status: &ClusterStatus, room: Option<usize>) ->
     columns.into_iter().filter(|column| column.rank < ranks.max(2)).collect()
 }
 
-fn state(node: &NodeStatus) -> &'static str {
+fn state(node: &ObservedNode) -> &'static str {
     match node.state {
         NodeState::Running | NodeState::Unknown if !node.reachable => "silent",
         state => state.name(),
     }
 }
 
-fn tone(node: &NodeStatus) -> Tone {
+fn tone(node: &ObservedNode) -> Tone {
     match node.state {
         NodeState::Running | NodeState::Unknown if !node.reachable => Tone::Bad,
         NodeState::Running if node.why.is_empty() => Tone::Good,
@@ -261,7 +263,7 @@ fn tone(node: &NodeStatus) -> Tone {
 }
 
 /// Whether a node lies, and how.
-pub(super) fn honesty(node: &NodeStatus) -> String {
+pub(super) fn honesty(node: &ObservedNode) -> String {
     match &node.misbehaviour {
         Some(misbehaviour) => format!("node {} lies: {misbehaviour}", node.id),
         None => format!("node {} is honest", node.id),

@@ -58,10 +58,7 @@ mod tests;
 mod voters;
 mod watch;
 
-pub use control::{
-    ConfigurationReport, ControlClient, ConvictionReport, CounterReport, MemberReport, NodeReport,
-    PeerReport, Ping, SuspicionReport,
-};
+pub use control::{ControlClient, Ping};
 pub use download::{Download, Sources};
 pub use error::Error;
 pub use login::hash_password;

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use super::status::until;
 use super::{Access, Cluster, ClusterStatus, Condition, Error, Result, Roster, StatusCollector};
-use crate::client::{ControlClient, Error as ClientError, NodeReport};
+use crate::client::{ControlClient, Error as ClientError};
 use crate::config::ClusterConfig;
+use crate::telemetry::NodeStatus;
 
 /// How long a node may take to list the members of its cluster.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -118,7 +119,7 @@ impl AnyCluster {
 
 type Members = Vec<(u64, String)>;
 
-async fn identify(client: &ControlClient) -> std::result::Result<(NodeReport, Members), String> {
+async fn identify(client: &ControlClient) -> std::result::Result<(NodeStatus, Members), String> {
     let explain = |error: ClientError| match error {
         // Something else listens there, such as an etcd.
         ClientError::Refused { message, endpoint, .. } => format!("{endpoint}: {message}"),

@@ -9,9 +9,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::faults::node_list;
-use super::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, NodeStatus, Result};
-use crate::client::{ConfigurationReport, Error as ClientError, MemberReport};
+use super::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Result};
+use crate::client::Error as ClientError;
 use crate::consensus::{Index, MemberChange, NodeId, Standing, WantedMember};
+use crate::telemetry::{ConfigurationReport, MemberReport};
 use crate::text::counted;
 use crate::wire::Reason;
 
@@ -270,7 +271,7 @@ impl Cluster {
 type Lags = BTreeMap<u64, (u64, Instant)>;
 
 /// How far a node has to catch up, and how long that will take if it goes on as before.
-fn catches_up(node: &NodeStatus, lags: &mut Lags) -> Option<String> {
+fn catches_up(node: &ObservedNode, lags: &mut Lags) -> Option<String> {
     let behind = node.behind.filter(|behind| *behind > 0)?;
     let (first, since) = *lags.entry(node.id).or_insert((behind, Instant::now()));
     let done = first.saturating_sub(behind);
@@ -286,7 +287,7 @@ fn catches_up(node: &NodeStatus, lags: &mut Lags) -> Option<String> {
 fn waits_for(status: &ClusterStatus, lags: &mut Lags) -> String {
     let waits =
         status.nodes.iter().filter(|node| !node.votes() && node.standing.as_deref() != Some("learner"));
-    let each = |node: &NodeStatus| {
+    let each = |node: &ObservedNode| {
         let what = match node.why.first() {
             Some(why) => format!("node {} {why}", node.id),
             None => format!("node {} is {}", node.id, node.standing.as_deref().unwrap_or_default()),

@@ -14,8 +14,8 @@ use super::files::{remove_if_there, replace};
 use super::operations::{POLL, Progress};
 use super::ports::{check_free, next_free};
 use super::{Error, KillSignal, Result, Supervisor, keys};
-use crate::client::ConfigurationReport;
 use crate::config::{ClusterConfig, Draft, MAX_NODES, MemberConfig};
+use crate::telemetry::ConfigurationReport;
 use crate::wal::{RealDisk, clean, in_use};
 
 /// How long to wait until the others have elected a leader.

@@ -103,7 +103,7 @@ pub use ports::{FreePorts, check_free, free_ports, holder, is_loopback, listen};
 pub use process::{ProcessId, this_program};
 pub use restore::{read_backup, salvage};
 pub use roster::Roster;
-pub use status::{ClusterStatus, Condition, ConvictedNode, NodeStatus, StatusCollector, SuspectedNode};
+pub use status::{ClusterStatus, Condition, ConvictedNode, ObservedNode, StatusCollector, SuspectedNode};
 pub use supervisor::{ServePage, Supervisor, SupervisorSetup};
 pub use target::{Target, resolve};
 pub use temporary::{TemporaryCluster, wait_for_interrupt};

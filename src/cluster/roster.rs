@@ -1,8 +1,8 @@
 //! The nodes of a cluster, and what is known about them without asking them.
 
 use super::{DiskFault, Info, LinkFault, NodeInfo, NodeState, Partition};
-use crate::client::NodeReport;
 use crate::config::ClusterConfig;
+use crate::telemetry::NodeStatus;
 
 /// The nodes of a cluster, and what is known about them before they are asked. A supervisor knows a lot about its
 /// nodes; of nodes that were started without one, only the addresses are known.
@@ -66,8 +66,8 @@ impl Roster {
     pub(super) fn recognize(
         &self,
         id: u64,
-        answer: Result<NodeReport, String>,
-    ) -> Result<NodeReport, String> {
+        answer: Result<NodeStatus, String>,
+    ) -> Result<NodeStatus, String> {
         let report = answer?;
         match self.cluster_id {
             Some(cluster) if report.cluster_id != cluster => Err(format!(

@@ -16,10 +16,11 @@ use tokio::time::Instant;
 
 use super::change::{ChangeProgress, WantedMembers};
 use super::faults::node_list;
-use super::{Cluster, ClusterStatus, Connector, Error, Result, keys};
-use crate::client::{ConfigurationReport, Error as ClientError, MemberReport, Options};
+use super::{Cluster, ClusterStatus, Connector, Error, ObservedNode, Result, keys};
+use crate::client::{Error as ClientError, Options};
 use crate::config::{ClusterConfig, key_file};
 use crate::consensus::{Change, Index, NodeId, Seat, Standing};
+use crate::telemetry::{ConfigurationReport, MemberReport};
 
 /// How often to look how far a change is.
 const POLL: Duration = Duration::from_millis(50);
@@ -159,9 +160,11 @@ fn votes(member: &MemberReport) -> bool {
 
 /// Whether a node has all data, as far as it matters for its vote.
 fn has_everything(status: &ClusterStatus, id: u64) -> bool {
-    let most = status.nodes.iter().filter_map(|node| node.applied).max().unwrap_or_default();
+    let most = status.nodes.iter().filter_map(ObservedNode::applied).max().unwrap_or_default();
     status.node(id).is_some_and(|node| {
-        node.reachable && node.why.is_empty() && node.applied.is_some_and(|applied| applied + BEHIND >= most)
+        node.reachable
+            && node.why.is_empty()
+            && node.applied().is_some_and(|applied| applied + BEHIND >= most)
     })
 }
 

@@ -126,17 +126,17 @@ impl Supervisor {
                     self.all_started(&failed, failed.len())?;
                 }
                 if let Some(leader) = status.leader.and_then(|id| status.node(id)) {
-                    let (id, epoch) = (leader.id, leader.epoch);
+                    let (id, epoch) = (leader.id, leader.epoch());
                     let held = seen
                         .filter(|seen| (seen.0, seen.1) == (id, epoch))
-                        .map_or(leader.last, |seen| seen.2);
+                        .map_or(leader.last(), |seen| seen.2);
                     seen = Some((id, epoch, held));
                     // Entries that a lying leader claims to hold may never be committed.
-                    let committed = !leader.is_honest() || leader.committed >= held;
+                    let committed = !leader.is_honest() || leader.committed() >= held;
                     let mut honest = status.nodes.iter().filter(|node| {
                         ids.contains(&node.id) && !failed.contains_key(&node.id) && node.is_honest()
                     });
-                    if committed && honest.all(|node| node.leader == Some(id)) {
+                    if committed && honest.all(|node| node.leader() == Some(id)) {
                         return Ok(status);
                     }
                 }

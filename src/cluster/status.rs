@@ -27,13 +27,14 @@ use self::types::NOT_A_MEMBER;
 use super::malicious::outside_fault_model;
 use super::wire::entry_of;
 use super::{Access, DiskFault, NodeInfo, NodeState, Partition, Roster};
-use crate::client::{ControlClient, Error as ClientError, NodeReport};
+use crate::client::{ControlClient, Error as ClientError};
 use crate::registry::Entry;
+use crate::telemetry::NodeStatus;
 use crate::text::counted;
 
 pub use condition::Condition;
 pub(super) use condition::until;
-pub use types::{ClusterStatus, ConvictedNode, NodeStatus, SuspectedNode};
+pub use types::{ClusterStatus, ConvictedNode, ObservedNode, SuspectedNode};
 
 /// How long a healthy node may take to catch up with the leader: about two heartbeats.
 const HEALTHY_LAG: Duration = Duration::from_millis(100);
@@ -108,7 +109,7 @@ impl StatusCollector {
 }
 
 /// A node's report, or why there is none.
-type Answer = Result<NodeReport, String>;
+type Answer = Result<NodeStatus, String>;
 
 /// The answers of the nodes that were asked.
 type Answers = BTreeMap<u64, Answer>;
@@ -118,28 +119,30 @@ type Answers = BTreeMap<u64, Answer>;
 fn committed(info: &Roster, answers: &Answers) -> u64 {
     let lies = |id: u64| info.nodes.iter().any(|node| node.id == id && node.malicious.is_some());
     let reports = || answers.values().filter_map(|answer| answer.as_ref().ok());
-    let leaders = reports().filter(|report| report.leader == Some(report.id));
-    match leaders.max_by_key(|report| report.epoch) {
+    let leaders = reports().filter(|report| report.replica.leader == Some(report.id));
+    match leaders.max_by_key(|report| report.replica.epoch) {
         None => 0,
-        Some(leader) if !lies(leader.id) => leader.committed,
-        Some(_) => {
-            reports().filter(|report| !lies(report.id)).map(|report| report.committed).max().unwrap_or(0)
-        }
+        Some(leader) if !lies(leader.id) => leader.replica.committed,
+        Some(_) => reports()
+            .filter(|report| !lies(report.id))
+            .map(|report| report.replica.committed)
+            .max()
+            .unwrap_or(0),
     }
 }
 
 /// The honest nodes that have not executed up to `goal`.
 fn lagging(info: &Roster, answers: &Answers, goal: u64) -> Vec<u64> {
     let honest = info.nodes.iter().filter(|node| node.malicious.is_none());
-    let lags = |id: &u64| matches!(answers.get(id), Some(Ok(report)) if report.applied < goal);
+    let lags = |id: &u64| matches!(answers.get(id), Some(Ok(report)) if report.replica.applied < goal);
     honest.map(|node| node.id).filter(lags).collect()
 }
 
 /// Combines what is known into a status. A node that has not applied everything up to `goal` is behind.
 fn assess(entry: &Entry, info: &Roster, answers: &Answers, goal: u64) -> ClusterStatus {
     let node = |node: &NodeInfo| of_node(node.clone(), answers.get(&node.id).cloned(), &info.partition);
-    let mut nodes: Vec<NodeStatus> = info.nodes.iter().map(node).collect();
-    let highest = nodes.iter().filter(|node| node.is_honest()).filter_map(|node| node.applied).max();
+    let mut nodes: Vec<ObservedNode> = info.nodes.iter().map(node).collect();
+    let highest = nodes.iter().filter(|node| node.is_honest()).filter_map(ObservedNode::applied).max();
     let reports = answers.values().filter_map(|answer| answer.as_ref().ok());
     let newest = reports.map(|report| &report.configuration).max_by_key(|configuration| configuration.index);
     if let Some(members) = newest.filter(|configuration| !configuration.members.is_empty()) {
@@ -149,8 +152,8 @@ fn assess(entry: &Entry, info: &Roster, answers: &Answers, goal: u64) -> Cluster
         }
     }
     for node in &mut nodes {
-        node.behind = node.applied.and_then(|applied| Some(highest?.saturating_sub(applied)));
-        if node.is_member() && node.applied.is_some_and(|applied| applied < goal) {
+        node.behind = node.applied().and_then(|applied| Some(highest?.saturating_sub(applied)));
+        if node.is_member() && node.applied().is_some_and(|applied| applied < goal) {
             let behind = counted(node.behind.unwrap_or_default(), "index", "indices");
             node.why.push(format!("{behind} behind"));
         }
@@ -197,35 +200,21 @@ fn name_convicted(status: &mut ClusterStatus) {
     }
 }
 
-fn of_node(node: NodeInfo, answer: Option<Answer>, partition: &Partition) -> NodeStatus {
+fn of_node(node: NodeInfo, answer: Option<Answer>, partition: &Partition) -> ObservedNode {
     let mut why: Vec<String> = node.why.into_iter().collect();
-    let mut status = NodeStatus {
+    let mut status = ObservedNode {
         id: node.id,
         address: node.address,
         standing: None,
         pid: node.pid,
         state: node.state,
         reachable: false,
-        role: None,
-        epoch: None,
-        leader: None,
-        last: None,
-        committed: None,
-        applied: None,
-        snapshot: None,
-        revision: None,
-        counters: None,
-        peers: Vec::new(),
-        digest: None,
-        digest_at: None,
+        report: None,
         behind: None,
         cut_off_from: partition.blocked(node.id).into_iter().collect(),
-        details: BTreeMap::new(),
         malicious: node.malicious,
         misbehaviour: node.misbehaviour,
         why: Vec::new(),
-        convicted: Vec::new(),
-        suspicions: Vec::new(),
         log: node.log,
     };
     if node.state == NodeState::Paused {
@@ -237,27 +226,14 @@ fn of_node(node: NodeInfo, answer: Option<Answer>, partition: &Partition) -> Nod
         Some(Ok(report)) => {
             status.reachable = true;
             status.state = NodeState::Running;
-            status.cut_off_from.extend(report.blocked);
+            status.cut_off_from.extend(&report.blocked);
             status.cut_off_from.sort_unstable();
             status.cut_off_from.dedup();
-            status.role = Some(report.role);
-            status.epoch = Some(report.epoch);
-            status.leader = report.leader;
-            status.last = Some(report.last);
-            status.committed = Some(report.committed);
-            status.applied = Some(report.applied);
-            status.snapshot = Some(report.snapshot);
-            status.revision = Some(report.revision);
-            status.counters = Some(report.counters);
-            status.peers = report.peers;
-            status.digest_at = report.digest.is_some().then_some(report.digest_at);
-            status.digest = report.digest;
-            status.details = report.details;
-            status.malicious = status.malicious.or(report.malicious);
-            status.misbehaviour = status.misbehaviour.or(report.misbehaviour);
-            why.extend(report.why);
-            status.convicted = report.convicted;
-            status.suspicions = report.suspicions;
+            status.misbehaviour = status.misbehaviour.or_else(|| report.misbehaviour.clone());
+            status.malicious =
+                status.malicious.or_else(|| Some(report.misbehaviour.as_ref()?.behaviour.clone()));
+            why.extend_from_slice(&report.replica.why);
+            status.report = Some(report);
         }
     }
     match node.disk {

@@ -1,11 +1,14 @@
 //! How a replica describes its state and its events, for `status`, logs and traces.
 
-use serde::Serialize;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
 
 use super::types::{Epoch, Index, NodeId};
 
 /// How a replica sees itself and the cluster, in neutral terms.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// Its role.
     pub role: Role,
@@ -22,7 +25,7 @@ pub struct Status {
     /// The index of its newest durable snapshot.
     pub snapshot: u64,
     /// Values that only this protocol has, by name, such as `low_water_mark`.
-    pub details: Vec<(&'static str, u64)>,
+    pub details: BTreeMap<Cow<'static, str>, u64>,
     /// How the leader sees its peers; empty on other replicas.
     pub peers: Vec<PeerStatus>,
     /// The reasons why it is not healthy; empty if it is.
@@ -35,7 +38,7 @@ pub struct Status {
 }
 
 /// Proof that another replica lied: messages with its signature that contradict each other.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conviction {
     /// The replica that lied.
     pub id: u64,
@@ -46,12 +49,12 @@ pub struct Conviction {
 }
 
 /// A suspicion that another replica is faulty. It proves nothing: slow networks and disks can look the same.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Suspicion {
     /// The suspected replica.
     pub id: u64,
     /// The kind of suspicion, such as `silent`.
-    pub what: &'static str,
+    pub what: Cow<'static, str>,
     /// What was observed, and since when.
     pub why: String,
     /// How many times it was observed.
@@ -64,12 +67,13 @@ impl Suspicion {
 }
 
 /// The role of a replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// It orders the commands.
     Leader,
     /// It follows a leader, or waits for one.
+    #[default]
     Follower,
     /// It asks whether it could win an election, without disturbing the others.
     PreCandidate,
@@ -90,7 +94,7 @@ impl Role {
 }
 
 /// How a leader sees a peer.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
     /// The peer.
     pub id: u64,
@@ -99,7 +103,7 @@ pub struct PeerStatus {
     /// Whether it sent anything within the last election timeout.
     pub active: bool,
     /// What the leader is doing for it, such as `replicating`, `probing` or `sending snapshot`.
-    pub state: &'static str,
+    pub state: Cow<'static, str>,
     /// Why it is not healthy, as the leader sees it: a sentence without its subject, the peer.
     pub why: Option<String>,
 }

@@ -10,14 +10,14 @@ use tokio::time::Instant;
 use super::batches::answer_all;
 use super::clock::Clock;
 use super::counters::Counters;
-use super::messages::{Call, CoreStatus, Request, ToArchive, ToLog, ToStore};
+use super::messages::{Call, Request, ToArchive, ToLog, ToStore};
 use super::reply::Reply;
 use crate::consensus::{
-    Answers, Committed, Configuration, Epoch, Index, Message as _, Misbehaviour, NodeId, Protocol, RequestId,
-    Role, TraceEvent,
+    Answers, Committed, Configuration, Epoch, Index, Message as _, Misbehaviour, NodeId, Pressure, Protocol,
+    RequestId, Role, Shortage, TraceEvent,
 };
 use crate::engine::{Effects, Event, ExecutorWork, Sequencer, Ticket};
-use crate::telemetry::{self, EventKind, Happening, MessageId, MessageRecord, Recorder};
+use crate::telemetry::{self, EventKind, Happening, MessageId, MessageRecord, NodeStatus, Recorder};
 use crate::transport::{Gate, Inbox, InboxSender, Links, Received, Wire};
 
 /// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
@@ -154,11 +154,12 @@ impl<P: Wire> Core<P> {
                     status.why.extend(self.links.refusals());
                     status.why.extend(self.links.duplicates());
                     // The caller may have stopped waiting.
-                    let _ = reply.send(CoreStatus {
-                        status,
-                        pressure: self.sequencer.pressure(),
-                        links: self.links.counters(),
+                    let _ = reply.send(NodeStatus {
+                        replica: status,
+                        disk_full: self.sequencer.pressure() == Pressure::Full(Shortage::Disk),
+                        counters: self.counters.totals(self.links.counters()),
                         misbehaviour: self.misbehaviour.clone(),
+                        ..NodeStatus::default()
                     });
                 }
                 Request::Evidence(reply) => {

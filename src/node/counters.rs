@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::consensus::{Keys, Time};
-use crate::telemetry::Histogram;
+use crate::telemetry::{Histogram, LinkCounters, Totals};
 use crate::wal;
 
 /// Shared by the node's tasks and threads. Each counter is written by only one of them, and nothing depends on their
@@ -45,35 +45,6 @@ pub struct Timings {
     pub apply: Histogram,
     /// Requests of this node's clients, until they are answered.
     pub request: Histogram,
-}
-
-/// What a node has done since it started.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CountersSnapshot {
-    /// Syncs of the log.
-    pub fsyncs: u64,
-    /// Batches written to the log.
-    pub wal_batches: u64,
-    /// Records in them.
-    pub wal_records: u64,
-    /// Bytes in them.
-    pub wal_bytes: u64,
-    /// Commands that this node's clients asked to execute.
-    pub proposals: u64,
-    /// Commands that the store executed.
-    pub applied_commands: u64,
-    /// Requests of this node's clients that were rejected.
-    pub rejected: u64,
-    /// How many times it has seen a new leader.
-    pub leader_changes: u64,
-    /// The longest sync, in microseconds.
-    pub fsync_max_us: u64,
-    /// The last sync, in microseconds.
-    pub fsync_last_us: u64,
-    /// Signatures made.
-    pub signatures: u64,
-    /// Signatures verified, without those whose result was cached.
-    pub verifications: u64,
 }
 
 impl Counters {
@@ -125,10 +96,14 @@ impl Counters {
         })
     }
 
-    pub(super) fn snapshot(&self) -> CountersSnapshot {
+    pub(super) fn totals(&self, links: LinkCounters) -> Totals {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let uses = self.keys.uses();
-        CountersSnapshot {
+        let (answered, answered_us) = self.timings.request.total();
+        Totals {
+            links,
+            answered,
+            answered_us,
             fsyncs: get(&self.fsyncs),
             wal_batches: get(&self.wal_batches),
             wal_records: get(&self.wal_records),

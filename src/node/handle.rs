@@ -11,17 +11,17 @@ use super::batches::Batcher;
 use super::changes::{Follower, Publisher};
 use super::clock::{Clock, wall_time};
 use super::config::Member;
-use super::counters::{Counters, CountersSnapshot, Timings};
-use super::messages::{Call, CoreStatus, RemainingTime, Request, ToStore};
+use super::counters::{Counters, Timings};
+use super::messages::{Call, RemainingTime, Request, ToStore};
 use super::reply::{Answer, NodeError, Reply, ReplyReceiver};
 use crate::consensus::{
-    self, Answers, Configuration, Digest, Index, Misbehaviour, NodeId, Pressure, Proofs, Proposal, ReadId,
-    RejectReason, Rejection, RequestId, Status, Time,
+    self, Answers, Configuration, Index, Misbehaviour, NodeId, Proofs, Proposal, ReadId, RejectReason,
+    Rejection, RequestId, Time,
 };
 use crate::engine::{ExecutorWork, StoreStatus};
 use crate::kv::{self, KvError};
-use crate::telemetry::{EventKind, Happening, Position, Recorded, Recorder};
-use crate::transport::{LinkCounters, LinkFaults, Rule};
+use crate::telemetry::{EventKind, Happening, NodeStatus, Position, Recorded, Recorder};
+use crate::transport::{LinkFaults, Rule};
 use crate::wal::{DiskFault, DiskFaults, bytes_on_disk};
 
 /// How many requests a node may have in progress. Further ones are refused immediately instead of queued.
@@ -80,32 +80,6 @@ pub(super) struct Parts {
     pub(super) recorder: Recorder,
     pub(super) links: LinkFaults,
     pub(super) disk: DiskFaults,
-}
-
-/// The status of a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeStatus {
-    /// How the replica sees itself and the cluster.
-    pub status: Status,
-    /// The status of its store.
-    pub store: StoreStatus,
-    /// The state of its disk.
-    pub pressure: Pressure,
-    /// What it has done since it started.
-    pub counters: CountersSnapshot,
-    /// The traffic on its links since it started.
-    pub links: LinkCounters,
-    /// The peers that a partition cuts it off from.
-    pub blocked: Vec<NodeId>,
-    /// The replica's current misbehaviour, if any.
-    pub misbehaviour: Option<Misbehaviour>,
-}
-
-impl NodeStatus {
-    /// The store's digest, and the index of the state that it describes.
-    pub fn digest(&self) -> Option<(Digest, Index)> {
-        self.store.digest.map(|digest| (digest, self.store.applied))
-    }
 }
 
 impl Handle {
@@ -256,25 +230,32 @@ impl Handle {
     pub async fn status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
         let (reply, status) = oneshot::channel();
         self.ask(Request::Status(reply))?;
-        let CoreStatus { mut status, pressure, links, misbehaviour } =
-            status.await.map_err(|_| NodeError::Stopped)?;
+        let mut status = status.await.map_err(|_| NodeError::Stopped)?;
         let store = self.store_status(digest).await?;
-        status.applied = store.applied.0;
-        let blocked = self.shared.parts.links.blocked();
+        let Shared { about, parts, .. } = &*self.shared;
+        status.replica.applied = store.applied.0;
+        let (why, blocked) = (&mut status.replica.why, parts.links.blocked());
         if !blocked.is_empty() {
-            status.why.insert(0, format!("partitioned from {}", in_words(&blocked)));
+            why.insert(0, format!("partitioned from {}", in_words(&blocked)));
         }
-        status.why.extend(self.shared.parts.counters.slow_sync(self.shared.parts.clock.now()));
-        status.why.extend(self.shared.parts.counters.missing_space());
-        status.why.extend(store.refusal.map(alarm_text));
+        why.extend(parts.counters.slow_sync(parts.clock.now()));
+        why.extend(parts.counters.missing_space());
+        why.extend(store.refusal.map(alarm_text));
         Ok(NodeStatus {
-            status,
-            store,
-            pressure,
-            counters: self.shared.parts.counters.snapshot(),
-            links,
-            blocked,
-            misbehaviour,
+            id: about.id.0,
+            cluster_id: about.cluster_id,
+            cluster_name: about.cluster_name.clone(),
+            protocol: about.protocol.to_owned(),
+            incarnation: about.incarnation,
+            pid: std::process::id(),
+            laboratory: about.laboratory,
+            digest: store.digest.map(|digest| digest.to_string()),
+            digest_at: store.digest.map(|_| store.applied.0),
+            revision: store.revision,
+            store_bytes: store.bytes,
+            configuration: (&*store.configuration).into(),
+            blocked: blocked.iter().map(|id| id.0).collect(),
+            ..status
         })
     }
 

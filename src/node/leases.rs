@@ -87,7 +87,7 @@ impl Keeper {
         if self.node.answers() == Answers::ByVote {
             return Ok(true);
         }
-        let status = self.node.status(false).await?.status;
+        let status = self.node.status(false).await?.replica;
         if status.epoch != self.epoch {
             self.epoch = status.epoch;
             self.expiry.restart();

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::reply::Reply;
-use crate::consensus::{Misbehaviour, NodeId, Pressure, Proofs, Proposal, ReadId, Status};
+use crate::consensus::{Misbehaviour, NodeId, Proofs, Proposal, ReadId};
 use crate::engine::{ArchiveWork, ExecutorWork, LogWork, PastChanges, Query, StoreStatus, Ticket};
 use crate::kv::{self, Changes, Compacted, KeyRange, Renewal};
-use crate::transport::LinkCounters;
+use crate::telemetry::NodeStatus;
 use crate::wal::{Preparation, Prepared};
 
 /// A request of a client that needs the protocol.
@@ -22,19 +22,11 @@ pub(super) enum Call {
 #[derive(Debug)]
 pub(super) enum Request {
     Calls(Vec<Call>),
-    Status(oneshot::Sender<CoreStatus>),
+    /// Asks for the part of the status that the core knows.
+    Status(oneshot::Sender<NodeStatus>),
     Evidence(oneshot::Sender<Proofs>),
     TransferLeadership(Option<NodeId>),
     Misbehave(Option<Misbehaviour>, oneshot::Sender<Result<(), String>>),
-}
-
-/// The status of the core.
-#[derive(Debug)]
-pub(super) struct CoreStatus {
-    pub(super) status: Status,
-    pub(super) pressure: Pressure,
-    pub(super) links: LinkCounters,
-    pub(super) misbehaviour: Option<Misbehaviour>,
 }
 
 impl Request {

@@ -59,10 +59,10 @@ async fn where_clients_count_votes_the_protocol_answers_and_reads_are_ordered() 
     let Ok(Response::Range(range)) = handle.read(get()).await.unwrap().reply else { panic!("no range") };
     assert_eq!(&range.kvs[0].value[..], b"v");
     let status = handle.status(false).await.unwrap();
-    assert_eq!((status.store.applied.0, status.misbehaviour), (2, None), "the read took a slot");
+    assert_eq!((status.replica.applied, status.misbehaviour), (2, None), "the read took a slot");
     let serializable = handle.read_serializable(get()).await.unwrap().reply;
     assert_eq!(serializable, Ok(Response::Range(range)));
-    assert_eq!(handle.status(false).await.unwrap().store.applied.0, 2, "the serializable read took none");
+    assert_eq!(handle.status(false).await.unwrap().replica.applied, 2, "the serializable read took none");
     node.stop().await;
 }
 

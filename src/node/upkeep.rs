@@ -71,7 +71,7 @@ impl Upkeep {
 
     async fn check(&mut self) -> Result<(), NodeError> {
         let (found, status) = (self.look().await?, self.node.status(false).await?);
-        let leads = status.status.leader == Some(self.node.id().0);
+        let leads = status.replica.leader == Some(self.node.id().0);
         // A replica that lies might not do it.
         if !leads && self.node.answers() == Answers::ByNode {
             return Ok(());

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use crate::cluster::{ClusterDir, ClusterStatus};
+use crate::consensus::Role;
 
 /// How many lines of each log are shown.
 const TAIL_LINES: usize = 12;
@@ -72,11 +73,11 @@ impl fmt::Display for Diagnostics {
                     "  node {}: {}, {}, epoch {}, last {}, committed {}, applied {}",
                     node.id,
                     node.state.name(),
-                    node.role.as_deref().unwrap_or("no answer"),
-                    figure(node.epoch),
-                    figure(node.last),
-                    figure(node.committed),
-                    figure(node.applied),
+                    node.role().map_or("no answer", Role::name),
+                    figure(node.epoch()),
+                    figure(node.last()),
+                    figure(node.committed()),
+                    figure(node.applied()),
                 )?;
             }
         }

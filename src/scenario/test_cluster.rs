@@ -15,8 +15,8 @@ use tokio::time::{sleep, timeout};
 use super::load::{Address, Caller, FIRST_EXTRA_CALLER, Journal, Load, RetryPolicy, audit};
 use super::{Failure, STEP_TIMEOUT, Scenario, StepResult};
 use crate::client::{Consistency, Error as ClientError};
-use crate::cluster::{Cluster, ClusterStatus, Condition, Connector, NodeState, NodeStatus};
-use crate::consensus::Proof;
+use crate::cluster::{Cluster, ClusterStatus, Condition, Connector, NodeState, ObservedNode};
+use crate::consensus::{Proof, Role};
 use crate::kv::{PutRequest, RangeRequest};
 use crate::registry::Entry;
 
@@ -169,18 +169,18 @@ impl TestCluster {
     /// Waits until each of these nodes has executed everything that the leader (or an honest node, if there is no
     /// leader) has executed by now.
     pub async fn wait_until_caught_up(&mut self, ids: &[u64]) -> StepResult {
-        let applied = |status: &ClusterStatus| status.reference().and_then(|node| node.applied);
+        let applied = |status: &ClusterStatus| status.reference().and_then(ObservedNode::applied);
         let what = "a leader reports its applied index";
         let status = self.wait_until(what, |status| applied(status).is_some()).await?;
         let target = applied(&status);
-        let there = |node: &NodeStatus| !ids.contains(&node.id) || node.applied >= target;
+        let there = |node: &ObservedNode| !ids.contains(&node.id) || node.applied() >= target;
         let what = format!("nodes {ids:?} have executed up to index {}", target.unwrap_or_default());
         self.wait_until(&what, |status| status.nodes.iter().all(there)).await.map(drop)
     }
 
     /// Waits until a node has stopped because of an error.
     pub async fn wait_until_failed(&mut self, id: u64) -> StepResult {
-        let failed = |node: &NodeStatus| node.id == id && node.state == NodeState::Failed;
+        let failed = |node: &ObservedNode| node.id == id && node.state == NodeState::Failed;
         let what = format!("node {id} stops because its disk failed");
         self.wait_until(&what, |status| status.nodes.iter().any(failed)).await.map(drop)
     }
@@ -199,7 +199,7 @@ impl TestCluster {
         let compacted = async {
             loop {
                 let leader = self.wait_for_leader().await?;
-                newest = self.report_of(leader).await.map_or(newest, |report| report.snapshot);
+                newest = self.report_of(leader).await.map_or(newest, |report| report.replica.snapshot);
                 // A few entries below a snapshot are kept, but fewer than a hundred.
                 if newest > held + 100 {
                     return Ok(());
@@ -216,7 +216,7 @@ impl TestCluster {
     /// The last index in a node's log.
     pub async fn last_index_of(&mut self, id: u64) -> Result<u64, Failure> {
         let report = self.report_of(id).await;
-        report.map(|report| report.last).map_err(|error| {
+        report.map(|report| report.replica.last).map_err(|error| {
             Failure::new(format!("node {id} reports the last index of its log"), error.to_string())
         })
     }
@@ -389,8 +389,8 @@ impl TestCluster {
             let expected = "only nodes that signed something wrong are convicted";
             return Err(Failure::new(expected, wronged.to_string()));
         }
-        let claims = status.nodes.iter().filter(|node| node.role.as_deref() == Some("leader"));
-        for (epoch, id) in claims.filter_map(|node| Some((node.epoch?, node.id))) {
+        let claims = status.nodes.iter().filter(|node| node.role() == Some(Role::Leader));
+        for (epoch, id) in claims.filter_map(|node| Some((node.epoch()?, node.id))) {
             let seen = *self.leaders.entry(epoch).or_insert(id);
             if seen != id {
                 let found = format!("nodes {seen} and {id} both led in epoch {epoch}");
@@ -416,7 +416,7 @@ impl TestCluster {
         self.nodes.iter().find(|node| node.id == id).ok_or_else(missing)
     }
 
-    async fn report_of(&self, id: u64) -> Result<crate::client::NodeReport, ClientError> {
+    async fn report_of(&self, id: u64) -> Result<crate::telemetry::NodeStatus, ClientError> {
         let missing = |failure: Failure| ClientError::Unreachable { message: failure.to_string() };
         self.cluster.access().control_client(&self.address(id).map_err(missing)?.address)?.status(true).await
     }

@@ -27,6 +27,12 @@ impl Histogram {
         self.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 
+    /// The number of durations, and their sum in microseconds.
+    pub fn total(&self) -> (u64, u64) {
+        let count = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).sum();
+        (count, self.sum_us.load(Ordering::Relaxed))
+    }
+
     /// For each bound, in seconds, how many durations were not above it; then the total, and the sum in seconds.
     pub fn read(&self) -> (Vec<(f64, u64)>, u64, f64) {
         let mut total = 0;

@@ -1,4 +1,4 @@
-//! What happens in a cluster, as one stream of [events](Event).
+//! The state of a node, as one [structure](NodeStatus), and what happens in a cluster, as one stream of [events](Event).
 //!
 //! Real nodes and the simulator produce the same events: messages with an id that pairs sending with arrival, decisions of
 //! the protocol, durable writes, commits, requests of clients, faults. Everything that shows a run is made from them: the
@@ -30,6 +30,7 @@ mod export;
 mod happening;
 mod histogram;
 mod recorder;
+mod status;
 
 pub use clocks::Clocks;
 pub use event::{Event, EventKind, MessageId};
@@ -37,3 +38,4 @@ pub use export::{jsonl, mermaid, perfetto, read_jsonl, svg};
 pub use happening::{Happening, MessageRecord, Request, Terms};
 pub use histogram::Histogram;
 pub use recorder::{Position, Recorded, Recorder};
+pub use status::{ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Totals};

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::consensus::{Keys, NodeId};
-use crate::telemetry::Recorder;
+use crate::telemetry::{LinkCounters, Recorder};
 use crate::tls::ClientTls;
 
-use super::counters::{Counters, LinkCounters};
+use super::counters::Counters;
 use super::dial::{BadAddress, Dialer, Dialing, dialer};
 use super::faults::LinkFaults;
 use super::filter::LinkContext;

@@ -2,28 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Counts since the links were started. Bytes are as given by [`crate::consensus::Message::size`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LinkCounters {
-    /// Messages passed to connections.
-    pub messages_sent: u64,
-    /// Bytes in these messages.
-    pub bytes_sent: u64,
-    /// Messages that arrived and were not dropped by a fault.
-    pub messages_received: u64,
-    /// Bytes in these messages.
-    pub bytes_received: u64,
-    /// Messages dropped by [`super::LinkFaults`], outgoing or incoming.
-    pub dropped_by_fault: u64,
-    /// Messages not sent because the lane's queue was full.
-    pub dropped_by_full_queue: u64,
-    /// Messages not sent because the peer was not connected.
-    pub dropped_unconnected: u64,
-    /// Messages refused because they were malformed or failed the protocol's check, and refused streams.
-    pub refused: u64,
-    /// Connections made to peers.
-    pub connected: u64,
-}
+use crate::telemetry::LinkCounters;
 
 /// The live counters.
 #[derive(Debug, Default)]

@@ -7,12 +7,12 @@ use tokio::time::Instant;
 use tonic::service::Routes;
 
 use crate::consensus::{Keys, NodeId};
-use crate::telemetry::Recorder;
+use crate::telemetry::{LinkCounters, Recorder};
 use crate::tls::Credentials;
 
 use super::acceptor::Acceptor;
 use super::clients::Clients;
-use super::counters::{Counters, LinkCounters};
+use super::counters::Counters;
 use super::dial::{BadAddress, Dialing, dialer};
 use super::duplicates::DuplicateDetector;
 use super::faults::LinkFaults;

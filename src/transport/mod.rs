@@ -87,7 +87,6 @@ mod wire;
 
 pub use acceptor::Acceptor;
 pub use client_links::{ClientLinkSetup, ClientLinks};
-pub use counters::LinkCounters;
 pub use dial::BadAddress;
 pub use endpoint::{MAX_MESSAGE_BYTES, is_valid_address};
 pub use faults::{Direction, Effect, LinkFaults, Rule};

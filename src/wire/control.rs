@@ -1,8 +1,36 @@
-//! Conversions of a node's misbehaviour and of its events to and from the messages of `ControlService`.
+//! Conversions of a node's status, misbehaviour and events to and from the messages of `ControlService`.
 
 use super::pb::control as pb;
 use crate::consensus::{Misbehaviour, NodeId};
-use crate::telemetry::{Event, MessageId};
+use crate::telemetry::{ConfigurationReport, Event, MemberReport, MessageId, NodeStatus};
+
+impl From<&NodeStatus> for pb::GetStatusResponse {
+    fn from(status: &NodeStatus) -> Self {
+        Self { json: serde_json::to_string(status).expect("all maps in a status have text as keys") }
+    }
+}
+
+/// The status in a response, or why it cannot be read.
+pub(crate) fn status_of(response: &pb::GetStatusResponse) -> Result<NodeStatus, String> {
+    serde_json::from_str(&response.json)
+        .map_err(|error| format!("its status cannot be read, so it may run another version ({error})"))
+}
+
+impl From<ConfigurationReport> for pb::Configuration {
+    fn from(configuration: ConfigurationReport) -> Self {
+        let member = |MemberReport { id, address, standing }| pb::Member { id, address, standing };
+        let ConfigurationReport { index, joint, members } = configuration;
+        Self { index, joint, members: members.into_iter().map(member).collect() }
+    }
+}
+
+impl From<pb::Configuration> for ConfigurationReport {
+    fn from(configuration: pb::Configuration) -> Self {
+        let member = |pb::Member { id, address, standing }| MemberReport { id, address, standing };
+        let pb::Configuration { index, joint, members } = configuration;
+        Self { index, joint, members: members.into_iter().map(member).collect() }
+    }
+}
 
 impl From<Misbehaviour> for pb::Misbehaviour {
     fn from(misbehaviour: Misbehaviour) -> Self {
@@ -63,6 +91,16 @@ pub(crate) fn event_of(node: NodeId, event: pb::Event) -> Option<Event> {
 mod tests {
     use super::*;
     use crate::telemetry::EventKind;
+
+    #[test]
+    fn a_status_survives_conversion_and_may_have_fields_of_later_versions() {
+        let mut status = NodeStatus { cluster_id: u64::MAX, ..NodeStatus::default() };
+        status.replica.details.insert("low_water_mark".into(), u64::MAX - 1);
+        status.counters.links.messages_sent = 7;
+        let json = pb::GetStatusResponse::from(&status).json.replacen('{', r#"{"new":1,"#, 1);
+        assert_eq!(status_of(&pb::GetStatusResponse { json }), Ok(status));
+        assert!(status_of(&pb::GetStatusResponse::default()).unwrap_err().contains("another version"));
+    }
 
     #[test]
     fn an_event_survives_conversion() {

@@ -35,7 +35,7 @@ mod tests;
 mod users;
 
 pub use codec::ProstCodec;
-pub(crate) use control::event_of;
+pub(crate) use control::{event_of, status_of};
 pub use metadata::Execution;
 pub(crate) use metadata::{
     leader_of, outcome_of, session_of, set_leader, set_outcome, set_session, set_state, state_of,

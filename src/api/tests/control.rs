@@ -53,7 +53,10 @@ async fn a_node_reports_its_status() {
     assert_eq!((pong.node, &*pong.protocol), (NodeId(1), "raft"));
     client(&node).await.put(put("a", "1")).await.unwrap();
     let report = control.status(false).await.unwrap();
-    assert_eq!((report.id, &*report.role, report.leader, report.revision), (1, "leader", Some(1), 2));
+    assert_eq!(
+        (report.id, report.replica.role.name(), report.replica.leader, report.revision),
+        (1, "leader", Some(1), 2)
+    );
     assert_eq!(report.digest.unwrap().len(), 64);
     assert_eq!(control.status(true).await.unwrap().digest, None, "a brief report");
     let error = control.transfer_leadership(Some(NodeId(9))).await.unwrap_err();
@@ -108,5 +111,5 @@ async fn an_unsupported_misbehaviour_is_refused_and_clearing_it_is_not() {
     let refused = client.set_misbehaviour(Some(&Misbehaviour::new("silent", 1))).await.unwrap_err();
     assert!(refused.to_string().contains("tolerates crashes only"), "{refused}");
     client.set_misbehaviour(None).await.unwrap();
-    assert_eq!(client.status(true).await.unwrap().malicious, None);
+    assert_eq!(client.status(true).await.unwrap().misbehaviour, None);
 }

@@ -57,7 +57,7 @@ impl Served {
 pub(crate) async fn start(laboratory: bool) -> Served {
     let served = start_among(&[], laboratory).await;
     let handle = served.node.handle();
-    while handle.status(false).await.unwrap().status.committed == 0 {
+    while handle.status(false).await.unwrap().replica.committed == 0 {
         tokio::task::yield_now().await;
     }
     served

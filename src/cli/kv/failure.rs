@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use crate::cli::CliError;
-use crate::client::{Error, NodeReport};
+use crate::client::Error;
 use crate::cluster::{ClusterDir, Connector};
 use crate::consensus::RejectReason;
 use crate::kv::KvError;
+use crate::telemetry::NodeStatus;
 use crate::wire::Reason;
 
 /// How long to wait for a node's reasons for not serving.
@@ -64,7 +65,7 @@ impl Failure {
 }
 
 /// The reports of the nodes that answer.
-async fn reports(connector: &Connector) -> Vec<NodeReport> {
+async fn reports(connector: &Connector) -> Vec<NodeStatus> {
     let asked = connector.addresses().iter().map(|endpoint| {
         let client =
             connector.access().control_client(endpoint).map(|client| client.with_timeout(REASON_TIMEOUT));
@@ -81,7 +82,7 @@ async fn reports(connector: &Connector) -> Vec<NodeReport> {
 
 /// Describes an error of the client, with a hint and an exit code. If nodes have sent `reports`, they can be reached,
 /// so the command failed for another reason. `local` is the cluster's directory if it runs on this machine.
-fn explain(error: &Error, reports: &[NodeReport], local: Option<&ClusterDir>) -> CliError {
+fn explain(error: &Error, reports: &[NodeStatus], local: Option<&ClusterDir>) -> CliError {
     let is_full = reports.iter().any(|report| report.disk_full);
     match error {
         Error::Refused { reason, message, endpoint } => {
@@ -106,7 +107,7 @@ fn explain(error: &Error, reports: &[NodeReport], local: Option<&ClusterDir>) ->
                 None => "enough of the cluster's nodes must be running and reachable from here".to_owned(),
             })
         }
-        Error::Unreachable { .. } if reports.iter().all(|report| report.why.is_empty()) => {
+        Error::Unreachable { .. } if reports.iter().all(|report| report.replica.why.is_empty()) => {
             CliError::failed(format!("nothing was done, although the nodes report no problem: {error}"))
                 .hint("perhaps --timeout is too short")
         }
@@ -122,9 +123,13 @@ fn explain(error: &Error, reports: &[NodeReport], local: Option<&ClusterDir>) ->
 }
 
 /// Adds the problems that the nodes report, one line for each node.
-fn with_reports(message: String, reports: &[NodeReport]) -> String {
-    let line = |report: &NodeReport| {
-        let why = if report.why.is_empty() { "reports no problem".to_owned() } else { report.why.join(", ") };
+fn with_reports(message: String, reports: &[NodeStatus]) -> String {
+    let line = |report: &NodeStatus| {
+        let why = if report.replica.why.is_empty() {
+            "reports no problem".to_owned()
+        } else {
+            report.replica.why.join(", ")
+        };
         format!("node {}: {why}", report.id)
     };
     let lines: Vec<String> = [message].into_iter().chain(reports.iter().map(line)).collect();
@@ -177,9 +182,14 @@ mod tests {
         }
     }
 
-    fn report(id: u64, why: &[&str], disk_full: bool) -> NodeReport {
+    fn report(id: u64, why: &[&str], disk_full: bool) -> NodeStatus {
         let why = why.iter().map(|&why| why.to_owned()).collect();
-        NodeReport { id, why, disk_full, ..NodeReport::default() }
+        NodeStatus {
+            id,
+            replica: crate::consensus::Status { why, ..Default::default() },
+            disk_full,
+            ..NodeStatus::default()
+        }
     }
 
     #[test]

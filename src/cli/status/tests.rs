@@ -1,10 +1,9 @@
 //! The complete output of `status` at a width of 80 columns.
 
 use super::*;
-use crate::client::ConvictionReport;
 use crate::cluster::Partition;
 use crate::cluster::status::tests::{Known, assessed, in_state, node, report};
-use crate::consensus::Misbehaviour;
+use crate::consensus::{Conviction, Misbehaviour, Role};
 use crate::registry::{Entry, default_protocol, tests::byzantine};
 
 const SCREEN: Widths = Widths { table: Some(80), text: Some(80) };
@@ -26,8 +25,8 @@ fn stop(nodes: &mut [Known], id: u64) {
 fn lose_leader(nodes: &mut [Known]) {
     for node in nodes.iter_mut().filter(|(_, answer)| answer.is_some()) {
         let report = report(node);
-        (report.leader, report.role) = (None, "follower".to_owned());
-        report.why.push("no leader known for 1.0 s".to_owned());
+        (report.replica.leader, report.replica.role) = (None, Role::Follower);
+        report.replica.why.push("no leader known for 1.0 s".to_owned());
     }
 }
 
@@ -35,7 +34,7 @@ fn split(nodes: &mut [Known]) -> Partition {
     for node in nodes.iter_mut() {
         let report = report(node);
         report.blocked = if report.id <= 2 { vec![3, 4] } else { vec![1, 2] };
-        report.why.push(format!("partitioned from {}, {}", report.blocked[0], report.blocked[1]));
+        report.replica.why.push(format!("partitioned from {}, {}", report.blocked[0], report.blocked[1]));
     }
     Partition { groups: vec![[1, 2].into(), [3, 4].into()] }
 }
@@ -43,7 +42,7 @@ fn split(nodes: &mut [Known]) -> Partition {
 fn convict(nodes: &mut [Known], accused: u64) {
     for node in nodes.iter_mut().filter(|(info, _)| info.id != accused) {
         let newest = "two PREPAREs for view 0, sequence 7".to_owned();
-        report(node).convicted.push(ConvictionReport { id: accused, pieces: 1, newest });
+        report(node).replica.convicted.push(Conviction { id: accused, pieces: 1, newest });
     }
 }
 
@@ -81,7 +80,7 @@ fn golden_status() {
         nodes[1] = in_state(2, NodeState::Failed, Some("killed by SIGKILL"));
         nodes[2] = in_state(3, NodeState::Paused, None);
         nodes[3].1 = Some(Err("no answer within 500ms".to_owned()));
-        report(&mut nodes[0]).why.push("the disk is slow: new writes are refused".to_owned());
+        report(&mut nodes[0]).replica.why.push("the disk is slow: new writes are refused".to_owned());
         case(&format!("{protocol}: several problems at once"), shown(entry, nodes));
     }
     for (who, accused) in [("the primary", 1), ("a backup", 4)] {

@@ -8,7 +8,7 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Paragraph, Row, Sparkline, Table};
 
-use crate::cluster::{ClusterStatus, NodeState, NodeStatus};
+use crate::cluster::{ClusterStatus, NodeState, ObservedNode};
 use crate::telemetry::{Event, EventKind};
 use crate::text::one_line;
 
@@ -62,7 +62,7 @@ impl Screen {
         &self.status
     }
 
-    pub(super) fn chosen(&self) -> Option<&NodeStatus> {
+    pub(super) fn chosen(&self) -> Option<&ObservedNode> {
         self.status.nodes.get(self.chosen)
     }
 
@@ -80,7 +80,7 @@ impl Screen {
     }
 
     pub(super) fn update(&mut self, status: ClusterStatus) {
-        let counters = || status.nodes.iter().filter_map(|node| node.counters);
+        let counters = || status.nodes.iter().filter_map(|node| Some(node.report.as_ref()?.counters));
         let executed = counters().map(|counters| counters.applied_commands).max();
         let grown = executed.zip(self.executed).map_or(0, |(now, before)| now.saturating_sub(before));
         let sync = counters().map(|counters| counters.fsync_last_us).max().unwrap_or_default();
@@ -132,17 +132,17 @@ impl Screen {
     fn draw_nodes(&self, frame: &mut Frame<'_>, area: Rect) {
         let (words, show_epoch) = (self.status.entry().words, self.status.entry().show_epoch);
         let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
-        let row = |(position, node): (usize, &NodeStatus)| {
-            let role = node.role.as_deref().map_or("-", |role| words.role(role));
+        let row = |(position, node): (usize, &ObservedNode)| {
+            let role = node.role().map_or("-", |role| words.role(role.name()));
             let why: Vec<String> = node.why.iter().map(|why| one_line(why)).collect();
             let cells = [
                 node.id.to_string(),
                 node.state.name().to_owned(),
                 role.to_owned(),
-                node.epoch.map_or_else(|| "-".to_owned(), show_epoch),
-                number(node.last),
-                number(node.committed),
-                number(node.applied),
+                node.epoch().map_or_else(|| "-".to_owned(), show_epoch),
+                number(node.last()),
+                number(node.committed()),
+                number(node.applied()),
                 why.join("; "),
             ];
             let leads = self.status.leader == Some(node.id);

@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::types::{ConvictedNode, NodeStatus, SuspectedNode};
-use crate::client::{ConvictionReport, SuspicionReport};
+use super::types::{ConvictedNode, ObservedNode, SuspectedNode};
 use crate::cluster::NodeState;
 use crate::cluster::faults::node_list;
-use crate::consensus::Suspicion;
+use crate::consensus::{Conviction, Status, Suspicion};
 
 /// The nodes against which honest nodes hold evidence. Accusations by liars are ignored.
-pub(super) fn convicted(nodes: &[NodeStatus]) -> Vec<ConvictedNode> {
+pub(super) fn convicted(nodes: &[ObservedNode]) -> Vec<ConvictedNode> {
     let mut all: BTreeMap<u64, ConvictedNode> = BTreeMap::new();
-    for (holder, report) in reports_of_honest(nodes, |node| &node.convicted) {
-        let ConvictionReport { id, pieces, newest } = report;
+    for (holder, report) in reports_of_honest(nodes, |replica| &replica.convicted) {
+        let Conviction { id, pieces, newest } = report;
         let entry = all.entry(*id).or_insert_with(|| ConvictedNode {
             id: *id,
             newest: newest.clone(),
@@ -27,10 +26,10 @@ pub(super) fn convicted(nodes: &[NodeStatus]) -> Vec<ConvictedNode> {
 }
 
 /// The nodes that honest nodes suspect.
-pub(super) fn suspected(nodes: &[NodeStatus]) -> Vec<SuspectedNode> {
+pub(super) fn suspected(nodes: &[ObservedNode]) -> Vec<SuspectedNode> {
     let mut all: BTreeMap<(u64, &str), SuspectedNode> = BTreeMap::new();
     // Silence is not suspicious if the node was stopped or cut off on purpose.
-    let explained = |holder: u64, report: &SuspicionReport| {
+    let explained = |holder: u64, report: &Suspicion| {
         let node = |id: u64| nodes.iter().find(|node| node.id == id);
         let cut_off = node(holder).is_some_and(|node| node.cut_off_from.contains(&report.id));
         let down = node(report.id).is_some_and(|node| {
@@ -38,12 +37,12 @@ pub(super) fn suspected(nodes: &[NodeStatus]) -> Vec<SuspectedNode> {
         });
         report.what == Suspicion::SILENT && (cut_off || down)
     };
-    let reports = reports_of_honest(nodes, |node| &node.suspicions);
+    let reports = reports_of_honest(nodes, |replica| &replica.suspicions);
     for (holder, report) in reports.filter(|(holder, report)| !explained(*holder, report)) {
-        let SuspicionReport { id, what, why, times } = report;
+        let Suspicion { id, what, why, times } = report;
         let entry = all.entry((*id, what)).or_insert_with(|| SuspectedNode {
             id: *id,
-            what: what.clone(),
+            what: what.to_string(),
             why: why.clone(),
             times: 0,
             by: Vec::new(),
@@ -58,11 +57,11 @@ pub(super) fn suspected(nodes: &[NodeStatus]) -> Vec<SuspectedNode> {
 }
 
 fn reports_of_honest<'a, T: 'a>(
-    nodes: &'a [NodeStatus],
-    what: fn(&NodeStatus) -> &[T],
+    nodes: &'a [ObservedNode],
+    what: fn(&Status) -> &[T],
 ) -> impl Iterator<Item = (u64, &'a T)> {
     let honest = nodes.iter().filter(|node| node.is_honest());
-    honest.flat_map(move |node| what(node).iter().map(|report| (node.id, report)))
+    honest.flat_map(move |node| node.replica().into_iter().flat_map(what).map(|report| (node.id, report)))
 }
 
 impl fmt::Display for ConvictedNode {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::types::{ClusterStatus, NodeStatus};
+use super::types::{ClusterStatus, ObservedNode};
 use crate::cluster::{Error, Result};
 
 /// How often a condition is checked.
@@ -55,7 +55,7 @@ impl Condition {
             Self::Healthy if !status.healthy => because("not healthy"),
             Self::Converged => missing_convergence(status),
             Self::Applied(index) => {
-                let short = |node: &&NodeStatus| node.counts() && node.applied < Some(index);
+                let short = |node: &&ObservedNode| node.counts() && node.applied() < Some(index);
                 let nodes: Vec<String> = status.nodes.iter().filter(short).map(applied_of).collect();
                 (!nodes.is_empty())
                     .then(|| format!("not all nodes have applied {index}: {}", nodes.join(", ")))
@@ -65,8 +65,8 @@ impl Condition {
     }
 }
 
-fn applied_of(node: &NodeStatus) -> String {
-    match node.applied {
+fn applied_of(node: &ObservedNode) -> String {
+    match node.applied() {
         Some(applied) => format!("node {} has applied {applied}", node.id),
         None => format!("node {} does not answer", node.id),
     }
@@ -80,15 +80,15 @@ fn missing_convergence(status: &ClusterStatus) -> Option<String> {
     } else {
         format!("node {}'s", reference.id)
     };
-    let counted: Vec<&NodeStatus> = status.nodes.iter().filter(|node| node.counts()).collect();
-    let there = |node: &&NodeStatus| node.reachable && node.applied == reference.last;
+    let counted: Vec<&ObservedNode> = status.nodes.iter().filter(|node| node.counts()).collect();
+    let there = |node: &&ObservedNode| node.reachable && node.applied() == reference.last();
     if !counted.iter().all(there) {
         let all: Vec<String> = counted.into_iter().map(applied_of).collect();
-        let last = reference.last.unwrap_or_default();
+        let last = reference.last().unwrap_or_default();
         let index = status.entry().words.index;
         return Some(format!("not converged: {whose} last {index} is {last}, {}", all.join(", ")));
     }
-    let differs = counted.iter().find(|node| node.digest != reference.digest);
+    let differs = counted.iter().find(|node| node.digest() != reference.digest());
     differs.map(|node| format!("digests differ: node {}'s from {whose}", node.id))
 }
 

@@ -1,13 +1,14 @@
 //! Determines the leader, the reasons why a cluster or node is not healthy, and the headline.
 
-use super::types::{ClusterStatus, NodeStatus};
-use crate::client::NodeReport;
+use super::types::{ClusterStatus, ObservedNode};
 use crate::cluster::NodeState;
 use crate::cluster::faults::list;
+use crate::consensus::Role;
 use crate::registry::Entry;
+use crate::telemetry::NodeStatus;
 
 /// The number of honest voters that must agree: a quorum, or all of them if fewer are honest.
-fn needed(entry: &Entry, nodes: &[NodeStatus]) -> usize {
+fn needed(entry: &Entry, nodes: &[ObservedNode]) -> usize {
     let voters = || nodes.iter().filter(|node| node.votes());
     let honest = voters().filter(|node| node.is_honest()).count();
     (entry.quorum(voters().count() as u64) as usize).min(honest).max(1)
@@ -16,27 +17,27 @@ fn needed(entry: &Entry, nodes: &[NodeStatus]) -> usize {
 /// The node that claims to lead in the highest epoch, if a quorum of all nodes follows it. The claim of a liar counts
 /// only if a quorum follows it. A node that is cut off from the leader does not follow it, even if it says so: in PBFT,
 /// nodes know the leader of an epoch in advance, without hearing from it.
-pub(super) fn leader_of(entry: &Entry, nodes: &[NodeStatus]) -> Option<u64> {
+pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<u64> {
     let needed = needed(entry, nodes);
-    let is_followed = |leader: &NodeStatus| {
-        let follows = |node: &&NodeStatus| {
+    let is_followed = |leader: &ObservedNode| {
+        let follows = |node: &&ObservedNode| {
             node.is_honest()
                 && node.votes()
-                && node.leader == Some(leader.id)
-                && node.epoch == leader.epoch
+                && node.leader() == Some(leader.id)
+                && node.epoch() == leader.epoch()
                 && !node.cut_off_from.contains(&leader.id)
         };
         nodes.iter().filter(follows).count() >= needed
     };
     let claims =
-        nodes.iter().filter(|node| node.leader == Some(node.id) && node.role.as_deref() == Some("leader"));
+        nodes.iter().filter(|node| node.leader() == Some(node.id) && node.role() == Some(Role::Leader));
     let credible = claims.filter(|node| node.is_honest() || is_followed(node));
-    credible.max_by_key(|node| node.epoch).filter(|leader| is_followed(leader)).map(|leader| leader.id)
+    credible.max_by_key(|node| node.epoch()).filter(|leader| is_followed(leader)).map(|leader| leader.id)
 }
 
 /// Adds the leader's reports about its peers to their status, except about nodes that do not run, whose reason is known.
-pub(super) fn add_leader_reports(status: &mut ClusterStatus, leader: &NodeReport) {
-    for peer in &leader.peers {
+pub(super) fn add_leader_reports(status: &mut ClusterStatus, leader: &NodeStatus) {
+    for peer in &leader.replica.peers {
         let node = status.nodes.iter_mut().find(|node| node.id == peer.id);
         if let (Some(node), Some(why)) = (node, &peer.why)
             && !matches!(node.state, NodeState::Stopped | NodeState::Failed)
@@ -53,15 +54,15 @@ pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
     let word = entry.words.leader;
     let whose =
         if reference.id == leader { format!("the {word}'s") } else { format!("node {}'s", reference.id) };
-    let others = |node: &&mut NodeStatus| node.reachable && node.is_member() && node.id != leader;
+    let others = |node: &&mut ObservedNode| node.reachable && node.is_member() && node.id != leader;
     for node in status.nodes.iter_mut().filter(others) {
-        if node.leader != Some(leader) {
-            let follows = node.leader.map_or(format!("no {word}"), |id| format!("node {id}"));
+        if node.leader() != Some(leader) {
+            let follows = node.leader().map_or(format!("no {word}"), |id| format!("node {id}"));
             node.why.push(format!("follows {follows}, although node {leader} leads"));
         }
-        let same_index = node.digest_at.is_some() && node.digest_at == reference.digest_at;
-        if same_index && node.digest != reference.digest {
-            let at = node.digest_at.unwrap_or_default();
+        let same_index = node.digest_at().is_some() && node.digest_at() == reference.digest_at();
+        if same_index && node.digest() != reference.digest() {
+            let at = node.digest_at().unwrap_or_default();
             node.why.push(format!("its state differs from {whose} at {} {at}", entry.words.index));
         }
     }
@@ -117,16 +118,16 @@ pub(super) fn all(status: &ClusterStatus, causes: &[String]) -> Vec<String> {
 pub(super) fn headline(entry: &Entry, status: &ClusterStatus, causes: Vec<String>) -> String {
     let word = entry.words.leader;
     let leads = status.leader.map_or(format!("no {word}"), |id| format!("{word} {id}"));
-    let which = |which: &dyn Fn(&NodeStatus) -> bool| -> Vec<u64> {
+    let which = |which: &dyn Fn(&ObservedNode) -> bool| -> Vec<u64> {
         status.nodes.iter().filter(|node| which(node)).map(|node| node.id).collect()
     };
-    let silent = |node: &NodeStatus| {
+    let silent = |node: &ObservedNode| {
         node.counts() && !node.reachable && !matches!(node.state, NodeState::Failed | NodeState::Paused)
     };
     // Without a leader or when cut off, the problems of a node are already explained by the causes.
-    let explained = |node: &NodeStatus| status.leader.is_none() || !node.cut_off_from.is_empty();
+    let explained = |node: &ObservedNode| status.leader.is_none() || !node.cut_off_from.is_empty();
     let unwell =
-        |node: &NodeStatus| node.counts() && node.reachable && !status.keeps_up(node) && !explained(node);
+        |node: &ObservedNode| node.counts() && node.reachable && !status.keeps_up(node) && !explained(node);
     let mut parts = causes;
     let mut group = |ids: Vec<u64>, one: &str, many: &str| {
         if !ids.is_empty() {

@@ -1,7 +1,5 @@
 use super::*;
-use crate::client::PeerReport;
-use crate::client::{ConvictionReport, SuspicionReport};
-use crate::consensus::Misbehaviour;
+use crate::consensus::{Conviction, Misbehaviour, PeerStatus, Role, Status, Suspicion};
 use crate::registry;
 use crate::registry::tests::byzantine;
 
@@ -22,17 +20,20 @@ pub(crate) fn node(id: u64, leader: Option<u64>) -> Known {
         malicious: None,
         misbehaviour: None,
     };
-    let report = NodeReport {
+    let report = NodeStatus {
         id,
-        role: if leader == Some(id) { "leader" } else { "follower" }.to_owned(),
-        epoch: 3,
-        leader,
-        last: 10,
-        committed: 10,
-        applied: 10,
+        replica: Status {
+            role: if leader == Some(id) { Role::Leader } else { Role::Follower },
+            epoch: 3,
+            leader,
+            last: 10,
+            committed: 10,
+            applied: 10,
+            ..Status::default()
+        },
         digest: Some("ab".to_owned()),
-        digest_at: 10,
-        ..NodeReport::default()
+        digest_at: Some(10),
+        ..NodeStatus::default()
     };
     (info, Some(Ok(report)))
 }
@@ -65,7 +66,7 @@ pub(crate) fn in_state(id: u64, state: NodeState, why: Option<&str>) -> Known {
     (info, None)
 }
 
-pub(crate) fn report(node: &mut Known) -> &mut NodeReport {
+pub(crate) fn report(node: &mut Known) -> &mut NodeStatus {
     node.1.as_mut().unwrap().as_mut().unwrap()
 }
 
@@ -110,9 +111,9 @@ fn the_status_does_not_change_when_the_leader_notices_that_a_node_was_stopped() 
     nodes[1] = in_state(2, NodeState::Stopped, Some("stopped by `kill`"));
     let first = status_of(nodes.clone());
     let why = Some("has not answered the leader for 2.0 s".to_owned());
-    report(&mut nodes[0]).peers.push(PeerReport { id: 2, why, ..PeerReport::default() });
+    report(&mut nodes[0]).replica.peers.push(PeerStatus { id: 2, why, ..PeerStatus::default() });
     let mut later = status_of(nodes.clone());
-    later.nodes[0].peers.clear();
+    later.nodes[0].report.as_mut().unwrap().replica.peers.clear();
     assert_eq!(first, later, "the node was stopped on purpose");
     assert_eq!((&*later.headline, later.healthy), ("leader 1, healthy; node 2 is stopped", true));
     nodes[1] = node(2, Some(1));
@@ -178,7 +179,7 @@ fn a_node_that_is_cut_off_from_a_primary_does_not_follow_it() {
 fn of_two_nodes_that_claim_to_lead_the_one_in_the_later_epoch_does() {
     let mut nodes: Vec<_> = (1..=5).map(|id| node(id, Some(2))).collect();
     nodes[0] = node(1, Some(1));
-    report(&mut nodes[0]).epoch = 2;
+    report(&mut nodes[0]).replica.epoch = 2;
     let status = status_of(nodes);
     assert_eq!(status.leader, Some(2));
     assert_eq!(status.nodes[0].why, ["follows node 1, although node 2 leads"]);
@@ -203,8 +204,8 @@ fn equal_indices_with_different_digests_are_not_convergence() {
 #[test]
 fn a_node_behind_the_commit_index_of_the_leader_is_neither_converged_nor_healthy() {
     let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
-    report(&mut nodes[0]).applied = 9;
-    report(&mut nodes[0]).digest_at = 9;
+    report(&mut nodes[0]).replica.applied = 9;
+    report(&mut nodes[0]).digest_at = Some(9);
     let status = status_of(nodes);
     assert_eq!(status.nodes[0].behind, Some(1));
     assert_eq!(status.why, ["node 1: 1 index behind"]);
@@ -216,12 +217,12 @@ fn a_node_behind_the_commit_index_of_the_leader_is_neither_converged_nor_healthy
 fn nodes_that_are_equal_but_have_not_caught_up_with_the_log_have_not_converged() {
     let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
     for node in &mut nodes {
-        (report(node).applied, report(node).committed) = (0, 0);
+        (report(node).replica.applied, report(node).replica.committed) = (0, 0);
     }
     let missing = Condition::Converged.missing(&status_of(nodes.clone())).unwrap();
     assert!(missing.contains("last index is 10, node 1 has applied 0"), "{missing}");
     for node in &mut nodes {
-        (report(node).leader, report(node).last) = (None, 0);
+        (report(node).replica.leader, report(node).replica.last) = (None, 0);
     }
     let missing = Condition::Converged.missing(&status_of(nodes)).unwrap();
     assert!(missing.contains("no leader"), "{missing}");
@@ -248,7 +249,8 @@ fn with_liars(leader: u64, liars: &[u64], change: impl Fn(&mut [Known])) -> Clus
         let lying = &mut nodes[*liar as usize - 1];
         lying.0.malicious = Some("silent".to_owned());
         let report = report(lying);
-        (report.applied, report.committed, report.last, report.digest) = (3, 3, 3, Some("cd".to_owned()));
+        (report.replica.applied, report.replica.committed, report.replica.last, report.digest) =
+            (3, 3, 3, Some("cd".to_owned()));
     }
     change(&mut nodes);
     assessed(byzantine(), nodes, Partition::default())
@@ -282,7 +284,7 @@ fn a_liar_does_not_make_up_for_an_honest_node() {
 fn the_claim_of_a_liar_to_lead_is_ignored_without_a_quorum() {
     let claims = |nodes: &mut [Known]| {
         let report = report(&mut nodes[3]);
-        (report.leader, report.epoch, report.role) = (Some(4), 9, "leader".to_owned());
+        (report.replica.leader, report.replica.epoch, report.replica.role) = (Some(4), 9, Role::Leader);
     };
     assert_eq!(with_liars(1, &[4], claims).leader, Some(1));
     assert_eq!(with_liars(1, &[], claims).leader, None, "an honest node that claims it is believed");
@@ -294,7 +296,7 @@ fn honest_nodes_are_compared_with_each_other_when_the_leader_lies() {
     let status = with_liars(1, &[1], differs);
     assert!(!status.healthy && !holds("converged", &status));
     assert!(status.why.iter().any(|why| why.contains("its state differs from node 4's")), "{:?}", status.why);
-    let trails = |nodes: &mut [Known]| report(&mut nodes[2]).applied = 7;
+    let trails = |nodes: &mut [Known]| report(&mut nodes[2]).replica.applied = 7;
     let status = with_liars(1, &[1], trails);
     assert_eq!(status.why, ["node 3: 3 indices behind"]);
 }
@@ -310,9 +312,8 @@ fn too_many_liars_cause_a_warning_and_the_other_nodes_are_still_judged() {
 fn the_status_includes_what_a_node_reports_about_itself() {
     let says = |nodes: &mut [Known]| {
         let report = report(&mut nodes[1]);
-        report.malicious = Some("equivocate".to_owned());
         report.misbehaviour = Some(Misbehaviour::new("equivocate", 7));
-        report.details.insert("low_water_mark".to_owned(), 128);
+        report.replica.details.insert("low_water_mark".into(), 128);
     };
     let status = with_liars(1, &[], says);
     let json = serde_json::to_value(&status).unwrap();
@@ -324,21 +325,31 @@ fn the_status_includes_what_a_node_reports_about_itself() {
 }
 
 #[test]
+fn in_json_all_nodes_have_the_same_fields_and_each_of_them_once() {
+    let status = status_of(vec![node(1, Some(1)), in_state(2, NodeState::Stopped, None)]);
+    let [up, down] = [0, 1].map(|position| serde_json::to_value(&status.nodes[position]).unwrap());
+    assert!(up.as_object().unwrap().keys().eq(down.as_object().unwrap().keys()));
+    for name in ["role", "epoch", "leader", "last", "committed", "applied", "digest", "digest_at", "counters"]
+    {
+        assert!(!up[name].is_null() && down[name].is_null(), "{name}");
+    }
+    assert_eq!(up["counters"]["messages_sent"], 0);
+    assert!(down["peers"].is_array() && down["details"].is_object());
+    let text = serde_json::to_string(&status.nodes[0]).unwrap();
+    assert_eq!(text.len(), up.to_string().len(), "a field is repeated: {text}");
+}
+
+#[test]
 fn accusations_of_honest_nodes_are_combined_and_those_of_liars_ignored() {
     let status = with_liars(1, &[4], |nodes| {
         for (_, answer) in nodes.iter_mut() {
             let Some(Ok(report)) = answer else { continue };
             let (accused, what) = if report.id == 4 { (2, "a lie") } else { (4, "two PREPAREs") };
-            let conviction = ConvictionReport { id: accused, pieces: report.id, newest: what.to_owned() };
-            report.convicted.push(conviction);
+            let conviction = Conviction { id: accused, pieces: report.id, newest: what.to_owned() };
+            report.replica.convicted.push(conviction);
             let (why, times) = ("it sends nothing".to_owned(), report.id);
             for why in [why, "it was not heard from".to_owned()] {
-                report.suspicions.push(SuspicionReport {
-                    id: accused,
-                    what: "silent".to_owned(),
-                    why,
-                    times,
-                });
+                report.replica.suspicions.push(Suspicion { id: accused, what: "silent".into(), why, times });
             }
         }
     });
@@ -360,8 +371,8 @@ fn deliberate_silence_is_not_suspicious() {
             if report.id == 2 {
                 continue;
             }
-            let (what, why) = ("silent".to_owned(), "not heard from for 4 s".to_owned());
-            report.suspicions.push(SuspicionReport { id: 2, what, why, times: 1 });
+            let (what, why) = ("silent".into(), "not heard from for 4 s".to_owned());
+            report.replica.suspicions.push(Suspicion { id: 2, what, why, times: 1 });
         }
     };
     let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(1))).collect();
@@ -378,7 +389,7 @@ fn a_convicted_node_is_never_healthy_and_neither_is_a_cluster_that_it_leads() {
     for (leader, healthy) in [(1, false), (2, true)] {
         let status = with_liars(leader, &[1], |nodes| {
             let newest = "two PREPAREs".to_owned();
-            report(&mut nodes[2]).convicted.push(ConvictionReport { id: 1, pieces: 1, newest });
+            report(&mut nodes[2]).replica.convicted.push(Conviction { id: 1, pieces: 1, newest });
         });
         let node = status.node(1).unwrap();
         assert_eq!(node.why[0], "convicted: two PREPAREs");

@@ -1,14 +1,15 @@
 //! What a status contains.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use serde::Serialize;
+use serde::ser::Error as _;
+use serde::{Serialize, Serializer};
+use serde_json::Value;
 
-use crate::client::{ConfigurationReport, ConvictionReport, CounterReport, PeerReport, SuspicionReport};
 use crate::cluster::{NodeState, Partition, wire};
-use crate::consensus::{Misbehaviour, Standing};
+use crate::consensus::{Misbehaviour, Role, Standing, Status};
 use crate::registry::Entry;
+use crate::telemetry::{ConfigurationReport, NodeStatus};
 
 /// The status of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -38,12 +39,12 @@ pub struct ClusterStatus {
     /// Its members, as the leader knows them. They may be others than `nodes` while they are being changed.
     pub configuration: Option<ConfigurationReport>,
     /// Its nodes, sorted by id.
-    pub nodes: Vec<NodeStatus>,
+    pub nodes: Vec<ObservedNode>,
 }
 
-/// The status of a node.
+/// A node as seen from outside: its own report, and what the supervisor and the other nodes add to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct NodeStatus {
+pub struct ObservedNode {
     /// Its id.
     pub id: u64,
     /// Where it listens.
@@ -57,48 +58,47 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// Whether it answers.
     pub reachable: bool,
-    /// Its role in the protocol.
-    pub role: Option<String>,
-    /// Raft's term, PBFT's view.
-    pub epoch: Option<u64>,
-    /// The node that it follows as leader.
-    pub leader: Option<u64>,
-    /// The highest index in its log.
-    pub last: Option<u64>,
-    /// The highest index that it knows is committed.
-    pub committed: Option<u64>,
-    /// The highest index that its store has executed.
-    pub applied: Option<u64>,
-    /// The index of its newest durable snapshot.
-    pub snapshot: Option<u64>,
-    /// The revision of its store.
-    pub revision: Option<u64>,
-    /// What it has done since it started.
-    pub counters: Option<CounterReport>,
-    /// How it sees its peers, if it leads.
-    pub peers: Vec<PeerReport>,
-    /// The digest of its state.
-    pub digest: Option<String>,
-    /// The index to which the digest belongs.
-    pub digest_at: Option<u64>,
+    /// What it says about itself, if it answers.
+    #[serde(flatten, serialize_with = "serialize_report")]
+    pub report: Option<NodeStatus>,
     /// How many indices it is behind the highest one applied by any honest node.
     pub behind: Option<u64>,
     /// The peers from which a partition cuts it off.
     pub cut_off_from: Vec<u64>,
-    /// Values specific to its protocol, by name, for example `low_water_mark`.
-    pub details: BTreeMap<String, u64>,
     /// The name of its behaviour, if it was made to lie.
     pub malicious: Option<String>,
     /// All settings of that behaviour.
     pub misbehaviour: Option<Misbehaviour>,
     /// The reasons why it is not healthy.
     pub why: Vec<String>,
-    /// The nodes against which it holds evidence.
-    pub convicted: Vec<ConvictionReport>,
-    /// The nodes that it suspects without proof.
-    pub suspicions: Vec<SuspicionReport>,
     /// Its log file, if known.
     pub log: Option<PathBuf>,
+}
+
+/// The fields of a report for which the observed node or its cluster has a field of its own.
+const SUPERSEDED: [&str; 9] = [
+    "id",
+    "pid",
+    "why",
+    "misbehaviour",
+    "blocked",
+    "cluster_id",
+    "cluster_name",
+    "protocol",
+    "configuration",
+];
+
+/// Writes the fields of a report. Without one, they are null or empty, so that scripts find the same fields in every node.
+#[expect(clippy::ref_option, reason = "the signature that serde expects")]
+fn serialize_report<S: Serializer>(report: &Option<NodeStatus>, serializer: S) -> Result<S::Ok, S::Error> {
+    let json =
+        serde_json::to_value(report.as_ref().unwrap_or(&NodeStatus::default())).map_err(S::Error::custom)?;
+    let is_kept = |value: &Value| {
+        report.is_some() || value.is_array() || value.as_object().is_some_and(serde_json::Map::is_empty)
+    };
+    let fields =
+        json.as_object().into_iter().flatten().filter(|(name, _)| !SUPERSEDED.contains(&name.as_str()));
+    serializer.collect_map(fields.map(|(name, value)| (name, is_kept(value).then_some(value))))
 }
 
 /// A node that provably lied.
@@ -136,7 +136,7 @@ impl ClusterStatus {
     }
 
     /// The node with this id.
-    pub fn node(&self, id: u64) -> Option<&NodeStatus> {
+    pub fn node(&self, id: u64) -> Option<&ObservedNode> {
         self.nodes.iter().find(|node| node.id == id)
     }
 
@@ -151,26 +151,71 @@ impl ClusterStatus {
     }
 
     /// Whether no problem of this node is reported, apart from a conviction.
-    pub(in crate::cluster) fn keeps_up(&self, node: &NodeStatus) -> bool {
+    pub(in crate::cluster) fn keeps_up(&self, node: &ObservedNode) -> bool {
         let convicted = self.convicted.iter().any(|one| one.id == node.id);
         node.why.len() == usize::from(convicted)
     }
 
     /// The node with which the others are compared: the leader or, if it lies, the most advanced honest node.
-    pub fn reference(&self) -> Option<&NodeStatus> {
+    pub fn reference(&self) -> Option<&ObservedNode> {
         let leader = self.node(self.leader?)?;
         if leader.is_honest() {
             return Some(leader);
         }
         let honest = self.nodes.iter().filter(|node| node.is_honest() && node.reachable);
-        honest.max_by_key(|node| (node.last, node.applied))
+        honest.max_by_key(|node| (node.last(), node.applied()))
     }
 }
 
 /// The standing of a node that does not belong to the cluster.
 pub(super) const NOT_A_MEMBER: &str = "none";
 
-impl NodeStatus {
+impl ObservedNode {
+    /// Its part in the protocol. Like the methods below, returns `None` if the node does not answer.
+    pub fn replica(&self) -> Option<&Status> {
+        Some(&self.report.as_ref()?.replica)
+    }
+
+    /// Its role.
+    pub fn role(&self) -> Option<Role> {
+        Some(self.replica()?.role)
+    }
+
+    /// Its epoch.
+    pub fn epoch(&self) -> Option<u64> {
+        Some(self.replica()?.epoch)
+    }
+
+    /// The node that it follows as leader.
+    pub fn leader(&self) -> Option<u64> {
+        self.replica()?.leader
+    }
+
+    /// The highest index in its log.
+    pub fn last(&self) -> Option<u64> {
+        Some(self.replica()?.last)
+    }
+
+    /// The highest index that it knows is committed.
+    pub fn committed(&self) -> Option<u64> {
+        Some(self.replica()?.committed)
+    }
+
+    /// The highest index that its store has executed.
+    pub fn applied(&self) -> Option<u64> {
+        Some(self.replica()?.applied)
+    }
+
+    /// The digest of its state.
+    pub fn digest(&self) -> Option<&str> {
+        self.report.as_ref()?.digest.as_deref()
+    }
+
+    /// The index to which the digest belongs.
+    pub fn digest_at(&self) -> Option<u64> {
+        self.report.as_ref()?.digest_at
+    }
+
     /// Whether it votes, as far as known.
     pub fn votes(&self) -> bool {
         let voters = [Standing::Voter, Standing::Leaving].map(Standing::name);

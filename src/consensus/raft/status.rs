@@ -25,7 +25,7 @@ impl Raft {
             committed: server.commit_index.0,
             applied: server.applied.0,
             snapshot: server.snapshot_index().0,
-            details: Vec::new(),
+            details: [].into(),
             peers,
             why: self.why(),
             convicted: Vec::new(),
@@ -78,7 +78,7 @@ impl Server {
             id: id.0,
             matched: peer.match_index.0,
             active: self.is_active(peer),
-            state: peer.state(),
+            state: peer.state().into(),
             why: self.why_peer(peer),
         };
         leader.peers.iter().map(describe).collect()

@@ -133,7 +133,7 @@ impl Protocol for Toy {
             committed: 0,
             applied: 0,
             snapshot: 0,
-            details: Vec::new(),
+            details: [].into(),
             peers: Vec::new(),
             why: Vec::new(),
             convicted: Vec::new(),

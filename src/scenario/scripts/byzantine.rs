@@ -85,7 +85,7 @@ pub(in crate::scenario) async fn all_killed_and_restarted(cluster: &mut TestClus
     }
     cluster
         .wait_until("a replica wants another view", |status| {
-            status.nodes.iter().any(|node| node.role.as_deref() == Some(Role::Candidate.name()))
+            status.nodes.iter().any(|node| node.role() == Some(Role::Candidate))
         })
         .await?;
     cluster.kill(&nodes).await?;

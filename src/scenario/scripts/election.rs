@@ -1,17 +1,18 @@
 //! The suite `election`: electing and replacing leaders.
 
+use crate::consensus::Role;
 use crate::scenario::{StepResult, TestCluster};
 
 pub(in crate::scenario) async fn leader_election(cluster: &mut TestCluster) -> StepResult {
     let nodes = cluster.nodes().len();
     let agreed = cluster
         .wait_until("all nodes report the same leader and epoch", |status| {
-            let named = |node: &crate::cluster::NodeStatus| (node.leader, node.epoch);
+            let named = |node: &crate::cluster::ObservedNode| (node.leader(), node.epoch());
             let first = status.nodes.first().map(named);
             status.leader.is_some() && status.nodes.iter().all(|node| Some(named(node)) == first)
         })
         .await?;
-    let leading = agreed.nodes.iter().filter(|node| node.role.as_deref() == Some("leader")).count();
+    let leading = agreed.nodes.iter().filter(|node| node.role() == Some(Role::Leader)).count();
     cluster.expect(
         leading == 1,
         "exactly one node is the leader",

@@ -8,9 +8,9 @@ use tokio::time::{sleep, timeout};
 
 use super::faults::done;
 use super::{Address, Failure, POLL, StepResult, TestCluster};
-use crate::client::ConfigurationReport;
 use crate::cluster::{AnyCluster, Cluster, ClusterDir, Connector, KillSignal, Result, WantedMembers};
 use crate::scenario::STEP_TIMEOUT;
+use crate::telemetry::ConfigurationReport;
 
 impl TestCluster {
     /// Adds or removes nodes until this many vote.

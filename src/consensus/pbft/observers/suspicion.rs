@@ -201,14 +201,19 @@ impl Suspicions {
             if observation.times >= what.least() && now.since(observation.last) < FORGET {
                 let (words, since, last) = (what.words(), ago(observation.since), ago(observation.last));
                 let why = format!("{words}; first {since:.1} s ago, last {last:.1} s ago");
-                suspected.push(Suspicion { id: id.0, what: what.name(), why, times: observation.times });
+                suspected.push(Suspicion {
+                    id: id.0,
+                    what: what.name().into(),
+                    why,
+                    times: observation.times,
+                });
             }
         }
         for (id, _, heard) in peers.all() {
             let silence = now.since(heard);
             if silence >= SILENCE {
                 let why = format!("not heard from for {} s", silence.as_secs());
-                suspected.push(Suspicion { id: id.0, what: Suspicion::SILENT, why, times: 1 });
+                suspected.push(Suspicion { id: id.0, what: Suspicion::SILENT.into(), why, times: 1 });
             }
         }
         suspected.sort_by_key(|suspicion| suspicion.id);

@@ -14,12 +14,14 @@ impl Replica {
             committed: self.ordering.executed().0,
             applied: self.ordering.applied().0,
             snapshot: self.checkpoints.saved().0,
-            details: vec![
+            details: [
                 ("low_water_mark", low_water_mark),
                 ("high_water_mark", self.high_water_mark().0),
                 ("stable_checkpoint", low_water_mark),
                 ("waiting_requests", self.pool.len() as u64),
-            ],
+            ]
+            .map(|(name, value)| (name.into(), value))
+            .into(),
             peers: self.peers_status(),
             why: self.why(),
             convicted: self.detector.evidence().describe(),
@@ -41,7 +43,8 @@ impl Replica {
                 Some(_) => "waiting for this view",
             };
             let matched = status.map_or(0, |status| status.committed.0);
-            PeerStatus { id: id.0, matched, active: self.peers.hears(id, &self.ctx), state, why: None }
+            let active = self.peers.hears(id, &self.ctx);
+            PeerStatus { id: id.0, matched, active, state: state.into(), why: None }
         };
         self.peers.all().map(describe).collect()
     }

@@ -241,8 +241,7 @@ impl Cluster {
     }
 
     pub(super) fn detail(&self, id: u64, name: &str) -> u64 {
-        let details = self.status(id).details;
-        details.iter().find(|(found, _)| *found == name).expect("an existing detail").1
+        self.status(id).details[name]
     }
 
     /// The commands that a replica has executed, in order.

@@ -26,9 +26,9 @@ fn put_all_slowly(
     counters.for_each(|counter| put_slowly(cluster, counter, propose_ms, decide_ms));
 }
 
-fn suspected(cluster: &Cluster, by: u64) -> Vec<(u64, &'static str)> {
+fn suspected(cluster: &Cluster, by: u64) -> Vec<(u64, String)> {
     let suspicions = cluster.status(by).suspicions;
-    suspicions.iter().map(|suspicion| (suspicion.id, suspicion.what)).collect()
+    suspicions.iter().map(|suspicion| (suspicion.id, suspicion.what.to_string())).collect()
 }
 
 #[test]
@@ -38,14 +38,14 @@ fn a_primary_just_below_the_request_timer_is_replaced() {
     assert!((2..=4).all(|id| suspected(&cluster, id).is_empty()), "two slow slots are not suspicious");
     put_all_slowly(&mut cluster, 3..=7, 400, 0);
     assert!(
-        (2..=4).all(|id| suspected(&cluster, id) == [(1, "slow")]),
+        (2..=4).all(|id| suspected(&cluster, id) == [(1, "slow".into())]),
         "the suspicion comes before the view change"
     );
     assert_eq!(cluster.view(2), 0, "a few slow slots are not enough");
     put_all_slowly(&mut cluster, 8..=9, 400, 0);
     assert!((1..=4).all(|id| cluster.view(id) == 1 && cluster.is_active(id)));
     assert!((2..=4).any(|id| cluster.node(id).traced("too slow")));
-    assert!((2..=4).any(|id| suspected(&cluster, id).contains(&(1, "slow"))), "the suspicion remains");
+    assert!((2..=4).any(|id| suspected(&cluster, id).contains(&(1, "slow".into()))), "the suspicion remains");
     cluster.advance(31_000);
     assert!((1..=4).all(|id| suspected(&cluster, id).is_empty()), "the suspicion has expired");
 }
@@ -128,7 +128,7 @@ fn a_silent_replica_is_suspected_until_it_sends_something() {
     cluster.advance(2000);
     assert_eq!(suspected(&cluster, 1), []);
     cluster.advance(1500);
-    assert_eq!(suspected(&cluster, 1), [(3, "silent")]);
+    assert_eq!(suspected(&cluster, 1), [(3, "silent".into())]);
     assert_eq!(cluster.status(1).suspicions[0].why, "not heard from for 3 s");
     cluster.restart(3);
     cluster.advance(200);
@@ -137,7 +137,7 @@ fn a_silent_replica_is_suspected_until_it_sends_something() {
 
 /// Node 3 was down while slots were decided. After its return, it sends this many messages and then votes for the
 /// slots.
-fn vote_late(messages: u64) -> Vec<(u64, &'static str)> {
+fn vote_late(messages: u64) -> Vec<(u64, String)> {
     let roomy = |options: &mut Options| (options.checkpoint_interval, options.window) = (64, 128);
     let mut cluster = Cluster::with_options(4, roomy);
     cluster.crash(3);
@@ -159,7 +159,7 @@ fn vote_late(messages: u64) -> Vec<(u64, &'static str)> {
 #[test]
 fn a_replica_that_votes_late_is_suspected_unless_it_is_catching_up() {
     assert_eq!(vote_late(1), []);
-    assert_eq!(vote_late(20), [(3, "slow")]);
+    assert_eq!(vote_late(20), [(3, "slow".into())]);
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn a_primary_that_ignores_one_request_but_orders_others_censors() {
     cluster.put(3, "c");
     cluster.block_kind("Request", 1);
     cluster.advance(600);
-    assert!((2..=4).any(|id| suspected(&cluster, id).contains(&(1, "censors"))));
+    assert!((2..=4).any(|id| suspected(&cluster, id).contains(&(1, "censors".into()))));
     cluster.wait_executed(&["a", "c", "b"]);
 }
 
@@ -191,7 +191,7 @@ fn a_reachable_primary_that_orders_nothing_leaves_out_requests_and_a_dead_one_st
         (2..=4).for_each(|id| cluster.send(id, &request));
         cluster.advance(700);
         let named: Vec<_> = (2..=4).flat_map(|id| suspected(&cluster, id)).collect();
-        assert!(named.contains(&(1, what)), "{named:?}");
+        assert!(named.contains(&(1, what.into())), "{named:?}");
         assert!(named.iter().all(|(id, _)| *id == 1), "{named:?}");
     }
 }
@@ -203,7 +203,7 @@ fn refused_messages_make_their_sender_suspicious() {
     request.signature = Signature([9; 64]);
     assert!(cluster.refusal(1, 3, Message::Request(request)).is_some());
     cluster.refuse(1, 3, 5);
-    assert_eq!(suspected(&cluster, 1), [(3, "invalid messages")]);
+    assert_eq!(suspected(&cluster, 1), [(3, "invalid messages".into())]);
     assert_eq!(cluster.status(1).suspicions[0].times, 5);
     cluster.refuse(1, 1001, 5);
     assert_eq!(

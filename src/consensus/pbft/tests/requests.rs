@@ -138,14 +138,14 @@ fn a_disputed_reply_is_compared_with_the_stores_answer() {
         cluster.inject(CLIENT, to, Message::Disputed(reply));
         cluster.settle();
         let suspicions = cluster.status(to).suspicions;
-        suspicions.iter().map(|suspicion| (suspicion.id, suspicion.what)).collect::<Vec<_>>()
+        suspicions.iter().map(|suspicion| (suspicion.id, suspicion.what.to_string())).collect::<Vec<_>>()
     };
     let lie = Outcome::Answered(Bytes::from_static(b"lie"));
     assert_eq!(dispute(2, 1, right), [], "a correct reply is not suspicious, even if a client disputes it");
     assert_eq!(dispute(2, 1, Outcome::Forgotten), [], "nor is a forgotten result");
     assert_eq!(dispute(2, 9, lie.clone()), [], "nor is a result that this replica does not have");
     assert_eq!(dispute(4, 1, lie.clone()), [], "a replica does not suspect itself");
-    assert_eq!(dispute(2, 1, lie), [(4, "wrong replies")]);
+    assert_eq!(dispute(2, 1, lie), [(4, "wrong replies".into())]);
 }
 
 #[test]
