@@ -9,6 +9,7 @@ const PROTOS: &[&str] = &[
     "raft.proto",
     "pbft.proto",
     "control.proto",
+    "link.proto",
     "session.proto",
     "etcd/rpc.proto",
     "etcd/lock.proto",

@@ -37,7 +37,7 @@ fn a_prometheus_finds_everything_that_the_dashboard_shows() {
     let nodes: Vec<String> = (1..=3).map(|id| format!("{:?}", lab.address(id))).collect();
     let config = format!(
         "global: {{ scrape_interval: 200ms }}\nscrape_configs:\n  - job_name: consensusctl\n    static_configs:\n      - targets: [{}]\n  \
-         - job_name: gateway\n    static_configs:\n      - targets: [{:?}]\n",
+         - job_name: consensusctl-gateway\n    static_configs:\n      - targets: [{:?}]\n",
         nodes.join(", "),
         gateway.address
     );
@@ -71,6 +71,14 @@ fn a_prometheus_finds_everything_that_the_dashboard_shows() {
         // Rates need two values.
         eventually(&format!("there is a value for {expression}"), || (count(&expression) > 0).then_some(()));
     }
+
+    eventually("each node has measured round trips to both peers", || {
+        (count("etcd_network_peer_round_trip_time_seconds_count > 0") == 6).then_some(())
+    });
+    let requests = "consensusctl_request_duration_seconds_count{job='consensusctl-gateway'}";
+    assert_eq!(count(&format!("{requests} == 0")), 1, "scrapes are not requests");
+    assert_eq!(http(&gateway.address, "POST /v3/kv/put", &[], r#"{"key":"YQ=="}"#).0, 200);
+    eventually("the gateway has timed the put", || (count(&format!("{requests} == 1")) == 1).then_some(()));
 
     let open = http(&lab.address(1), "GET /metrics", &["Accept: application/openmetrics-text"], "").1;
     assert!(open.trim_end().ends_with("# EOF"), "{open}");

@@ -25,6 +25,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} for an fsync"
+      - alert: SlowLink
+        expr: histogram_quantile(0.99, sum by (job, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "a round trip from {{ $labels.instance }} to node {{ $labels.To }} takes {{ $value | humanizeDuration }}"
       - alert: NodeBehind
         expr: max by (job) (etcd_server_proposals_applied_total) - on (job) group_right () etcd_server_proposals_applied_total > 10000
         for: 5m

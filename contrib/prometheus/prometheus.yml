@@ -7,3 +7,7 @@ scrape_configs:
   - job_name: consensusctl
     static_configs:
       - targets: ["127.0.0.1:5001", "127.0.0.1:5002", "127.0.0.1:5003"]
+  # The dashboard expects the name of the cluster's job at the beginning of the names below.
+  - job_name: consensusctl-gateway
+    static_configs:
+      - targets: [] # For example "127.0.0.1:2379".

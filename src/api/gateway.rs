@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::errors::{ExecuteResult, client_error, store_error, too_many_requests};
@@ -24,6 +24,7 @@ use crate::client::Client;
 use crate::consensus::NodeId;
 use crate::kv::{Command, Op, RangeRequest, Renewal};
 use crate::node::Member;
+use crate::telemetry::Histogram;
 use crate::wire::Header;
 use crate::wire::pb::etcdserverpb as pb;
 
@@ -63,19 +64,32 @@ struct Shared {
     config: GatewayConfig,
     feed: Feed,
     units: Semaphore,
+    requests: Histogram,
 }
 
 impl Gateway {
     pub(super) fn new(config: GatewayConfig) -> Self {
         let feed = Feed::new(config.watcher.clone());
-        Self(Arc::new(Shared { config, feed, units: Semaphore::new(MAX_UNITS) }))
+        Self(Arc::new(Shared {
+            config,
+            feed,
+            units: Semaphore::new(MAX_UNITS),
+            requests: Histogram::default(),
+        }))
     }
 
     /// Executes a command on the cluster.
     pub(super) async fn execute(&self, command: Command, bytes: usize) -> ExecuteResult {
         let _permit = self.admit(bytes)?;
+        let began = Instant::now();
         let reply = self.0.config.client.execute(command).await.map_err(client_error)?;
+        self.0.requests.add(began.elapsed());
         Ok((reply.map_err(store_error)?, self.base_header()))
+    }
+
+    /// How long the cluster took to answer commands.
+    pub(super) fn requests(&self) -> &Histogram {
+        &self.0.requests
     }
 
     /// The remaining time of a lease.
@@ -107,9 +121,11 @@ impl Gateway {
 
     /// The header for a response about the current state of the store.
     pub(super) async fn header(&self) -> Result<pb::ResponseHeader, Status> {
-        let (response, header) =
-            self.execute(Command { session: None, op: Op::Range(RangeRequest::only_revision()) }, 0).await?;
-        Ok(header.at(response.revision()))
+        // Not through `execute`: each scrape of the metrics asks for a header, and must not count as a request.
+        let _permit = self.admit(0)?;
+        let command = Command { session: None, op: Op::Range(RangeRequest::only_revision()) };
+        let reply = self.0.config.client.execute(command).await.map_err(client_error)?;
+        Ok(self.base_header().at(reply.map_err(store_error)?.revision()))
     }
 
     /// The status: the revision if the cluster responds, and otherwise an error.

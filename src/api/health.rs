@@ -22,7 +22,8 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::backend::{Backend, Server};
-use super::metrics::{self, Format};
+use super::exposition::Metrics;
+use super::metrics::{add_gateway, add_node};
 use super::version::VERSION;
 use crate::kv::{Op, RangeRequest};
 
@@ -54,10 +55,7 @@ impl HealthService {
         router
             .route("/health", get(async move || self.health().await))
             .route("/version", get(async || document(StatusCode::OK, &version())))
-            .route(
-                "/metrics",
-                get(async move |headers: HeaderMap| metrics_of(&backend, Format::accepted(&headers)).await),
-            )
+            .route("/metrics", get(async move |headers: HeaderMap| metrics_of(&backend, &headers).await))
     }
 
     async fn health(&self) -> Response {
@@ -88,15 +86,17 @@ impl HealthService {
     }
 }
 
-async fn metrics_of(backend: &Backend, format: Format) -> Response {
-    let text = match backend.server() {
-        Server::Node(node) => match node.status(false).await {
-            Ok(status) => metrics::of_node(format, node, &status, node.bytes_on_disk().await),
-            Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
-        },
-        Server::Gateway(_) => metrics::of_gateway(format, backend.has_leader().await),
-    };
-    ([(header::CONTENT_TYPE, format.content_type())], text).into_response()
+async fn metrics_of(backend: &Backend, headers: &HeaderMap) -> Response {
+    let mut metrics = Metrics::for_request(headers);
+    match backend.server() {
+        Server::Node(node) => {
+            if let Err(error) = add_node(&mut metrics, node).await {
+                return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response();
+            }
+        }
+        Server::Gateway(gateway) => add_gateway(&mut metrics, backend.has_leader().await, gateway.requests()),
+    }
+    metrics.into_response()
 }
 
 fn version() -> serde_json::Value {

@@ -52,6 +52,7 @@ mod data_check;
 mod deadline;
 mod election;
 mod errors;
+mod exposition;
 mod feed;
 mod filters;
 mod followers;

@@ -162,6 +162,9 @@ impl<P: Wire> Core<P> {
                         ..NodeStatus::default()
                     });
                 }
+                Request::RoundTrips(reply) => {
+                    let _ = reply.send(self.links.round_trips());
+                }
                 Request::Evidence(reply) => {
                     let _ = reply.send(self.sequencer.protocol().evidence());
                 }

@@ -20,7 +20,7 @@ use crate::consensus::{
 };
 use crate::engine::{ExecutorWork, StoreStatus};
 use crate::kv::{self, KvError};
-use crate::telemetry::{EventKind, Happening, NodeStatus, Position, Recorded, Recorder};
+use crate::telemetry::{EventKind, Happening, Histogram, NodeStatus, Position, Recorded, Recorder};
 use crate::transport::{LinkFaults, Rule};
 use crate::wal::{DiskFault, DiskFaults, bytes_on_disk};
 
@@ -275,6 +275,13 @@ impl Handle {
     /// How long the parts of its work take.
     pub fn timings(&self) -> &Timings {
         &self.shared.parts.counters.timings
+    }
+
+    /// How long round trips to each of its peers take.
+    pub async fn round_trips(&self) -> Result<Vec<(NodeId, Arc<Histogram>)>, NodeError> {
+        let (reply, round_trips) = oneshot::channel();
+        self.ask(Request::RoundTrips(reply))?;
+        round_trips.await.map_err(|_| NodeError::Stopped)
     }
 
     /// How many requests of clients are in progress.

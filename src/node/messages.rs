@@ -1,5 +1,6 @@
 //! The messages between the handle, the core task and the threads.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -8,7 +9,7 @@ use super::reply::Reply;
 use crate::consensus::{Misbehaviour, NodeId, Proofs, Proposal, ReadId};
 use crate::engine::{ArchiveWork, ExecutorWork, LogWork, PastChanges, Query, StoreStatus, Ticket};
 use crate::kv::{self, Changes, Compacted, KeyRange, Renewal};
-use crate::telemetry::NodeStatus;
+use crate::telemetry::{Histogram, NodeStatus};
 use crate::wal::{Preparation, Prepared};
 
 /// A request of a client that needs the protocol.
@@ -24,6 +25,7 @@ pub(super) enum Request {
     Calls(Vec<Call>),
     /// Asks for the part of the status that the core knows.
     Status(oneshot::Sender<NodeStatus>),
+    RoundTrips(oneshot::Sender<Vec<(NodeId, Arc<Histogram>)>>),
     Evidence(oneshot::Sender<Proofs>),
     TransferLeadership(Option<NodeId>),
     Misbehave(Option<Misbehaviour>, oneshot::Sender<Result<(), String>>),

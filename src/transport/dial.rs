@@ -18,6 +18,7 @@ use super::endpoint::{self, CONNECT_TIMEOUT, MAX_MESSAGE_BYTES};
 use super::gather::Connector;
 use super::identity::{Identity, write_stream_number};
 use super::peer::Peer;
+use super::probe::measure;
 use super::wire::{Lane, Wire};
 use crate::consensus::NodeId;
 use crate::tls;
@@ -66,6 +67,8 @@ pub(super) struct Dialer<P: Wire> {
     addresses: VecDeque<(String, Endpoint)>,
     pause: Duration,
     rng: ChaCha8Rng,
+    /// Whether to measure round trips.
+    probes: bool,
 }
 
 /// Creates the dialer for a peer at one of these addresses.
@@ -87,7 +90,12 @@ impl<P: Wire> Dialer<P> {
     fn new(peer: Arc<Peer<P>>, identity: Identity, addresses: VecDeque<(String, Endpoint)>) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(peer.context().faults.seed() ^ identity.me.0);
         rng.set_stream(peer.context().peer.0);
-        Self { peer, identity, addresses, pause: FIRST_PAUSE, rng }
+        Self { peer, identity, addresses, pause: FIRST_PAUSE, rng, probes: false }
+    }
+
+    /// Also measures round trips, which only replicas may do.
+    pub(super) fn with_probes(self) -> Self {
+        Self { probes: true, ..self }
     }
 
     /// Connects, and reconnects whenever the connection is lost. Returns only when the links have stopped.
@@ -126,7 +134,11 @@ impl<P: Wire> Dialer<P> {
         for number in self.peer.lanes.iter().copied() {
             lanes.spawn(run_lane(Arc::clone(&self.peer), self.identity.clone(), channel.clone(), number));
         }
-        match lanes.join_next().await {
+        let ended = tokio::select! {
+            ended = lanes.join_next() => ended,
+            never = measure(self.peer.context(), channel, &self.peer.round_trips), if self.probes => match never {},
+        };
+        match ended {
             Some(Ok(why)) if why.code() == Code::Unimplemented => {
                 Status::unimplemented(format!("the peer does not run {}", P::NAME))
             }

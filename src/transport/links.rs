@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use tonic::service::Routes;
 
 use crate::consensus::{Keys, NodeId};
-use crate::telemetry::{LinkCounters, Recorder};
+use crate::telemetry::{Histogram, LinkCounters, Recorder};
 use crate::tls::Credentials;
 
 use super::acceptor::Acceptor;
@@ -20,6 +20,7 @@ use super::gate::Gate;
 use super::identity::Identity;
 use super::inbox::InboxSender;
 use super::peers::Peers;
+use super::probe::ProbeService;
 use super::run_state::RunState;
 use super::server::{PeerServer, PeerService, Shared};
 use super::wire::Wire;
@@ -119,7 +120,7 @@ impl<P: Wire> Links<P> {
         let addresses: Vec<&str> = std::iter::once(address).chain(hint.map(String::as_str)).collect();
         let tls = Some(self.credentials.to_node(id));
         let dialer = dialer(&self.shared.peers.add(id), self.identity.clone(), &addresses, tls.as_ref())?;
-        Ok(Dialing::start(dialer.run()))
+        Ok(Dialing::start(dialer.with_probes().run()))
     }
 
     /// Sends a message without waiting. The message is dropped if the receiver is unknown, is not connected, or does
@@ -132,9 +133,10 @@ impl<P: Wire> Links<P> {
         }
     }
 
-    /// The service for peers, to be served on this replica's port.
+    /// The services for peers, to be served on this replica's port.
     pub fn routes(&self) -> Routes {
         Routes::new(PeerService::new(self.server.clone()))
+            .add_service(ProbeService::server(Arc::clone(&self.shared)))
     }
 
     /// Accepts the connections to this replica's port.
@@ -145,6 +147,12 @@ impl<P: Wire> Links<P> {
     /// The traffic on these links so far.
     pub fn counters(&self) -> LinkCounters {
         self.shared.peers.counters.read()
+    }
+
+    /// How long round trips to each peer took. Former members are left out, so the list does not grow.
+    pub fn round_trips(&self) -> Vec<(NodeId, Arc<Histogram>)> {
+        let of = |id: &NodeId| Some((*id, Arc::clone(&self.shared.peers.get(*id)?.round_trips)));
+        self.dialers.keys().filter_map(of).collect()
     }
 
     /// The links that are currently refused, by a peer or by this replica, and why: one sentence each.

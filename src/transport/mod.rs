@@ -76,6 +76,7 @@ mod inbox;
 mod links;
 mod peer;
 mod peers;
+mod probe;
 mod queue;
 #[cfg(test)]
 mod queue_tests;

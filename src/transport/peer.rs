@@ -13,6 +13,7 @@ use super::queue::{Drain, PEER_QUEUE, Queue, StreamGuard};
 use super::receiver::MessageReceiver;
 use super::refusals::Refusals;
 use super::wire::{Lane, Wire};
+use crate::telemetry::Histogram;
 
 /// One peer: its queues, and what its streams share.
 pub(super) struct Peer<P: Wire> {
@@ -28,6 +29,8 @@ pub(super) struct Peer<P: Wire> {
     /// How many of the streams that this replica opened are up.
     open_lanes: AtomicUsize,
     pub(super) refusals: Arc<Refusals>,
+    /// How long probes took to the peer and back.
+    pub(super) round_trips: Arc<Histogram>,
 }
 
 /// The outgoing messages of one stream.
@@ -49,6 +52,7 @@ impl<P: Wire> Peer<P> {
             retry_now: Notify::new(),
             open_lanes: AtomicUsize::new(0),
             refusals,
+            round_trips: Arc::default(),
             lanes,
             receiver: MessageReceiver::new(context, checker, inbox),
         }

@@ -125,3 +125,29 @@ async fn a_partition_drops_messages_that_are_already_delayed() {
     until("lost", || two.links.counters().dropped_by_fault == 1).await;
     assert_eq!(two.received(), None);
 }
+
+#[tokio::test]
+async fn round_trips_include_the_delays_of_both_ends_and_only_current_peers() {
+    let (mut one, two, _cluster) = pair().await;
+    let effect = Effect::Delay { by: Duration::from_millis(100), jitter: Duration::ZERO };
+    for replica in [&one, &two] {
+        replica.faults.set_rules(vec![Rule {
+            peer: None,
+            direction: Some(Direction::Out),
+            kind: None,
+            effect,
+        }]);
+    }
+    let (peer, round_trips) = one.links.round_trips().remove(0);
+    assert_eq!(peer, NodeId(2));
+    // The first probe may have begun before the faults.
+    let before = round_trips.total().0;
+    until("a probe has returned", || round_trips.total().0 > before).await;
+    let (count, sum_us) = round_trips.total();
+    until("another probe has returned", || round_trips.total().0 > count).await;
+    assert!(round_trips.total().1 - sum_us >= 200_000, "{round_trips:?}");
+    assert_eq!(one.links.counters().messages_sent, 0, "probes are not messages");
+
+    one.links.set_peers([]).unwrap();
+    assert!(one.links.round_trips().is_empty());
+}
