@@ -31,13 +31,16 @@ fn a_prometheus_finds_everything_that_the_dashboard_shows() {
     if !is_installed("prometheus", "prometheus") {
         return;
     }
-    let lab = Lab::up(3, Mode::Processes);
+    let (lab, metrics_port) = (Lab::new(3, Mode::Processes), free_ports(1).unwrap());
+    lab.start_with(&["--metrics-port", &metrics_port.first().to_string()]).ok();
+    let supervisor = format!("127.0.0.1:{}", metrics_port.first());
     let gateway = Gateway::start(&lab, &[]);
     lab.put("a", "b");
     let nodes: Vec<String> = (1..=3).map(|id| format!("{:?}", lab.address(id))).collect();
     let config = format!(
         "global: {{ scrape_interval: 200ms }}\nscrape_configs:\n  - job_name: consensusctl\n    static_configs:\n      - targets: [{}]\n  \
-         - job_name: consensusctl-gateway\n    static_configs:\n      - targets: [{:?}]\n",
+         - job_name: consensusctl-gateway\n    static_configs:\n      - targets: [{:?}]\n  \
+         - job_name: consensusctl-supervisor\n    static_configs:\n      - targets: [{supervisor:?}]\n",
         nodes.join(", "),
         gateway.address
     );
@@ -64,7 +67,7 @@ fn a_prometheus_finds_everything_that_the_dashboard_shows() {
         serde_json::from_str(json).unwrap_or_default()
     };
     let count = |expression: &str| query(expression)["data"]["result"].as_array().map_or(0, Vec::len);
-    eventually("all nodes and the gateway are scraped", || (count("up == 1") == 4).then_some(()));
+    eventually("all targets are scraped", || (count("up == 1") == 5).then_some(()));
     eventually("one node leads", || (count("etcd_server_is_leader == 1") == 1).then_some(()));
     assert_eq!(count("etcd_server_has_leader == 1"), 4);
     for expression in expressions() {
@@ -82,4 +85,23 @@ fn a_prometheus_finds_everything_that_the_dashboard_shows() {
 
     let open = http(&lab.address(1), "GET /metrics", &["Accept: application/openmetrics-text"], "").1;
     assert!(open.trim_end().ends_with("# EOF"), "{open}");
+
+    let holds = |expression: &str| eventually(expression, || (count(expression) == 1).then_some(()));
+    holds("consensusctl_cluster_healthy == 1");
+    lab.run(&["link", "set", "1", "2", "--delay", "1ms"]).ok();
+    lab.run(&["pause", "3"]).ok();
+    holds("consensusctl_cluster_nodes{state='paused'} == 1");
+    holds("consensusctl_cluster_faults{kind='link'} == 1");
+    holds("consensusctl_cluster_healthy == 0");
+    assert_eq!(http(&supervisor, "GET /", &[], "").0, 404);
+}
+
+#[test]
+fn a_cluster_does_not_start_if_the_port_for_its_metrics_is_in_use() {
+    let lab = Lab::new(1, Mode::InProcess);
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port().to_string();
+    let hint = "hint: stop that process, or choose another port with --metrics-port PORT";
+    lab.start_with(&["--metrics-port", &port]).fails(1, &format!("error: …{port}…\n{hint}"));
+    assert!(!lab.state_dir().join(&lab.name).exists(), "nothing is left behind");
 }

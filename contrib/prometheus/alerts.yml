@@ -42,3 +42,9 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "a node of {{ $labels.job }} provably lied: see `consensusctl evidence list`"
+      - alert: ClusterNotHealthy
+        expr: consensusctl_cluster_healthy == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the cluster of the supervisor at {{ $labels.instance }} is not healthy: `consensusctl status` says why"

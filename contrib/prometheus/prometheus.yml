@@ -11,3 +11,6 @@ scrape_configs:
   - job_name: consensusctl-gateway
     static_configs:
       - targets: [] # For example "127.0.0.1:2379".
+  - job_name: consensusctl-supervisor
+    static_configs:
+      - targets: [] # For example "127.0.0.1:9500", after `cluster up --metrics-port 9500`.

@@ -80,6 +80,7 @@ mod turns;
 mod version;
 mod watch;
 
+pub(crate) use exposition::Metrics;
 pub use gateway::GatewayConfig;
 pub use lock::HeldLock;
 pub use server::{ServeError, serve, serve_gateway};

@@ -81,6 +81,9 @@ struct LaunchArgs {
     /// Run all nodes in a single process, instead of one process for each
     #[arg(long)]
     in_process: bool,
+    /// Serve the supervisor's /metrics on this port of 127.0.0.1; nodes serve theirs on their own ports
+    #[arg(long, value_name = "PORT", value_parser = parse::port)]
+    metrics_port: Option<u16>,
     /// Discard the cluster's old data and keys
     #[arg(long)]
     fresh: bool,
@@ -95,6 +98,7 @@ impl LaunchArgs {
             ("--port", self.port.is_some_and(|port| Some(port) != first)),
             ("--config", self.config.is_some()),
             ("--malicious", !self.malicious.is_empty()),
+            ("--metrics-port", self.metrics_port.is_some()),
             ("--fresh", self.fresh),
             ("--in-process", self.in_process && !running.in_process),
         ];
@@ -112,6 +116,7 @@ impl LaunchArgs {
             port: self.port,
             config: self.config.as_ref().map(absolute).transpose()?,
             malicious: self.malicious.clone(),
+            metrics_port: self.metrics_port,
         })
     }
 

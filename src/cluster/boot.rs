@@ -15,7 +15,7 @@ use super::restore::restore;
 use super::server::Socket;
 use super::{
     Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, MaliciousNodes, Result, ServePage, Supervisor,
-    SupervisorSetup, check_free, is_loopback, keys, malicious, reap, wipe,
+    SupervisorSetup, check_free, is_loopback, keys, malicious, metrics, reap, wipe,
 };
 use crate::config::ClusterConfig;
 use crate::text::counted;
@@ -61,7 +61,9 @@ pub async fn run(
     };
     // The supervisor listens nearly as long as it holds the lock. So if the socket is missing, it was deleted.
     let socket = Socket::bind(&boot.dir.socket()?)?;
+    let listener = boot.options.metrics_port.map(metrics::bind).transpose()?;
     let supervisor = Supervisor::new(prepare(&boot, serve_page, progress).await?);
+    let metrics = listener.map(|listener| tokio::spawn(metrics::serve(listener, supervisor.clone())));
     let (down, is_down) = watch::channel(false);
 
     let life = async {
@@ -79,6 +81,9 @@ pub async fn run(
         () = socket.serve(&supervisor, &is_down) => Ok(()),
     };
     supervisor.stop();
+    if let Some(metrics) = metrics {
+        metrics.abort();
+    }
     // Keep answering clients until the end, as some of them wait for it.
     let taken_down = tokio::select! {
         taken_down = supervisor.take_down() => taken_down,
@@ -107,6 +112,7 @@ impl Boot {
     pub fn create_dir(&self) -> Result<()> {
         if !self.dir.path().exists() {
             check_free(&self.plan()?.config.members)?;
+            self.options.metrics_port.map(metrics::bind).transpose()?;
         }
         self.dir.create()
     }

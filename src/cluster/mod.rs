@@ -60,6 +60,7 @@ mod lock;
 pub mod malicious;
 pub mod member;
 mod membership;
+mod metrics;
 mod node_server;
 mod operations;
 mod paths;

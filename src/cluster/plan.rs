@@ -32,6 +32,8 @@ pub struct LaunchOptions {
     pub config: Option<PathBuf>,
     /// The nodes that lie. Empty if the option was not given.
     pub malicious: Vec<MaliciousChoice>,
+    /// The port on which the supervisor serves its metrics.
+    pub metrics_port: Option<u16>,
 }
 
 impl From<ConfigError> for Error {
@@ -159,11 +161,12 @@ impl LaunchOptions {
 
     /// The command that deletes the data in `dir` and launches a new cluster with these options.
     pub(super) fn fresh_command(&self, dir: &ClusterDir) -> String {
-        let Self { protocol, nodes, port, config, malicious } = self;
+        let Self { protocol, nodes, port, config, malicious, metrics_port } = self;
         let options = [
             ("protocol", protocol.clone()),
             ("nodes", nodes.map(|nodes| nodes.to_string())),
             ("port", port.map(|port| port.to_string())),
+            ("metrics-port", metrics_port.map(|port| port.to_string())),
             ("config", config.as_ref().map(|path| path.to_string_lossy().into_owned())),
         ];
         let given = options.into_iter().filter_map(|(name, value)| Some((name, value?)));
