@@ -15,6 +15,7 @@
 //! | [`wal`] | the log and the snapshots on disk, recovery, inspection | a [`wal::Disk`] |
 //! | [`engine`] | one replica, synchronous: protocol, store, log, waiting clients, recovery | the three above |
 //! | [`wire`] | the messages between clients and nodes, and conversions to the store's types | nothing |
+//! | [`spans`] | OpenTelemetry spans of requests, if a collector is configured | sockets |
 //! | [`tls`] | the certificates of a cluster's nodes, and TLS connections | sockets |
 //! | [`transport`] | gRPC links between replicas, and link faults | sockets |
 //! | [`client`] | a client that finds a working node and retries safely | sockets |
@@ -70,6 +71,7 @@ pub mod node;
 pub mod registry;
 pub mod scenario;
 pub mod sim;
+pub mod spans;
 pub mod telemetry;
 pub mod text;
 pub mod tls;

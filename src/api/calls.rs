@@ -1,13 +1,15 @@
-//! What calls of all services for clients have in common: checks, sessions and deadlines.
+//! What calls of all services for clients have in common: checks, sessions, deadlines and spans.
 
 use std::pin::pin;
 
+use opentelemetry::KeyValue;
 use tonic::metadata::MetadataMap;
 
-use super::backend::Backend;
+use super::backend::{Backend, Server};
 use super::deadline::Deadline;
 use super::errors::{ExecuteResult, malformed, store_error, too_large};
 use crate::kv::{Command, Limits, Op, validate};
+use crate::spans::RequestSpan;
 use crate::wire::session_of;
 
 /// The largest request: the same as etcd's default.
@@ -25,8 +27,9 @@ impl Backend {
             return Err(too_large());
         }
         let session = session_of(metadata).map_err(malformed)?;
+        let span = self.span(&op, metadata);
         let answer = pin!(self.execute(Command { session, op }, bytes));
-        Deadline::of(metadata).enforce(self, true, answer).await
+        within(span, pin!(Deadline::of(metadata).enforce(self, true, answer))).await
     }
 
     /// Checks a read and serves it, linearizably or from state that may be old.
@@ -38,9 +41,49 @@ impl Backend {
         metadata: &MetadataMap,
     ) -> ExecuteResult {
         validate(&op, &Limits::default()).map_err(store_error)?;
+        let span = self.span(&op, metadata);
         let answer = pin!(async {
             if serializable { self.read_serializable(op, bytes).await } else { self.read(op, bytes).await }
         });
-        Deadline::of(metadata).enforce(self, false, answer).await
+        within(span, pin!(Deadline::of(metadata).enforce(self, false, answer))).await
+    }
+
+    /// Begins the span of a call, if spans are exported.
+    fn span(&self, op: &Op, metadata: &MetadataMap) -> Option<Box<RequestSpan>> {
+        RequestSpan::begin(metadata, || {
+            let server = match self.server() {
+                Server::Node(node) => format!("node {}", node.id()),
+                Server::Gateway(_) => "gateway".to_owned(),
+            };
+            let cluster = KeyValue::new("consensusctl.cluster.id", format!("{:016x}", self.cluster_id()));
+            (span_name(op), vec![cluster, KeyValue::new("consensusctl.server", server)])
+        })
+    }
+}
+
+/// Waits for an answer, within the span if there is one.
+async fn within(
+    span: Option<Box<RequestSpan>>,
+    answer: impl Future<Output = ExecuteResult>,
+) -> ExecuteResult {
+    match span {
+        // In a box, because space for it would make every call larger.
+        Some(span) => Box::pin(span.run(answer)).await,
+        None => answer.await,
+    }
+}
+
+fn span_name(op: &Op) -> &'static str {
+    match op {
+        Op::Range(_) => "range",
+        Op::Put(_) => "put",
+        Op::DeleteRange(_) => "delete",
+        Op::Txn(_) => "txn",
+        Op::Compact(_) => "compact",
+        Op::Lease(_) => "lease",
+        Op::Alarm(_) => "alarm",
+        Op::Auth(_) => "auth",
+        Op::As(_, op) => span_name(op),
+        _ => "command",
     }
 }

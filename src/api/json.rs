@@ -244,11 +244,11 @@ fn to_json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     Ok(json)
 }
 
-/// The metadata of a call: the timeout, and headers with a prefix.
+/// The metadata of a call: the timeout, the trace, and headers with a prefix.
 fn metadata_of(headers: &HeaderMap) -> MetadataMap {
     let passed = headers.iter().filter_map(|(name, value)| {
         let name = match name.as_str() {
-            TIMEOUT => TIMEOUT,
+            name @ (TIMEOUT | "traceparent" | "tracestate") => name,
             // etcd's clients put their token here.
             "authorization" => "authorization",
             name => name.strip_prefix(METADATA)?,

@@ -17,6 +17,7 @@ use crate::cluster::{
 };
 use crate::config::ClusterConfig;
 use crate::consensus::Role;
+use crate::spans::SpanExport;
 
 const UP_EXAMPLES: &str = "\
 Examples:
@@ -293,6 +294,7 @@ async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
     let path = boot.dir.supervisor_log();
     let log = cluster::open_log(&path)?;
     let _log = logging::start(context.log.as_deref(), "info", Some(log))?;
+    let _spans = SpanExport::from_environment();
     let dir = boot.dir.clone();
     let (serves, serving) = tokio::sync::oneshot::channel();
     let notes = std::sync::Mutex::new(Vec::new());

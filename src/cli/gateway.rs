@@ -18,6 +18,7 @@ use crate::cluster::keys::{self, Claim};
 use crate::cluster::{ClusterDir, Connector, gateway_connector, listen, serve_gateway};
 use crate::config::ClusterConfig;
 use crate::config::key_file::read_private;
+use crate::spans::SpanExport;
 use crate::tls::ServerTls;
 
 /// The default log filter: a gateway logs little.
@@ -82,6 +83,7 @@ struct Upstream {
 pub(super) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResult {
     let interrupted = interrupted()?;
     let _log = logging::start(context.log.as_deref(), LOG, None)?;
+    let _spans = SpanExport::from_environment();
     let upstream = args.upstream(context).await?;
     let tls = args.certificate.as_deref().map(server_tls).transpose()?;
     let listener = listen("the gateway", &args.listen, "--listen ADDRESS")?;

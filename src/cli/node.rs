@@ -12,6 +12,7 @@ use crate::cluster::{DiskFault, Lie, NodeServer, NodeStart, certificate_file, is
 use crate::config::{ClusterConfig, MAKE_KEYS, check_address};
 use crate::consensus::{DataId, Misbehaviour};
 use crate::node::{Handle, new_data_id};
+use crate::spans::SpanExport;
 use crate::tls::ClientPolicy;
 
 /// Arguments of `node`.
@@ -69,6 +70,7 @@ pub(super) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
     let interrupted = interrupted()?;
     let config = ClusterConfig::load(&args.config)?;
     let _log = logging::start(context.log.as_deref(), &config.log, None)?;
+    let _spans = SpanExport::from_environment();
     if config.member(args.id).is_none() {
         let ids: Vec<String> = config.members.iter().map(|member| member.id.to_string()).collect();
         return Err(CliError::usage(format!("{} has no member {}", args.config.display(), args.id))

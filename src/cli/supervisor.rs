@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use super::{CliResult, Context, interrupted, logging, node, parse, ui};
 use crate::cluster::{self, Boot, Reply, SupervisedNode};
 use crate::config::ClusterConfig;
+use crate::spans::SpanExport;
 
 /// Arguments of `supervisor`.
 #[derive(Debug, Args)]
@@ -35,6 +36,7 @@ pub(super) async fn run(args: SupervisorArgs) -> CliResult {
     let _ = std::env::set_current_dir("/");
     let interrupted = interrupted()?;
     let _log = logging::start(args.boot.log.as_deref(), "info", None)?;
+    let _spans = SpanExport::from_environment();
     let report = |reply: &Reply| {
         let text = serde_json::to_string(reply).unwrap_or_default();
         // The caller may be gone; the cluster starts anyway.
@@ -57,6 +59,7 @@ pub(super) async fn run_node(context: &mut Context<'_>, args: SupervisedNodeArgs
     let SupervisedNode { config, log, start } = args.node;
     let config = ClusterConfig::load(&config)?;
     let _log = logging::start(log.as_deref(), &config.log, None)?;
+    let _spans = SpanExport::from_environment();
     let id = start.id;
     let stopped = async {
         tokio::select! {

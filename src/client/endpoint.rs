@@ -11,6 +11,7 @@ use tonic::{ConnectError, Request, Status};
 
 use super::Error;
 use crate::kv::Token;
+use crate::spans::propagate;
 use crate::text::one_line;
 use crate::tls::{self, ClientTls};
 use crate::transport::Connector;
@@ -53,6 +54,7 @@ impl Interceptor for CallMetadata {
                 request.metadata_mut().insert(name, value.clone());
             }
         }
+        propagate(request.metadata_mut());
         Ok(request)
     }
 }

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::counters::Counters;
 use crate::consensus::Rejection;
 use crate::kv;
+use crate::spans::Phases;
 use crate::telemetry::{Happening, Recorder, Request};
 
 /// The store's answer to a request.
@@ -41,6 +42,8 @@ pub(super) struct Reply {
     /// When the request was accepted.
     began: Instant,
     counters: Arc<Counters>,
+    /// Set if the request has a span.
+    phases: Option<Phases>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -53,7 +56,8 @@ impl Reply {
         let permit = permits.clone().try_acquire_owned().ok()?;
         let (channel, answer) = oneshot::channel();
         let (began, counters) = (Instant::now(), Arc::clone(counters));
-        Some((Self { channel, record: None, began, counters, _permit: permit }, answer))
+        let phases = Phases::current().inspect(|phases| phases.end("queue"));
+        Some((Self { channel, record: None, began, counters, phases, _permit: permit }, answer))
     }
 
     /// Whether the caller has given up. Work that has not started, or changes nothing, can then be skipped.
@@ -69,6 +73,9 @@ impl Reply {
     /// The request is committed.
     pub(super) fn committed(&self) {
         self.counters.timings.commit.add(self.began.elapsed());
+        if let Some(phases) = &self.phases {
+            phases.end("commit");
+        }
     }
 
     /// Whether the request is recorded.
@@ -79,6 +86,9 @@ impl Reply {
     pub(super) fn send(self, answer: Result<Answer, NodeError>) {
         if let Some((recorder, request)) = self.record {
             recorder.record(|| Happening::Answered { request, accepted: answer.is_ok() });
+        }
+        if let (Some(phases), Ok(_)) = (&self.phases, &answer) {
+            phases.end("execute");
         }
         match &answer {
             Ok(_) => self.counters.timings.request.add(self.began.elapsed()),

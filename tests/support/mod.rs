@@ -100,6 +100,8 @@ pub(crate) struct Lab {
     pub(crate) mode: Mode,
     /// The cluster's protocol, if it is not the default.
     pub(crate) protocol: Option<&'static str>,
+    /// More environment variables for all commands.
+    pub(crate) environment: Vec<(&'static str, String)>,
     /// Keeps other tests from using these ports.
     _reserved: FreePorts,
 }
@@ -157,7 +159,8 @@ impl Lab {
         let reserved = free_ports(nodes as u16).unwrap();
         let ports = reserved.ports().collect();
         let name = "lab".to_owned();
-        let lab = Self { dir, name, ports, mode, protocol: None, _reserved: reserved };
+        let lab =
+            Self { dir, name, ports, mode, protocol: None, environment: Vec::new(), _reserved: reserved };
         lab.write_config("");
         lab
     }
@@ -265,7 +268,7 @@ impl Lab {
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_consensusctl"));
         command.args(args).env("CONSENSUSCTL_STATE_DIR", self.state_dir()).env("NO_COLOR", "1");
-        command.env_remove("RUST_LOG").stdin(Stdio::null());
+        command.env_remove("RUST_LOG").envs(self.environment.clone()).stdin(Stdio::null());
         command
     }
 
