@@ -86,6 +86,7 @@ fn a_simulated_run_can_be_drawn() {
     assert_eq!(run.code, 3, "{run:#?}");
     let page = std::fs::read_to_string(&file).unwrap();
     assert!(page.contains("agreement violated: ") && page.contains("\"message\":\"PrePrepare\""));
+    assert!(page.contains(r#""role":"leader","text":"starts"#), "the first primary needs no election");
     let when = lab.run(&[&args[..], &["--when"]].concat()).ok().stdout;
     assert!(when.contains("20 of 20") && when.contains("it was inevitable from the start"), "{when}");
 }

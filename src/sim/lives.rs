@@ -91,7 +91,7 @@ impl<P: Simulated> World<P> {
         let old_segments = node.disk.list(&Path::new(DATA_DIR).join("wal")).map_or(0, |files| files.len());
         node.replica = Some(Box::new(Replica::new(opened, old_segments)));
         let (life, index) = (node.life, recovery.snapshot.unwrap_or_default());
-        self.trace_at(n, EventKind::Life, || {
+        self.trace_life(n, true, || {
             let torn = if recovery.torn.is_some() { ", after a torn batch" } else { "" };
             format!(
                 "starts: snapshot {index}, {} up to {last_lsn}{torn}",
@@ -168,7 +168,7 @@ impl<P: Simulated> World<P> {
     /// The node loses everything that is not on its disk.
     pub(super) fn crash(&mut self, n: usize, crash: &NodeCrash) {
         self.observed.stats.crashes += 1;
-        self.trace_at(n, EventKind::Life, || format!("✗ crash: {}", crash.why));
+        self.trace_life(n, false, || format!("✗ crash: {}", crash.why));
         let node = &mut self.nodes[n];
         let unsynced = node.replica.as_ref().is_some_and(|replica| replica.log.syncing);
         let callers: Vec<Caller> = node.replica.take().map_or_else(Vec::new, |replica| {

@@ -172,6 +172,8 @@ pub struct Report {
     pub coverage: Coverage,
     /// The requested part of the trace.
     pub trace: Vec<Event>,
+    /// The last change of each node's role before that part.
+    pub earlier_roles: Vec<Event>,
     /// The clients' history.
     pub history: History,
 }
@@ -210,6 +212,7 @@ pub fn run<P: Simulated>(options: &RunOptions) -> Report {
         schedule: plan.schedule.into_iter().filter(|injection| injection.at <= now).collect(),
         coverage,
         trace: trace.take(),
+        earlier_roles: trace.earlier_roles(),
         history: recorder.finish(),
     };
     if report.failure.is_none() {

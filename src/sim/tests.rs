@@ -188,6 +188,16 @@ fn each_message_that_arrives_was_sent_before() {
     assert!(arrived > 100);
 }
 
+#[test]
+fn the_end_of_a_trace_comes_with_the_roles_before_it() {
+    let traced = |tracing| passes(&RunOptions { nodes: Some(3), tracing, ..short(1) });
+    let (all, end) = (traced(Tracing::All).trace, traced(Tracing::Last(10)));
+    let changes = all[..all.len() - 10].iter().filter(|event| event.role.is_some());
+    let last: BTreeMap<_, _> = changes.map(|event| (&event.place, event)).collect();
+    assert!(end.earlier_roles.iter().eq(last.into_values()), "{:?}", end.earlier_roles);
+    assert!(end.earlier_roles.iter().any(|event| event.role.as_deref() == Some("leader")));
+}
+
 /// A run that continues differently from some moment on is the same until then.
 #[test]
 fn a_fork_changes_only_what_comes_after_it() {

@@ -1,6 +1,6 @@
 //! A readable trace of a run: one line for each event.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::telemetry::{Event, MessageId};
 
@@ -26,13 +26,15 @@ pub(super) fn marked(name: &str, lies: bool) -> String {
 pub(super) struct Trace {
     tracing: Tracing,
     lines: VecDeque<Event>,
+    /// For each place, the last change of its role among the lines that were dropped.
+    earlier_roles: BTreeMap<String, Event>,
     /// The message that a node handles right now, and the name of its sender.
     pub(super) cause: Option<(MessageId, String)>,
 }
 
 impl Trace {
     pub(super) fn new(tracing: Tracing) -> Self {
-        Self { tracing, lines: VecDeque::new(), cause: None }
+        Self { tracing, lines: VecDeque::new(), earlier_roles: BTreeMap::new(), cause: None }
     }
 
     pub(super) fn is_on(&self) -> bool {
@@ -43,10 +45,16 @@ impl Trace {
     pub(super) fn push(&mut self, line: Event) {
         if let Tracing::Last(limit) = self.tracing
             && self.lines.len() == limit
+            && let Some(dropped) = self.lines.pop_front()
+            && dropped.role.is_some()
         {
-            self.lines.pop_front();
+            self.earlier_roles.insert(dropped.place.clone(), dropped);
         }
         self.lines.push_back(line);
+    }
+
+    pub(super) fn earlier_roles(&self) -> Vec<Event> {
+        self.earlier_roles.values().cloned().collect()
     }
 
     pub(super) fn take(&mut self) -> Vec<Event> {

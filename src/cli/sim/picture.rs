@@ -12,8 +12,8 @@ use crate::ui::picture::{Caption, html};
 /// How many events a picture shows: the last ones of the run.
 const EVENTS: usize = 20_000;
 
-/// How much of a run to trace for its picture: more than it shows, so that it can say who leads when it begins.
-pub(super) const TRACING: Tracing = Tracing::Last(5 * EVENTS);
+/// How much of a run to trace for its picture.
+pub(super) const TRACING: Tracing = Tracing::Last(EVENTS);
 
 /// Writes the picture of a run that these options repeat.
 pub(super) fn write(
@@ -29,7 +29,7 @@ pub(super) fn write(
         notes.extend(report.schedule.iter().map(|fault| format!("fault {fault}")));
     }
     notes.push(options.command(protocol));
-    if report.trace.len() > EVENTS {
+    if report.trace.len() >= EVENTS {
         notes.push(format!("These are the last {EVENTS} events of the run."));
     }
     let caption = Caption {
@@ -37,7 +37,7 @@ pub(super) fn write(
         notes,
         moment: report.failure.as_ref().map(|failure| failure.at),
     };
-    let events = last(&report.trace);
+    let events = last(report);
     std::fs::write(file, html(&caption, &events))
         .map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))?;
     out.note(&format!(
@@ -49,9 +49,14 @@ pub(super) fn write(
 }
 
 /// The last events, with the roles that the nodes have when they begin.
-fn last(trace: &[Event]) -> Vec<Event> {
+fn last(report: &Report) -> Vec<Event> {
+    let Report { trace, earlier_roles, .. } = report;
     let (earlier, shown) = trace.split_at(trace.len().saturating_sub(EVENTS));
-    let roles = earlier.iter().filter(|event| event.role.is_some()).map(|event| (&event.place, event));
+    let roles = earlier_roles
+        .iter()
+        .chain(earlier)
+        .filter(|event| event.role.is_some())
+        .map(|event| (&event.place, event));
     let roles: BTreeMap<_, _> = roles.collect();
     let begin = shown.first().map_or(0, |event| event.at_us);
     let earlier = |event: &Event| Event {

@@ -18,6 +18,17 @@ impl<P: Simulated> World<P> {
         }
     }
 
+    /// Adds a trace line for a node that has just started or crashed, with its role from now on. The protocol reports only
+    /// later changes.
+    pub(in crate::sim) fn trace_life(&mut self, n: usize, runs: bool, what: impl FnOnce() -> String) {
+        if self.trace.is_on() {
+            let replica = self.nodes[n].replica.as_ref().filter(|_| runs);
+            let role = replica.map_or("down", |replica| replica.sequencer.status().role.name());
+            let event = self.event_at(n, EventKind::Life, what());
+            self.trace.push(telemetry::Event { role: Some(role.into()), ..event });
+        }
+    }
+
     /// An event at a node.
     fn event_at(&self, n: usize, kind: EventKind, text: String) -> telemetry::Event {
         let node = &self.nodes[n];
