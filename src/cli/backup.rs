@@ -87,12 +87,13 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
     let mut name = file.file_name().unwrap_or_default().to_owned();
     name.push(".part");
     let part = file.with_file_name(name);
-    let spinner = context.out.spinner("saving");
+    let bar = context.out.progress(0, "saving, in KiB");
     let saved = download(connector, timeout, &part, |sent, left| {
-        spinner.set_message(format!("saving: {} of {} kB", sent >> 10, (sent + left) >> 10));
+        bar.set_length((sent + left) >> 10);
+        bar.set_position(sent >> 10);
     });
     let saved = saved.await;
-    spinner.finish_and_clear();
+    bar.finish_and_clear();
     let checked = match saved {
         Ok(backup) => Ok(backup),
         Err(failure) => Err(failure.explain(connector).await),

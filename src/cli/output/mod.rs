@@ -14,7 +14,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use console::Term;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 
@@ -208,10 +208,14 @@ impl Output {
         bar
     }
 
-    /// A progress bar of `length` steps. Shown only on a terminal.
+    /// A progress bar of `length` steps, with their rate and the time left. Shown only on a terminal.
     pub fn progress(&self, length: u64, text: &str) -> ProgressBar {
-        let style = ProgressStyle::with_template("{msg} [{bar:30}] {pos}/{len} {elapsed}")
-            .unwrap_or_else(|_| ProgressStyle::default_bar());
+        let style = ProgressStyle::with_template("[{bar:20}] {pos}/{len} {elapsed}{outlook} {wide_msg}")
+            .unwrap_or_else(|_| ProgressStyle::default_bar())
+            .with_key("outlook", |state: &ProgressState, line: &mut dyn std::fmt::Write| {
+                // Writing to a string cannot fail.
+                let _ = line.write_str(&outlook(state.pos(), state.len().unwrap_or(0), state.elapsed()));
+            });
         let bar = ProgressBar::new(length).with_message(text.to_owned()).with_style(style);
         bar.set_draw_target(self.progress_target());
         bar
@@ -224,6 +228,17 @@ impl Output {
             ProgressDrawTarget::hidden()
         }
     }
+}
+
+/// The average rate of steps so far, and the time left at this rate. Empty before the first step.
+fn outlook(done: u64, all: u64, elapsed: Duration) -> String {
+    if done == 0 || elapsed.is_zero() {
+        return String::new();
+    }
+    let rate = done as f64 / elapsed.as_secs_f64();
+    let left = Duration::from_secs((all.saturating_sub(done) as f64 / rate).ceil() as u64);
+    let (rate, unit) = if rate < 1.0 { (60.0 * rate, "min") } else { (rate, "s") };
+    format!(", {rate:.1}/{unit}, {} left:", humantime::format_duration(left))
 }
 
 /// What a stream can show, depending on whether it is a terminal and on the variables `TERM` and `NO_COLOR`.
@@ -296,6 +311,14 @@ mod tests {
     fn output(format: Format) -> (Output, Shared, Shared) {
         let (results, messages) = (Shared::default(), Shared::default());
         (Output::to(format, Box::new(results.clone()), Box::new(messages.clone())), results, messages)
+    }
+
+    #[test]
+    fn progress_has_a_rate_and_the_time_left() {
+        let after_ten_seconds = |done, all| outlook(done, all, Duration::from_secs(10));
+        assert_eq!(after_ten_seconds(0, 100), "");
+        assert_eq!(after_ten_seconds(25, 100), ", 2.5/s, 30s left:");
+        assert_eq!(after_ten_seconds(5, 50), ", 30.0/min, 1m 30s left:");
     }
 
     #[test]
