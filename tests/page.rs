@@ -149,6 +149,34 @@ impl Browser {
             .unwrap_or_else(|_| panic!("there is no button {text:?}"));
     }
 
+    async fn click(&self, element: &str) {
+        self.client
+            .wait()
+            .at_most(TIMEOUT)
+            .for_element(Locator::Css(element))
+            .await
+            .unwrap()
+            .click()
+            .await
+            .unwrap();
+    }
+
+    /// Chooses an option of a `select`, as soon as it is offered.
+    async fn choose(&self, select: &str, value: &str) {
+        self.click(&format!("{select} option[value='{value}']")).await;
+    }
+
+    async fn count(&self, elements: &str) -> usize {
+        self.client.find_all(Locator::Css(elements)).await.unwrap().len()
+    }
+
+    /// Closes the browser, and checks that the page had no errors.
+    async fn close(self) {
+        let problems = self.client.execute("return window.problems", Vec::new()).await.unwrap();
+        self.client.clone().close().await.unwrap();
+        assert_eq!(problems, serde_json::json!([]));
+    }
+
     /// Draws a line from one place of the circle to another, both relative to its centre.
     async fn draw(&self, from: (f64, f64), to: (f64, f64)) {
         let element = self.client.find(Locator::Css("#ring svg")).await.unwrap();
@@ -216,9 +244,7 @@ async fn one_sees_and_breaks_a_cluster_in_the_browser() {
     browser.client.find(Locator::Id("heal")).await.unwrap().click().await.unwrap();
     browser.until("#headline", "a healthy cluster", |text| text.ends_with("healthy")).await;
 
-    let problems = browser.client.execute("return window.problems", Vec::new()).await.unwrap();
-    assert_eq!(problems, serde_json::json!([]));
-    browser.client.clone().close().await.unwrap();
+    browser.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -239,5 +265,46 @@ async fn a_lesson_can_be_taken_in_the_browser() {
     browser.until("#lesson output", "praise", |text| text.starts_with("Right.")).await;
     browser.press("lesson", "end the lesson").await;
     browser.until("#headline", "the old cluster", |text| text.starts_with("leader 1")).await;
-    browser.client.clone().close().await.unwrap();
+    browser.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn links_get_every_fault_that_the_command_line_has() {
+    if !is_installed("chromedriver", "chromium-driver") {
+        return;
+    }
+    let lab = Lab::up(3, Mode::InProcess);
+    let browser = Browser::open(&page_of(&lab)).await;
+    browser.click("#links summary").await;
+    browser.choose("[name=to]", "1").await;
+    browser.press("links", "apply").await;
+    browser.until("#link-answer", "the refusal", |text| text.contains("no link to itself")).await;
+
+    browser.choose("[name=to]", "2").await;
+    browser.click("[name=both]").await;
+    for (effect, words) in [
+        ("cut", "cut"),
+        ("lose", "20% lost"),
+        ("delay", "delayed by 50ms"),
+        ("duplicate", "20% duplicated"),
+        ("reorder", "20% held back for 50ms"),
+        ("throttle", "at most 65536 bytes per second"),
+    ] {
+        browser.choose("[name=effect]", effect).await;
+        browser.press("links", "apply").await;
+        browser.until("#reasons", words, |text| text.contains(&format!("from 1 to 2: {words}"))).await;
+        browser.until("#commands", effect, |text| text.contains(&format!("--{effect}"))).await;
+    }
+    assert_eq!((browser.count(".fault[data-way='1>2']").await, browser.count(".fault").await), (1, 1));
+
+    browser.click("[name=both]").await;
+    browser.choose("[name=kind]", "AppendEntries").await;
+    browser.press("links", "apply").await;
+    browser
+        .until("#reasons", "the way back", |text| text.contains("from 2 to 1: AppendEntries at most"))
+        .await;
+    browser.press("links", "mend all links").await;
+    browser.until("#commands", "the command", |text| text.contains("link heal")).await;
+    assert_eq!(lab.run(&["link", "show"]).ok().stdout, "links: no faults\n");
+    browser.close().await;
 }

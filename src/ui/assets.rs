@@ -20,6 +20,7 @@ files!(
     "diagram.js",
     "dom.js",
     "lessons.js",
+    "links.js",
     "panels.js",
     "ring.js",
     "timeline.js",

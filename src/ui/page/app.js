@@ -2,10 +2,11 @@
 
 import { Charts } from "./charts.js";
 import { Diagram } from "./diagram.js";
-import { byId, counted, el } from "./dom.js";
+import { byId, counted, el, offer } from "./dom.js";
 import { loadLessons } from "./lessons.js";
+import { LinkForm } from "./links.js";
 import { controls, convictions, eventDetails, inspector, reasons, show, slots } from "./panels.js";
-import { Ring, faultText, touches } from "./ring.js";
+import { Ring } from "./ring.js";
 import { GROUP_NAMES, Timeline } from "./timeline.js";
 
 // Live, the page shows what happened this long ago, because the nodes report a little later.
@@ -34,19 +35,11 @@ const ring = new Ring(byId("ring"), {
     ring.selected = state.node;
     refresh();
   },
-  onLink: (one, other, isFaulty) => {
-    if (isFaulty) act({ do: "heal-links" });
-    else cut(one, other);
-  },
+  onLink: (one, other) => links.choose(one, other),
   onPartition: (groups) => act({ do: "partition", groups }),
 });
 const charts = new Charts(byId("chart-list"));
-
-async function cut(one, other) {
-  const link = (from, to) => ({ do: "link", from: [from], to: [to], kinds: [], effect: { lose: 1000 } });
-  await act(link(one, other));
-  await act(link(other, one));
-}
+const links = new LinkForm(byId("link-form"), act);
 
 function protocol() {
   return state.protocols.find((one) => one.name === state.latest?.status.protocol) ?? state.protocols[0];
@@ -64,8 +57,7 @@ function words() {
 }
 
 // Sends a request, and lists the commands that do the same.
-async function act(request) {
-  const answer = byId("answer");
+async function act(request, answer = byId("answer")) {
   answer.className = "";
   answer.textContent = "…";
   const response = await fetch(`api/clusters/${encodeURIComponent(state.name)}/do`, {
@@ -162,13 +154,8 @@ function refresh() {
   show(byId("controls"), controls(state.latest, state.node, protocol(), act));
   show(byId("reasons"), reasons(status));
   show(byId("slots"), slots(status, timeline, words()));
-  const choice = byId("store-form").elements.node;
-  const ids = status.nodes.filter((node) => node.state === "running").map((node) => String(node.id));
-  if (ids.join() !== [...choice.options].map((option) => option.value).join()) {
-    const before = choice.value;
-    choice.replaceChildren(...ids.map((id) => el("option", { value: id }, `node ${id}`)));
-    if (ids.includes(before)) choice.value = before;
-  }
+  links.update(state.latest, protocol());
+  offer(byId("store-form").elements.node, status.nodes.filter((node) => node.state === "running").map(({ id }) => [id, `node ${id}`]));
   const proofs = status.convicted.reduce((sum, one) => sum + one.pieces, 0);
   if (proofs !== state.evidence) loadEvidence(proofs);
 }
@@ -237,7 +224,7 @@ function move(passed, at) {
 function open(name) {
   state.source?.close();
   Object.assign(state, { name, latest: null, node: null, evidence: 0 });
-  for (const id of ["commands", "answer", "convictions"]) byId(id).replaceChildren();
+  for (const id of ["commands", "answer", "link-answer", "convictions"]) byId(id).replaceChildren();
   byId("evidence").hidden = true;
   show(byId("event"), eventDetails(null, follow));
   ring.selected = null;

@@ -43,6 +43,14 @@ export function fill(element, ...children) {
   if (focused >= 0) controls()[focused]?.focus();
 }
 
+// Sets the options of a `select`, each a value and a text. The choice stays if it is among them.
+export function offer(select, options) {
+  const isSame = ([value, text], n) => select.options[n].value === String(value) && select.options[n].text === text;
+  if (select.length === options.length && options.every(isSame)) return;
+  const before = select.length ? select.value : null;
+  select.replaceChildren(...options.map(([value, text]) => el("option", { value, selected: String(value) === before }, text)));
+}
+
 export function counted(count, one, many) {
   return `${count.toLocaleString("en")} ${count === 1 ? one : many}`;
 }

@@ -46,18 +46,30 @@ export class Ring {
     for (const one of nodes) {
       for (const other of nodes.filter((other) => other.id > one.id)) {
         const [[x1, y1], [x2, y2]] = [this.places.get(one.id), this.places.get(other.id)];
-        const isCut = one.cut_off_from.includes(other.id) || other.cut_off_from.includes(one.id);
-        const faults = info.links.filter((fault) => touches(fault, one.id, other.id));
+        const [there, back] = [faultsOf(info, one, other), faultsOf(info, other, one)];
         const isDown = [one, other].some((node) => node.state !== "running" && node.state !== "unknown");
-        const state = isCut ? "cut" : faults.length ? "faulty" : isDown ? "down" : "up";
-        const text = `link between node ${one.id} and node ${other.id}: ${isCut ? "cut" : faults.map(faultText).join("; ") || state}`;
+        const isCut = there.includes("cut") && back.includes("cut");
+        const state = isCut ? "cut" : isDown ? "down" : "up";
+        const way = (from, to, faults) => `from node ${from.id} to node ${to.id}: ${faults.join(", ") || state}`;
+        const text = `${way(one, other, there)}\n${way(other, one, back)}`;
         lines.push(el("line", { x1, y1, x2, y2, class: `link ${state}` }));
+        if (!isCut && there.length) lines.push(this.drawFault(one.id, other.id, there));
+        if (!isCut && back.length) lines.push(this.drawFault(other.id, one.id, back));
         // A wider, invisible line is easier to hit.
-        lines.push(el("line", { x1, y1, x2, y2, class: "link-area", onclick: () => this.onLink(one.id, other.id, faults.length > 0) },
+        lines.push(el("line", { x1, y1, x2, y2, class: "link-area", onclick: () => this.onLink(one.id, other.id) },
           el("title", {}, text)));
       }
     }
     this.links.replaceChildren(...lines);
+  }
+
+  // An arrow beside a link, in the direction that is faulty.
+  drawFault(from, to, faults) {
+    const [[x1, y1], [x2, y2]] = [this.places.get(from), this.places.get(to)];
+    const [end, degrees] = [Math.hypot(x2 - x1, y2 - y1) - NODE - 4, (Math.atan2(y2 - y1, x2 - x1) * 180) / Math.PI];
+    return el("g", { class: "fault", "data-way": `${from}>${to}`, transform: `translate(${x1} ${y1}) rotate(${degrees}) translate(0 5)` },
+      el("line", { x1: NODE + 4, x2: end - 8, class: `link ${faults.includes("cut") ? "cut" : "faulty"}` }),
+      el("path", { d: `M${end} 0l-10 4.5v-9z` }));
   }
 
   drawNode(node, status, info, words) {
@@ -152,13 +164,9 @@ export class Ring {
   }
 }
 
-export function touches(fault, one, other) {
-  const leads = (from, to) => fault.from.includes(from) && fault.to.includes(to);
-  return leads(one, other) || leads(other, one);
-}
-
-export function faultText(fault) {
-  const [effect, value] = typeof fault.effect === "string" ? [fault.effect, ""] : Object.entries(fault.effect)[0];
-  const what = effect === "lose" && value === 1000 ? "cut" : `${effect} ${JSON.stringify(value)}`;
-  return `${what} from ${fault.from.join(", ")} to ${fault.to.join(", ")}`;
+// What happens to messages from one node to another, in a word or a few for each fault.
+function faultsOf(info, from, to) {
+  if (from.cut_off_from.includes(to.id) || to.cut_off_from.includes(from.id)) return ["cut"];
+  return info.links.filter((fault) => fault.from.includes(from.id) && fault.to.includes(to.id))
+    .map(({ effect, kinds }) => [effect.lose === 1000 ? "cut" : Object.keys(effect)[0], ...kinds].join(" "));
 }
