@@ -4,10 +4,12 @@
 
 mod support;
 
+use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use consensusctl::cluster::{FreePorts, free_ports};
+use consensusctl::telemetry::{Event, EventKind};
 use fantoccini::actions::{InputSource, MouseActions, PointerAction};
 use fantoccini::{Client, ClientBuilder, Locator};
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -306,5 +308,106 @@ async fn links_get_every_fault_that_the_command_line_has() {
     browser.press("links", "mend all links").await;
     browser.until("#commands", "the command", |text| text.contains("link heal")).await;
     assert_eq!(lab.run(&["link", "show"]).ok().stdout, "links: no faults\n");
+    browser.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_finds_a_new_cluster_and_shows_its_checkpoints() {
+    if !is_installed("chromedriver", "chromium-driver") {
+        return;
+    }
+    let lab = Lab::up(1, Mode::InProcess);
+    let browser = Browser::open(&page_of(&lab)).await;
+    browser.until("#headline", "a leader", |text| leader(text).is_some()).await;
+    let mut other = Lab::of("pbft", 4, Mode::InProcess);
+    other.name = "other".to_owned();
+    other.write_config("[pbft]\ncheckpoint_interval = 4\n");
+    lab.run(&["cluster", "up", "--in-process", "--config", other.config().to_str().unwrap()]).ok();
+    browser.choose("#cluster", "other").await;
+    let markup = "<img src=x><b>bold</b>";
+    for _ in 0..5 {
+        lab.run(&["kv", "put", "colour", markup, "--cluster", "other", "--timeout", "30s"]).ok();
+    }
+    let status = lab.run(&[
+        "wait",
+        "--until",
+        "converged",
+        "--timeout",
+        "60s",
+        "--cluster",
+        "other",
+        "--output",
+        "json",
+    ]);
+    let stable = status.ok().json()["nodes"][0]["applied"].as_u64().unwrap() as usize / 4 * 4;
+    let limits = format!(" {stable} {stable} to {}", stable + 256);
+    browser.until("#slots", "the watermarks", |text| text.matches(&limits).count() == 4).await;
+    assert_eq!(browser.count("#slots .covered").await, 4 * stable, "at each of four replicas");
+
+    browser.press("store-form", "get").await;
+    browser.until("#answer", "the value as text", |text| text.starts_with(markup)).await;
+    lab.run(&["cluster", "down", "--wipe", "--cluster", "other"]).ok();
+    browser.until("#cluster", "that it is gone", |text| text.contains("other (deleted)")).await;
+    browser.close().await;
+}
+
+/// A message that has arrived: its sender, when it was sent, its receiver, and when it arrived.
+type Arrow = (String, u64, String, u64);
+
+/// Reads the arrows back from where the diagram draws them.
+const DRAWN_ARROWS: &str = "
+    diagram.hidden.clear();
+    diagram.most = Number.MAX_SAFE_INTEGER;
+    diagram.showAll();
+    diagram.draw();
+    const lanes = diagram.lanes();
+    const place = (y) => lanes[(y - AXIS) / diagram.laneHeight(lanes.length) - 0.5];
+    const time = (x) => Math.round(diagram.at(x));
+    return diagram.items.filter(({ y1, y2 }) => y1 !== y2 && place(y1) && place(y2))
+        .map(({ x1, y1, x2, y2 }) => [place(y1), time(x1), place(y2), time(x2)]);";
+
+/// The messages that have arrived according to the output of `sim --trace`. Of duplicates, the first one counts.
+fn recorded_arrows(trace: &str) -> Vec<Arrow> {
+    let (mut sent, mut arrows) = (BTreeMap::new(), Vec::new());
+    for event in trace.lines().filter_map(|line| serde_json::from_str::<Event>(line).ok()) {
+        if event.kind == EventKind::Send {
+            sent.insert(event.id, event);
+        } else if event.kind == EventKind::Receive
+            && let Some(origin) = sent.remove(&event.id)
+        {
+            arrows.push((origin.place, origin.at_us, event.place, event.at_us));
+        }
+    }
+    arrows.sort();
+    arrows
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_diagram_draws_exactly_the_messages_that_the_simulator_delivered() {
+    if !is_installed("chromedriver", "chromium-driver") {
+        return;
+    }
+    let lab = Lab::new(1, Mode::InProcess);
+    let file = lab.dir.path().join("run.html").display().to_string();
+    let run = ["sim", "--seed", "1", "--nodes", "3", "--time", "3s"];
+    let mut recorded =
+        recorded_arrows(&lab.run(&[&run[..], &["--trace", "--output", "json"]].concat()).ok().stdout);
+    lab.run(&[&run[..], &["--html", &file]].concat()).ok();
+    // Unlike those of a module, the variables of a plain script are visible to the test.
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap().replace(" type=\"module\"", "")).unwrap();
+    let browser = Browser::open(&format!("file://{file}")).await;
+    let drawn = async || {
+        let arrows = browser.client.execute(DRAWN_ARROWS, Vec::new()).await.unwrap();
+        let mut arrows: Vec<Arrow> = serde_json::from_value(arrows).unwrap();
+        arrows.sort();
+        arrows
+    };
+    let all = recorded.len();
+    assert_eq!(drawn().await, recorded);
+
+    browser.choose("#place", "n2").await;
+    recorded.retain(|(from, _, to, _)| from == "n2" || to == "n2");
+    assert!((20..all).contains(&recorded.len()), "{} of {all}", recorded.len());
+    assert_eq!(drawn().await, recorded);
     browser.close().await;
 }

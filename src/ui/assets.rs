@@ -23,6 +23,7 @@ files!(
     "links.js",
     "panels.js",
     "ring.js",
+    "slots.js",
     "timeline.js",
 );
 

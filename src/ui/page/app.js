@@ -5,13 +5,15 @@ import { Diagram } from "./diagram.js";
 import { byId, counted, el, offer } from "./dom.js";
 import { loadLessons } from "./lessons.js";
 import { LinkForm } from "./links.js";
-import { controls, convictions, eventDetails, inspector, reasons, show, slots } from "./panels.js";
+import { controls, convictions, eventDetails, inspector, reasons, show } from "./panels.js";
 import { Ring } from "./ring.js";
+import { Slots } from "./slots.js";
 import { GROUP_NAMES, Timeline } from "./timeline.js";
 
 // Live, the page shows what happened this long ago, because the nodes report a little later.
 const LAG_US = 600000;
 const SLOW = 0.01;
+const CLUSTERS_MS = 2000;
 const EVENTS = 10000;
 // The shortest time between two frames, and the share of the time that the page may spend on them. The browser takes about twice as
 // much for the rest of the work, and a page that is open for hours must not keep a processor busy.
@@ -39,6 +41,7 @@ const ring = new Ring(byId("ring"), {
   onPartition: (groups) => act({ do: "partition", groups }),
 });
 const charts = new Charts(byId("chart-list"));
+const slots = new Slots(byId("slots"));
 const links = new LinkForm(byId("link-form"), act);
 
 function protocol() {
@@ -153,7 +156,8 @@ function refresh() {
   show(byId("inspector"), inspector(state.latest, state.node, words()));
   show(byId("controls"), controls(state.latest, state.node, protocol(), act));
   show(byId("reasons"), reasons(status));
-  show(byId("slots"), slots(status, timeline, words()));
+  slots.update(status, timeline, words());
+  diagram.offerPlaces(byId("place"));
   links.update(state.latest, protocol());
   offer(byId("store-form").elements.node, status.nodes.filter((node) => node.state === "running").map(({ id }) => [id, `node ${id}`]));
   const proofs = status.convicted.reduce((sum, one) => sum + one.pieces, 0);
@@ -228,6 +232,7 @@ function open(name) {
   byId("evidence").hidden = true;
   show(byId("event"), eventDetails(null, follow));
   ring.selected = null;
+  diagram.only = byId("place").value = "";
   timeline.clear();
   charts.clear();
   location.hash = name;
@@ -235,14 +240,22 @@ function open(name) {
   state.source = document.hidden ? null : follower();
 }
 
-// Lists the clusters, and opens one: this one, or else that of the address, or else any.
-async function choose(name) {
-  const { clusters, protocols } = await (await fetch("api/clusters")).json();
+// Offers the clusters that exist now, and returns them. The one that is shown stays in the list.
+async function listClusters() {
+  const { clusters, protocols } = await (await fetch("api/clusters", { signal: AbortSignal.timeout(5 * CLUSTERS_MS) })).json();
+  const options = clusters.map(({ name, running }) => [name, running ? name : `${name} (down)`]);
+  if (state.name && !clusters.some(({ name }) => name === state.name)) options.push([state.name, `${state.name} (deleted)`]);
+  offer(byId("cluster"), options);
   state.protocols = protocols;
+  return clusters;
+}
+
+// Opens a cluster: this one, or else that of the address, or else any.
+async function choose(name) {
+  const clusters = await listClusters();
   const running = clusters.filter((cluster) => cluster.running);
   const wanted = name ?? decodeURIComponent(location.hash.slice(1));
   const choice = byId("cluster");
-  choice.replaceChildren(...clusters.map(({ name, running }) => el("option", { value: name }, running ? name : `${name} (down)`)));
   choice.value = (clusters.find((cluster) => cluster.name === wanted) ?? running[0] ?? clusters[0]).name;
   open(choice.value);
 }
@@ -251,6 +264,8 @@ async function start() {
   byId("cluster").addEventListener("change", (event) => open(event.target.value));
   await choose(null);
   requestAnimationFrame(frame);
+  // If the connection is lost, the headline says so.
+  setInterval(() => document.hidden || listClusters().catch(() => {}), CLUSTERS_MS);
   await loadLessons(choose);
 }
 
@@ -272,6 +287,7 @@ byId("span").addEventListener("change", (event) => {
   const to = diagram.view.to;
   diagram.show(to - Number(event.target.value), to);
 });
+byId("place").addEventListener("change", (event) => { diagram.only = event.target.value; });
 byId("find").addEventListener("input", (event) => {
   diagram.text = event.target.value.toLowerCase();
   const count = timeline.events.filter((one) => diagram.passes(one)).length;

@@ -2,11 +2,14 @@
 
 import { byId, colour, el, fill } from "./dom.js";
 
-const POINTS = 240;
-const COLOURS = ["order", "accept", "commit", "election", "state", "client", "bad", "heartbeat"];
+const POINTS = 300;
+const COLOURS = ["order", "client", "commit", "state", "election", "heartbeat", "accept", "bad"];
 
 const CHARTS = [
   { id: "commands", title: "commands per second", value: (now, before, seconds) => (now.applied_commands - before.applied_commands) / seconds },
+  { id: "latency", title: "mean latency of requests, ms",
+    value: (now, before) => (now.answered > before.answered ? (now.answered_us - before.answered_us) / (now.answered - before.answered) / 1000 : null) },
+  { id: "elections", title: "new leaders seen since the start", value: (now) => now.leader_changes },
   { id: "fsync", title: "latest fsync, ms", value: (now) => now.fsync_last_us / 1000 },
   { id: "fsyncs", title: "fsyncs per second", value: (now, before, seconds) => (now.fsyncs - before.fsyncs) / seconds },
   { id: "messages", title: "messages sent per second", value: (now, before, seconds) => (now.messages_sent - before.messages_sent) / seconds },
@@ -66,8 +69,9 @@ export class Charts {
           const x = width - (points.length - at) * (width / POINTS);
           if (value == null) return;
           const y = height - 2 - (value / highest) * (height - 6);
-          if (points[at - 1] == null) pen.moveTo(x, y);
-          else pen.lineTo(x, y);
+          // A single value is a short dash.
+          if (points[at - 1] == null) pen.moveTo(x - 2, y);
+          pen.lineTo(x, y);
         });
         pen.stroke();
       });

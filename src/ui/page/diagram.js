@@ -1,6 +1,6 @@
 // The space-time diagram: a lane for each place, time from left to right, an arrow for each message.
 
-import { colour } from "./dom.js";
+import { colour, offer } from "./dom.js";
 import { GROUP_NAMES } from "./timeline.js";
 
 const LABEL = 92;
@@ -13,7 +13,8 @@ export class Diagram {
     Object.assign(this, { canvas, timeline, onSelect, onMove });
     this.view = { from: 0, to: 1e6 };
     this.hidden = new Set(["heartbeat"]);
-    this.only = null;
+    // The only place whose events and messages are shown; empty for all.
+    this.only = "";
     this.text = "";
     this.marked = null;
     this.selected = null;
@@ -56,8 +57,13 @@ export class Diagram {
   }
 
   lanes() {
-    const shown = this.only ? this.timeline.places.filter((place) => this.only.has(place)) : this.timeline.places;
-    return shown.slice(0, 24);
+    return this.timeline.places.slice(0, 24);
+  }
+
+  // Lets a `select` offer the places for the filter `only`.
+  offerPlaces(select) {
+    const places = new Set([...this.lanes(), this.only].filter(Boolean));
+    offer(select, [["", "all nodes"], ...[...places].map((place) => [place, shortPlace(place)])]);
   }
 
   x(at) {
@@ -72,6 +78,7 @@ export class Diagram {
   passes(event) {
     if (this.marked) return this.marked.has(event);
     if (event.arrow && this.hidden.has(event.arrow.group)) return false;
+    if (this.only && event.place !== this.only && !(event.arrow && event.peer === this.only)) return false;
     return !this.text || event.text.toLowerCase().includes(this.text);
   }
 

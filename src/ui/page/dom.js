@@ -43,6 +43,12 @@ export function fill(element, ...children) {
   if (focused >= 0) controls()[focused]?.focus();
 }
 
+// Sets the text of an element that contains nothing else, and reuses its text node.
+export function write(element, text) {
+  if (!element.firstChild) element.append(String(text));
+  else if (element.firstChild.data !== String(text)) element.firstChild.data = text;
+}
+
 // Sets the options of a `select`, each a value and a text. The choice stays if it is among them.
 export function offer(select, options) {
   const isSame = ([value, text], n) => select.options[n].value === String(value) && select.options[n].text === text;

@@ -1,9 +1,7 @@
-// Everything in words: the chosen node or link, reasons, the log, evidence.
+// Everything in words: the chosen node or event, reasons, evidence.
 
 import { counted, el, fill } from "./dom.js";
 import { describe } from "./diagram.js";
-
-const SLOTS = 28;
 
 // The state of the chosen node.
 export function inspector({ status }, id, words) {
@@ -76,45 +74,6 @@ export function reasons(status) {
   if (status.partition.groups.length) items.unshift(`the network is split: ${status.partition.groups.map((group) => group.join(", ")).join(" | ")}`);
   if (items.length === 0) return [];
   return [el("h3", {}, "What is wrong, and why"), el("ul", {}, ...items.map((text) => el("li", {}, text)))];
-}
-
-// The newest slots of the log at each node, and how far each of them is there.
-export function slots(status, timeline, words) {
-  const last = Math.max(0, ...status.nodes.map((node) => node.last ?? 0));
-  const first = Math.max(1, last - SLOTS + 1);
-  const columns = [...Array(Math.max(0, last - first + 1)).keys()].map((n) => first + n);
-  const phases = phasesOf(timeline, first);
-  const cell = (node, slot) => {
-    const phase = phaseOf(node, slot, phases);
-    return el("td", { class: phase, title: phase ? `node ${node.id}, ${words.indexWord} ${slot}: ${phase}` : null }, phase[0] ?? "");
-  };
-  return [
-    el("table", {},
-      el("caption", { class: "hidden" }, `The newest slots: s stored, p prepared, c committed, e executed`),
-      el("thead", {}, el("tr", {}, el("th", {}, words.indexWord), ...columns.map((slot) => el("th", { scope: "col" }, slot)))),
-      el("tbody", {}, ...status.nodes.map((node) =>
-        el("tr", {}, el("th", { scope: "row" }, `node ${node.id}`), ...(node.last == null
-          ? [el("td", { class: "absent", colspan: columns.length }, node.state === "running" ? "does not answer" : node.state)]
-          : columns.map((slot) => cell(node, slot))))))),
-    el("p", { class: "help" }, "stored, prepared, committed, executed: the letter says how far a slot is at a node."),
-  ];
-}
-
-function phaseOf(node, slot, phases) {
-  if (slot <= node.applied) return "executed";
-  if (slot <= node.committed) return "committed";
-  return phases.get(`n${node.id} ${slot}`) ?? (slot <= node.last ? "stored" : "");
-}
-
-// In PBFT, a replica that sends a COMMIT has prepared the slot.
-function phasesOf(timeline, first) {
-  const phases = new Map();
-  for (const event of timeline.events.slice(-3000)) {
-    if (event.kind === "send" && event.message === "Commit" && event.slots?.[0] >= first) {
-      phases.set(`${event.place} ${event.slots[0]}`, "prepared");
-    }
-  }
-  return phases;
 }
 
 // The chosen event, and the commands whose way it belongs to.

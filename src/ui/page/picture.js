@@ -12,6 +12,7 @@ const canvas = el("canvas", { class: "diagram", tabindex: 0, role: "img", "aria-
 const chosen = el("div", { id: "event", role: "status", "aria-live": "polite" });
 const list = el("ol", { class: "events" });
 const groups = el("div", { id: "groups" });
+const place = el("select", { id: "place", onchange: () => change(() => { diagram.only = place.value; }) });
 const find = el("input", { type: "search", placeholder: "text" });
 document.body.append(el("main", { style: "display: block" }, el("section", {},
   el("h2", {}, data.title),
@@ -22,7 +23,7 @@ document.body.append(el("main", { style: "display: block" }, el("section", {},
     el("button", { type: "button", onclick: () => change(() => diagram.showAll()) }, "show all"),
     el("button", { type: "button", onclick: () => change(() => diagram.step(-1)), "aria-label": "Previous event" }, "◀"),
     el("button", { type: "button", onclick: () => change(() => diagram.step(1)), "aria-label": "Next event" }, "▶"),
-    el("label", {}, "find ", find), groups),
+    el("label", {}, "show ", place), el("label", {}, "find ", find), groups),
   canvas, chosen, el("details", {}, el("summary", {}, "All events in words"), list))));
 
 const follow = (command) => change(() => {
@@ -64,6 +65,7 @@ window.addEventListener("resize", draw);
 list.append(...timeline.events.slice(-2000).map((event) =>
   el("li", {}, `${((event.at_us - (timeline.isReal ? timeline.start : 0)) / 1e6).toFixed(6)} s  ${describe(event)}`)));
 
+diagram.offerPlaces(place);
 diagram.showAll();
 // What matters is usually at the end, and too small to be seen in the whole run.
 if (data.moment != null && diagram.span > 4e5) diagram.show(data.moment - 3e5, data.moment + 2e4);

@@ -1,6 +1,6 @@
 // The nodes on a circle, with the messages that fly between them. A line that is drawn between nodes splits the network.
 
-import { colour, el } from "./dom.js";
+import { colour, el, write } from "./dom.js";
 
 const SIZE = 360;
 const RADIUS = 128;
@@ -24,14 +24,21 @@ export class Ring {
     this.listen();
   }
 
-  update({ status, info }, words) {
+  update(latest, words) {
+    this.draw(latest, words);
+    for (const { id, last, committed } of latest.status.nodes) {
+      write(this.nodes.querySelector(`[data-node="${id}"] .position`), last == null ? "" : `${committed} of ${last}`);
+    }
+  }
+
+  draw({ status, info }, words) {
     const nodes = status.nodes;
     this.places = new Map(nodes.map((node, n) => {
       const angle = (2 * Math.PI * n) / nodes.length - Math.PI / 2;
       return [node.id, [SIZE / 2 + RADIUS * Math.cos(angle), SIZE / 2 + RADIUS * Math.sin(angle)]];
     }));
     const known = JSON.stringify([nodes.map((node) => [node.id, node.state, node.reachable, node.role, node.epoch,
-      node.malicious, node.cut_off_from, node.standing]), info.links, info.nodes.map((node) => node.disk), this.selected]);
+      node.malicious, node.cut_off_from, node.standing]), info.links, info.nodes.map((node) => node.disk), this.selected, status.leader, status.protocol]);
     // What is replaced cannot be clicked, so nothing here may depend on what changes all the time.
     if (known === this.known) return;
     this.known = known;
@@ -100,6 +107,7 @@ export class Ring {
     el("text", { x, y: y - 8, class: "name" }, node.id),
     el("text", { x, y: y + 8, class: role.length > 10 ? "role long" : "role" }, role),
     el("text", { x, y: y + 20, class: "role" }, node.epoch == null ? "" : `${words.epochWord} ${words.showEpoch(node.epoch)}`),
+    el("text", { x, y: y - 38, class: "position" }),
     el("text", { x, y: y + 45, class: "notes" }, notes.join(", ")));
   }
 

@@ -1,0 +1,69 @@
+// The newest slots of the log at each node, and how far each of them is there.
+
+import { el, write } from "./dom.js";
+
+const SLOTS = 24;
+const LETTERS = { stored: "s", "pre-prepared": "pp", prepared: "p", committed: "c", executed: "e" };
+
+export class Slots {
+  constructor(element) {
+    this.rows = el("tbody");
+    this.legend = el("p", { class: "help" });
+    element.replaceChildren(el("div", { class: "scrolls" }, el("table", { "aria-label": "The newest slots" }, this.rows)), this.legend);
+  }
+
+  update(status, timeline, words) {
+    const hasWindow = status.protocol === "pbft";
+    const last = Math.max(0, ...status.nodes.map((node) => node.last ?? 0));
+    const count = Math.min(last, SLOTS);
+    const slots = Array.from({ length: count }, (_, n) => last - count + 1 + n);
+    const prepared = hasWindow ? preparedOf(timeline, slots[0]) : null;
+    const limits = hasWindow ? ["stable checkpoint", "watermarks"] : ["snapshot"];
+    const limit = (text) => [text, "limit"];
+    const row = (node) => {
+      const name = [`node ${node.id}`];
+      if (node.last == null) return [name, ...slots.map(() => ["", "absent"]), limit(node.state === "running" ? "does not answer" : node.state)];
+      const { stable_checkpoint: checkpoint = node.snapshot, low_water_mark: low, high_water_mark: high } = node.details;
+      const cell = (slot) => {
+        const phase = phaseOf(node, slot, prepared);
+        return [LETTERS[phase] ?? "", slot <= checkpoint ? "covered" : phase];
+      };
+      return [name, ...slots.map(cell), limit(checkpoint), ...(hasWindow ? [limit(`${low} to ${high}`)] : [])];
+    };
+    this.paint([[[words.indexWord], ...slots.map((slot) => [slot]), ...limits.map(limit)], ...status.nodes.map(row)]);
+    const phases = [...(hasWindow ? ["pre-prepared", "prepared"] : ["stored"]), "committed", "executed"];
+    write(this.legend, `${phases.map((phase) => `${LETTERS[phase]}: ${phase}`).join(", ")}. The ${limits[0]} covers the grey slots.`
+      + (hasWindow ? " A replica accepts only slots between its watermarks." : ""));
+  }
+
+  // Shows rows of cells, each a text and a class. Under load they change all the time, and browsers are slow to free elements, so
+  // these are reused.
+  paint(rows) {
+    const shape = rows.map((cells) => cells.length).join();
+    if (shape !== this.shape) {
+      this.shape = shape;
+      const cell = (y, x) => (x && y ? el("td") : el("th", { scope: y ? "row" : "col" }));
+      this.rows.replaceChildren(...rows.map((cells, y) => el("tr", {}, ...cells.map((_, x) => cell(y, x)))));
+    }
+    rows.forEach((cells, y) => cells.forEach(([text, kind = ""], x) => {
+      const cell = this.rows.children[y].children[x];
+      write(cell, text);
+      if (cell.className !== kind) cell.className = kind;
+    }));
+  }
+}
+
+// `prepared` is null if the protocol has no such phase.
+function phaseOf(node, slot, prepared) {
+  if (slot <= node.applied) return "executed";
+  if (slot <= node.committed) return "committed";
+  if (slot > node.last) return "";
+  if (!prepared) return "stored";
+  return prepared.has(`n${node.id} ${slot}`) ? "prepared" : "pre-prepared";
+}
+
+// A replica that sends a COMMIT has prepared the slot.
+function preparedOf(timeline, first) {
+  const commits = timeline.events.filter((event) => event.kind === "send" && event.message === "Commit" && event.slots?.[0] >= first);
+  return new Set(commits.map((event) => `${event.place} ${event.slots[0]}`));
+}
