@@ -2,7 +2,7 @@
 
 import { Charts } from "./charts.js";
 import { Diagram } from "./diagram.js";
-import { byId, counted, el, offer } from "./dom.js";
+import { byId, counted, el, offer, write } from "./dom.js";
 import { loadLessons } from "./lessons.js";
 import { LinkForm } from "./links.js";
 import { controls, convictions, eventDetails, inspector, reasons, show } from "./panels.js";
@@ -201,7 +201,7 @@ function frame(at) {
   diagram.most = state.mode === "live" ? 600 : 2500;
   diagram.draw();
   showSpan();
-  byId("left-out").textContent = diagram.leftOut ? `${counted(diagram.leftOut, "message is", "messages are")} not drawn: zoom in.` : "";
+  write(byId("left-out"), diagram.leftOut ? `${counted(diagram.leftOut, "message is", "messages are")} not drawn: zoom in.` : "");
   ring.fly(timeline, state.now, state.mode === "slow" ? SLOW : 1, diagram.hidden);
   state.cost = 0.8 * state.cost + 0.2 * (performance.now() - began);
   setTimeout(() => requestAnimationFrame(frame), Math.max(FRAME_MS, state.cost / BUSY_SHARE) - 8);

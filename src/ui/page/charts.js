@@ -1,6 +1,6 @@
 // Small charts of the last minutes.
 
-import { byId, colour, el, fill } from "./dom.js";
+import { byId, colour, el, fill, write } from "./dom.js";
 
 const POINTS = 300;
 const COLOURS = ["order", "client", "commit", "state", "election", "heartbeat", "accept", "bad"];
@@ -56,9 +56,11 @@ export class Charts {
     for (const { id } of CHARTS) {
       const canvas = byId(`${id}-chart`);
       const [scale, width, height] = [window.devicePixelRatio || 1, canvas.clientWidth || 200, 56];
-      [canvas.width, canvas.height] = [width * scale, height * scale];
+      const [wide, high] = [Math.round(width * scale), Math.round(height * scale)];
+      if (canvas.width !== wide || canvas.height !== high) [canvas.width, canvas.height] = [wide, high];
       const pen = canvas.getContext("2d");
-      pen.scale(scale, scale);
+      pen.setTransform(scale, 0, 0, scale, 0, 0);
+      pen.clearRect(0, 0, width, height);
       const all = ids.map((node) => this.series.get(`${id} ${node}`) ?? []);
       const highest = Math.max(1, ...all.flat().filter((value) => value != null));
       all.forEach((points, n) => {
@@ -80,7 +82,7 @@ export class Charts {
       pen.fillText(short(highest), 2, 10);
       const latest = all.map((points) => points.at(-1)).filter((value) => value != null);
       const most = latest.length ? Math.max(...latest) : null;
-      byId(`${id}-now`).textContent = most == null ? "–" : `up to ${short(most)}`;
+      write(byId(`${id}-now`), most == null ? "–" : `up to ${short(most)}`);
     }
   }
 }

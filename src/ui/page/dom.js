@@ -13,10 +13,12 @@ export function el(tag, attributes = {}, ...children) {
 }
 
 const resolved = new Map();
+// Each call of `matchMedia` creates an object that the browser keeps for long.
+const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 
 // The value of a colour in the style sheet. Canvases do not know `light-dark()`, so an element has to work it out.
 export function colour(name) {
-  const scheme = `${document.documentElement.dataset.theme ?? ""} ${matchMedia("(prefers-color-scheme: dark)").matches}`;
+  const scheme = `${document.documentElement.dataset.theme ?? ""} ${prefersDark.matches}`;
   const key = `${scheme} ${name}`;
   if (!resolved.has(key)) {
     const probe = el("span", { class: "hidden" });
