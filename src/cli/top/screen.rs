@@ -18,6 +18,9 @@ const EVENTS: usize = 2000;
 /// How many points a chart has.
 const POINTS: usize = 200;
 
+/// How many warnings are shown. More would leave no room for events.
+const WARNINGS: usize = 3;
+
 const KEYS: &str = "↑↓ node  k kill  r restart  p pause  c cut off  l lie  h heal  f events  q quit";
 
 /// The events to show.
@@ -104,11 +107,13 @@ impl Screen {
 
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
         let nodes = self.status.nodes.len() as u16 + 3;
+        let warnings = self.warnings();
         // On a small screen, the nodes and events matter more.
-        let charts = if frame.area().height < nodes + 14 { 0 } else { 5 };
-        let [head, table, charts, events, foot] = Layout::vertical([
+        let charts = if frame.area().height < nodes + warnings.len() as u16 + 14 { 0 } else { 5 };
+        let [head, table, links, charts, events, foot] = Layout::vertical([
             Constraint::Length(1),
             Constraint::Length(nodes),
+            Constraint::Length(warnings.len() as u16),
             Constraint::Length(charts),
             Constraint::Min(3),
             Constraint::Length(2),
@@ -121,12 +126,20 @@ impl Screen {
             head,
         );
         self.draw_nodes(frame, table);
+        frame.render_widget(Paragraph::new(warnings).style(Color::Yellow), links);
         let [left, right] = Layout::horizontal([Constraint::Percentage(50); 2]).areas(charts);
         draw_chart(frame, left, "commands", &self.rates);
         draw_chart(frame, right, "latest fsync, µs", &self.syncs);
         self.draw_events(frame, events);
         let keys = Line::styled(KEYS, Style::new().fg(Color::DarkGray));
         frame.render_widget(Paragraph::new(vec![Line::raw(&*self.message), keys]), foot);
+    }
+
+    /// The faults of links, and other warnings.
+    fn warnings(&self) -> Vec<Line<'static>> {
+        let all = &self.status.warnings;
+        let more = (all.len() > WARNINGS).then(|| format!("and {} more: see `status`", all.len() - WARNINGS));
+        all.iter().take(WARNINGS).map(|warning| one_line(warning)).chain(more).map(Line::raw).collect()
     }
 
     fn draw_nodes(&self, frame: &mut Frame<'_>, area: Rect) {
@@ -238,6 +251,16 @@ mod tests {
         assert!(!text.contains("AppendEntries"), "messages are shown only if asked for:\n{text}");
         for (columns, rows) in [(20, 5), (300, 100), (1, 1)] {
             drawn(&screen(), columns, rows);
+        }
+    }
+
+    #[test]
+    fn faults_of_links_are_shown_and_leave_room_for_events() {
+        let mut screen = screen();
+        screen.status.warnings = (2..22).map(|to| format!("links from 1 to {to}: cut")).collect();
+        let text = drawn(&screen, 80, 24);
+        for part in ["links from 1 to 2: cut", "and 17 more", "became leader"] {
+            assert!(text.contains(part), "{part:?} is missing:\n{text}");
         }
     }
 
