@@ -5,6 +5,7 @@
 mod support;
 
 use std::collections::BTreeMap;
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use consensusctl::telemetry::{Event, EventKind};
 use fantoccini::actions::{InputSource, MouseActions, PointerAction};
 use fantoccini::{Client, ClientBuilder, Locator};
 use hyper_util::client::legacy::connect::HttpConnector;
-use nix::unistd::geteuid;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::{Pid, geteuid};
 use support::{Lab, Mode, Running, TIMEOUT, http, is_installed};
 
 /// The address of the page.
@@ -53,9 +55,16 @@ fn only_the_page_itself_is_served() {
 /// A browser that shows the page of a cluster.
 struct Browser {
     client: Client,
-    _driver: Running,
+    driver: Running,
     _port: FreePorts,
     _profile: tempfile::TempDir,
+}
+
+impl Drop for Browser {
+    /// After a failed test, the browser would outlive its driver.
+    fn drop(&mut self) {
+        let _ = killpg(Pid::from_raw(self.driver.0.id() as i32), Signal::SIGKILL);
+    }
 }
 
 impl Browser {
@@ -63,6 +72,7 @@ impl Browser {
         let (port, profile) = (free_ports(1).unwrap(), tempfile::tempdir().unwrap());
         let driver = Command::new("chromedriver")
             .arg(format!("--port={}", port.first()))
+            .process_group(0)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -105,7 +115,7 @@ impl Browser {
         let listen = "window.problems = []; addEventListener('error', (event) => problems.push(event.message)); \
                       addEventListener('unhandledrejection', (event) => problems.push(String(event.reason)));";
         client.execute(listen, Vec::new()).await.unwrap();
-        Self { client, _driver: driver, _port: port, _profile: profile }
+        Self { client, driver, _port: port, _profile: profile }
     }
 
     async fn text(&self, element: &str) -> String {
