@@ -7,13 +7,14 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Paragraph, Row, Sparkline, Table};
+use tokio::time::Instant;
 
 use crate::cluster::{ClusterStatus, NodeState, ObservedNode};
 use crate::telemetry::{Event, EventKind};
 use crate::text::one_line;
 
-/// How many events are kept for the filters.
-const EVENTS: usize = 2000;
+/// How many events are kept for each filter: more than a screen has lines.
+const EVENTS: usize = 300;
 
 /// How many points a chart has.
 const POINTS: usize = 200;
@@ -36,12 +37,14 @@ pub(super) struct Screen {
     status: ClusterStatus,
     /// The position of the chosen node.
     chosen: usize,
-    events: VecDeque<Event>,
+    /// The latest events for each filter, so that messages do not displace the rare decisions.
+    events: [VecDeque<Event>; FILTERS.len()],
     filter: usize,
     /// The result of the last key.
     message: String,
-    /// The highest number of commands that any node has executed, and how it grew.
-    executed: Option<u64>,
+    /// The highest number of commands that any node had executed, and when.
+    executed: Option<(u64, Instant)>,
+    /// Commands per second.
     rates: VecDeque<u64>,
     /// The longest of the latest syncs of all nodes, in microseconds.
     syncs: VecDeque<u64>,
@@ -52,7 +55,7 @@ impl Screen {
         Self {
             status,
             chosen: 0,
-            events: VecDeque::new(),
+            events: Default::default(),
             filter: 0,
             message: String::new(),
             executed: None,
@@ -84,8 +87,11 @@ impl Screen {
 
     pub(super) fn update(&mut self, status: ClusterStatus) {
         let counters = || status.nodes.iter().filter_map(|node| Some(node.report.as_ref()?.counters));
-        let executed = counters().map(|counters| counters.applied_commands).max();
-        let grown = executed.zip(self.executed).map_or(0, |(now, before)| now.saturating_sub(before));
+        let executed =
+            counters().map(|counters| counters.applied_commands).max().map(|most| (most, Instant::now()));
+        let grown = executed.zip(self.executed).map_or(0, |((count, now), (before, then))| {
+            1000 * count.saturating_sub(before) / ((now - then).as_millis() as u64).max(1)
+        });
         let sync = counters().map(|counters| counters.fsync_last_us).max().unwrap_or_default();
         for (points, new) in [(&mut self.rates, grown), (&mut self.syncs, sync)] {
             points.push_back(new);
@@ -99,9 +105,15 @@ impl Screen {
     }
 
     pub(super) fn add(&mut self, events: Vec<Event>) {
-        self.events.extend(events);
-        while self.events.len() > EVENTS {
-            self.events.pop_front();
+        for event in events {
+            let wanted =
+                self.events.iter_mut().zip(FILTERS).filter(|(_, (_, kinds))| kinds.contains(&event.kind));
+            for (kept, _) in wanted {
+                if kept.len() == EVENTS {
+                    kept.pop_front();
+                }
+                kept.push_back(event.clone());
+            }
         }
     }
 
@@ -128,7 +140,7 @@ impl Screen {
         self.draw_nodes(frame, table);
         frame.render_widget(Paragraph::new(warnings).style(Color::Yellow), links);
         let [left, right] = Layout::horizontal([Constraint::Percentage(50); 2]).areas(charts);
-        draw_chart(frame, left, "commands", &self.rates);
+        draw_chart(frame, left, "commands per second", &self.rates);
         draw_chart(frame, right, "latest fsync, µs", &self.syncs);
         self.draw_events(frame, events);
         let keys = Line::styled(KEYS, Style::new().fg(Color::DarkGray));
@@ -177,9 +189,9 @@ impl Screen {
     }
 
     fn draw_events(&self, frame: &mut Frame<'_>, area: Rect) {
-        let (name, kinds) = FILTERS[self.filter];
+        let (name, _) = FILTERS[self.filter];
         let rows = area.height.saturating_sub(2) as usize;
-        let shown = self.events.iter().rev().filter(|event| kinds.contains(&event.kind)).take(rows);
+        let shown = self.events[self.filter].iter().rev().take(rows);
         let line = |event: &Event| {
             let seconds = event.at_us / 1_000_000 % 86_400;
             let time = format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60);
@@ -245,7 +257,7 @@ mod tests {
     #[test]
     fn everything_fits_into_80_columns() {
         let text = drawn(&screen(), 80, 24);
-        for part in ["leader 2, healthy", "01:00:00.000000  n2   became leader", "k kill", "commands: 0"] {
+        for part in ["leader 2, healthy", "01:00:00.000000  n2   became leader", "k kill", "per second: 0"] {
             assert!(text.contains(part), "{part:?} is missing:\n{text}");
         }
         assert!(!text.contains("AppendEntries"), "messages are shown only if asked for:\n{text}");
@@ -262,6 +274,15 @@ mod tests {
         for part in ["links from 1 to 2: cut", "and 17 more", "became leader"] {
             assert!(text.contains(part), "{part:?} is missing:\n{text}");
         }
+    }
+
+    #[test]
+    fn messages_do_not_displace_decisions() {
+        let mut screen = screen();
+        screen
+            .add(vec![Event::new(3_600_000_200, "n2", EventKind::Send, "→ n1 AppendEntries"); 10 * EVENTS]);
+        assert!(drawn(&screen, 80, 24).contains("became leader"));
+        assert!(screen.events.iter().all(|kept| kept.len() <= EVENTS));
     }
 
     #[test]
