@@ -1,7 +1,7 @@
 //! OpenTelemetry spans of requests, sent to a collector over OTLP.
 //!
-//! A node or gateway makes one [span](RequestSpan) for each request to the store, below the caller's span if the request has
-//! a W3C `traceparent`. On a node, it has a child for each [phase](Phases). The standard `OTEL_…` variables configure the
+//! A node or gateway makes one span for each request to the store, below the caller's span if the request has
+//! a W3C `traceparent`. On a node, it has a child for each phase. The standard `OTEL_…` variables configure the
 //! [export](SpanExport), as they do for the applications around the cluster.
 //!
 //! # Invariants
