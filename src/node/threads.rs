@@ -201,14 +201,14 @@ pub(super) fn run_store<P: Protocol>(
         }
         // Before the answers, so that a caller that gets one finds its effect in the status.
         outputs.status.send_replace(executor.status(false));
-        dispatch_queries(&mut done, &mut waiting, &outputs.queries);
-        dispatch_results(context, &mut done, &mut waiting, &outputs.archive, epoch.load(Ordering::Relaxed));
-        // After the answers, so that a caller need not wait until all watches were served.
+        // Before the answers: the hub gives them a turn after each group of watches, so they leave with the first one.
         let updates = done.updates.drain(..).map(ToHub::Update);
         for message in updates.chain(synced.map(ToHub::Sync)) {
             // The hub ends only with the runtime.
             let _ = outputs.hub.send(message);
         }
+        dispatch_queries(&mut done, &mut waiting, &outputs.queries);
+        dispatch_results(context, &mut done, &mut waiting, &outputs.archive, epoch.load(Ordering::Relaxed));
     }
 }
 
