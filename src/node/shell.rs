@@ -1,6 +1,7 @@
 //! [`Node`]: starts a node's tasks and threads, and stops or kills them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -75,6 +76,8 @@ pub struct Node {
     core: AbortHandle,
     work: Work,
     threads: Vec<JoinHandle<()>>,
+    /// Keeps the thread running that writes the anchor.
+    anchor: Option<mpsc::Sender<Infallible>>,
     failure: watch::Receiver<Option<NodeFailure>>,
 }
 
@@ -113,16 +116,14 @@ impl Node {
         let epoch = Arc::new(AtomicU64::new(sequencer.status().epoch));
         let address = config.member().map(|member| member.address.clone());
         let (failed, failure) = watch::channel(None);
-        if let Some(path) = config.anchor.clone() {
-            let (data_id, incarnation) = (data_dir.data_id(), recovery.incarnation);
-            let anchor = Anchor { data_id, incarnation, last_lsn: recovery.last_lsn };
-            tokio::spawn(run_anchor(path, anchor, counters.clone()));
-        }
+        let (data_id, incarnation) = (data_dir.data_id(), recovery.incarnation);
+        let anchor = Anchor { data_id, incarnation, last_lsn: recovery.last_lsn };
         let mut stages = Stages { logger, executor, archive, data_dir };
         let publisher = Publisher::default();
         let (store_status, of_store) = watch::channel(stages.executor.status(false));
         let outputs = (publisher.clone(), store_status);
-        let (threads, work) = start_threads(config.id, &context, stages, &epoch, outputs, &failed)?;
+        let (mut threads, work) = start_threads(config.id, &context, stages, &epoch, outputs, &failed)?;
+        let anchor = start_anchor(&config, anchor, &counters, &failed, &mut threads)?;
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
         let core = Core {
@@ -173,7 +174,20 @@ impl Node {
         let handle = Handle::new(about, parts);
         tokio::spawn(run_leases(handle.clone(), questions));
         tokio::spawn(run_upkeep(handle.clone(), config.store, address));
-        Ok(Self { handle, routes, acceptor, credentials, gate, killed, disk, core, work, threads, failure })
+        Ok(Self {
+            handle,
+            routes,
+            acceptor,
+            credentials,
+            gate,
+            killed,
+            disk,
+            core,
+            work,
+            threads,
+            anchor,
+            failure,
+        })
     }
 
     /// A handle for the API and the supervisor.
@@ -248,7 +262,8 @@ impl Node {
     }
 
     /// Each thread stops when it has finished the work queued so far. A thread that has already ended needs no message.
-    fn stop_threads(&self) {
+    fn stop_threads(&mut self) {
+        self.anchor = None;
         let _ = self.work.log.send(ToLog::Stop);
         let _ = self.work.store.send(ToStore::Stop);
         let _ = self.work.archive.send(ToArchive::Stop);
@@ -433,6 +448,23 @@ fn start_threads<P: Protocol>(
         move || threads::run_archive(&context, archive, &for_archive, &work.log, &work.store)
     })?;
     Ok((vec![log_thread, store_thread, query_thread, archive_thread], work))
+}
+
+/// Adds the thread that writes the anchor, if the node has one. It runs until the result is dropped.
+fn start_anchor(
+    config: &NodeConfig,
+    anchor: Anchor,
+    counters: &Arc<Counters>,
+    failed: &watch::Sender<Option<NodeFailure>>,
+    threads: &mut Vec<JoinHandle<()>>,
+) -> std::io::Result<Option<mpsc::Sender<Infallible>>> {
+    let Some(path) = config.anchor.clone() else { return Ok(None) };
+    let ((keep_running, running), counters) = (mpsc::channel(), Arc::clone(counters));
+    threads.push(spawn(format!("anchor-{}", config.id), failed.clone(), move || {
+        run_anchor(&path, anchor, &counters, &running);
+        Ok(())
+    })?);
+    Ok(Some(keep_running))
 }
 
 /// Runs the core as a task. A panic in it means a broken invariant, and becomes the node's failure.
