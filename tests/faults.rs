@@ -261,7 +261,12 @@ fn a_node_killed_from_outside_is_detected_and_can_be_restarted() {
          hint: wait longer with --timeout, or show details with: consensusctl status {}",
         lab.choice()
     );
-    lab.run(&["wait", "--until", "healthy", "--timeout", "300ms"]).fails(1, &killed);
+    let waited = eventually("a status is collected within the timeout", || {
+        let waited = lab.run(&["wait", "--until", "healthy", "--timeout", "300ms"]);
+        assert_eq!(waited.code, 1, "{waited:?}");
+        waited.stderr.contains("node 1").then_some(waited)
+    });
+    waited.fails(1, &killed);
     lab.run(&["cluster", "restart", "1"]).ok();
     lab.wait_until("healthy");
     assert_eq!(lab.get("a"), "1");

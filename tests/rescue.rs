@@ -108,7 +108,12 @@ fn with_strict_protection_an_old_copy_that_nobody_knows_of_loses_nothing() {
         status.contains("1 of the 2 others needed have said what may be missing here").then_some(status)
     });
     assert!(status.contains("no leader"), "{status}");
-    lab.run(&["kv", "get", "a", "--timeout", "2s"]).fails(1, "error: nothing was done: …\n…\n…\nhint: …");
+    let read = eventually("both nodes explain in time why they serve nobody", || {
+        let read = lab.run(&["kv", "get", "a", "--timeout", "2s"]);
+        assert_ne!(read.code, 0, "{read:?}");
+        (read.stderr.matches("no vote since the restart").count() == 2).then_some(read)
+    });
+    read.fails(1, "error: nothing was done: …\n…\n…\nhint: …");
     lab.run(&["cluster", "restart", "1"]).ok();
     assert_eq!(lab.get("a"), "new");
 }
