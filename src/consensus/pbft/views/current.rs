@@ -217,7 +217,7 @@ impl Views {
     /// This replica's own VIEW-CHANGE is durable. Returns whether it counts.
     pub(in super::super) fn count_own(&mut self, view: View) -> bool {
         let own = self.own_view_change().filter(|own| own.body.view == view).cloned();
-        own.map(|own| self.changes.keep(own)).is_some()
+        own.map(|own| self.changes.keep(own, view)).is_some()
     }
 
     /// Keeps a VIEW-CHANGE from another replica.
@@ -227,7 +227,7 @@ impl Views {
             // The sender learns of the current view from this replica's STATUS.
             return Err("its view is not later than the current one");
         }
-        self.changes.keep(view_change);
+        self.changes.keep(view_change, self.view);
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use super::super::message::{Sequence, Signed, View, ViewChange};
 use super::super::options::Options;
 use crate::consensus::{Lsn, NodeId, Time};
 
-/// How many VIEW-CHANGEs are kept per replica: those for its latest views.
+/// How many VIEW-CHANGEs are kept per replica: those for its latest views, and the one that is needed next.
 const KEPT_PER_REPLICA: usize = 3;
 
 /// How many request timers a view must last before it counts as stable.
@@ -116,12 +116,17 @@ impl ViewChanges {
         timer.saturating_mul(1 << doublings).min(options.max_timer())
     }
 
-    /// Keeps a VIEW-CHANGE, unless the replica has already sent one for the same view.
-    pub(super) fn keep(&mut self, view_change: Signed<ViewChange>) {
+    /// Keeps a VIEW-CHANGE, unless the replica has already sent one for the same view. `current` is this replica's view.
+    ///
+    /// Later ones never displace the one that is needed next. Otherwise, a replica that once asked for views far ahead
+    /// could never take part in a view change again, even after it was repaired.
+    pub(super) fn keep(&mut self, view_change: Signed<ViewChange>, current: View) {
         let of = self.of.entry(view_change.body.replica).or_default();
         of.entry(view_change.body.view).or_insert(view_change);
-        while of.len() > KEPT_PER_REPLICA {
-            of.pop_first();
+        if of.len() > KEPT_PER_REPLICA {
+            let needed = of.range(current..).next().map(|(view, _)| *view);
+            let oldest = of.keys().copied().find(|view| Some(*view) != needed);
+            of.retain(|view, _| Some(*view) != oldest);
         }
     }
 
@@ -159,5 +164,23 @@ impl ViewChanges {
         for of in self.of.values_mut() {
             *of = of.split_off(&view.next());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::message::Stable;
+    use super::super::super::testing::Signers;
+    use super::*;
+
+    #[test]
+    fn a_replica_that_asked_for_views_far_ahead_still_counts_for_the_next_one() {
+        let (signers, mut changes) = (Signers::new(4), ViewChanges::default());
+        for (view, current) in [(1000, 0), (1001, 1), (1002, 2), (4, 3), (1003, 4), (5, 5)] {
+            changes.keep(signers.view_change(4, View(view), Stable::default(), Vec::new()), View(current));
+            assert!(current < 3 || changes.for_view(View(current.max(4))).count() == 1, "in view {current}");
+        }
+        let kept: Vec<u64> = changes.all_of(NodeId(4)).map(|signed| signed.body.view.0).collect();
+        assert_eq!(kept, [5, 1002, 1003]);
     }
 }
