@@ -29,7 +29,7 @@ mod encoding;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::keys::{PublicKey, SecretKey, Signature};
+use super::keys::{KeyChanges, PublicKey, SecretKey, Signature};
 use super::types::{DataId, Index, NodeId};
 
 /// The members of a cluster, and which of them form quorums.
@@ -38,6 +38,8 @@ pub struct Configuration {
     /// The position in the order where it begins to apply. Zero for the one that the cluster started with.
     pub index: Index,
     members: BTreeMap<NodeId, Member>,
+    /// The keys of clients and of the operator that differ from those that the cluster started with.
+    pub keys: KeyChanges,
 }
 
 /// A member of a cluster.
@@ -149,7 +151,7 @@ impl Configuration {
             let data = Some(DataId::FOUNDING);
             (id, Member { address, data, key: None, goal: Goal::Voter, outgoing: true, incoming: true })
         };
-        Self { index: Index::ZERO, members: members.into_iter().map(voter).collect() }
+        Self { members: members.into_iter().map(voter).collect(), ..Self::default() }
     }
 
     /// The configuration of a new cluster with one member, whose data directory has this id.
@@ -202,7 +204,9 @@ impl Configuration {
     /// The approximate size of its encoding in bytes.
     pub fn size(&self) -> usize {
         const MEMBER_BYTES: usize = 24;
-        self.members.values().map(|member| MEMBER_BYTES + member.address.len()).sum()
+        const KEY_BYTES: usize = 42;
+        let members: usize = self.members.values().map(|member| MEMBER_BYTES + member.address.len()).sum();
+        members + KEY_BYTES * self.keys.len()
     }
 
     /// Whether the promises in this data directory are those of the member.
@@ -317,6 +321,8 @@ pub struct Change {
     pub base: Index,
     /// All members as they should be.
     pub members: BTreeMap<NodeId, Seat>,
+    /// New keys of clients and of the operator, if the protocol signs. Their other keys stay.
+    pub keys: KeyChanges,
     /// The operator's signature. It is needed where nodes may lie, because any of them could request a change.
     pub signature: Option<Signature>,
 }
@@ -324,7 +330,7 @@ pub struct Change {
 impl Change {
     /// A change without a signature.
     pub const fn new(base: Index, members: BTreeMap<NodeId, Seat>) -> Self {
-        Self { base, members, signature: None }
+        Self { base, members, keys: KeyChanges::new(), signature: None }
     }
 
     /// Signs the change with the operator's key, for this cluster only.
@@ -397,18 +403,20 @@ impl Configuration {
             member.address.clone_from(address);
             member.goal = if *votes { Goal::Voter } else { Goal::Learner };
         }
-        Ok(Self { members, ..*self })
+        Ok(Self { members, keys: self.keys.clone(), ..*self })
     }
 
-    /// The configuration that consists of the members of a change, for protocols in which all of it applies at once. Such
+    /// The configuration after a change, for protocols in which all of it applies at once. Such
     /// protocols know a member by its key, and not by its data.
-    pub fn of_change(change: &Change, index: Index) -> Self {
+    #[must_use]
+    pub fn after(&self, change: &Change, index: Index) -> Self {
         let member = |(id, Seat { address, votes, key }): (&NodeId, &Seat)| {
             let goal = if *votes { Goal::Voter } else { Goal::Learner };
             let (address, outgoing, incoming) = (address.clone(), *votes, *votes);
             (*id, Member { address, data: None, key: *key, goal, outgoing, incoming })
         };
-        Self { index, members: change.members.iter().map(member).collect() }
+        let keys = self.keys.iter().chain(&change.keys).map(|(id, key)| (*id, *key)).collect();
+        Self { index, members: change.members.iter().map(member).collect(), keys }
     }
 
     /// The next step towards the goals; `None` if there is nothing to do, or not yet. The current configuration must be

@@ -133,7 +133,10 @@ fn configurations_and_changes_survive_encoding() {
     assert!(change.is_signed(9, &operator.public()) && !change.is_signed(8, &operator.public()));
     let other = Change { base: Index(4), ..change.clone() };
     assert!(!other.is_signed(9, &operator.public()), "the signature is for another change");
-    let whole = Configuration::of_change(&change, Index(7));
+    let keys = [(NodeId::FIRST_CLIENT, None), (NodeId::OPERATOR, key)].into();
+    let change = Change { keys, ..change };
+    assert!(!change.is_signed(9, &operator.public()), "the signature covers the keys");
+    let whole = Configuration::default().after(&change, Index(7));
     assert_eq!(Configuration::from_bytes(whole.to_bytes()), Ok(whole));
     assert_eq!(Change::from_bytes(change.to_bytes()), Ok(change.clone()));
     let command = Bytes::from([&CHANGE_COMMAND[..], &change.to_bytes()].concat());

@@ -80,6 +80,12 @@ pub trait Protocol: Sized + Send + 'static {
         0
     }
 
+    /// Whether a node that restarts asks the others what it may have forgotten. Then its disk may be replaced by an
+    /// older copy without anybody noticing it, one node at a time, but nearly all nodes must run.
+    fn restarts_in_doubt(_options: &Self::Options) -> bool {
+        false
+    }
+
     /// How many replicas of a cluster may lie without harm.
     fn most_liars(_members: usize) -> usize {
         0

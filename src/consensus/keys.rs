@@ -213,6 +213,9 @@ pub fn unhex(text: &str) -> Result<[u8; 32], BadKey> {
 #[derive(Clone, Debug, Default)]
 pub struct Keys(Arc<Ring>);
 
+/// New public keys by owner; `None` for an owner who no longer has one.
+pub type KeyChanges = BTreeMap<NodeId, Option<PublicKey>>;
+
 /// How many times keys were used. Signing is most of the cost of tolerating lies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyUses {
@@ -246,18 +249,12 @@ impl Keys {
         Self(Arc::new(Ring { public, ..Ring::default() }))
     }
 
-    /// Keys with the same owner in which `members` have taken the place of all ids in `before`.
+    /// Keys with the same owner, after these changes.
     #[must_use]
-    pub fn with_members(
-        &self,
-        before: impl IntoIterator<Item = NodeId>,
-        members: impl IntoIterator<Item = (NodeId, PublicKey)>,
-    ) -> Self {
+    pub fn with(&self, changes: &KeyChanges) -> Self {
         let mut public = self.0.public.clone();
-        for id in before {
-            public.remove(&id);
-        }
-        public.extend(members);
+        public.retain(|id, _| !changes.contains_key(id));
+        public.extend(changes.iter().filter_map(|(id, key)| Some((*id, (*key)?))));
         let (secret, counts) = (self.0.secret.clone(), Arc::clone(&self.0.counts));
         Self(Arc::new(Ring { secret, public, counts }))
     }
@@ -305,10 +302,11 @@ impl Keys {
 fn tag(key: &[u8; 32], bytes: &[u8]) -> [u8; 64] {
     const FACTOR: u128 = 0x9e37_79b9_7f4a_7c15;
     let mut state = bytes.len() as u64;
-    for chunk in key.chunks(8).chain(bytes.chunks(8)) {
-        let mut word = [0; 8];
-        word[..chunk.len()].copy_from_slice(chunk);
-        let product = u128::from(state.rotate_left(23) ^ u64::from_le_bytes(word)) * FACTOR;
+    let (words, rest) = bytes.as_chunks();
+    let mut last = [0; 8];
+    last[..rest.len()].copy_from_slice(rest);
+    for word in key.as_chunks().0.iter().chain(words).chain((!rest.is_empty()).then_some(&last)) {
+        let product = u128::from(state.rotate_left(23) ^ u64::from_le_bytes(*word)) * FACTOR;
         state = (product >> 64) as u64 ^ product as u64;
     }
     let mut tag = [0; 64];

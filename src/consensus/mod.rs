@@ -50,7 +50,7 @@ pub(crate) use codec::{put_bytes, put_list};
 pub use configuration::{Change, ChangeError, Configuration, Goal, Member, Observed, Seat, Standing, Tally};
 pub use contract::*;
 pub use evidence::{FieldValue, JudgeEvidence, Judgement, Proofs, Statement, TrustedCluster, hex};
-pub use keys::{BadKey, KeyUses, Keys, PublicKey, Scheme, SecretKey, Signature, unhex};
+pub use keys::{BadKey, KeyChanges, KeyUses, Keys, PublicKey, Scheme, SecretKey, Signature, unhex};
 pub use member_change::{MemberChange, UnsuitableChange, WantedMember};
 pub use message::*;
 pub use misbehaviour::{Behaviour, Misbehaviour, Proof};

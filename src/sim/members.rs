@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 
 use super::dice::Dice;
 use super::node::{Caller, ClientRequest, Storage};
-use super::simulated::{Simulated, Watch as _};
+use super::simulated::{Checked, Simulated, Violation, Watch as _};
 use super::stages::encoded;
 use super::world::{CLUSTER_ID, World};
-use crate::consensus::{Answers, Change, Configuration, DataId, Index, NodeId, Seat, SecretKey};
+use crate::consensus::{Answers, Change, Configuration, DataId, Index, NodeId, Scheme, Seat, SecretKey};
 use crate::kv::{Command, Op};
 use crate::wal::FaultyDisk;
+
+/// The client for whom someone requests a key, with a key of the operator that is void.
+const THIEF: NodeId = NodeId(6666);
 
 /// What was observed about the members so far.
 #[derive(Debug)]
@@ -42,11 +45,19 @@ impl Members {
 
 impl<P: Simulated> World<P> {
     /// A node has committed this configuration.
-    pub(super) fn note_configuration(&mut self, configuration: &Configuration) {
+    pub(super) fn note_configuration(&mut self, configuration: &Configuration) -> Checked {
+        if configuration.keys.contains_key(&THIEF) {
+            let detail = format!(
+                "configuration {} was not signed with the operator's present key",
+                configuration.index
+            );
+            return Err(Violation::new("only-the-operator-changes", detail));
+        }
         let members = &mut self.observed.members;
         if configuration.index > members.committed.index {
             members.committed = configuration.clone();
         }
+        Ok(())
     }
 
     /// The honest nodes that are members: clients connect to these.
@@ -133,13 +144,29 @@ impl<P: Simulated> World<P> {
             (id, Seat { key, ..Seat::new(String::new(), votes) })
         };
         let members = voters.iter().map(|id| (*id, true)).chain(self.leaving(&voters));
-        let change = Change::new(base, members.map(seat).collect());
-        let operator = self.plan.keys[&NodeId::OPERATOR].secret().expect("the operator has a key");
-        let change = change.sign(CLUSTER_ID, operator);
+        let mut change = Change::new(base, members.map(seat).collect());
         self.observed.members.requested = Some((base, voters));
-        let command = Command { session: None, op: Op::Change(change) };
-        self.request(n, Caller::Nobody, ClientRequest::Command(encoded(&command)));
+        let [present, void] = self.operator_keys();
+        if P::ANSWERS == Answers::ByVote {
+            let forged = Change { keys: [(THIEF, Some(void.public()))].into(), ..change.clone() };
+            self.request_change(n, forged, &void);
+            change.keys.insert(NodeId::OPERATOR, Some(void.public()));
+        }
+        self.request_change(n, change, &present);
         true
+    }
+
+    fn request_change(&mut self, n: usize, change: Change, key: &SecretKey) {
+        let command = Command { session: None, op: Op::Change(change.sign(CLUSTER_ID, key)) };
+        self.request(n, Caller::Nobody, ClientRequest::Command(encoded(&command)));
+    }
+
+    /// The operator's present key, and another one. Where nodes may lie, they swap places with each change.
+    fn operator_keys(&self) -> [SecretKey; 2] {
+        let first = self.plan.keys[&NodeId::OPERATOR].secret().expect("the operator has a key").clone();
+        let second = SecretKey::from_seed(Scheme::Tag, first.seed().map(|byte| !byte));
+        let present = self.observed.members.committed.keys.get(&NodeId::OPERATOR);
+        if present == Some(&Some(second.public())) { [second, first] } else { [first, second] }
     }
 
     /// The members that stop voting. Where a change applies at once, they remain for a while, because the new ones may need

@@ -96,12 +96,6 @@ pub trait Simulated: Protocol {
     /// Whether a leader must resign if it does not hear from a quorum.
     const RESIGNS_WITHOUT_QUORUM: bool;
 
-    /// Whether a node that restarts asks the others what it may have forgotten. Then its disk may be replaced by an
-    /// older copy without anybody noticing it, one node at a time, but nearly all nodes must run.
-    fn restarts_in_doubt(_options: &Self::Options) -> bool {
-        false
-    }
-
     /// How many of `nodes` nodes may be faulty at the same time. All others must be served and agree.
     fn tolerates(nodes: usize) -> usize;
 

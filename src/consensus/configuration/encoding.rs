@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{Change, Configuration, Goal, Member, Seat};
 use crate::consensus::codec::{Decode, DecodeError, Encode, Reader, put_bytes};
-use crate::consensus::keys::{PublicKey, Signature};
+use crate::consensus::keys::{KeyChanges, PublicKey, Signature};
 use crate::consensus::types::{DataId, Index, NodeId};
 
 /// Separates the operator's signatures of changes from all others.
@@ -14,6 +14,9 @@ const SIGNED: &[u8] = b"consensusctl members 1";
 
 /// The bytes with which the store's encoding of a [`Change`] begins: a command without a session, of this kind.
 pub(super) const CHANGE_COMMAND: [u8; 2] = [0, Change::COMMAND];
+
+/// Set in the number of members if keys follow them.
+const WITH_KEYS: u32 = 1 << 31;
 
 impl Change {
     /// The tag of this kind of command in the store's encoding.
@@ -36,13 +39,11 @@ impl Change {
 
     fn encode_unsigned(&self, buf: &mut BytesMut) {
         self.base.encode(buf);
-        buf.put_u32_le(self.members.len() as u32);
-        for (id, Seat { address, votes, key }) in &self.members {
-            id.encode(buf);
+        put_members(buf, &self.members, &self.keys, |Seat { address, votes, key }, buf| {
             put_bytes(buf, address.as_bytes());
             buf.put_u8((*votes).into());
             put_optional(buf, key.as_ref());
-        }
+        });
     }
 }
 
@@ -60,24 +61,23 @@ impl Decode for Change {
             let (address, votes) = (address(reader)?, reader.bool()?);
             Ok(Seat { address, votes, key: optional::<PublicKey>(reader)? })
         };
-        Ok(Self { base, members: members(reader, seat)?, signature: optional::<Signature>(reader)? })
+        let (members, keys) = members(reader, seat)?;
+        Ok(Self { base, members, keys, signature: optional::<Signature>(reader)? })
     }
 }
 
 impl Encode for Configuration {
     fn encode(&self, buf: &mut BytesMut) {
         self.index.encode(buf);
-        buf.put_u32_le(self.members.len() as u32);
-        for (id, member) in &self.members {
-            id.encode(buf);
-            member.encode(buf);
-        }
+        put_members(buf, &self.members, &self.keys, Member::encode);
     }
 }
 
 impl Decode for Configuration {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { index: Index::decode(reader)?, members: members(reader, Member::decode)? })
+        let index = Index::decode(reader)?;
+        let (members, keys) = members(reader, Member::decode)?;
+        Ok(Self { index, members, keys })
     }
 }
 
@@ -121,20 +121,58 @@ fn optional<T: Decode>(reader: &mut Reader) -> Result<Option<T>, DecodeError> {
     reader.bool()?.then(|| T::decode(reader)).transpose()
 }
 
-/// Reads a list of members, which must be in ascending order of ids.
+fn put_members<T>(
+    buf: &mut BytesMut,
+    members: &BTreeMap<NodeId, T>,
+    keys: &KeyChanges,
+    put: impl Fn(&T, &mut BytesMut),
+) {
+    buf.put_u32_le(members.len() as u32 | if keys.is_empty() { 0 } else { WITH_KEYS });
+    for (id, member) in members {
+        id.encode(buf);
+        put(member, buf);
+    }
+    if !keys.is_empty() {
+        buf.put_u32_le(keys.len() as u32);
+    }
+    for (id, key) in keys {
+        id.encode(buf);
+        put_optional(buf, key.as_ref());
+    }
+}
+
+/// Reads a list of members, and the keys that follow it.
 fn members<T>(
     reader: &mut Reader,
     member: impl Fn(&mut Reader) -> Result<T, DecodeError>,
+) -> Result<(BTreeMap<NodeId, T>, KeyChanges), DecodeError> {
+    let count = reader.u32()?;
+    let members = by_id(reader, count & !WITH_KEYS, member)?;
+    if count & WITH_KEYS == 0 {
+        return Ok((members, KeyChanges::new()));
+    }
+    match reader.u32()? {
+        // There must be only one encoding, because it is signed.
+        0 => Err(DecodeError::Invalid { what: "the number of keys", value: 0 }),
+        count => Ok((members, by_id(reader, count, optional::<PublicKey>)?)),
+    }
+}
+
+/// Reads items, which must be in ascending order of ids.
+fn by_id<T>(
+    reader: &mut Reader,
+    count: u32,
+    item: impl Fn(&mut Reader) -> Result<T, DecodeError>,
 ) -> Result<BTreeMap<NodeId, T>, DecodeError> {
-    let mut members = BTreeMap::new();
-    for _ in 0..reader.u32()? {
+    let mut items = BTreeMap::new();
+    for _ in 0..count {
         let id = NodeId::decode(reader)?;
-        if members.last_key_value().is_some_and(|(last, _)| *last >= id) {
+        if items.last_key_value().is_some_and(|(last, _)| *last >= id) {
             return Err(DecodeError::Invalid { what: "the id after a lower one", value: id.0 });
         }
-        members.insert(id, member(reader)?);
+        items.insert(id, item(reader)?);
     }
-    Ok(members)
+    Ok(items)
 }
 
 fn address(reader: &mut Reader) -> Result<String, DecodeError> {

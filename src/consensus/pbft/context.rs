@@ -212,15 +212,18 @@ impl Context {
         let mut commands = batch.0.iter().flat_map(|request| &request.body.commands).filter(|_| is_last);
         let change = commands
             .find_map(|(_, command)| Change::in_command(command).filter(|change| self.accepts(change)))?;
-        Some(Arc::new(Configuration::of_change(&change, Index(sequence.0))))
+        Some(Arc::new(self.configuration.after(&change, Index(sequence.0))))
     }
 
     /// Whether the present members are changed by this. Each replica comes to the same result.
     fn accepts(&self, change: &Change) -> bool {
-        let operator = self.keys.public(NodeId::OPERATOR);
+        let present = self.generations.latest();
+        let operator = present.verifier.key(NodeId::OPERATOR);
         change.base == self.configuration.index
             && change.members.values().any(|seat| seat.votes)
             && change.members.values().all(|seat| seat.key.is_some())
+            && change.keys.keys().all(|id| *id >= NodeId::FIRST_CLIENT)
+            && change.keys.get(&NodeId::OPERATOR) != Some(&None)
             // The next members may need the data that these have.
             && self.quorum.members().iter().all(|id| change.members.contains_key(id))
             && operator.is_some_and(|operator| change.is_signed(self.cluster_id, operator))

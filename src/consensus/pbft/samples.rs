@@ -167,7 +167,7 @@ fn succession() -> impl Strategy<Value = Succession> {
     });
     (any::<u64>(), btree_map(node(), seat, 0..4), stable()).prop_map(|(index, members, stable)| {
         let change = Change::new(Index(0), members);
-        Succession { configuration: Configuration::of_change(&change, Index(index)), stable }
+        Succession { configuration: Configuration::default().after(&change, Index(index)), stable }
     })
 }
 

@@ -100,7 +100,7 @@ impl Signers {
             (NodeId(id), Seat { address: format!("host:{id}"), votes: true, key })
         };
         let change = Change::new(Index::ZERO, next.iter().copied().map(seat).collect());
-        let configuration = Configuration::of_change(&change, Index(sequence.0));
+        let configuration = Configuration::default().after(&change, Index(sequence.0));
         let checkpoint = |id| Checkpoint {
             sequence,
             digest: Digest([1; 32]),

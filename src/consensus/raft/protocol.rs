@@ -7,7 +7,7 @@ use super::election::{Campaign, Campaigning};
 use super::invariants::Before;
 use super::leader::{Leader, Leading, StepDown};
 use super::message::{Body, Message};
-use super::options::Options;
+use super::options::{Options, RollbackProtection};
 use super::record::{Entry, Record, Term};
 use super::server::{Server, ignore, ignore_kind};
 use super::snapshot::Receiving;
@@ -56,6 +56,10 @@ impl Protocol for Raft {
         records: Vec<(Lsn, Record)>,
     ) -> Result<Vec<Committed>, RecoverError> {
         super::recover::salvage(snapshot, records)
+    }
+
+    fn restarts_in_doubt(options: &Options) -> bool {
+        options.rollback_protection == RollbackProtection::Strict
     }
 
     fn check_options(options: &Options) -> Result<(), InvalidOption> {

@@ -68,10 +68,6 @@ impl Simulated for Raft {
     // Check-quorum (Diss. §6.2).
     const RESIGNS_WITHOUT_QUORUM: bool = true;
 
-    fn restarts_in_doubt(options: &Options) -> bool {
-        options.rollback_protection == RollbackProtection::Strict
-    }
-
     fn tolerates(nodes: usize) -> usize {
         (nodes - 1) / 2
     }

@@ -351,7 +351,9 @@ impl<P: Simulated> World<P> {
                     self.no_longer_pending(n, Ticket::Command(proposal.id));
                 }
                 self.observed.watch.committed(node, slot)?;
-                slot.configuration.iter().for_each(|configuration| self.note_configuration(configuration));
+                slot.configuration
+                    .iter()
+                    .try_for_each(|configuration| self.note_configuration(configuration))?;
                 self.observed.agreement.slot(node, slot)
             }),
             ExecutorWork::Read { id, at, .. } => {

@@ -75,7 +75,7 @@ pub(in super::super) fn digest_of(configuration: &Configuration) -> Digest {
 #[derive(Clone, Debug)]
 pub struct Generations {
     cluster_id: u64,
-    /// The keys of the founding members and of all clients.
+    /// The keys that the cluster started with.
     keys: Keys,
     /// Never empty. Locked only for a look-up, and to add one.
     known: Arc<RwLock<Vec<Arc<Generation>>>>,
@@ -181,9 +181,10 @@ impl Generations {
     pub fn add(&self, next: Succession) -> Arc<Generation> {
         let Succession { configuration, stable } = next;
         let founding = self.find(|generation| generation.after() == Sequence::ZERO);
-        let founding = founding.iter().flat_map(|founding| founding.configuration.ids());
-        let members = configuration.members().filter_map(|(id, member)| Some((id, member.key?)));
-        let verifier = Verifier::new(self.cluster_id, self.keys.with_members(founding, members));
+        let founding = founding.iter().flat_map(|founding| founding.configuration.ids()).map(|id| (id, None));
+        let members = configuration.members().map(|(id, member)| (id, member.key));
+        let changes = founding.chain(members).chain(configuration.keys.clone()).collect();
+        let verifier = Verifier::new(self.cluster_id, self.keys.with(&changes));
         let generation = Arc::new(Generation::new(configuration, verifier, Some(stable)));
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let before = known.last().map_or(Sequence::ZERO, |latest| latest.after());

@@ -325,7 +325,9 @@ async fn a_generated_client_can_talk_to_a_replica() {
     let forever = tokio_stream::StreamExt::chain(tokio_stream::once(asked), tokio_stream::pending());
     let mut request = Request::new(forever);
     let caller = [("cluster-id", "7"), ("node-id", "2"), ("instance", "5"), ("process-id", "6")];
-    for (key, value) in caller.into_iter().chain([("peer-id", "1"), ("protocol", "raft")]) {
+    for (key, value) in
+        caller.into_iter().chain([("peer-id", "1"), ("protocol", "raft"), ("wire-version", "1")])
+    {
         request.metadata_mut().insert(key, value.parse().unwrap());
     }
     let mut answers = client.request_vote(request).await.unwrap().into_inner();
