@@ -14,6 +14,7 @@ use tonic::transport::server::Connected;
 use super::authority::AuthorityRewriter;
 use super::connection_slots::{ConnectionMemory, ConnectionSlot};
 use super::pace::{Pace, PendingCalls};
+use super::probation::Probation;
 use crate::tls::{Caller, ServerStream};
 use crate::transport::{Gate, Gathered};
 
@@ -71,9 +72,25 @@ impl Connection {
         let idle_timer = Some(Box::pin(tokio::time::sleep(IDLE_TIMEOUT)));
         let (kept_open, rewriter) = (Arc::default(), AuthorityRewriter::new());
         let cut: Option<Signal> = Some(Box::pin(cut));
-        let pace = stream.caller().subject().is_none().then(|| Pace::new(slot.pending_calls()));
+        let pace = stream
+            .caller()
+            .subject()
+            .is_none()
+            .then(|| Pace::new(slot.pending_calls(), Arc::clone(slot.probation())));
         let stream = Gathered::new(stream);
         Self { stream, gate, paused: None, slot, pace, idle_timer, kept_open, rewriter, cut, read_in_turn: 0 }
+    }
+
+    /// Reads what has arrived, but only a little if the connection has to rest afterwards.
+    fn poll_bytes(&mut self, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if !self.slot.probation().is_throttled() {
+            return self.rewriter.poll_read(self.stream.get_mut(), context, buf);
+        }
+        let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(TURN_BYTES)));
+        ready!(self.rewriter.poll_read(self.stream.get_mut(), context, &mut part))?;
+        let bytes = part.filled().len();
+        buf.advance(bytes);
+        Poll::Ready(Ok(()))
     }
 
     /// Ready when the gate is open.
@@ -154,18 +171,19 @@ impl AsyncRead for Connection {
             return self.poll_cut(context).map(Err);
         }
         let filled = buf.filled().len();
-        let Self { stream, rewriter, .. } = &mut *self;
-        match rewriter.poll_read(stream.get_mut(), context, buf) {
+        match self.poll_bytes(context, buf) {
             Poll::Pending => {
+                self.slot.probation().waits();
                 self.read_in_turn = 0;
                 self.poll_cut(context).map(Err)
             }
             ready @ Poll::Ready(_) => {
-                self.read_in_turn += buf.filled().len() - filled;
+                let bytes = buf.filled().len() - filled;
+                self.read_in_turn += bytes;
                 self.slot.record_activity();
                 let frames = self.rewriter.take_frames();
                 if let Some(pace) = &mut self.pace {
-                    pace.record(frames);
+                    pace.record(frames, bytes);
                 }
                 if self.rewriter.is_http2() {
                     self.idle_timer = None;
@@ -218,7 +236,7 @@ impl Connected for Connection {
         let caller = self.stream.get_ref().connect_info();
         let (kept_open, memory) = (Arc::downgrade(&self.kept_open), self.slot.memory());
         let calls = self.pace.as_ref().map(|pace| pace.calls().clone());
-        ConnectionInfo { caller, memory, calls, kept_open }
+        ConnectionInfo { caller, memory, calls, probation: Arc::clone(self.slot.probation()), kept_open }
     }
 }
 
@@ -229,6 +247,7 @@ pub(super) struct ConnectionInfo {
     pub(super) memory: ConnectionMemory,
     /// The connection's calls; `None` for members, whose calls do not wait for others.
     pub(super) calls: Option<PendingCalls>,
+    pub(super) probation: Arc<Probation>,
     kept_open: Weak<()>,
 }
 
@@ -252,9 +271,9 @@ mod tests {
     async fn an_idle_connection_stays_open_while_a_response_is_in_progress() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (stream, _) = listener.accept().await.unwrap();
+        let (stream, caller) = listener.accept().await.unwrap();
         let (_stop, stopped) = watch::channel(false);
-        let slot = ConnectionSlots::of_this_process().take().await;
+        let slot = ConnectionSlots::of_this_process().take(caller.ip()).await;
         let mut connection = Connection::new(stream.into(), slot, Gate::new(), stopped);
         let response = connection.connect_info().keep_open();
         let read = async |connection: &mut Connection, limit| {

@@ -3,8 +3,9 @@
 //!
 //! Each connection takes a file descriptor. A process has a limited number of them, and a node needs some for its log
 //! and its links: without one, it cannot begin the next log segment. So ports use only a share of the process's
-//! descriptors. When all slots are in use, a new connection is still accepted, and the one that has been idle the
-//! longest is closed instead. This way clients lose connections that they open and do not use, while members, which
+//! descriptors. When all slots are in use, a new connection is still accepted, and another one is closed instead:
+//! of the address that has the most, the one that has been idle the longest.
+//! This way clients lose connections that they open and do not use, while members, which
 //! have proved who they are, always keep theirs. In addition, a connection that is not yet HTTP/2 must send something
 //! every few seconds.
 //!
@@ -13,6 +14,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 
@@ -21,6 +23,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::pace::PendingCalls;
+use super::probation::{Probation, Source};
 use crate::warnings::RepeatedWarning;
 
 /// At least this many descriptors stay free for logs, snapshots, links and everything else, if the process may have
@@ -32,6 +35,9 @@ const MAX_CONNECTIONS: u64 = 65_536;
 
 /// How much memory messages that are incomplete or unsent may take: enough for 256 of the largest requests.
 const MAX_HELD_BYTES: usize = 512 << 20;
+
+/// How many addresses without a connection are remembered, at least.
+const PAST_SOURCES: usize = 4096;
 
 /// The connection slots of a process's ports.
 #[derive(Clone)]
@@ -52,6 +58,7 @@ struct Shared {
 struct OpenConnections {
     next: u64,
     slots: BTreeMap<u64, Arc<State>>,
+    sources: BTreeMap<IpAddr, Arc<Source>>,
     /// Logged when connections are closed for others.
     warning: RepeatedWarning,
     /// Logged when connections are closed because of their memory.
@@ -65,6 +72,7 @@ struct State {
     held: AtomicUsize,
     /// Whether the connection is that of a member, which is never closed for others.
     is_kept: AtomicBool,
+    probation: Arc<Probation>,
     evicted: Notify,
     is_evicted: AtomicBool,
 }
@@ -102,19 +110,18 @@ impl ConnectionSlots {
         self.0.start.elapsed().as_millis() as u64
     }
 
-    /// Takes a slot for an accepted connection. If none is free, the connection that has been idle the longest is
-    /// closed.
-    pub(super) async fn take(&self) -> ConnectionSlot {
+    /// Takes a slot for an accepted connection. If none is free, another connection is closed.
+    pub(super) async fn take(&self, caller: IpAddr) -> ConnectionSlot {
         loop {
             let freed = self.0.freed.notified();
-            if let Some(slot) = self.try_take() {
+            if let Some(slot) = self.try_take(caller) {
                 return slot;
             }
             freed.await;
         }
     }
 
-    fn try_take(&self) -> Option<ConnectionSlot> {
+    fn try_take(&self, caller: IpAddr) -> Option<ConnectionSlot> {
         let mut open = self.lock();
         if open.slots.len() >= self.0.capacity {
             open.evict_longest_idle(self.0.capacity);
@@ -126,6 +133,7 @@ impl ConnectionSlots {
             last_active: AtomicU64::new(self.now()),
             held: AtomicUsize::new(0),
             is_kept: false.into(),
+            probation: Arc::new(Probation::new(open.source(caller))),
             evicted: Notify::new(),
             is_evicted: false.into(),
         };
@@ -136,6 +144,13 @@ impl ConnectionSlots {
 }
 
 impl OpenConnections {
+    fn source(&mut self, caller: IpAddr) -> Arc<Source> {
+        if self.sources.len() > 2 * self.slots.len() + PAST_SOURCES {
+            self.sources.retain(|_, source| Arc::strong_count(source) > 1);
+        }
+        Arc::clone(self.sources.entry(Source::address(caller)).or_default())
+    }
+
     /// Tells the connection with the lowest key to close, unless another is already closing. Returns whether it did.
     fn evict<K: Ord>(&self, key: impl Fn(&State) -> K) -> bool {
         if self.slots.values().any(|slot| slot.is_evicted.load(Ordering::Acquire)) {
@@ -161,7 +176,8 @@ impl OpenConnections {
     }
 
     fn evict_longest_idle(&mut self, capacity: usize) {
-        if self.evict(|slot| slot.last_active.load(Ordering::Acquire))
+        let key = |slot: &State| (Reverse(slot.probation.crowd()), slot.last_active.load(Ordering::Acquire));
+        if self.evict(key)
             && let Some(evicted) = self.warning.record(Instant::now())
         {
             tracing::warn!(
@@ -181,6 +197,12 @@ impl ConnectionSlot {
     /// Makes sure that the connection is not closed for others.
     pub(super) fn keep(&self) {
         self.state.is_kept.store(true, Ordering::Release);
+        self.state.probation.pass();
+    }
+
+    /// Whether the connection has behaved like a client.
+    pub(super) fn probation(&self) -> &Arc<Probation> {
+        &self.state.probation
     }
 
     /// The connection's calls, of which there are none yet.
@@ -253,7 +275,20 @@ fn capacity_of(limit: u64) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
+
+    const CALLER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    #[tokio::test]
+    async fn an_address_with_many_connections_displaces_only_its_own() {
+        let slots = ConnectionSlots::new(3);
+        let all =
+            [slots.take([127, 0, 0, 2].into()).await, slots.take(CALLER).await, slots.take(CALLER).await];
+        assert!(slots.take(CALLER).now_or_never().is_none());
+        assert_eq!(all.map(|slot| slot.state.is_evicted.load(Ordering::Acquire)), [false, true, false]);
+    }
 
     #[test]
     fn some_descriptors_are_left_for_logs_and_links() {
@@ -264,7 +299,8 @@ mod tests {
     #[tokio::test]
     async fn the_connection_that_holds_the_most_memory_is_closed() {
         let slots = ConnectionSlots::new(3);
-        let [member, one, other] = [slots.take().await, slots.take().await, slots.take().await];
+        let [member, one, other] =
+            [slots.take(CALLER).await, slots.take(CALLER).await, slots.take(CALLER).await];
         member.keep();
         let mut held = [&member, &one, &other].map(|slot| HeldMemory::new(slot.memory()));
         for (held, bytes) in held.iter_mut().zip([MAX_HELD_BYTES / 2, 1, MAX_HELD_BYTES / 4]) {
@@ -284,13 +320,13 @@ mod tests {
         let mut slots_in_use = Vec::new();
         // The second connection has been idle the longest.
         for last_active in [7, 3, 5] {
-            let slot = slots.take().await;
+            let slot = slots.take(CALLER).await;
             slot.state.last_active.store(last_active, Ordering::Release);
             slots_in_use.push(slot);
         }
         let waiting = tokio::spawn({
             let slots = slots.clone();
-            async move { slots.take().await }
+            async move { slots.take(CALLER).await }
         });
         slots_in_use[1].evicted().await;
         assert!(!waiting.is_finished(), "no slot is free before it has closed");

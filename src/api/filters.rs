@@ -1,6 +1,7 @@
 //! What happens to every request of a port before and after its service: checks, and responses as etcd would send them.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, HOST, HeaderMap, ORIGIN};
@@ -53,7 +54,7 @@ where
         return other_cluster(cluster_id, meant).into_http();
     }
     let mut counted = None;
-    if let Some(ConnectionInfo { caller, memory, calls, .. }) = request.extensions().get() {
+    if let Some(ConnectionInfo { caller, memory, calls, probation, .. }) = request.extensions().get() {
         if let Some(calls) = calls {
             calls.arrived();
         }
@@ -62,12 +63,12 @@ where
         {
             return refuse(why, &request);
         }
-        let (caller, memory) = (caller.clone(), memory.clone());
+        let (caller, memory, probation) = (caller.clone(), memory.clone(), Arc::clone(probation));
         if caller.subject().is_none() {
             let call = hold_for_call(request.headers(), memory.clone());
             let is_grpc = is_grpc(request.headers());
             request = request.map(|body| count_request(body, is_grpc, memory.clone()));
-            counted = Some((call, memory));
+            counted = Some((call, memory, probation));
         }
         // The library looks for this type when it is asked for the caller's address.
         request.extensions_mut().insert(caller.addresses.clone());
@@ -75,12 +76,16 @@ where
     }
     let response =
         if is_compressed(&request) { serve_aside(serve(request)).await } else { serve(request).await };
-    match counted {
-        // Over plain HTTP, a connection has only one response at a time, and its length must stay known.
-        Some((call, memory)) if is_grpc(response.headers()) => {
-            response.map(|body| count_response(body, call, memory))
-        }
-        _ => response,
+    let Some((call, memory, probation)) = counted else { return response };
+    // With gRPC, only errors have their status among the headers.
+    if response.status().is_success() && !response.headers().contains_key(Status::GRPC_STATUS) {
+        probation.served();
+    }
+    // Over plain HTTP, a connection has only one response at a time, and its length must stay known.
+    if is_grpc(response.headers()) {
+        response.map(|body| count_response(body, call, memory))
+    } else {
+        response
     }
 }
 

@@ -69,6 +69,7 @@ mod membership;
 mod memory;
 mod metrics;
 mod pace;
+mod probation;
 mod queue;
 mod reflection;
 mod server;

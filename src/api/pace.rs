@@ -10,7 +10,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
-use tokio::time::{Instant, Sleep};
+use tokio::time::Instant;
+
+use super::probation::Probation;
 
 /// With how many pending calls a connection has to rest, and with how many it may continue.
 const MANY_PENDING: usize = 16;
@@ -24,9 +26,21 @@ const BUSY_MS: u64 = 1000;
 /// each takes as much time as a part of a call.
 const MAX_CONTROL_FRAMES: usize = 300;
 
+/// This many more control frames than calls in one read are a flood.
+const FLOOD: usize = 200;
+
 /// The longest rest. A connection has to be read now and then, because there the client also says how much room it has
 /// for responses, and which calls it has given up.
 const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Roughly what it costs to read from a socket, and to process a byte, a control frame and a call.
+const READ: Duration = Duration::from_micros(20);
+const BYTE: Duration = Duration::from_nanos(20);
+const CONTROL_FRAME: Duration = Duration::from_micros(2);
+const CALL: Duration = Duration::from_micros(50);
+
+/// How much work a connection on probation may cause before its first rest: enough for a client's first calls.
+const ALLOWANCE: Duration = Duration::from_micros(400);
 
 /// The calls of a connection that have been read and have not begun. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -142,17 +156,20 @@ pub(super) struct Pace {
     control_frames: usize,
     end: Instant,
     rest: Option<Rest>,
+    probation: Arc<Probation>,
+    /// What is left of the [`ALLOWANCE`].
+    allowance: Duration,
 }
 
 struct Rest {
-    end: Pin<Box<Sleep>>,
+    end: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
     /// Whether the rest ends earlier if few calls are pending.
     is_for_calls: bool,
 }
 
 impl Pace {
-    pub(super) fn new(calls: PendingCalls) -> Self {
-        Self { calls, control_frames: 0, end: Instant::now(), rest: None }
+    pub(super) fn new(calls: PendingCalls, probation: Arc<Probation>) -> Self {
+        Self { calls, control_frames: 0, end: Instant::now(), rest: None, probation, allowance: ALLOWANCE }
     }
 
     /// The calls that it considers.
@@ -177,13 +194,27 @@ impl Pace {
     }
 
     /// Notes what was read.
-    pub(super) fn record(&mut self, frames: Frames) {
+    pub(super) fn record(&mut self, frames: Frames, bytes: usize) {
         self.calls.counts.arriving.fetch_add(frames.calls, Ordering::Relaxed);
         let now = Instant::now();
         if now >= self.end {
             (self.control_frames, self.end) = (0, now + INTERVAL);
         }
         self.control_frames += frames.control;
+        if self.control_frames > MAX_CONTROL_FRAMES && frames.control > frames.calls + FLOOD {
+            self.probation.offend();
+        }
+        if self.probation.is_throttled() {
+            let work = READ
+                + BYTE * bytes as u32
+                + CONTROL_FRAME * frames.control as u32
+                + CALL * frames.calls as u32;
+            self.allowance = self.allowance.saturating_sub(work);
+            if self.allowance.is_zero() {
+                self.rest = Some(Rest { end: Box::pin(self.probation.rest(work)), is_for_calls: false });
+                return;
+            }
+        }
         let (end, is_for_calls) = if self.control_frames > MAX_CONTROL_FRAMES {
             (self.end, false)
         } else if self.calls.counts.pending() > MANY_PENDING {
@@ -205,11 +236,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_rests_until_few_of_its_calls_are_pending() {
-        let mut pace = Pace::new(PendingCalls::new(1));
+        let mut pace = Pace::new(PendingCalls::new(1), Arc::new(Probation::new(Arc::default())));
         let calls = pace.calls().clone();
-        pace.record(Frames { calls: MANY_PENDING, control: 0 });
+        pace.record(Frames { calls: MANY_PENDING, control: 0 }, 0);
         assert!(pace.rest.is_none());
-        pace.record(Frames { calls: 1, control: 0 });
+        pace.record(Frames { calls: 1, control: 0 }, 0);
         let rest = pace.rest.as_mut().expect("many calls are pending");
         rest.end = Box::pin(tokio::time::sleep(Duration::from_hours(1)));
         for _ in FEW_PENDING..=MANY_PENDING {
@@ -221,9 +252,9 @@ mod tests {
 
     #[tokio::test]
     async fn no_rest_is_without_end() {
-        let mut pace = Pace::new(PendingCalls::new(1));
+        let mut pace = Pace::new(PendingCalls::new(1), Arc::new(Probation::new(Arc::default())));
         for frames in [Frames { calls: 1000, control: 0 }, Frames { calls: 0, control: 1000 }] {
-            pace.record(frames);
+            pace.record(frames, 0);
             assert!(pace.rest.is_some());
             poll_fn(|context| pace.poll_rest(context)).await;
         }

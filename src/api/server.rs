@@ -260,9 +260,9 @@ impl Port {
         let mut opening = JoinSet::new();
         while !accepted.clients.is_closed() {
             while opening.try_join_next().is_some() {}
-            match self.listener.accept().await.and_then(|(stream, _)| prepare(stream)) {
-                Ok(stream) => {
-                    let slot = slots.take().await;
+            match self.listener.accept().await {
+                Ok((stream, caller)) => {
+                    let slot = slots.take(caller.ip()).await;
                     let (acceptor, gate) = (self.acceptor.clone(), self.gate.clone());
                     let opened = open(stream, slot, acceptor, gate, accepted.clone());
                     opening.spawn_on(opened, ASIDE.handle());
@@ -288,6 +288,8 @@ async fn open(
 ) {
     let opened = async {
         gate.wait_until_open().await;
+        slot.probation().admit().await;
+        let stream = prepare(stream).ok()?;
         match acceptor {
             Some(acceptor) => timeout(OPENING_TIMEOUT, acceptor.accept(stream)).await.ok()?.ok(),
             None => Some(stream.into()),
@@ -315,6 +317,8 @@ async fn open(
 /// Disables batching of small packets, because responses are small and should be sent immediately. Lets the system find
 /// out whether the other end still exists: HTTP/1.1, unlike HTTP/2, has no pings.
 fn prepare(stream: TcpStream) -> io::Result<TcpStream> {
+    // The caller may have gone by now.
+    stream.take_error()?.map_or(Ok(()), Err)?;
     stream.set_nodelay(true)?;
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
     Ok(stream)
