@@ -57,7 +57,7 @@ pub enum Command {
     /// Run a node for a supervisor, which starts it
     #[command(hide = true)]
     SupervisedNode(supervisor::SupervisedNodeArgs),
-    /// Generate keys for a cluster that spans several hosts, if its protocol signs messages, as PBFT does
+    /// Create, renew, replace and revoke certificates and keys
     #[command(subcommand)]
     Keys(keys::KeysCommand),
     /// Read and write the store
@@ -115,6 +115,8 @@ pub enum Command {
     Sim(sim::SimArgs),
     /// Measure the throughput, latency and costs of clusters; compare protocols
     Bench(bench::BenchArgs),
+    /// Print the release, and the versions of the messages and files that it understands
+    Version,
     /// Print completions for a shell
     Completions(complete::CompletionsArgs),
     /// Write a man page for each command, for packages

@@ -10,6 +10,7 @@ use super::fault::targets;
 use super::launch::{boot, start};
 use super::new::NewArgs;
 use super::recover::{self, RecoverArgs};
+use super::upgrade::{self, UpgradeArgs};
 use super::{CliError, CliResult, Context, Exit, interrupted, logging, member, new, parse, status, ui};
 use crate::cluster::{
     self, Boot, Cluster, ClusterDir, ClusterStatus, Info, LaunchOptions, Lock, MaliciousChoice,
@@ -49,6 +50,8 @@ pub enum ClusterCommand {
     /// Restart nodes; nodes that are down are started
     #[command(after_help = RESTART_EXAMPLES)]
     Restart(RestartArgs),
+    /// Let the nodes of a running cluster run another version of consensusctl
+    Upgrade(UpgradeArgs),
     /// Add or remove nodes of a running cluster until it has this many
     Scale(ScaleArgs),
     /// List all clusters in the state directory
@@ -155,9 +158,8 @@ pub struct ScaleArgs {
     /// The number of nodes that vote; see `member` for other changes
     #[arg(value_name = "N")]
     nodes: usize,
-    /// How long to wait for the change to be completed; it goes on after that [default: no limit]
-    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
-    timeout: Option<std::time::Duration>,
+    #[command(flatten)]
+    options: member::ChangeOptions,
 }
 
 /// Arguments of `cluster restart`.
@@ -179,7 +181,8 @@ pub(super) async fn run(context: &mut Context<'_>, command: ClusterCommand) -> C
         ClusterCommand::Up(args) => up(context, &args).await,
         ClusterCommand::Down(args) => down(context, &args).await,
         ClusterCommand::Restart(args) => restart(context, args).await,
-        ClusterCommand::Scale(args) => member::scale(context, args.nodes, args.timeout).await,
+        ClusterCommand::Scale(args) => member::scale(context, args.nodes, args.options).await,
+        ClusterCommand::Upgrade(args) => upgrade::run(context, args).await,
         ClusterCommand::List => list(context).await,
         ClusterCommand::Recover(args) => recover::run(context, &args).await,
         ClusterCommand::New(args) => new::run(context, &args),

@@ -138,7 +138,7 @@ async fn select(context: &Context<'_>, config: Option<&Path>) -> CliResult<(Clus
         refuse_name(context)?;
         let config = ClusterConfig::load(file)?;
         let access = TlsArgs::default().access_to(&config, file)?;
-        let cluster = AnyCluster::of(&config, access);
+        let cluster = AnyCluster::of(&config, file, access);
         return Ok((config, cluster));
     }
     let cluster = context.cluster().await?;

@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
+use super::rekey::{self, RekeyArgs};
 use super::{CliError, CliResult, Context};
 use crate::cluster::keys::{file_name, owner};
 use crate::cluster::{AUTHORITY_KEY, KEYS, Rotation, certificate_file, certify, certify_client, rotate};
 use crate::config::key_file::{self, KeyFileError};
 use crate::config::{Draft, FIRST_CLIENT, MAX_NODES, is_valid_name, new_cluster_id};
+use crate::consensus::NodeId;
 use crate::registry::{Entry, PROTOCOLS};
 use crate::text::counted;
 
@@ -64,6 +66,21 @@ cluster on this machine, `cluster restart --rolling` does both. The cluster serv
 
 Clients need the new `keys/authority.crt` after the first step, and those with a certificate a new one after the second.")]
     Rotate(RotateArgs),
+    /// Give a client or the operator of a running PBFT cluster a new signing key, or add a client
+    #[command(
+        visible_alias = "add",
+        after_help = "\
+Examples:
+  consensusctl keys replace 1001                    the key with which `kv` signs
+  consensusctl keys replace operator                the key that signs changes of members and keys
+  consensusctl keys add 1002 --config cluster.toml  a new client, for example a gateway
+
+The old key becomes void at the same point on all replicas, and none of them is restarted. For the key of a replica, see \
+`member recover` and `member replace`."
+    )]
+    Replace(RekeyArgs),
+    /// Make the signing key of a client void on a running PBFT cluster
+    Revoke(RekeyArgs),
 }
 
 /// Arguments of `keys rotate`.
@@ -131,15 +148,16 @@ pub(super) struct KeyPair {
 pub(super) struct KeyPairs {
     members: Vec<KeyPair>,
     clients: Vec<KeyPair>,
+    operator: KeyPair,
 }
 
 impl KeyPairs {
-    /// Generates pairs for these members and a number of clients, and writes the private keys to `dir`. Overwrites
+    /// Generates pairs for these members, a number of clients and the operator, and writes the private keys to `dir`. Overwrites
     /// nothing.
     pub(super) fn generate(dir: &Path, members: Addresses, clients: u64) -> CliResult<Self> {
         let members: Vec<_> = members.into_iter().map(|(id, address)| (id, Some(address))).collect();
         let clients: Vec<_> = (FIRST_CLIENT..FIRST_CLIENT + clients).map(|id| (id, None)).collect();
-        let ids = members.iter().chain(&clients).map(|(id, _)| *id);
+        let ids = members.iter().chain(&clients).map(|(id, _)| *id).chain([NodeId::OPERATOR.0]);
         // Check all files before writing the first.
         for file in ids.map(|id| dir.join(file_name(id))) {
             if file.exists() {
@@ -152,12 +170,13 @@ impl KeyPairs {
         }
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         created.map_err(|error| CliError::failed(format!("cannot create {}: {error}", dir.display())))?;
-        Ok(Self { members: generate(dir, members)?, clients: generate(dir, clients)? })
+        let operator = generate(dir, vec![(NodeId::OPERATOR.0, None)])?.remove(0);
+        Ok(Self { members: generate(dir, members)?, clients: generate(dir, clients)?, operator })
     }
 
     /// The number of pairs.
     pub(super) fn len(&self) -> usize {
-        self.members.len() + self.clients.len()
+        self.members.len() + self.clients.len() + 1
     }
 
     /// The configuration sections with the public keys. Paths of private keys are relative to `dir`, the directory of
@@ -165,16 +184,19 @@ impl KeyPairs {
     pub(super) fn sections(&self, dir: &Path) -> String {
         let members = self.members.iter().map(|pair| section("member", pair, dir));
         let clients = self.clients.iter().map(|pair| section("client", pair, dir));
-        members.chain(clients).collect::<Vec<_>>().join("\n\n")
+        let operator = format!("operator_key = \"{}\"", self.operator.public_key);
+        [operator].into_iter().chain(members).chain(clients).collect::<Vec<_>>().join("\n\n")
     }
 }
 
-pub(super) fn run(context: &mut Context<'_>, command: &KeysCommand) -> CliResult {
+pub(super) async fn run(context: &mut Context<'_>, command: &KeysCommand) -> CliResult {
     let args = match command {
         KeysCommand::Generate(args) => args,
         KeysCommand::Certify(CertifyArgs { file, client: Some(name), host }) => {
             return certify_one(context, file, name, host);
         }
+        KeysCommand::Replace(args) => return rekey::replace(context, args).await,
+        KeysCommand::Revoke(args) => return rekey::revoke(context, args).await,
         KeysCommand::Rotate(args) => return rotate_authority(context, args),
         KeysCommand::Certify(args) => return certify_members(context, &args.file, &args.host),
     };
@@ -185,6 +207,7 @@ pub(super) fn run(context: &mut Context<'_>, command: &KeysCommand) -> CliResult
     if context.out.is_json() {
         return context.out.document(&serde_json::json!({
             "cluster_id": format!("{id:016x}"), "members": pairs.members, "clients": pairs.clients,
+            "operator_key": pairs.operator.public_key,
         }));
     }
     if named_id.is_none() {

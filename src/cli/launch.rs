@@ -86,7 +86,7 @@ async fn restore(
     }
     context.out.note(&format!("the cluster {name} is up with the data"));
     context.name = Some(name);
-    member::scale(context, nodes, None).await
+    member::scale(context, nodes, member::ChangeOptions::default()).await
 }
 
 /// Writes a state to a temporary file, from which a cluster can start.

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 
 use super::select::SelectArgs;
-use super::{CliError, CliResult, Context, interrupted, parse};
+use super::{CliError, CliResult, Context, Output, interrupted, parse};
 use crate::cluster::{AnyCluster, ChangeProgress, WantedMembers};
 use crate::consensus::Index;
 use crate::registry::Entry;
@@ -36,6 +36,17 @@ pub struct MemberArgs {
     command: MemberCommand,
     #[command(flatten)]
     select: SelectArgs,
+    #[command(flatten)]
+    options: ChangeOptions,
+}
+
+/// Options of all changes of the members.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub(super) struct ChangeOptions {
+    /// Make the change although nodes are down, and no further one may fail afterwards. A change that would lose the quorum is
+    /// always refused
+    #[arg(long, global = true)]
+    force: bool,
     /// Refuse the change unless the configuration of the members still has this index (see `member list`)
     #[arg(long, value_name = "INDEX", global = true)]
     if_config: Option<u64>,
@@ -114,7 +125,7 @@ fn new_member(text: &str) -> Result<NewMember, String> {
 pub(super) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResult {
     let mut cluster = args.select.cluster(context).await?;
     let now = match args.command {
-        MemberCommand::Recover { id } => return recover(context, cluster, id, args.timeout).await,
+        MemberCommand::Recover { id } => return recover(context, cluster, id, args.options.timeout).await,
         MemberCommand::List => return list(context, &mut cluster).await,
         _ => cluster.members().await?,
     };
@@ -129,10 +140,11 @@ pub(super) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResul
             }
         }
         MemberCommand::Remove { ids } => {
+            wanted.removed.extend(&ids);
             ids.into_iter().filter(|id| !leftovers.contains(id)).try_for_each(|id| wanted.remove(id))?;
         }
         // This was done before, but was not completed.
-        MemberCommand::Replace { old, .. } if leftovers.contains(&old) => {}
+        MemberCommand::Replace { old, .. } if leftovers.contains(&old) => wanted.removed.extend([old]),
         MemberCommand::Replace { old, new } => {
             let votes = wanted.members.get(&old).is_none_or(|(_, votes)| *votes);
             wanted.remove(old)?;
@@ -150,11 +162,11 @@ pub(super) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResul
             wanted.members.extend(ids.into_iter().map(|id| (id, (None, true))));
         }
     }
-    change(context, cluster, &now, &wanted, (args.if_config.map(Index), args.timeout)).await
+    change(context, cluster, &now, &wanted, args.options).await
 }
 
 /// `cluster scale`: adds or removes nodes until this many vote.
-pub(super) async fn scale(context: &mut Context<'_>, nodes: usize, timeout: Option<Duration>) -> CliResult {
+pub(super) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
     let mut cluster = AnyCluster::Supervised(context.cluster().await?);
     let now = cluster.members().await?;
     let mut wanted = WantedMembers::from(&now);
@@ -165,7 +177,7 @@ pub(super) async fn scale(context: &mut Context<'_>, nodes: usize, timeout: Opti
         let last = wanted.voters().pop_last().unwrap_or_default();
         wanted.remove(last)?;
     }
-    change(context, cluster, &now, &wanted, (None, timeout)).await
+    change(context, cluster, &now, &wanted, options).await
 }
 
 async fn change(
@@ -173,7 +185,7 @@ async fn change(
     mut cluster: AnyCluster,
     now: &ConfigurationReport,
     wanted: &WantedMembers,
-    (if_index, timeout): (Option<Index>, Option<Duration>),
+    ChangeOptions { force, if_config, timeout }: ChangeOptions,
 ) -> CliResult {
     if wanted.voters().is_empty() {
         let error = CliError::usage("a cluster needs at least one member that votes");
@@ -185,37 +197,27 @@ async fn change(
             AnyCluster::Unsupervised(_) => error,
         });
     }
-    let entry = cluster.status(false).await?.entry();
-    if *wanted == WantedMembers::from(now) && now.is_settled() {
+    let status = cluster.status(false).await?;
+    wanted.check(&status, now, force)?;
+    let entry = status.entry();
+    if wanted.members == WantedMembers::from(now).members && now.is_settled() {
         context.out.note("the members are already as requested");
     } else {
         context.out.note(&quorums(entry, now, &wanted.voters()));
     }
-    if matches!(cluster, AnyCluster::Unsupervised(_)) {
-        for id in wanted.members.keys().filter(|id| now.get(**id).is_none()) {
-            context.out.note(&format!(
-                "start the new node on its host, with a configuration that names it: consensusctl node --id {id} --config \
-                 FILE --join"
-            ));
-        }
-    }
     let spinner = context.out.spinner("changing the members");
-    let mut steps = Vec::new();
-    let mut progress = |progress| show(&spinner, &mut steps, progress);
-    let changed = Box::pin(cluster.change_members(now, wanted, if_index, &mut progress));
+    let mut progress = |progress| show(&spinner, context.out, progress);
+    let changed = Box::pin(cluster.change_members(now, wanted, if_config.map(Index), &mut progress));
     let ended = within(timeout, entry, async { Ok(changed.await?) }).await;
     spinner.finish_and_clear();
-    for step in &steps {
-        context.out.note(step);
-    }
     ended?;
     list(context, &mut cluster).await
 }
 
-/// Shows what a change is waiting for, and collects the steps that are complete.
-fn show(spinner: &ProgressBar, steps: &mut Vec<String>, progress: ChangeProgress) {
+/// Shows what a change is waiting for, and the steps that are complete.
+fn show(spinner: &ProgressBar, out: &mut Output, progress: ChangeProgress) {
     match progress {
-        ChangeProgress::Done(text) => steps.push(text),
+        ChangeProgress::Done(text) | ChangeProgress::Instruction(text) => spinner.suspend(|| out.note(&text)),
         ChangeProgress::Waits(text) => spinner.set_message(text),
     }
 }
@@ -273,27 +275,18 @@ fn quorums(entry: &Entry, now: &ConfigurationReport, wanted: &BTreeSet<u64>) -> 
 
 async fn recover(
     context: &mut Context<'_>,
-    cluster: AnyCluster,
+    mut cluster: AnyCluster,
     id: u64,
     timeout: Option<Duration>,
 ) -> CliResult {
-    let AnyCluster::Supervised(mut cluster) = cluster else {
-        return Err(CliError::usage("this works only for clusters that were started with `cluster up`").hint(format!(
-            "on the host of node {id}, move its data away, and run: consensusctl node --id {id} --config FILE --join"
-        )));
-    };
-    let entry = cluster.info().await?.entry();
+    let entry = cluster.status(false).await?.entry();
     let spinner = context.out.spinner(&format!("recovering node {id}"));
-    let mut steps = Vec::new();
-    let mut progress = |progress| show(&spinner, &mut steps, progress);
+    let mut progress = |progress| show(&spinner, context.out, progress);
     let recovered = Box::pin(cluster.recover_member(id, &mut progress));
     let ended = within(timeout, entry, async { Ok(recovered.await?) }).await;
     spinner.finish_and_clear();
-    for step in &steps {
-        context.out.note(step);
-    }
     ended?;
-    list(context, &mut AnyCluster::Supervised(cluster)).await
+    list(context, &mut cluster).await
 }
 
 async fn list(context: &mut Context<'_>, cluster: &mut AnyCluster) -> CliResult {
@@ -328,7 +321,7 @@ mod tests {
         let member =
             |id| MemberReport { id, standing: Standing::Voter.name().to_owned(), ..MemberReport::default() };
         let members = [1, 2, 3].map(member).to_vec();
-        let now = ConfigurationReport { index: 7, joint: false, members };
+        let now = ConfigurationReport { index: 7, members, ..ConfigurationReport::default() };
         let five = BTreeSet::from([1, 2, 3, 4, 5]);
         assert_eq!(
             quorums(crate::registry::default_protocol(), &now, &five),

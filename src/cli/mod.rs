@@ -34,6 +34,7 @@ mod output;
 mod parse;
 mod password;
 mod recover;
+mod rekey;
 mod select;
 mod sim;
 mod status;
@@ -43,6 +44,7 @@ mod tls;
 mod top;
 mod trace;
 mod ui;
+mod upgrade;
 mod usage;
 mod users;
 mod wal;
@@ -149,7 +151,8 @@ async fn dispatch(cli: Cli, output: &mut Output) -> CliResult {
         Command::Node(args) => node::run(&mut context, args).await,
         Command::Supervisor(args) => supervisor::run(args).await,
         Command::SupervisedNode(args) => supervisor::run_node(&mut context, args).await,
-        Command::Keys(command) => keys::run(&mut context, &command),
+        Command::Keys(command) => keys::run(&mut context, &command).await,
+        Command::Version => upgrade::version(&mut context),
         Command::User(args) => users::user(&mut context, args).await,
         Command::Role(args) => users::role(&mut context, args).await,
         Command::Auth(args) => users::auth(&mut context, args).await,

@@ -9,11 +9,12 @@ use serde_json::json;
 
 use super::keys::{Addresses, KeyPairs, placeholder_addresses};
 use super::{CliError, CliResult, Context};
-use crate::cluster::{AUTHORITY_KEY, KEYS, certify};
-use crate::config::{ClusterConfig, Draft, check_address, is_valid_name, new_cluster_id, with_cluster_id};
+use crate::cluster::{AUTHORITY_KEY, KEYS, certify, host_folder, link_host_folders};
+use crate::config::{
+    ClusterConfig, Draft, check_address, is_valid_name, new_cluster_id, rewrite, with_cluster_id,
+};
 use crate::registry;
 use crate::text::{counted, shell_path};
-use crate::wal::{RealDisk, replace_file};
 
 /// Arguments of `cluster new`.
 #[derive(Debug, Args)]
@@ -26,7 +27,7 @@ Examples:
 
 The id distinguishes this cluster from all others, even from one with the same members: nodes refuse data, links and \
 signatures with a different id. Every host needs the same file, and the files keys/node-N.* of its own node, with \
-which the nodes recognize each other. A cluster on a single machine needs none: see `cluster up`.")]
+which the nodes recognize each other: the folder hosts/node-N has links to them. A cluster on a single machine needs none: see `cluster up`.")]
 pub struct NewArgs {
     /// The configuration file to write, or to add an id to
     file: PathBuf,
@@ -77,10 +78,7 @@ fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         return Err(CliError::usage(format!("{shown} already exists; nothing was changed"))
             .hint(format!("`{new}` without other options adds an id if there is none")));
     }
-    // Write to the target of a symbolic link, not over the link.
-    let real = fs::canonicalize(path).map_err(|error| cannot("read", path, &error))?;
-    let text = fs::read_to_string(&real).map_err(|error| cannot("read", path, &error))?;
-    let draft = Draft::parse(&text, path, None)?;
+    let draft = Draft::load(path, None)?;
     let before = draft.named_id();
     let replaced = match (before, args.replace_id) {
         (Some(id), false) => {
@@ -97,17 +95,16 @@ fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         }
     };
     let id = new_cluster_id();
-    let text = with_cluster_id(&text, path, id)?;
-    let permissions = fs::metadata(&real).map_err(|error| cannot("read", path, &error))?.permissions();
-    replace_file(&RealDisk, &real, text.as_bytes())?;
-    fs::set_permissions(&real, permissions).map_err(|error| cannot("write", path, &error))?;
-    let config = draft.into_new();
+    rewrite(path, |text| with_cluster_id(text, path, id))?;
+    let mut config = draft.into_new();
+    if !config.founders.is_empty() || !config.first_keys.is_empty() {
+        config.start_over();
+        config.update_file(path)?;
+    }
     let message = match replaced {
         None => {
             let files = certified(&config, path)?;
-            format!(
-                "{shown} now has the id {id:016x}: before the first node starts, copy it to every host, {files}"
-            )
+            format!("{shown} now has the id {id:016x}: before the first node starts, {files}")
         }
         Some(before) => format!(
             "{shown} now has the id {id:016x} instead of {before:016x}: copy it to every host, and remove the nodes' \
@@ -168,14 +165,10 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     let written = file.write_all(format!("{head}\n{sections}\n").as_bytes()).and_then(|()| file.sync_all());
     written.map_err(|error| cannot("write", path, &error))?;
     let files = certified(&draft.into_new(), path)?;
-    let next = if known {
-        "copy it to every host"
-    } else {
-        "fill in the addresses, run `keys certify`, then copy it to every host"
-    };
+    let next = if known { "" } else { "fill in the addresses, run `keys certify`, then " };
     let nodes = counted(count as u64, "node", "nodes");
     let message =
-        format!("wrote {shown}, a {} cluster of {nodes} with the id {id:016x}: {next}, {files}", entry.name);
+        format!("wrote {shown}, a {} cluster of {nodes} with the id {id:016x}: {next}{files}", entry.name);
     Ok(Written { id, protocol: entry.name, members: count, message })
 }
 
@@ -193,11 +186,12 @@ fn check_directory(path: &Path) -> CliResult {
     .hint("put the configuration of each cluster into a directory of its own"))
 }
 
-/// Issues the certificates of a cluster whose configuration is at `path`. Returns which files each host needs.
+/// Issues the certificates of a cluster whose configuration is at `path`. Returns what to copy where.
 fn certified(config: &ClusterConfig, path: &Path) -> CliResult<String> {
     let dir = path.parent().unwrap_or(Path::new(""));
     certify(config, dir, &[])?;
-    Ok(format!("together with {}/node-N.* for the node of that host", dir.join(KEYS).display()))
+    link_host_folders(config, path)?;
+    Ok(format!("copy each folder {} to the host of node N with `scp -r`", host_folder(path, "N").display()))
 }
 
 fn cannot(what: &str, path: &Path, error: &io::Error) -> CliError {

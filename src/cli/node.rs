@@ -105,10 +105,15 @@ pub(super) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
 
 /// The id with which the data directory may be created.
 fn data_id(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<DataId>> {
-    if args.join && config.entry().signs {
+    let key = config.member(args.id).and_then(|member| member.public_key);
+    if args.join && key.is_some() && config.founding_keys().get(&args.id) == key.as_ref() {
         return Err(CliError::usage(format!(
-            "members can join a {} cluster only if it was started with `cluster up`",
-            config.protocol
+            "node {} cannot join with its old key, because it has forgotten what it signed with it",
+            args.id
+        ))
+        .hint(format!(
+            "give it a new one, where the operator's key is: consensusctl member recover {} --config FILE",
+            args.id
         )));
     }
     Ok(match (args.create, args.join) {

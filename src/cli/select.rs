@@ -13,10 +13,10 @@ use crate::config::ClusterConfig;
 #[derive(Args, Clone, Debug)]
 pub(super) struct SelectArgs {
     /// The configuration of a cluster whose nodes were started with `node`, on any host
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", global = true)]
     config: Option<PathBuf>,
     /// Some nodes of the cluster, as host:port, separated by commas; the others are found through them
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', conflicts_with = "config")]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', conflicts_with = "config", global = true)]
     endpoints: Vec<String>,
     #[command(flatten)]
     tls: TlsArgs,
@@ -36,7 +36,7 @@ impl SelectArgs {
         refuse_name(context)?;
         if let Some(file) = &self.config {
             let config = ClusterConfig::load(file)?;
-            return Ok(AnyCluster::of(&config, self.tls.access_to(&config, file)?));
+            return Ok(AnyCluster::of(&config, file, self.tls.access_to(&config, file)?));
         }
         let (cluster, silent) = AnyCluster::at(&self.endpoints, self.tls.access()?).await?;
         for warning in silent {

@@ -1,6 +1,7 @@
 //! [`AnyCluster`]: a cluster whose status can be read, with or without a supervisor on this machine.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::status::until;
@@ -26,16 +27,48 @@ pub enum AnyCluster {
 pub struct UnsupervisedCluster {
     roster: Roster,
     collector: StatusCollector,
+    /// Its configuration file, if it was found by one.
+    file: Option<PathBuf>,
 }
 
 impl AnyCluster {
-    fn unsupervised(roster: Roster, access: Access) -> Self {
-        Self::Unsupervised(UnsupervisedCluster { roster, collector: StatusCollector::new(access) })
+    fn unsupervised(roster: Roster, access: Access, file: Option<PathBuf>) -> Self {
+        Self::Unsupervised(UnsupervisedCluster { roster, collector: StatusCollector::new(access), file })
     }
 
-    /// The cluster of a configuration.
-    pub fn of(config: &ClusterConfig, access: Access) -> Self {
-        Self::unsupervised(config.into(), access)
+    /// The cluster of a configuration, which is in `file`.
+    pub fn of(config: &ClusterConfig, file: &Path, access: Access) -> Self {
+        Self::unsupervised(config.into(), access, Some(file.to_owned()))
+    }
+
+    /// Its configuration file, unless it was found by the addresses of its nodes.
+    pub fn file(&self) -> Option<PathBuf> {
+        match self {
+            Self::Supervised(cluster) => Some(cluster.dir().config()),
+            Self::Unsupervised(cluster) => cluster.file.clone(),
+        }
+    }
+
+    /// Its configuration, and the directory of the file.
+    pub(super) fn config(&self) -> Result<(ClusterConfig, PathBuf)> {
+        let file = self.required_file()?;
+        Ok((ClusterConfig::load(&file)?, file.parent().unwrap_or(Path::new("")).to_owned()))
+    }
+
+    /// Writes changed members and keys into its configuration file.
+    pub(super) fn update(&mut self, config: &ClusterConfig) -> Result<()> {
+        config.update_file(&self.required_file()?)?;
+        if let Self::Unsupervised(cluster) = self {
+            cluster.roster = config.into();
+        }
+        Ok(())
+    }
+
+    pub(super) fn required_file(&self) -> Result<PathBuf> {
+        self.file().ok_or_else(|| {
+            Error::usage("this needs the keys of the cluster")
+                .hint("name its configuration with --config FILE instead of --endpoints")
+        })
     }
 
     /// How to connect to its nodes.
@@ -85,7 +118,7 @@ impl AnyCluster {
         // An address that worked from here is better than the one that the members use among themselves.
         addresses.extend(found.iter().map(|(endpoint, (report, _))| (report.id, (*endpoint).clone())));
         let roster = Roster::unsupervised(report.cluster_name, report.protocol, report.cluster_id, addresses);
-        Ok((Self::unsupervised(roster, access), silent))
+        Ok((Self::unsupervised(roster, access, None), silent))
     }
 
     /// The nodes of the cluster, and what is currently known about them.
@@ -100,7 +133,7 @@ impl AnyCluster {
     pub async fn status(&mut self, with_digest: bool) -> Result<ClusterStatus> {
         match self {
             Self::Supervised(cluster) => cluster.status(with_digest).await,
-            Self::Unsupervised(UnsupervisedCluster { roster, collector }) => {
+            Self::Unsupervised(UnsupervisedCluster { roster, collector, .. }) => {
                 Ok(collector.collect(roster, with_digest).await)
             }
         }

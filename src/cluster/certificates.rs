@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 
 use super::files::{create_private, remove_if_there, replace};
 use super::{Error, Result};
-use crate::config::ClusterConfig;
 use crate::config::key_file::read_private;
+use crate::config::{ClusterConfig, MemberConfig};
 use crate::consensus::NodeId;
 use crate::tls::{Authority, Credentials, Subject};
 
@@ -65,12 +65,14 @@ pub fn certify(config: &ClusterConfig, dir: &Path, hosts: &[String]) -> Result<(
     replace(&authority_file(dir), authority.trusted())?;
     let issued = authority.issue_to_operator().map_err(|error| cannot_issue(&error))?;
     replace(&operator_file(dir), &issued)?;
-    for member in &config.members {
-        let hosts = std::iter::once(member.host()).chain(hosts.iter().map(String::as_str));
-        let certificate = authority.issue_to_node(NodeId(member.id), hosts);
-        replace(&certificate_file(dir, member.id), &certificate.map_err(|error| cannot_issue(&error))?)?;
-    }
-    Ok(())
+    config.members.iter().try_for_each(|member| certify_node(dir, member, hosts))
+}
+
+/// Issues a new certificate for one member; see [`certify`].
+pub(super) fn certify_node(dir: &Path, member: &MemberConfig, hosts: &[String]) -> Result<()> {
+    let hosts = std::iter::once(member.host()).chain(hosts.iter().map(String::as_str));
+    let certificate = authority_of(dir)?.issue_to_node(NodeId(member.id), hosts);
+    replace(&certificate_file(dir, member.id), &certificate.map_err(|error| cannot_issue(&error))?)
 }
 
 /// A step of replacing the authority of a running cluster. After each, all nodes get their new certificates and are

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::faults::node_list;
+use super::hosts::{how_to_join, link_host_folders};
 use super::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Result};
 use crate::client::Error as ClientError;
 use crate::consensus::{Index, MemberChange, NodeId, Standing, WantedMember};
@@ -28,6 +29,8 @@ const POLL: Duration = Duration::from_millis(50);
 pub struct WantedMembers {
     /// The address of each, if it is new or changes, and whether it should vote.
     pub members: BTreeMap<u64, (Option<String>, bool)>,
+    /// The nodes that an interrupted command has removed, but whose files are still there.
+    pub removed: BTreeSet<u64>,
 }
 
 impl WantedMembers {
@@ -35,7 +38,10 @@ impl WantedMembers {
     pub fn from(now: &ConfigurationReport) -> Self {
         let stays = now.members.iter().filter(|member| member.standing != Standing::Leaving.name());
         let votes = |member: &MemberReport| member.standing != Standing::Learner.name();
-        Self { members: stays.map(|member| (member.id, (None, votes(member)))).collect() }
+        Self {
+            members: stays.map(|member| (member.id, (None, votes(member)))).collect(),
+            removed: BTreeSet::new(),
+        }
     }
 
     fn next_id(&self, now: &ConfigurationReport) -> u64 {
@@ -75,6 +81,36 @@ impl WantedMembers {
         self.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect()
     }
 
+    /// Refuses voters of which too many are down or convicted. `force` allows a change after which no further node may fail,
+    /// although one may now. New members are not counted as down, because they vote only once they respond.
+    pub fn check(&self, status: &ClusterStatus, now: &ConfigurationReport, force: bool) -> Result<()> {
+        let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), self.voters());
+        let is_down = |id: &u64| status.node(*id).is_some_and(|node| !node.reachable);
+        let is_convicted = |id: &u64| status.convicted.iter().any(|liar| liar.id == *id);
+        let faulty: BTreeSet<u64> =
+            before.iter().copied().filter(|id| is_down(id) || is_convicted(id)).collect();
+        let spare = |voters: &BTreeSet<u64>| {
+            status.entry().max_faults(voters.len() as u64).checked_sub((voters & &faulty).len() as u64)
+        };
+        let staying = &after & &faulty;
+        if staying.is_empty() || spare(&after) >= spare(&before).min(Some(1)) {
+            return Ok(());
+        }
+        let state = if staying.iter().all(is_down) { "down" } else { "down or convicted" };
+        let (nodes, are) = (node_list(&staying), if staying.len() == 1 { "is" } else { "are" });
+        let refused =
+            |what| Error::failed(format!("the members were not changed: {nodes} {are} {state}, so {what}"));
+        match spare(&after) {
+            None => {
+                Err(refused("the cluster would lose its quorum")
+                    .hint(format!("repair or remove {nodes} first")))
+            }
+            Some(_) if force => Ok(()),
+            Some(_) => Err(refused("one more failure would stop the cluster")
+                .hint(format!("repair or remove {nodes} first, or accept this with --force"))),
+        }
+    }
+
     /// What has to change.
     fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MemberChange {
         let before = Self::from(now).members;
@@ -99,6 +135,8 @@ pub enum ChangeProgress {
     Done(String),
     /// What the change is waiting for now.
     Waits(String),
+    /// What the operator has to do on another host.
+    Instruction(String),
 }
 
 impl AnyCluster {
@@ -112,11 +150,10 @@ impl AnyCluster {
         status.configuration.ok_or_else(|| Error::failed("the leader has not reported the members"))
     }
 
-    /// The nodes of this machine that are not members: new ones, or ones that have left, if a command was interrupted before
+    /// The nodes in the configuration file that are not members: new ones, or ones that have left, if a command was interrupted before
     /// the change was complete.
     pub async fn leftovers(&self, now: &ConfigurationReport) -> Result<BTreeSet<u64>> {
-        let Self::Supervised(cluster) = self else { return Ok(BTreeSet::new()) };
-        let nodes = cluster.info().await?.nodes;
+        let nodes = self.roster().await?.nodes;
         Ok(nodes.iter().map(|node| node.id).filter(|id| now.get(*id).is_none()).collect())
     }
 
@@ -131,32 +168,77 @@ impl AnyCluster {
         progress: &mut (dyn FnMut(ChangeProgress) + Send),
     ) -> Result<()> {
         let change = wanted.change(now, if_index);
-        if let Self::Supervised(cluster) = self {
-            start_new(cluster, now, &change, progress).await?;
+        if let Some(expected) = if_index.filter(|expected| expected.0 != now.index) {
+            let found = now.index;
+            return Err(Error::failed(format!(
+                "the members were not changed: the configuration's index is {found}, not {expected}"
+            )));
         }
+        let entry = self.status(false).await?.entry();
+        self.prepare_new(now, &change, progress).await?;
         let ids: BTreeSet<u64> = wanted.members.keys().copied().collect();
-        match self {
-            Self::Supervised(cluster) if cluster.info().await?.entry().signs => {
-                cluster.change_signed(wanted, if_index, progress).await?;
+        if entry.signs {
+            self.change_signed(wanted, if_index, progress).await?;
+        } else {
+            let mut index = now.index;
+            if !change.set.is_empty() || !change.remove.is_empty() {
+                index = self.begin(change, wanted).await?;
             }
-            _ => {
-                let mut index = now.index;
-                if !change.set.is_empty() || !change.remove.is_empty() {
-                    index = self.begin(change, wanted).await?;
-                }
-                self.await_members(index, &ids, progress).await?;
-            }
+            self.await_members(index, &ids, progress).await?;
         }
+        let nodes = self.roster().await?.nodes;
+        let mut left: BTreeSet<u64> =
+            nodes.iter().map(|node| node.id).filter(|id| !ids.contains(id)).collect();
+        if matches!(self, Self::Unsupervised(_)) {
+            // The file may also name nodes that will be added later.
+            left.retain(|id| wanted.removed.contains(id) || now.get(*id).is_some());
+        }
+        if left.is_empty() { Ok(()) } else { self.remove_old(left, progress).await }
+    }
+
+    /// Starts the nodes that are about to join, or prepares the files for their hosts.
+    async fn prepare_new(
+        &mut self,
+        now: &ConfigurationReport,
+        change: &MemberChange,
+        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+    ) -> Result<()> {
         if let Self::Supervised(cluster) = self {
-            let nodes = cluster.info().await?.nodes;
-            let left: BTreeSet<u64> =
-                nodes.iter().map(|node| node.id).filter(|id| !ids.contains(id)).collect();
-            if !left.is_empty() {
-                let removed = format!("removed {} with all data", node_list(&left));
-                cluster.remove_nodes(left).await?;
-                progress(ChangeProgress::Done(removed));
-            }
+            return start_new(cluster, now, change, progress).await;
         }
+        let file = self.file();
+        if file.is_some() && !change.set.is_empty() {
+            self.prepare_hosts(change)?;
+        }
+        for id in change.set.iter().map(|member| member.id.0).filter(|id| now.get(*id).is_none()) {
+            progress(ChangeProgress::Instruction(match &file {
+                Some(file) => how_to_join(file, id),
+                None => format!(
+                    "start node {id} on its host, with a configuration that names it: consensusctl node --id {id} --config FILE --join"
+                ),
+            }));
+        }
+        Ok(())
+    }
+
+    /// Stops the nodes that have left, or removes the files for their hosts.
+    async fn remove_old(
+        &mut self,
+        left: BTreeSet<u64>,
+        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+    ) -> Result<()> {
+        let nodes = node_list(&left);
+        if let Self::Supervised(cluster) = self {
+            cluster.remove_nodes(left).await?;
+            progress(ChangeProgress::Done(format!("removed {nodes} with all data")));
+            return Ok(());
+        }
+        if self.file().is_some() {
+            self.forget_hosts(&left)?;
+        }
+        progress(ChangeProgress::Instruction(format!(
+            "you can now stop {nodes}, and delete the data and keys there"
+        )));
         Ok(())
     }
 
@@ -242,16 +324,20 @@ async fn start_new(
     Ok(())
 }
 
-impl Cluster {
-    /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again.
+impl AnyCluster {
+    /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again, or once it can
+    /// be started if it is on another host.
     pub async fn recover_member(
         &mut self,
         id: u64,
         progress: &mut (dyn FnMut(ChangeProgress) + Send),
     ) -> Result<()> {
-        let info = self.recover(id, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
+        let Self::Supervised(cluster) = self else { return self.recover_host(id, progress).await };
+        let info = cluster.recover(id, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
         if info.entry().signs {
-            self.change_key(progress).await?;
+            // The node has forgotten what it signed, so the supervisor has given it a new key.
+            let key = self.config()?.0.member(id).and_then(|member| member.public_key);
+            self.order_key(id, key).await?;
         }
         let mut lags = Lags::new();
         loop {
@@ -264,6 +350,29 @@ impl Cluster {
             progress(ChangeProgress::Waits(waits_for(&status, &mut lags)));
             tokio::time::sleep(POLL).await;
         }
+    }
+
+    async fn recover_host(
+        &mut self,
+        id: u64,
+        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+    ) -> Result<()> {
+        WantedMembers::from(&self.members().await?).remove(id)?;
+        let (status, file) = (self.status(false).await?, self.required_file()?);
+        if !status.has_quorum_without(id) {
+            let why = format!("node {id} cannot be recovered: the others are no quorum without it");
+            return Err(Error::failed(why).hint("start the other nodes first"));
+        }
+        if status.entry().signs {
+            self.replace_key(id).await?;
+            progress(ChangeProgress::Done(format!("node {id} has a new key, and its old one is void")));
+        }
+        link_host_folders(&self.config()?.0, &file)?;
+        progress(ChangeProgress::Instruction(format!(
+            "stop node {id}, and move its data away; then {}",
+            how_to_join(&file, id)
+        )));
+        Ok(())
     }
 }
 
@@ -311,7 +420,11 @@ mod tests {
             address: format!("127.0.0.1:{}", 5000 + id),
             standing: (*standing).to_owned(),
         };
-        ConfigurationReport { index: 7, joint: false, members: standings.iter().map(member).collect() }
+        ConfigurationReport {
+            index: 7,
+            members: standings.iter().map(member).collect(),
+            ..ConfigurationReport::default()
+        }
     }
 
     #[test]

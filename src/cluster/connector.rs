@@ -46,7 +46,7 @@ impl Connector {
     /// A connector to the cluster in this directory. If the protocol signs, it uses the key of this machine's client.
     pub fn to_local(dir: &ClusterDir) -> Result<Self> {
         let config = ClusterConfig::load(&dir.config())?;
-        let file = keys::file_of(&config, dir, FIRST_CLIENT);
+        let file = keys::file_of(&config, dir.path(), FIRST_CLIENT);
         let access = Access::of(&config, dir.path())?;
         Ok(Self { local: Some(dir.clone()), ..Self::open(&config, FIRST_CLIENT, &file, access)? })
     }

@@ -13,7 +13,8 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use super::certificates::is_certificate;
+use super::certificates::{KEYS, is_certificate};
+use super::files::create_private;
 use super::{ClusterDir, Error, Result};
 use crate::config::key_file::{self, KeyFileError};
 use crate::config::{ClientConfig, ClusterConfig, FIRST_CLIENT, MAKE_KEYS};
@@ -53,12 +54,12 @@ impl ClusterDir {
     }
 }
 
-/// The private key file of a member or client. `dir` is its cluster's directory.
-pub fn file_of(config: &ClusterConfig, dir: &ClusterDir, id: u64) -> PathBuf {
+/// The private key file of a member or client. `dir` is the directory of the configuration.
+pub fn file_of(config: &ClusterConfig, dir: &Path, id: u64) -> PathBuf {
     let members = config.members.iter().map(|member| (member.id, &member.key_file));
     let clients = config.clients.iter().map(|client| (client.id, &client.key_file));
     let named = members.chain(clients).find_map(|(of, file)| file.clone().filter(|_| of == id));
-    named.unwrap_or_else(|| dir.key(id))
+    named.unwrap_or_else(|| dir.join(KEYS).join(file_name(id)))
 }
 
 /// The keys that `id` uses: its private key from `file`, and the public keys of all founding members and clients.
@@ -69,7 +70,7 @@ pub fn ring(config: &ClusterConfig, id: u64, file: &Path) -> Result<Keys> {
 }
 
 /// Reads the private key in `file`, and checks that it belongs to `id`.
-fn secret_of(config: &ClusterConfig, id: u64, file: &Path) -> Result<SecretKey> {
+pub(super) fn secret_of(config: &ClusterConfig, id: u64, file: &Path) -> Result<SecretKey> {
     let keys = config.public_keys();
     let public = keys.get(&id).ok_or_else(|| {
         Error::usage(format!("the configuration has no public_key for {}", owner(id))).hint(MAKE_KEYS)
@@ -112,7 +113,7 @@ pub(super) fn check(
     fresh_command: &str,
 ) -> Result<()> {
     for member in config.members.iter().filter(|member| member.public_key.is_some()) {
-        let file = file_of(config, dir, member.id);
+        let file = file_of(config, dir.path(), member.id);
         let lost = if member.key_file.is_some() { false } else { fresh || !file.exists() };
         if lost {
             return Err(no_private_key(member.id, &file, fresh, fresh_command));
@@ -120,7 +121,7 @@ pub(super) fn check(
         secret_of(config, member.id, &file)?;
     }
     for client in &config.clients {
-        let file = file_of(config, dir, client.id);
+        let file = file_of(config, dir.path(), client.id);
         // The private key of a client may be on another machine.
         if client.key_file.is_some() || (!fresh && file.exists()) {
             secret_of(config, client.id, &file)?;
@@ -146,29 +147,38 @@ fn no_private_key(id: u64, file: &Path, fresh: bool, fresh_command: &str) -> Err
 /// Generates the missing keys of a cluster, and adds the public ones to the configuration.
 pub(super) fn complete(config: &mut ClusterConfig, dir: &ClusterDir) -> Result<()> {
     for member in config.members.iter_mut().filter(|member| member.public_key.is_none()) {
-        member.public_key = Some(create_key(dir, member.id)?);
+        member.public_key = Some(create_key(&dir.key(member.id), member.id)?);
     }
     for id in FIRST_CLIENT..=*GATEWAY_CLIENTS.end() {
-        if config.clients.iter().all(|client| client.id != id) {
-            config.clients.push(ClientConfig { id, public_key: create_key(dir, id)?, key_file: None });
+        // Once keys have changed, a client that is missing was revoked.
+        if config.first_keys.is_empty() && config.clients.iter().all(|client| client.id != id) {
+            config.clients.push(ClientConfig {
+                id,
+                public_key: create_key(&dir.key(id), id)?,
+                key_file: None,
+            });
         }
     }
     config.clients.sort_by_key(|client| client.id);
     if config.operator_key.is_none() {
-        config.operator_key = Some(create_key(dir, NodeId::OPERATOR.0)?);
+        config.operator_key = Some(create_key(&dir.key(NodeId::OPERATOR.0), NodeId::OPERATOR.0)?);
     }
     Ok(())
 }
 
-/// Generates a key pair, stores the private key in the cluster's directory and returns the public one. Uses the
-/// existing private key if an interrupted `up` has left one.
-fn create_key(dir: &ClusterDir, id: u64) -> Result<PublicKey> {
-    let file = dir.key(id);
+/// Generates a key pair, stores the private key in `file` and returns the public one. Uses the existing private key if an
+/// interrupted command has left one.
+pub(super) fn create_key(file: &Path, id: u64) -> Result<PublicKey> {
     if file.exists() {
-        return Ok(key_file::read(&file)?.public());
+        return Ok(key_file::read(file)?.public());
     }
-    dir.create_keys()?;
-    Ok(key_file::create(&file, &owner(id))?.public())
+    file.parent().map_or(Ok(()), create_private)?;
+    Ok(key_file::create(file, &owner(id))?.public())
+}
+
+/// Where a new private key is until it replaces the one in `file`.
+pub(super) fn successor_of(file: &Path) -> PathBuf {
+    file.with_added_extension("next")
 }
 
 /// Removes the keys that [`complete`] has generated, and the certificates. Other files in their directory are kept.
@@ -194,6 +204,7 @@ pub(super) fn wipe(dir: &ClusterDir) -> Result<()> {
 
 /// Whether a file name is that of a key generated by [`complete`].
 fn is_key(name: &str) -> bool {
+    let name = name.strip_suffix(".next").unwrap_or(name);
     if name == file_name(NodeId::OPERATOR.0) {
         return true;
     }

@@ -30,10 +30,8 @@ impl Supervisor {
         progress: Progress<'_>,
     ) -> Result<()> {
         self.require_changing_members()?;
-        let mut config = self.config();
-        if config.entry().signs && config.founders.is_empty() {
-            config.founders = config.members.clone();
-        }
+        let mut config = self.config()?;
+        config.keep_founders();
         let mut new: Vec<MemberConfig> = Vec::new();
         let ids: BTreeSet<u64> = nodes.keys().copied().collect();
         for (id, address) in nodes.into_iter().filter(|(id, _)| config.member(*id).is_none()) {
@@ -77,7 +75,8 @@ impl Supervisor {
             return Err(Error::failed(format!("node {member} is still a member of the cluster")));
         }
         self.end(&ids, KillSignal::Term, "removed from the cluster").await?;
-        let mut config = self.config();
+        let mut config = self.config()?;
+        config.keep_founders();
         config.members.retain(|member| !ids.contains(&member.id));
         self.save(&config)?;
         self.set_members(&config);
@@ -109,10 +108,8 @@ impl Supervisor {
         }
         if self.setup.config.entry().signs {
             // It has forgotten what it signed, so it must not sign with the same key again.
-            let mut config = self.config();
-            if config.founders.is_empty() {
-                config.founders = config.members.clone();
-            }
+            let mut config = self.config()?;
+            config.keep_founders();
             remove_if_there(&self.setup.dir.key(id))?;
             let lost = config.members.iter_mut().find(|member| member.id == id);
             if let Some(member) = lost {

@@ -38,6 +38,9 @@ impl Supervisor {
                 Request::Resume { ids } => self.resume(&ids).await,
                 Request::Restart { ids, rolling: false } => self.restart(&ids, progress).await,
                 Request::Restart { ids, rolling: true } => self.restart_rolling(&ids, progress).await,
+                Request::Upgrade { ids, program, rolling } => {
+                    self.upgrade(&ids, &program, rolling, progress).await
+                }
                 Request::Partition(partition) => self.partition(partition).await,
                 Request::Link(fault) => self.link(fault).await,
                 Request::HealLinks => self.links_healed().await,
@@ -133,7 +136,7 @@ impl Supervisor {
             .hint(format!("first run: {resume}")))
     }
 
-    async fn restart(self: &Arc<Self>, ids: &BTreeSet<u64>, progress: Progress<'_>) -> Result<()> {
+    pub(super) async fn restart(self: &Arc<Self>, ids: &BTreeSet<u64>, progress: Progress<'_>) -> Result<()> {
         self.end(ids, KillSignal::Term, "stopped by `restart`").await?;
         progress(format!("stopped {}", node_list(ids)));
         let failed = self.start(ids).await;
@@ -146,7 +149,11 @@ impl Supervisor {
         self.all_started(&failed, ids.len())
     }
 
-    async fn restart_rolling(self: &Arc<Self>, ids: &BTreeSet<u64>, progress: Progress<'_>) -> Result<()> {
+    pub(super) async fn restart_rolling(
+        self: &Arc<Self>,
+        ids: &BTreeSet<u64>,
+        progress: Progress<'_>,
+    ) -> Result<()> {
         for id in ids {
             let one = BTreeSet::from([*id]);
             self.hand_over(*id, progress).await;

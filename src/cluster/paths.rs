@@ -201,11 +201,6 @@ impl ClusterDir {
     pub fn create(&self) -> Result<()> {
         create_private(&self.path)
     }
-
-    /// Creates the directory of the private keys.
-    pub(super) fn create_keys(&self) -> Result<()> {
-        create_private(&self.keys())
-    }
 }
 
 #[cfg(test)]

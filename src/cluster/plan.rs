@@ -93,8 +93,11 @@ impl LaunchOptions {
         if let Some(existing) = existing {
             config.take_member_keys(&existing.members);
             take_local_client(&mut config, existing);
+            take_history(&mut config, existing);
             config.cluster_id = named_id.unwrap_or(existing.cluster_id);
             self.check_same_cluster(dir, existing, &config)?;
+        } else {
+            config.start_over();
         }
         Ok(config)
     }
@@ -192,6 +195,16 @@ fn take_local_client(config: &mut ClusterConfig, existing: &ClusterConfig) {
     }
     if let Some(client) = existing.clients.iter().find(local) {
         config.clients.insert(0, client.clone());
+    }
+}
+
+/// Copies the changes of members and keys from the existing configuration. The nodes' data can be checked only with them.
+fn take_history(config: &mut ClusterConfig, existing: &ClusterConfig) {
+    config.founders.clone_from(&existing.founders);
+    config.first_keys.clone_from(&existing.first_keys);
+    if !existing.first_keys.is_empty() {
+        config.clients.clone_from(&existing.clients);
+        config.operator_key = existing.operator_key;
     }
 }
 

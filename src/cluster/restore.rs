@@ -32,7 +32,7 @@ pub(super) fn restore(file: &Path, config: &ClusterConfig, dir: &ClusterDir) -> 
     };
     let (entry, id) = (config.entry(), NodeId(member.id));
     let keys = if entry.signs {
-        keys::ring(config, member.id, &keys::file_of(config, dir, member.id))?
+        keys::ring(config, member.id, &keys::file_of(config, dir.path(), member.id))?
     } else {
         Keys::default()
     };

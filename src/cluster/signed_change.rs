@@ -10,16 +10,17 @@
 //! 3. Once a quorum of those who vote has everything, the others leave.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::change::{ChangeProgress, WantedMembers};
 use super::faults::node_list;
-use super::{Cluster, ClusterStatus, Connector, Error, ObservedNode, Result, keys};
+use super::{Access, AnyCluster, ClusterStatus, Connector, Error, ObservedNode, Result, keys};
 use crate::client::{Error as ClientError, Options};
-use crate::config::{ClusterConfig, key_file};
-use crate::consensus::{Change, Index, NodeId, Seat, Standing};
+use crate::config::ClusterConfig;
+use crate::consensus::{Change, Index, NodeId, PublicKey, Seat, SecretKey, Standing};
 use crate::telemetry::{ConfigurationReport, MemberReport};
 
 /// How often to look how far a change is.
@@ -27,6 +28,8 @@ const POLL: Duration = Duration::from_millis(50);
 /// How long to wait until a step has taken effect. After that, it is taken again, because the members may have changed in the
 /// meantime.
 const EFFECT: Duration = Duration::from_secs(5);
+/// How many times a step is taken before it is clear that the replicas ignore it.
+const ATTEMPTS: u32 = 6;
 /// A node that is behind by no more than this lacks nothing under load.
 const BEHIND: u64 = 128;
 
@@ -40,7 +43,7 @@ enum Step {
     Take(BTreeMap<u64, bool>),
 }
 
-impl Cluster {
+impl AnyCluster {
     /// Changes the members to the wanted ones, and waits until this is complete. All new nodes run already.
     pub(super) async fn change_signed(
         &mut self,
@@ -53,7 +56,7 @@ impl Cluster {
         let mut expected = if_index;
         loop {
             let status = self.status(false).await?;
-            let Some(now) = status.configuration.clone() else {
+            let Some(now) = status.confirmed_configuration() else {
                 progress(ChangeProgress::Waits(format!("no leader: {}", status.why.join("; "))));
                 tokio::time::sleep(POLL).await;
                 continue;
@@ -66,92 +69,120 @@ impl Cluster {
                 return Err(Error::failed(message));
             }
             let quorum = status.entry().quorum(voters.len() as u64) as usize;
-            match next_step(&now, (&voters, quorum), &all, |id| has_everything(&status, id)) {
+            match next_step(now, (&voters, quorum), &all, |id| has_everything(&status, id)) {
                 Step::Done => return Ok(()),
                 Step::Wait(lacking) => {
                     let waits = format!("{} gets the data", node_list(&lacking));
                     progress(ChangeProgress::Waits(waits));
                     tokio::time::sleep(POLL).await;
                 }
-                Step::Take(members) => self.take(&now, &members, wanted, progress).await?,
+                Step::Take(members) => {
+                    let change = change_to(&self.config()?.0, now, &members)?;
+                    self.order(change).await?;
+                    progress(ChangeProgress::Done(describe(&members)));
+                }
             }
         }
     }
 
-    /// Replaces the key of a member that has lost its data. It forgot what it had signed, so it must not sign with the same
-    /// key again.
-    pub(super) async fn change_key(
-        &mut self,
-        progress: &mut (dyn FnMut(ChangeProgress) + Send),
-    ) -> Result<()> {
-        let now = self.members_now().await?;
-        let members = now.members.iter().map(|member| (member.id, votes(member))).collect();
-        self.take(&now, &members, &WantedMembers::from(&now), progress).await
-    }
-
-    async fn members_now(&mut self) -> Result<ConfigurationReport> {
-        let status = self.status(false).await?;
-        status.configuration.ok_or_else(|| {
-            Error::unreachable(format!("there is no leader: {}", status.why.join("; ")))
-                .hint("start the nodes that are down")
-        })
-    }
-
-    /// Has the cluster execute a step, and waits until the members have changed.
-    async fn take(
-        &mut self,
-        now: &ConfigurationReport,
-        members: &BTreeMap<u64, bool>,
-        wanted: &WantedMembers,
-        progress: &mut (dyn FnMut(ChangeProgress) + Send),
-    ) -> Result<()> {
-        let config = ClusterConfig::load(&self.dir().config())?;
-        let change =
-            signed(&config, &keys::file_of(&config, self.dir(), NodeId::OPERATOR.0), now, members, wanted)?;
-        let client = Connector::to_local(self.dir())?.connect(Options::default()).await;
-        let ordered = match client {
-            Ok(client) => {
-                let ordered = client.change_members(change).await;
-                client.close().await;
-                ordered
-            }
-            Err(error) => Err(error),
-        };
-        if let Err(ClientError::Refused { message, .. }) = ordered {
-            return Err(Error::failed(format!("the members were not changed: {message}")));
-        }
-        let limit = Instant::now() + EFFECT;
-        while Instant::now() < limit {
-            let latest = self.status(false).await?.configuration;
-            if latest.is_some_and(|latest| latest.index > now.index) {
-                progress(ChangeProgress::Done(describe(members)));
+    /// Has the cluster replace the key of a member, a client or the operator, unless it has done so already.
+    pub(super) async fn order_key(&mut self, id: u64, key: Option<PublicKey>) -> Result<()> {
+        let mut limit = Instant::now() + EFFECT;
+        loop {
+            let status = self.status(false).await?;
+            let Some(now) = status.confirmed_configuration() else {
+                if Instant::now() >= limit {
+                    let why = format!("there is no leader: {}", status.why.join("; "));
+                    return Err(Error::unreachable(why)
+                        .hint("start the nodes that are down, and give the same command again"));
+                }
+                tokio::time::sleep(POLL).await;
+                continue;
+            };
+            if now.keys.get(&id) == Some(&key.map(|key| key.to_string())) {
                 return Ok(());
             }
+            let members = now.members.iter().map(|member| (member.id, votes(member))).collect();
+            let mut change = change_to(&self.config()?.0, now, &members)?;
+            match change.members.get_mut(&NodeId(id)) {
+                Some(seat) => seat.key = key,
+                None => change.keys.extend([(NodeId(id), key)]),
+            }
+            self.order(change).await?;
+            limit = Instant::now() + EFFECT;
+        }
+    }
+
+    /// Signs a change, has the cluster execute it, and waits until there is a later configuration.
+    async fn order(&mut self, change: Change) -> Result<()> {
+        let (config, dir) = self.config()?;
+        let change = change.sign(config.cluster_id, &operator_key(&config, &dir)?);
+        let connector = any_client(&config, &dir, self.access())?;
+        for _ in 0..ATTEMPTS {
+            // There may be no answer, because the change can make the client's own key void.
+            let request =
+                async { connector.connect(Options::default()).await?.change_members(change.clone()).await };
+            tokio::select! {
+                Err(ClientError::Refused { message, .. }) = request => {
+                    return Err(Error::failed(format!("nothing was changed: {message}")));
+                }
+                changed = tokio::time::timeout(EFFECT, self.await_later(change.base)) => {
+                    if let Ok(changed) = changed {
+                        return changed;
+                    }
+                }
+            }
+        }
+        Err(Error::failed("the replicas have not executed the change")
+            .hint("check that a quorum of them runs, and that the keys in the configuration are the newest ones; then give the same command again"))
+    }
+
+    async fn await_later(&mut self, base: Index) -> Result<()> {
+        while self.status(false).await?.confirmed_configuration().is_none_or(|latest| latest.index <= base.0)
+        {
             tokio::time::sleep(POLL).await;
         }
         Ok(())
     }
 }
 
-/// The change to these members, signed by the operator.
-fn signed(
+/// The private key with which the operator signs changes. `dir` is the directory of the configuration.
+fn operator_key(config: &ClusterConfig, dir: &Path) -> Result<SecretKey> {
+    if config.operator_key.is_none() {
+        return Err(Error::failed("the configuration has no operator_key, so nobody can sign a change")
+            .hint("move the data to a new cluster with `backup save` and `backup restore`"));
+    }
+    keys::secret_of(config, NodeId::OPERATOR.0, &keys::file_of(config, dir, NodeId::OPERATOR.0))
+}
+
+/// A client whose private key is on this machine. It only delivers a change, so any will do.
+fn any_client(config: &ClusterConfig, dir: &Path, access: &Access) -> Result<Connector> {
+    let mut files = config.clients.iter().map(|client| (client.id, keys::file_of(config, dir, client.id)));
+    let found = files.find(|(_, file)| file.exists());
+    let (id, file) = found.ok_or_else(|| {
+        Error::failed("a change needs the private key of a client, but there is none on this machine")
+    })?;
+    Connector::open(config, id, &file, access.clone())
+}
+
+/// The change to these members. Present ones keep their keys, whatever an old copy of the file says.
+fn change_to(
     config: &ClusterConfig,
-    operator: &std::path::Path,
     now: &ConfigurationReport,
     members: &BTreeMap<u64, bool>,
-    wanted: &WantedMembers,
 ) -> Result<Change> {
     let seat = |(id, votes): (&u64, &bool)| {
         let known = config.member(*id).ok_or_else(|| {
-            Error::failed(format!("node {id} is not in the configuration, so its key is not known"))
+            Error::failed(format!("node {id} is a member, but not in the configuration file"))
+                .hint("use the newest copy of the file")
         })?;
-        let address = wanted.members.get(id).and_then(|(address, _)| address.clone());
-        let address = address.or_else(|| now.get(*id).map(|member| member.address.clone()));
-        let address = address.unwrap_or_else(|| known.address.clone());
-        Ok((NodeId(*id), Seat { address, votes: *votes, key: known.public_key }))
+        let present = now.keys.get(id).and_then(|key| PublicKey::from_hex(key.as_ref()?).ok());
+        Ok((
+            NodeId(*id),
+            Seat { address: known.address.clone(), votes: *votes, key: present.or(known.public_key) },
+        ))
     };
-    let members = members.iter().map(seat).collect::<Result<_>>()?;
-    Ok(Change::new(Index(now.index), members).sign(config.cluster_id, &key_file::read(operator)?))
+    Ok(Change::new(Index(now.index), members.iter().map(seat).collect::<Result<_>>()?))
 }
 
 fn votes(member: &MemberReport) -> bool {
@@ -225,7 +256,7 @@ mod tests {
         let members = voters.chain(learners.iter().map(|id| member(id, Standing::Learner)));
         let mut members: Vec<MemberReport> = members.collect();
         members.sort_by_key(|member| member.id);
-        ConfigurationReport { index: 7, joint: false, members }
+        ConfigurationReport { index: 7, members, ..ConfigurationReport::default() }
     }
 
     fn set(ids: &[u64]) -> BTreeSet<u64> {

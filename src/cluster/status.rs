@@ -19,6 +19,7 @@ mod accusations;
 mod condition;
 mod reasons;
 mod types;
+mod warnings;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -171,6 +172,7 @@ fn assess(entry: &Entry, info: &Roster, answers: &Answers, goal: u64) -> Cluster
         warnings: outside_fault_model(entry, nodes.len(), liars)
             .into_iter()
             .chain(info.links.iter().map(|fault| format!("links {fault}")))
+            .chain(warnings::of_nodes(&nodes))
             .collect(),
         convicted: accusations::convicted(&nodes),
         suspicions: accusations::suspected(&nodes),

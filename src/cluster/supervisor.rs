@@ -1,7 +1,7 @@
 //! The supervisor's state: its nodes, their intended states and their actual states.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -11,6 +11,7 @@ use super::certificates::certificate_file;
 use super::files::replace;
 use super::member::{self, Member, MemberState};
 use super::node_server::{NodeStart, SupervisedNode};
+use super::programs::Programs;
 use super::{
     Access, ClusterDir, DiskFault, Error, Info, LinkFault, MaliciousNodes, NodeInfo, NodeState, Partition,
     Phase, ProcessId, Result, StatusCollector, keys, links, node_config,
@@ -57,8 +58,7 @@ pub struct Supervisor {
 struct State {
     /// The nodes and their addresses, as in the configuration file.
     members: Vec<MemberConfig>,
-    /// The members that the cluster started with, if these are others and the protocol signs.
-    founders: Vec<MemberConfig>,
+    programs: Programs,
     slots: BTreeMap<u64, Slot>,
     partition: Partition,
     links: Vec<LinkFault>,
@@ -85,9 +85,9 @@ impl Supervisor {
     pub fn new(setup: SupervisorSetup) -> Arc<Self> {
         let slots = setup.config.members.iter().map(|member| (member.id, Slot::default())).collect();
         let liars = setup.liars.clone();
-        let (members, founders) = (setup.config.members.clone(), setup.config.founders.clone());
+        let (members, programs) = (setup.config.members.clone(), Programs::new(setup.program.clone()));
         let (partition, links) = (Partition::default(), Vec::new());
-        let state = Mutex::new(State { members, founders, slots, partition, links, liars });
+        let state = Mutex::new(State { members, programs, slots, partition, links, liars });
         let (phase, _) = watch::channel(Phase::Starting);
         Arc::new(Self { setup, state, changing: tokio::sync::Mutex::new(()), phase, page: OnceCell::new() })
     }
@@ -151,11 +151,19 @@ impl Supervisor {
         let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Stopping).await;
     }
 
-    /// The configuration with the current members.
-    pub(super) fn config(&self) -> ClusterConfig {
-        let state = self.state();
-        let (members, founders) = (state.members.clone(), state.founders.clone());
-        ClusterConfig { members, founders, ..self.setup.config.clone() }
+    /// The configuration with the current members and keys.
+    pub(super) fn config(&self) -> Result<ClusterConfig> {
+        Ok(ClusterConfig::load(&self.setup.dir.config())?)
+    }
+
+    /// The programs with which the nodes start.
+    pub(super) fn programs(&self) -> Programs {
+        self.state().programs.clone()
+    }
+
+    /// Replaces them.
+    pub(super) fn set_programs(&self, programs: Programs) {
+        self.state().programs = programs;
     }
 
     /// Has exactly the nodes of this configuration from now on. New ones may join with an empty data directory. Those that
@@ -166,7 +174,7 @@ impl Supervisor {
         for member in &config.members {
             state.slots.entry(member.id).or_insert_with(|| Slot { joins: true, ..Slot::default() });
         }
-        (state.members, state.founders) = (config.members.clone(), config.founders.clone());
+        state.members.clone_from(&config.members);
     }
 
     /// Lets a node that has lost its data start with an empty directory.
@@ -236,10 +244,9 @@ impl Supervisor {
         if self.phase() == Phase::Stopping {
             return Err(Error::failed("the cluster is being taken down"));
         }
-        let SupervisorSetup { config, dir, .. } = &self.setup;
+        let (config, dir) = (self.config()?, &self.setup.dir);
         let founding = (!dir.served().exists()).then_some(DataId::FOUNDING.0);
-        let (members, founders) = (state.members.clone(), state.founders.clone());
-        let config = ClusterConfig { members, founders, ..config.clone() };
+        let program = state.programs.of(id).to_owned();
         let (blocked, malicious) = (state.partition.blocked(id), state.liars.misbehaviour(id).cloned());
         let links = state.links.clone();
         let slot = state.slots.get_mut(&id).ok_or_else(|| Error::usage(format!("there is no node {id}")))?;
@@ -256,10 +263,10 @@ impl Supervisor {
             links,
             disk: slot.disk,
             certificate: certificate_file(dir.path(), id),
-            key_file: config.entry().signs.then(|| keys::file_of(&config, dir, id)),
+            key_file: config.entry().signs.then(|| keys::file_of(&config, dir.path(), id)),
             malicious,
         };
-        let member = match self.spawn_member(&config, start) {
+        let member = match self.spawn_member(&config, &program, start) {
             Ok(member) => member,
             Err(error) => {
                 (slot.ended_by, slot.why) = (None, Some(error.message.clone()));
@@ -275,8 +282,8 @@ impl Supervisor {
         Ok(())
     }
 
-    fn spawn_member(&self, config: &ClusterConfig, start: NodeStart) -> Result<Member> {
-        let SupervisorSetup { dir, program, in_process, log, .. } = &self.setup;
+    fn spawn_member(&self, config: &ClusterConfig, program: &Path, start: NodeStart) -> Result<Member> {
+        let SupervisorSetup { dir, in_process, log, .. } = &self.setup;
         if *in_process {
             return Ok(member::spawn_task(config.entry(), node_config(config, start)?));
         }

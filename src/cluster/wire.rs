@@ -14,7 +14,7 @@ use crate::registry::{self, Entry};
 
 /// The version of this protocol. A supervisor may outlive an update of the program, so it refuses clients of other
 /// versions.
-pub const VERSION: u32 = 7;
+pub const VERSION: u32 = 8;
 
 /// A request with the client's version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +58,15 @@ pub enum Request {
         /// Their ids.
         ids: BTreeSet<u64>,
         /// Restart one node at a time, each only once the previous one is healthy again.
+        rolling: bool,
+    },
+    /// Restart these nodes with another program.
+    Upgrade {
+        /// Their ids.
+        ids: BTreeSet<u64>,
+        /// The absolute path of the program.
+        program: PathBuf,
+        /// Restart one node at a time.
         rolling: bool,
     },
     /// Replace the partition.

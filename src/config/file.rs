@@ -68,6 +68,8 @@ struct File {
     founder: Vec<FileMember>,
     #[serde(default)]
     client: Vec<FileClient>,
+    #[serde(default)]
+    first_keys: BTreeMap<String, Spanned<String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -130,6 +132,12 @@ impl ClusterConfig {
             let _ = writeln!(text, "\n[[client]]\nid = {}", client.id);
             text.push_str(&super::keys::lines(Some(&client.public_key), client.key_file.as_deref()));
         }
+        if !self.first_keys.is_empty() {
+            text.push_str("\n[first_keys]\n");
+        }
+        for (id, key) in &self.first_keys {
+            let _ = writeln!(text, "{} = \"{key}\"", super::keys::key_owner(*id));
+        }
         if !self.options.is_empty() {
             let _ = writeln!(text, "\n[{}]\n{}", self.protocol, self.options);
         }
@@ -175,6 +183,7 @@ pub(super) fn parse(
     config.operator_key = keys.key("the operator", file.operator_key.as_ref(), None)?.0;
     // Most founders are still members, with the same keys.
     config.founders = listed(&file.founder, &mut KeyReader::new(entry))?;
+    config.first_keys = KeyReader::new(entry).first_keys(&file.first_keys)?;
     config.client_tls = client_policy(&file.client_tls, &config.members)?;
     if let Some(timeout) = &file.request_timeout_ms {
         if *timeout.get_ref() < MIN_REQUEST_TIMEOUT_MS {

@@ -15,6 +15,9 @@ use crate::registry::Entry;
 /// The hint for missing keys.
 pub const MAKE_KEYS: &str = "generate keys with: consensusctl keys generate --config FILE --out DIR";
 
+/// What stands for the id of the operator.
+const OPERATOR: &str = "operator";
+
 /// A client in the file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -83,6 +86,33 @@ impl KeyReader {
         all.sort_by_key(|client| client.id);
         Ok(all)
     }
+
+    /// Parses the section `[first_keys]`.
+    pub(super) fn first_keys(
+        &mut self,
+        section: &BTreeMap<String, Spanned<String>>,
+    ) -> Result<BTreeMap<u64, PublicKey>, ParseError> {
+        let mut all = BTreeMap::new();
+        for (owner, text) in section {
+            let id = parse_key_owner(owner).map_err(|why| error_at(text, why))?;
+            all.extend(self.key(owner, Some(text), None)?.0.map(|key| (id, key)));
+        }
+        Ok(all)
+    }
+}
+
+/// Parses `operator`, or the id of a client.
+pub fn parse_key_owner(text: &str) -> Result<u64, String> {
+    if text == OPERATOR {
+        return Ok(NodeId::OPERATOR.0);
+    }
+    let id = text.parse::<u32>().map(u64::from).ok().filter(|id| *id >= FIRST_CLIENT);
+    id.ok_or_else(|| format!("expected `{OPERATOR}` or the id of a client, which is at least {FIRST_CLIENT}"))
+}
+
+/// The opposite of [`parse_key_owner`].
+pub(super) fn key_owner(id: u64) -> String {
+    if id == NodeId::OPERATOR.0 { OPERATOR.to_owned() } else { id.to_string() }
 }
 
 /// Checks that either all members have a key, or none has one because the keys are not generated yet.
@@ -151,11 +181,30 @@ impl ClusterConfig {
         members.chain(self.other_keys()).collect()
     }
 
-    /// The same with the members that the cluster started with. Their keys prove those of all later ones.
+    /// The keys that the cluster started with. They prove all later ones.
     pub fn founding_keys(&self) -> BTreeMap<u64, PublicKey> {
         let founders = if self.founders.is_empty() { &self.members } else { &self.founders };
         let founders = founders.iter().filter_map(|member| Some((member.id, member.public_key?)));
-        founders.chain(self.other_keys()).collect()
+        let unchanged = self.other_keys().filter(|_| self.first_keys.is_empty());
+        founders.chain(unchanged).chain(self.first_keys.clone()).collect()
+    }
+
+    /// Gives a client or the operator another key. Without one, a client is removed.
+    pub fn set_key(&mut self, id: u64, key: Option<(PublicKey, PathBuf)>) {
+        if self.first_keys.is_empty() {
+            self.first_keys = self.other_keys().collect();
+        }
+        if id == NodeId::OPERATOR.0 {
+            self.operator_key = key.map(|(public_key, _)| public_key);
+            return;
+        }
+        self.clients.retain(|client| client.id != id);
+        self.clients.extend(key.map(|(public_key, file)| ClientConfig {
+            id,
+            public_key,
+            key_file: Some(file),
+        }));
+        self.clients.sort_by_key(|client| client.id);
     }
 
     fn other_keys(&self) -> impl Iterator<Item = (u64, PublicKey)> + '_ {

@@ -16,11 +16,13 @@
 //! [key files](key_file), which a member or client can name with `key_file`, relative to the configuration's directory.
 
 mod draft;
+mod edit;
 mod error;
 mod file;
 pub mod key_file;
 mod keys;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -32,9 +34,10 @@ use crate::tls::ClientPolicy;
 use crate::wal::WalOptions;
 
 pub use draft::{Draft, with_cluster_id};
+pub use edit::rewrite;
 pub use error::ConfigError;
 pub use file::check_address;
-pub use keys::MAKE_KEYS;
+pub use keys::{MAKE_KEYS, parse_key_owner};
 
 /// The most nodes in a cluster. More replicas slow every write down without a useful gain in fault tolerance.
 pub const MAX_NODES: usize = 31;
@@ -115,6 +118,8 @@ pub struct ClusterConfig {
     pub operator_key: Option<PublicKey>,
     /// The clients whose signed requests are accepted, sorted by id. Empty if the protocol does not sign.
     pub clients: Vec<ClientConfig>,
+    /// The keys of the clients and of the operator that the cluster started with, if these are others.
+    pub first_keys: BTreeMap<u64, PublicKey>,
     /// Which clients the nodes accept.
     pub client_tls: ClientPolicy,
     /// How long a request may take before it is rejected.
@@ -146,6 +151,7 @@ impl ClusterConfig {
             founders: Vec::new(),
             operator_key: None,
             clients: Vec::new(),
+            first_keys: BTreeMap::new(),
             client_tls: ClientPolicy::default(),
             request_timeout: REQUEST_TIMEOUT,
             segment_bytes: WalOptions::default().segment_bytes,
@@ -168,6 +174,20 @@ impl ClusterConfig {
     pub fn founding(&self) -> Configuration {
         let founders = if self.founders.is_empty() { &self.members } else { &self.founders };
         Configuration::founding(founders.iter().map(|member| (NodeId(member.id), member.address.clone())))
+    }
+
+    /// Remembers the members that the cluster started with, if the protocol signs. Call this before changing them.
+    pub fn keep_founders(&mut self) {
+        if self.entry().signs && self.founders.is_empty() {
+            self.founders =
+                self.members.iter().map(|member| MemberConfig { key_file: None, ..member.clone() }).collect();
+        }
+    }
+
+    /// Makes the present members and keys those that the cluster starts with.
+    pub fn start_over(&mut self) {
+        self.founders.clear();
+        self.first_keys.clear();
     }
 
     /// The member with this id.

@@ -146,7 +146,7 @@ pub use response::*;
 pub use restore::{Restore, RestoreError};
 pub use rules::{COMPACTION_STEP, Rules};
 pub use session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
-pub use snapshot::{Frozen, MAX_PIECE_BYTES, PIECE_BYTES};
+pub use snapshot::{FORMAT as SNAPSHOT_FORMAT, Frozen, MAX_PIECE_BYTES, PIECE_BYTES};
 pub use store::Store;
 pub use validate::{Limits, validate};
 

@@ -43,7 +43,7 @@ use super::tree::{BUCKETS, digest_from_buckets};
 use crate::consensus::{Decode, DecodeError, Digest, Encode, Index, Reader};
 
 /// The version of the piece format.
-pub(super) const FORMAT: u32 = 7;
+pub const FORMAT: u32 = 7;
 
 /// The approximate size of a piece: large enough to transfer a store in few round trips, and small enough for a
 /// message.

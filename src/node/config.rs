@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::clock::wall_time;
 use crate::consensus::{Configuration, DataId, Keys, Misbehaviour, NodeId};
 use crate::engine::HistoryLimits;
+use crate::telemetry::{Version, WireVersions};
 use crate::tls::{ClientPolicy, Credentials};
 use crate::transport::Rule;
 use crate::wal::{DiskFault, WalOptions};
@@ -94,6 +95,16 @@ impl NodeConfig {
     /// This node's entry in `members`.
     pub fn member(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.id == self.id)
+    }
+}
+
+/// The version of this program.
+pub fn version() -> Version {
+    Version {
+        release: env!("CARGO_PKG_VERSION").to_owned(),
+        wire: WireVersions::OURS,
+        log_format: crate::wal::FORMAT,
+        snapshot_format: crate::kv::SNAPSHOT_FORMAT,
     }
 }
 

@@ -18,7 +18,7 @@ use crate::consensus::{
 };
 use crate::engine::{Effects, Event, ExecutorWork, Sequencer, Ticket};
 use crate::telemetry::{self, EventKind, Happening, MessageId, MessageRecord, NodeStatus, Recorder};
-use crate::transport::{Gate, Inbox, InboxSender, Links, Received, Wire};
+use crate::transport::{BadAddress, Gate, Inbox, InboxSender, Links, Received, Wire};
 
 /// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
 const MAX_BATCH: usize = 1024;
@@ -107,7 +107,7 @@ impl<P: Wire> Core<P> {
             return;
         }
         self.configuration = Arc::clone(configuration);
-        if let Err(error) = self.links.set_peers(peers(&self.configuration)) {
+        if let Err(error) = follow(&mut self.links, &self.configuration) {
             tracing::error!("{error}");
         }
     }
@@ -390,9 +390,10 @@ fn take_arrived<P: Protocol>(inputs: &mut Inputs<P>, batch: &mut InputBatch<P>) 
     }
 }
 
-/// The members and their addresses.
-pub(super) fn peers(configuration: &Configuration) -> impl Iterator<Item = (NodeId, &str)> {
-    configuration.members().map(|(id, member)| (id, &*member.address))
+/// Connects to the members of a configuration, and accepts its clients.
+pub(super) fn follow<P: Wire>(links: &mut Links<P>, configuration: &Configuration) -> Result<(), BadAddress> {
+    links.set_key_changes(&configuration.keys);
+    links.set_peers(configuration.members().map(|(id, member)| (id, &*member.address)))
 }
 
 /// A thread that receives effects has ended.

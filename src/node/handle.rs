@@ -247,6 +247,7 @@ impl Handle {
             cluster_name: about.cluster_name.clone(),
             protocol: about.protocol.to_owned(),
             incarnation: about.incarnation,
+            version: super::config::version(),
             pid: std::process::id(),
             laboratory: about.laboratory,
             digest: store.digest.map(|digest| digest.to_string()),

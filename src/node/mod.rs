@@ -58,7 +58,7 @@ const STORAGE: &str = "consensusctl::storage";
 
 pub use changes::Follower;
 pub use clock::{Clock, unix_micros, wall_time};
-pub use config::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig, StoreLimits, new_data_id};
+pub use config::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig, StoreLimits, new_data_id, version};
 pub use counters::Timings;
 pub use handle::Handle;
 pub use members::MemberChangeError;

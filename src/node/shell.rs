@@ -13,7 +13,7 @@ use super::anchor::run_anchor;
 use super::changes::{Publisher, run_hub};
 use super::clock::{Clock, both_clocks, wall_time};
 use super::config::{NodeConfig, new_data_id};
-use super::core::{Core, Inputs, Work, peers};
+use super::core::{Core, Inputs, Work, follow};
 use super::counters::Counters;
 use super::handle::{About, Handle, Parts};
 use super::leases::run_leases;
@@ -110,7 +110,7 @@ impl Node {
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
         let mut links = start_links(&config, checker, &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
-        links.set_peers(peers(&configuration))?;
+        follow(&mut links, &configuration)?;
         let (routes, acceptor) = (links.routes(), links.acceptor());
         let credentials = config.credentials.clone();
         let epoch = Arc::new(AtomicU64::new(sequencer.status().epoch));

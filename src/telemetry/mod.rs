@@ -31,6 +31,7 @@ mod happening;
 mod histogram;
 mod recorder;
 mod status;
+mod version;
 
 pub use clocks::Clocks;
 pub use event::{Event, EventKind, MessageId};
@@ -39,3 +40,4 @@ pub use happening::{Happening, MessageRecord, Request, Terms};
 pub use histogram::Histogram;
 pub use recorder::{Position, Recorded, Recorder};
 pub use status::{ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Totals};
+pub use version::{Version, WireVersions};

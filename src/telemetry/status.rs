@@ -3,8 +3,11 @@
 //! The node fills in this structure, and `status`, `top`, the page and the metrics read it. It travels as JSON instead of as
 //! a protobuf message, so that a new field needs no conversions. Readers ignore fields that they do not know.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use super::version::Version;
 use crate::consensus::{Configuration, Member, Misbehaviour, NodeId, Standing, Status};
 
 /// How a node sees itself and the cluster.
@@ -21,6 +24,8 @@ pub struct NodeStatus {
     pub protocol: String,
     /// Increases with every start of the node.
     pub incarnation: u64,
+    /// The version of its program.
+    pub version: Version,
     /// Its process id.
     pub pid: u32,
     /// Whether it runs in laboratory mode, in which faults can be injected.
@@ -118,6 +123,10 @@ pub struct ConfigurationReport {
     pub joint: bool,
     /// The members, sorted by id.
     pub members: Vec<MemberReport>,
+    /// The public keys that changes have set, in hexadecimal: those of members, clients and the operator. `None` for a client
+    /// whose key was revoked.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub keys: BTreeMap<u64, Option<String>>,
 }
 
 /// A member of a cluster.
@@ -162,6 +171,10 @@ impl From<&Configuration> for ConfigurationReport {
             standing: member.standing().name().to_owned(),
         };
         let members = configuration.members().map(member).collect();
-        Self { index: configuration.index.0, joint: configuration.is_joint(), members }
+        let of_members = configuration.members().filter_map(|(id, member)| Some((id, Some(member.key?))));
+        let keys = of_members
+            .chain(configuration.keys.clone())
+            .map(|(id, key)| (id.0, key.map(|key| key.to_string())));
+        Self { index: configuration.index.0, joint: configuration.is_joint(), members, keys: keys.collect() }
     }
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::task::AbortHandle;
 use tonic::{Status, Streaming};
 
-use crate::consensus::NodeId;
+use crate::consensus::{KeyChanges, NodeId};
 use crate::telemetry::Recorder;
 
 use super::counters::Counters;
@@ -34,16 +34,23 @@ const CLIENT_QUEUE: Bounds = Bounds { messages: 4096, bytes: 4 * 1024 * 1024 };
 
 /// All clients that have a key, and their streams.
 pub(super) struct Clients<P: Wire> {
-    receivers: BTreeMap<NodeId, Arc<MessageReceiver<P>>>,
-    streams: Mutex<Streams<P::Message>>,
-    counters: Arc<Counters>,
+    /// The clients that the cluster started with.
+    founding: BTreeSet<NodeId>,
+    /// What the links of all clients share.
+    context: LinkContext,
+    checker: P::Checker,
+    inbox: InboxSender<P::Message>,
+    streams: Mutex<Streams<P>>,
 }
 
-struct Streams<M> {
+struct Streams<P: Wire> {
+    /// The keys that have changed since the cluster started.
+    key_changes: KeyChanges,
+    receivers: BTreeMap<NodeId, Arc<MessageReceiver<P>>>,
     /// How many streams were ever opened.
     opened: u64,
     /// Open streams by client, lane and number, so that the oldest of each client and lane comes first.
-    open: BTreeMap<(NodeId, usize, u64), OpenStream<M>>,
+    open: BTreeMap<(NodeId, usize, u64), OpenStream<P::Message>>,
 }
 
 struct OpenStream<M> {
@@ -61,37 +68,58 @@ impl<P: Wire> Clients<P> {
         checker: &P::Checker,
         inbox: &InboxSender<P::Message>,
     ) -> Self {
-        let receiver = |id| {
-            let (run_state, faults, counters) =
-                (run_state.clone(), LinkFaults::default(), Arc::clone(counters));
-            let context = LinkContext { peer: id, run_state, faults, counters, recorder: recorder.clone() };
-            (id, Arc::new(MessageReceiver::new(context, checker.clone(), inbox.clone())))
+        let (run_state, faults, counters) = (run_state.clone(), LinkFaults::default(), Arc::clone(counters));
+        let context =
+            LinkContext { peer: NodeId::ZERO, run_state, faults, counters, recorder: recorder.clone() };
+        let streams = Streams {
+            key_changes: KeyChanges::new(),
+            receivers: BTreeMap::new(),
+            opened: 0,
+            open: BTreeMap::new(),
         };
-        let streams = Streams { opened: 0, open: BTreeMap::new() };
         Self {
-            receivers: ids.into_iter().map(receiver).collect(),
+            founding: ids,
+            context,
+            checker: checker.clone(),
+            inbox: inbox.clone(),
             streams: Mutex::new(streams),
-            counters: Arc::clone(counters),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Streams<P::Message>> {
+    /// The keys that have changed since the cluster started.
+    pub(super) fn key_changes(&self) -> KeyChanges {
+        self.lock().key_changes.clone()
+    }
+
+    /// Replaces them. Streams that were opened with an earlier key end, or its holder would still get the client's replies.
+    pub(super) fn set_key_changes(&self, changes: &KeyChanges) {
+        let mut streams = self.lock();
+        let before = std::mem::replace(&mut streams.key_changes, changes.clone());
+        for (_, stream) in streams.open.extract_if(.., |(id, ..), _| before.get(id) != changes.get(id)) {
+            stream.end(Status::failed_precondition("the client's key was replaced or revoked"));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Streams<P>> {
         self.streams.lock().expect("no panic while the lock is held")
     }
 
-    /// Whether no client has a key.
+    /// Whether the cluster started without clients that have a key.
     pub(super) fn is_empty(&self) -> bool {
-        self.receivers.is_empty()
+        self.founding.is_empty()
     }
 
     /// Whether `id` is a client that has a key.
     pub(super) fn knows(&self, id: NodeId) -> bool {
-        self.receivers.contains_key(&id)
+        id != NodeId::OPERATOR
+            && self.lock().key_changes.get(&id).map_or_else(|| self.founding.contains(&id), Option::is_some)
     }
 
     /// Sends a message on every stream that the client has open on the message's lane, or drops it if there is none.
     pub(super) fn send(&self, to: NodeId, message: &P::Message) {
-        let Lane::Response(lane) = P::lane(message) else { return self.counters.dropped_unconnected(1) };
+        let Lane::Response(lane) = P::lane(message) else {
+            return self.context.counters.dropped_unconnected(1);
+        };
         let streams = self.lock();
         let mut sent = false;
         for (_, stream) in streams.open.range((to, lane, 0)..=(to, lane, u64::MAX)) {
@@ -99,7 +127,7 @@ impl<P: Wire> Clients<P> {
             sent = true;
         }
         if !sent {
-            self.counters.dropped_unconnected(1);
+            self.context.counters.dropped_unconnected(1);
         }
     }
 
@@ -111,11 +139,14 @@ impl<P: Wire> Clients<P> {
         lane: usize,
         (arriving, stream): (Streaming<P::Message>, u32),
     ) -> Outgoing<P::Message> {
-        let receiver = Arc::clone(&self.receivers[&client]);
-        let queue = Queue::new(Arc::clone(&self.counters), CLIENT_QUEUE);
+        let mut streams = self.lock();
+        let receiver = Arc::clone(streams.receivers.entry(client).or_insert_with(|| {
+            let context = LinkContext { peer: client, ..self.context.clone() };
+            Arc::new(MessageReceiver::new(context, self.checker.clone(), self.inbox.clone()))
+        }));
+        let queue = Queue::new(Arc::clone(&self.context.counters), CLIENT_QUEUE);
         let (drain, guard) = queue.open();
         let outgoing = Filtered::new(drain, receiver.context.clone(), Direction::Out, lane, stream);
-        let mut streams = self.lock();
         streams.opened += 1;
         let key = (client, lane, streams.opened);
         let clients = Arc::clone(self);
@@ -138,7 +169,14 @@ impl<P: Wire> Clients<P> {
     }
 }
 
-impl<M: crate::consensus::Message> Streams<M> {
+impl<M: crate::consensus::Message> OpenStream<M> {
+    fn end(self, why: Status) {
+        self.queue.close(why);
+        self.reader.abort();
+    }
+}
+
+impl<P: Wire> Streams<P> {
     /// Ends the oldest stream on a client's lane if there are too many.
     fn end_oldest(&mut self, client: NodeId, lane: usize) {
         let mut keys = self.open.range((client, lane, 0)..=(client, lane, u64::MAX)).map(|(key, _)| *key);
@@ -147,10 +185,9 @@ impl<M: crate::consensus::Message> Streams<M> {
             return;
         }
         if let Some(oldest) = oldest.and_then(|oldest| self.open.remove(&oldest)) {
-            oldest.queue.close(Status::resource_exhausted(format!(
+            oldest.end(Status::resource_exhausted(format!(
                 "closed for a newer stream: a client may have at most {CLIENT_STREAMS} streams for each RPC"
             )));
-            oldest.reader.abort();
         }
     }
 }

@@ -16,9 +16,10 @@ use tonic::{Code, Request, Status};
 use super::codec::LaneCodec;
 use super::endpoint::{self, CONNECT_TIMEOUT, MAX_MESSAGE_BYTES};
 use super::gather::Connector;
+use super::greeting::{Greeter, introduce};
 use super::identity::{Identity, write_stream_number};
 use super::peer::Peer;
-use super::probe::measure;
+use super::probe::Prober;
 use super::wire::{Lane, Wire};
 use crate::consensus::NodeId;
 use crate::tls;
@@ -67,8 +68,8 @@ pub(super) struct Dialer<P: Wire> {
     addresses: VecDeque<(String, Endpoint)>,
     pause: Duration,
     rng: ChaCha8Rng,
-    /// Whether to measure round trips.
-    probes: bool,
+    /// Only replicas greet each other.
+    greeter: Option<Arc<Greeter>>,
 }
 
 /// Creates the dialer for a peer at one of these addresses.
@@ -90,12 +91,12 @@ impl<P: Wire> Dialer<P> {
     fn new(peer: Arc<Peer<P>>, identity: Identity, addresses: VecDeque<(String, Endpoint)>) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(peer.context().faults.seed() ^ identity.me.0);
         rng.set_stream(peer.context().peer.0);
-        Self { peer, identity, addresses, pause: FIRST_PAUSE, rng, probes: false }
+        Self { peer, identity, addresses, pause: FIRST_PAUSE, rng, greeter: None }
     }
 
-    /// Also measures round trips, which only replicas may do.
-    pub(super) fn with_probes(self) -> Self {
-        Self { probes: true, ..self }
+    /// Also greets the peer and measures round trips, which only replicas may do.
+    pub(super) fn with_greeter(self, greeter: Arc<Greeter>) -> Self {
+        Self { greeter: Some(greeter), ..self }
     }
 
     /// Connects, and reconnects whenever the connection is lost. Returns only when the links have stopped.
@@ -130,15 +131,25 @@ impl<P: Wire> Dialer<P> {
         };
         tracing::debug!(peer = %self.peer.context().peer, address, "connected");
         self.peer.counters().connected();
+        let Some(greeter) = &self.greeter else { return self.run_lanes(&channel).await };
+        let introduction = self.identity.introduce(self.peer.context().peer);
+        match Prober::greet(channel.clone(), introduction, greeter).await {
+            Ok(prober) => tokio::select! {
+                why = self.run_lanes(&channel) => why,
+                why = prober.measure(self.peer.context(), &self.peer.round_trips) => why,
+            },
+            // With TLS 1.3, a caller learns only now that its certificate was refused.
+            Err(why) => tls::problem(&why).map_or(why, Status::unauthenticated),
+        }
+    }
+
+    /// Runs all lanes until one of them ends, and returns the reason.
+    async fn run_lanes(&self, channel: &Channel) -> Status {
         let mut lanes = JoinSet::new();
         for number in self.peer.lanes.iter().copied() {
             lanes.spawn(run_lane(Arc::clone(&self.peer), self.identity.clone(), channel.clone(), number));
         }
-        let ended = tokio::select! {
-            ended = lanes.join_next() => ended,
-            never = measure(self.peer.context(), channel, &self.peer.round_trips), if self.probes => match never {},
-        };
-        match ended {
+        match lanes.join_next().await {
             Some(Ok(why)) if why.code() == Code::Unimplemented => {
                 Status::unimplemented(format!("the peer does not run {}", P::NAME))
             }
@@ -192,7 +203,7 @@ async fn run_lane<P: Wire>(
     let stream = rand::random();
     let (outgoing, _guard) = peer.open(Lane::Request(number), stream);
     let mut request = Request::new(outgoing.map_while(Result::ok));
-    identity.introduce(peer.context().peer).write(request.metadata_mut());
+    introduce(&identity.introduce(peer.context().peer), request.metadata_mut());
     write_stream_number(stream, request.metadata_mut());
     let path = format!("/{}/{}", P::SERVICE, P::LANES[number]);
     let path = PathAndQuery::try_from(path).expect("the names of a service and its RPCs make a path");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::service::Routes;
 
-use crate::consensus::{Keys, NodeId};
+use crate::consensus::{KeyChanges, Keys, NodeId};
 use crate::telemetry::{Histogram, LinkCounters, Recorder};
 use crate::tls::Credentials;
 
@@ -17,6 +17,7 @@ use super::dial::{BadAddress, Dialing, dialer};
 use super::duplicates::DuplicateDetector;
 use super::faults::LinkFaults;
 use super::gate::Gate;
+use super::greeting::Greeter;
 use super::identity::Identity;
 use super::inbox::InboxSender;
 use super::peers::Peers;
@@ -88,6 +89,7 @@ impl<P: Wire> Links<P> {
             identity: identity.clone(),
             peers: Peers::new(run_state, faults, (counters, recorder), checker, inbox),
             clients,
+            greeter: Arc::new(Greeter::new()),
             duplicates: DuplicateDetector::default(),
         });
         let (server, acceptor) = (PeerServer::new(Arc::clone(&shared)), Acceptor::new(credentials.server()));
@@ -115,12 +117,17 @@ impl<P: Wire> Links<P> {
         result
     }
 
+    /// Accepts clients with these keys from now on, instead of those that the cluster started with.
+    pub fn set_key_changes(&self, changes: &KeyChanges) {
+        self.shared.clients.set_key_changes(changes);
+    }
+
     fn dial(&self, id: NodeId, address: &str) -> Result<Dialing, BadAddress> {
         let hint = self.hints.get(&id).filter(|hint| *hint != address);
         let addresses: Vec<&str> = std::iter::once(address).chain(hint.map(String::as_str)).collect();
         let tls = Some(self.credentials.to_node(id));
         let dialer = dialer(&self.shared.peers.add(id), self.identity.clone(), &addresses, tls.as_ref())?;
-        Ok(Dialing::start(dialer.with_probes().run()))
+        Ok(Dialing::start(dialer.with_greeter(Arc::clone(&self.shared.greeter)).run()))
     }
 
     /// Sends a message without waiting. The message is dropped if the receiver is unknown, is not connected, or does
@@ -128,8 +135,7 @@ impl<P: Wire> Links<P> {
     pub fn send(&self, to: NodeId, message: P::Message) {
         match self.shared.peers.get(to) {
             Some(peer) => peer.send(message),
-            None if self.shared.clients.knows(to) => self.shared.clients.send(to, &message),
-            None => self.shared.peers.counters.dropped_unconnected(1),
+            None => self.shared.clients.send(to, &message),
         }
     }
 

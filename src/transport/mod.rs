@@ -71,6 +71,7 @@ mod faults;
 mod filter;
 pub mod gate;
 mod gather;
+mod greeting;
 mod identity;
 mod inbox;
 mod links;

@@ -1,10 +1,9 @@
-//! Measures round trips between peers.
+//! Exchanges greetings between peers, and measures their round trips.
 //!
-//! A probe is an empty call on the connection that carries the protocol's messages. The answers of the protocol itself would
+//! A probe is a small call on the connection that carries the protocol's messages. The answers of the protocol itself would
 //! not do: they wait for the disk, and followers do not talk to each other. Faults for all kinds of messages also delay and
 //! lose probes, so that an injected delay looks like a real one. Probes are neither counted nor recorded as messages.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,17 +11,18 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::faults::{Direction, FaultState, MessageInfo};
 use super::filter::LinkContext;
+use super::greeting::{Greeter, UNVERSIONED, introduce};
+use super::identity::Introduction;
 use super::server::Shared;
 use super::wire::Wire;
 use crate::telemetry::Histogram;
-use crate::tls::{Caller, Subject};
+use crate::wire::pb::link::Greeting;
 use crate::wire::pb::link::link_service_client::LinkServiceClient;
 use crate::wire::pb::link::link_service_server::{LinkService, LinkServiceServer};
-use crate::wire::pb::link::{ProbeRequest, ProbeResponse};
 
 /// The pause before each probe: a minute has enough of them for a percentile.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,23 +31,59 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size limit for probes, which leaves room for fields of later versions.
-const MAX_BYTES: usize = 256;
+const MAX_BYTES: usize = 1024;
 
-/// Probes a link until the future is dropped. Probes that fail are left out.
-pub(super) async fn measure(link: &LinkContext, channel: Channel, round_trips: &Histogram) -> Infallible {
-    let mut client = LinkServiceClient::new(channel).max_decoding_message_size(MAX_BYTES);
-    loop {
-        sleep(INTERVAL).await;
-        link.run_state.wait_until_running().await;
-        let began = Instant::now();
-        let probe = async {
-            apply_faults(link, Direction::Out).await?;
-            client.probe(ProbeRequest {}).await?;
-            apply_faults(link, Direction::In).await
+/// The calling end of a link between peers. If this end does not accept the other, its errors have the code `Unauthenticated`.
+pub(super) struct Prober<'a> {
+    client: LinkServiceClient<Channel>,
+    introduction: Introduction,
+    greeter: &'a Greeter,
+}
+
+impl<'a> Prober<'a> {
+    /// Greets a peer on a new connection.
+    pub(super) async fn greet(
+        channel: Channel,
+        introduction: Introduction,
+        greeter: &'a Greeter,
+    ) -> Result<Self, Status> {
+        let client = LinkServiceClient::new(channel).max_decoding_message_size(MAX_BYTES);
+        let mut prober = Self { client, introduction, greeter };
+        let answer = match prober.client.greet(prober.request()).await {
+            Err(status) if status.code() == Code::Unimplemented => Err(Status::unauthenticated(UNVERSIONED)),
+            answer => answer,
         };
-        if let Ok(Ok(())) = timeout(TIMEOUT, probe).await {
+        prober.judge(answer?)?;
+        Ok(prober)
+    }
+
+    /// Probes the link until the peer is no longer accepted, and returns the reason. Probes that fail are left out.
+    pub(super) async fn measure(mut self, link: &LinkContext, round_trips: &Histogram) -> Status {
+        loop {
+            sleep(INTERVAL).await;
+            link.run_state.wait_until_running().await;
+            let began = Instant::now();
+            let probe = async {
+                apply_faults(link, Direction::Out).await?;
+                let answer = self.client.probe(self.request()).await?;
+                apply_faults(link, Direction::In).await.map(|()| answer)
+            };
+            let Ok(Ok(answer)) = timeout(TIMEOUT, probe).await else { continue };
             round_trips.add(began.elapsed());
+            if let Err(refusal) = self.judge(answer) {
+                return refusal;
+            }
         }
+    }
+
+    fn request(&self) -> Request<Greeting> {
+        let mut request = Request::new(self.greeter.greeting());
+        introduce(&self.introduction, request.metadata_mut());
+        request
+    }
+
+    fn judge(&self, answer: Response<Greeting>) -> Result<(), Status> {
+        self.greeter.judge(answer.into_inner()).map_err(Status::unauthenticated)
     }
 }
 
@@ -66,7 +102,7 @@ async fn apply_faults(link: &LinkContext, direction: Direction) -> Result<(), St
     Ok(())
 }
 
-/// Answers the probes of peers.
+/// Answers the greetings of peers. It also answers those that it does not accept, so that the caller comes to the same result.
 pub(super) struct ProbeService<P: Wire>(Arc<Shared<P>>);
 
 impl<P: Wire> ProbeService<P> {
@@ -77,15 +113,18 @@ impl<P: Wire> ProbeService<P> {
 
 #[tonic::async_trait]
 impl<P: Wire> LinkService for ProbeService<P> {
-    async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
-        let peer = match request.extensions().get::<Caller>().and_then(Caller::subject) {
-            Some(Subject::Node(id)) => self.0.peers.get(id),
-            _ => None,
-        };
-        let peer =
-            peer.ok_or_else(|| Status::permission_denied("a probe needs the certificate of a peer"))?;
+    async fn greet(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
+        let peer = self.0.peer(&request)?.context().peer;
+        if let Err(why) = self.0.greeter.judge(*request.get_ref()) {
+            self.0.report_refusal(&request, peer, &why);
+        }
+        Ok(Response::new(self.0.greeter.greeting()))
+    }
+
+    async fn probe(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
+        let peer = self.0.peer(&request)?;
         apply_faults(peer.context(), Direction::In).await?;
         apply_faults(peer.context(), Direction::Out).await?;
-        Ok(Response::new(ProbeResponse {}))
+        Ok(Response::new(self.0.greeter.greeting()))
     }
 }

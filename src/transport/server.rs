@@ -21,6 +21,7 @@ use super::clients::Clients;
 use super::codec::LaneCodec;
 use super::duplicates::{self, DuplicateDetector};
 use super::endpoint::MAX_MESSAGE_BYTES;
+use super::greeting::{Greeter, UNVERSIONED, greets};
 use super::identity::{Identity, Introduction, read_stream_number, refusal};
 use super::peer::{Outgoing, Peer};
 use super::peers::Peers;
@@ -31,7 +32,73 @@ pub(super) struct Shared<P: Wire> {
     pub(super) identity: Identity,
     pub(super) peers: Peers<P>,
     pub(super) clients: Arc<Clients<P>>,
+    pub(super) greeter: Arc<Greeter>,
     pub(super) duplicates: DuplicateDetector,
+}
+
+impl<P: Wire> Shared<P> {
+    /// Identifies the peer that makes a call.
+    pub(super) fn peer<T>(&self, request: &Request<T>) -> Result<Arc<Peer<P>>, Status> {
+        match self.caller(request)? {
+            Caller::Peer(peer) => Ok(peer),
+            Caller::Client(id) => Err(refusal(format!("{id} is a client, but this is only for replicas"))),
+        }
+    }
+
+    /// Identifies who makes a call.
+    fn caller<T>(&self, request: &Request<T>) -> Result<Caller<P>, Status> {
+        let caller = Introduction::read(request.metadata()).and_then(|said| self.admit(request, &said));
+        caller.inspect_err(|status| {
+            self.peers.counters.refused();
+            tracing::debug!(from = host_of(request), reason = status.message(), "refused a stream");
+        })
+    }
+
+    fn admit<T>(&self, request: &Request<T>, said: &Introduction) -> Result<Caller<P>, Status> {
+        let (me, id) = (self.identity.me, said.caller);
+        let refuse = |why: &str| {
+            self.report_refusal(request, id, why);
+            refusal(why)
+        };
+        let proved = request.extensions().get::<tls::Caller>().and_then(tls::Caller::subject);
+        let is_new = P::MEMBERS_CHANGE && proved == Some(Subject::Node(id)) && id != me;
+        let is_peer = is_new || self.peers.get(id).is_some();
+        let identity =
+            Identity { keys: self.identity.keys.with(&self.clients.key_changes()), ..self.identity };
+        identity.admit(said, proved, is_peer).map_err(|why| refuse(&why))?;
+        if is_peer {
+            if !greets(request.metadata()) {
+                return Err(refuse(UNVERSIONED));
+            }
+            let instance =
+                duplicates::Instance { number: said.instance, process: said.process, host: host_of(request) };
+            if let Some(duplicate) = self.duplicates.opened(id, instance, Instant::now()) {
+                tracing::warn!(peer = %id, "{duplicate}");
+            }
+            return Ok(Caller::Peer(self.peers.add(id)));
+        }
+        if self.clients.knows(id) {
+            return Ok(Caller::Client(id));
+        }
+        Err(refusal(if self.clients.is_empty() {
+            format!("replica {id} is not a peer of replica {me}")
+        } else {
+            format!("{id} is neither a peer of replica {me} nor a client with a key")
+        }))
+    }
+
+    /// Records and logs that a caller was refused although it takes this node for a replica of its own cluster. A caller
+    /// without a certificate is a stranger and no misconfigured member: it must not be able to make this node report a
+    /// problem.
+    pub(super) fn report_refusal<T>(&self, request: &Request<T>, claimed: NodeId, why: &str) {
+        if !request.extensions().get::<tls::Caller>().is_some_and(tls::Caller::has_certificate) {
+            return;
+        }
+        let caller = format!("{}, which claims to be node {claimed}", host_of(request));
+        if self.peers.refusals.refused(caller.clone(), why) {
+            tracing::warn!(from = caller, reason = why, "refused a link");
+        }
+    }
 }
 
 /// The receiving end of a replica's links: accepts the streams that peers and clients open. Cheap to clone.
@@ -62,7 +129,7 @@ impl<P: Wire> PeerServer<P> {
         request: Request<Streaming<P::Message>>,
     ) -> Result<Response<Outgoing<P::Message>>, Status> {
         self.shared.peers.run_state.wait_until_running().await;
-        let peer = match self.caller(lane, &request)? {
+        let peer = match self.shared.caller(&request)? {
             Caller::Peer(peer) => peer,
             Caller::Client(id) => return self.accept_client(id, lane, request),
         };
@@ -92,6 +159,13 @@ impl<P: Wire> PeerServer<P> {
         lane: usize,
         request: Request<Streaming<P::Message>>,
     ) -> Result<Response<Outgoing<P::Message>>, Status> {
+        if !P::CLIENT_LANES.contains(&lane) {
+            self.shared.peers.counters.refused();
+            return Err(refusal(format!(
+                "{client} is a client, but {} is only for replicas",
+                P::LANES[lane]
+            )));
+        }
         // `close` takes the same lock, so no stream can be opened after it.
         let _readers = self.readers.lock().expect("no panic while the lock is held");
         if self.shared.peers.run_state.is_stopped() {
@@ -99,58 +173,6 @@ impl<P: Wire> PeerServer<P> {
         }
         let stream = read_stream_number(request.metadata());
         Ok(Response::new(self.shared.clients.accept(client, lane, (request.into_inner(), stream))))
-    }
-
-    /// Identifies who opened a stream on a lane.
-    fn caller(&self, lane: usize, request: &Request<Streaming<P::Message>>) -> Result<Caller<P>, Status> {
-        let caller = Introduction::read(request.metadata()).and_then(|said| self.admit(lane, request, &said));
-        caller.inspect_err(|status| {
-            self.shared.peers.counters.refused();
-            tracing::debug!(from = host_of(request), reason = status.message(), "refused a stream");
-        })
-    }
-
-    fn admit<T>(&self, lane: usize, request: &Request<T>, said: &Introduction) -> Result<Caller<P>, Status> {
-        let (shared, id) = (&self.shared, said.caller);
-        let proved = request.extensions().get::<tls::Caller>().and_then(tls::Caller::subject);
-        let is_new = P::MEMBERS_CHANGE && proved == Some(Subject::Node(id)) && id != shared.identity.me;
-        let (me, peer) = (shared.identity.me, shared.peers.get(id));
-        if let Err(why) = shared.identity.admit(said, proved, peer.is_some() || is_new) {
-            self.report_refusal(request, id, &why);
-            return Err(refusal(why));
-        }
-        if let Some(peer) = peer.or_else(|| is_new.then(|| shared.peers.add(id))) {
-            let instance =
-                duplicates::Instance { number: said.instance, process: said.process, host: host_of(request) };
-            if let Some(duplicate) = shared.duplicates.opened(id, instance, Instant::now()) {
-                tracing::warn!(peer = %id, "{duplicate}");
-            }
-            return Ok(Caller::Peer(peer));
-        }
-        if !shared.clients.knows(id) {
-            return Err(refusal(if shared.clients.is_empty() {
-                format!("replica {id} is not a peer of replica {me}")
-            } else {
-                format!("{id} is neither a peer of replica {me} nor a client with a key")
-            }));
-        }
-        if !P::CLIENT_LANES.contains(&lane) {
-            return Err(refusal(format!("{id} is a client, but {} is only for replicas", P::LANES[lane])));
-        }
-        Ok(Caller::Client(id))
-    }
-
-    /// Records and logs that a caller was refused although it takes this node for a replica of its own cluster. A caller
-    /// without a certificate is a stranger and no misconfigured member: it must not be able to make this node report a
-    /// problem.
-    fn report_refusal<T>(&self, request: &Request<T>, claimed: NodeId, why: &str) {
-        if !request.extensions().get::<tls::Caller>().is_some_and(tls::Caller::has_certificate) {
-            return;
-        }
-        let caller = format!("{}, which claims to be node {claimed}", host_of(request));
-        if self.shared.peers.refusals.refused(caller.clone(), why) {
-            tracing::warn!(from = caller, reason = why, "refused a link");
-        }
     }
 
     /// Ends all streams and accepts no new ones.

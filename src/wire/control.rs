@@ -19,7 +19,7 @@ pub(crate) fn status_of(response: &pb::GetStatusResponse) -> Result<NodeStatus, 
 impl From<ConfigurationReport> for pb::Configuration {
     fn from(configuration: ConfigurationReport) -> Self {
         let member = |MemberReport { id, address, standing }| pb::Member { id, address, standing };
-        let ConfigurationReport { index, joint, members } = configuration;
+        let ConfigurationReport { index, joint, members, .. } = configuration;
         Self { index, joint, members: members.into_iter().map(member).collect() }
     }
 }
@@ -28,7 +28,7 @@ impl From<pb::Configuration> for ConfigurationReport {
     fn from(configuration: pb::Configuration) -> Self {
         let member = |pb::Member { id, address, standing }| MemberReport { id, address, standing };
         let pb::Configuration { index, joint, members } = configuration;
-        Self { index, joint, members: members.into_iter().map(member).collect() }
+        Self { index, joint, members: members.into_iter().map(member).collect(), ..Self::default() }
     }
 }
 

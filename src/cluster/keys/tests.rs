@@ -35,7 +35,7 @@ fn keys_are_generated_for_members_and_local_clients_and_kept() {
     // If `up` is interrupted before it writes the configuration, the next one uses the keys that it generated.
     assert_eq!(with_keys(&dir).public_keys(), config.public_keys());
 
-    let keys = ring(&config, 2, &file_of(&config, &dir, 2)).unwrap();
+    let keys = ring(&config, 2, &file_of(&config, dir.path(), 2)).unwrap();
     assert_eq!(keys.secret().unwrap().public(), config.members[1].public_key.unwrap());
     assert_eq!(keys.ids().take(3).collect::<Vec<_>>(), [NodeId(1), NodeId(2), NodeId(1001)]);
 

@@ -30,7 +30,7 @@ pub struct ClusterStatus {
     pub why: Vec<String>,
     /// The injected partition.
     pub partition: Partition,
-    /// Warnings: link faults, and more lying nodes than the protocol tolerates.
+    /// What an operator should know although the cluster may be healthy, such as link faults or mixed versions.
     pub warnings: Vec<String>,
     /// Nodes that provably lied, according to evidence held by honest nodes. Sorted by id.
     pub convicted: Vec<ConvictedNode>,
@@ -140,14 +140,30 @@ impl ClusterStatus {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// Whether there is a leader, and more than half of the voters respond without this node.
+    /// Whether there is a leader, and a quorum of the voters responds without this node.
     pub fn has_quorum_without(&self, id: u64) -> bool {
         let Some(members) = self.configuration.as_ref().filter(|_| self.leader.is_some()) else {
             return false;
         };
         let voters: Vec<u64> = members.voters().collect();
         let follows = |other: &&u64| **other != id && self.node(**other).is_some_and(|node| node.reachable);
-        voters.iter().filter(follows).count() > voters.len() / 2
+        voters.iter().filter(follows).count() as u64 >= self.entry().quorum(voters.len() as u64)
+    }
+
+    /// The members as the leader knows them, if so many nodes say the same that one of them is honest.
+    pub fn confirmed_configuration(&self) -> Option<&ConfigurationReport> {
+        let claimed = self.configuration.as_ref()?;
+        let reports = || self.nodes.iter().filter_map(|node| node.report.as_ref());
+        let voters = reports().filter(|report| report.configuration.voters().any(|id| id == report.id));
+        // The addresses of the founding members may differ from file to file.
+        let is_same = |other: &ConfigurationReport| {
+            other == claimed
+                || (other.index, claimed.index) == (0, 0)
+                    && other.keys == claimed.keys
+                    && other.voters().eq(claimed.voters())
+        };
+        let agreeing = reports().filter(|report| is_same(&report.configuration)).count();
+        (agreeing as u64 > self.entry().max_faults(voters.count() as u64)).then_some(claimed)
     }
 
     /// Whether no problem of this node is reported, apart from a conviction.

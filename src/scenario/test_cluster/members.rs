@@ -70,7 +70,9 @@ impl TestCluster {
         done(&what, self.cluster.kill([id].into(), KillSignal::Kill).await)?;
         let deleted = fs::remove_dir_all(self.cluster.dir().node_dir(id));
         deleted.map_err(|error| step_failed(&what, &error))?;
-        done(&what, self.cluster.recover_member(id, &mut |_| {}).await)
+        let cluster = Cluster::open(self.cluster.dir().clone()).await;
+        let mut cluster = AnyCluster::Supervised(cluster.map_err(|error| step_failed(&what, &error))?);
+        done(&what, cluster.recover_member(id, &mut |_| {}).await)
     }
 
     /// Copies the data of a node that is down, and returns the copy.
@@ -101,7 +103,7 @@ impl TestCluster {
     }
 }
 
-fn step_failed(what: &str, error: &io::Error) -> Failure {
+fn step_failed(what: &str, error: &impl ToString) -> Failure {
     Failure::new(format!("this step succeeds: {what}"), error.to_string())
 }
 

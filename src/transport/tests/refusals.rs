@@ -15,6 +15,7 @@ use crate::consensus::NodeId;
 use crate::consensus::toy::{FORBIDDEN, Toy, ToyMessage};
 use crate::transport::codec::LaneCodec;
 use crate::transport::counters::Counters;
+use crate::transport::greeting::UNVERSIONED;
 use crate::transport::identity::Identity;
 use crate::transport::{Lane, Wire};
 
@@ -46,13 +47,14 @@ async fn open_stream_with(
     client.streaming(request, path, codec).await.map(tonic::Response::into_inner)
 }
 
-const GOOD: [(&str, &str); 6] = [
+const GOOD: [(&str, &str); 7] = [
     ("cluster-id", "7"),
     ("node-id", "2"),
     ("peer-id", "1"),
     ("protocol", "toy"),
     ("instance", "5"),
     ("process-id", "6"),
+    ("wire-version", "1"),
 ];
 
 #[tokio::test]
@@ -72,9 +74,13 @@ async fn callers_that_reach_the_wrong_node_are_told_why() {
     }
     for (missing, _) in GOOD {
         let metadata: Vec<_> = GOOD.into_iter().filter(|(key, _)| *key != missing).collect();
-        assert_eq!(open_stream(&cluster, &metadata).await.unwrap_err().code(), Code::InvalidArgument);
+        let status = open_stream(&cluster, &metadata).await.unwrap_err();
+        match missing {
+            "wire-version" => assert_eq!(status.message(), UNVERSIONED),
+            _ => assert_eq!(status.code(), Code::InvalidArgument),
+        }
     }
-    assert_eq!(one.links.counters().refused, 11);
+    assert_eq!(one.links.counters().refused, 12);
     assert_eq!(one.received(), None);
 }
 

@@ -1,0 +1,41 @@
+//! `keys replace` and `keys revoke`: change signing keys on a running cluster.
+
+use clap::Args;
+use serde_json::json;
+
+use super::select::SelectArgs;
+use super::{CliResult, Context};
+use crate::cluster::keys::owner;
+use crate::config::parse_key_owner;
+
+/// Arguments of `keys replace` and `keys revoke`.
+#[derive(Debug, Args)]
+pub struct RekeyArgs {
+    /// Whose key: the id of a client, or `operator`
+    #[arg(value_parser = parse_key_owner)]
+    owner: u64,
+    #[command(flatten)]
+    select: SelectArgs,
+}
+
+pub(super) async fn replace(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
+    let mut cluster = args.select.cluster(context).await?;
+    let (file, owner) = (cluster.replace_key(args.owner).await?, owner(args.owner));
+    if context.out.is_json() {
+        return context.out.document(&json!({ "owner": owner, "key_file": file }));
+    }
+    context
+        .out
+        .line(&format!("{owner}: the new key is in {}, and any earlier one is void", file.display()))?;
+    context.out.note("whoever uses it also needs the changed configuration file; the nodes do not");
+    Ok(())
+}
+
+pub(super) async fn revoke(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
+    args.select.cluster(context).await?.revoke_key(args.owner).await?;
+    let owner = owner(args.owner);
+    if context.out.is_json() {
+        return context.out.document(&json!({ "owner": owner, "revoked": true }));
+    }
+    context.out.line(&format!("{owner}: the key is void"))
+}

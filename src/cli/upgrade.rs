@@ -1,0 +1,52 @@
+//! `version` and `cluster upgrade`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::fault::targets;
+use super::{CliError, CliResult, Context, status};
+use crate::cluster::{Request, Target};
+
+/// Arguments of `cluster upgrade`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  consensusctl cluster upgrade --rolling ./consensusctl-new     one node at a time, without downtime
+  consensusctl cluster upgrade --rolling ./consensusctl-new 3   try it on one node first
+
+The new program may also be an older one. It is refused if it cannot read the nodes' data, or cannot talk to them: compare \
+what `consensusctl version` prints. A node that does not come up with it gets its old program back.
+
+The supervisor keeps its program. After `cluster down`, all nodes run the program with which you call `cluster up`.")]
+pub struct UpgradeArgs {
+    /// The consensusctl that the nodes should run
+    #[arg(value_name = "BINARY")]
+    program: PathBuf,
+    /// The nodes, as for `cluster restart`
+    #[arg(value_name = "TARGET", value_parser = targets, default_value = "all")]
+    targets: Vec<Vec<Target>>,
+    /// Restart one node at a time, each only after the previous one is healthy; the leader comes last, and hands over its
+    /// leadership first
+    #[arg(long)]
+    rolling: bool,
+}
+
+pub(super) async fn run(context: &mut Context<'_>, args: UpgradeArgs) -> CliResult {
+    let program = args.program.canonicalize();
+    let program = program.map_err(|error| CliError::usage(format!("{}: {error}", args.program.display())))?;
+    let mut cluster = context.cluster().await?;
+    let ids = cluster.resolve(&args.targets.concat()).await?;
+    let out = &mut *context.out;
+    cluster.call(Request::Upgrade { ids, program, rolling: args.rolling }, |text| out.note(text)).await?;
+    status::show(context, &cluster.status(true).await?)
+}
+
+/// `version`.
+pub(super) fn version(context: &mut Context<'_>) -> CliResult {
+    let version = crate::node::version();
+    if context.out.is_json() {
+        return context.out.document(&version);
+    }
+    context.out.line(&format!("consensusctl {}: {}, {}", version.release, version.wire, version.formats()))
+}

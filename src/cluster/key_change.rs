@@ -1,0 +1,58 @@
+//! New signing keys on a running cluster: for a client, for the operator, or for a member that has lost its data.
+//!
+//! Keys are part of the replicated configuration, so an old one becomes void at the same point on all replicas. The new private
+//! key is written first, under another name, and replaces the old one last. So no key that the cluster knows is ever lost, and
+//! an interrupted command can be given again.
+
+use std::path::PathBuf;
+
+use super::files::remove_if_there;
+use super::{AnyCluster, Error, Result, keys};
+use crate::config::{ClusterConfig, FIRST_CLIENT};
+
+impl AnyCluster {
+    /// Gives a client, the operator or a member a new key, and returns its file. The client may be a new one.
+    pub async fn replace_key(&mut self, id: u64) -> Result<PathBuf> {
+        let (mut config, dir) = self.signing_config()?;
+        let file = keys::file_of(&config, &dir, id);
+        let next = keys::successor_of(&file);
+        let key = keys::create_key(&next, id)?;
+        self.order_key(id, Some(key)).await?;
+        if let Some(position) = config.members.iter().position(|member| member.id == id) {
+            config.keep_founders();
+            config.members[position].public_key = Some(key);
+        } else {
+            config.set_key(id, Some((key, file.clone())));
+        }
+        self.update(&config)?;
+        std::fs::rename(&next, &file).map_err(|error| Error::at("cannot rename", &next, &error))?;
+        Ok(file)
+    }
+
+    /// Makes the key of a client void.
+    pub async fn revoke_key(&mut self, id: u64) -> Result<()> {
+        let (mut config, dir) = self.signing_config()?;
+        if config.clients.iter().all(|client| client.id != id) {
+            let known: Vec<String> = config.clients.iter().map(|client| client.id.to_string()).collect();
+            return Err(Error::usage("only the key of a client can be revoked")
+                .hint(format!("the clients are {}", known.join(", "))));
+        }
+        if id == FIRST_CLIENT || config.clients.len() == 1 {
+            return Err(Error::usage(format!("the commands of consensusctl need the key of client {id}"))
+                .hint("use `keys replace` instead"));
+        }
+        self.order_key(id, None).await?;
+        config.set_key(id, None);
+        self.update(&config)?;
+        remove_if_there(&keys::file_of(&config, &dir, id))
+    }
+
+    fn signing_config(&self) -> Result<(ClusterConfig, PathBuf)> {
+        let (config, dir) = self.config()?;
+        if config.entry().signs {
+            return Ok((config, dir));
+        }
+        Err(Error::usage(format!("{} does not use signing keys", config.protocol))
+            .hint("to replace the certificates, see: consensusctl keys rotate --help"))
+    }
+}

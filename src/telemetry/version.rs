@@ -1,0 +1,69 @@
+//! [`Version`]: which programs can work together.
+
+use serde::{Deserialize, Serialize};
+
+/// What a program can exchange with others, and read from disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Version {
+    /// The release, for people.
+    pub release: String,
+    /// The versions of the messages between nodes that it speaks.
+    pub wire: WireVersions,
+    /// The format of its logs.
+    pub log_format: u32,
+    /// The format of its snapshots.
+    pub snapshot_format: u32,
+}
+
+/// A range of versions of the messages between nodes. `docs/wire-format.md` lists them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireVersions {
+    /// The first one.
+    pub oldest: u32,
+    /// The last one.
+    pub newest: u32,
+}
+
+impl WireVersions {
+    /// Those of this program.
+    pub const OURS: Self = Self { oldest: 1, newest: 1 };
+
+    /// The newest version that both speak, if there is one.
+    pub fn agree(self, other: Self) -> Option<u32> {
+        Some(self.newest.min(other.newest)).filter(|version| *version >= self.oldest.max(other.oldest))
+    }
+}
+
+impl std::fmt::Display for WireVersions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { oldest, newest } = self;
+        if oldest == newest {
+            write!(f, "wire version {newest}")
+        } else {
+            write!(f, "wire versions {oldest} to {newest}")
+        }
+    }
+}
+
+impl Version {
+    /// Its formats on disk, in words. A program reads only the formats that it writes.
+    pub fn formats(&self) -> String {
+        format!("log format {} and snapshot format {}", self.log_format, self.snapshot_format)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_speak_the_newest_version_that_both_know() {
+        let range = |oldest, newest| WireVersions { oldest, newest };
+        for (other, agreed) in
+            [(range(1, 1), None), (range(1, 2), Some(2)), (range(1, 9), Some(3)), (range(4, 5), None)]
+        {
+            assert_eq!((range(2, 3).agree(other), other.agree(range(2, 3))), (agreed, agreed), "{other}");
+        }
+    }
+}
