@@ -145,18 +145,17 @@ pub(super) async fn serve(
     let mut host = NodeServer::start(config.entry(), node, listen).await?;
     tracing::info!(node = id, %address, "listening");
     announce(context, &config.name, id, &address, &data_dir)?;
-    tokio::select! {
-        never = inform_systemd(host.handle()) => match never {},
-        why = host.failed() => {
-            host.kill().await;
-            Err(CliError::failed(why))
-        }
-        () = stopped => {
-            host.stop().await;
-            tracing::info!(node = id, "stopped");
-            Ok(())
+    let mut stopped = std::pin::pin!(stopped);
+    loop {
+        tokio::select! {
+            never = inform_systemd(host.handle()) => match never {},
+            failure = host.failed() => host = host.recover(failure).await?,
+            () = &mut stopped => break,
         }
     }
+    host.stop().await;
+    tracing::info!(node = id, "stopped");
+    Ok(())
 }
 
 /// Tells systemd that the node serves, if systemd has started it. If systemd wants to know, this also tells it regularly

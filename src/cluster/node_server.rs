@@ -16,7 +16,7 @@ use crate::api;
 use crate::config::ClusterConfig;
 use crate::consensus::{DataId, Keys, Misbehaviour, NodeId};
 use crate::engine::OpenError;
-use crate::node::{Handle, Member, Node, NodeConfig, StartError, StoreLimits};
+use crate::node::{Handle, Member, Node, NodeConfig, NodeFailure, StartError, StoreLimits};
 use crate::registry::Entry;
 use crate::wal::{WalError, WalOptions};
 
@@ -135,6 +135,8 @@ pub struct NodeServer {
     node: Node,
     server: JoinHandle<std::result::Result<(), String>>,
     shutdown: oneshot::Sender<()>,
+    /// How it was started, and where it listens.
+    started: Box<(&'static Entry, NodeConfig, String)>,
 }
 
 impl NodeServer {
@@ -149,6 +151,7 @@ impl NodeServer {
         // Bind the port first: a node counts its starts, and a start that fails because the port is taken must not
         // count.
         let listener = TcpListener::bind(&address).await.map_err(|error| cannot_listen(&address, &error))?;
+        let how = Box::new((entry, config.clone(), address));
         // Not on the runtime's own threads, as reading a long log takes time.
         let started = tokio::task::spawn_blocking(move || (entry.start)(config)).await;
         let started = started.map_err(|panic| Error::failed(format!("a panic while starting: {panic}")))?;
@@ -159,18 +162,29 @@ impl NodeServer {
         };
         let serving = api::serve(&node, clients, listener, stop);
         let server = tokio::spawn(async { serving.await.map_err(|error| error.to_string()) });
-        Ok(Self { node, server, shutdown })
+        Ok(Self { node, server, shutdown, started: how })
     }
 
     /// Waits until the node fails, and returns the reason.
-    pub async fn failed(&mut self) -> String {
+    pub async fn failed(&mut self) -> NodeFailure {
         tokio::select! {
-            failure = self.node.failed() => failure.to_string(),
-            ended = &mut self.server => match ended {
+            failure = self.node.failed() => failure,
+            ended = &mut self.server => NodeFailure::Broken(match ended {
                 Ok(Ok(())) => "its server stopped".to_owned(),
                 Ok(Err(error)) => format!("its server failed: {error}"),
                 Err(error) => format!("its server failed: {error}"),
-            },
+            }),
+        }
+    }
+
+    /// Kills a node that has failed. If it has only found out that its data is old, it starts again, in order to catch up.
+    pub async fn recover(self, failure: NodeFailure) -> Result<Self> {
+        let (entry, config, address) = *self.started.clone();
+        let config = self.handle().with_present_faults(config);
+        self.kill().await;
+        match failure {
+            NodeFailure::Broken(why) => Err(Error::failed(why)),
+            NodeFailure::OldCopy(_) => Self::start(entry, config, Some(&address)).await,
         }
     }
 
@@ -191,7 +205,7 @@ impl NodeServer {
 
     /// Shuts the node down cleanly.
     pub async fn stop(self) {
-        let Self { node, server, shutdown } = self;
+        let Self { node, server, shutdown, .. } = self;
         // An error means that the server has already stopped.
         let _ = shutdown.send(());
         let _ = server.await;
@@ -201,8 +215,11 @@ impl NodeServer {
     /// Kills the node, like SIGKILL: its connections break. The port is free when this returns.
     pub async fn kill(self) {
         let Self { node, server, .. } = self;
-        server.abort();
-        let _ = server.await;
+        // If it has ended, `failed` may have taken its result.
+        if !server.is_finished() {
+            server.abort();
+            let _ = server.await;
+        }
         node.kill().await;
     }
 }

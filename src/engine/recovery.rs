@@ -11,7 +11,7 @@ use crate::consensus::{
 };
 use crate::kv::{Restore, RestoreError, Rules, Store};
 use crate::text::shell_path;
-use crate::wal::{Anchor, DataDir, Disk, Identity, SnapshotReader, TornTail, WalError, WalOptions};
+use crate::wal::{Anchor, DataDir, Disk, Identity, Run, SnapshotReader, TornTail, WalError, WalOptions};
 
 /// The settings for opening a replica.
 #[derive(Clone, Debug)]
@@ -119,7 +119,7 @@ pub enum OpenError {
     /// The directory is an older copy, and the protocol cannot bring back a node that has forgotten its promises.
     #[error(
         "{} is an older copy of the data directory: the node has forgotten what it promised to the others since. Put the \
-         newest one back",
+         newest one back, or give the node a new key with `consensusctl member recover`",
         path.display()
     )]
     OldCopy {
@@ -147,7 +147,9 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
     let snapshots = data_dir.open_snapshots()?;
     let (wal, log) = data_dir.open_wal()?;
     let last_lsn = log.next_lsn.prev();
-    let newer = config.known.filter(|(anchor, _)| anchor.is_ahead_of(&data_dir, last_lsn));
+    let run = Run::new(&data_dir, last_lsn);
+    // A directory that was just created is no copy: an operator has started over.
+    let newer = config.known.filter(|(anchor, _)| !run.is_first() && run.lacks(anchor));
     if let Some((_, new_id)) = newer {
         if P::ANSWERS == Answers::ByVote {
             return Err(OpenError::OldCopy { path }); // A member that has forgotten what it signed needs a new key.

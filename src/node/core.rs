@@ -152,7 +152,6 @@ impl<P: Wire> Core<P> {
                 Request::Status(reply) => {
                     let mut status = self.sequencer.status();
                     status.why.extend(self.links.refusals());
-                    status.why.extend(self.links.duplicates());
                     // The caller may have stopped waiting.
                     let _ = reply.send(NodeStatus {
                         replica: status,

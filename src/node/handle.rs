@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 use super::batches::Batcher;
 use super::changes::{Follower, Publisher};
 use super::clock::{Clock, wall_time};
-use super::config::Member;
+use super::config::{Member, NodeConfig, version};
 use super::counters::{Counters, Timings};
 use super::messages::{Call, RemainingTime, Request, ToStore};
 use super::reply::{Answer, NodeError, Reply, ReplyReceiver};
@@ -247,7 +247,7 @@ impl Handle {
             cluster_name: about.cluster_name.clone(),
             protocol: about.protocol.to_owned(),
             incarnation: about.incarnation,
-            version: super::config::version(),
+            version: version(),
             pid: std::process::id(),
             laboratory: about.laboratory,
             digest: store.digest.map(|digest| digest.to_string()),
@@ -271,6 +271,12 @@ impl Handle {
             }
         }
         Ok(self.shared.parts.store_status.borrow().clone())
+    }
+
+    /// The configuration for the node's next run: this one, with the faults that were injected into its links and disk since.
+    pub fn with_present_faults(&self, config: NodeConfig) -> NodeConfig {
+        let Parts { links, disk, .. } = &self.shared.parts;
+        NodeConfig { blocked: links.blocked(), link_rules: links.rules(), disk_fault: disk.get(), ..config }
     }
 
     /// How long the parts of its work take.

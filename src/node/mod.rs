@@ -48,6 +48,7 @@ mod messages;
 mod reply;
 mod runtime;
 mod shell;
+mod spawn;
 mod threads;
 mod upkeep;
 
@@ -64,7 +65,8 @@ pub use handle::Handle;
 pub use members::MemberChangeError;
 pub use reply::{Answer, NodeError};
 pub use runtime::{CLIENT_THREADS, worker_threads};
-pub use shell::{Node, NodeFailure, StartError};
+pub use shell::{Node, StartError};
+pub use spawn::NodeFailure;
 
 #[cfg(test)]
 mod tests;

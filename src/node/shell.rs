@@ -1,7 +1,6 @@
 //! [`Node`]: starts a node's tasks and threads, and stops or kills them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -9,8 +8,8 @@ use std::thread::JoinHandle;
 use tokio::sync::{mpsc as async_mpsc, watch};
 use tokio::task::AbortHandle;
 
-use super::anchor::run_anchor;
-use super::changes::{Publisher, run_hub};
+use super::anchor::{Anchors, ToAnchors};
+use super::changes::Publisher;
 use super::clock::{Clock, both_clocks, wall_time};
 use super::config::{NodeConfig, new_data_id};
 use super::core::{Core, Inputs, Work, follow};
@@ -18,17 +17,19 @@ use super::counters::Counters;
 use super::handle::{About, Handle, Parts};
 use super::leases::run_leases;
 use super::messages::{ToArchive, ToLog, ToStore};
-use super::runtime::CLIENT_THREADS;
-use super::threads::{self, StoreOutputs, ThreadContext};
+use super::spawn::{NodeFailure, Stages, spawn, spawn_core, start_threads};
+use super::threads::ThreadContext;
 use super::upkeep::run_upkeep;
-use crate::consensus::{Answers, DataId, NodeId, Protocol};
-use crate::engine::{self, Archive, EngineConfig, Executor, Logger, OpenError, Opened, StoreStatus};
+use crate::consensus::{Answers, NodeId};
+use crate::engine::{self, EngineConfig, OpenError, Opened};
 use crate::kv::{COMPACTION_STEP, MAX_SESSIONS, PIECE_BYTES};
 use crate::telemetry::{EventKind, Happening, Recorder, Terms};
 use crate::text::counted;
 use crate::tls::Credentials;
-use crate::transport::{self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, Wire};
-use crate::wal::{Anchor, DataDir, DiskFault, DiskFaults, RealDisk, WalOptions};
+use crate::transport::{
+    self, Acceptor, BadAddress, Gate, Greeter, InboxSender, LinkFaults, LinkSetup, Links, Wire,
+};
+use crate::wal::{Anchor, DiskFault, DiskFaults, RealDisk, Run, WalOptions};
 
 /// How many messages of each peer and client may wait for the core. At this limit, its links are not read.
 const INBOX: usize = 1024;
@@ -58,11 +59,6 @@ pub enum StartError {
     Thread(#[from] std::io::Error),
 }
 
-/// Why a node stopped by itself.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct NodeFailure(pub String);
-
 /// A running node, with its tasks and threads. Dropping it kills it.
 #[derive(Debug)]
 pub struct Node {
@@ -76,8 +72,7 @@ pub struct Node {
     core: AbortHandle,
     work: Work,
     threads: Vec<JoinHandle<()>>,
-    /// Keeps the thread running that writes the anchor.
-    anchor: Option<mpsc::Sender<Infallible>>,
+    anchors: mpsc::Sender<ToAnchors>,
     failure: watch::Receiver<Option<NodeFailure>>,
 }
 
@@ -88,7 +83,9 @@ impl Node {
         let clock = Clock::start();
         let disk = DiskFaults::new();
         disk.set(config.disk_fault);
-        let opened = open::<P>(&config, &disk, &clock)?;
+        let (options, anchors) = (options::<P>(&config)?, Anchors::read(&config).map_err(OpenError::from)?);
+        let survives_old_copy = P::restarts_in_doubt(&options);
+        let opened = open::<P>(&config, options, anchors.known(), &disk, &clock)?;
         let gate = Gate::new();
         let killed = Arc::new(AtomicBool::new(false));
         let counters = Arc::new(Counters::new(config.keys.clone()));
@@ -108,22 +105,23 @@ impl Node {
 
         let faults = LinkFaults::new(rand::random());
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
-        let mut links = start_links(&config, checker, &faults, (&gate, &recorder), &inbox);
+        let run = Run::new(&data_dir, recovery.last_lsn);
+        let (greeter, to_anchors, for_anchors) =
+            anchors.greeter(&config, run, counters.clone(), survives_old_copy);
+        let mut links = start_links(&config, (checker, greeter.clone()), &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
         follow(&mut links, &configuration)?;
         let (routes, acceptor) = (links.routes(), links.acceptor());
-        let credentials = config.credentials.clone();
         let epoch = Arc::new(AtomicU64::new(sequencer.status().epoch));
         let address = config.member().map(|member| member.address.clone());
         let (failed, failure) = watch::channel(None);
-        let (data_id, incarnation) = (data_dir.data_id(), recovery.incarnation);
-        let anchor = Anchor { data_id, incarnation, last_lsn: recovery.last_lsn };
         let mut stages = Stages { logger, executor, archive, data_dir };
         let publisher = Publisher::default();
         let (store_status, of_store) = watch::channel(stages.executor.status(false));
         let outputs = (publisher.clone(), store_status);
         let (mut threads, work) = start_threads(config.id, &context, stages, &epoch, outputs, &failed)?;
-        let anchor = start_anchor(&config, anchor, &counters, &failed, &mut threads)?;
+        let write_anchors = move || anchors.run(&greeter, &for_anchors);
+        threads.push(spawn(format!("anchors-{}", config.id), failed.clone(), write_anchors)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
         let core = Core {
@@ -140,25 +138,12 @@ impl Node {
             leader: None,
             waiting: BTreeMap::new(),
             effects: engine::Effects::default(),
-            misbehaviour: config.misbehaviour,
+            misbehaviour: config.misbehaviour.clone(),
         };
         let inputs = Inputs { reports: from_threads, messages, _inbox: inbox, requests: from_handle };
         let core = spawn_core(core.run(inputs), failed);
 
         let (leases, questions) = async_mpsc::unbounded_channel();
-        let about = About {
-            id: config.id,
-            protocol: P::NAME,
-            answers: P::ANSWERS,
-            cluster_name: config.cluster_name,
-            cluster_id: config.cluster_id,
-            incarnation: recovery.incarnation,
-            laboratory: config.laboratory,
-            request_timeout: config.request_timeout,
-            // Where nodes may lie, only the operator changes the members.
-            members_change: P::MEMBERS_CHANGE && P::ANSWERS == Answers::ByNode,
-            data_dir: config.data_dir,
-        };
         let parts = Parts {
             clock,
             requests,
@@ -171,21 +156,21 @@ impl Node {
             links: faults,
             disk: disk.clone(),
         };
-        let handle = Handle::new(about, parts);
+        let handle = Handle::new(about::<P>(&config, recovery.incarnation), parts);
         tokio::spawn(run_leases(handle.clone(), questions));
         tokio::spawn(run_upkeep(handle.clone(), config.store, address));
         Ok(Self {
             handle,
             routes,
             acceptor,
-            credentials,
+            credentials: config.credentials,
             gate,
             killed,
             disk,
             core,
             work,
             threads,
-            anchor,
+            anchors: to_anchors,
             failure,
         })
     }
@@ -262,8 +247,8 @@ impl Node {
     }
 
     /// Each thread stops when it has finished the work queued so far. A thread that has already ended needs no message.
-    fn stop_threads(&mut self) {
-        self.anchor = None;
+    fn stop_threads(&self) {
+        let _ = self.anchors.send(ToAnchors::Stop);
         let _ = self.work.log.send(ToLog::Stop);
         let _ = self.work.store.send(ToStore::Stop);
         let _ = self.work.archive.send(ToArchive::Stop);
@@ -280,11 +265,36 @@ impl Drop for Node {
     }
 }
 
-fn open<P: Wire>(config: &NodeConfig, disk: &DiskFaults, clock: &Clock) -> Result<Opened<P>, StartError> {
+fn about<P: Wire>(config: &NodeConfig, incarnation: u64) -> About {
+    About {
+        id: config.id,
+        protocol: P::NAME,
+        answers: P::ANSWERS,
+        cluster_name: config.cluster_name.clone(),
+        cluster_id: config.cluster_id,
+        incarnation,
+        laboratory: config.laboratory,
+        request_timeout: config.request_timeout,
+        // Where nodes may lie, only the operator changes the members.
+        members_change: P::MEMBERS_CHANGE && P::ANSWERS == Answers::ByNode,
+        data_dir: config.data_dir.clone(),
+    }
+}
+
+fn options<P: Wire>(config: &NodeConfig) -> Result<P::Options, StartError> {
+    let invalid =
+        |error: toml::de::Error| StartError::Options { protocol: P::NAME, why: error.message().to_owned() };
+    config.options.clone().try_into().map_err(invalid)
+}
+
+fn open<P: Wire>(
+    config: &NodeConfig,
+    options: P::Options,
+    known: Option<Anchor>,
+    disk: &DiskFaults,
+    clock: &Clock,
+) -> Result<Opened<P>, StartError> {
     config.member().ok_or(StartError::NotAMember(config.id))?;
-    let options: P::Options = config.options.clone().try_into().map_err(|error: toml::de::Error| {
-        StartError::Options { protocol: P::NAME, why: error.message().to_owned() }
-    })?;
     // The cluster may grow.
     let wal = config.wal.with_room_for(P::largest_record(&options, 2 * config.members.len()));
     let opened = engine::open::<P>(
@@ -296,7 +306,7 @@ fn open<P: Wire>(config: &NodeConfig, disk: &DiskFaults, clock: &Clock) -> Resul
             configuration: config.founding.clone(),
             data_dir: config.data_dir.clone(),
             create: config.create,
-            known: known(config)?,
+            known: known.map(|anchor| (anchor, new_data_id())),
             started: wall_time(),
             seed: rand::random(),
             now: clock.now(),
@@ -338,13 +348,6 @@ fn open<P: Wire>(config: &NodeConfig, disk: &DiskFaults, clock: &Clock) -> Resul
     Ok(opened)
 }
 
-/// How far the node was, if this is known outside the data directory.
-fn known(config: &NodeConfig) -> Result<Option<(Anchor, DataId)>, StartError> {
-    let Some(path) = &config.anchor else { return Ok(None) };
-    let anchor = Anchor::read(&RealDisk, path).map_err(OpenError::from)?;
-    Ok(anchor.map(|anchor| (anchor, new_data_id())))
-}
-
 /// Records what happens at the node, if that is wanted.
 fn recorder<P: Wire>(config: &NodeConfig, clock: &Clock) -> Recorder {
     let terms =
@@ -358,7 +361,7 @@ fn recorder<P: Wire>(config: &NodeConfig, clock: &Clock) -> Recorder {
 
 fn start_links<P: Wire>(
     config: &NodeConfig,
-    checker: P::Checker,
+    (checker, greeter): (P::Checker, Arc<Greeter>),
     faults: &LinkFaults,
     (gate, recorder): (&Gate, &Recorder),
     inbox: &InboxSender<P::Message>,
@@ -372,6 +375,7 @@ fn start_links<P: Wire>(
         credentials: config.credentials.clone(),
         keys: config.keys.clone(),
         clients: clients(config),
+        greeter,
         checker,
         faults: faults.clone(),
         recorder: recorder.clone(),
@@ -385,117 +389,4 @@ fn clients(config: &NodeConfig) -> BTreeSet<NodeId> {
     let is_member =
         |id: NodeId| config.founding.get(id).is_some() || config.members.iter().any(|member| member.id == id);
     config.keys.ids().filter(|id| *id != NodeId::OPERATOR && !is_member(*id)).collect()
-}
-
-/// The stages that the threads own.
-struct Stages {
-    logger: Logger,
-    executor: Executor,
-    archive: Archive,
-    data_dir: DataDir,
-}
-
-/// Starts the threads. Returns them and the channels for their work.
-fn start_threads<P: Protocol>(
-    id: NodeId,
-    context: &Arc<ThreadContext<P>>,
-    stages: Stages,
-    epoch: &Arc<AtomicU64>,
-    (publisher, status): (Publisher, watch::Sender<StoreStatus>),
-    failed: &watch::Sender<Option<NodeFailure>>,
-) -> std::io::Result<(Vec<JoinHandle<()>>, Work)> {
-    let Stages { logger, executor, archive, data_dir } = stages;
-    let (to_log, for_log) = mpsc::channel();
-    let (to_store, for_store) = mpsc::channel();
-    let (to_queries, for_queries) = mpsc::channel();
-    let (to_archive, for_archive) = mpsc::channel();
-    let (to_hub, for_hub) = async_mpsc::unbounded_channel();
-    // Next to the streams that it wakes.
-    CLIENT_THREADS.spawn(run_hub(for_hub, publisher.clone()));
-    let work = Work { log: to_log, store: to_store, archive: to_archive };
-    let log_thread = spawn(format!("log-{id}"), failed.clone(), {
-        let (context, work) = (context.clone(), work.clone());
-        move || {
-            // Holds the directory's lock for as long as the log may be written.
-            let _lock = data_dir;
-            threads::run_log(&context, logger, &for_log, &work.archive)
-        }
-    })?;
-    let store_thread = spawn(format!("store-{id}"), failed.clone(), {
-        let (context, epoch) = (context.clone(), epoch.clone());
-        let outputs = StoreOutputs {
-            store: work.store.clone(),
-            queries: to_queries,
-            archive: work.archive.clone(),
-            hub: to_hub,
-            publisher,
-            status,
-        };
-        move || {
-            threads::run_store(&context, executor, &for_store, &outputs, &epoch);
-            Ok(())
-        }
-    })?;
-    let query_thread = spawn(format!("queries-{id}"), failed.clone(), {
-        let (context, epoch) = (context.clone(), epoch.clone());
-        move || {
-            threads::run_queries(&context, &for_queries, &epoch);
-            Ok(())
-        }
-    })?;
-    let archive_thread = spawn(format!("archive-{id}"), failed.clone(), {
-        let (context, work) = (context.clone(), work.clone());
-        move || threads::run_archive(&context, archive, &for_archive, &work.log, &work.store)
-    })?;
-    Ok((vec![log_thread, store_thread, query_thread, archive_thread], work))
-}
-
-/// Adds the thread that writes the anchor, if the node has one. It runs until the result is dropped.
-fn start_anchor(
-    config: &NodeConfig,
-    anchor: Anchor,
-    counters: &Arc<Counters>,
-    failed: &watch::Sender<Option<NodeFailure>>,
-    threads: &mut Vec<JoinHandle<()>>,
-) -> std::io::Result<Option<mpsc::Sender<Infallible>>> {
-    let Some(path) = config.anchor.clone() else { return Ok(None) };
-    let ((keep_running, running), counters) = (mpsc::channel(), Arc::clone(counters));
-    threads.push(spawn(format!("anchor-{}", config.id), failed.clone(), move || {
-        run_anchor(&path, anchor, &counters, &running);
-        Ok(())
-    })?);
-    Ok(Some(keep_running))
-}
-
-/// Runs the core as a task. A panic in it means a broken invariant, and becomes the node's failure.
-fn spawn_core(
-    core: impl Future<Output = ()> + Send + 'static,
-    failed: watch::Sender<Option<NodeFailure>>,
-) -> AbortHandle {
-    let core = tokio::spawn(core);
-    let abort = core.abort_handle();
-    tokio::spawn(async move {
-        if core.await.is_err_and(|error| error.is_panic()) {
-            failed.send_replace(Some(NodeFailure("the protocol's task panicked: see the log".to_owned())));
-        }
-    });
-    abort
-}
-
-/// Runs `work` on its own thread. An error or a panic becomes the node's failure.
-fn spawn(
-    name: String,
-    failed: watch::Sender<Option<NodeFailure>>,
-    work: impl FnOnce() -> Result<(), String> + Send + 'static,
-) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(move || {
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-        let why = match result {
-            Ok(Ok(())) => return,
-            Ok(Err(why)) => why,
-            Err(_) => format!("thread {} panicked", std::thread::current().name().unwrap_or_default()),
-        };
-        tracing::error!("the node is stopping: {why}");
-        failed.send_replace(Some(NodeFailure(why)));
-    })
 }

@@ -133,7 +133,9 @@ impl<P: Wire> Dialer<P> {
         self.peer.counters().connected();
         let Some(greeter) = &self.greeter else { return self.run_lanes(&channel).await };
         let introduction = self.identity.introduce(self.peer.context().peer);
-        match Prober::greet(channel.clone(), introduction, greeter).await {
+        match Prober::greet(channel.clone(), endpoint.uri().host().unwrap_or(address), introduction, greeter)
+            .await
+        {
             Ok(prober) => tokio::select! {
                 why = self.run_lanes(&channel) => why,
                 why = prober.measure(self.peer.context(), &self.peer.round_trips) => why,

@@ -1,13 +1,37 @@
 //! [`Greeter`]: decides whether two nodes can work together.
 //!
 //! Nodes greet each other before they open streams, and again with each probe. Both ends judge the other's greeting by the
-//! same rules.
+//! same rules:
+//!
+//! 1. **Versions.** The nodes must have a wire version in common.
+//! 2. **Older copies.** Each node says how far it is, and its peers remember this on disk. A greeting returns what the sender
+//!    remembers about the receiver. If this is more than the receiver found in its data directory, the directory is an older
+//!    copy, and the receiver refuses all links. Where nodes may lie, it believes only what it has signed itself.
+//! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the other
+//!    does not know of. The one that was started earlier is refused for as long as the other one is heard. After that, it is an
+//!    older copy.
 
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use super::identity::Introduction;
+use crate::consensus::{DataId, Lsn, NodeId, SecretKey, Signature};
 use crate::telemetry::WireVersions;
-use crate::wire::pb::link::Greeting;
+use crate::wal::{Anchor, PeerAnchors, Run, SignedAnchor};
+use crate::wire::pb::link::{self as pb, Greeting};
+
+/// A process that has not greeted for this long, a few probes, has probably ended.
+const RECENT: Duration = Duration::from_secs(3);
+
+/// Separates the signatures of anchors from all others.
+const DOMAIN: &[u8] = b"consensusctl anchor 1";
+
+/// Why a node with an older copy refuses links.
+const OLD_COPY: &str = "a peer remembers more about this replica than its data directory does";
 
 /// The metadata key for the newest wire version of a caller.
 const VERSION: &str = "wire-version";
@@ -27,29 +51,188 @@ pub(super) fn greets(metadata: &MetadataMap) -> bool {
     metadata.contains_key(VERSION)
 }
 
+/// What a [`Greeter`] needs to know about its node.
+pub struct GreeterSetup {
+    /// The cluster's id.
+    pub cluster_id: u64,
+    /// The node's private key, if the protocol signs.
+    pub key: Option<SecretKey>,
+    /// What the node found when it started.
+    pub run: Run,
+    /// Returns the last durable record of its log.
+    pub durable: Box<dyn Fn() -> Lsn + Send + Sync>,
+    /// Called with the peer that has shown that the data directory is an older copy. `None` if the protocol deals with older
+    /// copies by itself.
+    pub on_old_copy: Option<Box<dyn Fn(NodeId) + Send + Sync>>,
+}
+
 /// Makes a node's greetings, and judges those of its peers.
-pub(super) struct Greeter {
-    versions: WireVersions,
+pub struct Greeter {
+    setup: GreeterSetup,
+    instance: u64,
+    known: Mutex<Known>,
+}
+
+struct Known {
+    anchors: PeerAnchors,
+    /// The process that last greeted as each peer.
+    processes: BTreeMap<NodeId, Process>,
+}
+
+struct Process {
+    instance: u64,
+    incarnation: u64,
+    /// Its pid and host, in words.
+    name: String,
+    heard: Instant,
+}
+
+impl Known {
+    fn running(&self, peer: NodeId, now: Instant) -> Option<&Process> {
+        self.processes.get(&peer).filter(|process| now < process.heard + RECENT)
+    }
 }
 
 impl Greeter {
-    pub(super) fn new() -> Self {
-        Self { versions: WireVersions::OURS }
+    /// Starts with what earlier runs have remembered about the peers.
+    pub fn new(setup: GreeterSetup, remembered: BTreeMap<NodeId, SignedAnchor>) -> Self {
+        let known =
+            Known { anchors: PeerAnchors { of: remembered, old_copy: None }, processes: BTreeMap::new() };
+        Self { setup, instance: rand::random(), known: Mutex::new(known) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How far the node is.
+    pub fn anchor(&self) -> Anchor {
+        self.setup.run.anchor((self.setup.durable)())
+    }
+
+    /// What the node should keep on disk.
+    pub fn remembered(&self) -> PeerAnchors {
+        self.lock().anchors.clone()
     }
 
     /// The greeting for a peer.
-    pub(super) fn greeting(&self) -> Greeting {
-        Greeting { oldest_version: self.versions.oldest, newest_version: self.versions.newest }
+    pub(super) fn greeting(&self, peer: NodeId, now: Instant) -> Greeting {
+        let anchor = self.anchor();
+        let signature = self.setup.key.as_ref().map(|key| key.sign(&self.signed(&anchor)));
+        let known = self.lock();
+        Greeting {
+            oldest_version: WireVersions::OURS.oldest,
+            newest_version: WireVersions::OURS.newest,
+            instance: self.instance,
+            process_id: std::process::id(),
+            found: Some(pack(&SignedAnchor { anchor: self.setup.run.found, signature: None })),
+            reached: Some(pack(&SignedAnchor { anchor, signature })),
+            remembered: known.anchors.of.get(&peer).map(pack),
+            is_recent: known.running(peer, now).is_some(),
+        }
     }
 
-    /// Judges the greeting of a peer. The error refers to the peer as "it".
-    pub(super) fn judge(&self, greeting: Greeting) -> Result<(), String> {
+    /// Judges the greeting of a peer on `host`, and remembers how far the peer is.
+    pub(super) fn judge(
+        &self,
+        peer: NodeId,
+        host: &str,
+        greeting: &Greeting,
+        now: Instant,
+    ) -> Result<(), String> {
         let (ours, theirs) = (
-            self.versions,
+            WireVersions::OURS,
             WireVersions { oldest: greeting.oldest_version, newest: greeting.newest_version },
         );
-        ours.agree(theirs).map(drop).ok_or_else(|| {
-            format!("it speaks {theirs}, but this node speaks {ours}: upgrade one release at a time")
-        })
+        if ours.agree(theirs).is_none() {
+            return Err(format!(
+                "node {peer} speaks {theirs}, but this replica speaks {ours}: upgrade one release at a time"
+            ));
+        }
+        self.judge_own_data(peer, greeting)?;
+        let (Some(found), Some(reached)) = (&greeting.found, &greeting.reached) else { return Ok(()) };
+        let run = Run { incarnation: reached.incarnation, found: unpack(found).anchor };
+        let name = format!("pid {} on {host}", greeting.process_id);
+        let mut known = self.lock();
+        if let Some(other) = known.running(peer, now)
+            && other.instance != greeting.instance
+            && other.incarnation >= run.incarnation
+        {
+            return Err(format!(
+                "two processes are running as node {peer}: {} is younger and stays; stop {name}",
+                other.name
+            ));
+        }
+        // The peer must still find out that it has an older copy if an answer is lost.
+        let is_old_copy = known.anchors.of.get(&peer).is_some_and(|last| has_forgotten(&run, &last.anchor));
+        if !is_old_copy || self.setup.on_old_copy.is_none() {
+            known.anchors.of.insert(peer, unpack(reached));
+            known.processes.insert(
+                peer,
+                Process { instance: greeting.instance, incarnation: run.incarnation, name, heard: now },
+            );
+        }
+        Ok(())
+    }
+
+    /// Compares this node's data with what a peer remembers.
+    fn judge_own_data(&self, peer: NodeId, greeting: &Greeting) -> Result<(), String> {
+        let GreeterSetup { key, run, on_old_copy, .. } = &self.setup;
+        let is_credible = |SignedAnchor { anchor, signature }: &SignedAnchor| {
+            key.as_ref().is_none_or(|key| {
+                signature.is_some_and(|signature| key.public().verify(&self.signed(anchor), &signature))
+            })
+        };
+        let of_other_run =
+            greeting.remembered.as_ref().filter(|anchor| anchor.incarnation != run.incarnation);
+        if let Some(SignedAnchor { anchor, .. }) = of_other_run.map(unpack).filter(is_credible) {
+            if greeting.is_recent && anchor.incarnation > run.incarnation {
+                return Err("a younger process runs as this replica".to_owned());
+            }
+            // A key belongs to one directory, because only that knows what was signed with it.
+            let reuses_key = key.is_some() && anchor.data_id != run.found.data_id;
+            if let Some(on_old_copy) = on_old_copy
+                && (reuses_key || has_forgotten(run, &anchor))
+            {
+                self.lock().anchors.old_copy = Some(run.found.data_id);
+                on_old_copy(peer);
+            }
+        }
+        self.lock().anchors.old_copy.map_or(Ok(()), |_| Err(OLD_COPY.to_owned()))
+    }
+
+    /// The bytes that a signature of an anchor covers.
+    fn signed(&self, anchor: &Anchor) -> Vec<u8> {
+        let numbers = [self.setup.cluster_id, anchor.data_id.0, anchor.incarnation, anchor.last_lsn.0];
+        DOMAIN.iter().copied().chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
     }
 }
+
+/// Whether a run lacks promises of another one. A node that has just joined claims none.
+fn has_forgotten(run: &Run, other: &Anchor) -> bool {
+    let joins = run.is_first() && ![DataId::FOUNDING, other.data_id].contains(&run.found.data_id);
+    other.incarnation != run.incarnation && !joins && run.lacks(other)
+}
+
+fn pack(SignedAnchor { anchor, signature }: &SignedAnchor) -> pb::Anchor {
+    let signature = signature.map(|signature| signature.0.to_vec().into()).unwrap_or_default();
+    pb::Anchor {
+        data_id: anchor.data_id.0,
+        incarnation: anchor.incarnation,
+        record: anchor.last_lsn.0,
+        signature,
+    }
+}
+
+fn unpack(packed: &pb::Anchor) -> SignedAnchor {
+    let anchor = Anchor {
+        data_id: DataId(packed.data_id),
+        incarnation: packed.incarnation,
+        last_lsn: Lsn(packed.record),
+    };
+    SignedAnchor { anchor, signature: packed.signature[..].try_into().ok().map(Signature) }
+}
+
+#[cfg(test)]
+#[path = "greeting_tests.rs"]
+mod tests;

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tokio::time::Instant;
 use tonic::service::Routes;
 
 use crate::consensus::{KeyChanges, Keys, NodeId};
@@ -14,7 +13,6 @@ use super::acceptor::Acceptor;
 use super::clients::Clients;
 use super::counters::Counters;
 use super::dial::{BadAddress, Dialing, dialer};
-use super::duplicates::DuplicateDetector;
 use super::faults::LinkFaults;
 use super::gate::Gate;
 use super::greeting::Greeter;
@@ -41,6 +39,8 @@ pub struct LinkSetup<P: Wire> {
     pub keys: Keys,
     /// The clients that have a key. Like peers, they may open [`Wire::CLIENT_LANES`].
     pub clients: BTreeSet<NodeId>,
+    /// Greets the peers.
+    pub greeter: Arc<Greeter>,
     /// Checks incoming messages.
     pub checker: P::Checker,
     /// The faults to inject on these links.
@@ -75,6 +75,7 @@ impl<P: Wire> Links<P> {
             credentials,
             keys,
             clients,
+            greeter,
             checker,
             faults,
             recorder,
@@ -89,8 +90,7 @@ impl<P: Wire> Links<P> {
             identity: identity.clone(),
             peers: Peers::new(run_state, faults, (counters, recorder), checker, inbox),
             clients,
-            greeter: Arc::new(Greeter::new()),
-            duplicates: DuplicateDetector::default(),
+            greeter,
         });
         let (server, acceptor) = (PeerServer::new(Arc::clone(&shared)), Acceptor::new(credentials.server()));
         Self { shared, server, acceptor, identity, credentials, hints, dialers: BTreeMap::new() }
@@ -164,11 +164,6 @@ impl<P: Wire> Links<P> {
     /// The links that are currently refused, by a peer or by this replica, and why: one sentence each.
     pub fn refusals(&self) -> Vec<String> {
         self.shared.peers.refusals.descriptions()
-    }
-
-    /// The peers that currently run as two processes: one sentence each.
-    pub fn duplicates(&self) -> Vec<String> {
-        self.shared.duplicates.descriptions(Instant::now())
     }
 
     /// The peers to which all of this replica's streams are open, in ascending order. A partition does not affect this.

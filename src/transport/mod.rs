@@ -44,8 +44,8 @@
 //! 6. Each sender has its own queue of arrived messages, bounded in messages and bytes. The queues are emptied in turn,
 //!    and only one message per sender is checked at a time. A sender that floods the replica delays only itself.
 //! 7. While the [`Gate`] is paused, nothing is read or sent, and connections stay open.
-//! 8. Two processes running as the same peer are detected, because their streams keep replacing each other, and
-//!    reported (`duplicates.rs`).
+//! 8. A replica opens streams to a peer only after each has accepted the other's greeting ([`Greeter`]), and closes them when
+//!    this is no longer so.
 //! 9. When [`Links`] is dropped, its tasks end and its streams break, in both directions.
 //!
 //! # Limits
@@ -65,7 +65,6 @@ mod clients;
 mod codec;
 mod counters;
 mod dial;
-mod duplicates;
 mod endpoint;
 mod faults;
 mod filter;
@@ -94,6 +93,7 @@ pub use endpoint::{MAX_MESSAGE_BYTES, is_valid_address};
 pub use faults::{Direction, Effect, LinkFaults, Rule};
 pub use gate::Gate;
 pub use gather::{Connector, Gathered};
+pub use greeting::{Greeter, GreeterSetup};
 pub use identity::{Identity, Introduction};
 pub use inbox::{Closed, Inbox, InboxSender, Received, inbox};
 pub use links::{LinkSetup, Links};

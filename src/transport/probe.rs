@@ -16,9 +16,10 @@ use tonic::{Code, Request, Response, Status};
 use super::faults::{Direction, FaultState, MessageInfo};
 use super::filter::LinkContext;
 use super::greeting::{Greeter, UNVERSIONED, introduce};
-use super::identity::Introduction;
-use super::server::Shared;
+use super::identity::{Introduction, refusal};
+use super::server::{Shared, host_of};
 use super::wire::Wire;
+use crate::consensus::NodeId;
 use crate::telemetry::Histogram;
 use crate::wire::pb::link::Greeting;
 use crate::wire::pb::link::link_service_client::LinkServiceClient;
@@ -38,17 +39,20 @@ pub(super) struct Prober<'a> {
     client: LinkServiceClient<Channel>,
     introduction: Introduction,
     greeter: &'a Greeter,
+    /// The peer's host.
+    host: &'a str,
 }
 
 impl<'a> Prober<'a> {
     /// Greets a peer on a new connection.
     pub(super) async fn greet(
         channel: Channel,
+        host: &'a str,
         introduction: Introduction,
         greeter: &'a Greeter,
     ) -> Result<Self, Status> {
         let client = LinkServiceClient::new(channel).max_decoding_message_size(MAX_BYTES);
-        let mut prober = Self { client, introduction, greeter };
+        let mut prober = Self { client, introduction, greeter, host };
         let answer = match prober.client.greet(prober.request()).await {
             Err(status) if status.code() == Code::Unimplemented => Err(Status::unauthenticated(UNVERSIONED)),
             answer => answer,
@@ -57,7 +61,7 @@ impl<'a> Prober<'a> {
         Ok(prober)
     }
 
-    /// Probes the link until the peer is no longer accepted, and returns the reason. Probes that fail are left out.
+    /// Probes the link until one end no longer accepts the other, and returns the reason. Probes that fail are left out.
     pub(super) async fn measure(mut self, link: &LinkContext, round_trips: &Histogram) -> Status {
         loop {
             sleep(INTERVAL).await;
@@ -68,7 +72,11 @@ impl<'a> Prober<'a> {
                 let answer = self.client.probe(self.request()).await?;
                 apply_faults(link, Direction::In).await.map(|()| answer)
             };
-            let Ok(Ok(answer)) = timeout(TIMEOUT, probe).await else { continue };
+            let answer = match timeout(TIMEOUT, probe).await {
+                Ok(Ok(answer)) => answer,
+                Ok(Err(refusal)) if refusal.code() == Code::FailedPrecondition => return refusal,
+                _ => continue,
+            };
             round_trips.add(began.elapsed());
             if let Err(refusal) = self.judge(answer) {
                 return refusal;
@@ -77,13 +85,15 @@ impl<'a> Prober<'a> {
     }
 
     fn request(&self) -> Request<Greeting> {
-        let mut request = Request::new(self.greeter.greeting());
+        let mut request = Request::new(self.greeter.greeting(self.introduction.callee, Instant::now()));
         introduce(&self.introduction, request.metadata_mut());
         request
     }
 
     fn judge(&self, answer: Response<Greeting>) -> Result<(), Status> {
-        self.greeter.judge(answer.into_inner()).map_err(Status::unauthenticated)
+        self.greeter
+            .judge(self.introduction.callee, self.host, &answer.into_inner(), Instant::now())
+            .map_err(Status::unauthenticated)
     }
 }
 
@@ -102,12 +112,19 @@ async fn apply_faults(link: &LinkContext, direction: Direction) -> Result<(), St
     Ok(())
 }
 
-/// Answers the greetings of peers. It also answers those that it does not accept, so that the caller comes to the same result.
+/// Answers the greetings of peers.
 pub(super) struct ProbeService<P: Wire>(Arc<Shared<P>>);
 
 impl<P: Wire> ProbeService<P> {
     pub(super) fn server(shared: Arc<Shared<P>>) -> LinkServiceServer<Self> {
         LinkServiceServer::new(Self(shared)).max_decoding_message_size(MAX_BYTES)
+    }
+
+    fn answer(&self, peer: NodeId, request: &Request<Greeting>) -> Result<Response<Greeting>, String> {
+        let (greeter, now) = (&self.0.greeter, Instant::now());
+        // With what this node remembered before the call.
+        let answer = greeter.greeting(peer, now);
+        greeter.judge(peer, &host_of(request), request.get_ref(), now).map(|()| Response::new(answer))
     }
 }
 
@@ -115,16 +132,16 @@ impl<P: Wire> ProbeService<P> {
 impl<P: Wire> LinkService for ProbeService<P> {
     async fn greet(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
         let peer = self.0.peer(&request)?.context().peer;
-        if let Err(why) = self.0.greeter.judge(*request.get_ref()) {
-            self.0.report_refusal(&request, peer, &why);
-        }
-        Ok(Response::new(self.0.greeter.greeting()))
+        self.answer(peer, &request)
+            .inspect_err(|why| self.0.report_refusal(&request, peer, why))
+            .map_err(refusal)
     }
 
     async fn probe(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
         let peer = self.0.peer(&request)?;
         apply_faults(peer.context(), Direction::In).await?;
         apply_faults(peer.context(), Direction::Out).await?;
-        Ok(Response::new(self.0.greeter.greeting()))
+        // A refusal is not reported, because the last probe of a process can arrive after the first one of its successor.
+        self.answer(peer.context().peer, &request).map_err(refusal)
     }
 }

@@ -36,7 +36,7 @@ struct Table {
 
 /// A current problem with a link.
 #[derive(Debug)]
-pub(super) struct LinkProblem {
+struct LinkProblem {
     /// A sentence that describes it.
     text: String,
     /// When it last occurred.
@@ -47,7 +47,7 @@ pub(super) struct LinkProblem {
 
 impl LinkProblem {
     /// The description, if the problem last occurred less than `time` ago.
-    pub(super) fn within(&self, time: Duration, now: Instant) -> Option<&str> {
+    fn within(&self, time: Duration, now: Instant) -> Option<&str> {
         (now - self.last < time).then_some(&*self.text)
     }
 }
@@ -88,12 +88,7 @@ impl Refusals {
 }
 
 /// Records a problem. Returns whether to log it: if it is new, or was last logged long ago.
-pub(super) fn record<K: Ord>(
-    problems: &mut BTreeMap<K, LinkProblem>,
-    key: K,
-    text: String,
-    now: Instant,
-) -> bool {
+fn record<K: Ord>(problems: &mut BTreeMap<K, LinkProblem>, key: K, text: String, now: Instant) -> bool {
     let known = problems.get_mut(&key).filter(|known| known.text == text);
     let Some(known) = known else {
         let mut warning = RepeatedWarning::default();

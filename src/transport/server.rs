@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use tokio::task::AbortHandle;
-use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::{Grpc, NamedService, StreamingService};
@@ -19,7 +18,6 @@ use crate::tls::{self, Subject};
 
 use super::clients::Clients;
 use super::codec::LaneCodec;
-use super::duplicates::{self, DuplicateDetector};
 use super::endpoint::MAX_MESSAGE_BYTES;
 use super::greeting::{Greeter, UNVERSIONED, greets};
 use super::identity::{Identity, Introduction, read_stream_number, refusal};
@@ -33,7 +31,6 @@ pub(super) struct Shared<P: Wire> {
     pub(super) peers: Peers<P>,
     pub(super) clients: Arc<Clients<P>>,
     pub(super) greeter: Arc<Greeter>,
-    pub(super) duplicates: DuplicateDetector,
 }
 
 impl<P: Wire> Shared<P> {
@@ -69,11 +66,6 @@ impl<P: Wire> Shared<P> {
         if is_peer {
             if !greets(request.metadata()) {
                 return Err(refuse(UNVERSIONED));
-            }
-            let instance =
-                duplicates::Instance { number: said.instance, process: said.process, host: host_of(request) };
-            if let Some(duplicate) = self.duplicates.opened(id, instance, Instant::now()) {
-                tracing::warn!(peer = %id, "{duplicate}");
             }
             return Ok(Caller::Peer(self.peers.add(id)));
         }
@@ -187,7 +179,7 @@ impl<P: Wire> PeerServer<P> {
 }
 
 /// The host that a request came from.
-fn host_of<T>(request: &Request<T>) -> String {
+pub(super) fn host_of<T>(request: &Request<T>) -> String {
     let caller = request.extensions().get::<tls::Caller>();
     let address = caller.and_then(|caller| caller.addresses.remote_addr());
     address.map_or_else(|| "an unknown address".to_owned(), |address| address.ip().to_string())

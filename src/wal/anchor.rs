@@ -42,16 +42,39 @@ impl Anchor {
         ];
         replace_checksummed(disk, path, &lines)
     }
+}
 
-    /// Whether the directory, which was just opened and whose log ends with `last_lsn`, is an older copy. Ids of directories
-    /// grow with time. One that was just created is no copy: an operator has started over.
-    pub fn is_ahead_of(&self, dir: &DataDir, last_lsn: Lsn) -> bool {
-        if dir.is_new() {
-            return false;
-        }
-        match self.data_id.cmp(&dir.data_id()) {
+/// What a run of a node found in its data directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Run {
+    /// The number of this run.
+    pub incarnation: u64,
+    /// How far the last run had got, according to the directory.
+    pub found: Anchor,
+}
+
+impl Run {
+    /// The run that has just opened a directory, whose log ends with `last_lsn`.
+    pub fn new(dir: &DataDir, last_lsn: Lsn) -> Self {
+        let found = Anchor { data_id: dir.data_id(), incarnation: dir.last_incarnation(), last_lsn };
+        Self { incarnation: dir.incarnation(), found }
+    }
+
+    /// How far the run is, if its log is durable up to `durable`.
+    pub fn anchor(&self, durable: Lsn) -> Anchor {
+        Anchor { incarnation: self.incarnation, last_lsn: durable.max(self.found.last_lsn), ..self.found }
+    }
+
+    /// Whether the directory was created for this run.
+    pub fn is_first(&self) -> bool {
+        self.found.incarnation == self.found.data_id.first_incarnation()
+    }
+
+    /// Whether another run has got further than the directory says. Ids of directories grow with time.
+    pub fn lacks(&self, other: &Anchor) -> bool {
+        match other.data_id.cmp(&self.found.data_id) {
             std::cmp::Ordering::Equal => {
-                self.incarnation > dir.last_incarnation() || self.last_lsn > last_lsn
+                other.incarnation > self.found.incarnation || other.last_lsn > self.found.last_lsn
             }
             order => order.is_gt(),
         }

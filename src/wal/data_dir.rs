@@ -20,6 +20,7 @@ use crate::consensus::{DataId, NodeId, WallTime};
 pub(super) const LOCK: &str = "lock";
 pub(super) const IDENTITY: &str = "identity";
 pub(super) const BOOTS: &str = "boots";
+pub(super) const PEERS: &str = "peers";
 pub(super) const LOG: &str = "wal";
 pub(super) const SNAPSHOTS: &str = "snapshots";
 
@@ -228,7 +229,7 @@ fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
 
 /// Whether a data directory may have an entry of this name.
 pub(super) fn is_known(name: &str) -> bool {
-    [LOCK, IDENTITY, BOOTS, LOG, SNAPSHOTS, "identity.tmp", "boots.tmp"].contains(&name)
+    [LOCK, IDENTITY, BOOTS, PEERS, LOG, SNAPSHOTS, "identity.tmp", "boots.tmp", "peers.tmp"].contains(&name)
 }
 
 pub(super) fn write_boots(disk: &dyn Disk, dir: &Path, boots: u64, data_id: DataId) -> Result<(), WalError> {

@@ -46,6 +46,7 @@ mod identity;
 mod inspect;
 mod log;
 mod options;
+mod peer_anchors;
 mod prepare;
 mod recovery;
 mod repair;
@@ -55,7 +56,7 @@ mod small_file;
 mod snapshot;
 mod verify;
 
-pub use anchor::Anchor;
+pub use anchor::{Anchor, Run};
 pub use clean::{DataDirContents, DataDirFile, clean, in_use, list_data_dir};
 pub use data_dir::{DataDir, bytes_on_disk};
 pub use disk::{
@@ -66,6 +67,7 @@ pub use identity::Identity;
 pub use inspect::{BatchReport, BatchState, Entry, Inspection, RecordReport, Render, SegmentReport, inspect};
 pub use log::{Counters, Wal};
 pub use options::WalOptions;
+pub use peer_anchors::{PeerAnchors, SignedAnchor};
 pub use prepare::{Preparation, Prepared};
 pub use recovery::{Opened, TornTail};
 pub use repair::{Cut, Damage, Readable, cut_off, read_as_far_as_possible};

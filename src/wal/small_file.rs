@@ -58,10 +58,14 @@ impl<'a> ChecksummedFile<'a> {
         Ok(Some(Self { path, body }))
     }
 
+    /// The values of all lines with this key.
+    pub(super) fn all(&self, key: &str) -> impl Iterator<Item = &str> {
+        self.body.lines().filter_map(move |line| line.strip_prefix(key)?.strip_prefix(" = "))
+    }
+
     /// The value of `key`, parsed.
     pub(super) fn get<T: std::str::FromStr>(&self, key: &str) -> Result<T, WalError> {
-        let mut pairs = self.body.lines().filter_map(|line| line.split_once(" = "));
-        let value = pairs.find(|(name, _)| *name == key).and_then(|(_, value)| value.parse().ok());
+        let value = self.all(key).next().and_then(|value| value.parse().ok());
         value.ok_or_else(|| WalError::Damaged {
             path: self.path.to_owned(),
             why: format!("it has no valid `{key}`"),

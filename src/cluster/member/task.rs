@@ -30,10 +30,10 @@ async fn watch_over(
     report.send_replace(MemberState::Running);
     loop {
         tokio::select! {
-            why = server.failed() => {
-                server.kill().await;
-                return why;
-            }
+            failure = server.failed() => match server.recover(failure).await {
+                Ok(again) => server = again,
+                Err(error) => return error.message,
+            },
             order = inbox.recv() => match order {
                 Some(Order::Pause) => {
                     server.pause();

@@ -7,4 +7,4 @@ mod links;
 mod refusals;
 mod rig;
 
-pub(crate) use rig::{credentials, no_recorder, serve};
+pub(crate) use rig::{credentials, greeter, no_recorder, serve};

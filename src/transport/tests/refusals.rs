@@ -187,23 +187,21 @@ async fn members_of_two_clusters_do_not_connect() {
 }
 
 #[tokio::test]
-async fn two_processes_that_run_as_one_member_are_reported_by_their_peers() {
-    let mut cluster = TestCluster::new(2);
-    let (one, two) = (cluster.start(1).await, cluster.start(2).await);
-    one.connected_to(&[2]).await;
-    assert!(one.links.duplicates().is_empty());
-    let duplicate = cluster.start_elsewhere(2).await;
-    until("it is reported", || !one.links.duplicates().is_empty()).await;
-    let reported = one.links.duplicates();
-    let pid = std::process::id();
-    let expected = format!(
-        "two processes are running as node 2: pid {pid} on 127.0.0.1 and pid {pid} on 127.0.0.1; stop the one that does \
-         not belong"
-    );
-    assert_eq!(reported, [expected]);
-    assert!(two.links.duplicates().is_empty(), "only one process runs as node 1");
-    drop(duplicate);
-    until("it is no longer reported", || one.links.duplicates().is_empty()).await;
+async fn of_two_processes_that_run_as_one_member_the_older_one_is_cut_off() {
+    let (mut one, older, cluster) = pair().await;
+    let younger = cluster.start_elsewhere(2).await;
+    let process = format!("pid {} on 127.0.0.1", std::process::id());
+    let expected =
+        format!("two processes are running as node 2: {process} is younger and stays; stop {process}");
+    let reports = |replica: &Replica| replica.links.refusals().iter().any(|why| why.ends_with(&expected));
+    until("both ends report it", || reports(&one) && reports(&older)).await;
+    one.connected_to(&[]).await;
+    younger.connected_to(&[1]).await;
+    older.send(1, ToyMessage::ask(1));
+    younger.send(1, ToyMessage::ask(2));
+    assert_eq!(one.receive().await, (2, ToyMessage::ask(2)));
+    drop(older);
+    until("it is no longer reported", || one.links.refusals().is_empty()).await;
 }
 
 #[tokio::test]

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::net::TcpListener;
@@ -14,10 +16,13 @@ use tonic::transport::{Endpoint, Server};
 
 use crate::consensus::Protocol;
 use crate::consensus::toy::{Toy, ToyMessage};
-use crate::consensus::{Keys, NodeId, Scheme, SecretKey};
+use crate::consensus::{Keys, Lsn, NodeId, Scheme, SecretKey};
 use crate::telemetry::{Event, Position, Recorder, Terms};
 use crate::tls::{Authority, Credentials, Subject};
-use crate::transport::{Gate, Inbox, LinkFaults, LinkSetup, Links, Received, Wire, inbox};
+use crate::transport::{
+    Gate, Greeter, GreeterSetup, Inbox, LinkFaults, LinkSetup, Links, Received, Wire, inbox,
+};
+use crate::wal::Run;
 
 /// How long a condition may take to become true before a test fails. Tests never wait for the whole time.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -164,6 +169,7 @@ impl Replica {
             credentials,
             keys,
             clients: BTreeSet::from([CLIENT]),
+            greeter: greeter(),
             checker: (),
             faults: faults.clone(),
             recorder: recorder.clone(),
@@ -215,6 +221,15 @@ pub(crate) fn credentials<const N: usize>(ids: [u64; N]) -> [Credentials; N] {
 
 fn issue(authority: &Authority, id: NodeId) -> Credentials {
     Credentials::of(Subject::Node(id), &authority.issue_to_node(id, ["127.0.0.1"]).unwrap()).unwrap()
+}
+
+/// For a replica without data, which is younger than all earlier ones.
+pub(crate) fn greeter() -> Arc<Greeter> {
+    static RUNS: AtomicU64 = AtomicU64::new(1);
+    let run = Run { incarnation: RUNS.fetch_add(1, Ordering::Relaxed), ..Run::default() };
+    let setup =
+        GreeterSetup { cluster_id: 7, key: None, run, durable: Box::new(|| Lsn::ZERO), on_old_copy: None };
+    Arc::new(Greeter::new(setup, BTreeMap::new()))
 }
 
 /// For links whose messages are not recorded.

@@ -18,7 +18,7 @@ use crate::consensus::{
     Configuration, DataId, Digest, Encode, Epoch, Index, Keys, Message as _, NodeId, Proposal, Protocol,
     RejectReason, RequestId, Setup, SnapshotMeta, Time, WallTime,
 };
-use crate::transport::tests::{credentials, no_recorder, serve};
+use crate::transport::tests::{credentials, greeter, no_recorder, serve};
 use crate::transport::{Gate, LinkFaults, LinkSetup, Links};
 
 fn index() -> impl Strategy<Value = Index> {
@@ -298,6 +298,7 @@ async fn a_generated_client_can_talk_to_a_replica() {
         cluster_id: 7,
         hints: std::collections::BTreeMap::new(),
         credentials: own,
+        greeter: greeter(),
         keys: crate::consensus::Keys::default(),
         clients: std::collections::BTreeSet::new(),
         checker: Raft::recover(

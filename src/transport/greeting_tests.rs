@@ -1,0 +1,87 @@
+use super::*;
+use crate::consensus::Scheme;
+
+const NODE: NodeId = NodeId(1);
+const WITNESS: NodeId = NodeId(2);
+
+/// A run that found this incarnation and this last record in a directory, and has got to record 50.
+fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnation: u64) -> Greeter {
+    let setup = GreeterSetup {
+        cluster_id: 7,
+        key: key.map(|seed| SecretKey::from_seed(Scheme::Ed25519, [seed; 32])),
+        run: Run { incarnation, found: Anchor { data_id, incarnation: previous, last_lsn: Lsn(last) } },
+        durable: Box::new(|| Lsn(50)),
+        on_old_copy: Some(Box::new(drop)),
+    };
+    Greeter::new(setup, BTreeMap::new())
+}
+
+/// The node calls the witness.
+fn greet(node: &Greeter, witness: &Greeter, now: Instant) -> Result<(), String> {
+    let answer = witness.greeting(NODE, now);
+    witness.judge(NODE, "a", &node.greeting(WITNESS, now), now)?;
+    node.judge(WITNESS, "b", &answer, now)
+}
+
+/// A peer that has seen run 20 of the node.
+fn witness(key: Option<u8>, now: Instant) -> Greeter {
+    let witness = run(None, DataId::FOUNDING, (0, 0), 10);
+    greet(&run(key, DataId::FOUNDING, (10, 40), 20), &witness, now).unwrap();
+    witness
+}
+
+#[test]
+fn a_node_that_comes_back_with_less_finds_out() {
+    let now = Instant::now();
+    for key in [None, Some(1)] {
+        for (found, is_old) in
+            [((20, 50), false), ((25, 60), false), ((20, 49), true), ((10, 50), true), ((0, 0), true)]
+        {
+            let (node, witness) = (run(key, DataId::FOUNDING, found, 30), witness(key, now));
+            // The answer to the first greeting is lost.
+            witness.judge(NODE, "a", &node.greeting(WITNESS, now), now).unwrap();
+            assert_eq!(greet(&node, &witness, now).is_err(), is_old, "{found:?}");
+            assert_eq!(node.remembered().old_copy.is_some(), is_old, "{found:?}");
+        }
+    }
+}
+
+#[test]
+fn a_new_directory_needs_a_new_key() {
+    let now = Instant::now();
+    for (before, after, is_accepted) in
+        [(None, None, true), (Some(1), Some(2), true), (Some(1), Some(1), false)]
+    {
+        let node = run(after, DataId::new(30, 1), (30, 0), 31);
+        assert_eq!(greet(&node, &witness(before, now), now).is_ok(), is_accepted);
+    }
+}
+
+#[test]
+fn a_liar_cannot_stop_a_node() {
+    let (node, now) = (run(Some(1), DataId::FOUNDING, (20, 50), 30), Instant::now());
+    let mut greeting = witness(Some(1), now).greeting(NODE, now);
+    greeting.remembered.as_mut().unwrap().record += 1;
+    assert_eq!(node.judge(WITNESS, "b", &greeting, now), Ok(()));
+}
+
+#[test]
+fn of_two_processes_the_younger_stays() {
+    let now = Instant::now();
+    let (older, witness) = (run(None, DataId::FOUNDING, (5, 30), 10), witness(None, now));
+    assert!(greet(&older, &witness, now).unwrap_err().starts_with("two processes are running as node 1"));
+    assert!(older.judge(WITNESS, "b", &witness.greeting(NODE, now), now).is_err());
+    assert_eq!(older.remembered().old_copy, None, "it would start again, and be the younger one");
+    assert_eq!(greet(&older, &witness, now + RECENT).unwrap_err(), OLD_COPY);
+}
+
+#[test]
+fn nodes_need_a_common_version() {
+    let now = Instant::now();
+    let judge = |version| {
+        let greeting = Greeting { oldest_version: version, newest_version: version, ..Greeting::default() };
+        witness(None, now).judge(NODE, "a", &greeting, now)
+    };
+    assert_eq!(judge(1), Ok(()));
+    assert!(judge(99).unwrap_err().starts_with("node 1 speaks wire version 99, but this replica speaks "));
+}

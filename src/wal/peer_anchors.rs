@@ -1,0 +1,63 @@
+//! [`PeerAnchors`]: what a node remembers about how far the others were.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+
+use super::anchor::Anchor;
+use super::data_dir::PEERS;
+use super::disk::Disk;
+use super::error::WalError;
+use super::small_file::{ChecksummedFile, replace_checksummed};
+use crate::consensus::{DataId, Lsn, NodeId, Signature};
+
+/// How far a node has said that it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SignedAnchor {
+    /// What it said.
+    pub anchor: Anchor,
+    /// Its signature, if the protocol signs.
+    pub signature: Option<Signature>,
+}
+
+/// The file `peers` in a data directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerAnchors {
+    /// The last anchor of each peer.
+    pub of: BTreeMap<NodeId, SignedAnchor>,
+    /// The id of this directory, if a peer has shown that it is an older copy.
+    pub old_copy: Option<DataId>,
+}
+
+impl PeerAnchors {
+    /// Reads the file in a data directory. Without one, nothing is known.
+    pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
+        let path = dir.join(PEERS);
+        let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(Self::default()) };
+        Ok(Self {
+            of: file.all("peer").filter_map(parse).collect(),
+            old_copy: file.get("old_copy").ok().map(DataId),
+        })
+    }
+
+    /// Durably replaces the file in a data directory.
+    pub fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+        let peers = self.of.iter().map(|(id, SignedAnchor { anchor, signature })| {
+            let Anchor { data_id, incarnation, last_lsn } = anchor;
+            let signature = signature.map_or("-".to_owned(), |signature| BASE64_STANDARD.encode(signature.0));
+            ("peer", format!("{id} {data_id} {incarnation} {last_lsn} {signature}"))
+        });
+        let lines: Vec<_> = peers.chain(self.old_copy.map(|id| ("old_copy", id.to_string()))).collect();
+        replace_checksummed(disk, &dir.join(PEERS), &lines)
+    }
+}
+
+fn parse(line: &str) -> Option<(NodeId, SignedAnchor)> {
+    let mut words = line.split(' ');
+    let mut number = || words.next()?.parse().ok();
+    let id = NodeId(number()?);
+    let anchor = Anchor { data_id: DataId(number()?), incarnation: number()?, last_lsn: Lsn(number()?) };
+    let signature = BASE64_STANDARD.decode(words.next()?).ok().and_then(|bytes| bytes.try_into().ok());
+    Some((id, SignedAnchor { anchor, signature: signature.map(Signature) }))
+}
