@@ -61,12 +61,13 @@ impl Connection {
         gate: Gate,
         mut shutdown: watch::Receiver<bool>,
     ) -> Self {
-        let evicted = slot.evicted();
+        let (evicted, distrusted) = (slot.evicted(), stream.distrusted());
         let cut = async move {
             tokio::select! {
                 // An error means that the sender, and so the server, is gone.
                 _ = shutdown.wait_for(|cut| *cut) => {}
                 () = evicted => {}
+                () = distrusted => {}
             }
         };
         let idle_timer = Some(Box::pin(tokio::time::sleep(IDLE_TIMEOUT)));

@@ -1,10 +1,12 @@
 //! `ControlService`: reports the status of a node and injects faults into it.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
+use zeroize::Zeroizing;
 
 use super::errors::node_error;
 use super::leadership::{TRANSFER_TIMEOUT, TransferError, transfer};
@@ -12,9 +14,9 @@ use super::membership::change_members;
 use crate::consensus::{Index, MemberChange, NodeId, Proofs, WantedMember};
 use crate::node::Handle;
 use crate::telemetry::{ConfigurationReport, Position, Recorded};
-use crate::tls::{Caller, Subject};
+use crate::tls::{Caller, Credentials, Subject};
 use crate::transport::{Direction, Effect, Rule};
-use crate::wal::DiskFault;
+use crate::wal::{DiskFault, RealDisk, replace_file};
 use crate::wire::pb::control::{
     self as pb, control_service_server::ControlService, set_disk_fault_request::Fault,
 };
@@ -98,6 +100,13 @@ impl Control {
     }
 }
 
+/// Writes a node's credentials to their file. If that is a symbolic link, it stays one.
+fn store(file: &Path, pem: &str) -> Result<(), Status> {
+    let file = file.canonicalize().unwrap_or_else(|_| file.to_owned());
+    replace_file(&RealDisk, &file, pem.as_bytes())
+        .map_err(|error| Status::failed_precondition(error.to_string()))
+}
+
 #[tonic::async_trait]
 impl ControlService for Control {
     async fn ping(&self, _: Request<pb::PingRequest>) -> Result<Response<pb::PingResponse>, Status> {
@@ -116,6 +125,24 @@ impl ControlService for Control {
         admit_operator(&request)?;
         let status = self.node.status(!request.into_inner().brief).await.map_err(node_error)?;
         Ok(Response::new((&status).into()))
+    }
+
+    async fn set_certificate(
+        &self,
+        request: Request<pb::SetCertificateRequest>,
+    ) -> Result<Response<pb::SetCertificateResponse>, Status> {
+        admit_operator(&request)?;
+        let (node, pem) = (self.node.clone(), Zeroizing::new(request.into_inner().pem));
+        let replace = move || {
+            let invalid =
+                |_| Status::invalid_argument(format!("these are not the credentials of node {}", node.id()));
+            Credentials::of(Subject::Node(node.id()), &pem).map_err(invalid)?;
+            // The file comes first, so that a restart cannot bring the old ones back.
+            node.credentials().file().map_or(Ok(()), |file| store(file, &pem))?;
+            node.credentials().replace(&pem).map_err(invalid)
+        };
+        tokio::task::spawn_blocking(replace).await.map_err(|panic| Status::internal(panic.to_string()))??;
+        Ok(Response::new(pb::SetCertificateResponse {}))
     }
 
     async fn get_events(

@@ -106,7 +106,7 @@ where
     let handle = node.handle();
     let port = Port { listener, acceptor: Some(node.acceptor()), clients, gate: node.gate() };
     let backend = Backend::new(backend::Server::Node(handle.clone()));
-    let data_check = DataCheck::start(&handle, node.credentials());
+    let data_check = DataCheck::start(&handle, handle.credentials().clone());
     let stop = watch::Sender::new(false);
     let routes = with_clients(node.peer_routes(), &backend, &stop)
         .add_service(ControlServiceServer::new(Control::new(handle)));

@@ -1,4 +1,4 @@
-//! `keys generate`: key pairs for a cluster that spans several hosts.
+//! `keys`, and the key pairs for a cluster that spans several hosts.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
+use super::certificates::{self, CertifyArgs, IssueArgs};
 use super::rekey::{self, RekeyArgs};
 use super::{CliError, CliResult, Context};
 use crate::cluster::keys::{file_name, owner};
-use crate::cluster::{AUTHORITY_KEY, KEYS, Rotation, certificate_file, certify, certify_client, rotate};
 use crate::config::key_file::{self, KeyFileError};
-use crate::config::{Draft, FIRST_CLIENT, MAX_NODES, is_valid_name, new_cluster_id};
+use crate::config::{Draft, FIRST_CLIENT, MAX_NODES, new_cluster_id};
 use crate::consensus::NodeId;
 use crate::registry::{Entry, PROTOCOLS};
 use crate::text::counted;
@@ -48,24 +48,31 @@ Examples:
 
 The certificates are written to the directory `keys` next to the configuration. Run this where the key of the cluster's \
 authority is, `keys/authority.key`; without any certificates, a new authority is created. Then copy each file \
-`keys/node-N.pem` to the host of node N, and restart the node. The old certificates remain valid.
+`keys/node-N.pem` to the host of node N; a running node reads it within a second. The old certificates remain valid.
 
 A client's certificate is written to `keys/client-NAME.pem`, and works for `etcdctl --cert FILE --key FILE`, too. Clients \
 need one only if the configuration says so; see [client_tls] in cluster.toml.
 
 `cluster new` and `cluster up` issue certificates by themselves.")]
     Certify(CertifyArgs),
+    /// Give all running nodes new private keys and certificates, on all hosts and without a restart
+    #[command(after_help = "\
+Example:
+  consensusctl keys renew cluster.toml
+
+Run this where the key of the cluster's authority is. Each node replaces its own file. `status` warns half a year before a \
+certificate expires; the supervisor of a cluster on this machine renews them by itself.")]
+    Renew(IssueArgs),
     /// Replace the authority and all certificates of a running cluster, in three steps
     #[command(after_help = "\
-Run this three times. After each, copy every `keys/node-N.pem` to the host of node N, and restart the nodes one by one; for a \
-cluster on this machine, `cluster restart --rolling` does both. The cluster serves its clients all the time.
+Run this three times. After each, hand the certificates out with `keys renew`. The cluster serves its clients all the time.
 
   1. The nodes begin to trust a new authority.
   2. They get certificates from it.
   3. They no longer trust the old one, so that all older certificates are useless.
 
 Clients need the new `keys/authority.crt` after the first step, and those with a certificate a new one after the second.")]
-    Rotate(RotateArgs),
+    Rotate(IssueArgs),
     /// Give a client or the operator of a running PBFT cluster a new signing key, or add a client
     #[command(
         visible_alias = "add",
@@ -81,36 +88,6 @@ The old key becomes void at the same point on all replicas, and none of them is 
     Replace(RekeyArgs),
     /// Make the signing key of a client void on a running PBFT cluster
     Revoke(RekeyArgs),
-}
-
-/// Arguments of `keys rotate`.
-#[derive(Debug, Args)]
-pub struct RotateArgs {
-    /// The configuration of the cluster
-    file: PathBuf,
-    /// A further name or address under which clients reach all members
-    #[arg(long, value_name = "HOST")]
-    host: Vec<String>,
-}
-
-/// Arguments of `keys certify`.
-#[derive(Debug, Args)]
-pub struct CertifyArgs {
-    /// The configuration of the cluster
-    file: PathBuf,
-    /// Issue a certificate for a client with this name instead
-    #[arg(long, value_name = "NAME", value_parser = client_name)]
-    client: Option<String>,
-    /// A further name or address under which clients reach all members, or the client if it is a gateway
-    #[arg(long, value_name = "HOST")]
-    host: Vec<String>,
-}
-
-fn client_name(text: &str) -> Result<String, String> {
-    if is_valid_name(text) {
-        return Ok(text.to_owned());
-    }
-    Err("a name has 1 to 64 letters, digits, `-`, `_` or `.`, and starts with a letter or digit".to_owned())
 }
 
 /// Arguments of `keys generate`.
@@ -192,13 +169,11 @@ impl KeyPairs {
 pub(super) async fn run(context: &mut Context<'_>, command: &KeysCommand) -> CliResult {
     let args = match command {
         KeysCommand::Generate(args) => args,
-        KeysCommand::Certify(CertifyArgs { file, client: Some(name), host }) => {
-            return certify_one(context, file, name, host);
-        }
         KeysCommand::Replace(args) => return rekey::replace(context, args).await,
         KeysCommand::Revoke(args) => return rekey::revoke(context, args).await,
-        KeysCommand::Rotate(args) => return rotate_authority(context, args),
-        KeysCommand::Certify(args) => return certify_members(context, &args.file, &args.host),
+        KeysCommand::Certify(args) => return certificates::certify(context, args),
+        KeysCommand::Renew(args) => return certificates::renew(context, args).await,
+        KeysCommand::Rotate(args) => return certificates::rotate(context, args),
     };
     let (members, named_id) = members(args)?;
     let pairs = KeyPairs::generate(&args.out, members, args.clients)?;
@@ -220,61 +195,6 @@ pub(super) async fn run(context: &mut Context<'_>, command: &KeysCommand) -> Cli
         args.out.display()
     ));
     Ok(())
-}
-
-fn rotate_authority(context: &mut Context<'_>, RotateArgs { file, host }: &RotateArgs) -> CliResult {
-    let config = Draft::load(file, None)?.into_new();
-    let step = rotate(&config, file.parent().unwrap_or(Path::new("")), host)?;
-    let (number, done) = match step {
-        Rotation::Introduced => (1, "the nodes will trust a new authority"),
-        Rotation::Switched => (2, "the nodes have certificates from the new authority"),
-        Rotation::Completed => (3, "the nodes will no longer trust the old authority"),
-    };
-    if context.out.is_json() {
-        return context.out.document(&serde_json::json!({ "step": number, "of": 3 }));
-    }
-    let next = if number < 3 { ", then repeat this command" } else { "" };
-    context.out.line(&format!(
-        "step {number} of 3: {done}: copy each node-N.pem to the host of node N, restart the nodes one by one{next}"
-    ))
-}
-
-/// Issues a certificate to a client.
-fn certify_one(context: &mut Context<'_>, config: &Path, name: &str, hosts: &[String]) -> CliResult {
-    // A wrong file is noticed before anything is written next to it.
-    Draft::load(config, None)?;
-    let file = certify_client(config.parent().unwrap_or(Path::new("")), name, hosts.to_vec())?;
-    if context.out.is_json() {
-        return context.out.document(&serde_json::json!({ "client": name, "certificate": file }));
-    }
-    context.out.line(&format!("issued {} for {name}: copy it to the client's host", file.display()))
-}
-
-fn certify_members(context: &mut Context<'_>, file: &Path, hosts: &[String]) -> CliResult {
-    let config = Draft::load(file, None)?.into_new();
-    let dir = file.parent().unwrap_or(Path::new(""));
-    // A new authority would make the nodes' present certificates useless.
-    let mut issued = config.members.iter().map(|member| certificate_file(dir, member.id));
-    if !dir.join(KEYS).join(AUTHORITY_KEY).exists()
-        && let Some(issued) = issued.find(|file| file.exists())
-    {
-        let message = format!("{} exists, but not the key of its authority", issued.display());
-        return Err(CliError::failed(message)
-            .hint("issue certificates where the authority's key is, or remove all old ones first"));
-    }
-    certify(&config, dir, hosts)?;
-    if context.out.is_json() {
-        let files = config.members.iter().map(|member| {
-            let certificate = certificate_file(dir, member.id);
-            serde_json::json!({ "id": member.id, "address": member.address, "certificate": certificate })
-        });
-        return context.out.document(&serde_json::json!({ "members": files.collect::<Vec<_>>() }));
-    }
-    context.out.line(&format!(
-        "issued {} in {}: copy each node-N.pem to the host of node N, and restart the node",
-        counted(config.members.len() as u64, "certificate", "certificates"),
-        dir.join(KEYS).display()
-    ))
 }
 
 /// Placeholder addresses for members whose hosts are not known yet.

@@ -9,6 +9,7 @@ mod backup;
 mod bench;
 mod byzantine;
 mod candidates;
+mod certificates;
 mod check;
 mod cluster;
 mod complete;

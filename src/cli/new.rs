@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::keys::{Addresses, KeyPairs, placeholder_addresses};
 use super::{CliError, CliResult, Context};
-use crate::cluster::{AUTHORITY_KEY, KEYS, certify, host_folder, link_host_folders};
+use crate::cluster::{AUTHORITY_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders};
 use crate::config::{
     ClusterConfig, Draft, check_address, is_valid_name, new_cluster_id, rewrite, with_cluster_id,
 };
@@ -189,7 +189,7 @@ fn check_directory(path: &Path) -> CliResult {
 /// Issues the certificates of a cluster whose configuration is at `path`. Returns what to copy where.
 fn certified(config: &ClusterConfig, path: &Path) -> CliResult<String> {
     let dir = path.parent().unwrap_or(Path::new(""));
-    certify(config, dir, &[])?;
+    certify(config, dir, &CertificateTerms::default())?;
     link_host_folders(config, path)?;
     Ok(format!("copy each folder {} to the host of node N with `scp -r`", host_folder(path, "N").display()))
 }

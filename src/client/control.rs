@@ -93,6 +93,13 @@ impl ControlClient {
         status_of(&status).map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
     }
 
+    /// Replaces the node's private key and certificates by those in this PEM file.
+    pub async fn set_certificate(&self, pem: &str) -> Result<(), Error> {
+        self.call(self.client().set_certificate(pb::SetCertificateRequest { pem: pem.to_owned() }))
+            .await
+            .map(drop)
+    }
+
     /// Returns the members of the node's cluster with their ids and addresses, as in its configuration.
     pub async fn members(&self) -> Result<Vec<(u64, String)>, Error> {
         let mut etcd = ClusterClient::new(self.endpoint.connection());

@@ -6,11 +6,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::certificates::certify;
+use super::certificates::{CertificateTerms, certify};
 use super::files::{remove_if_there, replace};
 use super::operations::Progress;
 use super::plan;
 use super::process::keep_inherited_files;
+use super::renewal::keep_valid;
 use super::restore::restore;
 use super::server::Socket;
 use super::{
@@ -72,9 +73,9 @@ pub async fn run(
         supervisor.set_running();
         tracing::info!(cluster = boot.dir.name(), "the cluster is up");
         served(supervisor.info());
-        std::future::pending::<Result<()>>().await
+        match keep_valid(&boot.dir).await {}
     };
-    let ended = tokio::select! {
+    let ended: Result<()> = tokio::select! {
         failed = life => failed,
         () = supervisor.stopping() => Ok(()),
         () = interrupted => Ok(()),
@@ -167,7 +168,7 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
     if config.entry().signs {
         keys::complete(&mut config, dir)?;
     }
-    certify(&config, dir.path(), &[])?;
+    certify(&config, dir.path(), &CertificateTerms::default())?;
     if let Some(backup) = &boot.backup {
         replace(&dir.restoring(), "")?;
         restore(backup, &config, dir)?;

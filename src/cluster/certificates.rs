@@ -17,13 +17,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::files::{create_private, remove_if_there, replace};
 use super::{Error, Result};
 use crate::config::key_file::read_private;
 use crate::config::{ClusterConfig, MemberConfig};
 use crate::consensus::NodeId;
-use crate::tls::{Authority, Credentials, Subject};
+use crate::tls::{Authority, Credentials, Issued, Subject, VALIDITY};
 
 /// The directory for keys and certificates, next to the configuration.
 pub const KEYS: &str = "keys";
@@ -38,6 +39,17 @@ const PREVIOUS: &str = "previous-authority.crt";
 const CLIENT_PREFIX: &str = "client-";
 /// The command that issues certificates.
 const CERTIFY: &str = "consensusctl keys certify";
+
+/// What new certificates should say.
+#[derive(Clone, Debug, Default)]
+pub struct CertificateTerms {
+    /// Further names and addresses under which clients reach the owner.
+    pub hosts: Vec<String>,
+    /// Whether a node keeps the names and addresses of its last certificate.
+    pub keeps_hosts: bool,
+    /// For how long they are valid, instead of [`VALIDITY`].
+    pub validity: Option<Duration>,
+}
 
 /// The file with the certificate of a node. `dir` is the directory of the cluster's configuration.
 pub fn certificate_file(dir: &Path, id: u64) -> PathBuf {
@@ -55,28 +67,30 @@ pub(super) fn operator_file(dir: &Path) -> PathBuf {
 }
 
 /// Issues new certificates for all members and the operator, and writes them next to the configuration in `dir`. The
-/// authority is generated if there is none. `hosts` are further names and addresses under which clients reach the members.
-pub fn certify(config: &ClusterConfig, dir: &Path, hosts: &[String]) -> Result<()> {
+/// authority is generated if there is none.
+pub fn certify(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<()> {
     create_private(&dir.join(KEYS))?;
     if !dir.join(KEYS).join(AUTHORITY_KEY).exists() {
         generate_authority(&dir.join(KEYS).join(AUTHORITY_KEY))?;
     }
-    let authority = authority_of(dir)?;
+    let authority = authority_of(dir, terms)?;
     replace(&authority_file(dir), authority.trusted())?;
     let issued = authority.issue_to_operator().map_err(|error| cannot_issue(&error))?;
     replace(&operator_file(dir), &issued)?;
-    config.members.iter().try_for_each(|member| certify_node(dir, member, hosts))
+    config.members.iter().try_for_each(|member| certify_node(dir, member, terms))
 }
 
 /// Issues a new certificate for one member; see [`certify`].
-pub(super) fn certify_node(dir: &Path, member: &MemberConfig, hosts: &[String]) -> Result<()> {
-    let hosts = std::iter::once(member.host()).chain(hosts.iter().map(String::as_str));
-    let certificate = authority_of(dir)?.issue_to_node(NodeId(member.id), hosts);
+pub(super) fn certify_node(dir: &Path, member: &MemberConfig, terms: &CertificateTerms) -> Result<()> {
+    let last = issued(&certificate_file(dir, member.id)).filter(|_| terms.keeps_hosts);
+    let further = last.iter().flat_map(|last| &last.hosts).chain(&terms.hosts);
+    let hosts = std::iter::once(member.host()).chain(further.map(String::as_str));
+    let certificate = authority_of(dir, terms)?.issue_to_node(NodeId(member.id), hosts);
     replace(&certificate_file(dir, member.id), &certificate.map_err(|error| cannot_issue(&error))?)
 }
 
-/// A step of replacing the authority of a running cluster. After each, all nodes get their new certificates and are
-/// restarted one by one. Nodes that have been restarted and others recognize each other all the time.
+/// A step of replacing the authority of a running cluster. After each, all nodes get their new certificates. Those
+/// that have them and the others recognize each other all the time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rotation {
     /// Nodes begin to trust the new authority.
@@ -88,10 +102,10 @@ pub enum Rotation {
 }
 
 /// Takes the next step of replacing the authority, and issues new certificates; see [`certify`].
-pub fn rotate(config: &ClusterConfig, dir: &Path, hosts: &[String]) -> Result<Rotation> {
+pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<Rotation> {
     let (key, next, previous) =
         (dir.join(KEYS).join(AUTHORITY_KEY), dir.join(KEYS).join(NEXT_KEY), dir.join(KEYS).join(PREVIOUS));
-    let current = authority_of(dir)?;
+    let current = authority_of(dir, terms)?;
     // If this was interrupted between two files, both exist, and the old authority is still in use.
     let step = if next.exists() {
         replace(&previous, current.certificate())?;
@@ -104,14 +118,13 @@ pub fn rotate(config: &ClusterConfig, dir: &Path, hosts: &[String]) -> Result<Ro
         generate_authority(&next)?;
         Rotation::Introduced
     };
-    certify(config, dir, hosts)?;
+    certify(config, dir, terms)?;
     Ok(step)
 }
 
-/// Issues a certificate to a client of the cluster, and returns the file. `hosts` are for a client that also serves others;
-/// see [`Authority::issue_to_client`].
-pub fn certify_client(dir: &Path, name: &str, hosts: Vec<String>) -> Result<PathBuf> {
-    let issued = authority_of(dir)?.issue_to_client(name, hosts);
+/// Issues a certificate to a client of the cluster, and returns the file. Only a client that also serves others needs hosts.
+pub fn certify_client(dir: &Path, name: &str, terms: &CertificateTerms) -> Result<PathBuf> {
+    let issued = authority_of(dir, terms)?.issue_to_client(name, terms.hosts.clone());
     let file = dir.join(KEYS).join(format!("{CLIENT_PREFIX}{name}.pem"));
     replace(&file, &issued.map_err(|error| cannot_issue(&error))?)?;
     Ok(file)
@@ -123,7 +136,7 @@ fn generate_authority(key_file: &Path) -> Result<()> {
 }
 
 /// The authority of the cluster in `dir`. While it is being replaced, it also trusts the other one.
-fn authority_of(dir: &Path) -> Result<Authority> {
+fn authority_of(dir: &Path, terms: &CertificateTerms) -> Result<Authority> {
     let keys = dir.join(KEYS);
     let (key_file, next, previous) = (keys.join(AUTHORITY_KEY), keys.join(NEXT_KEY), keys.join(PREVIOUS));
     if !key_file.exists() {
@@ -131,7 +144,7 @@ fn authority_of(dir: &Path) -> Result<Authority> {
             "run this where `cluster new` or `cluster up` has written the configuration and its keys",
         ));
     }
-    let authority = open_authority(&key_file)?;
+    let authority = open_authority(&key_file)?.valid_for(terms.validity.unwrap_or(VALIDITY));
     if next.exists() {
         return Ok(authority.trusting(open_authority(&next)?.certificate()));
     }
@@ -162,7 +175,13 @@ pub(super) fn credentials(file: &Path, node: NodeId) -> Result<Credentials> {
         )));
     }
     let invalid = |why| Error::failed(format!("{}: {why}", file.display()));
-    Credentials::of(Subject::Node(node), &read_private(file)?).map_err(|error| invalid(error.to_string()))
+    let credentials = Credentials::of(Subject::Node(node), &read_private(file)?);
+    Ok(credentials.map_err(|error| invalid(error.to_string()))?.stored_in(file))
+}
+
+/// What the certificate in a file says, if it can be read.
+pub(super) fn issued(file: &Path) -> Option<Issued> {
+    Issued::read(&read_private(file).ok()?)
 }
 
 /// Whether a file in the directory of keys was written by [`certify`].

@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use super::certificates::{KEYS, certificate_file, certify_node};
+use super::certificates::{CertificateTerms, KEYS, certificate_file, certify_node};
 use super::files::{create_private, remove_if_there};
 use super::{AnyCluster, Error, Result, keys};
 use crate::config::{ClusterConfig, MemberConfig};
@@ -72,7 +72,7 @@ impl AnyCluster {
             let mut member =
                 MemberConfig { address, ..known.clone().unwrap_or_else(|| MemberConfig::new(id.0, "")) };
             if known.as_ref() != Some(&member) {
-                certify_node(&dir, &member, &[])?;
+                certify_node(&dir, &member, &CertificateTerms::default())?;
             }
             if config.entry().signs && member.public_key.is_none() {
                 let file = keys::file_of(&config, &dir, id.0);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::certificates::{certificate_file, certify};
+use super::certificates::{CertificateTerms, certificate_file, certify_node};
 use super::faults::node_list;
 use super::files::{remove_if_there, replace};
 use super::operations::{POLL, Progress};
@@ -48,12 +48,14 @@ impl Supervisor {
         let started: BTreeSet<u64> = new.iter().map(|member| member.id).collect();
         check_free(&new).map_err(|error| error.hint("choose another address: member add ID=HOST:PORT"))?;
         if !new.is_empty() {
+            new.iter().try_for_each(|member| {
+                certify_node(self.setup.dir.path(), member, &CertificateTerms::default())
+            })?;
             config.members.extend(new);
             config.members.sort_by_key(|member| member.id);
             if config.entry().signs {
                 keys::complete(&mut config, &self.setup.dir)?;
             }
-            certify(&config, self.setup.dir.path(), &[])?;
             self.save(&config)?;
             self.set_members(&config);
         }

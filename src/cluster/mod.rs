@@ -70,6 +70,7 @@ mod plan;
 mod ports;
 mod process;
 mod programs;
+mod renewal;
 mod restore;
 mod roster;
 mod server;
@@ -86,7 +87,9 @@ pub mod wire;
 pub use access::Access;
 pub use any_cluster::{AnyCluster, UnsupervisedCluster};
 pub use boot::{Boot, run};
-pub use certificates::{AUTHORITY_KEY, KEYS, Rotation, certificate_file, certify, certify_client, rotate};
+pub use certificates::{
+    AUTHORITY_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, rotate,
+};
 pub use change::{ChangeProgress, WantedMembers};
 pub use client::Cluster;
 pub use connector::Connector;
@@ -107,6 +110,7 @@ pub use paths::{ClusterDir, StateDir};
 pub use plan::{LaunchOptions, reap, remove, wipe};
 pub use ports::{FreePorts, check_free, free_ports, holder, is_loopback, listen};
 pub use process::{ProcessId, this_program};
+pub use renewal::hand_out_certificates;
 pub use restore::{read_backup, salvage};
 pub use roster::Roster;
 pub use status::{ClusterStatus, Condition, ConvictedNode, ObservedNode, StatusCollector, SuspectedNode};

@@ -11,6 +11,7 @@ use tokio::task::JoinHandle;
 
 use super::certificates::credentials;
 use super::links::rules_of;
+use super::renewal::follow_file;
 use super::{DiskFault, Error, LinkFault, Result, keys};
 use crate::api;
 use crate::config::ClusterConfig;
@@ -161,7 +162,13 @@ impl NodeServer {
             let _ = stopped.await;
         };
         let serving = api::serve(&node, clients, listener, stop);
-        let server = tokio::spawn(async { serving.await.map_err(|error| error.to_string()) });
+        let reloading = follow_file(node.handle().credentials().clone());
+        let server = tokio::spawn(async {
+            tokio::select! {
+                ended = serving => ended.map_err(|error| error.to_string()),
+                never = reloading => match never {},
+            }
+        });
         Ok(Self { node, server, shutdown, started: how })
     }
 

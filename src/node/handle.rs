@@ -21,6 +21,7 @@ use crate::consensus::{
 use crate::engine::{ExecutorWork, StoreStatus};
 use crate::kv::{self, KvError};
 use crate::telemetry::{EventKind, Happening, Histogram, NodeStatus, Position, Recorded, Recorder};
+use crate::tls::Credentials;
 use crate::transport::{LinkFaults, Rule};
 use crate::wal::{DiskFault, DiskFaults, bytes_on_disk};
 
@@ -65,6 +66,7 @@ pub(super) struct About {
     pub(super) request_timeout: Duration,
     pub(super) members_change: bool,
     pub(super) data_dir: PathBuf,
+    pub(super) credentials: Credentials,
 }
 
 /// The parts of a node that its handle uses.
@@ -248,6 +250,7 @@ impl Handle {
             protocol: about.protocol.to_owned(),
             incarnation: about.incarnation,
             version: version(),
+            certificate_days: Some(about.credentials.time_left().as_secs() / (24 * 60 * 60)),
             pid: std::process::id(),
             laboratory: about.laboratory,
             digest: store.digest.map(|digest| digest.to_string()),
@@ -277,6 +280,11 @@ impl Handle {
     pub fn with_present_faults(&self, config: NodeConfig) -> NodeConfig {
         let Parts { links, disk, .. } = &self.shared.parts;
         NodeConfig { blocked: links.blocked(), link_rules: links.rules(), disk_fault: disk.get(), ..config }
+    }
+
+    /// Its credentials for TLS.
+    pub fn credentials(&self) -> &Credentials {
+        &self.shared.about.credentials
     }
 
     /// How long the parts of its work take.

@@ -25,7 +25,6 @@ use crate::engine::{self, EngineConfig, OpenError, Opened};
 use crate::kv::{COMPACTION_STEP, MAX_SESSIONS, PIECE_BYTES};
 use crate::telemetry::{EventKind, Happening, Recorder, Terms};
 use crate::text::counted;
-use crate::tls::Credentials;
 use crate::transport::{
     self, Acceptor, BadAddress, Gate, Greeter, InboxSender, LinkFaults, LinkSetup, Links, Wire,
 };
@@ -65,7 +64,6 @@ pub struct Node {
     handle: Handle,
     routes: tonic::service::Routes,
     acceptor: Acceptor,
-    credentials: Credentials,
     gate: Gate,
     killed: Arc<AtomicBool>,
     disk: DiskFaults,
@@ -156,14 +154,14 @@ impl Node {
             links: faults,
             disk: disk.clone(),
         };
-        let handle = Handle::new(about::<P>(&config, recovery.incarnation), parts);
+        let limits = config.store;
+        let handle = Handle::new(about::<P>(config, recovery.incarnation), parts);
         tokio::spawn(run_leases(handle.clone(), questions));
-        tokio::spawn(run_upkeep(handle.clone(), config.store, address));
+        tokio::spawn(run_upkeep(handle.clone(), limits, address));
         Ok(Self {
             handle,
             routes,
             acceptor,
-            credentials: config.credentials,
             gate,
             killed,
             disk,
@@ -188,11 +186,6 @@ impl Node {
     /// Accepts the connections to the node's port.
     pub fn acceptor(&self) -> Acceptor {
         self.acceptor.clone()
-    }
-
-    /// The node's credentials for TLS.
-    pub fn credentials(&self) -> Credentials {
-        self.credentials.clone()
     }
 
     /// Paused while the node is. Whoever serves the node's port must stop, too.
@@ -265,19 +258,20 @@ impl Drop for Node {
     }
 }
 
-fn about<P: Wire>(config: &NodeConfig, incarnation: u64) -> About {
+fn about<P: Wire>(config: NodeConfig, incarnation: u64) -> About {
     About {
         id: config.id,
         protocol: P::NAME,
         answers: P::ANSWERS,
-        cluster_name: config.cluster_name.clone(),
+        cluster_name: config.cluster_name,
         cluster_id: config.cluster_id,
         incarnation,
         laboratory: config.laboratory,
         request_timeout: config.request_timeout,
         // Where nodes may lie, only the operator changes the members.
         members_change: P::MEMBERS_CHANGE && P::ANSWERS == Answers::ByNode,
-        data_dir: config.data_dir.clone(),
+        data_dir: config.data_dir,
+        credentials: config.credentials,
     }
 }
 

@@ -26,6 +26,8 @@ pub struct NodeStatus {
     pub incarnation: u64,
     /// The version of its program.
     pub version: Version,
+    /// For how many more whole days its certificate is valid.
+    pub certificate_days: Option<u64>,
     /// Its process id.
     pub pid: u32,
     /// Whether it runs in laboratory mode, in which faults can be injected.

@@ -15,6 +15,7 @@ use tokio_util::either::Either;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::credentials::Distrust;
 use super::{ServerTls, Subject};
 use crate::consensus::NodeId;
 
@@ -26,6 +27,8 @@ const HANDSHAKE: u8 = 22;
 pub struct ServerStream {
     stream: Either<TcpStream, Box<tokio_rustls::server::TlsStream<TcpStream>>>,
     caller: Caller,
+    /// The caller's certificate, if it has one.
+    trusted: Option<(CertificateDer<'static>, Distrust)>,
 }
 
 /// Who opened a connection: an extension of each request on it.
@@ -88,19 +91,32 @@ pub async fn accept(stream: TcpStream, tls: &ServerTls) -> io::Result<ServerStre
     if stream.peek(&mut first).await? == 0 || first != [HANDSHAKE] {
         return Ok(stream.into());
     }
-    let addresses = stream.connect_info();
+    let (addresses, distrust) = (stream.connect_info(), tls.distrust());
     let stream = TlsAcceptor::from(tls.config()).accept(stream).await?;
     let (_, connection) = stream.get_ref();
     let certificate = connection.peer_certificates().and_then(<[_]>::first);
+    let trusted = certificate.map(|certificate| (certificate.clone(), distrust));
     let certificate = certificate.map(|certificate| Arc::new(Certified::new(certificate)));
     let caller = Caller { addresses, is_encrypted: true, certificate };
-    Ok(ServerStream { stream: Either::Right(Box::new(stream)), caller })
+    Ok(ServerStream { stream: Either::Right(Box::new(stream)), caller, trusted })
 }
 
 impl ServerStream {
     /// Who opened the connection.
     pub fn caller(&self) -> &Caller {
         &self.caller
+    }
+
+    /// Completes when the port no longer accepts the caller's certificate. Otherwise, the holder of a stolen key could simply stay
+    /// connected while the authority is replaced.
+    pub fn distrusted(&self) -> impl Future<Output = ()> + use<> {
+        let trusted = self.trusted.clone();
+        async move {
+            match trusted {
+                Some((certificate, distrust)) => distrust.of(certificate).await,
+                None => std::future::pending().await,
+            }
+        }
     }
 
     /// Lets another runtime wait for the socket. Otherwise, everything that arrives would wake a thread of the runtime that
@@ -120,7 +136,7 @@ impl From<TcpStream> for ServerStream {
     /// A connection without TLS.
     fn from(stream: TcpStream) -> Self {
         let caller = Caller { addresses: stream.connect_info(), is_encrypted: false, certificate: None };
-        Self { stream: Either::Left(stream), caller }
+        Self { stream: Either::Left(stream), caller, trusted: None }
     }
 }
 

@@ -2,14 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
+use time::OffsetDateTime;
 
 use super::subject::{DOMAIN, Subject};
 use crate::consensus::NodeId;
+
+/// For how long certificates are valid by default: five years. That of the authority does not expire.
+pub const VALIDITY: Duration = Duration::from_hours(5 * 365 * 24);
 
 /// The names of this machine, for certificates of nodes that only it can reach.
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -26,6 +31,7 @@ pub struct Authority {
     certificate: String,
     /// The certificates of all authorities that whoever gets a certificate should trust, with this one first.
     trusted: String,
+    validity: Duration,
 }
 
 impl Authority {
@@ -47,7 +53,12 @@ impl Authority {
         let id = params.key_identifier(&key).first_chunk().copied().map_or(0, u32::from_be_bytes);
         params.distinguished_name.push(DnType::CommonName, format!("consensusctl authority {id:08x}"));
         let certificate = params.self_signed(&key)?.pem();
-        Ok(Self { issuer: Issuer::new(params, key), trusted: certificate.clone(), certificate })
+        Ok(Self {
+            issuer: Issuer::new(params, key),
+            trusted: certificate.clone(),
+            certificate,
+            validity: VALIDITY,
+        })
     }
 
     /// The same authority, but whoever gets a certificate from it also trusts these other ones.
@@ -55,6 +66,12 @@ impl Authority {
     pub fn trusting(mut self, others: &str) -> Self {
         self.trusted.push_str(others);
         self
+    }
+
+    /// The same authority, but the certificates that it issues are valid for this long.
+    #[must_use]
+    pub fn valid_for(self, validity: Duration) -> Self {
+        Self { validity, ..self }
     }
 
     /// The certificates of this authority and of the others that are [trusted](Self::trusting), as a PEM file.
@@ -120,6 +137,8 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.not_after =
+            OffsetDateTime::now_utc().saturating_add(self.validity.try_into().unwrap_or(time::Duration::MAX));
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(&key, &self.issuer)?.pem();
         Ok([key.serialize_pem(), certificate, self.trusted.clone()].concat())

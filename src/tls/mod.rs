@@ -14,20 +14,23 @@
 //! A port also accepts connections without TLS, which the first byte distinguishes. Their callers have no certificate,
 //! and so are clients.
 //!
-//! Certificates do not expire. A node's clock can be wrong by years, and the node should still reach its peers. If a
-//! private key was stolen, a new authority makes all certificates of the old one useless.
+//! Certificates are valid for years, and from long before they were issued, so that a wrong clock cuts no links. A running node
+//! can get [another one](Credentials::replace). If a private key was stolen, a new authority makes all certificates of the old
+//! one useless.
 
 mod accept;
 mod authority;
 mod client;
 mod credentials;
+mod issued;
 mod problem;
 mod subject;
 
 pub use accept::{Caller, ServerStream, accept};
-pub use authority::Authority;
+pub use authority::{Authority, VALIDITY};
 pub use client::{ClientPolicy, ClientTls};
 pub use credentials::{Credentials, InvalidCredentials, ServerTls};
+pub use issued::Issued;
 pub use problem::problem;
 pub use subject::Subject;
 

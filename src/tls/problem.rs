@@ -7,6 +7,8 @@ use rustls::{AlertDescription, CertificateError};
 
 use super::subject::DOMAIN;
 
+const RENEW: &str = "check the clocks, or issue a new one with `consensusctl keys certify`";
+
 /// What is wrong with the other end of a connection, if `error` is about TLS. The sentence refers to that end as "it".
 pub fn problem(error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
@@ -39,6 +41,14 @@ fn describe(error: &rustls::Error) -> String {
             | AlertDescription::CertificateUnknown
             | AlertDescription::DecryptError,
         ) => "it does not accept this node's certificate".to_owned(),
+        rustls::Error::InvalidCertificate(
+            CertificateError::Expired | CertificateError::ExpiredContext { .. },
+        ) => {
+            format!("its certificate has expired: {RENEW}")
+        }
+        rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
+            format!("it says that the certificate of this end has expired: {RENEW}")
+        }
         rustls::Error::InvalidMessage(_) => "it does not use TLS".to_owned(),
         other => other.to_string(),
     }

@@ -22,7 +22,7 @@ use super::peer::Peer;
 use super::probe::Prober;
 use super::wire::{Lane, Wire};
 use crate::consensus::NodeId;
-use crate::tls;
+use crate::tls::{self, Credentials};
 
 /// The pause before the next attempt doubles from the first value to the last. The last value is short, because a
 /// cluster that has just restarted has to wait for it, and an attempt costs little.
@@ -68,8 +68,8 @@ pub(super) struct Dialer<P: Wire> {
     addresses: VecDeque<(String, Endpoint)>,
     pause: Duration,
     rng: ChaCha8Rng,
-    /// Only replicas greet each other.
-    greeter: Option<Arc<Greeter>>,
+    /// What only replicas have.
+    replica: Option<(Arc<Greeter>, Credentials)>,
 }
 
 /// Creates the dialer for a peer at one of these addresses.
@@ -91,12 +91,12 @@ impl<P: Wire> Dialer<P> {
     fn new(peer: Arc<Peer<P>>, identity: Identity, addresses: VecDeque<(String, Endpoint)>) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(peer.context().faults.seed() ^ identity.me.0);
         rng.set_stream(peer.context().peer.0);
-        Self { peer, identity, addresses, pause: FIRST_PAUSE, rng, greeter: None }
+        Self { peer, identity, addresses, pause: FIRST_PAUSE, rng, replica: None }
     }
 
-    /// Also greets the peer and measures round trips, which only replicas may do.
-    pub(super) fn with_greeter(self, greeter: Arc<Greeter>) -> Self {
-        Self { greeter: Some(greeter), ..self }
+    /// Connects as a replica: with its newest credentials, with a greeting, and with probes.
+    pub(super) fn of_replica(self, greeter: Arc<Greeter>, credentials: Credentials) -> Self {
+        Self { replica: Some((greeter, credentials)), ..self }
     }
 
     /// Connects, and reconnects whenever the connection is lost. Returns only when the links have stopped.
@@ -106,7 +106,7 @@ impl<P: Wire> Dialer<P> {
                 return;
             }
             let began = Instant::now();
-            let why = self.connect().await;
+            let (Ok(why) | Err(why)) = self.connect().await;
             if began.elapsed() >= GOOD_CONNECTION {
                 self.pause = FIRST_PAUSE;
             }
@@ -116,33 +116,38 @@ impl<P: Wire> Dialer<P> {
         }
     }
 
-    /// Runs one connection until it ends, and returns the reason. If one lane fails, all of them are closed: a peer
+    /// Runs one connection until it ends, and returns the reason; as an error if it never worked. If one lane fails, all of them are closed: a peer
     /// that is only partly connected is harder to understand than one that is not connected.
-    async fn connect(&self) -> Status {
-        let (address, endpoint) = &self.addresses[0];
-        let channel = match endpoint.connect_with_connector(Connector::new(CONNECT_TIMEOUT)).await {
-            Ok(channel) => channel,
-            Err(error) => {
-                return match tls::problem(&error) {
-                    Some(problem) => Status::unauthenticated(problem),
-                    None => Status::unavailable(explain(&error)),
-                };
-            }
+    async fn connect(&self) -> Result<Status, Status> {
+        let (peer, (address, endpoint)) = (self.peer.context().peer, &self.addresses[0]);
+        let Some((greeter, credentials)) = &self.replica else {
+            return Ok(self.run_lanes(&self.open(endpoint).await?).await);
         };
-        tracing::debug!(peer = %self.peer.context().peer, address, "connected");
+        let distrusted = credentials.authority_dropped();
+        let endpoint = endpoint
+            .clone()
+            .tls_config(credentials.to_node(peer))
+            .map_err(|error| Status::internal(explain(&error)))?;
+        let (channel, host) = (self.open(&endpoint).await?, endpoint.uri().host().unwrap_or(address));
+        let prober = Prober::greet(channel.clone(), host, self.identity.introduce(peer), greeter).await;
+        // With TLS 1.3, a caller learns only now that its certificate was refused.
+        let prober = prober.map_err(|why| tls::problem(&why).map_or(why, Status::unauthenticated))?;
+        Ok(tokio::select! {
+            biased;
+            () = distrusted => Status::unavailable("the peer's certificate must be checked again"),
+            why = self.run_lanes(&channel) => why,
+            why = prober.measure(self.peer.context(), &self.peer.round_trips) => why,
+        })
+    }
+
+    async fn open(&self, endpoint: &Endpoint) -> Result<Channel, Status> {
+        let channel = endpoint.connect_with_connector(Connector::new(CONNECT_TIMEOUT)).await;
+        let channel = channel.map_err(|error| {
+            tls::problem(&error).map_or_else(|| Status::unavailable(explain(&error)), Status::unauthenticated)
+        })?;
+        tracing::debug!(peer = %self.peer.context().peer, address = %endpoint.uri(), "connected");
         self.peer.counters().connected();
-        let Some(greeter) = &self.greeter else { return self.run_lanes(&channel).await };
-        let introduction = self.identity.introduce(self.peer.context().peer);
-        match Prober::greet(channel.clone(), endpoint.uri().host().unwrap_or(address), introduction, greeter)
-            .await
-        {
-            Ok(prober) => tokio::select! {
-                why = self.run_lanes(&channel) => why,
-                why = prober.measure(self.peer.context(), &self.peer.round_trips) => why,
-            },
-            // With TLS 1.3, a caller learns only now that its certificate was refused.
-            Err(why) => tls::problem(&why).map_or(why, Status::unauthenticated),
-        }
+        Ok(channel)
     }
 
     /// Runs all lanes until one of them ends, and returns the reason.

@@ -127,7 +127,9 @@ impl<P: Wire> Links<P> {
         let addresses: Vec<&str> = std::iter::once(address).chain(hint.map(String::as_str)).collect();
         let tls = Some(self.credentials.to_node(id));
         let dialer = dialer(&self.shared.peers.add(id), self.identity.clone(), &addresses, tls.as_ref())?;
-        Ok(Dialing::start(dialer.with_greeter(Arc::clone(&self.shared.greeter)).run()))
+        Ok(Dialing::start(
+            dialer.of_replica(Arc::clone(&self.shared.greeter), self.credentials.clone()).run(),
+        ))
     }
 
     /// Sends a message without waiting. The message is dropped if the receiver is unknown, is not connected, or does
