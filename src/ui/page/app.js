@@ -2,10 +2,10 @@
 
 import { Charts } from "./charts.js";
 import { Diagram } from "./diagram.js";
-import { byId, counted, el, offer, write } from "./dom.js";
+import { byId, counted, el, offer, watchVisibility, write } from "./dom.js";
 import { loadLessons } from "./lessons.js";
 import { LinkForm } from "./links.js";
-import { controls, convictions, eventDetails, inspector, reasons, show } from "./panels.js";
+import { convictions, eventDetails, show, showControls, showInspector, showReasons } from "./panels.js";
 import { Ring } from "./ring.js";
 import { Slots } from "./slots.js";
 import { GROUP_NAMES, Timeline } from "./timeline.js";
@@ -19,6 +19,8 @@ const EVENTS = 10000;
 // much for the rest of the work, and a page that is open for hours must not keep a processor busy.
 const FRAME_MS = 33;
 const BUSY_SHARE = 0.08;
+// Live, each arrow or mark delays the next frame by this long. Nobody follows single ones among hundreds.
+const ITEM_MS = 0.2;
 const REPLAY_US = 1e7;
 // In slow motion, longer times in which nothing happens are skipped.
 const SKIPPED_US = 3000;
@@ -40,6 +42,7 @@ const ring = new Ring(byId("ring"), {
   onLink: (one, other) => links.choose(one, other),
   onPartition: (groups) => act({ do: "partition", groups }),
 });
+const [isDiagramVisible, isRingVisible] = [byId("diagram"), byId("ring")].map(watchVisibility);
 const charts = new Charts(byId("chart-list"));
 const slots = new Slots(byId("slots"));
 const links = new LinkForm(byId("link-form"), act);
@@ -147,15 +150,15 @@ function headline(text, isGood) {
 
 function refresh() {
   if (!state.latest) return;
-  const { status, info } = state.latest;
+  const { status } = state.latest;
   document.body.classList.remove("stale");
   headline(status.headline, status.healthy);
   ring.update(state.latest, words());
   if (status.leader) timeline.suppose(`n${status.leader}`);
   diagram.roleOf = (place) => (place === `n${status.leader}` ? "leader" : null);
-  show(byId("inspector"), inspector(state.latest, state.node, words()));
-  show(byId("controls"), controls(state.latest, state.node, protocol(), act));
-  show(byId("reasons"), reasons(status));
+  showInspector(byId("inspector"), state.latest, state.node, words());
+  showControls(byId("controls"), state.latest, state.node, protocol(), act);
+  showReasons(byId("reasons"), status);
   slots.update(status, timeline, words());
   diagram.offerPlaces(byId("place"));
   links.update(state.latest, protocol());
@@ -199,12 +202,13 @@ function frame(at) {
   move(passed, at);
   // Zoomed in, or stopped, one looks at single messages.
   diagram.most = state.mode === "live" ? 600 : 2500;
-  diagram.draw();
+  if (isDiagramVisible()) diagram.draw();
+  if (isRingVisible()) ring.fly(timeline, state.now, state.mode === "slow" ? SLOW : 1, diagram.hidden);
   showSpan();
   write(byId("left-out"), diagram.leftOut ? `${counted(diagram.leftOut, "message is", "messages are")} not drawn: zoom in.` : "");
-  ring.fly(timeline, state.now, state.mode === "slow" ? SLOW : 1, diagram.hidden);
   state.cost = 0.8 * state.cost + 0.2 * (performance.now() - began);
-  setTimeout(() => requestAnimationFrame(frame), Math.max(FRAME_MS, state.cost / BUSY_SHARE) - 8);
+  const crowded = state.mode === "live" ? diagram.drawn * ITEM_MS : 0;
+  setTimeout(() => requestAnimationFrame(frame), Math.max(FRAME_MS, crowded, state.cost / BUSY_SHARE) - 8);
 }
 
 // Moves the view with the time.

@@ -1,11 +1,19 @@
 // The space-time diagram: a lane for each place, time from left to right, an arrow for each message.
+//
+// What runs for each event of each frame creates no objects: browsers give a page that allocates fast a much larger heap.
 
 import { colour, offer } from "./dom.js";
-import { GROUP_NAMES } from "./timeline.js";
+import { RANKS } from "./timeline.js";
 
 const LABEL = 92;
 const AXIS = 22;
 const SHORTEST = 100;
+// The length of an arrow whose other end is not known, or not shown.
+const STUB = 16;
+// The possible times between two lines of the grid, in microseconds.
+const STEPS = [...Array(10).keys()].flatMap((power) => [1, 2, 5].map((digit) => digit * 10 ** power));
+const MARK_COLOURS = new Map(Object.entries({ fault: "bad", heal: "good", life: "text", protocol: "election", store: "commit",
+  snapshot: "state", request: "client", client: "client" }));
 
 export class Diagram {
   // `onSelect` is called with an event, and `onMove` when the user moves the view.
@@ -21,7 +29,9 @@ export class Diagram {
     this.hovered = null;
     this.cursor = null;
     this.roleOf = () => null;
+    // Where each event was drawn.
     this.items = [];
+    this.drawn = 0;
     // How many arrows are drawn at once.
     this.most = 2500;
     this.listen();
@@ -82,11 +92,6 @@ export class Diagram {
     return !this.text || event.text.toLowerCase().includes(this.text);
   }
 
-  colours() {
-    const names = [...Object.keys(GROUP_NAMES), "text", "faint", "line", "leader", "bad", "good", "panel", "mark"];
-    return Object.fromEntries(names.map((name) => [name, colour(name)]));
-  }
-
   draw() {
     const { canvas } = this;
     const scale = window.devicePixelRatio || 1;
@@ -101,24 +106,23 @@ export class Diagram {
     pen.clearRect(0, 0, this.width, height);
     pen.font = "12px system-ui, sans-serif";
     pen.textBaseline = "middle";
-    const colours = this.colours();
-    const y = Object.fromEntries(lanes.map((place, n) => [place, AXIS + (n + 0.5) * this.laneHeight(lanes.length)]));
-    this.drawAxis(pen, colours, height);
-    this.drawLanes(pen, colours, lanes, y);
-    this.items = [];
-    this.drawEvents(pen, colours, y);
-    if (this.cursor != null) this.drawCursor(pen, colours, height);
+    const y = new Map(lanes.map((place, n) => [place, AXIS + (n + 0.5) * this.laneHeight(lanes.length)]));
+    this.drawAxis(pen, height);
+    this.drawLanes(pen, lanes, y);
+    this.drawn = 0;
+    this.drawEvents(pen, y);
+    this.items.length = this.drawn;
+    if (this.cursor != null) this.drawCursor(pen, height);
   }
 
   laneHeight(count) {
     return count > 10 ? 30 : 44;
   }
 
-  drawAxis(pen, colours, height) {
-    const steps = [1, 2, 5].flatMap((digit) => [...Array(10).keys()].map((power) => digit * 10 ** power));
-    const step = steps.sort((a, b) => a - b).find((one) => this.span / one <= (this.width - LABEL) / 90) ?? 1e9;
-    pen.fillStyle = colours.faint;
-    pen.strokeStyle = colours.line;
+  drawAxis(pen, height) {
+    const step = STEPS.find((one) => this.span / one <= (this.width - LABEL) / 90) ?? 1e9;
+    pen.fillStyle = colour("faint");
+    pen.strokeStyle = colour("line");
     pen.lineWidth = 1;
     pen.textAlign = "center";
     for (let at = Math.ceil(this.view.from / step) * step; at < this.view.to; at += step) {
@@ -136,27 +140,27 @@ export class Diagram {
     if (this.timeline.isReal) pen.fillText(clockText(this.view.from), 6, AXIS / 2);
   }
 
-  drawLanes(pen, colours, lanes, y) {
+  drawLanes(pen, lanes, y) {
     for (const place of lanes) {
-      this.drawRoles(pen, colours, place, y[place]);
-      pen.strokeStyle = colours.line;
+      this.drawRoles(pen, place, y.get(place));
+      pen.strokeStyle = colour("line");
       pen.lineWidth = 1.5;
       pen.beginPath();
-      pen.moveTo(LABEL, y[place]);
-      pen.lineTo(this.width - 8, y[place]);
+      pen.moveTo(LABEL, y.get(place));
+      pen.lineTo(this.width - 8, y.get(place));
       pen.stroke();
       const role = this.timeline.roleAt(place, this.view.to) ?? this.roleOf(place);
-      pen.fillStyle = role === "leader" ? colours.leader : colours.text;
+      pen.fillStyle = role === "leader" ? colour("leader") : colour("text");
       pen.font = `${role === "leader" ? "bold " : ""}13px system-ui, sans-serif`;
       const lies = this.timeline.liars.has(place);
-      if (lies) pen.fillStyle = colours.bad;
-      pen.fillText(shortPlace(place) + (lies ? ", lies" : ""), 6, y[place]);
+      if (lies) pen.fillStyle = colour("bad");
+      pen.fillText(shortPlace(place) + (lies ? ", lies" : ""), 6, y.get(place));
       pen.font = "12px system-ui, sans-serif";
     }
   }
 
   // A band behind the lane shows while a node leads.
-  drawRoles(pen, colours, place, y) {
+  drawRoles(pen, place, y) {
     const changes = this.timeline.roles.get(place) ?? [];
     let [begin, role] = [this.view.from, this.timeline.roleAt(place, this.view.from)];
     if (role == null && changes.length === 0) role = this.roleOf(place);
@@ -164,7 +168,7 @@ export class Diagram {
       const [left, right] = [Math.max(LABEL, this.x(from)), Math.min(this.width - 8, this.x(to))];
       if (role !== "leader" || right <= left) return;
       pen.globalAlpha = 0.16;
-      pen.fillStyle = colours.leader;
+      pen.fillStyle = colour("leader");
       pen.fillRect(left, y - 11, right - left, 22);
       pen.globalAlpha = 1;
     };
@@ -177,72 +181,90 @@ export class Diagram {
     band(begin, this.view.to);
   }
 
-  drawEvents(pen, colours, y) {
+  drawEvents(pen, y) {
+    const { events } = this.timeline;
     // A message that is on its way for long may have been sent before this view.
-    const margin = Math.max(this.span * 0.5, 2000);
-    const events = this.timeline.between(this.view.from - margin, this.view.to).filter((event) => this.passes(event));
-    const arrows = [...new Set(events.map((event) => event.arrow).filter(Boolean))];
-    const every = Math.ceil(arrows.length / this.most);
-    this.leftOut = every > 1 ? arrows.length - Math.ceil(arrows.length / every) : 0;
-    arrows.forEach((arrow, n) => {
-      if (n % every === 0) this.drawArrow(pen, colours, y, arrow);
-    });
-    const marks = events.filter((event) => !event.arrow && event.at_us >= this.view.from && y[event.place]);
-    const few = Math.ceil(marks.length / this.most);
-    marks.forEach((event, n) => {
+    const first = this.timeline.position(this.view.from - Math.max(this.span * 0.5, 2000));
+    const end = this.timeline.position(this.view.to);
+    let [arrows, marks] = [0, 0];
+    for (let n = first; n < end; n += 1) {
+      if (this.isArrow(events[n], events[first])) arrows += 1;
+      else if (this.isMark(events[n])) marks += 1;
+    }
+    const [arrowRanks, markRanks] = [arrows, marks].map((count) => Math.ceil(RANKS * Math.min(1, this.most / count)));
+    this.leftOut = 0;
+    for (let n = first; n < end; n += 1) {
+      if (!this.isArrow(events[n], events[first])) continue;
+      if (events[n].rank < arrowRanks) this.drawArrow(pen, y, events[n].arrow);
+      else this.leftOut += 1;
+    }
+    for (let n = first; n < end; n += 1) {
+      const event = events[n];
+      if (!this.isMark(event) || !y.has(event.place)) continue;
       // What changes who leads, and faults, are never left out.
-      if (n % few === 0 || event.role || ["life", "fault", "heal"].includes(event.kind)) this.drawMark(pen, colours, y[event.place], event);
-    });
+      const matters = event.role || event.kind === "life" || event.kind === "fault" || event.kind === "heal";
+      if (event.rank < markRanks || matters) this.drawMark(pen, y.get(event.place), event);
+    }
   }
 
-  drawArrow(pen, colours, y, arrow) {
-    const { sent, received, from, to } = arrow;
-    const [top, bottom] = [y[from], y[to]];
-    if (top == null && bottom == null) return;
+  // Whether an event stands for an arrow in the view. Of two ends, the sender's does, unless it is filtered or before `first`.
+  isArrow(event, first) {
+    if (!event.arrow || !this.passes(event)) return false;
+    const { sent, received } = event.arrow;
+    if ((received ?? sent).at_us < this.view.from) return false;
+    return event === sent || (event === received && !(sent && sent.at_us >= first.at_us && this.passes(sent)));
+  }
+
+  isMark(event) {
+    return !event.arrow && event.at_us >= this.view.from && this.passes(event);
+  }
+
+  drawArrow(pen, y, arrow) {
+    const { sent, received } = arrow;
+    const top = y.get(arrow.from);
+    const bottom = y.get(arrow.to);
+    const hasStart = sent != null && top != null;
+    const hasEnd = received != null && bottom != null;
+    if (!hasStart && !hasEnd) return;
     const event = sent ?? received;
-    const towards = top != null && bottom != null ? Math.sign(bottom - top) : 1;
-    // Where the other end is not known, or not shown, only the beginning or the end of the arrow is drawn.
-    const stub = 16;
-    let [x1, y1, x2, y2] = [0, 0, 0, 0];
-    if (sent && received && top != null && bottom != null) {
-      [x1, y1, x2, y2] = [this.x(sent.at_us), top, this.x(received.at_us), bottom];
-    } else if (sent && top != null) {
-      [x1, y1, x2, y2] = [this.x(sent.at_us), top, this.x(sent.at_us) + 5, top + towards * stub];
-    } else if (received && bottom != null) {
-      [x1, y1, x2, y2] = [this.x(received.at_us) - 5, bottom - towards * stub, this.x(received.at_us), bottom];
-    } else return;
+    const stub = top != null && bottom != null ? Math.sign(bottom - top) * STUB : STUB;
+    const x1 = hasStart ? this.x(sent.at_us) : this.x(received.at_us) - 5;
+    const x2 = hasEnd ? this.x(received.at_us) : x1 + 5;
+    const y1 = hasStart ? top : bottom - stub;
+    const y2 = hasEnd ? bottom : top + stub;
     if (x2 < LABEL || x1 > this.width) return;
     const isLost = arrow.lost != null;
-    const active = event === this.selected || event === this.hovered || arrow.received === this.selected;
-    pen.strokeStyle = pen.fillStyle = isLost ? colours.bad : colours[arrow.group];
+    const active = event === this.selected || event === this.hovered || (received != null && received === this.selected);
+    pen.strokeStyle = pen.fillStyle = colour(isLost ? "bad" : arrow.group);
     pen.globalAlpha = sent && (received || isLost) ? 1 : 0.55;
     pen.lineWidth = active ? 3 : 1.3;
-    pen.setLineDash(isLost ? [4, 3] : []);
+    if (isLost) pen.setLineDash([4, 3]);
     pen.beginPath();
     pen.moveTo(Math.max(LABEL - 4, x1), y1);
     pen.lineTo(x2, y2);
     pen.stroke();
-    pen.setLineDash([]);
-    if (isLost) cross(pen, x2, y2, 4);
-    else if (received) head(pen, x1, y1, x2, y2);
+    if (isLost) {
+      pen.setLineDash([]);
+      cross(pen, x2, y2, 4);
+    } else if (received) head(pen, x1, y1, x2, y2);
     pen.globalAlpha = 1;
-    this.items.push({ event, x1, y1, x2, y2 });
+    this.place(event, x1, y1, x2, y2);
   }
 
-  drawMark(pen, colours, y, event) {
+  drawMark(pen, y, event) {
     const x = this.x(event.at_us);
     if (x < LABEL || x > this.width) return;
     const active = event === this.selected || event === this.hovered;
     const size = active ? 7 : 4.5;
     pen.lineWidth = 1.6;
-    const ofKind = { fault: colours.bad, heal: colours.good, life: colours.text, protocol: colours.election, store: colours.commit,
-      disk: colours.faint, snapshot: colours.state, request: colours.client, client: colours.client };
-    pen.strokeStyle = pen.fillStyle = ofKind[event.kind] ?? colours.faint;
+    pen.strokeStyle = pen.fillStyle = colour(MARK_COLOURS.get(event.kind) ?? "faint");
     pen.beginPath();
-    if (event.kind === "fault" || event.kind === "heal") return this.place(event, x, y, () => cross(pen, x, y, size + 1));
+    if (event.kind === "fault" || event.kind === "heal") {
+      cross(pen, x, y, size + 1);
+      return this.place(event, x, y);
+    }
     if (event.kind === "disk") {
-      pen.rect(x - 1, y + 5, 2.5, size + 2);
-      pen.fill();
+      pen.fillRect(x - 1, y + 5, 2.5, size + 2);
       return this.place(event, x, y + 8);
     }
     if (event.kind === "store" && event.slots) {
@@ -274,15 +296,21 @@ export class Diagram {
     this.place(event, x, y);
   }
 
-  place(event, x, y, draw = () => {}) {
-    draw();
-    this.items.push({ event, x1: x, y1: y, x2: x, y2: y });
+  // Notes where an event was drawn, in an item of the last frame if there is one.
+  place(event, x1, y1, x2 = x1, y2 = y1) {
+    const item = (this.items[this.drawn] ??= { event, x1, y1, x2, y2 });
+    this.drawn += 1;
+    item.event = event;
+    item.x1 = x1;
+    item.y1 = y1;
+    item.x2 = x2;
+    item.y2 = y2;
   }
 
-  drawCursor(pen, colours, height) {
+  drawCursor(pen, height) {
     const x = this.x(this.cursor);
     if (x < LABEL || x > this.width) return;
-    pen.strokeStyle = colours.mark;
+    pen.strokeStyle = colour("mark");
     pen.lineWidth = 1.5;
     pen.beginPath();
     pen.moveTo(x, 4);
@@ -381,14 +409,16 @@ function timeText(us, step, isReal) {
 }
 
 function clockText(us) {
-  return new Date(us / 1000).toLocaleTimeString("en-GB");
+  const time = new Date(us / 1000);
+  return [time.getHours(), time.getMinutes(), time.getSeconds()].map((part) => String(part).padStart(2, "0")).join(":");
 }
 
 function head(pen, x1, y1, x2, y2) {
   const angle = Math.atan2(y2 - y1, x2 - x1);
   pen.beginPath();
   pen.moveTo(x2, y2);
-  for (const side of [0.4, -0.4]) pen.lineTo(x2 - 7 * Math.cos(angle + side), y2 - 7 * Math.sin(angle + side));
+  pen.lineTo(x2 - 7 * Math.cos(angle + 0.4), y2 - 7 * Math.sin(angle + 0.4));
+  pen.lineTo(x2 - 7 * Math.cos(angle - 0.4), y2 - 7 * Math.sin(angle - 0.4));
   pen.fill();
 }
 

@@ -13,21 +13,37 @@ export function el(tag, attributes = {}, ...children) {
 }
 
 const resolved = new Map();
-// Each call of `matchMedia` creates an object that the browser keeps for long.
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
+prefersDark.addEventListener("change", () => resolved.clear());
+new MutationObserver(() => resolved.clear()).observe(document.documentElement, { attributeFilter: ["data-theme"] });
 
 // The value of a colour in the style sheet. Canvases do not know `light-dark()`, so an element has to work it out.
 export function colour(name) {
-  const scheme = `${document.documentElement.dataset.theme ?? ""} ${prefersDark.matches}`;
-  const key = `${scheme} ${name}`;
-  if (!resolved.has(key)) {
+  if (!resolved.has(name)) {
     const probe = el("span", { class: "hidden" });
     probe.style.color = `var(--${name})`;
     document.body.append(probe);
-    resolved.set(key, getComputedStyle(probe).color);
+    resolved.set(name, getComputedStyle(probe).color);
     probe.remove();
   }
-  return resolved.get(key);
+  return resolved.get(name);
+}
+
+// Returns a function that tells whether an element is on the screen, or nearly.
+export function watchVisibility(element) {
+  let isVisible = true;
+  new IntersectionObserver((changes) => { isVisible = changes.at(-1).isIntersecting; }, { rootMargin: "50px" }).observe(element);
+  return () => isVisible;
+}
+
+const shown = new WeakMap();
+
+// Whether what an element shows differs from the last time. Browsers are slow to free elements, so parts of the page are rebuilt
+// only then.
+export function hasChanged(element, data) {
+  const [before, now] = [shown.get(element), JSON.stringify(data)];
+  if (before !== now) shown.set(element, now);
+  return before !== now;
 }
 
 export function byId(id) {
@@ -59,6 +75,11 @@ export function offer(select, options) {
   select.replaceChildren(...options.map(([value, text]) => el("option", { value, selected: String(value) === before }, text)));
 }
 
+// A whole number with commas. `toLocaleString` would load the tables of locales.
+export function grouped(number) {
+  return number.toFixed(0).replace(/\B(?=(\d{3})+$)/g, ",");
+}
+
 export function counted(count, one, many) {
-  return `${count.toLocaleString("en")} ${count === 1 ? one : many}`;
+  return `${grouped(count)} ${count === 1 ? one : many}`;
 }

@@ -1,12 +1,15 @@
 // Everything in words: the chosen node or event, reasons, evidence.
 
-import { counted, el, fill } from "./dom.js";
+import { counted, el, fill, hasChanged, write } from "./dom.js";
 import { describe } from "./diagram.js";
 
-// The state of the chosen node.
-export function inspector({ status }, id, words) {
+// Shows the state of the chosen node.
+export function showInspector(element, { status }, id, words) {
   const node = status.nodes.find((node) => node.id === id);
-  if (!node) return [el("p", { class: "help" }, "Choose a node to see its state and to break it.")];
+  if (!node) {
+    if (hasChanged(element, null)) fill(element, el("p", { class: "help" }, "Choose a node to see its state and to break it."));
+    return;
+  }
   const rows = [
     ["address", node.address],
     ["role", node.role && (words[node.role] ?? node.role)],
@@ -16,19 +19,23 @@ export function inspector({ status }, id, words) {
     ["revision", node.revision],
     ...Object.entries(node.details).map(([name, value]) => [name.replaceAll("_", " "), value]),
     ["peers", node.peers.map((peer) => `${peer.id}: ${peer.state}, has ${peer.matched}${peer.active ? "" : ", silent"}`).join("\n") || null],
-  ];
-  return [
-    el("h3", {}, `Node ${id}`),
-    el("table", {}, el("tbody", {}, ...rows.filter(([, value]) => value != null).map(([name, value]) =>
-      el("tr", {}, el("th", { scope: "row" }, name), el("td", {}, ...lines(value)))))),
-  ];
+  ].filter(([, value]) => value != null);
+  if (hasChanged(element, [id, rows.map(([name]) => name)])) {
+    const row = ([name]) => el("tr", {}, el("th", { scope: "row" }, name), el("td"));
+    fill(element, el("h3", {}, `Node ${id}`), el("table", {}, el("tbody", {}, ...rows.map(row))));
+  }
+  element.querySelectorAll("td").forEach((cell, n) => write(cell, rows[n][1]));
 }
 
-// What can be done to the chosen node.
-export function controls({ status, info }, id, protocol, act) {
-  const node = status.nodes.find((node) => node.id === id);
-  if (!node) return [];
-  const known = info.nodes.find((one) => one.id === id);
+// Shows what can be done to the chosen node.
+export function showControls(element, { status, info }, id, protocol, act) {
+  const [node, known] = [status, info].map(({ nodes }) => nodes.find((one) => one.id === id));
+  const basis = [id, node?.state, node?.malicious, known?.disk, status.leader, status.nodes.map((one) => one.id), protocol.name];
+  if (hasChanged(element, basis)) show(element, node && known ? controls(status, node, known, protocol, act) : []);
+}
+
+function controls(status, node, known, protocol, act) {
+  const { id } = node;
   const runs = node.state === "running";
   const ids = [id];
   const button = (text, request, title, enabled = true) =>
@@ -60,20 +67,16 @@ export function controls({ status, info }, id, protocol, act) {
   ];
 }
 
-function lines(value) {
-  return String(value).split("\n").flatMap((line, n) => (n ? [el("br"), line] : [line]));
-}
-
-// Why the cluster and its nodes are as they are.
-export function reasons(status) {
+// Shows why the cluster and its nodes are as they are.
+export function showReasons(element, status) {
   const items = [
     ...status.warnings,
     ...status.nodes.filter((node) => node.why.length).map((node) => `node ${node.id}: ${node.why.join("; ")}`),
     ...status.suspicions.map((one) => `node ${one.id} is suspected (${one.what}): ${one.why}`),
   ];
   if (status.partition.groups.length) items.unshift(`the network is split: ${status.partition.groups.map((group) => group.join(", ")).join(" | ")}`);
-  if (items.length === 0) return [];
-  return [el("h3", {}, "What is wrong, and why"), el("ul", {}, ...items.map((text) => el("li", {}, text)))];
+  if (!hasChanged(element, items)) return;
+  show(element, items.length ? [el("h3", {}, "What is wrong, and why"), el("ul", {}, ...items.map((text) => el("li", {}, text)))] : []);
 }
 
 // The chosen event, and the commands whose way it belongs to.

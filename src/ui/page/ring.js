@@ -1,6 +1,6 @@
 // The nodes on a circle, with the messages that fly between them. A line that is drawn between nodes splits the network.
 
-import { colour, el, write } from "./dom.js";
+import { colour, el, hasChanged, write } from "./dom.js";
 
 const SIZE = 360;
 const RADIUS = 128;
@@ -33,15 +33,14 @@ export class Ring {
 
   draw({ status, info }, words) {
     const nodes = status.nodes;
+    const known = [nodes.map((node) => [node.id, node.state, node.reachable, node.role, node.epoch,
+      node.malicious, node.cut_off_from, node.standing]), info.links, info.nodes.map((node) => node.disk), this.selected, status.leader, status.protocol];
+    // What is replaced cannot be clicked, so nothing here may depend on what changes all the time.
+    if (!hasChanged(this.svg, known)) return;
     this.places = new Map(nodes.map((node, n) => {
       const angle = (2 * Math.PI * n) / nodes.length - Math.PI / 2;
       return [node.id, [SIZE / 2 + RADIUS * Math.cos(angle), SIZE / 2 + RADIUS * Math.sin(angle)]];
     }));
-    const known = JSON.stringify([nodes.map((node) => [node.id, node.state, node.reachable, node.role, node.epoch,
-      node.malicious, node.cut_off_from, node.standing]), info.links, info.nodes.map((node) => node.disk), this.selected, status.leader, status.protocol]);
-    // What is replaced cannot be clicked, so nothing here may depend on what changes all the time.
-    if (known === this.known) return;
-    this.known = known;
     this.drawLinks(nodes, info);
     const focused = document.activeElement?.getAttribute("data-node");
     this.nodes.replaceChildren(...nodes.map((node) => this.drawNode(node, status, info, words)));
@@ -121,10 +120,13 @@ export class Ring {
     pen.clearRect(0, 0, SIZE, SIZE);
     const shortest = FLIGHT_MS * 1000 * speed;
     let dots = 0;
-    for (const event of timeline.between(at - shortest - 1000, at)) {
+    const end = timeline.position(at);
+    for (let n = timeline.position(at - shortest - 1000); n < end && dots < MAX_DOTS; n += 1) {
+      const event = timeline.events[n];
       const { arrow } = event;
-      if (event.kind !== "send" || hidden.has(arrow.group) || dots >= MAX_DOTS) continue;
-      const [from, to] = [arrow.from, arrow.to].map((place) => this.places.get(parseInt(place.slice(1), 10)));
+      if (event.kind !== "send" || hidden.has(arrow.group)) continue;
+      const from = this.places.get(parseInt(arrow.from.slice(1), 10));
+      const to = this.places.get(parseInt(arrow.to.slice(1), 10));
       if (!from || !to) continue;
       const took = Math.max(shortest, (arrow.received?.at_us ?? 0) - event.at_us);
       let share = (at - event.at_us) / took;
@@ -134,7 +136,7 @@ export class Ring {
       pen.fillStyle = colour(arrow.lost ? "bad" : arrow.group);
       pen.beginPath();
       // From the edge of one circle to that of the other.
-      const edge = NODE / Math.hypot(to[0] - from[0], to[1] - from[1]);
+      const edge = NODE / Math.sqrt((to[0] - from[0]) ** 2 + (to[1] - from[1]) ** 2);
       const way = edge + (1 - 2 * edge) * share;
       pen.arc(from[0] + (to[0] - from[0]) * way, from[1] + (to[1] - from[1]) * way, 3.4, 0, 2 * Math.PI);
       pen.fill();

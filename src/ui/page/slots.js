@@ -3,10 +3,16 @@
 import { el, write } from "./dom.js";
 
 const SLOTS = 24;
+// Columns with long numbers are wider, so fewer of them fit.
+const [LONG_NUMBER, WIDE_SLOTS] = [1000, 12];
+// If all slots are new in each status, nobody can read them. The table then stands still for this long.
+const READING_MS = 2000;
 const LETTERS = { stored: "s", "pre-prepared": "pp", prepared: "p", committed: "c", executed: "e" };
 
 export class Slots {
   constructor(element) {
+    this.last = 0;
+    this.painted = -Infinity;
     this.rows = el("tbody");
     this.legend = el("p", { class: "help" });
     element.replaceChildren(el("div", { class: "scrolls" }, el("table", { "aria-label": "The newest slots" }, this.rows)), this.legend);
@@ -15,7 +21,11 @@ export class Slots {
   update(status, timeline, words) {
     const hasWindow = status.protocol === "pbft";
     const last = Math.max(0, ...status.nodes.map((node) => node.last ?? 0));
-    const count = Math.min(last, SLOTS);
+    const count = Math.min(last, last < LONG_NUMBER ? SLOTS : WIDE_SLOTS);
+    const isRacing = last - this.last > count;
+    this.last = last;
+    if (isRacing && performance.now() - this.painted < READING_MS) return;
+    this.painted = performance.now();
     const slots = Array.from({ length: count }, (_, n) => last - count + 1 + n);
     const prepared = hasWindow ? preparedOf(timeline, slots[0]) : null;
     const limits = hasWindow ? ["stable checkpoint", "watermarks"] : ["snapshot"];

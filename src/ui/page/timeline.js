@@ -1,9 +1,15 @@
 // The events of a run in order of time, and the messages between its places. An event is what `telemetry::Event` in the
-// sources describes; `arrow` is added here.
+// sources describes; `arrow` and `rank` are added here.
+
+// Ranks are spread evenly below this number. If there is too much to draw, the lowest are drawn: the same ones in every frame.
+export const RANKS = 1 << 16;
+// RANKS divided by the golden ratio, so that no rhythm of the protocol favours a link.
+const RANK_STEP = 40503;
 
 export class Timeline {
   constructor(limit = 20000) {
     this.limit = limit;
+    this.rank = 0;
     this.clear();
   }
 
@@ -23,11 +29,11 @@ export class Timeline {
 
   // Adds events that are in order among themselves. Those of different nodes may overlap with earlier ones.
   add(events) {
-    if (events.length === 0) return;
-    const last = this.events.at(-1)?.at_us ?? 0;
-    for (const event of events) {
+    for (const reported of events) {
+      this.rank = (this.rank + RANK_STEP) % RANKS;
+      const event = uniform(reported, this.rank);
       this.connect(event);
-      this.events.push(event);
+      this.insert(event);
       if (!this.places.includes(event.place)) this.addPlace(event.place);
       if (event.lies) this.liars.add(event.place);
       if (event.role) {
@@ -36,12 +42,19 @@ export class Timeline {
         this.roles.set(event.place, roles.slice(-200));
       }
     }
-    if (events[0].at_us < last) this.events.sort((a, b) => a.at_us - b.at_us);
     if (this.events.length > this.limit) {
       for (const old of this.events.splice(0, this.events.length - this.limit)) {
         if (old.arrow) this.arrows.delete(old.arrow.key);
       }
     }
+  }
+
+  // An event belongs at the end, or close to it.
+  insert(event) {
+    const { events } = this;
+    let n = events.length;
+    for (; n > 0 && events[n - 1].at_us > event.at_us; n -= 1) events[n] = events[n - 1];
+    events[n] = event;
   }
 
   // Nodes come first, by their numbers.
@@ -50,7 +63,7 @@ export class Timeline {
     this.places.push(place);
     this.places.sort((a, b) => {
       const [x, y] = [rank(a), rank(b)];
-      return x[0] - y[0] || x[1] - y[1] || x[2].localeCompare(y[2]);
+      return x[0] - y[0] || x[1] - y[1] || (x[2] < y[2] ? -1 : 1);
     });
   }
 
@@ -58,23 +71,24 @@ export class Timeline {
   connect(event) {
     if (event.kind !== "send" && event.kind !== "receive") return;
     const sends = event.kind === "send";
-    const [from, to] = sends ? [event.place, event.peer] : [event.peer, event.place];
+    const from = sends ? event.place : event.peer;
+    const to = sends ? event.peer : event.place;
     const key = event.id == null ? `${from}>${to}@${event.at_us}` : `${from}>${to}:${event.id}`;
-    const arrow = this.arrows.get(key) ?? { key, from, to, sent: null, received: null, name: event.message, lost: null };
+    const arrow = this.arrows.get(key) ?? { key, from, to, sent: null, received: null, group: null, lost: null };
     if (sends) arrow.sent = event;
     // A message that the network repeats arrives twice: the first time counts.
     else arrow.received ??= event;
     arrow.lost ??= event.lost ?? null;
-    arrow.group ??= this.groupOf(event, key);
+    arrow.group ??= this.groupOf(event, arrow);
     this.arrows.set(key, arrow);
     event.arrow = arrow;
   }
 
   // The group of a message. The answer to a heartbeat says nothing new.
-  groupOf(event, key) {
+  groupOf(event, { from, to }) {
     const group = groupOf(event);
     if (event.message !== "AppendEntriesResponse" || !event.slots) return group;
-    const link = key.split(":")[0];
+    const link = `${from}>${to}`;
     const before = this.acknowledged.get(link) ?? -1;
     this.acknowledged.set(link, Math.max(before, event.slots[1]));
     return event.slots[1] > before ? group : "heartbeat";
@@ -97,10 +111,6 @@ export class Timeline {
       else high = middle;
     }
     return low;
-  }
-
-  between(from, to) {
-    return this.events.slice(this.position(from), this.position(to));
   }
 
   // If no event says who leads, this place has led since before the first event.
@@ -166,6 +176,12 @@ export class Timeline {
   }
 }
 
+// Reported events have only the fields that they need. Browsers read objects that all have the same fields much faster, and without
+// allocating.
+function uniform({ at_us, place, lies, kind, message, id, peer, lost, slots, commands, role, text }, rank) {
+  return { at_us, place, lies, kind, message, id, peer, lost, slots, commands, role, text, rank, arrow: null };
+}
+
 const READS = ["ReadIndex", "ReadIndexResponse", "AppendEntries", "AppendEntriesResponse"];
 
 const GROUPS = {
@@ -190,5 +206,6 @@ export const GROUP_NAMES = {
 function groupOf(event) {
   const name = event.message ?? "";
   if (name === "Status" || (name === "AppendEntries" && !event.slots)) return "heartbeat";
-  return Object.keys(GROUPS).find((group) => GROUPS[group].test(name)) ?? "state";
+  for (const group in GROUPS) if (GROUPS[group].test(name)) return group;
+  return "state";
 }
