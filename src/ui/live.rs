@@ -6,6 +6,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
+use super::sample::sample;
 use crate::cluster::{
     Cluster, ClusterDir, ClusterStatus, Error, EventCollector, EventLimits, Info, Result, Roster,
 };
@@ -18,6 +19,12 @@ const STATUS_EVERY: u64 = 2;
 
 /// How many events of a node the page gets at once: as many as a browser can draw.
 const EVENTS: EventLimits = EventLimits { first: 1500, later: 100 };
+
+/// If nodes had more events than that in this many intervals in a row, the page gets only a [`sample`]. Short bursts stay as they are.
+const BUSY_INTERVALS: u32 = 3;
+
+/// The most events in one message. A browser needs several times the size of a message to read it.
+const MESSAGE_EVENTS: usize = 250;
 
 /// A message to the page.
 pub(super) struct Update {
@@ -39,6 +46,8 @@ pub(super) struct Live {
     cluster: Option<Followed>,
     interval: Interval,
     ticks: u64,
+    /// In how many intervals in a row events were left out.
+    busy: u32,
 }
 
 struct Followed {
@@ -66,7 +75,7 @@ impl Live {
     pub(super) fn new(dir: ClusterDir) -> Self {
         let mut interval = interval(INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { dir, cluster: None, interval, ticks: 0 }
+        Self { dir, cluster: None, interval, ticks: 0, busy: 0 }
     }
 
     /// Waits for the next interval, and returns what is new.
@@ -85,8 +94,10 @@ impl Live {
         self.ticks += 1;
         if let Some(Followed { events, roster: Some(roster), .. }) = &mut self.cluster {
             let (events, skipped) = events.collect(roster, EVENTS).await;
-            if !events.is_empty() {
-                updates.push(Update::new("events", &json!({"events": events, "skipped": skipped})));
+            self.busy = if skipped > 0 { self.busy.saturating_add(1) } else { 0 };
+            let shown = if self.busy < BUSY_INTERVALS { events.iter().collect() } else { sample(&events) };
+            for part in shown.chunks(MESSAGE_EVENTS) {
+                updates.push(Update::new("events", &json!({"events": part, "incomplete": skipped > 0})));
             }
         }
         updates

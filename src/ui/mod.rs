@@ -27,6 +27,7 @@ mod lessons;
 mod live;
 pub mod picture;
 mod respond;
+mod sample;
 mod server;
 
 pub use server::serve;

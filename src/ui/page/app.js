@@ -26,8 +26,8 @@ const REPLAY_US = 1e7;
 const SKIPPED_US = 3000;
 
 const timeline = new Timeline(EVENTS);
-// `span` is how much time was shown before something else was shown closely.
-const state = { name: null, protocols: [], latest: null, node: null, mode: "live", now: 0, heard: 0, drawn: 0, source: null, evidence: 0, span: null, cost: 0 };
+// `span` is how much time was shown before something else was shown closely. `gap` is the last time at which events were left out.
+const state = { name: null, protocols: [], latest: null, node: null, mode: "live", now: 0, heard: 0, drawn: 0, source: null, evidence: 0, span: null, cost: 0, gap: 0 };
 
 const diagram = new Diagram(byId("diagram"), timeline, {
   onSelect: (event) => show(byId("event"), eventDetails(event, follow)),
@@ -128,7 +128,11 @@ function follower() {
     charts.add(latest.status);
     refresh();
   });
-  listen("events", ({ events }) => {
+  listen("events", ({ events, incomplete }) => {
+    // New events must not push out those that somebody is looking at.
+    const isFull = state.mode !== "live" && timeline.events.length + events.length - EVENTS > timeline.position(diagram.view.from);
+    if (incomplete || isFull) state.gap = events.at(-1).at_us;
+    if (isFull) return;
     timeline.add(events);
     state.heard = performance.now();
   });
@@ -205,10 +209,16 @@ function frame(at) {
   if (isDiagramVisible()) diagram.draw();
   if (isRingVisible()) ring.fly(timeline, state.now, state.mode === "slow" ? SLOW : 1, diagram.hidden);
   showSpan();
-  write(byId("left-out"), diagram.leftOut ? `${counted(diagram.leftOut, "message is", "messages are")} not drawn: zoom in.` : "");
+  write(byId("left-out"), leftOut());
   state.cost = 0.8 * state.cost + 0.2 * (performance.now() - began);
   const crowded = state.mode === "live" ? diagram.drawn * ITEM_MS : 0;
   setTimeout(() => requestAnimationFrame(frame), Math.max(FRAME_MS, crowded, state.cost / BUSY_SHARE) - 8);
+}
+
+// What the diagram lacks.
+function leftOut() {
+  const crowded = diagram.leftOut ? "Not all messages are drawn: zoom in. " : "";
+  return crowded + (state.gap && state.gap >= diagram.view.from ? "Events are missing: there were more than the page can take." : "");
 }
 
 // Moves the view with the time.
@@ -231,7 +241,7 @@ function move(passed, at) {
 
 function open(name) {
   state.source?.close();
-  Object.assign(state, { name, latest: null, node: null, evidence: 0 });
+  Object.assign(state, { name, latest: null, node: null, evidence: 0, gap: 0 });
   for (const id of ["commands", "answer", "link-answer", "convictions"]) byId(id).replaceChildren();
   byId("evidence").hidden = true;
   show(byId("event"), eventDetails(null, follow));
