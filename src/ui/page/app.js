@@ -26,8 +26,10 @@ const REPLAY_US = 1e7;
 const SKIPPED_US = 3000;
 
 const timeline = new Timeline(EVENTS);
-// `span` is how much time was shown before something else was shown closely. `gap` is the last time at which events were left out.
-const state = { name: null, protocols: [], latest: null, node: null, mode: "live", now: 0, heard: 0, drawn: 0, source: null, evidence: 0, span: null, cost: 0, gap: 0 };
+// `span` is how much time was shown before something else was shown closely. `gap` is the last time at which events were left out,
+// and `newest` that of the last event that was reported.
+const state = { name: null, protocols: [], latest: null, node: null, mode: "live", now: 0, heard: 0, drawn: 0, source: null, evidence: 0, span: null, cost: 0,
+  gap: 0, newest: 0 };
 
 const diagram = new Diagram(byId("diagram"), timeline, {
   onSelect: (event) => show(byId("event"), eventDetails(event, follow)),
@@ -125,6 +127,7 @@ function follower() {
   source.addEventListener("error", () => isDown("the page has lost its connection: run `consensusctl ui` again if the cluster was down"));
   listen("status", (latest) => {
     state.latest = latest;
+    correctTimeline(latest.status);
     charts.add(latest.status);
     refresh();
   });
@@ -132,12 +135,23 @@ function follower() {
     // New events must not push out those that somebody is looking at.
     const isFull = state.mode !== "live" && timeline.events.length + events.length - EVENTS > timeline.position(diagram.view.from);
     if (incomplete || isFull) state.gap = events.at(-1).at_us;
+    state.newest = events.at(-1).at_us;
     if (isFull) return;
     timeline.add(events);
     state.heard = performance.now();
   });
   listen("down", ({ error, hint }) => isDown([error, hint].filter(Boolean).join(" – ")));
   return source;
+}
+
+// Adds what the status knows better than the events.
+function correctTimeline({ leader, nodes }) {
+  if (leader) timeline.suppose(`n${leader}`);
+  for (const { id, role, malicious, state: life } of nodes) {
+    const known = life === "stopped" || life === "failed" ? "down" : role;
+    if (known) timeline.confirmRole(`n${id}`, known, state.newest);
+    if (!malicious) timeline.liars.delete(`n${id}`);
+  }
 }
 
 // The last known state stays, but looks old.
@@ -158,7 +172,6 @@ function refresh() {
   document.body.classList.remove("stale");
   headline(status.headline, status.healthy);
   ring.update(state.latest, words());
-  if (status.leader) timeline.suppose(`n${status.leader}`);
   diagram.roleOf = (place) => (place === `n${status.leader}` ? "leader" : null);
   showInspector(byId("inspector"), state.latest, state.node, words());
   showControls(byId("controls"), state.latest, state.node, protocol(), act);
@@ -321,6 +334,8 @@ byId("store-form").addEventListener("submit", async (event) => {
   const kind = event.submitter?.value ?? "put";
   const request = { do: kind, node: Number(form.node.value), key: form.key.value };
   if (kind === "put") request.value = form.value.value;
+  // A diagram that was paused for long takes no more events, and would miss this request.
+  if (state.mode !== "live" && state.newest > timeline.end) play("live");
   const before = timeline.end;
   if (!(await act(request))) return;
   // The nodes report a moment later.
@@ -339,7 +354,7 @@ document.addEventListener("visibilitychange", () => {
   state.source = document.hidden ? null : follower();
 });
 document.addEventListener("keydown", (event) => {
-  if (event.key !== " " || event.target.closest("input, button, select, .node")) return;
+  if (event.key !== " " || event.target.closest("input, button, select, summary, .node")) return;
   event.preventDefault();
   play(state.mode === "live" ? "paused" : "live");
 });

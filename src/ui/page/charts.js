@@ -24,7 +24,7 @@ export class Charts {
     this.before = new Map();
     this.legend = el("p", { class: "help legend" });
     element.replaceChildren(this.legend, ...CHARTS.map(({ id, title }) => el("figure", {},
-      el("figcaption", {}, title, " ", el("output", { id: `${id}-now` })),
+      el("figcaption", {}, title, " ", el("output", { id: `${id}-now`, "aria-live": "off" })),
       el("canvas", { id: `${id}-chart`, role: "img", "aria-label": title }))));
   }
 

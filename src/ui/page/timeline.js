@@ -17,6 +17,8 @@ export class Timeline {
     this.events = [];
     this.arrows = new Map();
     this.roles = new Map();
+    // Since when the status of a place has contradicted its events.
+    this.doubted = new Map();
     this.places = [];
     this.liars = new Set();
     this.acknowledged = new Map();
@@ -36,11 +38,7 @@ export class Timeline {
       this.insert(event);
       if (!this.places.includes(event.place)) this.addPlace(event.place);
       if (event.lies) this.liars.add(event.place);
-      if (event.role) {
-        const roles = this.roles.get(event.place) ?? [];
-        roles.push({ at: event.at_us, role: event.role });
-        this.roles.set(event.place, roles.slice(-200));
-      }
+      if (event.role) this.addRole(event.place, event.at_us, event.role);
     }
     if (this.events.length > this.limit) {
       for (const old of this.events.splice(0, this.events.length - this.limit)) {
@@ -117,6 +115,20 @@ export class Timeline {
   suppose(leader) {
     const isKnown = [...this.roles.values()].flat().some(({ role }) => role === "leader");
     if (!isKnown) this.roles.set(leader, [{ at: 0, role: "leader" }, ...(this.roles.get(leader) ?? [])]);
+  }
+
+  addRole(place, at, role) {
+    this.roles.set(place, [...(this.roles.get(place) ?? []), { at, role }].slice(-200));
+  }
+
+  // Compares the role in a status with the events. They may be a moment apart, but if they differ twice in a row about who leads, the
+  // event of the change was left out.
+  confirmRole(place, role, at) {
+    const since = this.doubted.get(place);
+    this.doubted.delete(place);
+    if ((role === "leader") === (this.roleAt(place, Infinity) === "leader")) return;
+    if (since == null) this.doubted.set(place, at);
+    else this.addRole(place, since, role);
   }
 
   // The role of a place at a time, as far as events show it.
