@@ -1,4 +1,4 @@
-//! What the page can do: everything that breaks or heals a cluster, and single reads and writes.
+//! What the page can do: everything that breaks or heals a cluster, single reads and writes, and a few [commands](PageCommand).
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::Instant;
 
+use super::commands::PageCommand;
 use crate::client::{Consistency, Options};
 use crate::cluster::{
     AnyCluster, Cluster, Connector, Error, HeldEvidence, Request, Result, collect_evidence,
@@ -39,7 +40,7 @@ enum Own {
 pub(super) struct Done {
     /// The commands that do the same.
     commands: Vec<String>,
-    /// The result, in a line.
+    /// The result, in words.
     text: Option<String>,
 }
 
@@ -49,6 +50,10 @@ pub(super) async fn act(cluster: &Cluster, body: &[u8]) -> Result<Done> {
     let body: &RawValue = serde_json::from_slice(body).map_err(invalid)?;
     if let Ok(own) = serde_json::from_str(body.get()) {
         return act_alone(cluster, own).await;
+    }
+    if let Ok(command) = serde_json::from_str::<PageCommand>(body.get()) {
+        let (line, said) = command.run(cluster.dir()).await?;
+        return Ok(Done { commands: vec![line], text: Some(said) });
     }
     let request: Request = serde_json::from_str(body.get()).map_err(invalid)?;
     request_all(cluster, vec![request]).await

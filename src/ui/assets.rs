@@ -21,6 +21,7 @@ files!(
     "dom.js",
     "lessons.js",
     "links.js",
+    "members.js",
     "panels.js",
     "ring.js",
     "slots.js",

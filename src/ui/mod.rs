@@ -22,6 +22,7 @@
 mod actions;
 mod assets;
 mod caller;
+mod commands;
 mod guard;
 mod lessons;
 mod live;

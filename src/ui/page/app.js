@@ -5,6 +5,7 @@ import { Diagram } from "./diagram.js";
 import { byId, counted, el, offer, watchVisibility, write } from "./dom.js";
 import { loadLessons } from "./lessons.js";
 import { LinkForm } from "./links.js";
+import { Members } from "./members.js";
 import { convictions, eventDetails, show, showControls, showInspector, showReasons } from "./panels.js";
 import { Ring } from "./ring.js";
 import { Slots } from "./slots.js";
@@ -47,6 +48,7 @@ const ring = new Ring(byId("ring"), {
 const [isDiagramVisible, isRingVisible] = [byId("diagram"), byId("ring")].map(watchVisibility);
 const charts = new Charts(byId("chart-list"));
 const slots = new Slots(byId("slots"));
+const members = new Members(byId("member-rows"), act);
 const links = new LinkForm(byId("link-form"), act);
 
 function protocol() {
@@ -178,6 +180,7 @@ function refresh() {
   showReasons(byId("reasons"), status);
   slots.update(status, timeline, words());
   diagram.offerPlaces(byId("place"));
+  members.update(status);
   links.update(state.latest, protocol());
   offer(byId("store-form").elements.node, status.nodes.filter((node) => node.state === "running").map(({ id }) => [id, `node ${id}`]));
   const proofs = status.convicted.reduce((sum, one) => sum + one.pieces, 0);
@@ -255,7 +258,7 @@ function move(passed, at) {
 function open(name) {
   state.source?.close();
   Object.assign(state, { name, latest: null, node: null, evidence: 0, gap: 0 });
-  for (const id of ["commands", "answer", "link-answer", "convictions"]) byId(id).replaceChildren();
+  for (const id of ["commands", "answer", "link-answer", "member-answer", "convictions"]) byId(id).replaceChildren();
   byId("evidence").hidden = true;
   show(byId("event"), eventDetails(null, follow));
   ring.selected = null;
@@ -309,6 +312,7 @@ byId("live").addEventListener("click", () => play(state.mode === "live" ? "pause
 byId("slow").addEventListener("click", () => play(state.mode === "slow" ? "paused" : "slow"));
 byId("back").addEventListener("click", () => diagram.step(-1));
 byId("next").addEventListener("click", () => diagram.step(1));
+byId("backup").addEventListener("click", () => act({ do: "save-backup" }));
 byId("heal").addEventListener("click", () => act({ do: "heal" }));
 byId("span").addEventListener("change", (event) => {
   const to = diagram.view.to;
