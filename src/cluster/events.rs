@@ -49,6 +49,11 @@ impl EventCollector {
         Self { access, sources: BTreeMap::new(), clocks: Clocks::default(), has_begun: false }
     }
 
+    /// What the events so far show about the clocks of the nodes.
+    pub fn clocks(&self) -> &Clocks {
+        &self.clocks
+    }
+
     /// What is new at the nodes that may be running, in order, and how many events were left out.
     pub async fn collect(&mut self, roster: &Roster, limits: EventLimits) -> (Vec<Event>, u64) {
         let mut all = self.follow(roster);

@@ -42,6 +42,11 @@ impl Clocks {
         events.sort_by_key(|event| event.at_us);
     }
 
+    /// By how many microseconds each clock is at least ahead of the slowest one. Places of which no message has arrived are left out.
+    pub fn leads(&self) -> BTreeMap<&str, u64> {
+        self.offsets.iter().map(|(place, offset)| (place.as_str(), offset.unsigned_abs())).collect()
+    }
+
     /// Returns whether a limit has changed.
     fn learn(&mut self, event: &Event) -> bool {
         let (Some(id), Some(peer), None) = (event.id, &event.peer, &event.lost) else { return false };
@@ -144,6 +149,7 @@ mod tests {
         clocks.align(&mut events);
         assert!(!runs_backwards(&events), "{events:?}");
         assert!(events.is_sorted_by_key(|event| event.at_us));
+        assert_eq!(clocks.leads(), BTreeMap::from([("n1", 4900), ("n2", 0), ("n3", 24_850)]));
 
         // Later events are corrected in the same way, even if the ends of a message come one after the other.
         let [sent, arrived] = pair("n1", "n2", 4, 200_000, 195_150);

@@ -84,7 +84,10 @@ impl Live {
         let mut updates = Vec::new();
         if self.ticks.is_multiple_of(STATUS_EVERY) {
             updates.push(match self.status().await {
-                Ok((info, status)) => Update::new("status", &json!({"status": status, "info": info})),
+                Ok((info, status)) => {
+                    let leads = self.cluster.as_ref().map(|cluster| cluster.events.clocks().leads());
+                    Update::new("status", &json!({"status": status, "info": info, "clock_leads_us": leads}))
+                }
                 Err(Error { message, hint, .. }) => {
                     self.cluster = None;
                     Update::new("down", &json!({"error": message, "hint": hint}))

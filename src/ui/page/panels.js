@@ -4,8 +4,8 @@ import { counted, el, fill, hasChanged, write } from "./dom.js";
 import { describe } from "./diagram.js";
 
 // Shows the state of the chosen node.
-export function showInspector(element, { status }, id, words) {
-  const node = status.nodes.find((node) => node.id === id);
+export function showInspector(element, latest, id, words) {
+  const node = latest.status.nodes.find((node) => node.id === id);
   if (!node) {
     if (hasChanged(element, null)) fill(element, el("p", { class: "help" }, "Choose a node to see its state and to break it."));
     return;
@@ -13,10 +13,13 @@ export function showInspector(element, { status }, id, words) {
   const rows = [
     ["address", node.address],
     ["role", node.role && (words[node.role] ?? node.role)],
+    ["member", node.standing],
     [words.epochWord, node.epoch == null ? null : words.showEpoch(node.epoch)],
     ["last, committed, executed", node.last == null ? null : `${node.last}, ${node.committed}, ${node.applied}`],
     ["snapshot", node.snapshot || null],
     ["revision", node.revision],
+    ["disk", diskOf(latest, node) + (node.counters ? `, latest fsync ${(node.counters.fsync_last_us / 1000).toFixed(1)} ms` : "")],
+    ["clock", clockText(clockLead(latest, node))],
     ...Object.entries(node.details).map(([name, value]) => [name.replaceAll("_", " "), value]),
     ["peers", node.peers.map((peer) => `${peer.id}: ${peer.state}, has ${peer.matched}${peer.active ? "" : ", silent"}`).join("\n") || null],
   ].filter(([, value]) => value != null);
@@ -25,6 +28,23 @@ export function showInspector(element, { status }, id, words) {
     fill(element, el("h3", {}, `Node ${id}`), el("table", {}, el("tbody", {}, ...rows.map(row))));
   }
   element.querySelectorAll("td").forEach((cell, n) => write(cell, rows[n][1]));
+}
+
+// The state of a node's disk in a word: "ok", or its fault.
+export function diskOf({ info }, node) {
+  const fault = info.nodes.find((known) => known.id === node.id)?.disk ?? "ok";
+  if (fault === "ok" && node.disk_full) return "full";
+  return typeof fault === "string" ? fault : Object.keys(fault)[0];
+}
+
+// By how many whole milliseconds a node's clock is at least ahead of the slowest one; NaN if no message tells.
+export function clockLead(latest, node) {
+  return Math.floor(latest.clock_leads_us?.[`n${node.id}`] / 1000);
+}
+
+function clockText(lead) {
+  if (Number.isNaN(lead)) return "not compared yet";
+  return lead ? `at least ${lead} ms ahead of the slowest` : "not measurably ahead of any other";
 }
 
 // Shows what can be done to the chosen node.

@@ -1,6 +1,7 @@
 // The nodes on a circle, with the messages that fly between them. A line that is drawn between nodes splits the network.
 
 import { colour, el, hasChanged, write } from "./dom.js";
+import { clockLead, diskOf } from "./panels.js";
 
 const SIZE = 360;
 const RADIUS = 128;
@@ -31,10 +32,11 @@ export class Ring {
     }
   }
 
-  draw({ status, info }, words) {
+  draw(latest, words) {
+    const { status, info } = latest;
     const nodes = status.nodes;
     const known = [nodes.map((node) => [node.id, node.state, node.reachable, node.role, node.epoch,
-      node.malicious, node.cut_off_from, node.standing]), info.links, info.nodes.map((node) => node.disk), this.selected, status.leader, status.protocol];
+      node.cut_off_from, notesOf(latest, node)]), info.links, this.selected, status.leader, status.protocol];
     // What is replaced cannot be clicked, so nothing here may depend on what changes all the time.
     if (!hasChanged(this.svg, known)) return;
     this.places = new Map(nodes.map((node, n) => {
@@ -43,7 +45,7 @@ export class Ring {
     }));
     this.drawLinks(nodes, info);
     const focused = document.activeElement?.getAttribute("data-node");
-    this.nodes.replaceChildren(...nodes.map((node) => this.drawNode(node, status, info, words)));
+    this.nodes.replaceChildren(...nodes.map((node) => this.drawNode(node, latest, words)));
     if (focused) this.nodes.querySelector(`[data-node="${focused}"]`)?.focus();
   }
 
@@ -78,17 +80,12 @@ export class Ring {
       el("path", { d: `M${end} 0l-10 4.5v-9z` }));
   }
 
-  drawNode(node, status, info, words) {
+  drawNode(node, latest, words) {
     const [x, y] = this.places.get(node.id);
-    const disk = info.nodes.find((known) => known.id === node.id)?.disk ?? "ok";
-    const leads = status.leader === node.id;
+    const leads = latest.status.leader === node.id;
     const state = !["running", "unknown"].includes(node.state) ? node.state : node.reachable ? "running" : "silent";
     const role = node.role == null ? state : words[node.role] ?? node.role;
-    const notes = [
-      node.malicious ? `lies: ${node.malicious}` : null,
-      disk === "ok" ? null : `disk ${typeof disk === "string" ? disk : Object.keys(disk)[0]}`,
-      node.standing && node.standing !== "voter" ? node.standing : null,
-    ].filter(Boolean);
+    const notes = notesOf(latest, node);
     const label = `node ${node.id}, ${role}, ${words.epochWord} ${words.showEpoch(node.epoch)}${notes.length ? `, ${notes.join(", ")}` : ""}`;
     const choose = () => this.onSelect(node.id);
     return el("g", {
@@ -172,6 +169,17 @@ export class Ring {
       if (groups.every((group) => group.length > 0)) this.onPartition(groups);
     });
   }
+}
+
+// What is unusual about a node.
+function notesOf(latest, node) {
+  const [disk, lead] = [diskOf(latest, node), clockLead(latest, node)];
+  return [
+    node.malicious ? `lies: ${node.malicious}` : null,
+    disk === "ok" ? null : `disk ${disk}`,
+    lead ? `clock +${lead} ms` : null,
+    node.standing === "voter" ? null : node.standing,
+  ].filter(Boolean);
 }
 
 // What happens to messages from one node to another, in a word or a few for each fault.
