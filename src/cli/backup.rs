@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use indicatif::ProgressBar;
 use serde_json::json;
 
 use super::kv::connect::ConnectArgs;
@@ -69,11 +70,11 @@ pub(super) async fn run(context: &mut Context<'_>, args: BackupArgs) -> CliResul
             save(context, &connector, timeout, &file).await
         }
         BackupCommand::Verify { file } => {
-            let backup = read_backup(&file)?;
+            let backup = read_backup(&file, |input| context.out.reading(input))?;
             describe(context, "", &file, &backup)
         }
         BackupCommand::Restore { new, file } => {
-            let protocol = read_backup(&file)?.origin.protocol;
+            let protocol = read_backup(&file, |input| context.out.reading(input))?.origin.protocol;
             new.start(context, &file, &protocol).await
         }
     }
@@ -87,12 +88,8 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
     let mut name = file.file_name().unwrap_or_default().to_owned();
     name.push(".part");
     let part = file.with_file_name(name);
-    let bar = context.out.progress(0, "saving, in KiB");
-    let saved = download(connector, timeout, &part, |sent, left| {
-        bar.set_length((sent + left) >> 10);
-        bar.set_position(sent >> 10);
-    });
-    let saved = saved.await;
+    let bar = context.out.byte_progress(0, "saving");
+    let saved = download(connector, timeout, &part, &bar).await;
     bar.finish_and_clear();
     let checked = match saved {
         Ok(backup) => Ok(backup),
@@ -117,14 +114,14 @@ async fn download(
     connector: &Connector,
     timeout: Duration,
     part: &Path,
-    progress: impl Fn(u64, u64),
+    bar: &ProgressBar,
 ) -> Result<Backup, Failure> {
     let client = connector.connect(Options { timeout, ..Options::default() }).await?;
     let mut sources = client.download().await?;
     let mut failure = CliError::unreachable("no node has the state").into();
     while let Some(source) = sources.next().await {
         let fetched = match source {
-            Ok(download) => fetch(download, part, &progress).await,
+            Ok(download) => fetch(download, part, bar).await,
             Err(error) => Err(error.into()),
         };
         match fetched {
@@ -139,21 +136,24 @@ async fn download(
 }
 
 /// Downloads a state, and checks it.
-async fn fetch(mut download: Download, part: &Path, progress: impl Fn(u64, u64)) -> Result<Backup, Failure> {
+async fn fetch(mut download: Download, part: &Path, bar: &ProgressBar) -> Result<Backup, Failure> {
     let cannot = |error| cannot_write(part, &error);
     // Only its owner may read it: it contains everything in the store, and the users' password hashes. So a file that is
     // left there, perhaps with other permissions, is not used again. Usually there is none.
     let _ = fs::remove_file(part);
     let opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(part);
     let mut output = opened.map_err(cannot)?;
-    let mut sent = 0;
+    bar.reset();
+    bar.set_message("saving");
     while let Some((bytes, left)) = download.next().await? {
         output.write_all(&bytes).map_err(cannot)?;
-        sent += bytes.len() as u64;
-        progress(sent, left);
+        bar.inc(bytes.len() as u64);
+        bar.set_length(bar.position().saturating_add(left));
     }
     output.sync_all().map_err(cannot)?;
-    let backup = read_backup(part).map_err(CliError::from)?;
+    bar.reset();
+    bar.set_message("checking");
+    let backup = read_backup(part, |input| bar.wrap_read(input)).map_err(CliError::from)?;
     if download.expected.is_some_and(|expected| expected != backup.digest) {
         return Err(CliError::failed("the state differs from the one on which the nodes agree").into());
     }

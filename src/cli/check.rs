@@ -48,9 +48,12 @@ struct Report<'a> {
 /// Checks each file and prints its verdict; the exit code is that of the worst verdict.
 pub(super) fn run(args: &CheckArgs, out: &mut Output) -> CliResult {
     let (mut violated, mut unknown) = (0, 0);
-    for file in &args.files {
-        let history = read(file)?;
+    for (done, file) in args.files.iter().enumerate() {
+        let history = read(file, out)?;
+        let spinner =
+            out.countdown(args.time, &format!("checking history {} of {}", done + 1, args.files.len()));
         let verdict = judge(&history, args.time);
+        spinner.finish_and_clear();
         match verdict {
             Verdict::Passed(_) => {}
             Verdict::Violated(_) => violated += 1,
@@ -69,9 +72,9 @@ pub(super) fn run(args: &CheckArgs, out: &mut Output) -> CliResult {
     Ok(())
 }
 
-fn read(file: &Path) -> CliResult<History> {
+fn read(file: &Path, out: &Output) -> CliResult<History> {
     let open = File::open(file).map_err(|error| CliError::failed(format!("{}: {error}", file.display())))?;
-    History::read(BufReader::new(open)).map_err(|error| {
+    History::read(BufReader::new(out.reading(open))).map_err(|error| {
         CliError::usage(format!("{}: {error}", file.display()))
             .hint("docs/history-format.md describes the format of histories")
     })

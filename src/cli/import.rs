@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use indicatif::ProgressBar;
 
 use super::kv::failure::Failure;
 use super::kv::pages::each_page;
@@ -62,15 +63,14 @@ pub(super) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
     let user = args.user.as_deref().map(log_in_as).transpose()?;
     let access = Access::with_files(args.cacert.as_deref(), args.cert.as_deref())?;
     let etcd = Connector::to_any_node(args.from_etcd.clone(), access).as_user(user);
-    let spinner = context.out.spinner("reading the etcd");
-    let read = read(&etcd, None, |keys| spinner.set_message(format!("reading the etcd: {keys} keys"))).await;
-    spinner.finish_and_clear();
-    let contents = read?;
+    let contents = read(&etcd, None, context.out.progress(0, "reading keys")).await?;
+    let spinner = context.out.spinner("preparing the data");
     let Contents { revision, keys, leases } = &contents;
     let store = Store::with_keys(*revision, keys.iter().cloned(), leases.iter().map(|(id, ttl)| (*id, *ttl)));
     let store = store.map_err(|error| CliError::failed(format!("the data cannot be imported: {error}")))?;
     let protocol = registry::default_protocol().name;
     let backup = write_temporary(&BackupOrigin { cluster_id: 0, protocol: protocol.to_owned() }, store)?;
+    spinner.finish_and_clear();
     args.new.start(context, backup.path(), protocol).await?;
     check(context, &contents).await?;
     match read_revision(&etcd).await {
@@ -87,8 +87,8 @@ pub(super) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
 }
 
 /// Reads everything as of one revision: the current one, unless it is given.
-async fn read(connector: &Connector, revision: Option<i64>, progress: impl Fn(usize)) -> CliResult<Contents> {
-    match read_from(connector, revision, progress).await {
+async fn read(connector: &Connector, revision: Option<i64>, bar: ProgressBar) -> CliResult<Contents> {
+    match read_from(connector, revision, &bar).await {
         Ok(contents) => Ok(contents),
         Err(failure) => Err(failure.explain(connector).await),
     }
@@ -103,7 +103,7 @@ async fn connect(connector: &Connector) -> Result<Client, Failure> {
 async fn read_from(
     connector: &Connector,
     revision: Option<i64>,
-    progress: impl Fn(usize),
+    bar: &ProgressBar,
 ) -> Result<Contents, Failure> {
     let client = connect(connector).await?;
     let mut contents = Contents::default();
@@ -118,13 +118,14 @@ async fn read_from(
         // The later pages are read at the revision of the first one.
         if contents.revision == 0 {
             contents.revision = revision.unwrap_or(page.revision);
+            bar.set_length(page.count.max(0) as u64);
         }
         contents.keys.append(&mut page.kvs);
-        progress(contents.keys.len());
+        bar.set_position(contents.keys.len() as u64);
         Ok(())
     });
     read.await??;
-    contents.leases = leases(&client).await?;
+    contents.leases = leases(&client, bar).await?;
     // If a lease has ended since, so have its keys.
     let Contents { keys, leases, .. } = &mut contents;
     keys.retain(|kv| kv.lease == 0 || leases.contains_key(&kv.lease));
@@ -132,17 +133,21 @@ async fn read_from(
     Ok(contents)
 }
 
-async fn leases(client: &Client) -> Result<BTreeMap<i64, i64>, Failure> {
+async fn leases(client: &Client, bar: &ProgressBar) -> Result<BTreeMap<i64, i64>, Failure> {
     let unexpected = || CliError::failed("unexpected answer to a question about leases");
     let LeaseResult::Listed(ids) = client.lease(LeaseOp::List).await? else {
         return Err(unexpected().into());
     };
     let mut leases = BTreeMap::new();
+    bar.reset();
+    bar.set_length(ids.len() as u64);
+    bar.set_message("reading leases");
     for id in ids {
         let LeaseResult::Shown(lease) = client.lease(LeaseOp::Show { id, keys: false }).await? else {
             return Err(unexpected().into());
         };
         leases.extend(lease.map(|lease| (id, lease.ttl)));
+        bar.inc(1);
     }
     Ok(leases)
 }
@@ -158,7 +163,7 @@ async fn read_revision(connector: &Connector) -> CliResult<i64> {
 /// Reads everything from the new cluster, and compares it with what was imported.
 async fn check(context: &mut Context<'_>, imported: &Contents) -> CliResult {
     let connector = Connector::to_local(&context.dir()?)?;
-    let found = read(&connector, Some(imported.revision), |_| {}).await?;
+    let found = read(&connector, Some(imported.revision), context.out.progress(0, "comparing keys")).await?;
     let ended: BTreeSet<i64> =
         imported.leases.keys().filter(|id| !found.leases.contains_key(id)).copied().collect();
     let expected: Vec<&KeyValue> = imported.keys.iter().filter(|kv| !ended.contains(&kv.lease)).collect();

@@ -233,7 +233,7 @@ impl KvArgs {
                     out.note(ONE_REPLICAS_WORD);
                 }
                 if prefix && !count_only {
-                    let mut listing = print::Listing::new(out, keys_only);
+                    let mut listing = print::Listing::new(out, keys_only, limit);
                     let read = async |client: &Client| {
                         let get = async |range| client.get(range, consistency).await;
                         pages::each_page(range, get, |page| listing.add(page)).await

@@ -58,7 +58,9 @@ pub(super) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
     let config = ClusterConfig::load(&dir.config())?;
     let found = search(context, &dir, &config, args.from)?;
     context.out.note(&what_may_be_missing(&config, &found));
+    let spinner = context.out.spinner("preparing the data");
     let backup = write_temporary(&found.data.origin, found.data.store)?;
+    spinner.finish_and_clear();
     context.name = Some(args.new_name.clone().unwrap_or_else(|| format!("{}-recovered", dir.name())));
     args.new.start(context, backup.path(), config.protocol).await
 }
@@ -72,10 +74,14 @@ fn search(
 ) -> CliResult<Found> {
     let founding: Vec<_> = config.founding().ids().collect();
     let (mut best, mut undamaged, mut digests) = (None::<(u64, Salvage)>, Vec::new(), Vec::new());
-    for (id, path) in candidates(dir, config, from)? {
-        match salvage(config.entry(), &path, &founding) {
+    let candidates = candidates(dir, config, from)?;
+    let bar = context.out.progress(candidates.len() as u64, "reading data directories");
+    for (id, path) in candidates {
+        let salvaged = salvage(config.entry(), &path, &founding);
+        bar.inc(1);
+        match salvaged {
             Ok(data) => {
-                context.out.note(&describe(config, id, &data));
+                bar.suspend(|| context.out.note(&describe(config, id, &data)));
                 undamaged.extend(data.data_id.filter(|_| data.damage.is_none()).map(|dir| (NodeId(id), dir)));
                 digests.push(data.digest);
                 if best.as_ref().is_none_or(|(_, best)| best.last < data.last) {
@@ -83,7 +89,8 @@ fn search(
                 }
             }
             Err(error) => {
-                context.out.warn(&format!("the data of node {id} cannot be used: {}", error.message));
+                let warning = format!("the data of node {id} cannot be used: {}", error.message);
+                bar.suspend(|| context.out.warn(&warning));
             }
         }
     }

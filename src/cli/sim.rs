@@ -211,6 +211,7 @@ pub(super) fn run(args: &SimArgs, out: &mut Output) -> CliResult {
 
     let shrunk = outcome.failure.as_ref().map(|failing| {
         out.note(&format!("seed {} fails: looking for the faults that cause it", failing.seed));
+        let _spinner = out.spinner("repeating the run with fewer faults");
         (entry.simulation.shrink)(&sweep.options.of(failing), failing)
     });
     if let (Some(file), Some(shrunk)) = (&args.html, &shrunk) {
@@ -290,7 +291,9 @@ fn options(args: &SimArgs) -> RunOptions {
 fn run_one(args: &SimArgs, options: &RunOptions, entry: &registry::Entry, out: &mut Output) -> CliResult {
     let tracing = if args.trace { Tracing::All } else { picture::TRACING };
     let tracing = if args.trace || args.html.is_some() { tracing } else { Tracing::Off };
+    let spinner = out.spinner("simulating");
     let report = (entry.simulation.run)(&RunOptions { tracing, ..options.clone() });
+    spinner.finish_and_clear();
     for line in report.trace.iter().filter(|line| args.trace && is_selected(args, line)) {
         if out.is_json() { out.object(line)? } else { out.line(&line.to_string())? }
     }

@@ -89,7 +89,7 @@ pub(super) async fn run(context: &mut Context<'_>, args: StatusArgs) -> CliResul
 
 pub(super) async fn wait(context: &mut Context<'_>, args: WaitArgs) -> CliResult {
     let mut cluster = args.select.cluster(context).await?;
-    let spinner = context.out.spinner("waiting");
+    let spinner = context.out.countdown(args.timeout, "waiting");
     let status = cluster.wait(&args.until, args.timeout).await;
     spinner.finish_and_clear();
     show(context, &status?)

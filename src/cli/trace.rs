@@ -125,7 +125,10 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
     let mut collector = EventCollector::new(cluster.access().clone());
     let (mut events, mut left_out) = (Vec::new(), 0);
     let ClusterStatus { name, leader, .. } = cluster.status(false).await?;
-    let spinner = context.out.spinner("recording; press Ctrl-C to stop");
+    let spinner = match args.time {
+        Some(time) => context.out.countdown(time, "recording"),
+        None => context.out.spinner("recording"),
+    };
     let recording = async {
         let mut interval = interval(INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -134,10 +137,9 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
             let (new, skipped) = collector.collect(&cluster.roster().await?, EVENTS).await;
             events.extend(new);
             left_out += skipped;
-            spinner.set_message(format!(
-                "recording; press Ctrl-C to stop: {}",
-                counted(events.len() as u64, "event", "events")
-            ));
+            let rate = events.len() as f64 / spinner.elapsed().as_secs_f64();
+            let count = counted(events.len() as u64, "event", "events");
+            spinner.set_message(format!("recorded {count}, {rate:.0}/s; press Ctrl-C to stop"));
         }
     };
     let limit = async {
@@ -189,12 +191,14 @@ fn check_writable(file: &Path) -> CliResult {
 
 fn export(context: &mut Context<'_>, args: &ExportArgs) -> CliResult {
     let format = TraceFormat::of(args.format, &args.file)?;
+    let spinner = context.out.spinner("reading the run");
     let text = std::fs::read_to_string(&args.run)
         .map_err(|error| CliError::failed(format!("cannot read {}: {error}", args.run.display())))?;
     let mut events = telemetry::read_jsonl(&text).map_err(|why| {
         CliError::failed(format!("{}: {why}", args.run.display()))
             .hint("record a run with `trace record FILE.jsonl`, or with `sim --seed N --trace --output json`")
     })?;
+    spinner.finish_and_clear();
     let start = events.first().map_or(0, |event| event.at_us);
     let since =
         |time: Option<Duration>, default: u64| time.map_or(default, |time| start + time.as_micros() as u64);
@@ -214,6 +218,7 @@ fn write(
     caption: &Caption,
     events: &[Event],
 ) -> CliResult {
+    let spinner = context.out.spinner("writing the events");
     let text = match format {
         TraceFormat::Html => picture::html(caption, events),
         TraceFormat::Svg => telemetry::svg(events)
@@ -224,6 +229,7 @@ fn write(
     };
     std::fs::write(file, text)
         .map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))?;
+    spinner.finish_and_clear();
     context.out.note(&format!(
         "wrote {} to {}",
         counted(events.len() as u64, "event", "events"),

@@ -226,9 +226,13 @@ fn show_entry(out: &mut Output, dir: &Path, entry: &Entry) -> CliResult {
 
 fn verify_all(context: &mut Context<'_>, args: &DirArgs) -> CliResult {
     let mut reports = Vec::new();
-    for dir in directories(context, args)? {
+    let dirs = directories(context, args)?;
+    let bar = context.out.progress(dirs.len() as u64, "verifying data directories");
+    for dir in dirs {
         reports.push(verify(&RealDisk, &dir)?);
+        bar.inc(1);
     }
+    bar.finish_and_clear();
     if context.out.is_json() {
         context.out.document(&reports)?;
     } else {

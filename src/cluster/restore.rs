@@ -1,7 +1,7 @@
 //! Data for new clusters: from backups, and from nodes that do not run.
 
 use std::fs::File;
-use std::io::BufReader;
+use std::io::{BufReader, Read};
 use std::path::Path;
 
 use super::{ClusterDir, Error, Result, keys};
@@ -16,17 +16,17 @@ use crate::wal::WalOptions;
 /// The slot after which the state of a new cluster begins. Any slot but the first would do.
 const FIRST: Index = Index(1);
 
-/// Reads a backup and checks everything in it.
-pub fn read_backup(file: &Path) -> Result<Backup> {
+/// Reads a backup and checks everything in it. `observe` can wrap the open file, to show progress.
+pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Result<Backup> {
     let rules = |protocol: &str| Some((registry::find(protocol)?.rules)(&[], MAX_SESSIONS, COMPACTION_STEP));
     let opened = File::open(file).map_err(BackupError::from);
-    let read = opened.and_then(|input| Backup::read(BufReader::new(input), rules));
+    let read = opened.and_then(|input| Backup::read(BufReader::new(observe(input)), rules));
     read.map_err(|error| Error::usage(format!("cannot use the backup {}: {error}", file.display())))
 }
 
 /// Writes the data of a backup to the data directory of the only node of a new cluster.
 pub(super) fn restore(file: &Path, config: &ClusterConfig, dir: &ClusterDir) -> Result<()> {
-    let backup = read_backup(file)?;
+    let backup = read_backup(file, |input| input)?;
     let Some(member) = config.members.first().filter(|_| config.members.len() == 1) else {
         return Err(Error::usage("a backup is restored to one node, to which others can be added"));
     };

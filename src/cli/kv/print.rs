@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use indicatif::ProgressBar;
 use serde_json::{Map, Value, json};
 
 use crate::cli::{CliResult, Output};
@@ -9,6 +10,9 @@ use crate::kv::{
     Change, DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, TxnOpResponse, TxnResponse,
 };
 use crate::text::lease_name;
+
+/// Shorter listings show no progress: they are quick, and a bar would get between the lines that a pipeline prints.
+const MANY_KEYS: i64 = 10_000;
 
 /// Prints the result of a write.
 pub(super) fn put(out: &mut Output, put: &PutResponse) -> CliResult {
@@ -42,18 +46,31 @@ pub(super) struct Listing<'a> {
     keys_only: bool,
     /// Everything so far, for the JSON document.
     all: Option<RangeResponse>,
+    /// The most keys that are wanted; 0 for all.
+    limit: i64,
+    /// Created with the first page, which tells how many keys there are.
+    bar: Option<ProgressBar>,
 }
 
 impl<'a> Listing<'a> {
-    pub(super) fn new(out: &'a mut Output, keys_only: bool) -> Self {
-        Self { out, keys_only, all: None }
+    pub(super) fn new(out: &'a mut Output, keys_only: bool, limit: i64) -> Self {
+        Self { out, keys_only, all: None, limit, bar: None }
     }
 
     /// Adds the next page.
     pub(super) fn add(&mut self, page: RangeResponse) -> CliResult {
+        let bar = self.bar.get_or_insert_with(|| {
+            let wanted = if self.limit > 0 { page.count.min(self.limit) } else { page.count };
+            if wanted > MANY_KEYS {
+                self.out.progress(wanted as u64, "reading keys")
+            } else {
+                ProgressBar::hidden()
+            }
+        });
+        bar.inc(page.kvs.len() as u64);
         if !self.out.is_json() {
             let lines = if self.keys_only { keys(&page) } else { lines(&page) };
-            return self.out.raw(&lines);
+            return bar.suspend(|| self.out.raw(&lines));
         }
         match &mut self.all {
             // Keep the revision and count of the first page, which covered the whole range.
@@ -68,6 +85,7 @@ impl<'a> Listing<'a> {
 
     /// Ends the listing after the last page.
     pub(super) fn finish(self) -> CliResult {
+        drop(self.bar);
         let Some(all) = self.all else { return Ok(()) };
         let kv = |kv: &KeyValue| {
             let mut json = kv_to_json(kv);

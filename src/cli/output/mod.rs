@@ -9,12 +9,13 @@ mod page;
 use std::borrow::Cow;
 use std::env;
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
 use console::Term;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
+use indicatif::{ProgressBar, ProgressBarIter, ProgressDrawTarget, ProgressState, ProgressStyle};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 
@@ -34,6 +35,9 @@ pub enum Format {
 
 /// How often to check whether the reader of the results is gone.
 const CLOSED_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often progress is drawn again, so that its times move during a long step.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Prints a command's results and messages.
 pub struct Output {
@@ -200,24 +204,55 @@ impl Output {
         }
     }
 
-    /// A spinner for something that takes time. Shown only on a terminal, until it is finished or dropped.
+    /// A spinner for work of unknown size, with the time so far. Shown only on a terminal, until it is finished or dropped.
     pub fn spinner(&self, text: &str) -> ProgressBar {
-        let bar = ProgressBar::new_spinner().with_message(text.to_owned());
-        bar.set_draw_target(self.progress_target());
-        bar.enable_steady_tick(Duration::from_millis(100));
-        bar
+        self.indicator(style("{spinner} {elapsed} {msg}"), None, text)
+    }
+
+    /// A spinner for something that ends after `limit` at the latest, with the time left.
+    pub fn countdown(&self, limit: Duration, text: &str) -> ProgressBar {
+        let left = move |state: &ProgressState, line: &mut dyn std::fmt::Write| {
+            let left = limit.as_secs().saturating_sub(state.elapsed().as_secs());
+            // Writing to a string cannot fail.
+            let _ = write!(line, "{}", humantime::format_duration(Duration::from_secs(left)));
+        };
+        self.indicator(
+            style("{spinner} {elapsed}, at most {left} left: {wide_msg}").with_key("left", left),
+            None,
+            text,
+        )
     }
 
     /// A progress bar of `length` steps, with their rate and the time left. Shown only on a terminal.
     pub fn progress(&self, length: u64, text: &str) -> ProgressBar {
-        let style = ProgressStyle::with_template("[{bar:20}] {pos}/{len} {elapsed}{outlook} {wide_msg}")
-            .unwrap_or_else(|_| ProgressStyle::default_bar())
-            .with_key("outlook", |state: &ProgressState, line: &mut dyn std::fmt::Write| {
+        let style = style("[{bar:20}] {pos}/{len} {elapsed}{outlook} {wide_msg}").with_key(
+            "outlook",
+            |state: &ProgressState, line: &mut dyn std::fmt::Write| {
                 // Writing to a string cannot fail.
                 let _ = line.write_str(&outlook(state.pos(), state.len().unwrap_or(0), state.elapsed()));
-            });
-        let bar = ProgressBar::new(length).with_message(text.to_owned()).with_style(style);
-        bar.set_draw_target(self.progress_target());
+            },
+        );
+        self.indicator(style, Some(length), text)
+    }
+
+    /// The same for a number of bytes.
+    pub fn byte_progress(&self, bytes: u64, text: &str) -> ProgressBar {
+        let style = style("[{bar:20}] {bytes}/{total_bytes}, {bytes_per_sec}, {eta} left: {wide_msg}");
+        self.indicator(style, Some(bytes), text)
+    }
+
+    /// Shows how much of a file was read, until the reader is dropped.
+    pub fn reading(&self, file: File) -> ProgressBarIter<File> {
+        self.byte_progress(file.metadata().map_or(0, |meta| meta.len()), "reading").wrap_read(file)
+    }
+
+    fn indicator(&self, style: ProgressStyle, length: Option<u64>, text: &str) -> ProgressBar {
+        let bar = ProgressBar::with_draw_target(length, self.progress_target())
+            .with_style(style)
+            .with_message(text.to_owned());
+        if !bar.is_hidden() {
+            bar.enable_steady_tick(PROGRESS_INTERVAL);
+        }
         bar
     }
 
@@ -228,6 +263,10 @@ impl Output {
             ProgressDrawTarget::hidden()
         }
     }
+}
+
+fn style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
 }
 
 /// The average rate of steps so far, and the time left at this rate. Empty before the first step.

@@ -42,7 +42,9 @@ pub struct RepairArgs {
 pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResult {
     let id = args.id;
     let (dir, start_empty) = (data_dir(context, args)?, start_empty(context, args)?);
+    let spinner = context.out.spinner("reading the log");
     let found = read(&dir, &start_empty)?;
+    spinner.finish_and_clear();
     let Some(damage) = &found.damage else {
         context.out.note(&format!("the log of node {id} is not damaged; nothing was changed"));
         return Ok(());
