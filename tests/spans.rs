@@ -16,8 +16,8 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 use opentelemetry_proto::tonic::trace::v1::Span;
 use support::{Gateway, Lab, Mode, TIMEOUT, eventually, http};
 use tokio::runtime::Runtime;
-use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
+use tonic::transport::{Identity, Server, ServerTlsConfig};
 use tonic::{Request, Response, Status};
 
 /// A put of the key `secret`.
@@ -56,10 +56,14 @@ struct Collector {
 
 impl Collector {
     fn start() -> Self {
+        Self::start_on(Server::builder())
+    }
+
+    fn start_on(mut server: Server) -> Self {
         let (runtime, (sender, arriving)) = (Runtime::new().unwrap(), mpsc::channel());
         let incoming = runtime.block_on(async { TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap() });
         let address = incoming.local_addr().unwrap();
-        let server = Server::builder().add_service(TraceServiceServer::new(Service(sender)));
+        let server = server.add_service(TraceServiceServer::new(Service(sender)));
         runtime.spawn(server.serve_with_incoming(incoming));
         Self { _runtime: runtime, address, arriving, spans: Vec::new() }
     }
@@ -120,6 +124,22 @@ fn a_trace_leads_from_the_caller_through_a_gateway_to_the_phases_at_a_node() {
 
     assert_eq!(http(&lab.address(1), "POST /v3/kv/put", &["traceparent: nonsense"], PUT).0, 200);
     collector.take(&[], "put");
+}
+
+#[test]
+fn spans_reach_a_collector_over_tls() {
+    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let tls =
+        ServerTlsConfig::new().identity(Identity::from_pem(own.cert.pem(), own.signing_key.serialize_pem()));
+    let mut collector = Collector::start_on(Server::builder().tls_config(tls).unwrap());
+    let mut lab = Lab::new(1, Mode::Processes);
+    let authority = lab.dir.path().join("collector.pem");
+    std::fs::write(&authority, own.cert.pem()).unwrap();
+    lab.environment.push(("OTEL_EXPORTER_OTLP_CERTIFICATE", authority.display().to_string()));
+    lab.environment.push(("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", format!("https://{}", collector.address)));
+    let lab = exporting(lab, collector.address);
+    assert_eq!(put(&lab.address(1), 1, true, PUT), 200);
+    collector.take(&CALLER, "put");
 }
 
 #[test]
