@@ -7,7 +7,7 @@ mod support;
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use consensusctl::cluster::{FreePorts, free_ports};
 use consensusctl::telemetry::{Event, EventKind};
@@ -16,7 +16,7 @@ use fantoccini::{Client, ClientBuilder, Locator};
 use hyper_util::client::legacy::connect::HttpConnector;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, geteuid};
-use support::{Lab, Mode, Running, TIMEOUT, http, is_installed};
+use support::{Lab, Mode, Running, TIMEOUT, eventually, http, is_installed};
 
 /// The address of the page.
 fn page_of(lab: &Lab) -> String {
@@ -48,6 +48,9 @@ fn only_the_page_itself_is_served() {
     assert_eq!(lab.status()["nodes"][0]["state"], "running");
     let down = http(address, &format!("POST /{path}api/clusters/lab/do"), &[json], r#"{"do":"down"}"#);
     assert_eq!(down.0, 409, "{}", down.1);
+    let remove = r#"{"do":"remove-member","id":9}"#;
+    let (code, error) = http(address, &format!("POST /{path}api/clusters/lab/do"), &[json], remove);
+    assert!(code == 409 && error.contains("node 9 is not a member"), "{error}");
     assert_eq!(kill(&[json]), 200);
     assert_eq!(lab.status()["nodes"][0]["state"], "stopped");
 }
@@ -144,12 +147,20 @@ impl Browser {
 
     /// Presses the first button with this text below an element.
     async fn press(&self, below: &str, text: &str) {
-        let path = format!("//*[@id='{below}']//button[normalize-space()='{text}']");
+        self.click_on(Locator::XPath(&format!("//*[@id='{below}']//button[normalize-space()='{text}']")))
+            .await;
+    }
+
+    async fn click(&self, element: &str) {
+        self.click_on(Locator::Css(element)).await;
+    }
+
+    async fn click_on(&self, locator: Locator<'_>) {
         let waiting = async {
             loop {
-                // The page may replace the button at any time.
-                if let Ok(button) = self.client.find(Locator::XPath(&path)).await
-                    && button.click().await.is_ok()
+                // The page may replace the element at any time.
+                if let Ok(element) = self.client.find(locator).await
+                    && element.click().await.is_ok()
                 {
                     return;
                 }
@@ -158,19 +169,7 @@ impl Browser {
         };
         tokio::time::timeout(TIMEOUT, waiting)
             .await
-            .unwrap_or_else(|_| panic!("there is no button {text:?}"));
-    }
-
-    async fn click(&self, element: &str) {
-        self.client
-            .wait()
-            .at_most(TIMEOUT)
-            .for_element(Locator::Css(element))
-            .await
-            .unwrap()
-            .click()
-            .await
-            .unwrap();
+            .unwrap_or_else(|_| panic!("cannot click on {locator:?}"));
     }
 
     /// Chooses an option of a `select`, as soon as it is offered.
@@ -359,6 +358,88 @@ async fn the_page_finds_a_new_cluster_and_shows_its_checkpoints() {
     lab.run(&["cluster", "down", "--wipe", "--cluster", "other"]).ok();
     browser.until("#cluster", "that it is gone", |text| text.contains("other (deleted)")).await;
     browser.close().await;
+}
+
+/// Notes when the headline changes, in milliseconds since the Unix epoch.
+const NOTE_HEADLINES: &str = "
+    const headline = document.getElementById('headline');
+    window.headlines = [];
+    new MutationObserver(() => headlines.push([Date.now(), headline.textContent])).observe(headline, { childList: true });";
+
+/// The delay depends on the load of the machine, so only `tests/browser/run` limits it.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_shows_the_winner_of_an_election() {
+    if !is_installed("chromedriver", "chromium-driver") {
+        return;
+    }
+    let lab = Lab::up(3, Mode::Processes);
+    let browser = Browser::open(&page_of(&lab)).await;
+    let headline = browser.until("#headline", "a leader", |text| leader(text).is_some()).await;
+    let old = leader(&headline).unwrap();
+    browser.client.execute(NOTE_HEADLINES, Vec::new()).await.unwrap();
+    lab.run(&["kill", old]).ok();
+    // On a busy machine, there may be further elections.
+    let leads = |id: &str| id.parse().is_ok_and(|id: u64| lab.status()["leader"] == id);
+    browser.until(".node.leads .name", "the new leader", leads).await;
+    let headline = browser.until("#headline", "the new leader", |text| leader(text).is_some_and(leads)).await;
+    let new = leader(&headline).unwrap();
+    assert_ne!(new, old);
+
+    let elected = eventually("the election is in the log", || {
+        let log = std::fs::read_to_string(lab.log(new.parse().unwrap())).ok()?;
+        let line = log.lines().rfind(|line| line.contains("became leader"))?;
+        humantime::parse_rfc3339(line.split(' ').next()?).ok()
+    });
+    let headlines = browser.client.execute("return headlines", Vec::new()).await.unwrap();
+    let headlines: Vec<(f64, String)> = serde_json::from_value(headlines).unwrap();
+    let delay = headlines
+        .iter()
+        .filter(|(_, text)| leader(text) == Some(new))
+        .find_map(|(ms, _)| (UNIX_EPOCH + Duration::from_secs_f64(ms / 1e3)).duration_since(elected).ok());
+    println!("time from the election of node {new} to the headline: {delay:.0?}");
+    browser.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_are_changed_and_a_backup_is_saved_in_the_browser() {
+    if !is_installed("chromedriver", "chromium-driver") {
+        return;
+    }
+    // New members take the next ports, so two more are reserved than the cluster begins with.
+    let mut lab = Lab::new(5, Mode::InProcess);
+    lab.ports.truncate(3);
+    lab.write_config("");
+    lab.start().ok();
+    lab.put("colour", "blue");
+    let browser = Browser::open(&page_of(&lab)).await;
+    browser.until("#headline", "a leader", |text| leader(text).is_some()).await;
+    browser.click("#members summary").await;
+    browser.press("members", "add a learner").await;
+    browser.until("#commands", "the command", |text| text.contains("member add --learner")).await;
+    browser.until(".node[data-node='4'] .notes", "the learner", |text| text.contains("learner")).await;
+    browser.client.execute("window.asked = 0; window.confirm = () => ++asked > 0", Vec::new()).await.unwrap();
+    for (verb, id) in [("promote", 4), ("recover", 2), ("replace", 4), ("remove", 5)] {
+        browser.click(&format!("[aria-label='{verb} node {id}']")).await;
+        browser.until("#commands", verb, |text| text.contains(&format!("member {verb} {id}"))).await;
+    }
+    assert_eq!(browser.client.execute("return asked", Vec::new()).await.unwrap(), 3, "before data is taken");
+    let members = lab.run(&["member", "list", "--output", "json"]).ok().json();
+    assert_eq!(members["members"].as_array().unwrap().len(), 3);
+
+    browser.click(".node[data-node='1']").await;
+    browser
+        .until("#inspector", "disk and clock", |text| {
+            text.contains("latest fsync") && text.contains("ahead of")
+        })
+        .await;
+
+    lab.wait_until("healthy");
+    browser.click("#backup").await;
+    let saved = browser.until("#answer", "the backup", |text| text.starts_with("saved ")).await;
+    browser.close().await;
+    lab.run(&["cluster", "down", "--wipe"]).ok();
+    let file = saved.trim_start_matches("saved ").split(": ").next().unwrap();
+    assert_eq!(lab.run(&["backup", "verify", file, "--output", "json"]).ok().json()["keys"], 1);
 }
 
 /// A message that has arrived: its sender, when it was sent, its receiver, and when it arrived.
