@@ -158,7 +158,8 @@ async fn measure_temporary(
         program,
         log: context.log.clone(),
     };
-    let bar = context.out.progress(plan.measurements() as u64, "starting");
+    let seconds = settings.load.warm_up_seconds + settings.load.seconds;
+    let bar = context.out.planned_progress(plan.measurements() as u64, seconds, "starting");
     let ended = compare(&plan, interrupted, |event| match event {
         Update::Progress(what) => bar.set_message(what),
         Update::Measured(one) => {
@@ -182,7 +183,8 @@ async fn measure_running(
     let (target, nodes) = target(context, settings).await?;
     let protocol = protocol_of(&target).await?;
     check_connections(settings.load.api, settings.load.connections, target.connector.counts_votes())?;
-    let bar = context.out.progress(settings.measurements() as u64, "measuring");
+    let seconds = settings.load.warm_up_seconds + settings.load.seconds;
+    let bar = context.out.planned_progress(settings.measurements() as u64, seconds, "measuring");
     for round in 1..=settings.rounds {
         for &concurrency in &settings.concurrency {
             if *interrupted.borrow() {

@@ -225,11 +225,21 @@ impl Output {
 
     /// A progress bar of `length` steps, with their rate and the time left. Shown only on a terminal.
     pub fn progress(&self, length: u64, text: &str) -> ProgressBar {
+        self.planned_progress(length, 0.0, text)
+    }
+
+    /// The same for steps that each take at least this many seconds, so that the time left is known during the first one.
+    pub fn planned_progress(&self, length: u64, step_seconds: f64, text: &str) -> ProgressBar {
         let style = style("[{bar:20}] {pos}/{len} {elapsed}{outlook} {wide_msg}").with_key(
             "outlook",
-            |state: &ProgressState, line: &mut dyn std::fmt::Write| {
+            move |state: &ProgressState, line: &mut dyn std::fmt::Write| {
+                let planned = (length as f64 * step_seconds - state.elapsed().as_secs_f64()) as u64;
                 // Writing to a string cannot fail.
-                let _ = line.write_str(&outlook(state.pos(), state.len().unwrap_or(0), state.elapsed()));
+                let _ = if state.pos() == 0 && planned > 0 {
+                    write!(line, ", {} left:", humantime::format_duration(Duration::from_secs(planned)))
+                } else {
+                    line.write_str(&outlook(state.pos(), state.len().unwrap_or(0), state.elapsed()))
+                };
             },
         );
         self.indicator(style, Some(length), text)
