@@ -2,7 +2,7 @@
 //!
 //! The supervisor of a cluster serves the page on a port of its own, on loopback only. The page shows all clusters in the same
 //! state directory: the nodes and their links, every message as an arrow in a space-time diagram, logs, charts, reasons and
-//! evidence. It can do what the command line can, and says which command does the same.
+//! evidence. It can break and heal a cluster as the command line can, and says which command does the same.
 //!
 //! ```text
 //!  browser ──► server ──► Live ──► supervisor (status), nodes (events) ──► Clocks ──► browser
