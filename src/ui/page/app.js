@@ -136,7 +136,8 @@ function follower() {
   listen("events", ({ events, incomplete }) => {
     // New events must not push out those that somebody is looking at.
     const isFull = state.mode !== "live" && timeline.events.length + events.length - EVENTS > timeline.position(diagram.view.from);
-    if (incomplete || isFull) state.gap = events.at(-1).at_us;
+    const wasFull = timeline.events.length > 0 && state.newest > timeline.end;
+    if (!isFull && (incomplete || wasFull)) state.gap = events.at(-1).at_us;
     state.newest = events.at(-1).at_us;
     if (isFull) return;
     timeline.add(events);
@@ -149,6 +150,8 @@ function follower() {
 // Adds what the status knows better than the events.
 function correctTimeline({ leader, nodes }) {
   if (leader) timeline.suppose(`n${leader}`);
+  const removed = [...timeline.roles.keys()].filter((place) => !nodes.some(({ id }) => place === `n${id}`));
+  for (const place of removed) timeline.confirmRole(place, "down", state.newest);
   for (const { id, role, malicious, state: life } of nodes) {
     const known = life === "stopped" || life === "failed" ? "down" : role;
     if (known) timeline.confirmRole(`n${id}`, known, state.newest);

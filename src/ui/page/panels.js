@@ -18,7 +18,7 @@ export function showInspector(element, latest, id, words) {
     ["last, committed, executed", node.last == null ? null : `${node.last}, ${node.committed}, ${node.applied}`],
     ["snapshot", node.snapshot || null],
     ["revision", node.revision],
-    ["disk", diskOf(latest, node) + (node.counters ? `, latest fsync ${(node.counters.fsync_last_us / 1000).toFixed(1)} ms` : "")],
+    ["disk", node.counters && `${diskOf(latest, node)}, latest fsync ${(node.counters.fsync_last_us / 1000).toFixed(1)} ms`],
     ["clock", clockText(clockLead(latest, node))],
     ...Object.entries(node.details).map(([name, value]) => [name.replaceAll("_", " "), value]),
     ["peers", node.peers.map((peer) => `${peer.id}: ${peer.state}, has ${peer.matched}${peer.active ? "" : ", silent"}`).join("\n") || null],
