@@ -8,7 +8,9 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use support::{Lab, Mode, Node, is_installed};
+use consensusctl::client::ControlClient;
+use consensusctl::tls::{ClientTls, Issued, VALIDITY};
+use support::{Lab, Mode, Node, eventually, is_installed};
 
 #[test]
 fn a_node_needs_its_own_certificate_and_errors_say_how_to_get_it() {
@@ -63,7 +65,7 @@ fn a_node_needs_its_own_certificate_and_errors_say_how_to_get_it() {
     assert_eq!(
         output,
         format!(
-            "issued 2 certificates in {}: copy each node-N.pem to the host of node N, and restart the node\n",
+            "issued 2 certificates in {}: copy each node-N.pem to the host of node N\n",
             keys.display()
         )
     );
@@ -111,6 +113,10 @@ fn the_authority_of_a_running_cluster_can_be_replaced() {
     let (config, operator) = (lab.state_dir().join(&lab.name).join("cluster.toml"), lab.operator());
     let old = lab.dir.path().join("old.pem");
     fs::copy(&operator, &old).unwrap();
+    let (pids, runtime) = (lab.pids(), tokio::runtime::Runtime::new().unwrap());
+    let stolen = ClientTls::issued(&fs::read_to_string(&old).unwrap()).unwrap();
+    let thief = runtime.block_on(async { ControlClient::new(&lab.address(1), Some(&stolen)).unwrap().with_timeout(support::TIMEOUT) });
+    runtime.block_on(thief.status(true)).unwrap();
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -124,12 +130,14 @@ fn the_authority_of_a_running_cluster_can_be_replaced() {
         for step in 1..=3 {
             let rotated = lab.run(&["keys", "rotate", config.to_str().unwrap()]).ok().stdout;
             assert!(rotated.starts_with(&format!("step {step} of 3: ")), "{rotated}");
-            lab.run(&["cluster", "restart", "--rolling"]).ok();
+            lab.run(&["keys", "renew"]).ok();
         }
         is_done.store(true, Ordering::Relaxed);
         assert!(writer.join().unwrap() > 0);
     });
     lab.wait_until("healthy");
+    assert_eq!(lab.pids(), pids, "no node was restarted");
+    eventually("a connection with an old certificate ends", || runtime.block_on(thief.status(true)).err());
     let address = lab.address(1);
     let status =
         |cert: &Path| lab.run(&["status", "--endpoints", &address, "--cert", cert.to_str().unwrap()]);
@@ -139,6 +147,16 @@ fn the_authority_of_a_running_cluster_can_be_replaced() {
         refused.stderr.contains("its certificate is from the authority of another cluster"),
         "{refused:#?}"
     );
+}
+
+#[test]
+fn a_supervisor_renews_certificates_long_before_they_expire() {
+    let lab = Lab::up(1, Mode::InProcess);
+    lab.run(&["keys", "renew", "--valid-for", "30days", "--host", "store.example.org"]).ok();
+    let half = VALIDITY.as_secs() / (2 * 24 * 60 * 60);
+    eventually("a renewal", || lab.status()["nodes"][0]["certificate_days"].as_u64().filter(|days| *days > half));
+    let renewed = Issued::read(&fs::read_to_string(lab.operator().with_file_name("node-1.pem")).unwrap()).unwrap();
+    assert!(renewed.hosts.contains(&"store.example.org".to_owned()), "{renewed:?}");
 }
 
 /// A leaked authority must not stay in use because the command that replaces it was interrupted.

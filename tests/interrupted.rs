@@ -32,11 +32,10 @@ fn settled(lab: &Lab) -> Option<BTreeSet<u64>> {
     if members.iter().any(|member| member["standing"] != "voter") {
         return None;
     }
-    lab.run(&["wait", "--until", "healthy", "--timeout", "10s"]).code.eq(&0).then_some(())?;
     let id = |node: &Value| node["id"].as_u64();
     let ids = |nodes: &Value| nodes.as_array()?.iter().map(id).collect::<Option<BTreeSet<u64>>>();
     let (members, nodes) = (ids(&listed["members"])?, ids(&lab.status()["nodes"])?);
-    (members == nodes).then_some(members)
+    (members == nodes && lab.run(&["wait", "--until", "healthy", "--timeout", "10s"]).code == 0).then_some(members)
 }
 
 /// The ids of nodes that are not running.
@@ -62,7 +61,7 @@ fn interrupt(protocol: &'static str, nodes: usize) {
         let wanted: BTreeSet<u64> = before.iter().copied().filter(|id| *id != old).chain([new]).collect();
         let (old, new) = (old.to_string(), new.to_string());
         let replace = ["member", "replace", &old, &new];
-        let moment = Duration::from_millis(dice.random_range(0..700));
+        let moment = Duration::from_millis(dice.random_range(0..400));
         let victim = VICTIMS[round % VICTIMS.len()];
         println!("{protocol} {round}: {old} by {new}, and {victim} is killed after {moment:?}");
 
@@ -87,8 +86,7 @@ fn interrupt(protocol: &'static str, nodes: usize) {
             if !down.is_empty() {
                 lab.run(&["cluster", "restart", &down.join(",")]);
             }
-            let members = settled(&lab)?;
-            if members == wanted {
+            if let Some(members) = settled(&lab).filter(|members| *members == wanted) {
                 return Some(members);
             }
             repeated += 1;

@@ -88,3 +88,32 @@ fn a_node_without_its_data_comes_back_only_when_the_others_know_it() {
     lab.run(&["kill", "1"]).ok();
     lab.run(&["member", "recover", "2", "--timeout", "2s"]).fails(1, "error: …\nhint: …");
 }
+
+#[test]
+fn a_change_that_endangers_the_quorum_is_refused() {
+    let lab = Lab::up(5, Mode::InProcess);
+    lab.run(&["kill", "5"]).ok();
+    let refused = |what: &str| format!("error: the members were not changed: node 5 is down, so {what}\nhint: repair or remove node 5 first…");
+    lab.run(&["member", "set", "1,5", "--force"]).fails(1, &refused("the cluster would lose its quorum"));
+    lab.run(&["member", "remove", "4"]).fails(1, &refused("one more failure would stop the cluster"));
+    lab.run(&["member", "remove", "4", "--force"]).ok();
+    lab.run(&["member", "remove", "5"]).ok();
+    assert_eq!(members(&lab), voters(&[1, 2, 3]));
+}
+
+#[test]
+fn a_pbft_cluster_keeps_its_changed_members_and_keys() {
+    let lab = Lab::of("pbft", 5, Mode::InProcess);
+    lab.start().ok();
+    lab.run(&["member", "remove", "5"]).ok();
+    lab.put("a", "1");
+    for owner in ["operator", "1001"] {
+        lab.run(&["keys", "replace", owner]).ok();
+    }
+    lab.run(&["keys", "revoke", "1002"]).ok();
+    lab.run(&["member", "recover", "4"]).ok();
+    lab.run(&["cluster", "down"]).ok();
+    lab.run(&["cluster", "up", "--name", "lab", "--in-process"]).ok();
+    assert_eq!((lab.get("a"), members(&lab)), ("1".to_owned(), voters(&[1, 2, 3, 4])));
+    lab.run(&["keys", "revoke", "1002"]).fails(2, "error: only the key of a client can be revoked\nhint: the clients are 1001, 1003, 1004, 1005");
+}

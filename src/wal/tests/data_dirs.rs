@@ -227,11 +227,11 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     drop(dir);
     let before_restart = disk.crash(&Crash::Keep);
     let (dir, last_lsn) = opened(&disk);
-    assert!(!anchor.is_ahead_of(&dir, last_lsn), "this is the newest one");
+    assert!(!Run::new(&dir, last_lsn).lacks(&anchor), "this is the newest one");
     let newer = Anchor { data_id: dir.data_id(), incarnation: dir.incarnation(), last_lsn };
     drop(dir);
     let (mut dir, last_lsn) = opened(&before_restart);
-    assert!(newer.is_ahead_of(&dir, last_lsn), "the copy does not know of the last start");
+    assert!(Run::new(&dir, last_lsn).lacks(&newer), "the copy does not know of the last start");
     let new_id = DataId::new(90, 1);
     dir.renew(new_id).unwrap();
     assert_eq!((dir.data_id(), dir.incarnation()), (new_id, 91));
@@ -239,12 +239,18 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     let dir = open_dir(&before_restart, false).unwrap();
     assert_eq!((dir.data_id(), dir.incarnation()), (new_id, 92));
     let new = open_dir(&FaultyDisk::new(), true).unwrap();
-    assert!(!newer.is_ahead_of(&new, Lsn(0)), "an operator has started over");
+    assert!(Run::new(&new, Lsn(0)).is_first(), "an operator has started over");
     let of_old_directory = Anchor { last_lsn: Lsn(99), ..newer };
-    assert!(!of_old_directory.is_ahead_of(&dir, Lsn(1)), "the node has a new directory");
+    assert!(!Run::new(&dir, Lsn(1)).lacks(&of_old_directory), "the node has a new directory");
 
     let path = Path::new("/anchor");
     assert_eq!(Anchor::read(&disk, path), Ok(None));
     newer.write(&disk, path).unwrap();
     assert_eq!(Anchor::read(&disk, path), Ok(Some(newer)));
+
+    let signed = |signature| SignedAnchor { anchor: newer, signature };
+    let of = [(NodeId(2), signed(None)), (NodeId(3), signed(Some(crate::consensus::Signature([7; 64]))))].into();
+    let peers = PeerAnchors { of, old_copy: Some(new_id) };
+    peers.write(&disk, Path::new(HOME)).unwrap();
+    assert_eq!(PeerAnchors::read(&disk, Path::new(HOME)), Ok(peers));
 }

@@ -1,0 +1,197 @@
+//! Years in the life of a cluster on several hosts: new members, old data, new keys and certificates. Each host has only a copy
+//! of its own folder, and no anchor.
+
+#![expect(clippy::unwrap_used, reason = "tests panic on anything unexpected")]
+
+mod support;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use consensusctl::cluster::host_folder;
+use support::{CommandOutput, Lab, Mode, Node, eventually};
+
+struct Hosts {
+    nodes: BTreeMap<u64, Node>,
+    lab: Lab,
+    /// The operator's configuration file.
+    config: PathBuf,
+}
+
+/// Copies the contents of a directory, as `scp -r` would.
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-RLp").arg(from.join(".")).arg(to).status().unwrap().success());
+}
+
+impl Hosts {
+    /// Starts a cluster, with a port for one more node.
+    fn new(protocol: &'static str, count: u64) -> Self {
+        let lab = Lab::of(protocol, count as usize + 1, Mode::Processes);
+        let config = lab.dir.path().join("operator/cluster.toml");
+        fs::create_dir(config.parent().unwrap()).unwrap();
+        let members = (1..=count).map(|id| lab.address(id)).collect::<Vec<_>>().join(",");
+        lab.run(&["cluster", "new", config.to_str().unwrap(), "--protocol", protocol, "--member", &members]).ok();
+        let mut hosts = Self { nodes: BTreeMap::new(), lab, config };
+        (1..=count).for_each(|id| hosts.install(id, "--create"));
+        hosts.put("1");
+        hosts
+    }
+
+    fn path(&self, id: u64, name: &str) -> PathBuf {
+        self.lab.dir.path().join(format!("host-{id}")).join(name)
+    }
+
+    fn install(&mut self, id: u64, how: &str) {
+        copy(&host_folder(&self.config, id), &self.path(id, ""));
+        self.start(id, &[how]);
+    }
+
+    fn start(&mut self, id: u64, more: &[&str]) {
+        self.nodes.remove(&id);
+        self.nodes.insert(id, Node::start(&self.lab, id, &self.path(id, "cluster.toml"), &self.path(id, "data"), more));
+    }
+
+    fn run(&self, args: &[&str]) -> CommandOutput {
+        self.lab.run(&[args, &["--config", self.config.to_str().unwrap()]].concat())
+    }
+
+    /// Runs a subcommand of `keys` that issues certificates.
+    fn issue(&self, args: &[&str]) -> CommandOutput {
+        self.lab.run(&[&["keys"], args, &[self.config.to_str().unwrap()]].concat())
+    }
+
+    #[track_caller]
+    fn put(&self, value: &str) {
+        self.run(&["kv", "put", "a", value, "--timeout", "60s"]).ok();
+    }
+
+    #[track_caller]
+    fn get(&self) -> String {
+        self.run(&["kv", "get", "a", "--timeout", "60s"]).ok().stdout.trim_end().to_owned()
+    }
+
+    #[track_caller]
+    fn wait_until_healthy(&self) {
+        self.run(&["wait", "--until", "healthy", "--timeout", "60s"]).ok();
+    }
+
+    #[track_caller]
+    fn logs(&self, id: u64, words: &str) {
+        eventually(words, || fs::read_to_string(self.path(id, "data.log")).unwrap().contains(words).then_some(()));
+    }
+
+    #[track_caller]
+    fn reports(&self, words: &str) {
+        eventually(words, || {
+            let status = self.run(&["status", "--output", "json"]);
+            status.stdout.contains(words).then_some(())
+        });
+    }
+
+    /// Lets node 3 run for a while, stops all nodes, and puts its earlier data back.
+    fn roll_back(&mut self) {
+        self.nodes.remove(&3);
+        copy(&self.path(3, "data"), &self.path(3, "old"));
+        self.start(3, &[]);
+        self.put("2");
+        let run = eventually("node 3", || self.run(&["status", "--output", "json"]).json()["nodes"][2]["incarnation"].as_u64());
+        eventually("node 2 remembers the run", || fs::read_to_string(self.path(2, "data/peers")).ok()?.find(&format!("3 0 {run} ")));
+        self.nodes.clear();
+        fs::remove_dir_all(self.path(3, "data")).unwrap();
+        copy(&self.path(3, "old"), &self.path(3, "data"));
+    }
+}
+
+#[test]
+fn a_member_moves_to_a_new_host() {
+    for protocol in ["raft", "pbft"] {
+        let mut hosts = Hosts::new(protocol, 4);
+        hosts.run(&["member", "add", "5"]).fails(2, "error: node 5 is new, so its address is needed\nhint: write it as 5=HOST:PORT");
+        let added = hosts.run(&["member", "add", "--learner", &format!("5={}", hosts.lab.address(5))]).ok();
+        assert!(added.stderr.contains("run in it: consensusctl node --id 5 --config cluster.toml --join"), "{added:#?}");
+        hosts.install(5, "--join");
+        hosts.run(&["member", "set", "2,3,4,5", "--timeout", "60s"]).ok();
+        assert!(!host_folder(&hosts.config, 1).exists());
+        hosts.nodes.retain(|id, _| *id > 2);
+        // Its file knows nothing of the change.
+        hosts.start(3, &[]);
+        assert_eq!(hosts.get(), "1", "{protocol}: node 5 counts");
+    }
+}
+
+#[test]
+fn a_raft_node_learns_from_a_peer_that_its_data_is_old() {
+    let mut hosts = Hosts::new("raft", 3);
+    hosts.roll_back();
+    hosts.start(2, &[]);
+    hosts.start(3, &[]);
+    hosts.logs(3, "is an older copy of the data directory");
+    assert_ne!(hosts.run(&["kv", "get", "a", "--timeout", "2s"]).code, 0, "node 3 does not count");
+    hosts.start(1, &[]);
+    assert_eq!(hosts.get(), "2");
+    hosts.wait_until_healthy();
+}
+
+#[test]
+fn a_pbft_replica_with_old_data_comes_back_with_a_new_key() {
+    let mut hosts = Hosts::new("pbft", 4);
+    hosts.roll_back();
+    hosts.start(2, &[]);
+    hosts.start(3, &[]);
+    hosts.logs(3, "give the node a new key with `consensusctl member recover`");
+    hosts.start(1, &[]);
+    hosts.start(4, &[]);
+    assert_eq!(hosts.get(), "2");
+    hosts.run(&["node", "--id", "3", "--join"]).fails(2, "error: node 3 cannot join with its old key, …\nhint: …");
+    hosts.run(&["member", "recover", "3"]).ok();
+    fs::remove_dir_all(hosts.path(3, "data")).unwrap();
+    hosts.install(3, "--join");
+    hosts.wait_until_healthy();
+    hosts.nodes.remove(&4);
+    hosts.put("3");
+    assert_eq!(hosts.run(&["status", "--output", "json"]).json()["convicted"], serde_json::json!([]));
+}
+
+#[test]
+fn a_stolen_client_key_becomes_void() {
+    let mut hosts = Hosts::new("pbft", 4);
+    hosts.run(&["keys", "add", "1002"]).ok();
+    let stolen = hosts.lab.dir.path().join("stolen");
+    copy(hosts.config.parent().unwrap(), &stolen);
+    let steal = |hosts: &Hosts, client: u64, timeout: &str| {
+        let mut put = hosts.lab.command(&["kv", "put", "a", "stolen", "--config", "cluster.toml", "--timeout", timeout]);
+        put.args(["--key", &format!("keys/client-{client}.key")]).current_dir(&stolen).output().unwrap().status.success()
+    };
+    assert!(steal(&hosts, 1001, "60s") && steal(&hosts, 1002, "60s"));
+    hosts.run(&["keys", "replace", "1001"]).ok();
+    hosts.run(&["keys", "revoke", "1002"]).ok();
+    hosts.put("2");
+    // Their files still have the old key.
+    (1..=4).for_each(|id| hosts.start(id, &[]));
+    hosts.wait_until_healthy();
+    assert!(!steal(&hosts, 1001, "2s") && !steal(&hosts, 1002, "2s"));
+    assert_eq!(hosts.get(), "2");
+}
+
+#[test]
+fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
+    let mut hosts = Hosts::new("raft", 3);
+    let (issued, installed) = (hosts.config.with_file_name("keys/node-3.pem"), hosts.path(3, "keys/node-3.pem"));
+    hosts.issue(&["certify", "--valid-for", "1ms"]).ok();
+    let expired = fs::read(&issued).unwrap();
+    hosts.issue(&["renew", "--valid-for", "36h"]).ok();
+    assert_eq!(fs::read(&installed).unwrap(), fs::read(&issued).unwrap());
+    hosts.reports("expires within 2 days");
+
+    fs::write(&installed, expired).unwrap();
+    hosts.reports("its certificate has expired");
+    hosts.start(3, &[]);
+    hosts.reports("is not trusted: its certificate has expired");
+    hosts.logs(1, "its certificate has expired");
+    hosts.logs(3, "the certificate of this end has expired");
+    hosts.issue(&["renew"]).fails(6, "error: node 3 has not got its certificate: …\nhint: repeat the command, or copy …");
+    fs::copy(&issued, &installed).unwrap();
+    hosts.wait_until_healthy();
+}
