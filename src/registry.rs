@@ -14,8 +14,8 @@ use crate::client::{self, Client, EquivocatingClient, VoterConfig};
 use crate::consensus::pbft::{self, Pbft};
 use crate::consensus::raft::Raft;
 use crate::consensus::{
-    Answers, Behaviour, DataId, Decode, Founder, InvalidOption, JudgeEvidence, Message, Misbehaviour, NodeId,
-    Protocol, Role,
+    Answers, Behaviour, Configuration, DataId, Decode, Founder, InvalidOption, JudgeEvidence, Message,
+    Misbehaviour, NodeId, Protocol, Role, TrustedCluster,
 };
 use crate::engine::{self, Backup, OpenError, Salvage};
 use crate::kv::Rules;
@@ -74,6 +74,8 @@ pub struct Entry {
     pub render_record: fn(&[u8]) -> String,
     /// Checks a piece of evidence and explains it.
     pub judge_evidence: JudgeEvidence,
+    /// Checks the proofs of changes of the members, and returns the last configuration.
+    pub proven_members: fn(&TrustedCluster, &Bytes) -> Option<Configuration>,
     /// Runs it in the simulator.
     pub simulation: Simulation,
 }
@@ -267,6 +269,7 @@ const fn entry<P: Wire + Simulated>(profile: Profile) -> Entry {
         default_options: default_options::<P>,
         render_record: render_record::<P>,
         judge_evidence: P::judge_evidence,
+        proven_members: P::proven_members,
         simulation: Simulation {
             run: sim::run::<P>,
             sweep: sim::sweep::<P>,

@@ -64,10 +64,7 @@ fn a_node_needs_its_own_certificate_and_errors_say_how_to_get_it() {
     let output = lab.run(&certify).ok().stdout;
     assert_eq!(
         output,
-        format!(
-            "issued 2 certificates in {}: copy each node-N.pem to the host of node N\n",
-            keys.display()
-        )
+        format!("issued 2 certificates in {}: copy each node-N.pem to the host of node N\n", keys.display())
     );
     assert_ne!(fs::read(&own).unwrap(), issued);
     // A new certificate and an old one of the same authority fit together.
@@ -115,7 +112,9 @@ fn the_authority_of_a_running_cluster_can_be_replaced() {
     fs::copy(&operator, &old).unwrap();
     let (pids, runtime) = (lab.pids(), tokio::runtime::Runtime::new().unwrap());
     let stolen = ClientTls::issued(&fs::read_to_string(&old).unwrap()).unwrap();
-    let thief = runtime.block_on(async { ControlClient::new(&lab.address(1), Some(&stolen)).unwrap().with_timeout(support::TIMEOUT) });
+    let thief = runtime.block_on(async {
+        ControlClient::new(&lab.address(1), Some(&stolen)).unwrap().with_timeout(support::TIMEOUT)
+    });
     runtime.block_on(thief.status(true)).unwrap();
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -154,8 +153,11 @@ fn a_supervisor_renews_certificates_long_before_they_expire() {
     let lab = Lab::up(1, Mode::InProcess);
     lab.run(&["keys", "renew", "--valid-for", "30days", "--host", "store.example.org"]).ok();
     let half = VALIDITY.as_secs() / (2 * 24 * 60 * 60);
-    eventually("a renewal", || lab.status()["nodes"][0]["certificate_days"].as_u64().filter(|days| *days > half));
-    let renewed = Issued::read(&fs::read_to_string(lab.operator().with_file_name("node-1.pem")).unwrap()).unwrap();
+    eventually("a renewal", || {
+        lab.status()["nodes"][0]["certificate_days"].as_u64().filter(|days| *days > half)
+    });
+    let renewed =
+        Issued::read(&fs::read_to_string(lab.operator().with_file_name("node-1.pem")).unwrap()).unwrap();
     assert!(renewed.hosts.contains(&"store.example.org".to_owned()), "{renewed:?}");
 }
 

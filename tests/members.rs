@@ -93,7 +93,11 @@ fn a_node_without_its_data_comes_back_only_when_the_others_know_it() {
 fn a_change_that_endangers_the_quorum_is_refused() {
     let lab = Lab::up(5, Mode::InProcess);
     lab.run(&["kill", "5"]).ok();
-    let refused = |what: &str| format!("error: the members were not changed: node 5 is down, so {what}\nhint: repair or remove node 5 first…");
+    let refused = |what: &str| {
+        format!(
+            "error: the members were not changed: node 5 is down, so {what}\nhint: repair or remove node 5 first…"
+        )
+    };
     lab.run(&["member", "set", "1,5", "--force"]).fails(1, &refused("the cluster would lose its quorum"));
     lab.run(&["member", "remove", "4"]).fails(1, &refused("one more failure would stop the cluster"));
     lab.run(&["member", "remove", "4", "--force"]).ok();
@@ -115,5 +119,8 @@ fn a_pbft_cluster_keeps_its_changed_members_and_keys() {
     lab.run(&["cluster", "down"]).ok();
     lab.run(&["cluster", "up", "--name", "lab", "--in-process"]).ok();
     assert_eq!((lab.get("a"), members(&lab)), ("1".to_owned(), voters(&[1, 2, 3, 4])));
-    lab.run(&["keys", "revoke", "1002"]).fails(2, "error: only the key of a client can be revoked\nhint: the clients are 1001, 1003, 1004, 1005");
+    lab.run(&["keys", "revoke", "1002"]).fails(
+        2,
+        "error: only the key of a client can be revoked\nhint: the clients are 1001, 1003, 1004, 1005",
+    );
 }

@@ -32,7 +32,8 @@ impl Hosts {
         let config = lab.dir.path().join("operator/cluster.toml");
         fs::create_dir(config.parent().unwrap()).unwrap();
         let members = (1..=count).map(|id| lab.address(id)).collect::<Vec<_>>().join(",");
-        lab.run(&["cluster", "new", config.to_str().unwrap(), "--protocol", protocol, "--member", &members]).ok();
+        lab.run(&["cluster", "new", config.to_str().unwrap(), "--protocol", protocol, "--member", &members])
+            .ok();
         let mut hosts = Self { nodes: BTreeMap::new(), lab, config };
         (1..=count).for_each(|id| hosts.install(id, "--create"));
         hosts.put("1");
@@ -50,7 +51,10 @@ impl Hosts {
 
     fn start(&mut self, id: u64, more: &[&str]) {
         self.nodes.remove(&id);
-        self.nodes.insert(id, Node::start(&self.lab, id, &self.path(id, "cluster.toml"), &self.path(id, "data"), more));
+        self.nodes.insert(
+            id,
+            Node::start(&self.lab, id, &self.path(id, "cluster.toml"), &self.path(id, "data"), more),
+        );
     }
 
     fn run(&self, args: &[&str]) -> CommandOutput {
@@ -79,7 +83,9 @@ impl Hosts {
 
     #[track_caller]
     fn logs(&self, id: u64, words: &str) {
-        eventually(words, || fs::read_to_string(self.path(id, "data.log")).unwrap().contains(words).then_some(()));
+        eventually(words, || {
+            fs::read_to_string(self.path(id, "data.log")).unwrap().contains(words).then_some(())
+        });
     }
 
     #[track_caller]
@@ -96,8 +102,12 @@ impl Hosts {
         copy(&self.path(3, "data"), &self.path(3, "old"));
         self.start(3, &[]);
         self.put("2");
-        let run = eventually("node 3", || self.run(&["status", "--output", "json"]).json()["nodes"][2]["incarnation"].as_u64());
-        eventually("node 2 remembers the run", || fs::read_to_string(self.path(2, "data/peers")).ok()?.find(&format!("3 0 {run} ")));
+        let run = eventually("node 3", || {
+            self.run(&["status", "--output", "json"]).json()["nodes"][2]["incarnation"].as_u64()
+        });
+        eventually("node 2 remembers the run", || {
+            fs::read_to_string(self.path(2, "data/peers")).ok()?.find(&format!("3 0 {run} "))
+        });
         self.nodes.clear();
         fs::remove_dir_all(self.path(3, "data")).unwrap();
         copy(&self.path(3, "old"), &self.path(3, "data"));
@@ -108,9 +118,14 @@ impl Hosts {
 fn a_member_moves_to_a_new_host() {
     for protocol in ["raft", "pbft"] {
         let mut hosts = Hosts::new(protocol, 4);
-        hosts.run(&["member", "add", "5"]).fails(2, "error: node 5 is new, so its address is needed\nhint: write it as 5=HOST:PORT");
+        hosts
+            .run(&["member", "add", "5"])
+            .fails(2, "error: node 5 is new, so its address is needed\nhint: write it as 5=HOST:PORT");
         let added = hosts.run(&["member", "add", "--learner", &format!("5={}", hosts.lab.address(5))]).ok();
-        assert!(added.stderr.contains("run in it: consensusctl node --id 5 --config cluster.toml --join"), "{added:#?}");
+        assert!(
+            added.stderr.contains("run in it: consensusctl node --id 5 --config cluster.toml --join"),
+            "{added:#?}"
+        );
         hosts.install(5, "--join");
         hosts.run(&["member", "set", "2,3,4,5", "--timeout", "60s"]).ok();
         assert!(!host_folder(&hosts.config, 1).exists());
@@ -144,7 +159,9 @@ fn a_pbft_replica_with_old_data_comes_back_with_a_new_key() {
     hosts.start(1, &[]);
     hosts.start(4, &[]);
     assert_eq!(hosts.get(), "2");
-    hosts.run(&["node", "--id", "3", "--join"]).fails(2, "error: node 3 cannot join with its old key, …\nhint: …");
+    hosts
+        .run(&["node", "--id", "3", "--join"])
+        .fails(2, "error: node 3 cannot join with its old key, …\nhint: …");
     hosts.run(&["member", "recover", "3"]).ok();
     fs::remove_dir_all(hosts.path(3, "data")).unwrap();
     hosts.install(3, "--join");
@@ -161,8 +178,22 @@ fn a_stolen_client_key_becomes_void() {
     let stolen = hosts.lab.dir.path().join("stolen");
     copy(hosts.config.parent().unwrap(), &stolen);
     let steal = |hosts: &Hosts, client: u64, timeout: &str| {
-        let mut put = hosts.lab.command(&["kv", "put", "a", "stolen", "--config", "cluster.toml", "--timeout", timeout]);
-        put.args(["--key", &format!("keys/client-{client}.key")]).current_dir(&stolen).output().unwrap().status.success()
+        let mut put = hosts.lab.command(&[
+            "kv",
+            "put",
+            "a",
+            "stolen",
+            "--config",
+            "cluster.toml",
+            "--timeout",
+            timeout,
+        ]);
+        put.args(["--key", &format!("keys/client-{client}.key")])
+            .current_dir(&stolen)
+            .output()
+            .unwrap()
+            .status
+            .success()
     };
     assert!(steal(&hosts, 1001, "60s") && steal(&hosts, 1002, "60s"));
     hosts.run(&["keys", "replace", "1001"]).ok();
@@ -178,7 +209,8 @@ fn a_stolen_client_key_becomes_void() {
 #[test]
 fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
     let mut hosts = Hosts::new("raft", 3);
-    let (issued, installed) = (hosts.config.with_file_name("keys/node-3.pem"), hosts.path(3, "keys/node-3.pem"));
+    let (issued, installed) =
+        (hosts.config.with_file_name("keys/node-3.pem"), hosts.path(3, "keys/node-3.pem"));
     hosts.issue(&["certify", "--valid-for", "1ms"]).ok();
     let expired = fs::read(&issued).unwrap();
     hosts.issue(&["renew", "--valid-for", "36h"]).ok();
@@ -191,7 +223,9 @@ fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
     hosts.reports("is not trusted: its certificate has expired");
     hosts.logs(1, "its certificate has expired");
     hosts.logs(3, "the certificate of this end has expired");
-    hosts.issue(&["renew"]).fails(6, "error: node 3 has not got its certificate: …\nhint: repeat the command, or copy …");
+    hosts
+        .issue(&["renew"])
+        .fails(6, "error: node 3 has not got its certificate: …\nhint: repeat the command, or copy …");
     fs::copy(&issued, &installed).unwrap();
     hosts.wait_until_healthy();
 }

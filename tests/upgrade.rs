@@ -17,20 +17,33 @@ use support::{CommandOutput, Lab, Mode};
 const NEW: &str = env!("CARGO_BIN_EXE_consensusctl");
 
 fn versions(lab: &Lab) -> Vec<Version> {
-    let status = support::eventually("all nodes answer", || Some(lab.status()).filter(|status| status["healthy"] == true));
-    status["nodes"].as_array().unwrap().iter().map(|node| serde_json::from_value(node["version"].clone()).unwrap()).collect()
+    let status = support::eventually("all nodes answer", || {
+        Some(lab.status()).filter(|status| status["healthy"] == true)
+    });
+    status["nodes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|node| serde_json::from_value(node["version"].clone()).unwrap())
+        .collect()
 }
 
 #[test]
 fn versions_are_mixed_under_load_and_no_write_is_lost() {
     let old = std::env::var("OLD_CONSENSUSCTL").unwrap_or_else(|_| NEW.to_owned());
-    let printed = CommandOutput::from(Command::new(&old).args(["version", "--output", "json"]).output().unwrap());
-    let (was, is): (Version, _) = (serde_json::from_value(printed.ok().json()).unwrap(), consensusctl::node::version());
+    let printed =
+        CommandOutput::from(Command::new(&old).args(["version", "--output", "json"]).output().unwrap());
+    let (was, is): (Version, _) =
+        (serde_json::from_value(printed.ok().json()).unwrap(), consensusctl::node::version());
     for protocol in ["raft", "pbft"] {
         let lab = Lab::of(protocol, 4, Mode::Processes);
         let up = Command::new(&old).args(lab.up_args(&["--state-dir"])).arg(lab.state_dir()).output();
         CommandOutput::from(up.unwrap()).ok();
-        let steps = [(NEW, "1,2", [&is, &is, &was, &was]), (&*old, "1", [&was, &is, &was, &was]), (NEW, "all", [&is; 4])];
+        let steps = [
+            (NEW, "1,2", [&is, &is, &was, &was]),
+            (&*old, "1", [&was, &is, &was, &was]),
+            (NEW, "all", [&is; 4]),
+        ];
         let mut writes = 0;
         std::thread::scope(|scope| {
             let operator = scope.spawn(|| {
@@ -56,13 +69,22 @@ fn a_program_that_does_not_fit_changes_nothing() {
     let (ours, pids) = (consensusctl::node::version(), lab.pids());
     let upgrade = |name: &str, version: Option<Version>| {
         let (program, version) = (lab.dir.path().join(name), serde_json::to_string(&version).unwrap());
-        fs::write(&program, format!("#!/bin/sh\n[ $1 = version ] && exec echo '{version}'\necho 'error: broken' >&2\nexit 1\n")).unwrap();
+        fs::write(
+            &program,
+            format!(
+                "#!/bin/sh\n[ $1 = version ] && exec echo '{version}'\necho 'error: broken' >&2\nexit 1\n"
+            ),
+        )
+        .unwrap();
         fs::set_permissions(&program, Permissions::from_mode(0o700)).unwrap();
         lab.run(&["cluster", "upgrade", "--rolling", program.to_str().unwrap()])
     };
-    upgrade("ancient", None).fails(1, "error: … does not say which versions it speaks; nothing was changed\nhint: …");
-    upgrade("format", Some(Version { log_format: 99, ..ours.clone() }))
-        .fails(1, "error: node 1 has log format …, but the new program needs log format 99 …\nhint: move the data: …");
+    upgrade("ancient", None)
+        .fails(1, "error: … does not say which versions it speaks; nothing was changed\nhint: …");
+    upgrade("format", Some(Version { log_format: 99, ..ours.clone() })).fails(
+        1,
+        "error: node 1 has log format …, but the new program needs log format 99 …\nhint: move the data: …",
+    );
     upgrade("wire", Some(Version { wire: WireVersions { oldest: 98, newest: 99 }, ..ours.clone() }))
         .fails(1, "error: node 1 speaks …, but the new program speaks wire versions 98 to 99; nothing was changed\nhint: …");
     assert_eq!(lab.pids(), pids);

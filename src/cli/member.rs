@@ -8,7 +8,7 @@ use indicatif::ProgressBar;
 
 use super::select::SelectArgs;
 use super::{CliError, CliResult, Context, Output, interrupted, parse};
-use crate::cluster::{AnyCluster, ChangeProgress, WantedMembers};
+use crate::cluster::{AnyCluster, ChangeProgress, PendingChange, WantedMembers};
 use crate::consensus::Index;
 use crate::registry::Entry;
 use crate::telemetry::{ConfigurationReport, MemberReport};
@@ -83,6 +83,15 @@ enum MemberCommand {
         #[arg(value_name = "MEMBER", value_parser = new_member)]
         new: Option<NewMember>,
     },
+    /// Give a member on another host a new address
+    Move {
+        /// Its id
+        #[arg(value_name = "ID", value_parser = parse::member)]
+        id: u64,
+        /// Its new address
+        #[arg(value_name = "HOST:PORT", value_parser = parse::address)]
+        address: String,
+    },
     /// Let learners vote once they have caught up
     Promote {
         /// Their ids
@@ -124,32 +133,47 @@ fn new_member(text: &str) -> Result<NewMember, String> {
 
 pub(super) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResult {
     let mut cluster = args.select.cluster(context).await?;
-    let now = match args.command {
-        MemberCommand::Recover { id } => return recover(context, cluster, id, args.options.timeout).await,
-        MemberCommand::List => return list(context, &mut cluster).await,
-        _ => cluster.members().await?,
-    };
-    let mut wanted = WantedMembers::from(&now);
-    let leftovers = cluster.leftovers(&now).await?;
     match args.command {
+        MemberCommand::Recover { id } => recover(context, cluster, id, args.options.timeout).await,
+        MemberCommand::List => list(context, &mut cluster).await,
+        command => {
+            change(context, cluster, &format!("{command:?}"), args.options, |now, leftovers| {
+                plan(command, now, leftovers)
+            })
+            .await
+        }
+    }
+}
+
+/// The members that a command wants. `leftovers` are in the configuration file, but are no members.
+fn plan(
+    command: MemberCommand,
+    now: &ConfigurationReport,
+    leftovers: &BTreeSet<u64>,
+) -> CliResult<WantedMembers> {
+    let mut wanted = WantedMembers::from(now);
+    match command {
         MemberCommand::List | MemberCommand::Recover { .. } => {}
         MemberCommand::Add { members, learner } => {
             let members = if members.is_empty() { vec![NewMember::default()] } else { members };
             for NewMember { id, address } in members {
-                wanted.add(id, address, !learner, &now)?;
+                wanted.add(id, address, !learner, now)?;
             }
         }
         MemberCommand::Remove { ids } => {
             wanted.removed.extend(&ids);
-            ids.into_iter().filter(|id| !leftovers.contains(id)).try_for_each(|id| wanted.remove(id))?;
+            ids.into_iter()
+                .filter(|id| !leftovers.contains(id))
+                .try_for_each(|id| wanted.remove(id).map(drop))?;
         }
-        // This was done before, but was not completed.
-        MemberCommand::Replace { old, .. } if leftovers.contains(&old) => wanted.removed.extend([old]),
+        MemberCommand::Move { id, address } => {
+            let votes = wanted.remove(id)?;
+            wanted.members.insert(id, (Some(address), votes));
+        }
         MemberCommand::Replace { old, new } => {
-            let votes = wanted.members.get(&old).is_none_or(|(_, votes)| *votes);
-            wanted.remove(old)?;
+            let votes = wanted.remove(old)?;
             let NewMember { id, address } = new.unwrap_or_default();
-            wanted.add(id, address, votes, &now)?;
+            wanted.add(id, address, votes, now)?;
         }
         MemberCommand::Promote { ids } => {
             for id in ids {
@@ -162,31 +186,40 @@ pub(super) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResul
             wanted.members.extend(ids.into_iter().map(|id| (id, (None, true))));
         }
     }
-    change(context, cluster, &now, &wanted, args.options).await
+    Ok(wanted)
 }
 
 /// `cluster scale`: adds or removes nodes until this many vote.
 pub(super) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
-    let mut cluster = AnyCluster::Supervised(context.cluster().await?);
-    let now = cluster.members().await?;
-    let mut wanted = WantedMembers::from(&now);
+    let cluster = AnyCluster::Supervised(context.cluster().await?);
+    change(context, cluster, &format!("scale {nodes}"), options, |now, _| scaled(now, nodes)).await
+}
+
+fn scaled(now: &ConfigurationReport, nodes: usize) -> CliResult<WantedMembers> {
+    let mut wanted = WantedMembers::from(now);
     while wanted.voters().len() < nodes {
-        wanted.add(None, None, true, &now)?;
+        wanted.add(None, None, true, now)?;
     }
     while wanted.voters().len() > nodes {
         let last = wanted.voters().pop_last().unwrap_or_default();
         wanted.remove(last)?;
     }
-    change(context, cluster, &now, &wanted, options).await
+    Ok(wanted)
 }
 
+/// Changes the members as planned, or continues if the same `command` was interrupted.
 async fn change(
     context: &mut Context<'_>,
     mut cluster: AnyCluster,
-    now: &ConfigurationReport,
-    wanted: &WantedMembers,
+    command: &str,
     ChangeOptions { force, if_config, timeout }: ChangeOptions,
+    plan: impl FnOnce(&ConfigurationReport, &BTreeSet<u64>) -> CliResult<WantedMembers>,
 ) -> CliResult {
+    let (now, file) = (&cluster.members().await?, cluster.file());
+    let wanted = &match file.as_ref().and_then(|file| PendingChange::resume(file, command, now)) {
+        Some(wanted) => wanted,
+        None => plan(now, &cluster.leftovers(now).await?)?,
+    };
     if wanted.voters().is_empty() {
         let error = CliError::usage("a cluster needs at least one member that votes");
         return Err(match &cluster {
@@ -205,12 +238,14 @@ async fn change(
     } else {
         context.out.note(&quorums(entry, now, &wanted.voters()));
     }
+    file.iter().try_for_each(|file| PendingChange::begin(file, command, now, wanted))?;
     let spinner = context.out.spinner("changing the members");
     let mut progress = |progress| show(&spinner, context.out, progress);
     let changed = Box::pin(cluster.change_members(now, wanted, if_config.map(Index), &mut progress));
     let ended = within(timeout, entry, async { Ok(changed.await?) }).await;
     spinner.finish_and_clear();
     ended?;
+    file.iter().try_for_each(|file| PendingChange::end(file))?;
     list(context, &mut cluster).await
 }
 

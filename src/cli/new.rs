@@ -8,11 +8,9 @@ use clap::Args;
 use serde_json::json;
 
 use super::keys::{Addresses, KeyPairs, placeholder_addresses};
-use super::{CliError, CliResult, Context};
+use super::{CliError, CliResult, Context, parse};
 use crate::cluster::{AUTHORITY_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders};
-use crate::config::{
-    ClusterConfig, Draft, check_address, is_valid_name, new_cluster_id, rewrite, with_cluster_id,
-};
+use crate::config::{ClusterConfig, Draft, is_valid_name, new_cluster_id, rewrite, with_cluster_id};
 use crate::registry;
 use crate::text::{counted, shell_path};
 
@@ -35,7 +33,7 @@ pub struct NewArgs {
     #[arg(long)]
     protocol: Option<String>,
     /// The addresses of members 1, 2, and so on, as host:port, separated by commas
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = address)]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse::address)]
     member: Vec<String>,
     /// The number of members, if you want to fill in their addresses afterwards [default: 5 for raft, 4 for pbft]
     #[arg(long, value_name = "N", conflicts_with = "member")]
@@ -43,10 +41,6 @@ pub struct NewArgs {
     /// Replace the cluster's id; nodes then refuse their old data
     #[arg(long, conflicts_with_all = ["protocol", "member", "nodes"])]
     replace_id: bool,
-}
-
-fn address(text: &str) -> Result<String, String> {
-    check_address(text).map(|()| text.to_owned())
 }
 
 /// What the file now describes.

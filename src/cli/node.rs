@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use sd_notify::NotifyState;
 
-use super::{CliError, CliResult, Context, interrupted, logging};
+use super::{CliError, CliResult, Context, interrupted, logging, parse};
 use crate::cluster::{DiskFault, Lie, NodeServer, NodeStart, certificate_file, is_loopback, node_config};
-use crate::config::{ClusterConfig, MAKE_KEYS, check_address};
+use crate::config::{ClusterConfig, MAKE_KEYS};
 use crate::consensus::{DataId, Misbehaviour};
 use crate::node::{Handle, new_data_id};
 use crate::spans::SpanExport;
@@ -35,7 +35,7 @@ pub struct NodeArgs {
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
     /// The address to listen on, as host:port, if it differs from the member's address in the configuration
-    #[arg(long, value_name = "ADDRESS", value_parser = listen_address)]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse::address)]
     listen: Option<String>,
     /// The node's data directory [default: node-ID in the configuration's `data_dir`, or in the state directory]
     #[arg(long, value_name = "DIR")]
@@ -121,10 +121,6 @@ fn data_id(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<DataId>>
         (_, true) => Some(new_data_id()),
         _ => None,
     })
-}
-
-fn listen_address(text: &str) -> Result<String, String> {
-    check_address(text).map(|()| text.to_owned())
 }
 
 /// Runs a node until it fails, or until `stopped` completes. It listens on `listen`, or else on its own address.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 
-use crate::config::FIRST_CLIENT;
+use crate::config::{FIRST_CLIENT, check_address};
 
 /// Parses a duration.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
@@ -13,6 +13,11 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text).map_err(|error| {
         if is_number { format!("the unit is missing, for example {text}s") } else { error.to_string() }
     })
+}
+
+/// Parses `host:port`.
+pub(super) fn address(text: &str) -> Result<String, String> {
+    check_address(text).map(|()| text.to_owned())
 }
 
 /// Parses a port.

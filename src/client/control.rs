@@ -141,6 +141,12 @@ impl ControlClient {
         Ok(proofs)
     }
 
+    /// Returns only the [`Proofs::members`] of the node, unchecked.
+    pub async fn member_proofs(&self) -> Result<bytes::Bytes, Error> {
+        let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
+        Ok(self.call(client.get_evidence(pb::GetEvidenceRequest { number: 0 })).await?.members)
+    }
+
     /// Cuts the node off from exactly these peers, in both directions, and returns them. An empty list heals the
     /// partition.
     pub async fn set_partition(&self, blocked: &[NodeId]) -> Result<Vec<NodeId>, Error> {

@@ -10,10 +10,11 @@ use tokio::time::Instant;
 
 use super::faults::node_list;
 use super::hosts::{how_to_join, link_host_folders};
+use super::wanted::WantedMembers;
 use super::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Result};
 use crate::client::Error as ClientError;
-use crate::consensus::{Index, MemberChange, NodeId, Standing, WantedMember};
-use crate::telemetry::{ConfigurationReport, MemberReport};
+use crate::consensus::{Index, MemberChange};
+use crate::telemetry::ConfigurationReport;
 use crate::text::counted;
 use crate::wire::Reason;
 
@@ -23,110 +24,6 @@ const LEADER: Duration = Duration::from_secs(5);
 const BEGIN: Duration = Duration::from_secs(20);
 /// How often to look how far a change is.
 const POLL: Duration = Duration::from_millis(50);
-
-/// The members as they should be.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WantedMembers {
-    /// The address of each, if it is new or changes, and whether it should vote.
-    pub members: BTreeMap<u64, (Option<String>, bool)>,
-    /// The nodes that an interrupted command has removed, but whose files are still there.
-    pub removed: BTreeSet<u64>,
-}
-
-impl WantedMembers {
-    /// The members as they are, or will be once the present change is complete.
-    pub fn from(now: &ConfigurationReport) -> Self {
-        let stays = now.members.iter().filter(|member| member.standing != Standing::Leaving.name());
-        let votes = |member: &MemberReport| member.standing != Standing::Learner.name();
-        Self {
-            members: stays.map(|member| (member.id, (None, votes(member)))).collect(),
-            removed: BTreeSet::new(),
-        }
-    }
-
-    fn next_id(&self, now: &ConfigurationReport) -> u64 {
-        let taken = self.members.keys().copied().chain(now.members.iter().map(|member| member.id));
-        taken.max().unwrap_or_default() + 1
-    }
-
-    /// Adds a member, and returns its id: `id`, or else the next free one. If an earlier command was interrupted, the
-    /// member may be there already, without its vote.
-    pub fn add(
-        &mut self,
-        id: Option<u64>,
-        address: Option<String>,
-        votes: bool,
-        now: &ConfigurationReport,
-    ) -> Result<u64> {
-        let id = id.unwrap_or_else(|| self.next_id(now));
-        let is_there = self.members.get(&id).is_some_and(|(_, has_vote)| *has_vote || !votes);
-        if is_there {
-            return Err(Error::usage(format!("node {id} is already a member of the cluster")));
-        }
-        self.members.insert(id, (address, votes));
-        Ok(id)
-    }
-
-    /// Removes a member.
-    pub fn remove(&mut self, id: u64) -> Result<()> {
-        let known: Vec<String> = self.members.keys().map(u64::to_string).collect();
-        self.members.remove(&id).map(drop).ok_or_else(|| {
-            Error::usage(format!("node {id} is not a member of the cluster"))
-                .hint(format!("its members are {}", known.join(", ")))
-        })
-    }
-
-    /// The ids of those who should vote.
-    pub fn voters(&self) -> BTreeSet<u64> {
-        self.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect()
-    }
-
-    /// Refuses voters of which too many are down or convicted. `force` allows a change after which no further node may fail,
-    /// although one may now. New members are not counted as down, because they vote only once they respond.
-    pub fn check(&self, status: &ClusterStatus, now: &ConfigurationReport, force: bool) -> Result<()> {
-        let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), self.voters());
-        let is_down = |id: &u64| status.node(*id).is_some_and(|node| !node.reachable);
-        let is_convicted = |id: &u64| status.convicted.iter().any(|liar| liar.id == *id);
-        let faulty: BTreeSet<u64> =
-            before.iter().copied().filter(|id| is_down(id) || is_convicted(id)).collect();
-        let spare = |voters: &BTreeSet<u64>| {
-            status.entry().max_faults(voters.len() as u64).checked_sub((voters & &faulty).len() as u64)
-        };
-        let staying = &after & &faulty;
-        if staying.is_empty() || spare(&after) >= spare(&before).min(Some(1)) {
-            return Ok(());
-        }
-        let state = if staying.iter().all(is_down) { "down" } else { "down or convicted" };
-        let (nodes, are) = (node_list(&staying), if staying.len() == 1 { "is" } else { "are" });
-        let refused =
-            |what| Error::failed(format!("the members were not changed: {nodes} {are} {state}, so {what}"));
-        match spare(&after) {
-            None => {
-                Err(refused("the cluster would lose its quorum")
-                    .hint(format!("repair or remove {nodes} first")))
-            }
-            Some(_) if force => Ok(()),
-            Some(_) => Err(refused("one more failure would stop the cluster")
-                .hint(format!("repair or remove {nodes} first, or accept this with --force"))),
-        }
-    }
-
-    /// What has to change.
-    fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MemberChange {
-        let before = Self::from(now).members;
-        let differs = |(id, wanted): &(&u64, &(Option<String>, bool))| before.get(id) != Some(wanted);
-        let wanted = |(id, (address, votes)): (&u64, &(Option<String>, bool))| WantedMember {
-            id: NodeId(*id),
-            address: address.clone(),
-            votes: *votes,
-        };
-        MemberChange {
-            set: self.members.iter().filter(differs).map(wanted).collect(),
-            remove: before.keys().filter(|id| !self.members.contains_key(id)).copied().map(NodeId).collect(),
-            if_index,
-        }
-    }
-}
 
 /// How far a change is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,12 +37,15 @@ pub enum ChangeProgress {
 }
 
 impl AnyCluster {
-    /// The members, as the leader knows them.
+    /// The members, as the leader knows them. Where nodes may lie, they are checked with the keys in the configuration file.
     pub async fn members(&mut self) -> Result<ConfigurationReport> {
         let status = self.wait(&[Condition::Leader], LEADER).await?;
         let entry = status.entry();
         if !entry.members_change {
             return Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)));
+        }
+        if entry.signs && self.file().is_some() {
+            return self.await_proven(Index::ZERO).await;
         }
         status.configuration.ok_or_else(|| Error::failed("the leader has not reported the members"))
     }
@@ -175,7 +75,7 @@ impl AnyCluster {
             )));
         }
         let entry = self.status(false).await?.entry();
-        self.prepare_new(now, &change, progress).await?;
+        self.prepare_new(now, wanted, progress).await?;
         let ids: BTreeSet<u64> = wanted.members.keys().copied().collect();
         if entry.signs {
             self.change_signed(wanted, if_index, progress).await?;
@@ -200,10 +100,15 @@ impl AnyCluster {
     async fn prepare_new(
         &mut self,
         now: &ConfigurationReport,
-        change: &MemberChange,
+        wanted: &WantedMembers,
         progress: &mut (dyn FnMut(ChangeProgress) + Send),
     ) -> Result<()> {
+        let change = &wanted.change(now, None);
         if let Self::Supervised(cluster) = self {
+            if wanted.moves_someone(now) {
+                return Err(Error::usage("a node on this machine keeps its address")
+                    .hint("start one at another address instead: member replace ID HOST:PORT"));
+            }
             return start_new(cluster, now, change, progress).await;
         }
         let file = self.file();
@@ -377,10 +282,10 @@ impl AnyCluster {
 }
 
 /// By how many entries each node lagged behind when that was first seen, and when.
-type Lags = BTreeMap<u64, (u64, Instant)>;
+pub(super) type Lags = BTreeMap<u64, (u64, Instant)>;
 
 /// How far a node has to catch up, and how long that will take if it goes on as before.
-fn catches_up(node: &ObservedNode, lags: &mut Lags) -> Option<String> {
+pub(super) fn catches_up(node: &ObservedNode, lags: &mut Lags) -> Option<String> {
     let behind = node.behind.filter(|behind| *behind > 0)?;
     let (first, since) = *lags.entry(node.id).or_insert((behind, Instant::now()));
     let done = first.saturating_sub(behind);
@@ -408,37 +313,4 @@ fn waits_for(status: &ClusterStatus, lags: &mut Lags) -> String {
         return format!("no leader: {}", status.why.join("; "));
     }
     if waits.is_empty() { "changing the members".to_owned() } else { waits.join("; ") }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn members(standings: &[(u64, &str)]) -> ConfigurationReport {
-        let member = |(id, standing): &(u64, &str)| MemberReport {
-            id: *id,
-            address: format!("127.0.0.1:{}", 5000 + id),
-            standing: (*standing).to_owned(),
-        };
-        ConfigurationReport {
-            index: 7,
-            members: standings.iter().map(member).collect(),
-            ..ConfigurationReport::default()
-        }
-    }
-
-    #[test]
-    fn a_change_names_only_what_differs() {
-        let now = members(&[(1, "voter"), (2, "leaving"), (3, "voter"), (5, "learner")]);
-        let mut wanted = WantedMembers::from(&now);
-        assert_eq!(wanted.voters(), BTreeSet::from([1, 3]));
-        assert_eq!(wanted.add(None, None, true, &now).unwrap(), 6);
-        wanted.remove(3).unwrap();
-        let change = wanted.change(&now, None);
-        let set: Vec<_> = change.set.iter().map(|member| (member.id.0, member.votes)).collect();
-        assert_eq!((set, change.remove), (vec![(6, true)], vec![NodeId(3)]));
-        assert!(wanted.add(Some(1), None, true, &now).is_err());
-        assert!(wanted.add(Some(5), None, false, &now).is_err(), "a learner");
-        assert_eq!(wanted.add(Some(5), None, true, &now).unwrap(), 5, "which should vote now");
-    }
 }

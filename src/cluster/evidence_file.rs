@@ -116,7 +116,7 @@ impl VerifiedEvidence {
 }
 
 /// The part of a configuration that a verifier trusts.
-fn trusted_cluster(config: &ClusterConfig) -> TrustedCluster {
+pub(super) fn trusted_cluster(config: &ClusterConfig) -> TrustedCluster {
     let keys = config.founding_keys().into_iter().map(|(id, key)| (NodeId(id), key)).collect();
     TrustedCluster {
         cluster_id: config.cluster_id,

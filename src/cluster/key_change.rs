@@ -25,8 +25,7 @@ impl AnyCluster {
             config.set_key(id, Some((key, file.clone())));
         }
         self.update(&config)?;
-        std::fs::rename(&next, &file).map_err(|error| Error::at("cannot rename", &next, &error))?;
-        Ok(file)
+        keys::secret_of(&config, id, &file).map(|_| file)
     }
 
     /// Makes the key of a client void.

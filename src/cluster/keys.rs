@@ -75,6 +75,11 @@ pub(super) fn secret_of(config: &ClusterConfig, id: u64, file: &Path) -> Result<
     let public = keys.get(&id).ok_or_else(|| {
         Error::usage(format!("the configuration has no public_key for {}", owner(id))).hint(MAKE_KEYS)
     })?;
+    // A new key takes the place of the old one once the configuration names it.
+    let next = successor_of(file);
+    if key_file::read(&next).is_ok_and(|next| next.public() == *public) {
+        fs::rename(&next, file).map_err(|error| Error::at("cannot rename", &next, &error))?;
+    }
     let secret = key_file::read(file)?;
     if secret.public() == *public {
         return Ok(secret);

@@ -112,13 +112,13 @@ impl Supervisor {
             // It has forgotten what it signed, so it must not sign with the same key again.
             let mut config = self.config()?;
             config.keep_founders();
-            remove_if_there(&self.setup.dir.key(id))?;
-            let lost = config.members.iter_mut().find(|member| member.id == id);
-            if let Some(member) = lost {
-                (member.public_key, member.key_file) = (None, None);
+            let file = self.setup.dir.key(id);
+            let key = keys::create_key(&keys::successor_of(&file), id)?;
+            if let Some(member) = config.members.iter_mut().find(|member| member.id == id) {
+                (member.public_key, member.key_file) = (Some(key), None);
             }
-            keys::complete(&mut config, &self.setup.dir)?;
             self.save(&config)?;
+            keys::secret_of(&config, id, &file)?;
             self.set_members(&config);
         }
         remove_if_there(&self.setup.dir.node_anchor(id))?;

@@ -82,6 +82,7 @@ mod target;
 mod temporary;
 mod up;
 mod upgrade;
+mod wanted;
 pub mod wire;
 
 pub use access::Access;
@@ -90,7 +91,7 @@ pub use boot::{Boot, run};
 pub use certificates::{
     AUTHORITY_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, rotate,
 };
-pub use change::{ChangeProgress, WantedMembers};
+pub use change::ChangeProgress;
 pub use client::Cluster;
 pub use connector::Connector;
 pub use error::{Error, ErrorKind, Result};
@@ -118,4 +119,5 @@ pub use supervisor::{ServePage, Supervisor, SupervisorSetup};
 pub use target::{Target, resolve};
 pub use temporary::{TemporaryCluster, wait_for_interrupt};
 pub use up::{UpOutcome, up};
+pub use wanted::{PendingChange, WantedMembers};
 pub use wire::{Info, KillSignal, NodeInfo, NodeState, Phase, Reply, Request};

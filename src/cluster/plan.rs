@@ -291,7 +291,15 @@ pub(super) fn has_data(dir: &ClusterDir) -> Result<bool> {
 fn is_ours(name: &str) -> bool {
     let ends = [".log", ".log.1", ".anchor", ".anchor.tmp"];
     let stem = ends.iter().find_map(|end| name.strip_suffix(end));
-    let fixed = ["cluster.toml", "children.json", "malicious.json", "served", "restoring", "lesson"];
+    let fixed = [
+        "cluster.toml",
+        "cluster.change",
+        "children.json",
+        "malicious.json",
+        "served",
+        "restoring",
+        "lesson",
+    ];
     fixed.contains(&name.strip_suffix(".tmp").unwrap_or(name)) || is_node(stem.unwrap_or(name))
 }
 

@@ -15,8 +15,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::change::{ChangeProgress, WantedMembers};
+use super::change::{ChangeProgress, Lags, catches_up};
+use super::evidence_file::trusted_cluster;
 use super::faults::node_list;
+use super::wanted::WantedMembers;
 use super::{Access, AnyCluster, ClusterStatus, Connector, Error, ObservedNode, Result, keys};
 use crate::client::{Error as ClientError, Options};
 use crate::config::ClusterConfig;
@@ -29,7 +31,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// meantime.
 const EFFECT: Duration = Duration::from_secs(5);
 /// How many times a step is taken before it is clear that the replicas ignore it.
-const ATTEMPTS: u32 = 6;
+const ATTEMPTS: usize = 6;
 /// A node that is behind by no more than this lacks nothing under load.
 const BEHIND: u64 = 128;
 
@@ -44,6 +46,44 @@ enum Step {
 }
 
 impl AnyCluster {
+    /// The newest members that any node can prove, once the leader knows them, too. What the operator signs must not depend on
+    /// the mere word of a node.
+    pub(super) async fn proven_members(&self, status: &ClusterStatus) -> Result<Option<ConfigurationReport>> {
+        let Some(of_leader) = &status.configuration else { return Ok(None) };
+        let (config, _) = self.config()?;
+        let (trusted, mut newest) = (trusted_cluster(&config), config.founding());
+        for node in &status.nodes {
+            if node.report.as_ref().is_some_and(|report| report.configuration.index > newest.index.0)
+                && let Ok(client) = self.access().control_client(&node.address)
+                && let Ok(proofs) = client.with_timeout(EFFECT).member_proofs().await
+                && let Some(proven) = (config.entry().proven_members)(&trusted, &proofs)
+                && proven.index > newest.index
+            {
+                newest = proven;
+            }
+        }
+        Ok((of_leader.index == newest.index.0).then(|| (&newest).into()))
+    }
+
+    /// Waits for [proven members](Self::proven_members) whose index is at least `from`.
+    pub(super) async fn await_proven(&mut self, from: Index) -> Result<ConfigurationReport> {
+        let limit = Instant::now() + EFFECT;
+        loop {
+            let status = self.status(false).await?;
+            if status.configuration.as_ref().is_some_and(|claimed| claimed.index >= from.0)
+                && let Some(proven) = self.proven_members(&status).await?
+            {
+                return Ok(proven);
+            }
+            if Instant::now() >= limit {
+                let why = format!("no leader can prove who the members are: {}", status.headline);
+                return Err(Error::unreachable(why)
+                    .hint("start the nodes that are down, and give the same command again"));
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
     /// Changes the members to the wanted ones, and waits until this is complete. All new nodes run already.
     pub(super) async fn change_signed(
         &mut self,
@@ -53,10 +93,10 @@ impl AnyCluster {
     ) -> Result<()> {
         let voters = wanted.voters();
         let all: BTreeSet<u64> = wanted.members.keys().copied().collect();
-        let mut expected = if_index;
+        let (mut expected, mut lags) = (if_index, Lags::new());
         loop {
             let status = self.status(false).await?;
-            let Some(now) = status.confirmed_configuration() else {
+            let Some(now) = &self.proven_members(&status).await? else {
                 progress(ChangeProgress::Waits(format!("no leader: {}", status.why.join("; "))));
                 tokio::time::sleep(POLL).await;
                 continue;
@@ -70,10 +110,18 @@ impl AnyCluster {
             }
             let quorum = status.entry().quorum(voters.len() as u64) as usize;
             match next_step(now, (&voters, quorum), &all, |id| has_everything(&status, id)) {
+                Step::Done if wanted.moves_someone(now) => {
+                    self.order(same_members(&self.config()?.0, now)?).await?
+                }
                 Step::Done => return Ok(()),
                 Step::Wait(lacking) => {
-                    let waits = format!("{} gets the data", node_list(&lacking));
-                    progress(ChangeProgress::Waits(waits));
+                    let each = lacking.iter().map(|id| {
+                        let lag = status.node(*id).and_then(|node| {
+                            catches_up(node, &mut lags).or_else(|| node.why.first().cloned())
+                        });
+                        format!("node {id}: {}", lag.as_deref().unwrap_or("gets the data"))
+                    });
+                    progress(ChangeProgress::Waits(each.collect::<Vec<_>>().join("; ")));
                     tokio::time::sleep(POLL).await;
                 }
                 Step::Take(members) => {
@@ -87,29 +135,17 @@ impl AnyCluster {
 
     /// Has the cluster replace the key of a member, a client or the operator, unless it has done so already.
     pub(super) async fn order_key(&mut self, id: u64, key: Option<PublicKey>) -> Result<()> {
-        let mut limit = Instant::now() + EFFECT;
         loop {
-            let status = self.status(false).await?;
-            let Some(now) = status.confirmed_configuration() else {
-                if Instant::now() >= limit {
-                    let why = format!("there is no leader: {}", status.why.join("; "));
-                    return Err(Error::unreachable(why)
-                        .hint("start the nodes that are down, and give the same command again"));
-                }
-                tokio::time::sleep(POLL).await;
-                continue;
-            };
+            let now = &self.await_proven(Index::ZERO).await?;
             if now.keys.get(&id) == Some(&key.map(|key| key.to_string())) {
                 return Ok(());
             }
-            let members = now.members.iter().map(|member| (member.id, votes(member))).collect();
-            let mut change = change_to(&self.config()?.0, now, &members)?;
+            let mut change = same_members(&self.config()?.0, now)?;
             match change.members.get_mut(&NodeId(id)) {
                 Some(seat) => seat.key = key,
                 None => change.keys.extend([(NodeId(id), key)]),
             }
             self.order(change).await?;
-            limit = Instant::now() + EFFECT;
         }
     }
 
@@ -117,32 +153,18 @@ impl AnyCluster {
     async fn order(&mut self, change: Change) -> Result<()> {
         let (config, dir) = self.config()?;
         let change = change.sign(config.cluster_id, &operator_key(&config, &dir)?);
-        let connector = any_client(&config, &dir, self.access())?;
-        for _ in 0..ATTEMPTS {
+        let mut refusal = String::new();
+        for connector in clients(&config, &dir, self.access())?.iter().cycle().take(ATTEMPTS) {
             // There may be no answer, because the change can make the client's own key void.
             let request =
                 async { connector.connect(Options::default()).await?.change_members(change.clone()).await };
             tokio::select! {
-                Err(ClientError::Refused { message, .. }) = request => {
-                    return Err(Error::failed(format!("nothing was changed: {message}")));
-                }
-                changed = tokio::time::timeout(EFFECT, self.await_later(change.base)) => {
-                    if let Ok(changed) = changed {
-                        return changed;
-                    }
-                }
+                Err(ClientError::Refused { message, .. }) = request => refusal = format!(": {message}"),
+                later = self.await_proven(change.base.next()) => if later.is_ok() { return Ok(()) },
             }
         }
-        Err(Error::failed("the replicas have not executed the change")
+        Err(Error::failed(format!("the replicas have not executed the change{refusal}"))
             .hint("check that a quorum of them runs, and that the keys in the configuration are the newest ones; then give the same command again"))
-    }
-
-    async fn await_later(&mut self, base: Index) -> Result<()> {
-        while self.status(false).await?.confirmed_configuration().is_none_or(|latest| latest.index <= base.0)
-        {
-            tokio::time::sleep(POLL).await;
-        }
-        Ok(())
     }
 }
 
@@ -155,14 +177,16 @@ fn operator_key(config: &ClusterConfig, dir: &Path) -> Result<SecretKey> {
     keys::secret_of(config, NodeId::OPERATOR.0, &keys::file_of(config, dir, NodeId::OPERATOR.0))
 }
 
-/// A client whose private key is on this machine. It only delivers a change, so any will do.
-fn any_client(config: &ClusterConfig, dir: &Path, access: &Access) -> Result<Connector> {
-    let mut files = config.clients.iter().map(|client| (client.id, keys::file_of(config, dir, client.id)));
-    let found = files.find(|(_, file)| file.exists());
-    let (id, file) = found.ok_or_else(|| {
-        Error::failed("a change needs the private key of a client, but there is none on this machine")
-    })?;
-    Connector::open(config, id, &file, access.clone())
+/// The clients whose private keys are on this machine. They only deliver a change, so any of them will do.
+fn clients(config: &ClusterConfig, dir: &Path, access: &Access) -> Result<Vec<Connector>> {
+    let open = |id| Connector::open(config, id, &keys::file_of(config, dir, id), access.clone()).ok();
+    let found: Vec<Connector> = config.clients.iter().filter_map(|client| open(client.id)).collect();
+    if found.is_empty() {
+        return Err(Error::failed(
+            "a change needs the private key of a client, but there is none on this machine",
+        ));
+    }
+    Ok(found)
 }
 
 /// The change to these members. Present ones keep their keys, whatever an old copy of the file says.
@@ -183,6 +207,11 @@ fn change_to(
         ))
     };
     Ok(Change::new(Index(now.index), members.iter().map(seat).collect::<Result<_>>()?))
+}
+
+/// A change after which the same members vote.
+fn same_members(config: &ClusterConfig, now: &ConfigurationReport) -> Result<Change> {
+    change_to(config, now, &now.members.iter().map(|member| (member.id, votes(member))).collect())
 }
 
 fn votes(member: &MemberReport) -> bool {

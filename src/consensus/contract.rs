@@ -133,6 +133,11 @@ pub trait Protocol: Sized + Send + 'static {
         Proofs::default()
     }
 
+    /// The last configuration that the `members` of [`Proofs`] prove. `None` if they prove no change.
+    fn proven_members(_trusted: &TrustedCluster, _members: &Bytes) -> Option<Configuration> {
+        None
+    }
+
     /// Returns what a piece of evidence proves, or why it proves nothing. `members` are those of [`Proofs`]. Depends only on
     /// its arguments.
     fn judge_evidence(

@@ -9,7 +9,7 @@ use super::segment::{UNFINISHED, crc32c};
 /// Durably replaces a file, so that a crash leaves either the old or the new content: writes and syncs a temporary
 /// file, renames it, and syncs the directory.
 pub fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> Result<(), WalError> {
-    let dir = path.parent().unwrap_or(Path::new("."));
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let unfinished = dir.join(format!("{name}{UNFINISHED}"));
     let file = disk.open(&unfinished, OpenMode::Create).map_err(cannot("create", &unfinished))?;

@@ -97,8 +97,10 @@ fn start_empty(context: &Context<'_>, args: &RepairArgs) -> CliResult<String> {
         return Ok(format!("let it start without its data: {recover}"));
     };
     if ClusterConfig::load(file)?.entry().signs {
-        return Ok("continue without this node, or move all data to a new cluster with `backup save` and `backup restore`"
-            .to_owned());
+        return Ok(format!(
+            "give it a new key, where the operator's key is: consensusctl member recover {} --config FILE",
+            args.id
+        ));
     }
     Ok(format!(
         "move its data away, and let it start without: consensusctl node --id {} --config {} --join",

@@ -150,22 +150,6 @@ impl ClusterStatus {
         voters.iter().filter(follows).count() as u64 >= self.entry().quorum(voters.len() as u64)
     }
 
-    /// The members as the leader knows them, if so many nodes say the same that one of them is honest.
-    pub fn confirmed_configuration(&self) -> Option<&ConfigurationReport> {
-        let claimed = self.configuration.as_ref()?;
-        let reports = || self.nodes.iter().filter_map(|node| node.report.as_ref());
-        let voters = reports().filter(|report| report.configuration.voters().any(|id| id == report.id));
-        // The addresses of the founding members may differ from file to file.
-        let is_same = |other: &ConfigurationReport| {
-            other == claimed
-                || (other.index, claimed.index) == (0, 0)
-                    && other.keys == claimed.keys
-                    && other.voters().eq(claimed.voters())
-        };
-        let agreeing = reports().filter(|report| is_same(&report.configuration)).count();
-        (agreeing as u64 > self.entry().max_faults(voters.count() as u64)).then_some(claimed)
-    }
-
     /// Whether no problem of this node is reported, apart from a conviction.
     pub(in crate::cluster) fn keeps_up(&self, node: &ObservedNode) -> bool {
         let convicted = self.convicted.iter().any(|one| one.id == node.id);

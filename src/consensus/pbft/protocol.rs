@@ -10,7 +10,7 @@ use super::context::Context;
 use super::evidence::judge_bytes;
 use super::message::{Checkpoint, Message, Stable, View, largest_record};
 use super::options::Options;
-use super::proof::{Checker, Signer, most_faulty};
+use super::proof::{Checker, Generations, Signer, most_faulty};
 use super::record::Record;
 use super::replica::Replica;
 use crate::consensus::{
@@ -158,6 +158,11 @@ impl Protocol for Pbft {
     fn evidence(&self) -> Proofs {
         let pieces = self.replica.evidence().map(Encode::to_bytes).collect();
         Proofs { pieces, members: self.replica.context().generations.to_bytes() }
+    }
+
+    fn proven_members(trusted: &TrustedCluster, members: &Bytes) -> Option<Configuration> {
+        let generations = Generations::proven(trusted, members).ok().filter(|_| !members.is_empty())?;
+        Some(Configuration::clone(&generations.latest().configuration))
     }
 
     fn judge_evidence(trusted: &TrustedCluster, members: &Bytes, piece: &Bytes) -> Result<Judgement, String> {

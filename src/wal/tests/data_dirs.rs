@@ -249,7 +249,8 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     assert_eq!(Anchor::read(&disk, path), Ok(Some(newer)));
 
     let signed = |signature| SignedAnchor { anchor: newer, signature };
-    let of = [(NodeId(2), signed(None)), (NodeId(3), signed(Some(crate::consensus::Signature([7; 64]))))].into();
+    let of =
+        [(NodeId(2), signed(None)), (NodeId(3), signed(Some(crate::consensus::Signature([7; 64]))))].into();
     let peers = PeerAnchors { of, old_copy: Some(new_id) };
     peers.write(&disk, Path::new(HOME)).unwrap();
     assert_eq!(PeerAnchors::read(&disk, Path::new(HOME)), Ok(peers));

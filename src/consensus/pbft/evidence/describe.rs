@@ -7,8 +7,8 @@ use super::super::proof::Generations;
 use super::judge::Verdict;
 use super::statement::{Evidence, SignedStatement, Vote};
 use crate::consensus::{
-    Configuration, Decode as _, Digest, Encode as _, FieldValue, Judgement, NodeId, Signature, Statement,
-    TrustedCluster, hex,
+    Decode as _, Digest, Encode as _, FieldValue, Judgement, NodeId, Signature, Statement, TrustedCluster,
+    hex,
 };
 
 /// The maximum number of members of a cluster whose evidence is checked. The list of members comes from a file.
@@ -29,9 +29,8 @@ pub(in super::super) fn judge_bytes(
     if evidence.to_bytes() != *piece {
         return Err("it is not in the canonical encoding".to_owned());
     }
-    let founding = Configuration::without_addresses(trusted.members.iter().copied());
-    let generations = Generations::new(trusted.cluster_id, founding, trusted.keys.clone());
-    generations.learn(members).map_err(|why| format!("the later members are not proved: {why}"))?;
+    let generations = Generations::proven(trusted, members)
+        .map_err(|why| format!("the later members are not proved: {why}"))?;
     let verdict = evidence.judge(&generations)?;
     Ok(describe(&evidence, verdict))
 }

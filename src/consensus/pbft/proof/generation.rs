@@ -17,7 +17,9 @@ use super::super::message::{Sequence, Stable, Succession, View};
 use super::certificate::require;
 use super::quorum::Quorum;
 use super::signing::Verifier;
-use crate::consensus::{Configuration, Decode as _, Digest, Encode as _, Index, Keys, NodeId, Reader};
+use crate::consensus::{
+    Configuration, Decode as _, Digest, Encode as _, Index, Keys, NodeId, Reader, TrustedCluster,
+};
 
 /// The prefix of the digest of a configuration.
 const CONFIGURATION_DOMAIN: &[u8] = b"consensusctl pbft configuration 1";
@@ -87,6 +89,13 @@ impl Generations {
         let verifier = Verifier::new(cluster_id, keys.clone());
         let founding = Arc::new(Generation::new(founding, verifier, None));
         Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![founding])) }
+    }
+
+    /// The founding members of a cluster, and the encoded later ones if they are proved.
+    pub fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
+        let founding = Configuration::without_addresses(trusted.members.iter().copied());
+        let generations = Self::new(trusted.cluster_id, founding, trusted.keys.clone());
+        generations.learn(later).map(|()| generations)
     }
 
     fn find(&self, wanted: impl Fn(&Generation) -> bool) -> Option<Arc<Generation>> {
