@@ -129,7 +129,6 @@ fn the_authority_of_a_running_cluster_can_be_replaced() {
         for step in 1..=3 {
             let rotated = lab.run(&["keys", "rotate", config.to_str().unwrap()]).ok().stdout;
             assert!(rotated.starts_with(&format!("step {step} of 3: ")), "{rotated}");
-            lab.run(&["keys", "renew"]).ok();
         }
         is_done.store(true, Ordering::Relaxed);
         assert!(writer.join().unwrap() > 0);
@@ -169,11 +168,13 @@ fn an_interrupted_replacement_of_the_authority_is_repeated() {
     lab.run(&["cluster", "new", config.to_str().unwrap()]).ok();
     let keys = lab.dir.path().join("keys");
     let rotate = |step: u32| {
-        let rotated = lab.run(&["keys", "rotate", config.to_str().unwrap()]).ok().stdout;
+        let rotated = lab.run(&["keys", "rotate", "--offline", config.to_str().unwrap()]).ok().stdout;
         assert!(rotated.starts_with(&format!("step {step} of 3: ")), "{rotated}");
     };
     let old = fs::read(keys.join("authority.key")).unwrap();
     rotate(1);
+    lab.run(&["keys", "rotate", config.to_str().unwrap()])
+        .fails(1, "error: node 1 has not got its certificate: …\nhint: the next step was not taken: …");
     // The second step writes this file first.
     fs::copy(keys.join("authority.crt"), keys.join("previous-authority.crt")).unwrap();
     rotate(2);

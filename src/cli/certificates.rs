@@ -1,5 +1,6 @@
 //! `keys certify`, `renew` and `rotate`.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::cluster::{
     self, AUTHORITY_KEY, CertificateTerms, KEYS, Rotation, certificate_file, hand_out_certificates,
 };
 use crate::config::{ClusterConfig, Draft, is_valid_name};
-use crate::text::{counted, shell_path};
+use crate::text::counted;
 
 /// Arguments of all commands that issue certificates.
 #[derive(Debug, Args)]
@@ -34,6 +35,16 @@ pub struct CertifyArgs {
     /// Issue a certificate for a client with this name instead
     #[arg(long, value_name = "NAME", value_parser = client_name)]
     client: Option<String>,
+}
+
+/// Arguments of `keys rotate`.
+#[derive(Debug, Args)]
+pub struct RotateArgs {
+    #[command(flatten)]
+    issue: IssueArgs,
+    /// Only write the files, for nodes that cannot replace their own: copy each node-N.pem to its host before the next step
+    #[arg(long)]
+    offline: bool,
 }
 
 fn client_name(text: &str) -> Result<String, String> {
@@ -114,29 +125,48 @@ pub(super) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliRes
         let nodes = counted(config.members.len() as u64, "node", "nodes");
         context.out.line(&format!("renewed the certificates of {} of {nodes}", renewed.len()))?;
     }
+    all_handed_out(&failed, &config, dir)
+}
+
+fn all_handed_out(failed: &BTreeMap<u64, String>, config: &ClusterConfig, dir: &Path) -> CliResult {
     if failed.is_empty() {
         return Ok(());
     }
     let reasons: Vec<String> =
         failed.iter().map(|(id, why)| format!("node {id} has not got its certificate: {why}")).collect();
-    let exit = if renewed.is_empty() { Exit::Failed } else { Exit::Partial };
+    let exit = if failed.len() == config.members.len() { Exit::Failed } else { Exit::Partial };
     Err(CliError::new(exit, reasons.join("; "))
         .hint(format!("repeat the command, or copy {}/node-N.pem to the host of node N", keys.display())))
 }
 
-pub(super) fn rotate(context: &mut Context<'_>, args: &IssueArgs) -> CliResult {
-    let (config, file) = args.load(context)?;
-    let (number, done) = match cluster::rotate(&config, dir_of(&file), &args.terms(true))? {
-        Rotation::Introduced => (1, "the nodes will trust a new authority"),
-        Rotation::Switched => (2, "the nodes have certificates from the new authority"),
-        Rotation::Completed => (3, "the nodes will no longer trust the old authority"),
+pub(super) async fn rotate(
+    context: &mut Context<'_>,
+    RotateArgs { issue, offline }: &RotateArgs,
+) -> CliResult {
+    let (config, file) = issue.load(context)?;
+    let (dir, terms) = (dir_of(&file), issue.terms(true));
+    let hand_out = async |hint: &str| {
+        all_handed_out(&hand_out_certificates(&config, dir).await?, &config, dir)
+            .map_err(|error| error.hint(hint))
     };
+    // A node that misses a step would no longer recognize the others, nor the operator.
+    if !offline && cluster::is_rotating(dir) {
+        cluster::certify(&config, dir, &terms)?;
+        hand_out("the next step was not taken: start all nodes first, or see --offline").await?;
+    }
+    let (number, done) = match cluster::rotate(&config, dir, &terms)? {
+        Rotation::Introduced => (1, "the nodes trust a new authority"),
+        Rotation::Switched => (2, "the nodes have certificates from the new authority"),
+        Rotation::Completed => (3, "the nodes no longer trust the old authority"),
+    };
+    if !offline {
+        hand_out(&format!("once all nodes run, complete step {number} of 3 with `consensusctl keys renew`"))
+            .await?;
+    }
     if context.out.is_json() {
         return context.out.document(&json!({ "step": number, "of": 3 }));
     }
-    let next = if number < 3 { ", then repeat this command" } else { "" };
-    context.out.line(&format!(
-        "step {number} of 3: {done}: hand the certificates out with `consensusctl keys renew {}`{next}",
-        shell_path(&file)
-    ))
+    let once = if *offline { " once you have copied each node-N.pem to the host of node N" } else { "" };
+    let next = if number < 3 { "; repeat this command for the next step" } else { "" };
+    context.out.line(&format!("step {number} of 3: {done}{once}{next}"))
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use super::certificates::{self, CertifyArgs, IssueArgs};
+use super::certificates::{self, CertifyArgs, IssueArgs, RotateArgs};
 use super::rekey::{self, RekeyArgs};
 use super::{CliError, CliResult, Context};
 use crate::cluster::keys::{file_name, owner};
@@ -65,14 +65,15 @@ certificate expires; the supervisor of a cluster on this machine renews them by 
     Renew(IssueArgs),
     /// Replace the authority and all certificates of a running cluster, in three steps
     #[command(after_help = "\
-Run this three times. After each, hand the certificates out with `keys renew`. The cluster serves its clients all the time.
+Run this three times. Each step hands new certificates to all nodes, and is taken only if all have got those of the step \
+before. The cluster serves its clients all the time.
 
   1. The nodes begin to trust a new authority.
   2. They get certificates from it.
   3. They no longer trust the old one, so that all older certificates are useless.
 
 Clients need the new `keys/authority.crt` after the first step, and those with a certificate a new one after the second.")]
-    Rotate(IssueArgs),
+    Rotate(RotateArgs),
     /// Give a client or the operator of a running PBFT cluster a new signing key, or add a client
     #[command(
         visible_alias = "add",
@@ -173,7 +174,7 @@ pub(super) async fn run(context: &mut Context<'_>, command: &KeysCommand) -> Cli
         KeysCommand::Revoke(args) => return rekey::revoke(context, args).await,
         KeysCommand::Certify(args) => return certificates::certify(context, args),
         KeysCommand::Renew(args) => return certificates::renew(context, args).await,
-        KeysCommand::Rotate(args) => return certificates::rotate(context, args),
+        KeysCommand::Rotate(args) => return certificates::rotate(context, args).await,
     };
     let (members, named_id) = members(args)?;
     let pairs = KeyPairs::generate(&args.out, members, args.clients)?;

@@ -21,7 +21,7 @@ pub(crate) async fn sign_token(
 ) -> Option<(Token, Op)> {
     let Response::Auth(AuthResponse { result: AuthResult::Salt(salt), .. }) = answer else { return None };
     // This takes a while. It fails only if the runtime is shutting down.
-    let key = tokio::task::spawn_blocking(move || key_of_password(&password, &salt)).await.ok()?;
+    let key = tokio::task::spawn_blocking(move || key_of_password(password, &salt)).await.ok()?;
     let token = Token::new(name.clone(), holder, issued, &key);
     let check = Op::Auth(AuthOp::ShowUser(name));
     Some((token.clone(), Op::As(Author::Token(token), Box::new(check))))
@@ -45,7 +45,7 @@ pub(super) fn explain_login(error: Error) -> Result<(), Error> {
 pub async fn hash_password(password: String) -> Password {
     let hash = move || {
         let salt = rand::random();
-        Password::new(salt, &key_of_password(&password, &salt))
+        Password::new(salt, &key_of_password(password, &salt))
     };
     tokio::task::spawn_blocking(hash).await.expect("the runtime is running")
 }

@@ -101,6 +101,11 @@ pub enum Rotation {
     Completed,
 }
 
+/// Whether the authority of the cluster in `dir` is being replaced.
+pub fn is_rotating(dir: &Path) -> bool {
+    [NEXT_KEY, PREVIOUS].iter().any(|name| dir.join(KEYS).join(name).exists())
+}
+
 /// Takes the next step of replacing the authority, and issues new certificates; see [`certify`].
 pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<Rotation> {
     let (key, next, previous) =

@@ -89,7 +89,8 @@ pub use access::Access;
 pub use any_cluster::{AnyCluster, UnsupervisedCluster};
 pub use boot::{Boot, run};
 pub use certificates::{
-    AUTHORITY_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, rotate,
+    AUTHORITY_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, is_rotating,
+    rotate,
 };
 pub use change::ChangeProgress;
 pub use client::Cluster;

@@ -186,7 +186,10 @@ impl Greeter {
         let of_other_run =
             greeting.remembered.as_ref().filter(|anchor| anchor.incarnation != run.incarnation);
         if let Some(SignedAnchor { anchor, .. }) = of_other_run.map(unpack).filter(is_credible) {
-            if greeting.is_recent && anchor.incarnation > run.incarnation {
+            // A directory that was replaced must not displace its successor, for example when an old host is switched on.
+            if greeting.is_recent
+                && (anchor.incarnation > run.incarnation || anchor.data_id > run.found.data_id)
+            {
                 return Err("a younger process runs as this replica".to_owned());
             }
             // A key belongs to one directory, because only that knows what was signed with it.

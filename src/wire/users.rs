@@ -4,6 +4,7 @@
 use argon2::Argon2;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use zeroize::Zeroizing;
 
 use super::pb::authpb::{self as pb, permission::Type};
 use crate::consensus::{Decode as _, Encode as _, Scheme, SecretKey};
@@ -11,12 +12,12 @@ use crate::kv::{Access, KeyRange, Permission, Token};
 
 /// The private key that belongs to a password and a salt. Computing it takes tens of milliseconds and 19 MiB of memory
 /// (Argon2id with its recommended parameters), which makes guessing passwords expensive.
-pub(crate) fn key_of_password(password: &str, salt: &[u8; 16]) -> SecretKey {
-    let mut seed = [0; 32];
-    Argon2::default().hash_password_into(password.as_bytes(), salt, &mut seed).expect(
+pub(crate) fn key_of_password(password: String, salt: &[u8; 16]) -> SecretKey {
+    let (password, mut seed) = (Zeroizing::new(password), Zeroizing::new([0; 32]));
+    Argon2::default().hash_password_into(password.as_bytes(), salt, &mut *seed).expect(
         "the lengths of the salt and of the key are valid, and no password is too long for a message",
     );
-    SecretKey::from_seed(Scheme::Ed25519, seed)
+    SecretKey::from_seed(Scheme::Ed25519, *seed)
 }
 
 /// A token as clients see it.
