@@ -56,6 +56,15 @@ fn a_new_cluster_starts_with_everything_in_a_backup() {
     lab.run(&[&["cluster", "down"][..], &copy].concat()).ok();
     restore("copy")
         .fails(1, "error: the cluster copy exists already; nothing was changed\nhint: choose another …");
+    lab.run(&["backup", "restore", file, "--anew", "--name", "anew", "--port", &port, "--nodes", "1"]).ok();
+    let run = |args: &[&str]| lab.run(&[args, &["--cluster", "anew"]].concat()).ok();
+    let a = run(&["kv", "get", "a", "--output", "json"]).json();
+    assert_eq!(
+        (a["value"].as_str(), a["mod_revision"].as_u64(), a["version"].as_u64()),
+        (Some("new"), Some(2), Some(1))
+    );
+    assert_eq!(run(&["user", "list"]).stdout, "anna\n");
+    run(&["cluster", "down"]);
 }
 
 #[test]

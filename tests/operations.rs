@@ -28,6 +28,12 @@ fn copy(from: &Path, to: &Path) {
 impl Hosts {
     /// Starts a cluster, with a port for one more node.
     fn new(protocol: &'static str, count: u64) -> Self {
+        let hosts = Self::with(protocol, count, "--create");
+        hosts.put("1");
+        hosts
+    }
+
+    fn with(protocol: &'static str, count: u64, how: &str) -> Self {
         let lab = Lab::of(protocol, count as usize + 1, Mode::Processes);
         let config = lab.dir.path().join("operator/cluster.toml");
         fs::create_dir(config.parent().unwrap()).unwrap();
@@ -35,8 +41,7 @@ impl Hosts {
         lab.run(&["cluster", "new", config.to_str().unwrap(), "--protocol", protocol, "--member", &members])
             .ok();
         let mut hosts = Self { nodes: BTreeMap::new(), lab, config };
-        (1..=count).for_each(|id| hosts.install(id, "--create"));
-        hosts.put("1");
+        (1..=count).for_each(|id| hosts.install(id, how));
         hosts
     }
 
@@ -133,6 +138,26 @@ fn a_member_moves_to_a_new_host() {
         // Its file knows nothing of the change.
         hosts.start(3, &[]);
         assert_eq!(hosts.get(), "1", "{protocol}: node 5 counts");
+        hosts.run(&["member", "move", "2", &hosts.lab.address(1), "--timeout", "60s"]).ok();
+        hosts.install(2, "--laboratory");
+        hosts.wait_until_healthy();
+    }
+}
+
+#[test]
+fn a_backup_is_restored_to_several_hosts() {
+    let old = Hosts::new("raft", 1);
+    let backup = old.lab.dir.path().join("backup").display().to_string();
+    old.run(&["backup", "save", &backup]).ok();
+    for protocol in ["raft", "pbft"] {
+        let mut hosts = Hosts::with(protocol, 1, &format!("--restore={backup}"));
+        let add = format!("2={}", hosts.lab.address(2));
+        hosts
+            .run(&["member", "add", &add, "--timeout", "3s"])
+            .fails(1, "error: the change is not complete yet\nhint: …");
+        hosts.install(2, "--join");
+        hosts.run(&["member", "add", &add, "--timeout", "60s"]).ok();
+        assert_eq!(hosts.get(), "1");
     }
 }
 

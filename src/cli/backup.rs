@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::kv::connect::ConnectArgs;
 use super::kv::failure::Failure;
-use super::launch::NewClusterArgs;
+use super::launch::{NewClusterArgs, write_temporary};
 use super::parse::positive_duration;
 use super::{CliError, CliResult, Context};
 use crate::client::{Download, Options};
@@ -58,6 +58,9 @@ enum BackupCommand {
     Restore {
         #[command(flatten)]
         new: NewClusterArgs,
+        /// Let the revisions begin anew, and leave out the history, the leases and the keys that are attached to them
+        #[arg(long)]
+        anew: bool,
         /// The file
         file: PathBuf,
     },
@@ -73,9 +76,12 @@ pub(super) async fn run(context: &mut Context<'_>, args: BackupArgs) -> CliResul
             let backup = read_backup(&file, |input| context.out.reading(input))?;
             describe(context, "", &file, &backup)
         }
-        BackupCommand::Restore { new, file } => {
-            let protocol = read_backup(&file, |input| context.out.reading(input))?.origin.protocol;
-            new.start(context, &file, &protocol).await
+        BackupCommand::Restore { new, anew, file } => {
+            let Backup { origin, store, .. } = read_backup(&file, |input| context.out.reading(input))?;
+            let changed = anew.then(|| write_temporary(&origin, store.begun_anew())).transpose()?;
+            drop(store);
+            new.start(context, changed.as_ref().map_or(&file, |changed| changed.path()), &origin.protocol)
+                .await
         }
     }
 }

@@ -135,8 +135,10 @@ fn all_handed_out(failed: &BTreeMap<u64, String>, config: &ClusterConfig, dir: &
     let reasons: Vec<String> =
         failed.iter().map(|(id, why)| format!("node {id} has not got its certificate: {why}")).collect();
     let exit = if failed.len() == config.members.len() { Exit::Failed } else { Exit::Partial };
-    Err(CliError::new(exit, reasons.join("; "))
-        .hint(format!("repeat the command, or copy {}/node-N.pem to the host of node N", keys.display())))
+    Err(CliError::new(exit, reasons.join("; ")).hint(format!(
+        "repeat the command, or copy {}/node-N.pem to the host of node N",
+        dir.join(KEYS).display()
+    )))
 }
 
 pub(super) async fn rotate(

@@ -14,7 +14,7 @@ use super::upgrade::{self, UpgradeArgs};
 use super::{CliError, CliResult, Context, Exit, interrupted, logging, member, new, parse, status, ui};
 use crate::cluster::{
     self, Boot, Cluster, ClusterDir, ClusterStatus, Info, LaunchOptions, Lock, MaliciousChoice,
-    MaliciousNodes, NodeState, ObservedNode, Target, UpOutcome, remove,
+    MaliciousNodes, NodeState, ObservedNode, Request, Target, UpOutcome, remove,
 };
 use crate::config::ClusterConfig;
 use crate::consensus::Role;
@@ -369,9 +369,7 @@ async fn restart(context: &mut Context<'_>, args: RestartArgs) -> CliResult {
         wanted.push(Target::All);
     }
     let ids = cluster.resolve(&wanted).await?;
-    let out = &mut *context.out;
-    cluster.restart(ids, args.rolling, |text| out.note(text)).await?;
-    status::show(context, &cluster.status(true).await?)
+    upgrade::restart(context, cluster, ids.len(), Request::Restart { ids, rolling: args.rolling }).await
 }
 
 /// A cluster in the output of `list`.

@@ -8,7 +8,9 @@ use clap::Args;
 use sd_notify::NotifyState;
 
 use super::{CliError, CliResult, Context, interrupted, logging, parse};
-use crate::cluster::{DiskFault, Lie, NodeServer, NodeStart, certificate_file, is_loopback, node_config};
+use crate::cluster::{
+    DiskFault, Lie, NodeServer, NodeStart, certificate_file, is_loopback, node_config, restore,
+};
 use crate::config::{ClusterConfig, MAKE_KEYS};
 use crate::consensus::{DataId, Misbehaviour};
 use crate::node::{Handle, new_data_id};
@@ -64,6 +66,9 @@ pub struct NodeArgs {
     /// up to date before it votes
     #[arg(long, conflicts_with = "create")]
     join: bool,
+    /// Create the data directory from a backup, as the only member of a new cluster; `member add` then adds the others
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["create", "join"])]
+    restore: Option<PathBuf>,
 }
 
 pub(super) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult {
@@ -87,6 +92,9 @@ pub(super) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
     };
     let data_dir = std::path::absolute(&data_dir)
         .map_err(|error| CliError::usage(format!("{}: {error}", data_dir.display())))?;
+    if let Some(backup) = &args.restore {
+        restore(backup, &config, &data_dir, key_file.as_deref())?;
+    }
     let start = NodeStart {
         id: args.id,
         data_dir,

@@ -6,7 +6,8 @@ use clap::Args;
 
 use super::fault::targets;
 use super::{CliError, CliResult, Context, status};
-use crate::cluster::{Request, Target};
+use crate::cluster::{Cluster, Request, Target};
+use crate::text::counted;
 
 /// Arguments of `cluster upgrade`.
 #[derive(Debug, Args)]
@@ -37,8 +38,20 @@ pub(super) async fn run(context: &mut Context<'_>, args: UpgradeArgs) -> CliResu
     let program = program.map_err(|error| CliError::usage(format!("{}: {error}", args.program.display())))?;
     let mut cluster = context.cluster().await?;
     let ids = cluster.resolve(&args.targets.concat()).await?;
-    let out = &mut *context.out;
-    cluster.call(Request::Upgrade { ids, program, rolling: args.rolling }, |text| out.note(text)).await?;
+    restart(context, cluster, ids.len(), Request::Upgrade { ids, program, rolling: args.rolling }).await
+}
+
+/// Has the supervisor restart this many nodes, with the same program or another one, and shows the status.
+pub(super) async fn restart(
+    context: &mut Context<'_>,
+    mut cluster: Cluster,
+    nodes: usize,
+    request: Request,
+) -> CliResult {
+    let spinner = context.out.spinner(&format!("restarting {}", counted(nodes as u64, "node", "nodes")));
+    let restarted = cluster.call(request, |text| spinner.suspend(|| context.out.note(text))).await;
+    spinner.finish_and_clear();
+    restarted?;
     status::show(context, &cluster.status(true).await?)
 }
 

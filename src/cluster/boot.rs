@@ -171,7 +171,9 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
     certify(&config, dir.path(), &CertificateTerms::default())?;
     if let Some(backup) = &boot.backup {
         replace(&dir.restoring(), "")?;
-        restore(backup, &config, dir)?;
+        let id = config.members[0].id;
+        let key_file = config.entry().signs.then(|| keys::file_of(&config, dir.path(), id));
+        restore(backup, &config, &dir.node_dir(id), key_file.as_deref())?;
     }
     replace(&dir.config(), &config.to_toml())?;
     remove_if_there(&dir.restoring())?;

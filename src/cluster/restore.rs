@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::Path;
 
-use super::{ClusterDir, Error, Result, keys};
+use super::{Error, Result, keys};
 use crate::config::ClusterConfig;
 use crate::consensus::{Founder, Index, Keys, NodeId};
 use crate::engine::{Backup, BackupError, OpenError, Salvage};
@@ -24,24 +24,30 @@ pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Res
     read.map_err(|error| Error::usage(format!("cannot use the backup {}: {error}", file.display())))
 }
 
-/// Writes the data of a backup to the data directory of the only node of a new cluster.
-pub(super) fn restore(file: &Path, config: &ClusterConfig, dir: &ClusterDir) -> Result<()> {
+/// Writes the data of a backup to the data directory of the only node of a new cluster. `key_file` has its private key, if
+/// the protocol signs.
+pub fn restore(file: &Path, config: &ClusterConfig, data_dir: &Path, key_file: Option<&Path>) -> Result<()> {
+    if data_dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(Error::usage(format!("{} is not empty; nothing was restored", data_dir.display())));
+    }
     let backup = read_backup(file, |input| input)?;
     let Some(member) = config.members.first().filter(|_| config.members.len() == 1) else {
         return Err(Error::usage("a backup is restored to one node, to which others can be added"));
     };
+    if backup.origin.cluster_id == config.cluster_id {
+        return Err(Error::usage(
+            "the backup is of this cluster, whose other nodes may still have newer data",
+        )
+        .hint("restore it to a new cluster: see `consensusctl cluster new --help`"));
+    }
     let (entry, id) = (config.entry(), NodeId(member.id));
-    let keys = if entry.signs {
-        keys::ring(config, member.id, &keys::file_of(config, dir.path(), member.id))?
-    } else {
-        Keys::default()
-    };
+    let keys = key_file.map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, member.id, file))?;
     let founder = Founder { id, cluster_id: config.cluster_id, keys };
     let rules = (entry.rules)(&[id], MAX_SESSIONS, COMPACTION_STEP);
     let mut backup = Backup { store: backup.store.for_new_cluster(rules, FIRST), ..backup };
     let options = WalOptions::with_segment_bytes(config.segment_bytes);
     let founder = (&founder, member.address.clone());
-    (entry.found)(&mut backup, &dir.node_dir(member.id), founder, options, new_data_id())?;
+    (entry.found)(&mut backup, data_dir, founder, options, new_data_id())?;
     Ok(())
 }
 

@@ -111,7 +111,7 @@ impl AnyCluster {
             let quorum = status.entry().quorum(voters.len() as u64) as usize;
             match next_step(now, (&voters, quorum), &all, |id| has_everything(&status, id)) {
                 Step::Done if wanted.moves_someone(now) => {
-                    self.order(same_members(&self.config()?.0, now)?).await?
+                    self.order(same_members(&self.config()?.0, now)?).await?;
                 }
                 Step::Done => return Ok(()),
                 Step::Wait(lacking) => {

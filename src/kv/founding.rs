@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::alarm::Alarms;
 use super::error::KvError;
 use super::history::{Moment, Version};
+use super::interval::Interval;
 use super::requests::Requests;
 use super::response::KeyValue;
 use super::rules::Rules;
@@ -26,6 +27,27 @@ impl Store {
             rules,
             ..self
         }
+    }
+
+    /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys are
+    /// left out.
+    #[must_use]
+    pub fn begun_anew(&self) -> Self {
+        const FIRST_WRITE: i64 = 2;
+        let now = self.revision();
+        let kept = self
+            .mvcc
+            .scan(Interval::From(&[]), now)
+            .filter_map(|history| history.at(now))
+            .filter(|kv| kv.lease == 0);
+        let keys = kept.map(|kv| KeyValue {
+            create_revision: FIRST_WRITE,
+            mod_revision: FIRST_WRITE,
+            version: 1,
+            ..kv
+        });
+        let new = Self::with_keys(FIRST_WRITE, keys, []).expect("no key has a lease");
+        Self { auth: self.auth.clone(), ..new }.for_new_cluster(self.rules.clone(), self.applied)
     }
 
     /// A store at `revision` with these keys, and leases with these ids and times to live in seconds. Earlier revisions
