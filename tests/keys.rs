@@ -21,7 +21,7 @@ fn keys_are_generated_once_and_only_their_owner_can_read_them() {
     assert_eq!(output.stdout.matches("[[member]]").count(), 4, "{output:#?}");
     assert_eq!(output.stdout.matches("[[client]]").count(), 2, "{output:#?}");
     let made = files(&out);
-    assert_eq!(made.len(), 6);
+    assert_eq!(made.len(), 7, "with that of the operator");
     for file in &made {
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "{}", file.display());
     }

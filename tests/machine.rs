@@ -190,7 +190,7 @@ fn a_supervisor_whose_socket_was_removed_is_found_by_its_lock() {
 }
 
 #[test]
-fn status_and_logs_report_two_processes_that_run_as_one_node() {
+fn only_one_of_two_processes_runs_as_a_node() {
     for protocol in ["raft", "pbft"] {
         let lab = Lab::of(protocol, 4, Mode::Processes);
         lab.start().ok();
@@ -202,6 +202,7 @@ fn status_and_logs_report_two_processes_that_run_as_one_node() {
             Command::new("cp").arg("-r").args([lab.node_dir(2), copy.clone()]).status().unwrap().success()
         );
         lab.run(&["cluster", "restart", "2"]).ok();
+        lab.wait_until("healthy");
         let port = consensusctl::cluster::free_ports(1).unwrap();
         let (dir, elsewhere) = (lab.state_dir().join("lab"), lab.dir.path().join("elsewhere.toml"));
         let config = std::fs::read_to_string(dir.join("cluster.toml")).unwrap();
@@ -211,6 +212,14 @@ fn status_and_logs_report_two_processes_that_run_as_one_node() {
         let secrets = ["--certificate", certificate.to_str().unwrap(), "--key", key.to_str().unwrap()];
         let secrets = if protocol == "pbft" { &secrets[..] } else { &secrets[..2] };
         let double = Node::start(&lab, 2, &elsewhere, &copy, secrets);
+        if protocol == "pbft" {
+            // The copy lacks what the other process has signed, so it must not take its place.
+            eventually("the copy stops", || {
+                std::fs::read_to_string(copy.with_extension("log")).unwrap().find("is an older copy")
+            });
+            lab.wait_until("healthy");
+            continue;
+        }
         let warning = "two processes are running as node 2: ";
         let both = [format!("pid {}", double.pid()), format!("pid {}", lab.pids()[1])];
         eventually("the status reports it", || {

@@ -107,7 +107,7 @@ mod tests {
         assert!(hint("consensusctl get a").starts_with(&format!("{some}'kv get', 'bench get'")));
         assert!(hint("consensusctl up").starts_with(&format!("{one}'cluster up'")));
         assert!(hint("consensusctl cluster start").starts_with(&format!("{one}'cluster up'")));
-        assert!(hint("consensusctl supervised-nod").starts_with("Usage: "));
+        assert!(!hint("consensusctl supervised-nod").contains("supervis"));
     }
 
     #[test]
