@@ -49,9 +49,9 @@ pub struct SimArgs {
     /// The protocol to simulate
     #[arg(long, default_value = registry::default_protocol().name)]
     pub protocol: String,
-    /// The number of seeds to run
-    #[arg(long, default_value_t = DEFAULT_SEEDS, value_parser = clap::value_parser!(u64).range(1..))]
-    pub seeds: u64,
+    /// The number of seeds to run [default: 100]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    pub seeds: Option<u64>,
     /// Run only this seed; with `--seeds`, start at this seed
     #[arg(long)]
     pub seed: Option<u64>,
@@ -196,12 +196,12 @@ pub(super) fn run(args: &SimArgs, out: &mut Output) -> CliResult {
     if args.when {
         return when::run(&options, entry, out);
     }
-    let is_single = args.seed.is_some() && args.seeds == DEFAULT_SEEDS;
+    let is_single = args.seed.is_some() && args.seeds.is_none();
     if args.trace || args.history.is_some() || (args.html.is_some() && is_single) {
         return run_one(args, &options, entry, out);
     }
     let jobs = args.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
-    let seeds = if is_single { 1 } else { args.seeds };
+    let seeds = if is_single { 1 } else { args.seeds.unwrap_or(DEFAULT_SEEDS) };
     let sweep = Sweep { options, seeds, jobs, guided: args.guided };
     let progress = out.progress(seeds, "simulating");
     let begun = Instant::now();
