@@ -100,6 +100,10 @@ impl Leading<'_> {
         if matches!(response.outcome, AppendOutcome::Matched(index) if index > log.last_index()) {
             return ignore_kind(out, from, KIND, "it matches beyond the end of the log");
         }
+        if peer.data.is_some_and(|data| data > response.data) {
+            // Ids grow with time. The member would lose its vote for a message that is merely late.
+            return ignore_kind(out, from, KIND, "it is from an earlier data directory");
+        }
         if peer.data.is_some_and(|data| data != response.data) {
             // It has another data directory now, so nothing that it has confirmed counts any longer.
             *peer = Progress::new(log.last_index(), self.server.now);

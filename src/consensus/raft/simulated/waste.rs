@@ -101,7 +101,9 @@ impl Waste {
         }
         match &message.body {
             Body::AppendEntriesResponse(response) => {
-                if let Some(link) = self.link(node, from, message.term) {
+                if let Some(link) =
+                    self.link(node, from, message.term).filter(|link| link.data <= Some(response.data))
+                {
                     if link.data.is_some_and(|data| data != response.data) {
                         *link = Link { term: message.term, ..Link::default() };
                     }
