@@ -157,6 +157,9 @@ impl<P: Simulated> World<P> {
         if self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
             return false;
         }
+        if self.restarts_in_doubt() && !self.knows_its_place(n) {
+            return false;
+        }
         let now = self.nodes[n].disk.crash(&Crash::Lose);
         let Some(copy) = self.nodes[n].storage.copy.replace(now).filter(|_| self.may_get_old_copy()) else {
             return false;

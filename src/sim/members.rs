@@ -94,6 +94,15 @@ impl<P: Simulated> World<P> {
         is_first && self.spare() > 0
     }
 
+    /// Whether a node knows that it is a member. A copy from before that is as good as a lost disk, so it is outside the fault
+    /// model of protocols that restart in doubt.
+    pub(super) fn knows_its_place(&self, n: usize) -> bool {
+        let node = &self.nodes[n];
+        node.replica.as_ref().is_some_and(|replica| {
+            replica.sequencer.protocol().configuration().trusts(node.id, node.storage.data)
+        })
+    }
+
     /// Whether a node lacks something that it had before its disk was replaced by an older copy. Until then, the others must
     /// not forget it, too.
     fn is_behind(&self, n: usize) -> bool {

@@ -261,6 +261,7 @@ impl Raft {
         let server = &mut self.server;
         if server.now >= server.election.deadline {
             server.reset_election_timer();
+            server.ask_about_missing_entries(out);
             if !server.may_campaign() {
                 server.forget_silent_leader();
                 server.ask_whether_removed(out);

@@ -138,6 +138,18 @@ impl Server {
         }
     }
 
+    /// Asks again those who had more entries than this server has. They may have got an older copy themselves since. If these
+    /// entries were never committed, nobody has them any longer, and nobody could be elected.
+    pub(super) fn ask_about_missing_entries(&self, out: &mut Output<Raft>) {
+        if self.recollection.is_in_doubt() || self.messages_blocked() {
+            return;
+        }
+        let own = (self.log.last_term(), self.log.last_index());
+        for (to, _) in self.recollection.answers.iter().filter(|(_, answer)| answer.last > own) {
+            self.send(*to, Body::Recovery(self.recollection.run), Lsn::ZERO, out);
+        }
+    }
+
     /// Why this server makes no promises, for `status`.
     pub(super) fn why_in_doubt(&self) -> Option<String> {
         self.recollection.is_in_doubt().then(|| {
@@ -192,10 +204,17 @@ impl Raft {
         out: &mut Output<Self>,
     ) {
         let recollection = &mut self.server.recollection;
-        if !recollection.is_in_doubt() || response.run != recollection.run {
+        if response.run != recollection.run {
             return ignore_kind(out, from, "RecoveryResponse", "nothing was asked");
         }
         let RecoveryResponse { last_term, last_index, configuration, is_committed, .. } = response;
+        if !recollection.is_in_doubt() {
+            // Each answer to this run would have been enough, so the one that demands the least counts.
+            if let Some(answer) = recollection.answers.get_mut(&from) {
+                answer.last = answer.last.min((last_term, last_index));
+            }
+            return;
+        }
         let answer = Answer { term, last: (last_term, last_index), configuration, is_committed };
         recollection.answers.insert(from, answer);
         self.end_doubt(out);

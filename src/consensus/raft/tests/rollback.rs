@@ -148,3 +148,27 @@ fn nobody_hands_the_leadership_to_a_server_that_lacks_what_it_has_forgotten() {
     cluster.inject(1, 3, term.0, Body::TimeoutNow);
     assert_eq!((cluster.role(3), cluster.raft(3).term()), (Role::Follower, term));
 }
+
+#[test]
+fn nobody_waits_for_an_entry_that_only_the_owner_of_an_old_copy_had() {
+    let mut cluster = strict(3);
+    let copy = cluster.records(1).len();
+    cluster.isolate(1);
+    cluster.propose(1, "never committed");
+    cluster.settle();
+    cluster.heal();
+    for id in 1..=3 {
+        cluster.restart(id);
+    }
+    for id in [2, 3] {
+        cluster.timeout(id);
+        cluster.settle();
+        assert!(!cluster.raft(id).server.recollection.is_in_doubt());
+        assert!(cluster.raft(id).server.may_have_forgotten().is_some());
+    }
+    cluster.crash(1);
+    cluster.truncate_disk(1, copy);
+    cluster.restart(1);
+    cluster.advance(20_000);
+    assert!((1..=3).any(|id| cluster.role(id) == Role::Leader));
+}
