@@ -100,6 +100,8 @@ pub struct Archive {
     /// The state to save after the current one. A newer one replaces it.
     to_save: Option<Kept>,
     saving: Option<Saving>,
+    /// Whether a piece was read for a peer since the last one was saved.
+    has_read: bool,
     /// A state that could not be saved because the disk was full.
     given_up: Option<Kept>,
     receiving: Option<Receiving>,
@@ -141,6 +143,7 @@ impl Archive {
             kept: BTreeMap::new(),
             to_save: None,
             saving: None,
+            has_read: false,
             given_up: None,
             receiving: None,
             reading: BTreeMap::new(),
@@ -183,8 +186,13 @@ impl Archive {
         self.given_up.is_some()
     }
 
-    /// Does one unit of work. Queued work comes first, then the next piece of this replica's own snapshot.
+    /// Does one unit of work. Queued work comes first, then the next piece of this replica's own snapshot. Reads for
+    /// peers take turns with it: otherwise, the log would fill up during a long transfer, and writes would be refused.
     pub fn step(&mut self) -> Result<Option<Archived>, WalError> {
+        let is_saving = self.saving.is_some() || self.to_save.is_some();
+        if is_saving && self.has_read && matches!(self.waiting.front(), Some(ArchiveWork::Read(_))) {
+            return self.save();
+        }
         match self.waiting.pop_front() {
             Some(ArchiveWork::Keep(kept)) => {
                 self.kept.insert(kept.frozen.index(), kept);
@@ -202,7 +210,10 @@ impl Archive {
                 self.kept.clear();
                 Ok(None)
             }
-            Some(ArchiveWork::Read(request)) => self.read(request).map(Some),
+            Some(ArchiveWork::Read(request)) => {
+                self.has_read = true;
+                self.read(request).map(Some)
+            }
             Some(ArchiveWork::Receive(install)) => self.receive(install),
             None => self.save(),
         }
@@ -211,6 +222,7 @@ impl Archive {
     /// Writes the next piece of the current snapshot, or starts the next snapshot. A snapshot is always finished before
     /// the next one starts. Otherwise, a slow disk that gets one request after another would never finish any.
     fn save(&mut self) -> Result<Option<Archived>, WalError> {
+        self.has_read = false;
         match (self.saving.take(), self.to_save.take()) {
             (Some(saving), waiting) => {
                 self.to_save = waiting;

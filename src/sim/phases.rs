@@ -74,7 +74,17 @@ impl<P: Simulated> World<P> {
     fn served_by(&self) -> u64 {
         let bound = if self.has_slow_disks() { 2 * SERVED_BOUND } else { SERVED_BOUND };
         let faulty = P::tolerates(self.plan.participants.nodes) as u64;
-        self.plan.options.calm_at() + bound + faulty * P::longest_view_change(&self.plan.settings)
+        self.plan.options.calm_at()
+            + bound
+            + self.snapshot_time()
+            + faulty * P::longest_view_change(&self.plan.settings)
+    }
+
+    /// How long it may take to read or write all pieces of the largest snapshot, in microseconds.
+    fn snapshot_time(&self) -> u64 {
+        let pieces =
+            self.nodes.iter().filter_map(|node| Some(node.replica.as_ref()?.archive.newest()?.pieces));
+        u64::from(pieces.max().unwrap_or_default()) * self.plan.piece_delay
     }
 
     /// Whether a disk stays slow, or each piece of a snapshot takes long.
@@ -116,7 +126,8 @@ impl<P: Simulated> World<P> {
             return self.logs_are_short(&able);
         }
         let since = self.now - self.progress.quiet.unwrap_or(self.now);
-        if since > CONVERGED_BOUND {
+        // One node may have to read its snapshot for all others.
+        if since > CONVERGED_BOUND + self.nodes.len() as u64 * self.snapshot_time() {
             if let Some(n) = holding.filter(|_| are_equal) {
                 let detail = format!("{} has leases that nobody keeps alive", self.nodes[n].name());
                 return Err(Violation::new("leases-end", detail));
