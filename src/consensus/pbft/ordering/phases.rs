@@ -372,8 +372,10 @@ impl Ordering {
         let configuration = ctx.configuration_after(sequence, &batch);
         let ends = configuration.as_ref().is_some_and(|next| next.index > ctx.configuration.index);
         ctx.successor = configuration.clone().filter(|_| ends);
+        // New members start from this state, even if the slot is only executed again after a restart.
+        let is_checkpoint =
+            configuration.is_some() || sequence.0.is_multiple_of(ctx.options.checkpoint_interval);
         out.committed.push(Committed { configuration, ..committed(sequence, &batch) });
-        let is_checkpoint = ends || sequence.0.is_multiple_of(ctx.options.checkpoint_interval);
         if is_checkpoint && sequence >= at.low_water_mark {
             out.checkpoint = Some(Index(sequence.0));
             self.more = true;
