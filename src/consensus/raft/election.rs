@@ -292,8 +292,9 @@ impl Raft {
             && server.recollection.is_up_to_date(last);
         let may_vote = match server.election.voted_for {
             _ if request.pre_vote => true,
-            Some(node) => node == from,
-            None => !server.recollection.may_have_voted(server.term),
+            // Not even for the one that the disk names: after an earlier rollback, the vote may have gone to another.
+            _ if server.recollection.may_have_voted(server.term) => false,
+            vote => vote.is_none_or(|node| node == from),
         };
         let granted = !has_live_leader && up_to_date && may_vote && server.is_trusted();
         if granted && !request.pre_vote {

@@ -47,10 +47,12 @@ impl Watch<Raft> for RaftWatch {
     fn durable(&mut self, node: NodeId, up_to: Lsn) -> Checked {
         let view = &mut self.views[node.prev().0 as usize];
         while let Some((_, change)) = view.pending.pop_front_if(|(lsn, _)| *lsn <= up_to) {
+            let before = (view.durable.term, view.durable.voted_for);
             view.durable.apply(change);
             let Change::HardState(term, Some(vote)) = change else { continue };
             let first = *self.votes.entry((term, node, view.data)).or_insert(vote);
-            if first != vote {
+            // Writing again what an older copy of the disk says is not a new vote.
+            if first != vote && before != (term, Some(vote)) {
                 return Err(Violation::new(
                     "one-vote-a-term",
                     format!(

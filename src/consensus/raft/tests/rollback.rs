@@ -87,6 +87,20 @@ fn a_server_does_not_vote_in_a_term_in_which_it_may_have_voted() {
 }
 
 #[test]
+fn a_server_does_not_repeat_a_vote_that_it_knows_only_from_its_disk() {
+    let mut cluster = strict(3);
+    cluster.restart(3);
+    cluster.timeout(3);
+    cluster.settle();
+    let term = cluster.raft(3).term();
+    assert_eq!(cluster.raft(3).voted_for(), Some(NodeId(1)));
+    let request = RequestVote { pre_vote: false, transfer: true, last_index: Index(9), last_term: term };
+    cluster.inject(1, 3, term.0, Body::RequestVote(request));
+    let answer = cluster.take(3, 1).message.body;
+    assert!(matches!(&answer, Body::RequestVoteResponse(response) if !response.granted), "{answer:?}");
+}
+
+#[test]
 fn an_acknowledgement_of_an_earlier_run_does_not_count() {
     let mut cluster = strict(5);
     cluster.propose(1, "a");
