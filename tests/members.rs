@@ -115,6 +115,13 @@ fn a_pbft_cluster_keeps_its_changed_members_and_keys() {
         lab.run(&["keys", "replace", owner]).ok();
     }
     lab.run(&["keys", "revoke", "1002"]).ok();
+    let clients = "hint: the clients are 1001, 1003, 1004, 1005";
+    lab.run(&["keys", "add", "1003"]).fails(
+        2,
+        &format!("error: client 1003 already has a key\n{clients}; choose another id, or use `keys replace`"),
+    );
+    lab.run(&["keys", "replace", "1002"])
+        .fails(2, &format!("error: there is no client 1002\n{clients}; to add one, use `keys add`"));
     lab.run(&["member", "recover", "4"]).ok();
     lab.run(&["cluster", "down"]).ok();
     lab.run(&["cluster", "up", "--name", "lab", "--in-process"]).ok();

@@ -74,18 +74,19 @@ before. The cluster serves its clients all the time.
 
 Clients need the new `keys/authority.crt` after the first step, and those with a certificate a new one after the second.")]
     Rotate(RotateArgs),
-    /// Give a client or the operator of a running PBFT cluster a new signing key, or add a client
-    #[command(
-        visible_alias = "add",
-        after_help = "\
+    /// Add a client with its own signing key to a running PBFT cluster
+    #[command(after_help = "\
+Example:
+  consensusctl keys add 1002 --config cluster.toml  for example for a gateway")]
+    Add(RekeyArgs),
+    /// Give a client or the operator of a running PBFT cluster a new signing key
+    #[command(after_help = "\
 Examples:
-  consensusctl keys replace 1001                    the key with which `kv` signs
-  consensusctl keys replace operator                the key that signs changes of members and keys
-  consensusctl keys add 1002 --config cluster.toml  a new client, for example a gateway
+  consensusctl keys replace 1001      the key with which `kv` signs
+  consensusctl keys replace operator  the key that signs changes of members and keys
 
 The old key becomes void at the same point on all replicas, and none of them is restarted. For the key of a replica, see \
-`member recover` and `member replace`."
-    )]
+`member recover` and `member replace`.")]
     Replace(RekeyArgs),
     /// Make the signing key of a client void on a running PBFT cluster
     Revoke(RekeyArgs),
@@ -170,6 +171,7 @@ impl KeyPairs {
 pub(super) async fn run(context: &mut Context<'_>, command: &KeysCommand) -> CliResult {
     let args = match command {
         KeysCommand::Generate(args) => args,
+        KeysCommand::Add(args) => return rekey::add(context, args).await,
         KeysCommand::Replace(args) => return rekey::replace(context, args).await,
         KeysCommand::Revoke(args) => return rekey::revoke(context, args).await,
         KeysCommand::Certify(args) => return certificates::certify(context, args),

@@ -1,4 +1,6 @@
-//! `keys replace` and `keys revoke`: change signing keys on a running cluster.
+//! `keys add`, `keys replace` and `keys revoke`: change signing keys on a running cluster.
+
+use std::path::Path;
 
 use clap::Args;
 use serde_json::json;
@@ -8,7 +10,7 @@ use super::{CliResult, Context};
 use crate::cluster::keys::owner;
 use crate::config::parse_key_owner;
 
-/// Arguments of `keys replace` and `keys revoke`.
+/// Arguments of `keys add`, `keys replace` and `keys revoke`.
 #[derive(Debug, Args)]
 pub struct RekeyArgs {
     /// Whose key: the id of a client, or `operator`
@@ -18,15 +20,22 @@ pub struct RekeyArgs {
     select: SelectArgs,
 }
 
+pub(super) async fn add(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
+    let file = args.select.cluster(context).await?.add_key(args.owner).await?;
+    report(context, args.owner, &file, "the key")
+}
+
 pub(super) async fn replace(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
-    let mut cluster = args.select.cluster(context).await?;
-    let (file, owner) = (cluster.replace_key(args.owner).await?, owner(args.owner));
+    let file = args.select.cluster(context).await?.replace_key(args.owner).await?;
+    report(context, args.owner, &file, "the old key is void, and the new one")
+}
+
+fn report(context: &mut Context<'_>, id: u64, file: &Path, key: &str) -> CliResult {
+    let owner = owner(id);
     if context.out.is_json() {
         return context.out.document(&json!({ "owner": owner, "key_file": file }));
     }
-    context
-        .out
-        .line(&format!("{owner}: the new key is in {}, and any earlier one is void", file.display()))?;
+    context.out.line(&format!("{owner}: {key} is in {}", file.display()))?;
     context.out.note("whoever uses it also needs the changed configuration file; the nodes do not");
     Ok(())
 }

@@ -269,7 +269,7 @@ impl AnyCluster {
             return Err(Error::failed(why).hint("start the other nodes first"));
         }
         if status.entry().signs {
-            self.replace_key(id).await?;
+            self.issue_key(id).await?;
             progress(ChangeProgress::Done(format!("node {id} has a new key, and its old one is void")));
         }
         link_host_folders(&self.config()?.0, &file)?;

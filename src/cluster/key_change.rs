@@ -9,10 +9,31 @@ use std::path::PathBuf;
 use super::files::remove_if_there;
 use super::{AnyCluster, Error, Result, keys};
 use crate::config::{ClusterConfig, FIRST_CLIENT};
+use crate::consensus::NodeId;
 
 impl AnyCluster {
-    /// Gives a client, the operator or a member a new key, and returns its file. The client may be a new one.
+    /// Adds a client, and returns the file of its key.
+    pub async fn add_key(&mut self, id: u64) -> Result<PathBuf> {
+        let (config, _) = self.signing_config()?;
+        if has_key(&config, id) {
+            return Err(Error::usage(format!("{} already has a key", keys::owner(id)))
+                .hint(format!("{}; choose another id, or use `keys replace`", clients(&config))));
+        }
+        self.issue_key(id).await
+    }
+
+    /// Gives a client or the operator a new key, and returns its file.
     pub async fn replace_key(&mut self, id: u64) -> Result<PathBuf> {
+        let (config, _) = self.signing_config()?;
+        if !has_key(&config, id) {
+            return Err(Error::usage(format!("there is no client {id}"))
+                .hint(format!("{}; to add one, use `keys add`", clients(&config))));
+        }
+        self.issue_key(id).await
+    }
+
+    /// Gives anybody a new key, also a member, and returns its file.
+    pub(super) async fn issue_key(&mut self, id: u64) -> Result<PathBuf> {
         let (mut config, dir) = self.signing_config()?;
         let file = keys::file_of(&config, &dir, id);
         let next = keys::successor_of(&file);
@@ -32,9 +53,7 @@ impl AnyCluster {
     pub async fn revoke_key(&mut self, id: u64) -> Result<()> {
         let (mut config, dir) = self.signing_config()?;
         if config.clients.iter().all(|client| client.id != id) {
-            let known: Vec<String> = config.clients.iter().map(|client| client.id.to_string()).collect();
-            return Err(Error::usage("only the key of a client can be revoked")
-                .hint(format!("the clients are {}", known.join(", "))));
+            return Err(Error::usage("only the key of a client can be revoked").hint(clients(&config)));
         }
         if id == FIRST_CLIENT || config.clients.len() == 1 {
             return Err(Error::usage(format!("the commands of consensusctl need the key of client {id}"))
@@ -54,4 +73,15 @@ impl AnyCluster {
         Err(Error::usage(format!("{} does not use signing keys", config.protocol))
             .hint("to replace the certificates, see: consensusctl keys rotate --help"))
     }
+}
+
+/// Whether `id` is that of the operator or of a client.
+fn has_key(config: &ClusterConfig, id: u64) -> bool {
+    id == NodeId::OPERATOR.0 || config.clients.iter().any(|client| client.id == id)
+}
+
+/// Lists the clients, for a hint.
+fn clients(config: &ClusterConfig) -> String {
+    let ids: Vec<String> = config.clients.iter().map(|client| client.id.to_string()).collect();
+    format!("the clients are {}", ids.join(", "))
 }
