@@ -169,7 +169,7 @@ pub struct RestartArgs {
     /// [default: all]
     #[arg(value_name = "TARGET", value_parser = targets)]
     targets: Vec<Vec<Target>>,
-    /// Restart one node at a time, each only after the previous one is healthy; a leader hands over its leadership
+    /// Restart one node at a time, each only after the previous one is healthy; a Raft leader hands over its leadership
     /// first
     #[arg(long)]
     rolling: bool,

@@ -27,7 +27,7 @@ pub struct UpgradeArgs {
     /// The nodes, as for `cluster restart`
     #[arg(value_name = "TARGET", value_parser = targets, default_value = "all")]
     targets: Vec<Vec<Target>>,
-    /// Restart one node at a time, each only after the previous one is healthy; the leader comes last, and hands over its
+    /// Restart one node at a time, each only after the previous one is healthy; the leader comes last, and on Raft hands over its
     /// leadership first
     #[arg(long)]
     rolling: bool,

@@ -45,6 +45,9 @@ pub trait Protocol: Sized + Send + 'static {
     /// Whether nodes can join and leave a running cluster.
     const MEMBERS_CHANGE: bool = false;
 
+    /// Whether a leader follows [`Input::TransferLeadership`].
+    const TRANSFERS_LEADERSHIP: bool = false;
+
     /// How clients get their answers.
     const ANSWERS: Answers;
 
