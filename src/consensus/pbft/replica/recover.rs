@@ -103,13 +103,12 @@ impl LogReplay {
                 began = lsn;
             }
         }
-        let after = founding.latest().after();
-        let first = View::first_after(after);
+        let first = View::first_after(founding.latest().after());
         if self.view < first {
             (self.view, self.new_view, self.view_change) = (first, None, None);
         }
-        for slot in self.slots.range_mut(after.next()..).map(|(_, slot)| slot) {
-            slot.forget_before(first);
+        for (sequence, slot) in &mut self.slots {
+            slot.forget_before(View::first_after(founding.of_slot(*sequence).after()));
         }
         (founding, began)
     }
