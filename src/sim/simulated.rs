@@ -108,6 +108,11 @@ pub trait Simulated: Protocol {
     /// Describes a record, for traces.
     fn describe_record(record: &Self::Record) -> String;
 
+    /// Whether a lying node acts as a client with this message.
+    fn is_request(_message: &Self::Message) -> bool {
+        false
+    }
+
     /// Whether the replica considers itself the leader. Called after every step, so it must be cheap.
     fn leads(&self) -> bool;
 }

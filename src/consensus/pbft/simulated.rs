@@ -178,6 +178,10 @@ impl Simulated for Pbft {
         describe::message(message)
     }
 
+    fn is_request(message: &Message) -> bool {
+        matches!(message, Message::Request(_))
+    }
+
     fn describe_record(record: &Record) -> String {
         describe::record(record)
     }

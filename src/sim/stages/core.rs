@@ -21,6 +21,10 @@ impl<P: Simulated> World<P> {
     /// messages of one sender are checked one after another.
     pub(in crate::sim) fn deliver(&mut self, to: usize, sent: Sent, message: P::Message) -> Checked {
         let from = sent.by;
+        // Liars stop with the other clients. Under load, a replica with a slow disk is always behind the others.
+        if self.progress.quiet.is_some() && self.nodes[from].lies && P::is_request(&message) {
+            return Ok(());
+        }
         let (sender, receiver) = (self.nodes[from].id, self.nodes[to].id);
         let verified = self.plan.keys[&receiver].uses().verifications;
         let checked = P::check(&self.replica(to).checker, sender, message);

@@ -1,7 +1,7 @@
 //! Descriptions of PBFT's messages and records, for traces.
 
 use super::super::evidence::SignedStatement;
-use super::super::message::{Batch, Message, Prepared, Reply, Sequence, Succession, ViewChange};
+use super::super::message::{Batch, Message, Prepared, Reply, Sequence, Succession, View, ViewChange};
 use super::super::record::Record;
 use crate::consensus::{Digest, Member, NodeId, RequestId};
 
@@ -10,16 +10,16 @@ pub(super) fn message(message: &Message) -> String {
         Message::Request(request) => format!("Request {}", ids(request.body.ids())),
         Message::PrePrepare { pre_prepare, batch } => {
             let body = pre_prepare.body;
-            let slot = slot(body.view.0, body.sequence, body.digest);
+            let slot = slot(body.view, body.sequence, body.digest);
             format!("PrePrepare {slot}: {}", content(batch))
         }
         Message::Prepare(signed) => {
             let body = signed.body;
-            format!("Prepare {} from n{}", slot(body.view.0, body.sequence, body.digest), body.replica)
+            format!("Prepare {} from n{}", slot(body.view, body.sequence, body.digest), body.replica)
         }
         Message::Commit(signed) => {
             let body = signed.body;
-            format!("Commit {} from n{}", slot(body.view.0, body.sequence, body.digest), body.replica)
+            format!("Commit {} from n{}", slot(body.view, body.sequence, body.digest), body.replica)
         }
         Message::Reply(signed) => format!("Reply {}", reply(&signed.body)),
         Message::Disputed(signed) => {
@@ -83,7 +83,7 @@ pub(super) fn record(record: &Record) -> String {
     match record {
         Record::PrePrepare { pre_prepare, batch } => {
             let body = pre_prepare.body;
-            let slot = slot(body.view.0, body.sequence, body.digest);
+            let slot = slot(body.view, body.sequence, body.digest);
             let content = batch.as_ref().map_or_else(|| "batch already logged".to_owned(), content);
             format!("pre-prepared {slot}: {content}")
         }
@@ -127,12 +127,12 @@ fn statement(statement: &SignedStatement) -> String {
     }
 }
 
-fn slot(view: u64, sequence: Sequence, digest: Digest) -> String {
+fn slot(view: View, sequence: Sequence, digest: Digest) -> String {
     format!("{sequence} in view {view} ({})", digest.short())
 }
 
 fn certificate(prepared: &Prepared) -> String {
-    slot(prepared.view().0, prepared.sequence(), prepared.digest())
+    slot(prepared.view(), prepared.sequence(), prepared.digest())
 }
 
 fn view_change(view_change: &ViewChange) -> String {
