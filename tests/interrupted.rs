@@ -22,7 +22,12 @@ use serde_json::Value;
 use support::{Lab, Mode, eventually};
 
 /// What is killed.
-const VICTIMS: [&str; 3] = ["the command", "the leader", "the new member"];
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Victim {
+    Command,
+    Leader,
+    NewestMember,
+}
 
 /// The members, if nothing about them is about to change, all nodes agree, and those that have left are gone.
 fn settled(lab: &Lab) -> Option<BTreeSet<u64>> {
@@ -54,29 +59,34 @@ fn interrupt(protocol: &'static str, nodes: usize) {
     lab.start().ok();
     lab.put("a", "0");
     let mut dice = ChaCha8Rng::seed_from_u64(1);
+    let mut unused = nodes as u64 + 1..;
     let mut repeated = 0;
     for round in 0..rounds {
         let before = eventually("settled members", || settled(&lab));
-        let old = before.iter().nth(dice.random_range(0..before.len())).copied().unwrap_or_default();
-        let new = before.last().copied().unwrap_or_default() + 1;
-        let wanted: BTreeSet<u64> = before.iter().copied().filter(|id| *id != old).chain([new]).collect();
-        let (old, new) = (old.to_string(), new.to_string());
-        let replace = ["member", "replace", &old, &new];
+        let any = before.iter().nth(dice.random_range(0..before.len())).copied();
+        let (verb, old, new) = match round % 3 {
+            0 => ("add", None, unused.next()),
+            1 => ("remove", Some(eventually("a leader", || lab.status()["leader"].as_u64())), None),
+            _ => ("replace", any, unused.next()),
+        };
+        let wanted: BTreeSet<u64> = before.iter().copied().filter(|id| Some(*id) != old).chain(new).collect();
+        let ids: Vec<String> = old.iter().chain(&new).map(u64::to_string).collect();
+        let change: Vec<&str> = ["member", verb].into_iter().chain(ids.iter().map(String::as_str)).collect();
         let moment = Duration::from_millis(dice.random_range(0..400));
-        let victim = VICTIMS[round % VICTIMS.len()];
-        println!("{protocol} {round}: {old} by {new}, and {victim} is killed after {moment:?}");
+        let victim = [Victim::Command, Victim::Leader, Victim::NewestMember][(round + round / 3) % 3];
+        println!("{protocol} {round}: `{}`, and {victim:?} is killed after {moment:?}", change.join(" "));
 
-        let mut command = lab.command(&replace);
+        let mut command = lab.command(&change);
         let command = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let mut command = command.unwrap_or_else(|error| panic!("{error}"));
         std::thread::sleep(moment);
-        match round % VICTIMS.len() {
-            0 => assert!(command.kill().is_ok()),
-            1 => drop(lab.run(&["kill", "leader"])),
+        match victim {
+            Victim::Command => assert!(command.kill().is_ok()),
+            Victim::Leader => drop(lab.run(&["kill", "leader"])),
             // It may not exist yet.
-            _ => drop(lab.run(&["kill", &new])),
+            Victim::NewestMember => drop(lab.run(&["kill", &wanted.last().unwrap_or(&0).to_string()])),
         }
-        if round % VICTIMS.len() != 0 {
+        if victim != Victim::Command {
             // Where the operator has to sign, the command may wait for the node that was killed.
             std::thread::sleep(Duration::from_millis(300));
             let _ = command.kill();
@@ -91,7 +101,7 @@ fn interrupt(protocol: &'static str, nodes: usize) {
                 return Some(members);
             }
             repeated += 1;
-            lab.run(&[&replace[..], &["--timeout", "20s"]].concat());
+            lab.run(&[&change[..], &["--timeout", "20s"]].concat());
             None
         });
         assert_eq!(after, wanted);
