@@ -282,6 +282,11 @@ impl Replica {
         self.detector.evidence().all()
     }
 
+    /// The slots after which the members have changed. Used by the simulator.
+    pub(super) fn changes_of_members(&self) -> Vec<Sequence> {
+        self.ctx.generations.later_than(Sequence::ZERO).iter().map(|next| next.stable.sequence()).collect()
+    }
+
     /// The replicas against which this one holds evidence, including former members. Used by the simulator.
     pub(super) fn accused(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.detector.evidence().accused()

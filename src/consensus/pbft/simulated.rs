@@ -28,6 +28,7 @@
 //! | `timers-are-reset` | once a view has served requests in time for a while, the timers have their initial values again | `defences` |
 //! | `views-left-for-a-reason` | a replica asks for another view only because of its primary, because f + 1 others did, or because a single one did a long time ago; slow execution is no reason, nor is a request that was executed while the replica was down | `departures` |
 //! | `former-orders-are-void` | no replica executes what former members have ordered after their last slot | `certificates` |
+//! | `generations-survive` | after a restart, a replica knows all changes of the members up to its last one | `certificates` |
 //! | `views-monotonic` | views never go back, even after a restart | `promises` |
 //!
 //! With more than f liars, only agreement, validity and the clients' view are checked: the others depend on the fault

@@ -96,8 +96,9 @@ impl LogReplay {
     /// signed above their last slot is void.
     fn members(&mut self, founding: Generations) -> (Generations, Lsn) {
         let mut began = Lsn::ZERO;
+        // The records are written again before the log is truncated, so it may begin with a later change than the first.
+        self.successions.sort_by_key(|(succession, _)| succession.configuration.index);
         for (succession, lsn) in std::mem::take(&mut self.successions) {
-            // The records are written again when the log is truncated.
             if succession.configuration.index > founding.latest().configuration.index {
                 founding.add(succession);
                 began = lsn;

@@ -104,6 +104,18 @@ impl Certificates {
         }
     }
 
+    /// A replica that restarts knows all changes of the members up to its last one, so that it can prove them to others.
+    pub(super) fn restarted(&self, node: NodeId, changes: &[Sequence]) -> Checked {
+        let mut earlier = changes.iter().map(|change| self.electorates.ordering(*change));
+        let Some(lost) = earlier.find(|change| *change > Sequence::ZERO && !changes.contains(change)) else {
+            return Ok(());
+        };
+        let detail = format!(
+            "node {node} restarts without the change of the members at {lost}, but knows a later one"
+        );
+        Err(Violation::new("generations-survive", detail))
+    }
+
     /// The certificate is durable at an honest replica.
     pub(super) fn durable(
         &mut self,

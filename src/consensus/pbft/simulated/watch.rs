@@ -182,6 +182,7 @@ impl Watch<Pbft> for PbftWatch {
         if self.too_many_liars {
             return Ok(());
         }
+        self.certificates.restarted(node, &replica.replica().changes_of_members())?;
         self.accusations.restarted(node, replica.replica())?;
         if view >= durable {
             return Ok(());
