@@ -100,14 +100,19 @@ impl LogReplay {
         self.successions.sort_by_key(|(succession, _)| succession.configuration.index);
         for (succession, lsn) in std::mem::take(&mut self.successions) {
             if succession.configuration.index > founding.latest().configuration.index {
+                // The crash may have come before the checkpoint got a record of its own.
+                if succession.stable.sequence() > self.stable.sequence() {
+                    self.stable = succession.stable.clone();
+                }
                 founding.add(succession);
                 began = lsn;
             }
         }
         let first = View::first_after(founding.latest().after());
         if self.view < first {
-            (self.view, self.new_view, self.view_change) = (first, None, None);
+            (self.view, self.view_change) = (first, None);
         }
+        self.new_view.take_if(|(new_view, _)| new_view.body.view < first);
         for (sequence, slot) in &mut self.slots {
             slot.forget_before(View::first_after(founding.of_slot(*sequence).after()));
         }
