@@ -1,16 +1,18 @@
 //! [`Backend`]: executes the requests of the services.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tonic::{Code, Request, Status};
 
 use super::author::author_of;
 use super::connection::ConnectionInfo;
-use super::errors::{ExecuteResult, node_error, store_error};
+use super::errors::{ExecuteResult, node_error, store_error, too_many_requests};
 use super::gateway::Gateway;
 use super::membership;
 use super::pace::PendingCalls;
+use super::probation::Probation;
 use super::turns::{Turn, Turns};
 use super::version::VERSION;
 use crate::consensus::{Answers, NodeId};
@@ -37,8 +39,8 @@ pub(super) struct Backend {
     /// For what the whole cluster does, which may have to wait for it, and for what the server does alone.
     turns: Turns,
     local_turns: Turns,
-    /// The caller's pending calls; `None` if the requests need no turn.
-    calls: Option<PendingCalls>,
+    /// The caller's pending calls and probation; `None` if the requests need no turn.
+    calls: Option<(PendingCalls, Arc<Probation>)>,
 }
 
 /// What serves a port: a node of the cluster, or a gateway, which is a client of the cluster.
@@ -72,7 +74,8 @@ impl Backend {
         let connection = request.extensions().get::<ConnectionInfo>();
         Self {
             author: author_of(request, vouches),
-            calls: connection.and_then(|connection| connection.calls.clone()),
+            calls: connection
+                .and_then(|connection| Some((connection.calls.clone()?, Arc::clone(&connection.probation)))),
             ..self.clone()
         }
     }
@@ -86,8 +89,12 @@ impl Backend {
         }
     }
 
-    async fn take(&self, turns: &Turns) -> Option<Turn> {
-        Some(turns.take(self.calls.as_ref()?).await)
+    async fn take(&self, turns: &Turns) -> Result<Option<Turn>, Status> {
+        let Some((calls, probation)) = &self.calls else { return Ok(None) };
+        if probation.is_throttled() && !Box::pin(calls.admit(probation)).await {
+            return Err(too_many_requests());
+        }
+        Ok(Some(turns.take(calls).await))
     }
 
     /// The operation in the name of the caller.
@@ -105,7 +112,7 @@ impl Backend {
 
     /// Orders and executes a command. `bytes` is the size of the request.
     pub(super) async fn execute(&self, command: Command, bytes: usize) -> ExecuteResult {
-        let _turn = self.take(&self.turns).await;
+        let _turn = self.take(&self.turns).await?;
         let command = Command { op: self.in_name_of_caller(command.op), ..command };
         match &self.server {
             Server::Node(node) => node_response(node, node.execute(&command).await),
@@ -124,7 +131,7 @@ impl Backend {
 
     /// Reads linearizably. `op` must not write.
     pub(super) async fn read(&self, op: Op, bytes: usize) -> ExecuteResult {
-        let _turn = self.take(&self.turns).await;
+        let _turn = self.take(&self.turns).await?;
         let op = self.in_name_of_caller(op);
         match &self.server {
             Server::Node(node) => node_response(node, node.read(op).await),
@@ -137,7 +144,7 @@ impl Backend {
     pub(super) async fn read_serializable(&self, op: Op, bytes: usize) -> ExecuteResult {
         match &self.server {
             Server::Node(node) => {
-                let _turn = self.take(&self.local_turns).await;
+                let _turn = self.take(&self.local_turns).await?;
                 node_response(node, node.read_serializable(self.in_name_of_caller(op)).await)
             }
             Server::Gateway(_) => self.read(op, bytes).await,

@@ -84,13 +84,27 @@ impl PendingCalls {
 
     /// Notes that a call begins, which may have to wait for its turn.
     pub(super) fn begin(&self, now: Instant) -> CallInProgress {
-        // Zero means never.
-        let now = BUSY_MS + now.duration_since(self.start).as_millis() as u64;
         if self.counts.in_progress.fetch_add(1, Ordering::Relaxed) >= FEW_CALLS {
-            self.counts.busy_at.store(now, Ordering::Relaxed);
+            self.counts.busy_at.store(self.millis(now), Ordering::Relaxed);
         }
-        let is_busy = now < self.counts.busy_at.load(Ordering::Relaxed) + BUSY_MS;
-        CallInProgress { is_busy, counts: Arc::clone(&self.counts) }
+        CallInProgress { is_busy: self.is_busy(now), counts: Arc::clone(&self.counts) }
+    }
+
+    /// Holds a call of a throttled connection back for a moment. Returns whether it may be executed: not if it has come with
+    /// many others. A call can cost the cluster far more than it costs to read it, above all if every replica signs its result.
+    pub(super) async fn admit(&self, probation: &Probation) -> bool {
+        let _call = self.begin(Instant::now());
+        probation.admit().await;
+        !(probation.is_throttled() && self.is_busy(Instant::now()))
+    }
+
+    /// The time as `busy_at` has it, where zero means never.
+    fn millis(&self, now: Instant) -> u64 {
+        BUSY_MS + now.duration_since(self.start).as_millis() as u64
+    }
+
+    fn is_busy(&self, now: Instant) -> bool {
+        self.millis(now) < self.counts.busy_at.load(Ordering::Relaxed) + BUSY_MS
     }
 
     /// Notes that a call has reached its service.
@@ -258,5 +272,22 @@ mod tests {
             assert!(pace.rest.is_some());
             poll_fn(|context| pace.poll_rest(context)).await;
         }
+    }
+
+    #[tokio::test]
+    async fn a_throttled_connection_may_make_only_a_few_calls_at_once() {
+        let admitted = async |count| {
+            let (calls, probation) = (PendingCalls::new(1), Probation::new(Arc::default()));
+            (0..100).for_each(|_| probation.offend());
+            futures_util::future::join_all((0..count).map(|_| calls.admit(&probation))).await
+        };
+        assert_eq!(admitted(FEW_CALLS).await, [true; FEW_CALLS]);
+        // If the machine stalls for a second, the connection no longer counts as busy.
+        for _ in 0..10 {
+            if admitted(FEW_CALLS + 1).await == [false; FEW_CALLS + 1] {
+                return;
+            }
+        }
+        panic!("many calls at once are admitted");
     }
 }

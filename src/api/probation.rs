@@ -4,9 +4,10 @@
 //! [`Source`], have a common record of *offences*: connections that ended without a successful call, and floods of frames. A
 //! source with many recent offences is *suspect*.
 //!
-//! Clients may share their address with an attacker, so nothing is refused. Instead, each connection is on probation until it
+//! Clients may share their address with an attacker, so no connection is refused. Instead, each connection is on probation until it
 //! has behaved like a client. The connections of a suspect source that are on probation share a small part of a core: after
-//! each piece of work, a connection rests for so long that all of them together stay within this part.
+//! each piece of work, a connection rests for so long that all of them together stay within this part. They may
+//! make only a few calls at once.
 //!
 //! An attacker who makes valid calls and waits for their answers is a client. Clients [take turns](super::turns).
 
@@ -128,7 +129,7 @@ impl Probation {
         !self.is_passed() && self.source.is_suspect(Instant::now())
     }
 
-    /// Waits until the connection may be opened.
+    /// Waits until the connection may be opened, or one of its first calls may begin.
     pub(super) async fn admit(&self) {
         if self.is_throttled() {
             self.rest_for(self.source.rest_after(OPENING).min(MAX_FIRST_REST)).await;
