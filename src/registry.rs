@@ -45,8 +45,6 @@ pub struct Entry {
     pub signs: bool,
     /// Whether nodes can join and leave a running cluster.
     pub members_change: bool,
-    /// Whether a leader can hand over to another node.
-    pub transfers_leadership: bool,
     /// How it writes an epoch.
     pub show_epoch: fn(u64) -> String,
     /// The names of its messages.
@@ -255,7 +253,6 @@ const fn entry<P: Wire + Simulated>(profile: Profile) -> Entry {
         words: profile.words,
         signs: matches!(P::ANSWERS, Answers::ByVote),
         members_change: P::MEMBERS_CHANGE,
-        transfers_leadership: P::TRANSFERS_LEADERSHIP,
         show_epoch: P::show_epoch,
         message_kinds: <P::Message as Message>::KINDS,
         behaviours: P::BEHAVIOURS,

@@ -2,9 +2,11 @@
 
 mod support;
 
+use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use consensusctl::cluster::free_ports;
+use consensusctl::cluster::{free_ports, read_backup};
+use consensusctl::engine::{write_backup, write_seal};
 use support::{Lab, Mode};
 
 #[test]
@@ -18,7 +20,7 @@ fn a_new_cluster_starts_with_everything_in_a_backup() {
     let here = ["--cluster", "lab"];
     let saved = lab.run(&["backup", "save", file]).ok().stdout;
     assert!(saved.starts_with(&format!("saved {file}: 1 key and 0 leases at revision 3")), "{saved}");
-    let mode = std::fs::metadata(file).map(|found| found.permissions().mode() & 0o777);
+    let mode = fs::metadata(file).map(|found| found.permissions().mode() & 0o777);
     assert_eq!(mode.ok(), Some(0o600), "others must not read it");
     lab.run(&["backup", "save", file])
         .fails(2, &format!("error: {file} exists already\nhint: choose another name"));
@@ -74,7 +76,7 @@ fn other_files_are_refused() {
     let file = file.to_str().unwrap_or_default();
     lab.run(&["backup", "verify", file])
         .fails(2, &format!("error: cannot use the backup {file}: No such file or directory (os error 2)"));
-    assert!(std::fs::write(file, "a letter").is_ok());
+    assert!(fs::write(file, "a letter").is_ok());
     for command in ["verify", "restore"] {
         lab.run(&["backup", command, file])
             .fails(2, &format!("error: cannot use the backup {file}: it is not a backup"));
@@ -102,4 +104,35 @@ fn replicas_agree_on_a_backup_which_can_start_a_cluster_of_another_protocol() {
         }
         lab.run(&["cluster", "down", "--cluster", protocol]).ok();
     }
+}
+
+#[test]
+fn the_signatures_of_a_backup_prove_it_to_whoever_knows_the_founding_members() {
+    let lab = Lab::of("pbft", 4, Mode::InProcess);
+    lab.start().ok();
+    let path = |name: &str| lab.dir.path().join(name).display().to_string();
+    let (founding, first, second) = (path("founding.toml"), path("first"), path("second"));
+    fs::copy(lab.node_dir(1).with_file_name("cluster.toml"), &founding).unwrap();
+    lab.run(&["backup", "save", &first]).ok();
+    lab.run(&["member", "recover", "2"]).ok();
+    lab.put("a", "1");
+    lab.run(&["backup", "save", &second]).ok();
+    lab.run(&["cluster", "scale", "7"]).ok();
+    let grown = lab.node_dir(1).with_file_name("cluster.toml").display().to_string();
+    lab.run(&["backup", "verify", &first, "--config", &grown])
+        .fails(1, "error: the backup is signed by 2 nodes, but 2 of the present members may lie\nhint: …");
+    lab.run(&["cluster", "down"]).ok();
+    let verify = |file: &str| lab.run(&["backup", "verify", file, "--config", &founding]);
+    for file in [&first, &second] {
+        assert!(verify(file).ok().stdout.contains(", signed by nodes "));
+    }
+    assert!(lab.run(&["backup", "verify", &first]).ok().stderr.contains("its signatures were not checked"));
+
+    let read = |file: &str| read_backup(file.as_ref(), |input| input).unwrap();
+    let (mut state, mut forged) = (read(&first), fs::File::create(path("forged")).unwrap());
+    write_backup(&state.origin, &state.store.freeze(), &mut forged).unwrap();
+    verify(&path("forged")).fails(1, "error: the backup is not signed");
+    write_seal(&read(&second).seal.unwrap(), &mut forged).unwrap();
+    verify(&path("forged"))
+        .fails(1, "error: the backup has 0 valid signatures, but needs 2: it may be forged");
 }

@@ -180,15 +180,17 @@ fn a_pbft_replica_with_old_data_comes_back_with_a_new_key() {
     hosts.roll_back();
     hosts.start(2, &[]);
     hosts.start(3, &[]);
-    hosts.logs(3, "give the node a new key with `consensusctl member recover`");
+    hosts.logs(3, "is an older copy of the data directory");
     hosts.start(1, &[]);
     hosts.start(4, &[]);
     assert_eq!(hosts.get(), "2");
     hosts
         .run(&["node", "--id", "3", "--join"])
         .fails(2, "error: node 3 cannot join with its old key, …\nhint: …");
-    hosts.run(&["member", "recover", "3"]).ok();
-    fs::remove_dir_all(hosts.path(3, "data")).unwrap();
+    let status = hosts.run(&["status", "--output", "json"]).json();
+    assert!(status["nodes"][2]["why"].to_string().contains("is recovering"), "{status}");
+    let notes = hosts.run(&["member", "recover", "3"]).ok().stderr;
+    assert!(notes.contains("stop node 3, which can keep its data"), "{notes}");
     hosts.install(3, "--join");
     hosts.wait_until_healthy();
     hosts.nodes.remove(&4);

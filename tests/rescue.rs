@@ -3,7 +3,7 @@
 mod support;
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use consensusctl::cluster::free_ports;
@@ -18,6 +18,15 @@ fn copy(from: &Path, to: &Path) {
 /// A port for a new cluster of one node.
 fn free_port() -> String {
     free_ports(1).unwrap_or_else(|error| panic!("{error}")).first().to_string()
+}
+
+/// Flips a bit in the middle of a node's log. Returns the file and its new content.
+fn damage_log(lab: &Lab, id: u64) -> (PathBuf, Vec<u8>) {
+    let segment = files(&lab.node_dir(id).join("wal")).swap_remove(0);
+    let mut bytes = fs::read(&segment).unwrap_or_default();
+    bytes[4000] ^= 1;
+    assert!(fs::write(&segment, &bytes).is_ok());
+    (segment, bytes)
 }
 
 #[test]
@@ -62,10 +71,7 @@ fn a_damaged_log_is_repaired_only_if_the_others_have_everything() {
     lab.run(&["kill", "2"]).ok();
     assert!(repair(&[]).ok().stderr.contains("the log of node 2 is not damaged"));
 
-    let segment = files(&lab.node_dir(2).join("wal")).swap_remove(0);
-    let mut bytes = fs::read(&segment).unwrap_or_default();
-    bytes[4000] ^= 1;
-    assert!(fs::write(&segment, &bytes).is_ok());
+    let (segment, bytes) = damage_log(&lab, 2);
     assert_eq!(lab.run(&["cluster", "restart", "2"]).code, 1);
     let shown = repair(&["--dry-run"]).ok();
     assert!(shown.stdout.contains("behind the damage can still be read:\n  "), "{shown:#?}");
@@ -84,6 +90,44 @@ fn a_damaged_log_is_repaired_only_if_the_others_have_everything() {
     lab.wait_until("healthy");
     lab.run(&["kill", "1"]).ok();
     assert_eq!(lab.get("d").trim().len(), 2000, "node 2 counts again");
+}
+
+#[test]
+fn a_pbft_primary_with_a_repaired_log_keeps_its_data_but_not_its_key() {
+    let lab = Lab::of("pbft", 4, Mode::Processes);
+    lab.start().ok();
+    for key in ["a", "b", "c", "d"] {
+        lab.put(key, &"x".repeat(2000));
+    }
+    // No client writes, so the others have no reason of their own to replace it.
+    lab.run(&["kill", "1"]).ok();
+    damage_log(&lab, 1);
+    lab.run(&["wal", "repair", "1"]).ok();
+    let (repaired, newest) = (lab.dir.path().join("repaired"), lab.dir.path().join("newest"));
+    copy(&lab.node_dir(1), &repaired);
+    lab.run(&["cluster", "restart", "1"]).ok();
+    let status = lab.run(&["status", "--output", "json"]).json();
+    assert_eq!(status["nodes"][0]["needs_key"], true, "{status}");
+    lab.run(&["member", "recover", "2"])
+        .fails(1, "error: node 2 cannot be recovered: the others are no quorum …\nhint: …");
+    let notes = lab.run(&["member", "recover", "1"]).ok().stderr;
+    assert!(notes.contains("started node 1 with its data and a new key"), "{notes}");
+    lab.wait_until("healthy");
+
+    // The repaired directory is an older copy by now. To start with it by mistake does no harm.
+    for (away, back, needs_key) in [(&newest, &repaired, true), (&repaired, &newest, false)] {
+        lab.run(&["kill", "1"]).ok();
+        fs::rename(lab.node_dir(1), away).and_then(|()| fs::rename(back, lab.node_dir(1))).unwrap();
+        lab.run(&["cluster", "restart", "1"]).ok();
+        lab.put("e", "1");
+        assert_eq!(lab.run(&["status", "--output", "json"]).json()["nodes"][0]["needs_key"], needs_key);
+    }
+    lab.wait_until("healthy");
+    let notes = lab.run(&["cluster", "restart", "--rolling", "leader"]).ok().stderr;
+    assert!(notes.contains("transferred leadership to node"), "{notes}");
+    lab.run(&["kill", "4"]).ok();
+    assert_eq!(lab.get("d").trim().len(), 2000, "node 1 counts again");
+    assert_eq!(lab.status()["convicted"], serde_json::json!([]));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 use super::errors::node_error;
 use super::leadership::{TRANSFER_TIMEOUT, TransferError, transfer};
 use super::membership::change_members;
-use crate::consensus::{Index, MemberChange, NodeId, Proofs, WantedMember};
+use crate::consensus::{Decode as _, Digest, Encode as _, Index, MemberChange, NodeId, Proofs, WantedMember};
 use crate::node::Handle;
 use crate::telemetry::{ConfigurationReport, Position, Recorded};
 use crate::tls::{Caller, Credentials, Subject};
@@ -143,6 +143,18 @@ impl ControlService for Control {
         };
         tokio::task::spawn_blocking(replace).await.map_err(|panic| Status::internal(panic.to_string()))??;
         Ok(Response::new(pb::SetCertificateResponse {}))
+    }
+
+    async fn sign_state(
+        &self,
+        request: Request<pb::SignStateRequest>,
+    ) -> Result<Response<pb::SignStateResponse>, Status> {
+        let state = Digest::from_bytes(request.into_inner().digest);
+        let state = state.map_err(|_| Status::invalid_argument("a digest has 32 bytes"))?;
+        let seal = self.node.sign_state(&state).await.map_err(node_error)?;
+        let seal =
+            seal.ok_or_else(|| Status::not_found(format!("this node cannot sign the state {state}")))?;
+        Ok(Response::new(pb::SignStateResponse { seal: seal.to_bytes() }))
     }
 
     async fn get_events(

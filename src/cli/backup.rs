@@ -1,5 +1,6 @@
 //! `backup`: the whole store in one file.
 
+use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -16,8 +17,9 @@ use super::launch::{NewClusterArgs, write_temporary};
 use super::parse::positive_duration;
 use super::{CliError, CliResult, Context};
 use crate::client::{Download, Options};
-use crate::cluster::{Connector, read_backup};
-use crate::engine::Backup;
+use crate::cluster::{Connector, check_seal, collect_seal, node_list, read_backup};
+use crate::config::ClusterConfig;
+use crate::engine::{Backup, Seal, write_seal};
 use crate::kv::RangeRequest;
 use crate::text::counted;
 
@@ -51,6 +53,9 @@ enum BackupCommand {
     },
     /// Check a backup, and say what is in it
     Verify {
+        /// Also check its signatures, with the public keys in this configuration of the cluster that it is from
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
         /// The file
         file: PathBuf,
     },
@@ -72,9 +77,16 @@ pub(super) async fn run(context: &mut Context<'_>, args: BackupArgs) -> CliResul
             let connector = connect.connector(context).await?;
             save(context, &connector, timeout, &file).await
         }
-        BackupCommand::Verify { file } => {
+        BackupCommand::Verify { config, file } => {
+            let config = config.as_deref().map(ClusterConfig::load).transpose()?;
             let backup = read_backup(&file, |input| context.out.reading(input))?;
-            describe(context, "", &file, &backup)
+            let signers = config.map(|config| check_seal(&config, &backup)).transpose()?;
+            if backup.seal.is_some() && signers.is_none() {
+                context
+                    .out
+                    .note("its signatures were not checked: name the cluster's configuration with --config");
+            }
+            describe(context, "", &file, &backup, &signers.unwrap_or_default())
         }
         BackupCommand::Restore { new, anew, file } => {
             let Backup { origin, store, .. } = read_backup(&file, |input| context.out.reading(input))?;
@@ -106,7 +118,13 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
         Ok(backup)
     });
     match renamed {
-        Ok(backup) => describe(context, "saved ", file, &backup),
+        Ok(backup) => {
+            if connector.counts_votes() && backup.seal.is_none() {
+                context.out.warn("too few nodes have signed the backup in time, so it cannot be proved later that it is genuine");
+            }
+            let signers = backup.seal.iter().flat_map(|seal| seal.signatures.keys()).map(|id| id.0).collect();
+            describe(context, "saved ", file, &backup, &signers)
+        }
         Err(error) => {
             // What has arrived is of no use. If it cannot be removed, it was not created either.
             let _ = fs::remove_file(&part);
@@ -124,13 +142,21 @@ async fn download(
 ) -> Result<Backup, Failure> {
     let client = connector.connect(Options { timeout, ..Options::default() }).await?;
     let mut sources = client.download().await?;
+    let seal = match sources.agreed_digest() {
+        Some(state) => collect_seal(connector, state, timeout).await,
+        None => None,
+    };
     let mut failure = CliError::unreachable("no node has the state").into();
     while let Some(source) = sources.next().await {
         let fetched = match source {
-            Ok(download) => fetch(download, part, bar).await,
+            Ok(download) => fetch(download, seal.as_ref(), part, bar).await,
             Err(error) => Err(error.into()),
         };
         match fetched {
+            // The digest does not cover the file's header.
+            Ok(backup) if connector.cluster_id().is_some_and(|id| id != backup.origin.cluster_id) => {
+                failure = CliError::failed("the backup names another cluster").into();
+            }
             Ok(backup) => {
                 client.close().await;
                 return Ok(backup);
@@ -142,7 +168,12 @@ async fn download(
 }
 
 /// Downloads a state, and checks it.
-async fn fetch(mut download: Download, part: &Path, bar: &ProgressBar) -> Result<Backup, Failure> {
+async fn fetch(
+    mut download: Download,
+    seal: Option<&Seal>,
+    part: &Path,
+    bar: &ProgressBar,
+) -> Result<Backup, Failure> {
     let cannot = |error| cannot_write(part, &error);
     // Only its owner may read it: it contains everything in the store, and the users' password hashes. So a file that is
     // left there, perhaps with other permissions, is not used again. Usually there is none.
@@ -156,11 +187,12 @@ async fn fetch(mut download: Download, part: &Path, bar: &ProgressBar) -> Result
         bar.inc(bytes.len() as u64);
         bar.set_length(bar.position().saturating_add(left));
     }
+    seal.into_iter().try_for_each(|seal| write_seal(seal, &mut output)).map_err(cannot)?;
     output.sync_all().map_err(cannot)?;
     bar.reset();
     bar.set_message("checking");
     let backup = read_backup(part, |input| bar.wrap_read(input)).map_err(CliError::from)?;
-    if download.expected.is_some_and(|expected| expected != backup.digest) {
+    if download.expected.is_some_and(|expected| expected != backup.digest) || backup.seal.as_ref() != seal {
         return Err(CliError::failed("the state differs from the one on which the nodes agree").into());
     }
     Ok(backup)
@@ -170,7 +202,13 @@ fn cannot_write(file: &Path, error: &std::io::Error) -> CliError {
     CliError::failed(format!("cannot write {}: {error}", file.display()))
 }
 
-fn describe(context: &mut Context<'_>, done: &str, file: &Path, backup: &Backup) -> CliResult {
+fn describe(
+    context: &mut Context<'_>,
+    done: &str,
+    file: &Path,
+    backup: &Backup,
+    signers: &BTreeSet<u64>,
+) -> CliResult {
     let Backup { origin, store, .. } = backup;
     let (first, end) = (vec![0].into(), vec![0].into());
     let all = RangeRequest { key: first, range_end: end, count_only: true, ..RangeRequest::default() };
@@ -178,11 +216,13 @@ fn describe(context: &mut Context<'_>, done: &str, file: &Path, backup: &Backup)
     if context.out.is_json() {
         return context.out.document(&json!({
             "file": file, "protocol": origin.protocol, "cluster_id": format!("{:#018x}", origin.cluster_id),
-            "revision": store.revision(), "keys": keys, "leases": store.leases().len(),
+            "revision": store.revision(), "keys": keys, "leases": store.leases().len(), "signed_by": signers,
         }));
     }
+    let signed =
+        if signers.is_empty() { String::new() } else { format!(", signed by {}", node_list(signers)) };
     context.out.line(&format!(
-        "{done}{}: {} and {} at revision {}, from the {} cluster {:#018x}",
+        "{done}{}: {} and {} at revision {}, from the {} cluster {:#018x}{signed}",
         file.display(),
         counted(keys, "key", "keys"),
         counted(store.leases().len() as u64, "lease", "leases"),

@@ -6,7 +6,10 @@ use tonic::{Response, Status};
 
 use super::Error;
 use super::endpoint::{Connection, Endpoint, connection_failed, text_of};
-use crate::consensus::{MemberChange, Misbehaviour, NodeId, Proofs, WantedMember};
+use crate::consensus::{
+    Decode as _, Digest, Encode as _, MemberChange, Misbehaviour, NodeId, Proofs, WantedMember,
+};
+use crate::engine::Seal;
 use crate::telemetry::{ConfigurationReport, NodeStatus, Position, Recorded};
 use crate::tls::ClientTls;
 use crate::transport::{Effect, Rule};
@@ -98,6 +101,14 @@ impl ControlClient {
         self.call(self.client().set_certificate(pb::SetCertificateRequest { pem: pem.to_owned() }))
             .await
             .map(drop)
+    }
+
+    /// Returns the node's signature of the state that was last frozen for a backup, unchecked.
+    pub async fn sign_state(&self, state: Digest) -> Result<Seal, Error> {
+        let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
+        let answer = self.call(client.sign_state(pb::SignStateRequest { digest: state.to_bytes() })).await?;
+        Seal::from_bytes(answer.seal)
+            .map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
     }
 
     /// Returns the members of the node's cluster with their ids and addresses, as in its configuration.

@@ -37,6 +37,11 @@ impl Sources {
         Self { first: None, others: Some((endpoints.iter().cloned().collect(), digest)) }
     }
 
+    /// The digest on which the nodes agree, if they may lie.
+    pub fn agreed_digest(&self) -> Option<Digest> {
+        self.others.as_ref().map(|(_, digest)| *digest)
+    }
+
     /// Begins a download from the next node; `None` if there is no other.
     pub async fn next(&mut self) -> Option<Result<Download, Error>> {
         if let Some(first) = self.first.take() {

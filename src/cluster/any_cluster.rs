@@ -64,7 +64,8 @@ impl AnyCluster {
         Ok(())
     }
 
-    pub(super) fn required_file(&self) -> Result<PathBuf> {
+    /// Like [`file`](Self::file), for commands that cannot do without it.
+    pub fn required_file(&self) -> Result<PathBuf> {
         self.file().ok_or_else(|| {
             Error::usage("this needs the keys of the cluster")
                 .hint("name its configuration with --config FILE instead of --endpoints")

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::catch_up::CatchUp;
 use super::faults::node_list;
 use super::hosts::{how_to_join, link_host_folders};
 use super::wanted::WantedMembers;
@@ -15,7 +16,6 @@ use super::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, Obs
 use crate::client::Error as ClientError;
 use crate::consensus::{Index, MemberChange};
 use crate::telemetry::ConfigurationReport;
-use crate::text::counted;
 use crate::wire::Reason;
 
 /// How long to wait for a leader.
@@ -37,9 +37,22 @@ pub enum ChangeProgress {
 }
 
 impl AnyCluster {
+    /// Waits a few seconds for a leader. Where nodes may lie, they replace a leader only if it ignores a request, so this sends one.
+    pub async fn await_leader(&mut self) -> Result<ClusterStatus> {
+        let status = self.status(false).await?;
+        if status.leader.is_some() {
+            return Ok(status);
+        }
+        if status.entry().signs {
+            // Whatever becomes of the request, the status below says more.
+            let _ = tokio::time::timeout(LEADER, self.read_something()).await;
+        }
+        self.wait(&[Condition::Leader], LEADER).await
+    }
+
     /// The members, as the leader knows them. Where nodes may lie, they are checked with the keys in the configuration file.
     pub async fn members(&mut self) -> Result<ConfigurationReport> {
-        let status = self.wait(&[Condition::Leader], LEADER).await?;
+        let status = self.await_leader().await?;
         let entry = status.entry();
         if !entry.members_change {
             return Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)));
@@ -197,7 +210,7 @@ impl AnyCluster {
         wanted: &BTreeSet<u64>,
         progress: &mut (dyn FnMut(ChangeProgress) + Send),
     ) -> Result<()> {
-        let mut lags = Lags::new();
+        let mut catch_up = CatchUp::default();
         loop {
             let status = self.status(false).await?;
             let members = status.configuration.as_ref().filter(|members| members.index >= index);
@@ -206,7 +219,7 @@ impl AnyCluster {
             if members.is_some_and(|members| members.is_settled() && *wanted == ids(members)) {
                 return Ok(());
             }
-            progress(ChangeProgress::Waits(waits_for(&status, &mut lags)));
+            progress(ChangeProgress::Waits(waits_for(&status, &mut catch_up)));
             tokio::time::sleep(POLL).await;
         }
     }
@@ -237,6 +250,8 @@ impl AnyCluster {
         id: u64,
         progress: &mut (dyn FnMut(ChangeProgress) + Send),
     ) -> Result<()> {
+        // Without a leader, the checks below explain why the node cannot be recovered.
+        let _ = self.await_leader().await;
         let Self::Supervised(cluster) = self else { return self.recover_host(id, progress).await };
         let info = cluster.recover(id, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
         if info.entry().signs {
@@ -244,7 +259,7 @@ impl AnyCluster {
             let key = self.config()?.0.member(id).and_then(|member| member.public_key);
             self.order_key(id, key).await?;
         }
-        let mut lags = Lags::new();
+        let mut catch_up = CatchUp::default();
         loop {
             let status = self.status(false).await?;
             let counts =
@@ -252,7 +267,7 @@ impl AnyCluster {
             if counts && status.configuration.as_ref().is_some_and(ConfigurationReport::is_settled) {
                 return Ok(());
             }
-            progress(ChangeProgress::Waits(waits_for(&status, &mut lags)));
+            progress(ChangeProgress::Waits(waits_for(&status, &mut catch_up)));
             tokio::time::sleep(POLL).await;
         }
     }
@@ -273,40 +288,32 @@ impl AnyCluster {
             progress(ChangeProgress::Done(format!("node {id} has a new key, and its old one is void")));
         }
         link_host_folders(&self.config()?.0, &file)?;
+        let data = if status.node(id).is_some_and(ObservedNode::needs_key) {
+            "which can keep its data"
+        } else {
+            "and move its data away"
+        };
         progress(ChangeProgress::Instruction(format!(
-            "stop node {id}, and move its data away; then {}",
+            "stop node {id}, {data}; then {}",
             how_to_join(&file, id)
         )));
         Ok(())
     }
 }
 
-/// By how many entries each node lagged behind when that was first seen, and when.
-pub(super) type Lags = BTreeMap<u64, (u64, Instant)>;
-
-/// How far a node has to catch up, and how long that will take if it goes on as before.
-pub(super) fn catches_up(node: &ObservedNode, lags: &mut Lags) -> Option<String> {
-    let behind = node.behind.filter(|behind| *behind > 0)?;
-    let (first, since) = *lags.entry(node.id).or_insert((behind, Instant::now()));
-    let done = first.saturating_sub(behind);
-    let entries = counted(behind, "entry", "entries");
-    if done == 0 {
-        return Some(format!("{entries} behind"));
-    }
-    let left = since.elapsed().as_secs_f64() * behind as f64 / done as f64;
-    Some(format!("{entries} behind, about {left:.0} s left"))
-}
-
 /// What a change is waiting for.
-fn waits_for(status: &ClusterStatus, lags: &mut Lags) -> String {
-    let waits =
-        status.nodes.iter().filter(|node| !node.votes() && node.standing.as_deref() != Some("learner"));
+fn waits_for(status: &ClusterStatus, catch_up: &mut CatchUp) -> String {
+    let is_fetching = |node: &ObservedNode| node.replica().is_some_and(|replica| replica.receiving.is_some());
+    let waits = status
+        .nodes
+        .iter()
+        .filter(|node| !node.votes() && node.standing.as_deref() != Some("learner") || is_fetching(node));
     let each = |node: &ObservedNode| {
         let what = match node.why.first() {
             Some(why) => format!("node {} {why}", node.id),
             None => format!("node {} is {}", node.id, node.standing.as_deref().unwrap_or_default()),
         };
-        catches_up(node, lags).map_or(what.clone(), |lag| format!("{what}: {lag}"))
+        catch_up.of(node).map_or(what.clone(), |lag| format!("{what}: {lag}"))
     };
     let waits: Vec<String> = waits.map(each).collect();
     if status.leader.is_none() {

@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use super::evidence_file::trusted_cluster;
 use super::{Access, ClusterDir, Result, keys};
 use crate::client::{Client, DEFAULT_RETRY, Error as ClientError, Options, User, VoterConfig};
 use crate::config::{ClusterConfig, FIRST_CLIENT};
-use crate::consensus::{Keys, NodeId, SecretKey};
+use crate::consensus::{Keys, NodeId, SecretKey, TrustedCluster};
 use crate::node::Member;
-use crate::registry::Connect;
+use crate::registry::{Connect, Entry};
 
 /// The option in a protocol's section that sets after how many milliseconds clients retry a request.
 const RETRY_OPTION: &str = "client_retry_ms";
@@ -21,6 +22,8 @@ pub struct Connector {
     known: Option<Membership>,
     /// For protocols whose clients compare replies.
     voters: Option<(Connect, VoterConfig)>,
+    /// For the same protocols: what it takes to check signatures.
+    trusted: Option<(&'static Entry, TrustedCluster)>,
     /// The cluster's directory, if it runs on this machine.
     local: Option<ClusterDir>,
     access: Access,
@@ -40,7 +43,7 @@ pub(super) struct Membership {
 impl Connector {
     /// A connector to any of these nodes. Its clients trust the answer of a single node.
     pub fn to_any_node(addresses: Vec<String>, access: Access) -> Self {
-        Self { addresses, known: None, voters: None, local: None, access, user: None }
+        Self { addresses, known: None, voters: None, trusted: None, local: None, access, user: None }
     }
 
     /// A connector to the cluster in this directory. If the protocol signs, it uses the key of this machine's client.
@@ -62,7 +65,15 @@ impl Connector {
         let known = Some(Membership { cluster_id: config.cluster_id, members: members.collect() });
         let entry = config.entry();
         let Some(connect) = entry.connect else {
-            return Ok(Self { addresses, known, voters: None, local: None, access, user: None });
+            return Ok(Self {
+                addresses,
+                known,
+                voters: None,
+                trusted: None,
+                local: None,
+                access,
+                user: None,
+            });
         };
         let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
         let voters = VoterConfig {
@@ -74,7 +85,16 @@ impl Connector {
             votes: entry.max_faults(config.members.len() as u64) as usize + 1,
             retry: retry_of(config),
         };
-        Ok(Self { addresses, known, voters: Some((connect, voters)), local: None, access, user: None })
+        let trusted = Some((entry, trusted_cluster(config)));
+        Ok(Self {
+            addresses,
+            known,
+            voters: Some((connect, voters)),
+            trusted,
+            local: None,
+            access,
+            user: None,
+        })
     }
 
     /// Logs in as this user, if there is one.
@@ -143,9 +163,19 @@ impl Connector {
         self.known.as_ref()
     }
 
+    /// The id of the cluster, if its configuration is known.
+    pub fn cluster_id(&self) -> Option<u64> {
+        self.known.as_ref().map(|known| known.cluster_id)
+    }
+
+    /// The protocol and the keys with which the cluster began, if it signs.
+    pub(super) fn trusted(&self) -> Option<&(&'static Entry, TrustedCluster)> {
+        self.trusted.as_ref()
+    }
+
     /// Creates a new client. Must be called within a tokio runtime.
     pub async fn connect(&self, options: Options) -> std::result::Result<Client, ClientError> {
-        let cluster_id = self.known.as_ref().map(|known| known.cluster_id);
+        let cluster_id = self.cluster_id();
         let options =
             Options { cluster_id, tls: self.access.store.clone(), user: self.user.clone(), ..options };
         match &self.voters {

@@ -129,7 +129,7 @@ pub(super) fn list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
 }
 
 /// Ids as a list with a noun, for example `node 1` or `nodes 1, 2, 3`.
-pub(super) fn node_list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
+pub fn node_list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
     let list = list(ids);
     if list.contains(", ") { format!("nodes {list}") } else { format!("node {list}") }
 }

@@ -13,10 +13,11 @@ use super::faults::node_list;
 use super::files::{remove_if_there, replace};
 use super::operations::{POLL, Progress};
 use super::ports::{check_free, next_free};
-use super::{Error, KillSignal, Result, Supervisor, keys};
+use super::{ClusterStatus, Error, KillSignal, ObservedNode, Result, Supervisor, keys};
 use crate::config::{ClusterConfig, Draft, MAX_NODES, MemberConfig};
+use crate::consensus::PublicKey;
 use crate::telemetry::ConfigurationReport;
-use crate::wal::{RealDisk, clean, in_use};
+use crate::wal::{RealDisk, clean, in_use, is_spent, read_as_far_as_possible};
 
 /// How long to wait until the others have elected a leader.
 const ELECTION: Duration = Duration::from_secs(5);
@@ -92,15 +93,18 @@ impl Supervisor {
     }
 
     /// Restarts a node with an empty data directory. The others bring it up to date before they count it again. What was
-    /// in the directory is kept next to it.
+    /// in the directory is kept next to it. A node that only lacks a new key keeps its data.
     pub(super) async fn recover_node(self: &Arc<Self>, id: u64, progress: Progress<'_>) -> Result<()> {
         self.require_changing_members()?;
         let one = BTreeSet::from([id]);
-        self.require_quorum_without(id).await?;
+        let status = self.require_quorum_without(id).await?;
         self.end(&one, KillSignal::Term, "stopped by `member recover`").await?;
         let dir = self.setup.dir.node_dir(id);
         let kept = dir.with_file_name(format!("node-{id}-lost"));
-        if dir.exists() {
+        let key = self.config()?.member(id).and_then(|member| member.public_key);
+        let keeps_data = status.node(id).is_some_and(ObservedNode::needs_key)
+            || key.is_some_and(|key| is_repaired(&dir, &key));
+        if dir.exists() && !keeps_data {
             if in_use(&RealDisk, &dir)? {
                 return Err(Error::failed(format!("{} is in use by another process", dir.display())));
             }
@@ -126,7 +130,8 @@ impl Supervisor {
         let failed = self.start(&one).await;
         self.all_started(&failed, 1)?;
         self.has_joined(&one);
-        progress(format!("started node {id} with an empty data directory"));
+        let with = if keeps_data { "its data and a new key" } else { "an empty data directory" };
+        progress(format!("started node {id} with {with}"));
         Ok(())
     }
 
@@ -155,13 +160,13 @@ impl Supervisor {
     }
 
     /// The others must be able to decide that the node no longer counts. If it was the leader, they first elect another one.
-    async fn require_quorum_without(&self, id: u64) -> Result<()> {
+    async fn require_quorum_without(&self, id: u64) -> Result<ClusterStatus> {
         let mut collector = self.collector();
         let limit = Instant::now() + ELECTION;
         loop {
             let status = collector.collect(&self.info().into(), false).await;
             if status.has_quorum_without(id) {
-                return Ok(());
+                return Ok(status);
             }
             if Instant::now() >= limit {
                 break;
@@ -174,6 +179,12 @@ impl Supervisor {
         ))
         .hint(format!("start the other nodes first: {}", self.setup.dir.command("cluster restart"))))
     }
+}
+
+/// Whether a data directory is intact, but must not be used with this key.
+fn is_repaired(dir: &Path, key: &PublicKey) -> bool {
+    is_spent(&RealDisk, dir, key).unwrap_or(false)
+        && read_as_far_as_possible(&RealDisk, dir).is_ok_and(|found| found.damage.is_none())
 }
 
 fn clean_if_there(dir: &Path) -> Result<()> {

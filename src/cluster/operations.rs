@@ -156,9 +156,7 @@ impl Supervisor {
     ) -> Result<()> {
         for id in ids {
             let one = BTreeSet::from([*id]);
-            if self.setup.config.entry().transfers_leadership {
-                self.hand_over(*id, progress).await;
-            }
+            self.hand_over(*id, progress).await;
             self.end(&one, KillSignal::Term, "stopped by `restart --rolling`").await?;
             let failed = self.start(&one).await;
             self.all_started(&failed, ids.len())?;

@@ -15,14 +15,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::change::{ChangeProgress, Lags, catches_up};
+use super::catch_up::CatchUp;
+use super::change::ChangeProgress;
 use super::evidence_file::trusted_cluster;
 use super::faults::node_list;
 use super::wanted::WantedMembers;
 use super::{Access, AnyCluster, ClusterStatus, Connector, Error, ObservedNode, Result, keys};
-use crate::client::{Error as ClientError, Options};
+use crate::client::{Consistency, Error as ClientError, Options};
 use crate::config::ClusterConfig;
 use crate::consensus::{Change, Index, NodeId, PublicKey, Seat, SecretKey, Standing};
+use crate::kv::{RangeRequest, RangeResponse};
 use crate::telemetry::{ConfigurationReport, MemberReport};
 
 /// How often to look how far a change is.
@@ -93,7 +95,7 @@ impl AnyCluster {
     ) -> Result<()> {
         let voters = wanted.voters();
         let all: BTreeSet<u64> = wanted.members.keys().copied().collect();
-        let (mut expected, mut lags) = (if_index, Lags::new());
+        let (mut expected, mut catch_up) = (if_index, CatchUp::default());
         loop {
             let status = self.status(false).await?;
             let Some(now) = &self.proven_members(&status).await? else {
@@ -116,9 +118,9 @@ impl AnyCluster {
                 Step::Done => return Ok(()),
                 Step::Wait(lacking) => {
                     let each = lacking.iter().map(|id| {
-                        let lag = status.node(*id).and_then(|node| {
-                            catches_up(node, &mut lags).or_else(|| node.why.first().cloned())
-                        });
+                        let lag = status
+                            .node(*id)
+                            .and_then(|node| catch_up.of(node).or_else(|| node.why.first().cloned()));
                         format!("node {id}: {}", lag.as_deref().unwrap_or("gets the data"))
                     });
                     progress(ChangeProgress::Waits(each.collect::<Vec<_>>().join("; ")));
@@ -147,6 +149,15 @@ impl AnyCluster {
             }
             self.order(change).await?;
         }
+    }
+
+    /// Has the cluster order a read.
+    pub(super) async fn read_something(&self) -> Option<RangeResponse> {
+        let (config, dir) = self.config().ok()?;
+        let client =
+            clients(&config, &dir, self.access()).ok()?.first()?.connect(Options::default()).await.ok()?;
+        let any_key = RangeRequest { key: "leader".into(), count_only: true, ..RangeRequest::default() };
+        client.get(any_key, Consistency::Linearizable).await.ok()
     }
 
     /// Signs a change, has the cluster execute it, and waits until there is a later configuration.

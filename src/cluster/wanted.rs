@@ -72,7 +72,7 @@ impl WantedMembers {
     /// although one may now. New members are not counted as down, because they vote only once they respond.
     pub fn check(&self, status: &ClusterStatus, now: &ConfigurationReport, force: bool) -> Result<()> {
         let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), self.voters());
-        let is_down = |id: &u64| status.node(*id).is_some_and(|node| !node.reachable);
+        let is_down = |id: &u64| status.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
         let is_convicted = |id: &u64| status.convicted.iter().any(|liar| liar.id == *id);
         let faulty: BTreeSet<u64> =
             before.iter().copied().filter(|id| is_down(id) || is_convicted(id)).collect();

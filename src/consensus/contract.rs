@@ -45,9 +45,6 @@ pub trait Protocol: Sized + Send + 'static {
     /// Whether nodes can join and leave a running cluster.
     const MEMBERS_CHANGE: bool = false;
 
-    /// Whether a leader follows [`Input::TransferLeadership`].
-    const TRANSFERS_LEADERSHIP: bool = false;
-
     /// How clients get their answers.
     const ANSWERS: Answers;
 
@@ -199,6 +196,8 @@ pub struct Setup<P: Protocol> {
     pub incarnation: u64,
     /// Whether the data directory was used before.
     pub restarted: bool,
+    /// Whether the replica has forgotten some of what it signed with its key. Then it must not use the key again.
+    pub key_is_spent: bool,
     /// Seeds the replica's own random numbers, for example for its election timeout.
     pub seed: u64,
     /// The node's clock at startup.
@@ -226,6 +225,7 @@ impl<P: Protocol> Clone for Setup<P> {
             data: self.data,
             incarnation: self.incarnation,
             restarted: self.restarted,
+            key_is_spent: self.key_is_spent,
             seed: self.seed,
             now: self.now,
             request_timeout: self.request_timeout,

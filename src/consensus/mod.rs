@@ -56,5 +56,5 @@ pub use message::*;
 pub use misbehaviour::{Behaviour, Misbehaviour, Proof};
 pub use pressure::{Pressure, Shortage};
 pub use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece};
-pub use status::{Conviction, PeerStatus, Role, Status, Suspicion, TraceEvent};
+pub use status::{Conviction, PeerStatus, Receiving, Role, Status, Suspicion, TraceEvent};
 pub use types::*;

@@ -35,6 +35,25 @@ pub struct Status {
     /// The replicas that it suspects, in ascending order of ids: because of its own observations, which it cannot prove
     /// to others.
     pub suspicions: Vec<Suspicion>,
+    /// Whether it has forgotten what it signed, and waits for a new key that the members accept.
+    #[serde(default)]
+    pub needs_key: bool,
+    /// The snapshot that it is receiving.
+    #[serde(default)]
+    pub receiving: Option<Receiving>,
+}
+
+/// How much of a snapshot has arrived.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Receiving {
+    /// The snapshot's index.
+    pub index: u64,
+    /// The size of the pieces so far, in bytes.
+    pub bytes: u64,
+    /// Their number.
+    pub pieces: u32,
+    /// The number of all pieces.
+    pub total: u32,
 }
 
 /// Proof that another replica lied: messages with its signature that contradict each other.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use sha2::{Digest as _, Sha256};
 
+use super::Seal;
 use crate::consensus::{
     Configuration, DataId, Decode, DecodeError, Digest, Encode, Founder, Index, Lsn, Protocol, Reader,
     SnapshotMeta, WallTime,
@@ -31,6 +32,9 @@ const FIXED_BYTES: u64 = 64;
 /// How much to read at once. A damaged length must not reserve much memory.
 const READ_BYTES: u64 = 1 << 20;
 
+/// The maximum size of a seal: enough for thousands of changes of the members.
+const MAX_SEAL_BYTES: u64 = 64 << 20;
+
 /// The state of a replica, read from a backup and checked.
 #[derive(Debug)]
 pub struct Backup {
@@ -40,6 +44,8 @@ pub struct Backup {
     pub digest: Digest,
     /// The state.
     pub store: Store,
+    /// The signatures of replicas, if there are any. They were not checked.
+    pub seal: Option<Seal>,
 }
 
 /// Where a backup comes from.
@@ -112,6 +118,13 @@ pub fn write_backup(origin: &BackupOrigin, frozen: &Frozen, output: &mut dyn Wri
     output.write_all(&checksum.finalize())
 }
 
+/// Appends a seal to a complete backup.
+pub fn write_seal(seal: &Seal, output: &mut dyn Write) -> io::Result<()> {
+    let bytes = seal.to_bytes();
+    output.write_all(&bytes)?;
+    output.write_all(&Sha256::digest(&bytes))
+}
+
 /// How many zeros follow this many bytes.
 fn padding(bytes: usize) -> usize {
     bytes.next_multiple_of(SECTOR) - bytes
@@ -151,8 +164,8 @@ impl Backup {
         for number in 0..pieces {
             restore.add(number, input.take_with_length()?)?;
         }
-        input.finish()?;
-        Ok(Self { origin: BackupOrigin { cluster_id, protocol }, digest, store: restore.finish()? })
+        let seal = input.finish()?;
+        Ok(Self { origin: BackupOrigin { cluster_id, protocol }, digest, store: restore.finish()?, seal })
     }
 
     /// Writes the state to a new data directory. Its owner is the only member of a new cluster, at `address`.
@@ -218,18 +231,23 @@ impl<R: Read> Input<R> {
         self.take(length)
     }
 
-    /// Checks the end.
-    fn finish(mut self) -> Result<(), BackupError> {
+    /// Checks the end, and returns the seal that follows it.
+    fn finish(mut self) -> Result<Option<Seal>, BackupError> {
         self.take(padding(self.bytes) as u64)?;
         let expected = self.checksum.clone().finalize();
         let found = self.take(expected.len() as u64)?;
         if found[..] != expected[..] {
             return Err(BackupError::Damaged("it does not match its checksum".to_owned()));
         }
-        match self.file.read(&mut [0])? {
-            0 => Ok(()),
-            _ => Err(BackupError::Damaged("something follows its end".to_owned())),
+        let mut rest = Vec::new();
+        if self.file.take(MAX_SEAL_BYTES).read_to_end(&mut rest)? == 0 {
+            return Ok(None);
         }
+        let checksum = rest.split_off(rest.len().saturating_sub(expected.len()));
+        let intact = Some(rest).filter(|seal| Sha256::digest(seal)[..] == checksum[..]);
+        let seal = intact.and_then(|seal| Seal::from_bytes(seal.into()).ok());
+        seal.map(Some)
+            .ok_or_else(|| BackupError::Damaged("what follows its end is not a valid seal".to_owned()))
     }
 }
 
@@ -237,7 +255,7 @@ impl<R: Read> Input<R> {
 mod tests {
     use super::*;
     use crate::consensus::raft::Raft;
-    use crate::consensus::{Keys, NodeId};
+    use crate::consensus::{Keys, NodeId, Signature};
     use crate::kv::{Op, PutRequest, Retention};
     use crate::wal::FaultyDisk;
 
@@ -278,7 +296,10 @@ mod tests {
 
     #[test]
     fn damaged_and_foreign_files_are_refused() {
-        let (_, bytes) = backup("known");
+        let (_, mut bytes) = backup("known");
+        let seal = Seal { members: "members".into(), signatures: [(NodeId(2), Signature([7; 64]))].into() };
+        write_seal(&seal, &mut bytes).unwrap();
+        assert_eq!(Backup::read(&bytes[..], rules).unwrap().seal, Some(seal));
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;

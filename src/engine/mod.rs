@@ -62,12 +62,13 @@ mod notices;
 mod recent;
 mod recovery;
 mod salvage;
+mod seal;
 mod sequencer;
 mod watches;
 
 pub use archive::{Archive, ArchiveWork, Archived, Kept};
 pub use auto_compaction::{AutoCompaction, HistoryLimits};
-pub use backup::{Backup, BackupError, BackupOrigin, backup_parts, write_backup};
+pub use backup::{Backup, BackupError, BackupOrigin, backup_parts, write_backup, write_seal};
 pub use executor::{Executed, Executor, ExecutorWork, Installed, PastChanges, Query, StoreStatus};
 pub use expiry::Expiry;
 pub use logger::{LogWork, Logged, Logger};
@@ -75,6 +76,7 @@ pub use notices::{Lacking, Notice, NoticeKind, WatchError, WatchRequest};
 pub use recent::{Recent, Update};
 pub use recovery::{EngineConfig, OpenError, Opened, Recovery, electorate, open, rules};
 pub use salvage::{Salvage, salvage};
+pub use seal::Seal;
 pub use sequencer::{Effects, Event, Sequencer};
 pub use watches::{NOTICE_BYTES, Watches};
 

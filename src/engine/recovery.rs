@@ -7,11 +7,14 @@ use std::time::Duration;
 use super::{Archive, Executor, Logger, Sequencer};
 use crate::consensus::{
     Answers, Configuration, DataId, Decode, DecodeError, Epoch, Index, Keys, Lsn, Member, Misbehaviour,
-    NodeId, Protocol, RecoverError, Recovered, Setup, SnapshotMeta, Time, WallTime,
+    NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, Time, WallTime,
 };
 use crate::kv::{Restore, RestoreError, Rules, Store};
 use crate::text::shell_path;
-use crate::wal::{Anchor, DataDir, Disk, Identity, Run, SnapshotReader, TornTail, WalError, WalOptions};
+use crate::wal::{
+    Anchor, DataDir, Disk, Identity, Run, SnapshotReader, TornTail, WalError, WalOptions, is_spent,
+    mark_spent,
+};
 
 /// The settings for opening a replica.
 #[derive(Clone, Debug)]
@@ -88,6 +91,8 @@ pub struct Recovery {
     pub torn: Option<TornTail>,
     /// Whether the directory is an older copy, so that the node has to catch up before it counts again.
     pub is_old_copy: bool,
+    /// As in [`Setup::key_is_spent`].
+    pub key_is_spent: bool,
 }
 
 /// Why a replica cannot be opened. The failure changed nothing on disk.
@@ -116,16 +121,6 @@ pub enum OpenError {
         /// What is wrong.
         source: DecodeError,
     },
-    /// The directory is an older copy, and the protocol cannot bring back a node that has forgotten its promises.
-    #[error(
-        "{} is an older copy of the data directory: the node has forgotten what it promised to the others since. Put the \
-         newest one back, or give the node a new key with `consensusctl member recover`",
-        path.display()
-    )]
-    OldCopy {
-        /// The data directory.
-        path: PathBuf,
-    },
     /// The protocol does not support this misbehaviour.
     #[error("{0}")]
     Misbehaviour(String),
@@ -143,6 +138,7 @@ pub enum OpenError {
 pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result<Opened<P>, OpenError> {
     let identity = Identity { cluster_id: config.cluster_id, node: config.id, protocol: P::NAME.to_owned() };
     let path = config.data_dir;
+    let key = config.keys.secret().map(SecretKey::public).filter(|_| P::ANSWERS == Answers::ByVote);
     let mut data_dir = DataDir::open(disk, &path, identity, config.wal, config.create, config.started)?;
     let snapshots = data_dir.open_snapshots()?;
     let (wal, log) = data_dir.open_wal()?;
@@ -151,11 +147,10 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
     // A directory that was just created is no copy: an operator has started over.
     let newer = config.known.filter(|(anchor, _)| !run.is_first() && run.lacks(anchor));
     if let Some((_, new_id)) = newer {
-        if P::ANSWERS == Answers::ByVote {
-            return Err(OpenError::OldCopy { path }); // A member that has forgotten what it signed needs a new key.
-        }
+        key.iter().try_for_each(|key| mark_spent(data_dir.disk(), &path, key))?;
         data_dir.renew(new_id)?;
     }
+    let key_is_spent = key.map_or(Ok(false), |key| is_spent(data_dir.disk(), &path, &key))?;
     let incarnation = data_dir.incarnation();
     // A node that joined later learns the members from the others. Where these may lie, it checks what they say with what it
     // knows about the founding members.
@@ -174,6 +169,7 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
         data: data_dir.data_id(),
         incarnation,
         restarted: !data_dir.is_new(),
+        key_is_spent,
         seed: config.seed,
         now: config.now,
         request_timeout: config.request_timeout,
@@ -186,6 +182,7 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
         last_lsn,
         torn: log.torn,
         is_old_copy: newer.is_some(),
+        key_is_spent,
     };
     let epoch = snapshot.as_ref().map_or(Epoch::ZERO, |meta| meta.epoch);
     let configuration = snapshot.as_ref().map_or(&setup.configuration, |meta| &meta.configuration).clone();

@@ -8,8 +8,8 @@ use super::executor::{ExecutorWork, Installed};
 use super::logger::LogWork;
 use crate::consensus::{
     Checked, Decode, Digest, Encode, Index, Input, InstallProgress, Lsn, Misbehaviour, NodeId, Outcome,
-    Output, Pressure, Proposal, Protocol, ReadId, Recall, RejectReason, Rejection, RequestId, SnapshotMeta,
-    SnapshotPiece, Status, Time,
+    Output, Pressure, Proposal, Protocol, ReadId, Recall, Receiving, RejectReason, Rejection, RequestId,
+    SnapshotMeta, SnapshotPiece, Status, Time,
 };
 use crate::kv;
 
@@ -123,6 +123,8 @@ pub struct Sequencer<P: Protocol> {
     disk: Pressure,
     /// The pressure last reported to the protocol.
     pressure: Pressure,
+    /// The last snapshot of which pieces have arrived.
+    receiving: Receiving,
 }
 
 impl<P: Protocol> Sequencer<P> {
@@ -141,6 +143,7 @@ impl<P: Protocol> Sequencer<P> {
             reads: BTreeMap::new(),
             disk: Pressure::Ok,
             pressure: Pressure::Ok,
+            receiving: Receiving::default(),
         }
     }
 
@@ -151,7 +154,8 @@ impl<P: Protocol> Sequencer<P> {
 
     /// The replica's view of itself and the cluster.
     pub fn status(&self) -> Status {
-        self.protocol.status()
+        let receiving = Some(self.receiving).filter(|snapshot| snapshot.index > self.committed.0);
+        Status { receiving, ..self.protocol.status() }
     }
 
     /// The state of the disk, as the protocol knows it.
@@ -324,7 +328,10 @@ impl<P: Protocol> Sequencer<P> {
         effects.archive.extend(self.out.save.take().map(ArchiveWork::Save));
         effects.archive.extend(self.out.release.take().map(ArchiveWork::Release));
         effects.archive.extend(self.out.pieces.drain(..).map(ArchiveWork::Read));
-        effects.archive.extend(self.out.install.drain(..).map(ArchiveWork::Receive));
+        for install in self.out.install.drain(..) {
+            count_piece(&mut self.receiving, &install.piece);
+            effects.archive.push(ArchiveWork::Receive(install));
+        }
     }
 
     /// Passes on the answers that enough nodes agree on. Bytes that are not a valid reply only prove that the command
@@ -353,6 +360,17 @@ impl<P: Protocol> Sequencer<P> {
             self.pressure = pressure;
             self.feed(Input::Storage(pressure), effects);
         }
+    }
+}
+
+/// Counts a piece if it is the next one, or the first of a snapshot.
+fn count_piece(receiving: &mut Receiving, SnapshotPiece { meta, number, data, .. }: &SnapshotPiece) {
+    if *number == 0 && receiving.index != meta.index.0 {
+        *receiving = Receiving { index: meta.index.0, total: meta.pieces, ..Receiving::default() };
+    }
+    if (receiving.index, receiving.pieces) == (meta.index.0, *number) {
+        receiving.pieces += 1;
+        receiving.bytes += data.as_ref().map_or(0, |data| data.len() as u64);
     }
 }
 

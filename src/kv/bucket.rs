@@ -95,12 +95,13 @@ impl Bucket {
 
     /// The digest of everything that precedes each block.
     pub(super) fn before_blocks(&self) -> Vec<Digest> {
-        let mut before = EMPTY;
-        let next = |block: &[Slot]| {
-            let after = block_digest(&before, chains(block));
-            std::mem::replace(&mut before, after)
-        };
-        self.slots.chunks(BLOCK).map(next).collect()
+        // The digest after the last block is that of the bucket, and is not needed.
+        let blocks = self.slots.len().div_ceil(BLOCK);
+        let later = self.slots.chunks(BLOCK).scan(EMPTY, |before, block| {
+            *before = block_digest(before, chains(block));
+            Some(*before)
+        });
+        std::iter::once(EMPTY).chain(later).take(blocks).collect()
     }
 
     pub(super) fn histories(&self) -> impl ExactSizeIterator<Item = (Name, &History)> {

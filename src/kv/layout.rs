@@ -12,7 +12,6 @@ use super::bucket::{BLOCK, Bucket, Name, Slot};
 use super::history::{History, Version};
 use super::requests::Part;
 use super::store::Store;
-use super::tree::BUCKETS;
 use crate::consensus::{Digest, Encode, put_bytes};
 
 /// The kinds of nodes in a piece.
@@ -53,13 +52,20 @@ struct Place {
 
 /// The nodes of each piece after the manifest.
 #[derive(Debug)]
-pub(super) struct Layout(Vec<Vec<Node>>);
+pub(super) struct Layout(Vec<Piece>);
+
+#[derive(Debug, Default)]
+struct Piece {
+    nodes: Vec<Node>,
+    /// Their approximate size.
+    bytes: usize,
+}
 
 impl Layout {
     /// Splits a store into pieces of about `bytes`. A piece is larger only if it contains a single version or part that
     /// is.
     pub(super) fn of(store: &Store, bytes: usize) -> Self {
-        let mut builder = LayoutBuilder { limit: bytes, pieces: Vec::new(), piece: Vec::new(), bytes: 0 };
+        let mut builder = LayoutBuilder { limit: bytes, pieces: Vec::new(), piece: Piece::default() };
         for (part, weight) in store.requests.parts() {
             builder.add(Node::Requests(part), weight);
         }
@@ -69,9 +75,7 @@ impl Layout {
         for (number, weight) in store.mvcc.leases.weights() {
             builder.add(Node::Leases(number), weight);
         }
-        for number in 0..BUCKETS as u32 {
-            builder.add_bucket(number, store.mvcc.tree.bucket(number as usize));
-        }
+        store.mvcc.tree.filled_buckets().for_each(|(number, bucket)| builder.add_bucket(number, bucket));
         builder.finish()
     }
 
@@ -82,8 +86,8 @@ impl Layout {
 
     /// Encodes a piece of `store`, which must be the store of this layout. Piece 0 is the first after the manifest.
     pub(super) fn encode(&self, store: &Store, number: usize) -> Option<Bytes> {
-        let nodes = self.0.get(number)?;
-        let mut buf = BytesMut::new();
+        let Piece { nodes, bytes } = self.0.get(number)?;
+        let mut buf = BytesMut::with_capacity(bytes + bytes / 8);
         buf.put_u32_le(nodes.len() as u32);
         for node in nodes {
             node.encode(store, &mut buf);
@@ -94,19 +98,17 @@ impl Layout {
 
 struct LayoutBuilder {
     limit: usize,
-    pieces: Vec<Vec<Node>>,
-    piece: Vec<Node>,
-    bytes: usize,
+    pieces: Vec<Piece>,
+    piece: Piece,
 }
 
 impl LayoutBuilder {
     fn add(&mut self, node: Node, weight: usize) {
-        if self.bytes + weight > self.limit && !self.piece.is_empty() {
+        if self.piece.bytes + weight > self.limit && !self.piece.nodes.is_empty() {
             self.pieces.push(std::mem::take(&mut self.piece));
-            self.bytes = 0;
         }
-        self.piece.push(node);
-        self.bytes += weight;
+        self.piece.nodes.push(node);
+        self.piece.bytes += weight;
     }
 
     /// Adds a bucket's blocks, the last one first.
@@ -142,7 +144,7 @@ impl LayoutBuilder {
     }
 
     fn finish(mut self) -> Layout {
-        if !self.piece.is_empty() {
+        if !self.piece.nodes.is_empty() {
             self.pieces.push(self.piece);
         }
         Layout(self.pieces)

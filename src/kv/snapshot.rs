@@ -93,10 +93,15 @@ impl Frozen {
     }
 
     fn manifest(&self) -> Manifest {
-        let digest = |number: u32| (number, *self.store.mvcc.tree.bucket(number as usize).digest());
         Manifest {
             summary: self.store.clone().summary(),
-            buckets: (0..BUCKETS as u32).map(digest).filter(|(_, digest)| *digest != EMPTY).collect(),
+            buckets: self
+                .store
+                .mvcc
+                .tree
+                .filled_buckets()
+                .map(|(number, bucket)| (number, *bucket.digest()))
+                .collect(),
         }
     }
 

@@ -196,6 +196,14 @@ impl Tree {
         self.groups[number / FANOUT].places[number % FANOUT].bucket()
     }
 
+    /// The buckets that are not empty, with their numbers.
+    pub(super) fn filled_buckets(&self) -> impl Iterator<Item = (u32, &Bucket)> {
+        let groups = (0..).step_by(FANOUT).zip(&self.groups);
+        let filled = groups.filter(|(_, group)| group.digest.get() != Some(&EMPTY));
+        let buckets = filled.flat_map(|(first, group)| (first..).zip(group.places.iter().map(Place::bucket)));
+        buckets.filter(|(_, bucket)| !bucket.slots().is_empty())
+    }
+
     /// Returns a bucket's place for writing, and marks the digests above it as outdated.
     fn place_mut(&mut self, number: usize) -> &mut Place {
         let group = Arc::make_mut(&mut self.groups[number / FANOUT]);

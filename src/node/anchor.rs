@@ -54,7 +54,7 @@ impl Anchors {
     pub(super) fn greeter(
         &self,
         config: &NodeConfig,
-        run: Run,
+        (run, key_is_spent): (Run, bool),
         counters: Arc<Counters>,
         survives_old_copy: bool,
     ) -> (Arc<Greeter>, Sender<ToAnchors>, Receiver<ToAnchors>) {
@@ -68,6 +68,7 @@ impl Anchors {
             cluster_id: config.cluster_id,
             key: config.keys.secret().cloned(),
             run,
+            key_is_spent,
             durable: Box::new(move || Lsn(counters.durable.load(Ordering::Relaxed))),
             on_old_copy: if survives_old_copy { None } else { Some(Box::new(on_old_copy)) },
         };
@@ -98,8 +99,8 @@ impl Anchors {
         }
     }
 
-    fn write_own(&mut self, anchor: Anchor) -> Result<(), WalError> {
-        if let Some(path) = self.own_file.as_ref().filter(|_| self.own != Some(anchor)) {
+    fn write_own(&mut self, anchor: Option<Anchor>) -> Result<(), WalError> {
+        if let Some((path, anchor)) = self.own_file.as_ref().zip(anchor).filter(|_| self.own != anchor) {
             anchor.write(&RealDisk, path)?;
             self.own = Some(anchor);
         }

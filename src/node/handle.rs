@@ -15,10 +15,10 @@ use super::counters::{Counters, Timings};
 use super::messages::{Call, RemainingTime, Request, ToStore};
 use super::reply::{Answer, NodeError, Reply, ReplyReceiver};
 use crate::consensus::{
-    self, Answers, Configuration, Index, Misbehaviour, NodeId, Proofs, Proposal, ReadId, RejectReason,
-    Rejection, RequestId, Time,
+    self, Answers, Configuration, Digest, Index, Keys, Misbehaviour, NodeId, Proofs, Proposal, ReadId,
+    RejectReason, Rejection, RequestId, Time,
 };
-use crate::engine::{ExecutorWork, StoreStatus};
+use crate::engine::{ExecutorWork, Seal, StoreStatus};
 use crate::kv::{self, KvError};
 use crate::telemetry::{EventKind, Happening, Histogram, NodeStatus, Position, Recorded, Recorder};
 use crate::tls::Credentials;
@@ -67,6 +67,7 @@ pub(super) struct About {
     pub(super) members_change: bool,
     pub(super) data_dir: PathBuf,
     pub(super) credentials: Credentials,
+    pub(super) keys: Keys,
 }
 
 /// The parts of a node that its handle uses.
@@ -329,6 +330,19 @@ impl Handle {
         let (reply, evidence) = oneshot::channel();
         self.ask(Request::Evidence(reply))?;
         evidence.await.map_err(|_| NodeError::Stopped)
+    }
+
+    /// Signs that this node has a state. `None` unless it is the last one that was frozen, and the node has a key.
+    pub async fn sign_state(&self, state: &Digest) -> Result<Option<Seal>, NodeError> {
+        // Anybody may ask, so this counts as a request.
+        let _permit =
+            self.shared.permits.try_acquire().map_err(|_| rejected(RejectReason::TooManyRequests))?;
+        let sign = |_| self.shared.about.keys.sign(&Seal::statement(self.cluster_id(), state));
+        let Some(signature) = self.store().await?.frozen(state).and_then(sign) else { return Ok(None) };
+        Ok(Some(Seal {
+            members: self.evidence().await?.members,
+            signatures: [(self.id(), signature)].into(),
+        }))
     }
 
     /// Asks the replica, if it is the leader, to transfer leadership to `to`, or to a node of its choice. Returns as

@@ -105,7 +105,7 @@ impl Node {
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
         let run = Run::new(&data_dir, recovery.last_lsn);
         let (greeter, to_anchors, for_anchors) =
-            anchors.greeter(&config, run, counters.clone(), survives_old_copy);
+            anchors.greeter(&config, (run, recovery.key_is_spent), counters.clone(), survives_old_copy);
         let mut links = start_links(&config, (checker, greeter.clone()), &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
         follow(&mut links, &configuration)?;
@@ -272,6 +272,7 @@ fn about<P: Wire>(config: NodeConfig, incarnation: u64) -> About {
         members_change: P::MEMBERS_CHANGE && P::ANSWERS == Answers::ByNode,
         data_dir: config.data_dir,
         credentials: config.credentials,
+        keys: config.keys,
     }
 }
 
@@ -318,7 +319,7 @@ fn open<P: Wire>(
     if recovery.is_old_copy {
         tracing::warn!(
             "{} is an older copy of the data directory, so the node has forgotten what it promised to the others since: it \
-             does not vote until it has caught up",
+             does not vote until it has recovered",
             config.data_dir.display()
         );
     }

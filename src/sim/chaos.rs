@@ -113,7 +113,7 @@ impl<P: Simulated> World<P> {
             Fault::Rot => Ok(self.begin_rot(n, away, dice)),
             Fault::WrongState => Ok(self.begin_wrong_state(n)),
             Fault::Transfer => self.transfer(dice),
-            Fault::Members => Ok(self.request_members(n, dice)),
+            Fault::Members => Ok(self.request_members(n, Some(dice))),
             Fault::Wipe => Ok(self.wipe(n, away, dice)),
             Fault::OldCopy => Ok(self.restore_old_copy(n, away, dice)),
             // Crashes of nodes that are down.
@@ -147,6 +147,7 @@ impl<P: Simulated> World<P> {
         };
         let to = NodeId(dice.between(0, self.plan.participants.nodes as u64));
         let to = Some(to).filter(|to| *to != NodeId::ZERO);
+        self.observed.watch.dismissed(self.nodes[leader].id);
         self.core(leader, Event::TransferLeadership(to))?;
         Ok(true)
     }
@@ -187,6 +188,7 @@ impl<P: Simulated> World<P> {
             self.nodes[n].storage.had = Some(self.observed.agreement.last().max(Index(last)));
         } else {
             self.nodes[n].storage.data = self.new_data_id(n);
+            self.spend_key(n);
         }
     }
 
@@ -214,12 +216,13 @@ impl<P: Simulated> World<P> {
 
     /// A node loses its data, unless too many nodes are faulty already.
     fn wipe(&mut self, n: usize, away: u64, dice: &mut Dice) -> bool {
-        if self.spare() == 0 || self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
+        if !self.may_lose_data() || self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
             return false;
         }
         let crash = crash_by(Fault::PowerLoss, away, dice);
         self.crash(n, &crash);
         self.empty_disk(n);
+        self.spend_key(n);
         true
     }
 

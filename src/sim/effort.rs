@@ -4,6 +4,7 @@
 
 use super::simulated::{Checked, Simulated, Violation, Watch as _};
 use super::world::World;
+use crate::consensus::Receiving;
 
 /// The messages from each node to each other one in addition to those for calls, for nodes that catch up.
 const MESSAGES_TO_CATCH_UP: u64 = 350;
@@ -27,6 +28,26 @@ pub(super) struct Effort {
     messages: u64,
     bytes: u64,
     syncs: u64,
+}
+
+/// If the clients write more during one snapshot than the log may hold, a node that is behind needs one snapshot after another.
+/// This is no waste, as long as each of them arrives completely.
+#[derive(Debug, Default)]
+pub(super) struct Overload {
+    /// Whether a request was refused for lack of room since the faults ended.
+    pub(super) has_begun: bool,
+    messages: u64,
+    bytes: u64,
+}
+
+impl Overload {
+    /// A node has received all of a snapshot.
+    pub(super) fn received(&mut self, snapshot: Receiving) {
+        if self.has_begun {
+            self.messages += 2 * u64::from(snapshot.pieces);
+            self.bytes += snapshot.bytes;
+        }
+    }
 }
 
 impl<P: Simulated> World<P> {
@@ -61,7 +82,8 @@ impl<P: Simulated> World<P> {
                 "messages were sent",
                 now.messages - before.messages,
                 P::most_messages(nodes, calls.max(slots), now.at - before.at)
-                    + MESSAGES_TO_CATCH_UP * nodes * (nodes - 1),
+                    + MESSAGES_TO_CATCH_UP * nodes * (nodes - 1)
+                    + self.observed.overload.messages,
             ),
             (
                 "bytes-are-needed",
@@ -71,7 +93,8 @@ impl<P: Simulated> World<P> {
                     * (P::MOST_BYTES * calls.max(slots)
                         + IDLE_BYTES * (now.at - before.at) / 1_000_000
                         + (now.elections - before.elections) * election_bytes
-                        + BYTES_TO_CATCH_UP),
+                        + BYTES_TO_CATCH_UP)
+                    + self.observed.overload.bytes,
             ),
             (
                 "syncs-are-needed",

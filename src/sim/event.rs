@@ -53,6 +53,8 @@ pub(super) enum SimEvent<P: Simulated> {
         node: usize,
         life: u32,
     },
+    /// The operator attends to a node that needs a new key.
+    Recover(usize),
     /// Someone without the right credentials tries to open a link.
     Stranger,
     /// The run enters its next phase.

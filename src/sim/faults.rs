@@ -241,9 +241,7 @@ impl FaultMix {
         let weighted = Fault::ALL.into_iter().zip(self.weights);
         let makes_sense = |fault: &Fault| match fault {
             Fault::WrongState => lies,
-            Fault::Members => changes,
-            // Where nodes may lie, one that has forgotten what it signed cannot return under its key.
-            Fault::Wipe | Fault::OldCopy => changes && !lies,
+            Fault::Members | Fault::Wipe | Fault::OldCopy => changes,
             _ => true,
         };
         weighted.filter(|(fault, _)| makes_sense(fault)).collect()

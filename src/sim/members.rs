@@ -21,12 +21,18 @@ pub(super) struct Members {
     pub(super) committed: Configuration,
     /// The last change that was requested: which configuration it began with, and who should vote.
     requested: Option<(Index, BTreeSet<NodeId>)>,
+    /// The nodes that have got a new key.
+    pub(super) rekeyed: BTreeSet<NodeId>,
 }
 
 impl Members {
     /// The members at the start of a run.
     pub(super) fn new(founding: impl IntoIterator<Item = NodeId>) -> Self {
-        Self { committed: Configuration::without_addresses(founding), requested: None }
+        Self {
+            committed: Configuration::without_addresses(founding),
+            requested: None,
+            rekeyed: BTreeSet::new(),
+        }
     }
 
     /// The groups of voters that may have to decide from now on, until the next change is requested: those that decide
@@ -56,6 +62,7 @@ impl<P: Simulated> World<P> {
         let members = &mut self.observed.members;
         if configuration.index > members.committed.index {
             members.committed = configuration.clone();
+            self.note_keys(configuration);
         }
         Ok(())
     }
@@ -82,7 +89,7 @@ impl<P: Simulated> World<P> {
     /// Whether the others count a node. If not, it has lost its data or is new.
     fn is_trusted(&self, id: NodeId) -> bool {
         if P::ANSWERS == Answers::ByVote {
-            return true; // There, members are known by their keys, and never lose their data.
+            return true; // There, members are known by their keys.
         }
         let data = self.nodes[id.prev().0 as usize].storage.data;
         self.observed.members.committed.trusts(id, data)
@@ -91,16 +98,37 @@ impl<P: Simulated> World<P> {
     /// Whether a disk may be replaced by an older copy. If nobody notices it, this may happen to only one node at a time.
     pub(super) fn may_get_old_copy(&self) -> bool {
         let is_first = !self.restarts_in_doubt() || !(0..self.nodes.len()).any(|n| self.is_behind(n));
-        is_first && self.spare() > 0
+        is_first && self.may_lose_data()
     }
 
-    /// Whether a node knows that it is a member. A copy from before that is as good as a lost disk, so it is outside the fault
-    /// model of protocols that restart in doubt.
-    pub(super) fn knows_its_place(&self, n: usize) -> bool {
-        let node = &self.nodes[n];
-        node.replica.as_ref().is_some_and(|replica| {
-            replica.sequencer.protocol().configuration().trusts(node.id, node.storage.data)
-        })
+    /// Whether another node may lose data. Where a change of the members applies at once, the former ones are needed until the
+    /// present ones have the state.
+    pub(super) fn may_lose_data(&self) -> bool {
+        let voters = self.observed.members.committed.voters().swap_remove(0);
+        let is_ready = |id: &NodeId| self.nodes[id.prev().0 as usize].is_faulty() || self.has_taken_over(*id);
+        self.spare() > 0 && (P::ANSWERS == Answers::ByNode || voters.iter().all(is_ready))
+    }
+
+    /// Whether a node knows the newest members, and has the state with which they began.
+    fn has_taken_over(&self, id: NodeId) -> bool {
+        let index = self.observed.members.committed.index;
+        let replica = self.nodes[id.prev().0 as usize].replica.as_ref();
+        index == Index::ZERO
+            || replica.is_some_and(|replica| {
+                replica.sequencer.protocol().configuration().index == index
+                    && replica.executor.store().applied() >= index
+            })
+    }
+
+    /// Whether a node knows that it is a member, and that others vote. With a copy from before that, it would not know whom to
+    /// ask, so this is outside the fault model of protocols that restart in doubt.
+    pub(super) fn knows_its_place(&mut self, n: usize) -> bool {
+        let node = &mut self.nodes[n];
+        let Some(replica) = &mut node.replica else { return false };
+        let others_vote = |known: &Configuration| known.ids().any(|id| id != node.id && known.is_voter(id));
+        let (latest, applied) =
+            (replica.sequencer.protocol().configuration(), replica.executor.status(false).configuration);
+        latest.trusts(node.id, node.storage.data) && others_vote(latest) && others_vote(&applied)
     }
 
     /// Whether a node lacks something that it had before its disk was replaced by an older copy. Until then, the others must
@@ -130,27 +158,27 @@ impl<P: Simulated> World<P> {
             .all(|group| group.iter().filter(|id| has(id)).count() + P::tolerates(group.len()) >= group.len())
     }
 
-    /// An operator requests other voters. Enough of them must work. Until it is known what became of a request, only the
+    /// An operator requests other voters, or without `dice` the same ones with their present keys.
+    /// Enough of them must work. Until it is known what became of a request, only the
     /// same one is repeated.
-    pub(super) fn request_members(&mut self, n: usize, dice: &mut Dice) -> bool {
+    pub(super) fn request_members(&mut self, n: usize, dice: Option<&mut Dice>) -> bool {
         if !P::MEMBERS_CHANGE || self.nodes[n].replica.is_none() {
             return false;
         }
         let members = &self.observed.members;
         let base = members.committed.index;
         let repeated = members.requested.as_ref().filter(|(before, _)| *before == base);
-        let voters = match repeated {
-            Some((_, voters)) => voters.clone(),
-            None => self.draw_voters(dice),
+        let voters = match (repeated, dice) {
+            (Some((_, voters)), _) => voters.clone(),
+            (None, Some(dice)) => self.draw_voters(dice),
+            (None, None) => members.committed.voters().swap_remove(0),
         };
         let faulty = voters.iter().filter(|id| self.nodes[id.prev().0 as usize].is_faulty()).count();
         if voters.is_empty() || faulty > P::tolerates(voters.len()) {
             return false;
         }
         let seat = |(id, votes): (NodeId, bool)| {
-            let key = self.plan.keys[&id].secret().map(SecretKey::public);
-            let key = key.filter(|_| P::ANSWERS == Answers::ByVote);
-            (id, Seat { key, ..Seat::new(String::new(), votes) })
+            (id, Seat { key: self.key_of(id), ..Seat::new(String::new(), votes) })
         };
         let members = voters.iter().map(|id| (*id, true)).chain(self.leaving(&voters));
         let mut change = Change::new(base, members.map(seat).collect());

@@ -77,6 +77,7 @@ mod lives;
 mod lockers;
 mod members;
 mod network;
+mod new_keys;
 mod node;
 mod participants;
 mod phases;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::event::SimEvent;
 use super::leases::{Holder, LeaseTimes};
 use super::lockers::Locker;
+use super::new_keys::KeyState;
 use super::simulated::Simulated;
 use super::watchers::{WatchStream, Watcher};
 use crate::consensus::{DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, Time};
@@ -136,6 +137,7 @@ pub(super) struct Node<P: Simulated> {
     pub(super) lies: bool,
     pub(super) disk: FaultyDisk,
     pub(super) storage: Storage,
+    pub(super) key: KeyState,
     pub(super) clock: Clock,
     /// The number of its crashes. Events of an earlier life are dropped.
     pub(super) life: u32,
@@ -214,6 +216,7 @@ impl<P: Simulated> Node<P> {
             lies,
             disk: FaultyDisk::new(),
             storage: Storage::default(),
+            key: KeyState::Valid,
             clock: Clock::new(shows),
             life: 0,
             replica: None,
@@ -236,9 +239,9 @@ impl<P: Simulated> Node<P> {
         &self.name
     }
 
-    /// Whether it is one of the faulty nodes that the protocol must tolerate, until the end of the run.
+    /// Whether it is one of the faulty nodes that the protocol must tolerate: until the end of the run, or until it has a new key.
     pub(super) fn is_faulty(&self) -> bool {
-        self.lies || self.is_lost() || self.wrong_state != WrongState::Correct
+        self.lies || self.is_lost() || self.key != KeyState::Valid || self.wrong_state != WrongState::Correct
     }
 
     /// Whether it is lost permanently, or will be when it tries to start.

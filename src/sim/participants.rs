@@ -223,7 +223,8 @@ pub(super) fn keys(seed: u64, scheme: Scheme, all: &[NodeId], founding: usize) -
     secrets.into_iter().map(|(id, secret)| (id, Keys::new(secret, public.clone()))).collect()
 }
 
-fn secret(dice: &mut Dice) -> [u8; 32] {
+/// The seed of a secret key.
+pub(super) fn secret(dice: &mut Dice) -> [u8; 32] {
     let mut bytes = [0; 32];
     bytes.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&dice.any().to_le_bytes()));
     bytes

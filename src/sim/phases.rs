@@ -126,8 +126,8 @@ impl<P: Simulated> World<P> {
             return self.logs_are_short(&able);
         }
         let since = self.now - self.progress.quiet.unwrap_or(self.now);
-        // One node may have to read its snapshot for all others.
-        if since > CONVERGED_BOUND + self.nodes.len() as u64 * self.snapshot_time() {
+        // One node may have to read two snapshots for all others: the one that is under way, and its last one.
+        if since > CONVERGED_BOUND + 2 * self.nodes.len() as u64 * self.snapshot_time() {
             if let Some(n) = holding.filter(|_| are_equal) {
                 let detail = format!("{} has leases that nobody keeps alive", self.nodes[n].name());
                 return Err(Violation::new("leases-end", detail));

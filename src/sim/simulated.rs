@@ -108,9 +108,9 @@ pub trait Simulated: Protocol {
     /// Describes a record, for traces.
     fn describe_record(record: &Self::Record) -> String;
 
-    /// Whether a lying node acts as a client with this message.
-    fn is_request(_message: &Self::Message) -> bool {
-        false
+    /// The client who has signed a message, if it is a request. Nodes act as clients, too.
+    fn client_of(_message: &Self::Message) -> Option<NodeId> {
+        None
     }
 
     /// Whether the replica considers itself the leader. Called after every step, so it must be cheap.
@@ -135,6 +135,9 @@ pub trait Watch<P: Protocol>: Send {
 
     /// The node has restarted with an older copy of its disk, and has given it this id. `replica` shows what is on it.
     fn replaced(&mut self, _node: NodeId, _data: DataId, _replica: &P, _snapshot: Option<&SnapshotMeta>) {}
+
+    /// In its next step, the node is asked to hand over its leadership.
+    fn dismissed(&mut self, _node: NodeId) {}
 
     /// A snapshot of the node's own state, or a received one, is durable.
     fn snapshot(&mut self, node: NodeId, meta: &SnapshotMeta);

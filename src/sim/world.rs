@@ -7,7 +7,7 @@ use super::client::Client;
 use super::costs::Costs;
 use super::coverage::Coverage;
 use super::dice::Dice;
-use super::effort::Effort;
+use super::effort::{Effort, Overload};
 use super::event::{Answer, Phase, Queue, Sent, SimEvent};
 use super::faults::Fault;
 use super::leases::Holder;
@@ -57,6 +57,7 @@ pub(super) enum Stream {
     Watchers = 2000,
     Holders = 3000,
     Lockers = 4000,
+    Operator = 5000,
 }
 
 /// A run in progress.
@@ -128,6 +129,7 @@ pub(super) struct Observed<P: Simulated> {
     pub(super) bytes: u64,
     /// How many times honest nodes have synced their logs.
     pub(super) syncs: u64,
+    pub(super) overload: Overload,
 }
 
 impl<P: Simulated> World<P> {
@@ -188,6 +190,7 @@ impl<P: Simulated> World<P> {
             traffic: BTreeMap::new(),
             bytes: 0,
             syncs: 0,
+            overload: Overload::default(),
         };
         let plan = Plan {
             schedule,
@@ -343,6 +346,10 @@ impl<P: Simulated> World<P> {
                 if self.nodes[node].life == life && self.nodes[node].replica.is_none() {
                     return self.start(node);
                 }
+                Ok(())
+            }
+            SimEvent::Recover(node) => {
+                self.recover_member(node);
                 Ok(())
             }
             SimEvent::Stranger => self.on_stranger(),

@@ -57,6 +57,8 @@ pub struct GreeterSetup {
     pub cluster_id: u64,
     /// The node's private key, if the protocol signs.
     pub key: Option<SecretKey>,
+    /// Whether the node knows that it has forgotten what it signed with that key.
+    pub key_is_spent: bool,
     /// What the node found when it started.
     pub run: Run,
     /// Returns the last durable record of its log.
@@ -105,9 +107,9 @@ impl Greeter {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How far the node is.
-    pub fn anchor(&self) -> Anchor {
-        self.setup.run.anchor((self.setup.durable)())
+    /// How far the node is. With a spent key it promises nothing, and leaves no trace: its newest data may yet be put back.
+    pub fn anchor(&self) -> Option<Anchor> {
+        (!self.setup.key_is_spent).then(|| self.setup.run.anchor((self.setup.durable)()))
     }
 
     /// What the node should keep on disk.
@@ -117,8 +119,11 @@ impl Greeter {
 
     /// The greeting for a peer.
     pub(super) fn greeting(&self, peer: NodeId, now: Instant) -> Greeting {
-        let anchor = self.anchor();
-        let signature = self.setup.key.as_ref().map(|key| key.sign(&self.signed(&anchor)));
+        let sign = |anchor| SignedAnchor {
+            anchor,
+            signature: self.setup.key.as_ref().map(|key| key.sign(&self.signed(&anchor))),
+        };
+        let reached = self.anchor().map(sign);
         let known = self.lock();
         Greeting {
             oldest_version: WireVersions::OURS.oldest,
@@ -126,7 +131,7 @@ impl Greeter {
             instance: self.instance,
             process_id: std::process::id(),
             found: Some(pack(&SignedAnchor { anchor: self.setup.run.found, signature: None })),
-            reached: Some(pack(&SignedAnchor { anchor, signature })),
+            reached: reached.as_ref().map(pack),
             remembered: known.anchors.of.get(&peer).map(pack),
             is_recent: known.running(peer, now).is_some(),
         }
@@ -149,7 +154,9 @@ impl Greeter {
                 "node {peer} speaks {theirs}, but this replica speaks {ours}: upgrade one release at a time"
             ));
         }
-        self.judge_own_data(peer, greeting)?;
+        if !self.setup.key_is_spent {
+            self.judge_own_data(peer, greeting)?;
+        }
         let (Some(found), Some(reached)) = (&greeting.found, &greeting.reached) else { return Ok(()) };
         let run = Run { incarnation: reached.incarnation, found: unpack(found).anchor };
         let name = format!("pid {} on {host}", greeting.process_id);

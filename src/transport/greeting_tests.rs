@@ -7,6 +7,7 @@ const WITNESS: NodeId = NodeId(2);
 /// A run that found this incarnation and this last record in a directory, and has got to record 50.
 fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnation: u64) -> Greeter {
     let setup = GreeterSetup {
+        key_is_spent: false,
         cluster_id: 7,
         key: key.map(|seed| SecretKey::from_seed(Scheme::Ed25519, [seed; 32])),
         run: Run { incarnation, found: Anchor { data_id, incarnation: previous, last_lsn: Lsn(last) } },

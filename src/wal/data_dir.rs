@@ -11,7 +11,7 @@ use super::identity::Identity;
 use super::log::Wal;
 use super::options::WalOptions;
 use super::recovery::{Opened, is_unused};
-use super::segment::{FORMAT, check_format};
+use super::segment::{FORMAT, UNFINISHED, check_format};
 use super::small_file::{ChecksummedFile, replace_checksummed};
 use super::snapshot::Snapshots;
 use crate::consensus::{DataId, NodeId, WallTime};
@@ -21,6 +21,7 @@ pub(super) const LOCK: &str = "lock";
 pub(super) const IDENTITY: &str = "identity";
 pub(super) const BOOTS: &str = "boots";
 pub(super) const PEERS: &str = "peers";
+pub(super) const SPENT_KEY: &str = "spent-key";
 pub(super) const LOG: &str = "wal";
 pub(super) const SNAPSHOTS: &str = "snapshots";
 
@@ -115,6 +116,11 @@ impl DataDir {
         (self.data_id, self.last_incarnation) = (data_id, data_id.first_incarnation());
         self.incarnation = self.last_incarnation + 1;
         Ok(())
+    }
+
+    /// The disk that it is on.
+    pub fn disk(&self) -> &dyn Disk {
+        &*self.disk
     }
 
     /// The directory's path.
@@ -229,7 +235,8 @@ fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
 
 /// Whether a data directory may have an entry of this name.
 pub(super) fn is_known(name: &str) -> bool {
-    [LOCK, IDENTITY, BOOTS, PEERS, LOG, SNAPSHOTS, "identity.tmp", "boots.tmp", "peers.tmp"].contains(&name)
+    let small_file = name.strip_suffix(UNFINISHED).unwrap_or(name);
+    [LOCK, LOG, SNAPSHOTS].contains(&name) || [IDENTITY, BOOTS, PEERS, SPENT_KEY].contains(&small_file)
 }
 
 pub(super) fn write_boots(disk: &dyn Disk, dir: &Path, boots: u64, data_id: DataId) -> Result<(), WalError> {

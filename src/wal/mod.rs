@@ -54,6 +54,7 @@ mod scan;
 mod segment;
 mod small_file;
 mod snapshot;
+mod spent_key;
 mod verify;
 
 pub use anchor::{Anchor, Run};
@@ -74,6 +75,7 @@ pub use repair::{Cut, Damage, Readable, cut_off, read_as_far_as_possible};
 pub use segment::FORMAT;
 pub use small_file::replace_file;
 pub use snapshot::{SnapshotReader, SnapshotWriter, Snapshots};
+pub use spent_key::{is_spent, mark_spent};
 pub use verify::{Report, SnapshotReport, verify};
 
 #[cfg(test)]

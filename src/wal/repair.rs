@@ -117,8 +117,9 @@ pub fn cut_off(disk: &dyn Disk, dir: &Path, cut: &Cut, data_id: DataId, kept: &P
     for dir in [Some(kept), kept.parent()].into_iter().flatten() {
         disk.sync_dir(dir).map_err(cannot("sync", dir))?;
     }
-    // From here on, nobody counts on what the log promised.
-    write_boots(disk, dir, 0, data_id)?;
+    // From here on, nobody counts on what the log promised. The directory must not look new, or a copy of it would
+    // not be recognized as old later.
+    write_boots(disk, dir, 1, data_id)?;
     for path in cut.rest.iter().rev() {
         disk.remove(path).map_err(cannot("remove", path))?;
     }

@@ -1,5 +1,5 @@
-//! Looks for a planted bug: runs a protocol on up to N seeds, and again in a guided sweep. Prints the invariant that
-//! caught the bug, and for each sweep the number of runs and the CPU time in seconds. `tests/planted/run` builds this as
+//! Looks for a planted bug: runs a protocol on up to N seeds, or with `GUIDED` set, in a guided sweep. Prints the invariant that
+//! caught the bug, the number of runs and the CPU time in seconds. `tests/planted/run` builds this as
 //! the only program in a copy of the sources that contains only the simulated layers.
 
 use consensusctl::consensus::pbft::Pbft;
@@ -7,6 +7,9 @@ use consensusctl::consensus::raft::Raft;
 use consensusctl::sim::{RunOptions, Sweep, SweepReport, sweep};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The CPU time of this process, in seconds.
 fn cpu_seconds() -> f64 {
@@ -24,18 +27,9 @@ fn main() {
     };
     let options = RunOptions { time_us: 40_000_000, ..RunOptions::default() };
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
-    let (mut caught_by, mut figures) = (None, String::new());
-    for guided in [false, true] {
-        let begun = cpu_seconds();
-        let found = look(&Sweep { options: options.clone(), seeds, jobs, guided });
-        let seconds = cpu_seconds() - begun;
-        if let Some(failure) = found.failure.and_then(|report| report.failure) {
-            eprintln!("{}", failure.detail);
-            caught_by.get_or_insert(failure.invariant);
-            figures += &format!(" {:>6} {seconds:>8.1}", found.runs);
-        } else {
-            figures += &format!(" {:>6} {seconds:>8.1}", "-");
-        }
-    }
-    println!("{:<26}{figures}", caught_by.unwrap_or("NOT CAUGHT"));
+    let found = look(&Sweep { options, seeds, jobs, guided: std::env::var_os("GUIDED").is_some() });
+    let failure = found.failure.and_then(|report| report.failure);
+    failure.iter().for_each(|failure| eprintln!("{}", failure.detail));
+    let caught_by = failure.map_or("NOT CAUGHT", |failure| failure.invariant);
+    println!("{caught_by:<30} {:>6} {:>8.1}", found.runs, cpu_seconds());
 }

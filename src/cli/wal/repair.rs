@@ -1,7 +1,6 @@
 //! `wal repair`: cuts off a damaged log, so that its node can catch up from the others.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
@@ -10,15 +9,14 @@ use super::render::renderer;
 use crate::cli::node::default_data_dir;
 use crate::cli::select::SelectArgs;
 use crate::cli::{CliError, CliResult, Context};
-use crate::cluster::{AnyCluster, Condition};
+use crate::cluster::AnyCluster;
 use crate::config::ClusterConfig;
+use crate::consensus::PublicKey;
 use crate::node::new_data_id;
-use crate::registry;
 use crate::text::{counted, shell_path};
-use crate::wal::{Damage, Identity, Readable, RealDisk, WalError, cut_off, read_as_far_as_possible};
-
-/// How long to wait for a leader.
-const LEADER: Duration = Duration::from_secs(5);
+use crate::wal::{
+    Damage, Identity, Readable, RealDisk, WalError, cut_off, mark_spent, read_as_far_as_possible,
+};
 
 /// How many characters of a record are shown. `wal inspect --records` shows all of them.
 const SHOWN: usize = 200;
@@ -55,30 +53,47 @@ pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResu
             CliError::failed("nothing before the damage can be read; nothing was changed").hint(start_empty)
         );
     };
-    if registry::named(&found.identity.protocol).is_ok_and(|entry| entry.signs) {
-        return Err(CliError::failed(format!(
-            "node {id} must not sign anything again with its key, because it has forgotten what it signed"
-        ))
-        .hint(start_empty));
-    }
     let mut cluster = args.select.cluster(context).await?;
     check_owner(&cluster, &dir, id, &found.identity).await?;
     require_quorum_without(&mut cluster, id).await?;
+    let key = signing_key(&mut cluster, id).await?;
     if args.dry_run {
         context.out.note("the other nodes have everything that was acknowledged; nothing was changed");
         return Ok(());
     }
     let kept = keep_in(&dir, id)?;
+    key.iter().try_for_each(|key| mark_spent(&RealDisk, &dir, key))?;
     cut_off(&RealDisk, &dir, cut, new_data_id(), &kept)?;
     context
         .out
         .note(&format!("cut off the log of node {id}; a copy of what was changed is in {}", kept.display()));
-    let restart = match &cluster {
-        AnyCluster::Supervised(cluster) => cluster.dir().command(format!("cluster restart {id}")),
-        AnyCluster::Unsupervised(_) => "start it as usual".to_owned(),
+    let next = match (&cluster, key) {
+        (AnyCluster::Supervised(cluster), None) => cluster.dir().command(format!("cluster restart {id}")),
+        (AnyCluster::Supervised(cluster), Some(_)) => cluster.dir().command(format!("member recover {id}")),
+        (AnyCluster::Unsupervised(_), None) => "start it as usual".to_owned(),
+        (AnyCluster::Unsupervised(_), Some(_)) => {
+            format!("start it as usual, and run `member recover {id}` where the operator's key is")
+        }
     };
-    context.out.note(&format!("the node does not vote until it has caught up with the others: {restart}"));
+    let until = if key.is_some() { "has a new key" } else { "has caught up with the others" };
+    context.out.note(&format!("the node does not vote until it {until}: {next}"));
     Ok(())
+}
+
+/// The key with which a node signs, if its protocol does.
+async fn signing_key(cluster: &mut AnyCluster, id: u64) -> CliResult<Option<PublicKey>> {
+    if !cluster.status(false).await?.entry().signs {
+        return Ok(None);
+    }
+    let config = ClusterConfig::load(&cluster.required_file()?)?;
+    let key = config.member(id).and_then(|member| member.public_key);
+    let in_force = cluster.members().await?.keys.remove(&id).flatten();
+    key.filter(|key| in_force.is_none_or(|in_force| in_force == key.to_string())).map(Some).ok_or_else(|| {
+        CliError::usage(format!(
+            "the configuration does not have the present key of node {id}; nothing was changed"
+        ))
+        .hint("use the newest copy of the file")
+    })
 }
 
 fn data_dir(context: &Context<'_>, args: &RepairArgs) -> CliResult<PathBuf> {
@@ -173,7 +188,7 @@ fn show(context: &mut Context<'_>, dir: &Path, found: &Readable, damage: &Damage
 /// Refuses a repair that might lose acknowledged writes. A leader that a quorum of the others follows has all of them.
 async fn require_quorum_without(cluster: &mut AnyCluster, id: u64) -> CliResult {
     // Without a leader, the error below says more.
-    let status = match cluster.wait(&[Condition::Leader], LEADER).await {
+    let status = match cluster.await_leader().await {
         Ok(status) => status,
         Err(_) => cluster.status(false).await?,
     };

@@ -56,7 +56,7 @@ pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
         if reference.id == leader { format!("the {word}'s") } else { format!("node {}'s", reference.id) };
     let others = |node: &&mut ObservedNode| node.reachable && node.is_member() && node.id != leader;
     for node in status.nodes.iter_mut().filter(others) {
-        if node.leader() != Some(leader) {
+        if node.leader() != Some(leader) && !node.needs_key() {
             let follows = node.leader().map_or(format!("no {word}"), |id| format!("node {id}"));
             node.why.push(format!("follows {follows}, although node {leader} leads"));
         }

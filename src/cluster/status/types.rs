@@ -146,7 +146,9 @@ impl ClusterStatus {
             return false;
         };
         let voters: Vec<u64> = members.voters().collect();
-        let follows = |other: &&u64| **other != id && self.node(**other).is_some_and(|node| node.reachable);
+        let follows = |other: &&u64| {
+            **other != id && self.node(**other).is_some_and(|node| node.reachable && !node.needs_key())
+        };
         voters.iter().filter(follows).count() as u64 >= self.entry().quorum(voters.len() as u64)
     }
 
@@ -220,6 +222,11 @@ impl ObservedNode {
     pub fn votes(&self) -> bool {
         let voters = [Standing::Voter, Standing::Leaving].map(Standing::name);
         self.standing.as_ref().is_none_or(|standing| voters.contains(&&**standing))
+    }
+
+    /// Whether it says that it has forgotten what it signed.
+    pub fn needs_key(&self) -> bool {
+        self.replica().is_some_and(|replica| replica.needs_key)
     }
 
     /// Whether it belongs to the cluster, as far as known.

@@ -32,6 +32,8 @@ pub(super) struct Context {
     pub(super) generations: Generations,
     /// Whether the present members know this replica's key. If not, they take it for the one that had its id before.
     has_known_key: bool,
+    /// Whether this replica has forgotten some of what it signed with its key.
+    pub(super) key_is_spent: bool,
     /// When this replica learned about the present members.
     pub(super) members_since: Time,
     /// The next members, once this replica has executed the last slot of the present ones, until that is proved.
@@ -81,7 +83,7 @@ impl Position {
 
     /// Whether this replica is the primary of the view, and the view is installed.
     pub(super) fn is_primary(&self, ctx: &Context) -> bool {
-        self.active && ctx.quorum.primary(self.view) == ctx.id
+        self.active && ctx.quorum.primary(self.view) == ctx.id && !ctx.is_recovering()
     }
 
     /// L: the width of the window.
@@ -113,6 +115,7 @@ impl Context {
             generations,
             successor: None,
             has_known_key: knows_owner(&latest, setup.id, &setup.keys),
+            key_is_spent: setup.key_is_spent,
             members_since: setup.now,
             options: setup.options.clone(),
             signer: Signer::new(setup.id, setup.cluster_id, &setup.keys),
@@ -160,12 +163,23 @@ impl Context {
 
     /// Whether this replica is a member. Nobody accepts requests from others.
     pub(super) fn is_member(&self) -> bool {
-        self.configuration.get(self.id).is_some() && self.has_known_key
+        self.configuration.get(self.id).is_some() && !self.is_recovering()
     }
 
     /// Whether this replica votes. Others follow what is decided, but sign nothing.
     pub(super) fn is_voter(&self) -> bool {
-        self.quorum.contains(self.id) && self.has_known_key
+        self.quorum.contains(self.id) && !self.is_recovering()
+    }
+
+    /// Whether this replica has the id of a member, but cannot keep that member's promises. Then it does nothing but wait
+    /// for members that know a new key of it.
+    pub(super) fn is_recovering(&self) -> bool {
+        self.key_is_spent || !self.has_known_key && self.configuration.get(self.id).is_some()
+    }
+
+    /// Whether this replica had its present key in a view.
+    pub(super) fn has_key_of(&self, view: View) -> bool {
+        self.generations.of_view(view).is_some_and(|members| knows_owner(&members, self.id, &self.keys))
     }
 
     /// The PREPARE that follows from an accepted PRE-PREPARE. It has the same bytes each time.

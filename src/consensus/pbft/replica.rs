@@ -75,11 +75,7 @@ impl Replica {
             Input::Piece(piece) => self.on_piece(piece, out),
             Input::Install(progress) => self.on_install(progress, out),
             Input::Storage(pressure) => self.ctx.disk.reported = pressure,
-            Input::TransferLeadership(_) => out.trace.push(TraceEvent::Ignored {
-                from: self.ctx.id,
-                kind: "TransferLeadership",
-                why: "the primary is determined by the view",
-            }),
+            Input::TransferLeadership(to) => self.resign(to, out),
         }
         self.on_timers(out);
         self.execute_decided(out);
@@ -92,6 +88,10 @@ impl Replica {
 
     /// Looks for contradictions in a message, and handles it.
     fn on_message(&mut self, from: NodeId, message: Checked<Message>, out: &mut Out) {
+        if self.ctx.is_recovering() && !matches!(message.get(), Message::Members(_) | Message::Successors(_))
+        {
+            return;
+        }
         self.peers.note_heard(from, &self.ctx);
         let scope = Scope { views: &self.views, remembered: self.remembered() };
         self.detector.observe(message.get(), &scope, &mut self.ctx, out);
@@ -254,7 +254,12 @@ impl Replica {
 
     /// Whether this replica is the primary of a view that is installed.
     pub(super) fn is_primary(&self) -> bool {
-        self.views.is_active() && self.primary() == self.ctx.id
+        self.views.is_active() && self.primary() == self.ctx.id && !self.ctx.is_recovering()
+    }
+
+    /// h: the last stable checkpoint. Used by the simulator.
+    pub(super) fn low_water_mark(&self) -> Sequence {
+        self.checkpoints.low_water_mark()
     }
 
     /// H = h + L (TOCS §4.3).

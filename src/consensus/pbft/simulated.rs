@@ -29,6 +29,7 @@
 //! | `views-left-for-a-reason` | a replica asks for another view only because of its primary, because f + 1 others did, or because a single one did a long time ago; slow execution is no reason, nor is a request that was executed while the replica was down | `departures` |
 //! | `former-orders-are-void` | no replica executes what former members have ordered after their last slot | `certificates` |
 //! | `generations-survive` | after a restart, a replica knows all changes of the members up to its last one | `certificates` |
+//! | `spent-keys-are-unused` | a replica that has lost data does not vote again before the members have changed | `promises` |
 //! | `views-monotonic` | views never go back, even after a restart | `promises` |
 //!
 //! With more than f liars, only agreement, validity and the clients' view are checked: the others depend on the fault
@@ -57,6 +58,7 @@ use super::message::{Message, largest_record, statement_size};
 use super::options::Options;
 use super::peers::SLOTS_AT_ONCE;
 use super::record::Record;
+use crate::consensus::NodeId;
 use crate::sim::{Dice, Simulated};
 
 impl Simulated for Pbft {
@@ -179,8 +181,8 @@ impl Simulated for Pbft {
         describe::message(message)
     }
 
-    fn is_request(message: &Message) -> bool {
-        matches!(message, Message::Request(_))
+    fn client_of(message: &Message) -> Option<NodeId> {
+        if let Message::Request(request) = message { Some(request.body.client) } else { None }
     }
 
     fn describe_record(record: &Record) -> String {

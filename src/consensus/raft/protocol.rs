@@ -43,7 +43,6 @@ impl Protocol for Raft {
     const NAME: &'static str = "raft";
     const EPOCH: &'static str = "term";
     const MEMBERS_CHANGE: bool = true;
-    const TRANSFERS_LEADERSHIP: bool = true;
     const ANSWERS: Answers = Answers::ByNode;
 
     const FIRST_EPOCH: Term = Term::ZERO.next();

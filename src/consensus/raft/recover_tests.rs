@@ -41,6 +41,7 @@ fn run(snapshot: Option<(u64, u64)>, records: Vec<Record>) -> Result<Raft, Recov
         data: DataId::FOUNDING,
         incarnation: 1,
         restarted: true,
+        key_is_spent: false,
         seed: 1,
         now: Time::ZERO,
         request_timeout: Duration::from_secs(5),

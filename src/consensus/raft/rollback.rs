@@ -126,6 +126,17 @@ impl Server {
         self.possible_configurations().all(|one| one.quorums_include(self.id, answered))
     }
 
+    /// An entry that only a learner has is not committed. To insist on it would prevent every election, because the learner cannot
+    /// lead.
+    fn drop_answers_of_learners(&mut self) {
+        let possible: Vec<_> = self.possible_configurations().cloned().collect();
+        let known = self.configuration().index;
+        self.recollection.answers.retain(|id, answer| {
+            answer.is_committed && answer.configuration.index > known
+                || possible.iter().any(|one| one.is_voter(*id))
+        });
+    }
+
     /// Asks those who have not answered yet, or whose answer may be replaced by a better one.
     fn ask_others(&mut self, out: &mut Output<Raft>) {
         self.recollection.asks_at = Some(self.now + self.options.vote_retry());
@@ -229,6 +240,7 @@ impl Raft {
         let term = terms.chain([self.server.term]).max().unwrap_or_default();
         self.become_follower(term, "the others are in a later term", out);
         let server = &mut self.server;
+        server.drop_answers_of_learners();
         (server.recollection.asks_at, server.recollection.last_forgotten) = (None, term);
         server.election.last_heard = server.now;
         server.reset_election_timer();

@@ -30,6 +30,8 @@ impl Raft {
             why: self.why(),
             convicted: Vec::new(),
             suspicions: Vec::new(),
+            needs_key: false,
+            receiving: None,
         }
     }
 

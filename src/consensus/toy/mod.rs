@@ -138,6 +138,8 @@ impl Protocol for Toy {
             why: Vec::new(),
             convicted: Vec::new(),
             suspicions: Vec::new(),
+            needs_key: false,
+            receiving: None,
         }
     }
 }

@@ -75,6 +75,8 @@ impl<P: Simulated> World<P> {
             Archived::Piece(piece) => self.report(n, Event::Piece(piece)),
             Archived::Progress(progress) => self.report(n, Event::Install(progress)),
             Archived::Received { meta, store, repair } => {
+                let received = self.replica(n).sequencer.status().receiving;
+                self.observed.overload.received(received.unwrap_or_default());
                 if !self.nodes[n].lies {
                     self.observed.watch.snapshot(id, &meta);
                 }

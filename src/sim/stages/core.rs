@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::consensus::{
-    self, Checked as Valid, Decode as _, Message as _, NodeId, Proposal, ReadId, RequestId, WallTime,
+    self, Checked as Valid, Decode as _, Message as _, NodeId, Proposal, ReadId, RejectReason, RequestId,
+    WallTime,
 };
 use crate::engine::{Effects, Event, ExecutorWork, Ticket};
 use crate::sim::agreement::Agreement;
@@ -20,9 +21,9 @@ impl<P: Simulated> World<P> {
     /// Checks a message that has arrived, and passes it to the core once the time for its signatures has passed. The
     /// messages of one sender are checked one after another.
     pub(in crate::sim) fn deliver(&mut self, to: usize, sent: Sent, message: P::Message) -> Checked {
-        let from = sent.by;
+        let (from, client) = (sent.by, P::client_of(&message));
         // Liars stop with the other clients. Under load, a replica with a slow disk is always behind the others.
-        if self.progress.quiet.is_some() && self.nodes[from].lies && P::is_request(&message) {
+        if self.progress.quiet.is_some() && self.nodes[from].lies && client.is_some() {
             return Ok(());
         }
         let (sender, receiver) = (self.nodes[from].id, self.nodes[to].id);
@@ -44,6 +45,8 @@ impl<P: Simulated> World<P> {
                 self.note_refused(to, sender);
                 Ok(())
             }
+            // A request does not name the members, so it may meet a node that knows another key of its client.
+            Err(_) if client.is_some_and(|client| self.observed.members.rekeyed.contains(&client)) => Ok(()),
             Err(refused) => Err(Violation::new(
                 "honest-messages-pass",
                 format!("node {} refuses a message of node {sender}: {refused}", self.nodes[to].id),
@@ -225,6 +228,9 @@ impl<P: Simulated> World<P> {
 
     /// Record numbers are never reused. The protocol's own invariants also see every record.
     pub(super) fn watch_records(&mut self, n: usize, effects: &Effects<P>) -> Checked {
+        if effects.log.is_empty() {
+            return Ok(());
+        }
         let node = &mut self.nodes[n];
         let replica = node.replica.as_mut().expect("only running nodes have effects");
         let mut told = Vec::new();
@@ -317,6 +323,8 @@ impl<P: Simulated> World<P> {
             }
         }
         for (ticket, rejection) in effects.rejected.drain(..) {
+            self.observed.overload.has_begun |=
+                self.progress.calm.is_some() && rejection.reason == RejectReason::TooManyRequests;
             self.no_longer_pending(n, ticket);
             if let Ticket::Read(id) = ticket {
                 self.replica(n).core.asked_at.remove(&id);

@@ -227,8 +227,14 @@ fn issue(authority: &Authority, id: NodeId) -> Credentials {
 pub(crate) fn greeter() -> Arc<Greeter> {
     static RUNS: AtomicU64 = AtomicU64::new(1);
     let run = Run { incarnation: RUNS.fetch_add(1, Ordering::Relaxed), ..Run::default() };
-    let setup =
-        GreeterSetup { cluster_id: 7, key: None, run, durable: Box::new(|| Lsn::ZERO), on_old_copy: None };
+    let setup = GreeterSetup {
+        key_is_spent: false,
+        cluster_id: 7,
+        key: None,
+        run,
+        durable: Box::new(|| Lsn::ZERO),
+        on_old_copy: None,
+    };
     Arc::new(Greeter::new(setup, BTreeMap::new()))
 }
 

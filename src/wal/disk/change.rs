@@ -25,9 +25,9 @@ impl Change {
 }
 
 fn write_into(content: &mut Vec<u8>, offset: u64, data: &[u8]) {
-    let (start, end) = (offset as usize, offset as usize + data.len());
-    if content.len() < end {
-        content.resize(end, 0);
-    }
-    content[start..end].copy_from_slice(data);
+    let start = offset as usize;
+    content.resize(content.len().max(start), 0);
+    let (over, beyond) = data.split_at(data.len().min(content.len() - start));
+    content[start..start + over.len()].copy_from_slice(over);
+    content.extend_from_slice(beyond);
 }

@@ -154,6 +154,8 @@ impl DiskFile for FaultyFile {
         if std::mem::take(&mut state.faults.fail_next_sync) {
             return Err(io::Error::other("input/output error (injected)"));
         }
+        let growth = inode.content.len().saturating_sub(inode.durable.len());
+        inode.durable.reserve(growth);
         for change in pending {
             change.apply(&mut inode.durable);
         }

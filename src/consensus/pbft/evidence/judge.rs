@@ -7,6 +7,9 @@ use super::super::proof::{Generation, Generations, are_distinct_members, require
 use super::statement::{Evidence, SignedStatement};
 use crate::consensus::{Encode as _, NodeId};
 
+/// Why evidence cannot be judged yet.
+pub(in super::super) const UNKNOWN_MEMBERS: &str = "the members at that time are not known";
+
 /// What a piece of evidence proves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in super::super) struct Verdict {
@@ -79,7 +82,7 @@ impl Evidence {
             }
         };
         let mut all = self.statements().iter().map(of);
-        let first = all.next().flatten().ok_or("the members at that time are not known")?;
+        let first = all.next().flatten().ok_or(UNKNOWN_MEMBERS)?;
         let same = |other: Option<Arc<Generation>>| other.is_some_and(|other| other.after() == first.after());
         require(all.all(same), "its statements are from different generations of members")?;
         Ok(first)

@@ -72,6 +72,7 @@ mod tests;
 
 pub(super) use describe::judge_bytes;
 pub(super) use detector::{Detector, Scope};
+pub(super) use judge::UNKNOWN_MEMBERS;
 pub(super) use pool::EvidencePool;
 #[cfg(test)]
 pub(super) use pool::MAX_PIECES_PER_KIND;

@@ -140,12 +140,14 @@ impl Pace {
         let floor = ctx.options.slow_primary();
         let judges = self.judges_since.is_some() && at.active && !at.is_primary(ctx) && !floor.is_zero();
         let allowed = || self.allowed(floor, ctx.quorum.weak());
-        judges && self.measured().is_some_and(|measured| measured > allowed())
+        judges && self.measured().is_some_and(|measured| measured > floor && measured > allowed())
     }
 
     /// Forgets the replaced primaries if the current one is fast, which shows that fast primaries are possible again.
     pub(in super::super) fn forget_replaced(&mut self, ctx: &Context) {
-        if self.measured().is_some_and(|measured| measured <= ctx.options.slow_primary()) {
+        if !self.replaced.is_empty()
+            && self.measured().is_some_and(|measured| measured <= ctx.options.slow_primary())
+        {
             self.replaced.clear();
         }
     }
@@ -203,8 +205,10 @@ fn keep(kept: &mut VecDeque<Duration>, duration: Duration, most: usize) {
     }
 }
 
+/// The median of at most [`WINDOW`] durations.
 fn median(durations: &VecDeque<Duration>) -> Option<Duration> {
-    let mut sorted: Vec<Duration> = durations.iter().copied().collect();
+    let sorted = &mut [Duration::ZERO; WINDOW][..durations.len()];
+    sorted.iter_mut().zip(durations).for_each(|(to, from)| *to = *from);
     sorted.sort_unstable();
     sorted.get(sorted.len() / 2).copied()
 }

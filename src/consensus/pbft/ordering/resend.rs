@@ -30,7 +30,8 @@ impl Ordering {
             if same_view {
                 bytes += resend_accepted(to, slot, at, ctx, out);
             }
-            if let Some(prepared) = &slot.prepared {
+            if let Some(prepared) = slot.prepared.as_ref().filter(|prepared| ctx.has_key_of(prepared.view()))
+            {
                 let commit = ctx.own_commit(prepared.view(), *sequence, prepared.digest());
                 ctx.send_again(to, Message::Commit(commit), slot.prepared_lsn, out);
             }

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::super::client::{MAX_COMMANDS, REQUEST_BYTES};
-use super::super::evidence::{Evidence, SignedStatement};
+use super::super::evidence::{Evidence, SignedStatement, UNKNOWN_MEMBERS};
 use super::super::message::{
     Batch, Checkpoint, Commit, Message, NUMBERS_END, PrePrepare, Prepare, Reply, Request, Sequence, Signed,
     Stable, State, Statement, Status, Succession, View,
@@ -41,7 +41,7 @@ const FORGED: &str = "a signature is invalid";
 /// Why a message is not accepted.
 enum Unaccepted {
     Refused(&'static str),
-    /// It is from members that are not known here yet.
+    /// Its sender may know other members than this replica: usually later ones.
     Later,
 }
 
@@ -167,11 +167,14 @@ impl Checker {
             Message::FetchBatch(fetch) => check_slot(fetch.sequence)?,
             Message::Batch { sequence, batch } => {
                 check_slot(*sequence)?;
-                self.check_batch(batch, &self.generations.of_slot(*sequence))?;
+                self.check_fetched(*sequence, batch)?;
             }
             Message::FetchState(fetch) => check_slot(fetch.sequence)?,
             Message::State(state) => check_state(state)?,
-            Message::Evidence(evidence) => self.proves(evidence)?,
+            Message::Evidence(evidence) => match self.proves(evidence) {
+                Err(UNKNOWN_MEMBERS) => return Err(Unaccepted::Later),
+                verdict => verdict?,
+            },
             Message::FetchMembers(_) => {}
             Message::Members(successors) | Message::Successors(successors) => {
                 self.check_successors(successors)?;
@@ -232,6 +235,16 @@ impl Checker {
         let fits = batch.commands() <= self.max_batch_commands && bytes <= self.max_batch_bytes;
         require(batch.0.len() <= 1 || fits, "a batch is too large")?;
         batch.0.iter().try_for_each(|request| self.check_request(request, members))
+    }
+
+    /// Checks a batch that was requested. If the members have changed since, it may be void, but its sender is not to blame.
+    fn check_fetched(&self, sequence: Sequence, batch: &Batch) -> Result<(), Unaccepted> {
+        let members = self.generations.of_slot(sequence);
+        self.check_batch(batch, &members).map_err(|why| {
+            let former = || self.generations.of_slot(members.after());
+            let was_valid = members.after() > Sequence::ZERO && self.check_batch(batch, &former()).is_ok();
+            if was_valid { Unaccepted::Later } else { why.into() }
+        })
     }
 
     /// Checks a PRE-PREPARE with its batch. An empty batch is the null request, or one that the receiver already has.

@@ -20,12 +20,12 @@ impl Replica {
     /// already be executed. If its disk is far behind, it can neither judge nor vote. If its window is full of decided
     /// slots that its store has not executed, it waits for the store and not for the primary. But a replica that merely
     /// lacks messages does judge: a lying primary may be withholding them, and the view change needs its vote. It only
-    /// catches up once before: the others may have executed the request that it is waiting for.
+    /// catches up once before: the others may have executed the request that it is waiting for. It also judges after
+    /// the last slot of its members: some of them may need a view change to get there, and so to prove who the next ones are.
     pub(super) fn update_judgement(&mut self) {
         let executed = self.ordering.executed();
         let can = self.views.is_active()
             && self.ctx.is_voter()
-            && self.ctx.successor.is_none()
             && !self.ctx.disk.is_behind()
             && self.peers.hears_a_quorum(&self.ctx)
             && !self.transfer.is_active()

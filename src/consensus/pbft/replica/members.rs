@@ -138,7 +138,7 @@ impl Replica {
 
     /// Tells the members that were never heard about the present generation: a new one may know nobody.
     pub(super) fn invite_silent_members(&self, out: &mut Out) {
-        if self.ctx.configuration.index > Index::ZERO {
+        if self.ctx.configuration.index > Index::ZERO && !self.ctx.is_recovering() {
             let silent = self.peers.all().filter(|(_, status, _)| status.is_none());
             silent.for_each(|(id, ..)| self.introduce_members(id, Index::ZERO, out));
         }

@@ -40,6 +40,7 @@ struct LogReplay {
 
 impl LogReplay {
     fn read(&mut self, lsn: Lsn, record: Record) -> Result<(), RecoverError> {
+        let half = self.half.take();
         match record {
             Record::PrePrepare { pre_prepare, batch } => {
                 let body = pre_prepare.body;
@@ -74,18 +75,18 @@ impl LogReplay {
             Record::Stable(_) => {}
             Record::ViewChange(view_change) => self.leave(view_change, lsn)?,
             Record::NewView(new_view) => self.enter(new_view, lsn)?,
-            Record::Evidence { statement, more } => self.read_evidence(statement, more),
+            Record::Evidence { statement, more } => self.read_evidence(half, statement, more),
             Record::Members(succession) => self.successions.push((succession, lsn)),
         }
         Ok(())
     }
 
-    fn read_evidence(&mut self, statement: SignedStatement, more: bool) {
+    fn read_evidence(&mut self, half: Option<SignedStatement>, statement: SignedStatement, more: bool) {
         if more {
             self.half = Some(statement);
             return;
         }
-        let piece = match self.half.take() {
+        let piece = match half {
             Some(half) => Evidence::pair(half, statement),
             None => Evidence::single(statement),
         };

@@ -9,7 +9,7 @@ impl Replica {
         Status {
             role: self.views.role(&self.ctx),
             epoch: self.view().0,
-            leader: self.views.is_active().then(|| self.primary().0),
+            leader: (self.views.is_active() && !self.ctx.is_recovering()).then(|| self.primary().0),
             last: self.ordering.last().0,
             committed: self.ordering.executed().0,
             applied: self.ordering.applied().0,
@@ -30,6 +30,8 @@ impl Replica {
             } else {
                 Vec::new()
             },
+            needs_key: self.ctx.is_recovering(),
+            receiving: None,
         }
     }
 
@@ -52,6 +54,15 @@ impl Replica {
     /// The reasons why this replica, or the cluster as it sees it, is not healthy.
     fn why(&self) -> Vec<String> {
         let mut why = Vec::new();
+        if self.ctx.key_is_spent {
+            return vec![format!(
+                "is recovering: it has forgotten what it signed, so it does not vote until `member recover {}` gives it a new key",
+                self.ctx.id
+            )];
+        }
+        if self.ctx.is_recovering() {
+            return vec!["is recovering: the members have not accepted its new key yet".to_owned()];
+        }
         if !self.ctx.is_member() {
             let since = self.ctx.configuration.index;
             return vec![match since {

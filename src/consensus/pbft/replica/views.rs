@@ -5,7 +5,7 @@ use super::super::message::{NewView, Signed, View, ViewChange};
 use super::super::observers::Symptom;
 use super::super::views::Plan;
 use super::Replica;
-use crate::consensus::Lsn;
+use crate::consensus::{Lsn, NodeId, TraceEvent};
 
 impl Replica {
     /// Leaves the view for a later one, unless the disk is too far behind to send anything.
@@ -24,6 +24,17 @@ impl Replica {
         self.settle_view_change(out);
     }
 
+    /// The operator wants another primary. A primary cannot choose its successor, or two liars could take turns forever.
+    pub(super) fn resign(&mut self, successor: Option<NodeId>, out: &mut Out) {
+        let next = self.view().next();
+        if self.is_primary() && successor.is_none_or(|id| id == self.ctx.quorum.primary(next)) {
+            self.start_view_change(next, "the operator wants another primary", out);
+        } else {
+            let why = "only the primary can hand over, and only to that of the next view";
+            out.trace.push(TraceEvent::Ignored { from: self.ctx.id, kind: "TransferLeadership", why });
+        }
+    }
+
     pub(super) fn on_view_change(&mut self, view_change: Signed<ViewChange>, out: &mut Out) -> Handled {
         if view_change.body.replica != self.ctx.id {
             self.views.on_view_change(view_change)?;
@@ -36,6 +47,9 @@ impl Replica {
     pub(super) fn settle_view_change(&mut self, out: &mut Out) {
         if let Some(view) = self.views.view_to_join(&self.ctx) {
             self.start_view_change(view, "f + 1 replicas want another view", out);
+        }
+        if self.views.has_primary_resigned(&self.ctx) {
+            self.start_view_change(self.view().next(), "the primary has resigned", out);
         }
         if let Some((new_view, lsn)) = self.views.try_new_view(&mut self.ctx, out) {
             self.enter_view(new_view, lsn, out);

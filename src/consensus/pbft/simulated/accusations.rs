@@ -110,7 +110,11 @@ impl Accusations {
         if state.votes.first_key_value().is_some_and(|((first, ..), _)| *first <= floor) {
             state.votes = state.votes.split_off(&(floor.next(), View::ZERO, NodeId(0)));
         }
-        let contradicted = state.arriving.take().and_then(|vote| state.add(vote, floor));
+        let contradicted = state
+            .arriving
+            .take()
+            .filter(|_| !replica.context().is_recovering())
+            .and_then(|vote| state.add(vote, floor));
         (state.high_water_mark, state.view) = (replica.high_water_mark(), replica.view());
         let Some(vote) = contradicted.filter(|vote| replica.accused().all(|id| id != vote.signer)) else {
             return Ok(());
@@ -123,6 +127,11 @@ impl Accusations {
                  no evidence against it"
             ),
         ))
+    }
+
+    /// The replica's disk is replaced.
+    pub(super) fn lost(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
     }
 
     /// After a restart, the replica has forgotten the votes, but not the evidence on its disk.

@@ -66,6 +66,8 @@ struct NodeState {
     arrived: Vec<RequestId>,
     statuses: Vec<Status>,
     records: Vec<Step>,
+    /// Whether the operator has asked it to hand over.
+    is_dismissed: bool,
 }
 
 /// A record that concerns the view.
@@ -97,6 +99,16 @@ impl Departures {
 
     fn node(&mut self, node: NodeId) -> &mut NodeState {
         self.nodes.entry(node).or_insert_with(|| NodeState { active: true, ..NodeState::default() })
+    }
+
+    /// The operator asks the replica to hand over.
+    pub(super) fn dismissed(&mut self, node: NodeId) {
+        self.node(node).is_dismissed = true;
+    }
+
+    /// The replica's disk is replaced.
+    pub(super) fn lost(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
     }
 
     /// Requests arrive, from clients or other replicas.
@@ -173,7 +185,13 @@ impl Departures {
                 Step::Entered(view) => state.enter(view, true, now),
             }
         }
-        state.executed = replica.executed();
+        (state.executed, state.is_dismissed) = (replica.executed(), false);
+        if replica.context().is_recovering() {
+            // It does not listen.
+            state.wanted.clear();
+            state.reported.clear();
+            state.informed = None;
+        }
         *self.node(node) = state;
         Ok(())
     }
@@ -200,13 +218,23 @@ impl Departures {
     /// Whether there is a reason to ask for `view`.
     fn may_leave(&self, state: &NodeState, view: View, replica: &Replica) -> bool {
         let has_reason = if state.active {
-            state.slow_slots >= SLOW_SLOTS || self.is_request_ignored(state, replica)
+            state.slow_slots >= SLOW_SLOTS
+                || self.has_primary_resigned(state, replica)
+                || self.is_request_ignored(state, replica)
         } else {
             self.is_new_view_late(state, replica)
         };
         view == state.view.next() && has_reason
             || self.may_join(state, view)
             || self.may_leave_convicted(state, view, replica)
+    }
+
+    /// Whether the primary has asked for the next view, or is this replica and was told to.
+    fn has_primary_resigned(&self, state: &NodeState, replica: &Replica) -> bool {
+        self.electorates.primary(state.view).is_some_and(|primary| {
+            state.wanted.get(&primary) == Some(&state.view.next())
+                || primary == replica.context().id && state.is_dismissed
+        })
     }
 
     /// Whether a request has waited for its timer in this view, and is still not handed to the store.

@@ -114,6 +114,10 @@ struct NodeState {
     written: BTreeMap<(u8, View, Sequence), Fact>,
     /// The facts on its disk.
     durable: BTreeSet<Fact>,
+    /// The facts that were on a disk that it has lost.
+    lost: BTreeSet<Fact>,
+    /// The newest generation at the time of that loss.
+    lost_in: Option<Sequence>,
     pending: VecDeque<(Lsn, Fact)>,
     /// The facts in all messages that it has ever sent. Later messages must not contradict them.
     sent: BTreeMap<(u8, View, Sequence), Fact>,
@@ -204,9 +208,16 @@ impl Promises {
         state.damaged = None;
     }
 
-    /// Whether the fact is on the replica's disk.
+    /// The replica's disk is replaced, while this generation is the newest.
+    pub(super) fn lost(&mut self, node: NodeId, generation: Sequence) {
+        let NodeState { mut lost, mut durable, sent, .. } = self.nodes.remove(&node).unwrap_or_default();
+        lost.append(&mut durable);
+        self.nodes.insert(node, NodeState { lost, lost_in: Some(generation), sent, ..NodeState::default() });
+    }
+
+    /// Whether the fact is on the replica's disk, or was before the disk was replaced.
     pub(super) fn holds(&self, node: NodeId, fact: &Fact) -> bool {
-        self.nodes.get(&node).is_some_and(|state| state.durable.contains(fact))
+        self.nodes.get(&node).is_some_and(|state| state.durable.contains(fact) || state.lost.contains(fact))
     }
 
     /// The certificates above a checkpoint that the replica has written.
@@ -232,6 +243,13 @@ impl Promises {
         let Some(fact) = promise(message, node) else { return Ok(()) };
         let had_memory_error = self.had_memory_error(node);
         let state = self.nodes.entry(node).or_default();
+        if let Fact::Accepted(view, ..) | Fact::Prepared(view, ..) | Fact::ViewChange(view, _) = fact
+            && state.lost_in.is_some_and(|generation| view.generation() <= generation)
+        {
+            let detail =
+                format!("node {node} sends {fact:?}, but has forgotten what it promised to these members");
+            return Err(Violation::new("spent-keys-are-unused", detail));
+        }
         // A PREPARE and a PRE-PREPARE for the same slot have the same subject, because no replica sends both.
         let earlier = *state.sent.entry(fact.subject()).or_insert(fact);
         if earlier != fact && !(had_memory_error && matches!(fact, Fact::Checkpoint(..))) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::Pbft;
-use super::super::message::{Message, View};
+use super::super::message::{Message, Sequence, View};
 use super::super::record::Record;
 use super::accusations::Accusations;
 use super::certificates::Certificates;
@@ -13,7 +13,7 @@ use super::electorates::Thresholds;
 use super::execution::Execution;
 use super::promises::{Fact, Promises};
 use super::resends::Resends;
-use crate::consensus::{Committed, Lsn, NodeId, Outcome, Proposal, RequestId, SnapshotMeta};
+use crate::consensus::{Committed, DataId, Lsn, NodeId, Outcome, Proposal, RequestId, SnapshotMeta};
 use crate::sim::{Checked, Violation, Watch};
 
 /// Checks PBFT's invariants over all honest replicas.
@@ -33,6 +33,8 @@ pub struct PbftWatch {
     views: BTreeMap<NodeId, View>,
     /// All views that any honest replica has entered.
     entered: BTreeSet<View>,
+    /// The newest generation of members.
+    generation: Sequence,
 }
 
 impl PbftWatch {
@@ -74,6 +76,7 @@ impl Watch<Pbft> for PbftWatch {
             resends: Resends::new(members),
             views: BTreeMap::new(),
             entered: BTreeSet::new(),
+            generation: Sequence::ZERO,
         }
     }
 
@@ -108,6 +111,24 @@ impl Watch<Pbft> for PbftWatch {
         Ok(())
     }
 
+    fn emptied(&mut self, node: NodeId, _data: DataId) {
+        self.promises.lost(node, self.generation);
+        self.accusations.lost(node);
+        self.departures.lost(node);
+        self.defences.restarted(node);
+        self.resends.restarted(node);
+        self.views.remove(&node);
+    }
+
+    fn replaced(&mut self, node: NodeId, data: DataId, replica: &Pbft, _snapshot: Option<&SnapshotMeta>) {
+        self.emptied(node, data);
+        self.departures.restarted(node, replica.replica());
+    }
+
+    fn dismissed(&mut self, node: NodeId) {
+        self.departures.dismissed(node);
+    }
+
     fn snapshot(&mut self, node: NodeId, meta: &SnapshotMeta) {
         self.promises.snapshot(node, meta.index.into());
     }
@@ -119,6 +140,7 @@ impl Watch<Pbft> for PbftWatch {
 
     fn committed(&mut self, node: NodeId, slot: &Committed) -> Checked {
         if let Some(configuration) = &slot.configuration {
+            self.generation = self.generation.max(configuration.index.into());
             self.certificates.begin_generation(configuration);
             self.departures.begin_generation(configuration);
             self.resends.begin_generation(configuration);
@@ -183,6 +205,13 @@ impl Watch<Pbft> for PbftWatch {
             return Ok(());
         }
         self.certificates.restarted(node, &replica.replica().changes_of_members())?;
+        let (first, stable) = (view.generation(), replica.replica().low_water_mark());
+        if stable < first {
+            let detail = format!(
+                "node {node} restarts with the members since {first}, but with the checkpoint {stable}"
+            );
+            return Err(Violation::new("generations-survive", detail));
+        }
         self.accusations.restarted(node, replica.replica())?;
         if view >= durable {
             return Ok(());

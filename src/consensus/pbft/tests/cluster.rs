@@ -186,6 +186,7 @@ impl Cluster {
                 data: DataId::FOUNDING,
                 incarnation: 0,
                 restarted: false,
+                key_is_spent: false,
                 seed: id,
                 now: Time::ZERO,
                 request_timeout: REQUEST_TIMEOUT,

@@ -114,7 +114,7 @@ impl Views {
 
     /// Its role, in neutral terms.
     pub(in super::super) fn role(&self, ctx: &Context) -> Role {
-        match (self.active, ctx.quorum.primary(self.view) == ctx.id) {
+        match (self.active, ctx.quorum.primary(self.view) == ctx.id && !ctx.is_recovering()) {
             (false, _) => Role::Candidate,
             (true, true) => Role::Leader,
             (true, false) => Role::Follower,
@@ -237,6 +237,13 @@ impl Views {
         let others = self.changes.wanted().filter(|(id, _)| *id != ctx.id);
         let above: Vec<View> = others.map(|(_, view)| view).filter(|view| *view > self.view).collect();
         above.iter().copied().min().filter(|_| above.len() >= ctx.quorum.weak())
+    }
+
+    /// Whether the primary itself asks for the next view. Its word is enough, because it could also end its view by doing
+    /// nothing.
+    pub(in super::super) fn has_primary_resigned(&self, ctx: &Context) -> bool {
+        let resignation = (ctx.quorum.primary(self.view), self.view.next());
+        self.active && self.changes.wanted().any(|wanted| wanted == resignation)
     }
 
     /// The NEW-VIEW that this replica sends as the primary of the view that it waits for, if there are VIEW-CHANGEs

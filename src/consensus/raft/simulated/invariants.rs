@@ -218,8 +218,8 @@ impl RaftWatch {
             let data = configuration.get(id).and_then(|member| member.data);
             data.is_some_and(|data| self.votes.get(&(term, id, data)) == Some(&node))
         });
-        let may_lead =
-            configuration.is_voter(node) || replica.configuration_at(replica.commit_index()).is_voter(node);
+        let mut undecided = (replica.commit_index().0..=replica.last_index().0).map(Index);
+        let may_lead = undecided.any(|index| replica.configuration_at(index).is_voter(node));
         if votes.is_quorum() && may_lead {
             return Ok(());
         }

@@ -286,6 +286,7 @@ async fn a_generated_client_can_talk_to_a_replica() {
         data: DataId::FOUNDING,
         incarnation: 1,
         restarted: false,
+        key_is_spent: false,
         seed: 1,
         now: Time::ZERO,
         request_timeout: std::time::Duration::from_secs(5),

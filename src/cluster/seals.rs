@@ -1,0 +1,142 @@
+//! Collects and checks the signatures under backups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+
+use super::evidence_file::trusted_cluster;
+use super::{Connector, Error, Result};
+use crate::client::ControlClient;
+use crate::config::ClusterConfig;
+use crate::consensus::{Digest, NodeId, PublicKey, TrustedCluster};
+use crate::engine::{Backup, Seal};
+use crate::registry::Entry;
+use crate::text::counted;
+
+/// How long to wait before a replica is asked again. It may not have reached the state yet.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// Asks all replicas to sign a state that they have frozen, until enough have. `None` if they have not within `limit`, or if the
+/// protocol does not sign.
+pub async fn collect_seal(connector: &Connector, state: Digest, limit: Duration) -> Option<Seal> {
+    let (entry, trusted) = connector.trusted()?;
+    let tls = connector.access().store.as_ref();
+    let clients = connector.addresses().iter().filter_map(|address| ControlClient::new(address, tls).ok());
+    let ask = |client: ControlClient| async move {
+        loop {
+            match client.sign_state(state).await {
+                Ok(seal) => return seal,
+                Err(_) => tokio::time::sleep(RETRY).await,
+            }
+        }
+    };
+    let mut answers: FuturesUnordered<_> = clients.map(ask).collect();
+    let mut received = Vec::new();
+    let enough = async {
+        loop {
+            received.push(answers.next().await?);
+            if let Some(seal) = combine(entry, trusted, &state, &received, connector.votes()) {
+                return Some(seal);
+            }
+        }
+    };
+    tokio::time::timeout(limit, enough).await.ok().flatten()
+}
+
+/// Checks that enough members of the cluster in `config` have signed a backup, and returns their ids.
+pub fn check_seal(config: &ClusterConfig, backup: &Backup) -> Result<BTreeSet<u64>> {
+    if backup.origin.cluster_id != config.cluster_id {
+        let (found, expected) = (backup.origin.cluster_id, config.cluster_id);
+        return Err(Error::failed(format!(
+            "the backup is from the cluster {found:#018x}, not {expected:#018x}"
+        )));
+    }
+    if !config.entry().signs {
+        return Err(
+            Error::usage(format!("{} does not sign its backups", config.protocol)).hint("leave out --config")
+        );
+    }
+    let seal = backup
+        .seal
+        .as_ref()
+        .filter(|_| backup.origin.protocol == config.protocol)
+        .ok_or_else(|| Error::failed("the backup is not signed"))?;
+    let (voters, needed) = voters(config.entry(), &trusted_cluster(config), seal);
+    let signers = seal.signers(&Seal::statement(config.cluster_id, &backup.digest), &voters);
+    if signers.len() < needed {
+        let valid = counted(signers.len() as u64, "valid signature", "valid signatures");
+        return Err(Error::failed(format!("the backup has {valid}, but needs {needed}: it may be forged")));
+    }
+    // Otherwise, a single liar could pretend that the backup is from a time when it was the only member.
+    let liars = config.entry().max_faults(config.members.len() as u64);
+    if signers.len() as u64 <= liars {
+        let nodes = counted(signers.len() as u64, "node", "nodes");
+        return Err(Error::failed(format!("the backup is signed by {nodes}, but {liars} of the present members may lie"))
+            .hint("if you know that it is from a time when the cluster was smaller, use the configuration of that time"));
+    }
+    Ok(signers.into_iter().map(|id| id.0).collect())
+}
+
+/// Makes a valid seal from the answers of single replicas, of which some may be lies. Only the newest members that any of them
+/// can prove count. It has at least `wanted` signatures if there are that many voters.
+fn combine(
+    entry: &Entry,
+    trusted: &TrustedCluster,
+    state: &Digest,
+    answers: &[Seal],
+    wanted: usize,
+) -> Option<Seal> {
+    let proven =
+        answers.iter().filter_map(|seal| Some(((entry.proven_members)(trusted, &seal.members)?.index, seal)));
+    let members = proven.max_by_key(|(index, _)| *index).map(|(_, seal)| seal.members.clone());
+    let mut seal = Seal { members: members.unwrap_or_default(), ..Seal::default() };
+    let (voters, needed) = voters(entry, trusted, &seal);
+    let statement = Seal::statement(trusted.cluster_id, state);
+    for answer in answers {
+        let signers = answer.signers(&statement, &voters);
+        seal.signatures.extend(signers.into_iter().map(|id| (id, answer.signatures[&id])));
+    }
+    (seal.signatures.len() >= needed.max(wanted.min(voters.len()))).then_some(seal)
+}
+
+/// The keys of the voters that a seal proves, or else of the founding members, and how many of them must sign.
+fn voters(entry: &Entry, trusted: &TrustedCluster, seal: &Seal) -> (BTreeMap<NodeId, PublicKey>, usize) {
+    let keys: BTreeMap<_, _> = match (entry.proven_members)(trusted, &seal.members) {
+        Some(proven) => {
+            let voters = proven.members().filter(|(_, member)| member.votes());
+            voters.filter_map(|(id, member)| Some((id, member.key?))).collect()
+        }
+        None => trusted.members.iter().filter_map(|id| Some((*id, *trusted.keys.public(*id)?))).collect(),
+    };
+    let needed = entry.max_faults(keys.len() as u64) as usize + 1;
+    (keys, needed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::{Keys, Scheme, SecretKey};
+
+    #[test]
+    fn a_liar_can_neither_seal_a_state_nor_spoil_a_seal() {
+        let key = |id: u64| SecretKey::from_seed(Scheme::Ed25519, [id as u8; 32]);
+        let keys = Keys::public_only((1..=5).map(|id| (NodeId(id), key(id).public())).collect());
+        let trusted = TrustedCluster { cluster_id: 7, members: (1..=4).map(NodeId).collect(), keys };
+        let state = Digest([1; 32]);
+        let answer = |id, signer, state| Seal {
+            members: "no proof".into(),
+            signatures: [(NodeId(id), key(signer).sign(&Seal::statement(7, &state)))].into(),
+        };
+        let signers = |answers: &[Seal]| {
+            let seal = combine(crate::registry::tests::byzantine(), &trusted, &state, answers, 1)?;
+            Some(seal.signatures.into_keys().map(|id| id.0).collect::<Vec<_>>())
+        };
+        let (honest, in_its_name) = (answer(1, 1, state), answer(1, 4, state));
+        let (other_state, no_member) = (answer(3, 3, Digest([2; 32])), answer(5, 5, state));
+        let mut answers = vec![honest.clone(), honest, in_its_name, other_state, no_member];
+        assert_eq!(signers(&answers), None);
+        answers.push(answer(2, 2, state));
+        assert_eq!(signers(&answers), Some(vec![1, 2]));
+    }
+}

@@ -1,0 +1,86 @@
+//! The operator gives a new key to each node that has forgotten what it signed.
+
+use super::dice::Dice;
+use super::event::SimEvent;
+use super::node::NodeCrash;
+use super::participants::secret;
+use super::simulated::Simulated;
+use super::world::{Stream, World};
+use crate::consensus::{Answers, Configuration, Keys, NodeId, PublicKey, SecretKey};
+
+/// The longest time between two steps of the operator, in microseconds.
+const PAUSE_US: u64 = 1_500_000;
+
+/// Whether a node may use its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KeyState {
+    /// It may.
+    Valid,
+    /// It has forgotten some of what it signed with it.
+    Spent,
+    /// It has a new one, which the members have not accepted yet.
+    New,
+}
+
+impl<P: Simulated> World<P> {
+    /// The public key of a node, if the protocol signs.
+    pub(super) fn key_of(&self, id: NodeId) -> Option<PublicKey> {
+        self.plan.keys[&id].secret().map(SecretKey::public).filter(|_| P::ANSWERS == Answers::ByVote)
+    }
+
+    /// A node has lost some or all of its data. If it signs, it needs the operator.
+    pub(super) fn spend_key(&mut self, n: usize) {
+        if P::ANSWERS != Answers::ByVote {
+            return;
+        }
+        self.nodes[n].key = KeyState::Spent;
+        // An empty disk cannot tell the node that its key is spent.
+        if !self.nodes[n].storage.initialised {
+            self.replace_key(n);
+        }
+        self.queue.at(self.now + PAUSE_US, SimEvent::Recover(n));
+    }
+
+    /// Takes the next step to bring a node back: restarts it with a new key, or asks the members to accept that key.
+    pub(super) fn recover_member(&mut self, n: usize) {
+        let (node, mut dice) = (&self.nodes[n], self.operator_dice(n));
+        match node.key {
+            KeyState::Valid => return,
+            KeyState::Spent if node.replica.is_some() && dice.chance(500) => {
+                self.crash(n, &NodeCrash { disk: None, away: 1_000, why: "the operator gives it a new key" });
+                self.replace_key(n);
+            }
+            KeyState::New if self.observed.members.committed.get(node.id).is_some() => {
+                let through = *dice.pick(&self.gateways());
+                self.request_members(through, None);
+            }
+            KeyState::Spent | KeyState::New => {}
+        }
+        self.queue.at(self.now + dice.between(1, PAUSE_US), SimEvent::Recover(n));
+    }
+
+    /// Notes which new keys a committed configuration accepts.
+    pub(super) fn note_keys(&mut self, configuration: &Configuration) {
+        for (id, member) in configuration.members() {
+            let is_accepted = member.key == self.key_of(id);
+            let node = &mut self.nodes[id.prev().0 as usize];
+            if node.key == KeyState::New && is_accepted {
+                (node.key, node.storage.had) = (KeyState::Valid, Some(configuration.index));
+            }
+        }
+    }
+
+    fn replace_key(&mut self, n: usize) {
+        let id = self.nodes[n].id;
+        let old = &self.plan.keys[&id];
+        let public = old.ids().filter_map(|id| Some((id, *old.public(id)?))).collect();
+        let new = SecretKey::from_seed(self.plan.options.signatures, secret(&mut self.operator_dice(n)));
+        self.plan.keys.insert(id, Keys::new(new, public));
+        self.nodes[n].key = KeyState::New;
+        self.observed.members.rekeyed.insert(id);
+    }
+
+    fn operator_dice(&self, n: usize) -> Dice {
+        Dice::new(self.plan.options.seed ^ self.now << 20, Stream::Operator as u64 + n as u64)
+    }
+}
