@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::dice::Dice;
-use super::node::{Caller, ClientRequest, Storage};
+use super::node::{Caller, ClientRequest, KeyState, Storage};
 use super::simulated::{Checked, Simulated, Violation, Watch as _};
 use super::stages::encoded;
 use super::world::{CLUSTER_ID, World};
@@ -88,11 +88,11 @@ impl<P: Simulated> World<P> {
 
     /// Whether the others count a node. If not, it has lost its data or is new.
     fn is_trusted(&self, id: NodeId) -> bool {
+        let n = id.prev().0 as usize;
         if P::ANSWERS == Answers::ByVote {
-            return true; // There, members are known by their keys.
+            return self.nodes[n].key == KeyState::Valid && !self.is_behind(n);
         }
-        let data = self.nodes[id.prev().0 as usize].storage.data;
-        self.observed.members.committed.trusts(id, data)
+        self.observed.members.committed.trusts(id, self.nodes[n].storage.data)
     }
 
     /// Whether a disk may be replaced by an older copy. If nobody notices it, this may happen to only one node at a time.

@@ -2,7 +2,7 @@
 
 use super::dice::Dice;
 use super::event::SimEvent;
-use super::node::NodeCrash;
+use super::node::{KeyState, NodeCrash};
 use super::participants::secret;
 use super::simulated::Simulated;
 use super::world::{Stream, World};
@@ -10,17 +10,6 @@ use crate::consensus::{Answers, Configuration, Keys, NodeId, PublicKey, SecretKe
 
 /// The longest time between two steps of the operator, in microseconds.
 const PAUSE_US: u64 = 1_500_000;
-
-/// Whether a node may use its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum KeyState {
-    /// It may.
-    Valid,
-    /// It has forgotten some of what it signed with it.
-    Spent,
-    /// It has a new one, which the members have not accepted yet.
-    New,
-}
 
 impl<P: Simulated> World<P> {
     /// The public key of a node, if the protocol signs.

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use super::event::SimEvent;
 use super::leases::{Holder, LeaseTimes};
 use super::lockers::Locker;
-use super::new_keys::KeyState;
 use super::simulated::Simulated;
 use super::watchers::{WatchStream, Watcher};
 use crate::consensus::{DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, Time};
@@ -105,6 +104,17 @@ pub(super) enum WrongState {
     Due,
     /// A wrong digest was reported, so the node counts as faulty until the end of the run.
     Reported,
+}
+
+/// Whether a node may use its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KeyState {
+    /// It may.
+    Valid,
+    /// It has forgotten some of what it signed with it.
+    Spent,
+    /// It has a new one, which the members have not accepted yet.
+    New,
 }
 
 /// A scheduled crash.
