@@ -406,7 +406,8 @@ impl<P: Simulated> World<P> {
             }
         }
         if faults.has(Fault::SlowSync) && dice.chance(500) {
-            self.nodes[n].storage.slow_sync = dice.between(5_000, 40_000);
+            self.nodes[n].storage.slow_sync =
+                dice.between(5_000, 40_000).min(P::slowest_sync(&self.plan.settings));
             self.trace_at(n, EventKind::Fault, || "✗ its disk stays slow".to_owned());
         }
         if faults.has(Fault::ClockRate) && dice.chance(500) {

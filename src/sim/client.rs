@@ -7,6 +7,7 @@
 use super::dice::Dice;
 use super::event::{Answer, SimEvent};
 use super::node::{Caller, ClientRequest};
+use super::phases::SERVED_BOUND;
 use super::simulated::Simulated;
 use super::stages::encoded;
 use super::workload::Workload;
@@ -185,7 +186,11 @@ impl<P: Simulated> World<P> {
             }
             Answer::Rejected(rejection) => {
                 current.maybe |= !rejection.never_executed;
+                // The client may turn away from the leader again below, and must not miss it like this forever.
+                let is_starving =
+                    !client.served && self.progress.calm.is_some_and(|calm| self.now > calm + SERVED_BOUND);
                 if let Some(leader) = rejection.leader.map(|leader| leader.prev().0 as usize)
+                    && !is_starving
                     && self.plan.gateways.contains(&leader)
                 {
                     client.node = leader;

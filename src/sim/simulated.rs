@@ -52,6 +52,11 @@ pub trait Simulated: Protocol {
     /// The log should grow in the meantime, but the archive must keep up.
     const SLOW_PIECE_US: u64 = 300_000;
 
+    /// How long a sync may take once the faults have ended, in microseconds. The cluster must still keep up with its clients.
+    fn slowest_sync(_options: &Self::Options) -> u64 {
+        u64::MAX
+    }
+
     /// The maximum size of records that wait to become durable on a node, however long its disk stalls, in bytes.
     /// `None` if the limit is far above what a run writes.
     fn most_undurable(&self, _options: &Self::Options, _nodes: usize) -> Option<usize> {

@@ -4,7 +4,7 @@
 
 use consensusctl::consensus::pbft::Pbft;
 use consensusctl::consensus::raft::Raft;
-use consensusctl::sim::{RunOptions, Sweep, SweepReport, sweep};
+use consensusctl::sim::{FaultMix, RunOptions, Sweep, SweepReport, parse_liar, sweep};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
 
@@ -25,7 +25,17 @@ fn main() {
         Some("pbft") => |what| sweep::<Pbft>(what, &|_| {}),
         Some(other) => panic!("no protocol is called {other}"),
     };
-    let options = RunOptions { time_us: 40_000_000, ..RunOptions::default() };
+    let mut options = RunOptions { time_us: 40_000_000, ..RunOptions::default() };
+    while let (Some(name), Some(value)) = (args.next(), args.next()) {
+        match name.as_str() {
+            "--nodes" => options.nodes = Some(value.parse().expect("a number of nodes")),
+            "--rate" => options.rate = value.parse().expect("a rate"),
+            "--faults" => options.faults = FaultMix::parse(&value).expect("a list of faults"),
+            "--malicious" if value == "none" => options.malicious = Some(Vec::new()),
+            "--malicious" => options.malicious = Some(vec![parse_liar(&value).expect("a liar")]),
+            other => panic!("there is no option {other}"),
+        }
+    }
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
     let found = look(&Sweep { options, seeds, jobs, guided: std::env::var_os("GUIDED").is_some() });
     let failure = found.failure.and_then(|report| report.failure);

@@ -90,6 +90,11 @@ impl Simulated for Pbft {
     // Here a checkpoint is taken every few slots, and each one is work for the archive.
     const SLOW_PIECE_US: u64 = 20_000;
 
+    // A slot takes three syncs in a row.
+    fn slowest_sync(options: &Options) -> u64 {
+        20_000 * options.max_in_flight * options.max_batch_requests as u64
+    }
+
     // Those that wait, and those that were sent.
     fn most_pending(options: &Options) -> usize {
         options.max_pending_requests + REQUEST_SPAN as usize
