@@ -4,8 +4,9 @@
 //! cargo bench --bench growth [-- KEYS [NODES]]
 //! ```
 //!
-//! The defaults are a million keys and three nodes. Values have 256 bytes. The command fails if an answer is wrong, or if a
-//! writer waits longer than the shortest election timeout.
+//! The defaults are a million keys and three nodes. Values have 256 bytes. With more keys, the limits of the log grow in
+//! proportion, as `docs/performance.md` recommends. The command fails if an answer is wrong, or if a writer waits longer than
+//! the shortest election timeout.
 
 #![expect(clippy::print_stdout, reason = "the output of a benchmark is its result")]
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures time")]
@@ -19,9 +20,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use consensusctl::client::{Client, Consistency};
 use consensusctl::cluster::{Condition, Target};
+use consensusctl::config::ClusterConfig;
 use consensusctl::kv::{
     CompactionRequest, DeleteRangeRequest, LeaseOp, PutRequest, RangeRequest, TxnOp, TxnRequest,
 };
+use consensusctl::registry::default_protocol;
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
@@ -38,9 +41,13 @@ const WAIT_LIMIT: Duration = Duration::from_millis(300);
 /// How many keys a transaction writes when the store is filled, and how many such transactions are in progress.
 const BATCH: usize = 100;
 const FILLERS: usize = 4;
-/// How many callers overwrite keys, and how many keys each of them writes: in all, enough for a snapshot.
+/// The number of keys that the default limits of the log are meant for.
+const MILLION: usize = 1_000_000;
+/// How many callers overwrite keys. With these limits, the first number of puts is too small for a snapshot, and the second
+/// one is enough.
 const CALLERS: usize = 64;
-const CALLS: usize = 1000;
+const FEW_PUTS: usize = 32_000;
+const MANY_PUTS: usize = 64_000;
 
 struct Bench {
     lab: Lab,
@@ -51,6 +58,16 @@ struct Bench {
 }
 
 impl Bench {
+    async fn start(keys: usize, nodes: usize) -> Result<Self, Failure> {
+        let mut config = ClusterConfig::defaults(default_protocol());
+        for name in ["snapshot_log_bytes", "max_log_bytes"] {
+            let bytes = config.options[name].as_integer().ok_or("a limit is not a number")?;
+            config.options[name] = (bytes * keys.div_ceil(MILLION) as i64).into();
+        }
+        let lab = Lab::start(config, nodes as u64).await?;
+        Ok(Self { client: lab.client().await?, lab, keys, longest: Cell::default() })
+    }
+
     /// The keys are written in no particular order, so that neighbours are not next to each other in memory.
     fn put(&self, number: usize, lease: i64) -> PutRequest {
         let scattered = ((number % self.keys) as u32).wrapping_mul(0x9e37_79b1);
@@ -73,14 +90,15 @@ impl Bench {
         try_join_all((0..FILLERS).map(filler)).await.map(drop)
     }
 
-    async fn overwrite(&self) -> Result<(), Failure> {
+    async fn observe_puts(&self, puts: usize, when: &str) -> Result<(), Failure> {
         let caller = async |caller: usize| {
-            for call in 0..CALLS {
-                self.client.put(self.put(caller * CALLS + call, 0)).await?;
+            for number in (caller..puts).step_by(CALLERS) {
+                self.client.put(self.put(number, 0)).await?;
             }
             Ok::<_, Failure>(())
         };
-        try_join_all((0..CALLERS).map(caller)).await.map(drop)
+        let all = async { try_join_all((0..CALLERS).map(caller)).await.map(drop) };
+        self.observe(&format!("{puts} puts by {CALLERS} callers, {when}"), all).await
     }
 
     /// Reads the first thousand keys, and checks the number of all of them.
@@ -159,21 +177,26 @@ impl Bench {
     async fn restart(&mut self) -> Result<(), Failure> {
         self.lab.kill(Target::All).await?;
         let began = Instant::now();
-        self.lab.restart().await?;
-        self.list(self.keys).await?;
-        println!("{:<44}{:>7} ms", "restart after all nodes were killed", began.elapsed().as_millis());
+        let serving = async {
+            self.client.revision().await?;
+            Ok(began.elapsed())
+        };
+        let (serving, ()) = tokio::try_join!(serving, self.lab.restart())?;
+        println!("{:<44}{:>7} ms", "serving again after all nodes were killed", serving.as_millis());
+        println!("{:<44}{:>7} ms", "all of them healthy", began.elapsed().as_millis());
         Ok(())
     }
 
     async fn run(&mut self) -> Result<(), Failure> {
+        let began = Instant::now();
         self.fill(0).await?;
+        println!("{:<44}{:>7} ms", "write all keys", began.elapsed().as_millis());
         sleep(self.aftermath()).await;
         self.print_memory("memory of the largest node").await?;
         self.restart().await?;
         self.observe("read 1000 keys, and count all", self.list(self.keys)).await?;
         self.print_memory("memory after the restart").await?;
-        let puts = format!("{} puts by {CALLERS} callers, with a snapshot", CALLERS * CALLS);
-        self.observe(&puts, self.overwrite()).await?;
+        self.observe_puts(MANY_PUTS * self.keys.div_ceil(MILLION), "with a snapshot").await?;
         self.observe("delete all keys", self.delete()).await?;
         self.list(0).await?;
         self.observe("compact them", self.compact()).await?;
@@ -187,9 +210,12 @@ impl Bench {
 }
 
 async fn run(keys: usize, nodes: usize) -> Result<(), Failure> {
-    let lab = Lab::start(nodes as u64).await?;
     println!("keys: {keys}, nodes: {nodes}");
-    let mut bench = Bench { client: lab.client().await?, lab, keys, longest: Cell::default() };
+    let empty = Bench::start(FEW_PUTS, nodes).await?;
+    let result = empty.observe_puts(FEW_PUTS, "no snapshot").await;
+    empty.lab.cluster.down().await?;
+    result?;
+    let mut bench = Bench::start(keys, nodes).await?;
     let result = bench.run().await;
     bench.lab.cluster.down().await?;
     result?;
@@ -203,7 +229,7 @@ async fn run(keys: usize, nodes: usize) -> Result<(), Failure> {
 async fn main() -> ExitCode {
     let mut numbers =
         std::env::args().filter_map(|argument| argument.parse().ok()).filter(|number| *number > 0);
-    match run(numbers.next().unwrap_or(1_000_000), numbers.next().unwrap_or(3)).await {
+    match run(numbers.next().unwrap_or(MILLION), numbers.next().unwrap_or(3)).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("benchmark failed: {error}");

@@ -4,9 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use consensusctl::client::{Client, Options};
-use consensusctl::cluster::{Cluster, Condition, KillSignal, NodeState, Target, TemporaryCluster};
+use consensusctl::cluster::{Cluster, Condition, Connector, KillSignal, NodeState, Target, TemporaryCluster};
 use consensusctl::config::ClusterConfig;
-use consensusctl::registry::PROTOCOLS;
 use tokio::sync::watch;
 
 /// How long anything may take.
@@ -14,25 +13,24 @@ pub(crate) const TIMEOUT: Duration = Duration::from_mins(5);
 
 pub(crate) type Failure = Box<dyn std::error::Error>;
 
-/// A cluster of the default protocol, with its data in the directory for temporary files.
+/// A cluster with its data in the directory for temporary files.
 pub(crate) struct Lab {
     pub(crate) cluster: Cluster,
-    endpoints: Vec<String>,
     _files: TemporaryCluster,
 }
 
 impl Lab {
-    pub(crate) async fn start(nodes: u64) -> Result<Self, Failure> {
-        let config = ClusterConfig { quota_bytes: Some(1 << 40), ..ClusterConfig::defaults(&PROTOCOLS[0]) };
+    pub(crate) async fn start(config: ClusterConfig, nodes: u64) -> Result<Self, Failure> {
+        let config = ClusterConfig { quota_bytes: Some(1 << 40), ..config };
         let files = TemporaryCluster::new("bench-", config, nodes)?;
         let boot = files.boot(Path::new(env!("CARGO_BIN_EXE_consensusctl")), false);
         let cluster = files.up(&boot, watch::channel(false).1).await?;
-        let endpoints = cluster.info().await?.nodes.into_iter().map(|node| node.address).collect();
-        Ok(Self { cluster, endpoints, _files: files })
+        Ok(Self { cluster, _files: files })
     }
 
     pub(crate) async fn client(&self) -> Result<Client, Failure> {
-        Ok(Client::connect(&self.endpoints, Options { timeout: TIMEOUT, ..Options::default() }).await?)
+        let options = Options { timeout: TIMEOUT, ..Options::default() };
+        Ok(Connector::to_local(self.cluster.dir())?.connect(options).await?)
     }
 
     pub(crate) async fn kill(&mut self, target: Target) -> Result<(), Failure> {
