@@ -1,9 +1,11 @@
 //! [`Bucket`]: the histories of the keys whose hashes begin alike.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use super::hash::{Domain, EMPTY, Hasher};
-use super::history::{Compaction, History, Key, Moment, Size, Version};
+use super::history::{Compaction, History, Size};
+use super::key::Key;
+use super::version::{Content, Moment, Version};
 use crate::consensus::Digest;
 
 /// How many histories of a bucket are hashed together. A snapshot transfers such a block as a whole, unless it is too
@@ -53,25 +55,25 @@ pub(super) struct Slot {
     name: Name,
     /// The history's [chain](History::chain).
     pub(super) chain: Digest,
-    pub(super) history: Arc<History>,
+    pub(super) history: History,
 }
 
 impl Slot {
     /// A history from a snapshot.
     pub(super) fn new(history: History) -> Self {
-        let hash = Name::hash(&history.key);
+        let hash = Name::hash(history.key());
         let (name, chain) = (Name::from_hash(&hash), history.chain(&hash));
-        Self { name, chain, history: Arc::new(history) }
+        Self { name, chain, history }
     }
 
     /// A history whose chain is known.
     pub(super) fn with_chain(history: History, chain: Digest) -> Self {
-        Self { name: Name::of(&history.key), chain, history: Arc::new(history) }
+        Self { name: Name::of(history.key()), chain, history }
     }
 
-    fn push(&mut self, version: Version) {
-        self.chain = version.link(&self.chain);
-        Arc::make_mut(&mut self.history).push(version);
+    fn push(&mut self, content: &Content<&[u8]>) {
+        self.chain = content.link(&self.chain);
+        self.history.push(Version::new(self.history.key().clone(), content));
     }
 }
 
@@ -105,7 +107,7 @@ impl Bucket {
     }
 
     pub(super) fn histories(&self) -> impl ExactSizeIterator<Item = (Name, &History)> {
-        self.slots.iter().map(|slot| (slot.name, &*slot.history))
+        self.slots.iter().map(|slot| (slot.name, &slot.history))
     }
 
     /// The bucket's digest.
@@ -114,12 +116,12 @@ impl Bucket {
     }
 
     fn find(&self, name: Name, key: &[u8]) -> Result<usize, usize> {
-        self.slots.binary_search_by(|slot| slot.name.cmp(&name).then_with(|| slot.history.key[..].cmp(key)))
+        self.slots.binary_search_by(|slot| slot.name.cmp(&name).then_with(|| slot.history.key()[..].cmp(key)))
     }
 
     /// The history of a key.
     pub(super) fn get(&self, name: Name, key: &[u8]) -> Option<&History> {
-        self.find(name, key).ok().map(|at| &*self.slots[at].history)
+        self.find(name, key).ok().map(|at| &self.slots[at].history)
     }
 
     /// Whether the digest has been computed.
@@ -144,26 +146,24 @@ impl Bucket {
 
     /// Appends a version to a key's history, or starts the history if there is none. `version` creates it from the last
     /// version. Returns the key in the history's own allocation, and the size that was added.
-    pub(super) fn push(
+    pub(super) fn push<'a>(
         &mut self,
         hash: &Digest,
         key: &[u8],
-        version: impl FnOnce(Option<&Version>) -> Version,
+        version: impl FnOnce(Option<&Version>) -> Content<&'a [u8]>,
     ) -> (Key, Size) {
         self.digest.take();
         let name = Name::from_hash(hash);
         match self.find(name, key) {
             Ok(at) => {
                 let slot = &mut self.slots[at];
-                let version = version(Some(slot.history.last()));
-                let added = version.size();
-                slot.push(version);
-                (Key::clone(&slot.history.key), added)
+                slot.push(&version(Some(slot.history.last())));
+                (slot.history.key().clone(), Size::of(slot.history.last()))
             }
             Err(at) => {
                 let (key, version) = (Key::from(key), version(None));
                 let chain = version.link(hash);
-                let history = Arc::new(History::new(Key::clone(&key), version));
+                let history = History::new(Version::new(key.clone(), &version));
                 let added = history.size();
                 self.make_room(1);
                 self.slots.insert(at, Slot { name, chain, history });
@@ -176,7 +176,7 @@ impl Bucket {
     pub(super) fn delete(&mut self, name: Name, key: &[u8], at: Moment) {
         self.digest.take();
         let found = self.find(name, key).expect("a key that exists has a history");
-        self.slots[found].push(Version { at, create: 0, count: 0, value: None, lease: 0 });
+        self.slots[found].push(&Content { at, create: 0, count: 0, value: None, lease: 0 });
     }
 
     /// Whether there is anything that is not needed to read the keys at `revision` or later.
@@ -198,12 +198,12 @@ impl Bucket {
             compacted.work += slot.history.len();
             compacted.freed += slot.history.size();
             if let Compaction::Oldest(count) = compaction {
-                Arc::make_mut(&mut slot.history).drop_oldest(count);
-                slot.chain = slot.history.chain(&Name::hash(&slot.history.key));
+                slot.history.drop_oldest(count);
+                slot.chain = slot.history.chain(&Name::hash(slot.history.key()));
                 compacted.freed -= slot.history.size();
                 return true;
             }
-            compacted.removed.push(Key::clone(&slot.history.key));
+            compacted.removed.push(Key::clone(slot.history.key()));
             false
         });
         compacted

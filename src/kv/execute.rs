@@ -83,8 +83,8 @@ pub(super) fn put(writer: &mut Writer<'_>, request: &PutRequest) -> Result<PutRe
         if keeps || request.prev_kv { writer.mvcc().get(&request.key, writer.current()) } else { None };
     let value = match &previous {
         None if keeps => return Err(KvError::KeyNotFound),
-        Some(previous) if request.ignore_value => previous.value.clone(),
-        _ => own(&request.value),
+        Some(previous) if request.ignore_value => &previous.value,
+        _ => &request.value,
     };
     let lease = previous.as_ref().filter(|_| request.ignore_lease).map_or(request.lease, |kv| kv.lease);
     writer.put(&request.key, value, lease);

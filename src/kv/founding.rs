@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use super::alarm::Alarms;
 use super::error::KvError;
-use super::history::{Moment, Version};
 use super::interval::Interval;
 use super::requests::Requests;
 use super::response::KeyValue;
 use super::rules::Rules;
 use super::store::Store;
+use super::version::{Content, Moment};
 use crate::consensus::Index;
 
 impl Store {
@@ -72,11 +72,11 @@ impl Store {
             let sub = writes.entry(mod_revision).or_default();
             let at = Moment { revision: mod_revision, sub: *sub };
             *sub += 1;
-            store.mvcc.tree.push(&key, |_| Version {
+            store.mvcc.tree.push(&key, |_| Content {
                 at,
                 create: create_revision,
                 count: version,
-                value: Some(value),
+                value: Some(&value),
                 lease,
             });
         }

@@ -3,37 +3,14 @@
 use std::ops::{AddAssign, SubAssign};
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 
 use super::changes::Change;
-use super::codec::{i64, own};
-use super::hash::{Domain, Hasher};
+use super::codec::own;
+use super::key::Key;
 use super::response::KeyValue;
+use super::version::{Content, Moment, Version};
 use crate::consensus::{Decode, DecodeError, Digest, Encode, Reader, put_bytes};
-
-/// A key, shared by all places that hold it. Half as large as [`Bytes`].
-pub(super) type Key = Arc<[u8]>;
-
-/// When a version was written: the revision, and its position among the writes of that revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Moment {
-    pub(super) revision: i64,
-    pub(super) sub: u32,
-}
-
-/// The state of a key from one write to the next.
-#[derive(Clone, Debug)]
-pub(super) struct Version {
-    pub(super) at: Moment,
-    /// The revision that created the key; zero in a tombstone.
-    pub(super) create: i64,
-    /// The number of writes since then; zero in a tombstone.
-    pub(super) count: i64,
-    /// `None` is a tombstone: the key was deleted.
-    pub(super) value: Option<Bytes>,
-    /// The lease that the key was attached to; 0 if there was none.
-    pub(super) lease: i64,
-}
 
 /// How many versions share an allocation once a key has that many.
 const CHUNK: usize = 64;
@@ -77,29 +54,32 @@ impl Past {
 /// A key with its versions, oldest first. The oldest is a tombstone only if it was written at the compacted revision.
 #[derive(Clone, Debug)]
 pub(super) struct History {
-    pub(super) key: Key,
     last: Version,
     /// The versions before the last: none for most keys.
-    older: Option<Box<Past>>,
+    older: Option<Arc<Past>>,
 }
 
 impl History {
     /// A history of one version.
-    pub(super) fn new(key: Key, version: Version) -> Self {
-        Self { key, last: version, older: None }
+    pub(super) fn new(version: Version) -> Self {
+        Self { last: version, older: None }
     }
 
     /// A history of these versions, the oldest first; `None` if there are none.
-    pub(super) fn of(key: Key, versions: impl IntoIterator<Item = Version>) -> Option<Self> {
+    pub(super) fn of(versions: impl IntoIterator<Item = Version>) -> Option<Self> {
         let mut versions = versions.into_iter();
-        let mut history = Self::new(key, versions.next()?);
+        let mut history = Self::new(versions.next()?);
         versions.for_each(|version| history.push(version));
         Some(history)
     }
 
     /// The hash of all versions, chained to the key's hash. A write costs one hash, however long the history is.
     pub(super) fn chain(&self, start: &Digest) -> Digest {
-        self.versions().fold(*start, |chain, version| version.link(&chain))
+        self.versions().fold(*start, |chain, version| version.content().link(&chain))
+    }
+
+    pub(super) fn key(&self) -> &Key {
+        self.last.key()
     }
 
     pub(super) fn last(&self) -> &Version {
@@ -109,7 +89,7 @@ impl History {
     /// Appends a version.
     pub(super) fn push(&mut self, version: Version) {
         let previous = std::mem::replace(&mut self.last, version);
-        self.older.get_or_insert_default().push(previous);
+        Arc::make_mut(self.older.get_or_insert_default()).push(previous);
     }
 
     pub(super) fn versions(&self) -> impl Iterator<Item = &Version> {
@@ -129,13 +109,13 @@ impl History {
     /// The number of versions written at or before `revision`.
     fn count_until(&self, revision: i64) -> usize {
         let older = self.older.as_ref().map_or(0, |older| older.len());
-        if self.last.at.revision <= revision {
+        if self.last.at().revision <= revision {
             return older + 1;
         }
         let (mut low, mut high) = (0, older);
         while low < high {
             let middle = low.midpoint(high);
-            if self.version(middle).at.revision <= revision {
+            if self.version(middle).at().revision <= revision {
                 low = middle + 1;
             } else {
                 high = middle;
@@ -151,38 +131,26 @@ impl History {
 
     /// Whether the key existed as of `revision`.
     pub(super) fn exists_at(&self, revision: i64) -> bool {
-        self.version_at(revision).is_some_and(|version| version.value.is_some())
+        self.version_at(revision).is_some_and(|version| version.value().is_some())
     }
 
     /// The key as of `revision`; `None` if it did not exist then.
     pub(super) fn at(&self, revision: i64) -> Option<KeyValue> {
-        self.key_value(self.version_at(revision)?)
-    }
-
-    /// The key as of one of its versions; `None` for a tombstone.
-    fn key_value(&self, version: &Version) -> Option<KeyValue> {
-        Some(KeyValue {
-            key: own(&self.key),
-            create_revision: version.create,
-            mod_revision: version.at.revision,
-            version: version.count,
-            value: version.value.clone()?,
-            lease: version.lease,
-        })
+        self.version_at(revision)?.key_value()
     }
 
     /// The write at `at`, as watches see it.
     pub(super) fn change(&self, at: Moment) -> Option<Change> {
         let number =
-            (0..self.count_until(at.revision)).rev().find(|number| self.version(*number).at == at)?;
+            (0..self.count_until(at.revision)).rev().find(|number| self.version(*number).at() == at)?;
         let version = self.version(number);
-        let is_deletion = version.value.is_none();
-        let deleted = || KeyValue { key: own(&self.key), mod_revision: at.revision, ..KeyValue::default() };
+        let is_deletion = version.value().is_none();
+        let deleted = || KeyValue { key: own(self.key()), mod_revision: at.revision, ..KeyValue::default() };
         Some(Change {
             is_deletion,
-            kv: self.key_value(version).unwrap_or_else(deleted),
+            kv: version.key_value().unwrap_or_else(deleted),
             // A transaction may write a key several times. The previous value is the one before the transaction.
-            prev_kv: if is_deletion || version.create < at.revision {
+            prev_kv: if is_deletion || version.content().create < at.revision {
                 self.at(at.revision - 1)
             } else {
                 None
@@ -195,7 +163,7 @@ impl History {
     pub(super) fn compaction(&self, revision: i64) -> Compaction {
         let older = self.count_until(revision - 1);
         let Some(newest) = older.checked_sub(1) else { return Compaction::Nothing };
-        let is_visible = self.version(newest).value.is_some() && self.count_until(revision) == older;
+        let is_visible = self.version(newest).value().is_some() && self.count_until(revision) == older;
         let dropped = older - usize::from(is_visible);
         if dropped == 0 {
             Compaction::Nothing
@@ -215,19 +183,19 @@ impl History {
             .flat_map(|older| older.iter())
             .skip(count)
             .for_each(|version| rest.push(version.clone()));
-        self.older = (rest.len() > 0).then(|| Box::new(rest));
+        self.older = (rest.len() > 0).then(|| Arc::new(rest));
     }
 
     /// The size of the key and all its values.
     pub(super) fn size(&self) -> Size {
-        let mut size = Size { bytes: self.key.len() as u64, values: 0 };
-        self.versions().for_each(|version| size += version.size());
+        let mut size = Size { bytes: self.key().len() as u64, values: 0 };
+        self.versions().for_each(|version| size += Size::of(version));
         size
     }
 
     /// The size of the history in a snapshot, in bytes.
     pub(super) fn weight(&self) -> usize {
-        8 + self.key.len() + self.versions().map(Version::weight).sum::<usize>()
+        8 + self.key().len() + self.versions().map(Version::weight).sum::<usize>()
     }
 }
 
@@ -238,6 +206,13 @@ pub(super) struct Size {
     pub(super) bytes: u64,
     /// The number of values.
     pub(super) values: u64,
+}
+
+impl Size {
+    /// The size of a version's value, if it has one.
+    pub(super) fn of(version: &Version) -> Self {
+        version.value().map_or_else(Self::default, |value| Self { bytes: value.len() as u64, values: 1 })
+    }
 }
 
 impl AddAssign for Size {
@@ -265,65 +240,11 @@ pub(super) enum Compaction {
     Everything,
 }
 
-impl Version {
-    /// The size of the value, if there is one.
-    pub(super) fn size(&self) -> Size {
-        self.value.as_ref().map_or_else(Size::default, |value| Size { bytes: value.len() as u64, values: 1 })
-    }
-
-    /// The size of the version in a snapshot, in bytes.
-    pub(super) fn weight(&self) -> usize {
-        37 + self.value.as_ref().map_or(0, |value| 4 + value.len())
-    }
-
-    /// Links the version to the chain of those before it.
-    pub(super) fn link(&self, chain: &Digest) -> Digest {
-        let mut fixed = [0; 37];
-        fixed[..8].copy_from_slice(&self.at.revision.to_le_bytes());
-        fixed[8..12].copy_from_slice(&self.at.sub.to_le_bytes());
-        fixed[12..20].copy_from_slice(&self.create.to_le_bytes());
-        fixed[20..28].copy_from_slice(&self.count.to_le_bytes());
-        fixed[28] = self.value.is_some().into();
-        fixed[29..].copy_from_slice(&self.lease.to_le_bytes());
-        let hasher = Hasher::new(Domain::Version).digest(chain).bytes(&fixed);
-        hasher.bytes(self.value.as_deref().unwrap_or_default()).finish()
-    }
-}
-
-impl Encode for Version {
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_i64_le(self.at.revision);
-        buf.put_u32_le(self.at.sub);
-        buf.put_i64_le(self.create);
-        buf.put_i64_le(self.count);
-        match &self.value {
-            None => buf.put_u8(0),
-            Some(value) => {
-                buf.put_u8(1);
-                put_bytes(buf, value);
-            }
-        }
-        buf.put_i64_le(self.lease);
-    }
-}
-
-impl Decode for Version {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            at: Moment { revision: i64(reader)?, sub: reader.u32()? },
-            create: i64(reader)?,
-            count: i64(reader)?,
-            value: if reader.bool()? { Some(own(&reader.bytes()?)) } else { None },
-            lease: i64(reader)?,
-        })
-    }
-}
-
 impl Encode for History {
     fn encode(&self, buf: &mut BytesMut) {
-        put_bytes(buf, &self.key);
+        put_bytes(buf, self.key());
         buf.put_u32_le(self.len() as u32);
-        self.versions().for_each(|version| version.encode(buf));
+        self.versions().for_each(|version| version.content().encode(buf));
     }
 }
 
@@ -334,9 +255,9 @@ impl Decode for History {
         if count == 0 {
             return Err(DecodeError::Invalid { what: "the number of a key's versions", value: 0 });
         }
-        let mut history = Self::new(key, Version::decode(reader)?);
+        let mut history = Self::new(Version::new(key, &Content::decode(reader)?));
         for _ in 1..count {
-            history.push(Version::decode(reader)?);
+            history.push(Version::new(history.key().clone(), &Content::decode(reader)?));
         }
         Ok(history)
     }

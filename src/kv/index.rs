@@ -7,8 +7,8 @@ use std::ops::Bound;
 
 use imbl::OrdMap;
 
-use super::history::Key;
 use super::interval::Bounds;
+use super::key::Key;
 use super::leaf::{Entry, LEAF, Leaf, Positions};
 
 /// Keys in order: all that have a history, or those of a lease.

@@ -9,9 +9,10 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::bucket::{BLOCK, Bucket, Name, Slot};
-use super::history::{History, Version};
+use super::history::History;
 use super::requests::Part;
 use super::store::Store;
+use super::version::Version;
 use crate::consensus::{Digest, Encode, put_bytes};
 
 /// The kinds of nodes in a piece.
@@ -137,7 +138,7 @@ impl LayoutBuilder {
         let mut end = history.len();
         for (start, before) in starts.into_iter().zip(chains).rev() {
             let weight = (start..end).map(|version| history.version(version).weight()).sum::<usize>();
-            let weight = weight + if before.is_some() { 40 } else { 12 + history.key.len() };
+            let weight = weight + if before.is_some() { 40 } else { 12 + history.key().len() };
             self.add(Node::Run { place: place.clone(), versions: start..end, before }, weight);
             end = start;
         }
@@ -170,9 +171,9 @@ fn starts_of_runs(history: &History, limit: usize) -> Vec<usize> {
 
 /// Returns the chain of the versions before each of these; `None` for the first.
 fn chains_at(history: &History, starts: &[usize]) -> Vec<Option<Digest>> {
-    let (mut chain, mut done) = (Name::hash(&history.key), 0);
+    let (mut chain, mut done) = (Name::hash(history.key()), 0);
     let mut chain_at = |start: usize| {
-        chain = (done..start).fold(chain, |chain, number| history.version(number).link(&chain));
+        chain = (done..start).fold(chain, |chain, number| history.version(number).content().link(&chain));
         done = start;
         (start > 0).then_some(chain)
     };
@@ -209,7 +210,7 @@ impl Node {
             Self::Run { place, versions, before } => {
                 let history = &place.slots(store)[0].history;
                 let run = versions.clone().map(|number| history.version(number));
-                encode_run(&history.key, before.as_ref(), run, buf);
+                encode_run(history.key(), before.as_ref(), run, buf);
             }
         }
     }
@@ -241,5 +242,5 @@ fn encode_run<'a>(
         put_bytes(buf, key);
     }
     buf.put_u32_le(versions.len() as u32);
-    versions.for_each(|version| version.encode(buf));
+    versions.for_each(|version| version.content().encode(buf));
 }

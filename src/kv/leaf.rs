@@ -7,8 +7,9 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use super::bucket::Name;
-use super::history::{Key, Moment};
 use super::interval::Bounds;
+use super::key::Key;
+use super::version::Moment;
 
 /// A set of positions in a leaf, a bit for each.
 pub(super) type Positions = u128;

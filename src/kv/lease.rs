@@ -14,9 +14,9 @@ use imbl::{OrdMap, Vector};
 use super::codec::i64;
 use super::error::KvError;
 use super::hash::{Domain, Hasher};
-use super::history::Key;
 use super::index::Index;
 use super::interval::Bounds;
+use super::key::Key;
 use super::leaf::{Entry, Leaf};
 use super::request::{Finding, MAX_LEASES};
 use crate::consensus::{DecodeError, Digest, NodeId, Reader};
@@ -283,6 +283,7 @@ impl Leases {
 }
 
 /// The leases of one section of a snapshot.
+#[derive(Debug)]
 pub(super) struct Section(Vec<(i64, Terms)>);
 
 fn section_of(id: i64) -> u64 {

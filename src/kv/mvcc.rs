@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::bucket::Name;
 use super::changes::{Changes, Compacted};
 use super::error::KvError;
-use super::history::{History, Key, Moment, Version};
+use super::history::History;
 use super::index::Index;
 use super::interval::Interval;
 use super::interval::KeyRange;
+use super::key::Key;
 use super::leaf::{Deleted, Entry, Leaf};
 use super::lease::Leases;
 use super::request::Finding;
 use super::response::KeyValue;
 use super::tree::{BUCKETS, Tree};
+use super::version::{Content, Moment, Version};
 use super::writes::Writes;
 
 /// How many writes are examined before a partial result is returned, if few of them are selected.
@@ -189,19 +189,22 @@ impl Mvcc {
         Ok(Changes { through: self.revision, changes })
     }
 
-    /// Completes a restoration, which fills only the tree: adds the keys to the index. They are sorted first, because
-    /// this makes it several times as fast.
+    /// Completes a restoration, which fills only the tree: builds the index and the list of writes.
     pub(super) fn index_restored_tree(&mut self) {
-        let keys = (0..BUCKETS).map(|number| self.tree.bucket(number).slots().len()).sum();
-        let (mut entries, mut writes) = (Vec::with_capacity(keys), Vec::with_capacity(keys));
-        for bucket in (0..BUCKETS).map(|number| self.tree.bucket(number)) {
-            for (name, history) in bucket.histories() {
-                let (key, last) = (Key::clone(&history.key), history.last());
-                entries.push((front(&key), Entry { key, name, lease: last.lease }, last.value.is_some()));
-                let kept = history.versions().filter(|version| version.at.revision >= self.compacted);
-                writes.extend(kept.map(|version| (version.at, Key::clone(&history.key))));
-            }
+        let histories = || self.tree.filled_buckets().flat_map(|(_, bucket)| bucket.histories());
+        let mut entries = Vec::with_capacity(histories().count());
+        let mut writes = Vec::with_capacity(entries.capacity());
+        for (name, history) in histories() {
+            let (key, last) = (history.key(), history.last().content());
+            entries.push((
+                front(key),
+                Entry { key: key.clone(), name, lease: last.lease },
+                last.value.is_some(),
+            ));
+            let kept = history.versions().map(Version::at).filter(|at| at.revision >= self.compacted);
+            writes.extend(kept.map(|at| (at, key.clone())));
         }
+        // This is several times as fast as to insert them one by one.
         entries.sort_unstable_by(|(a, of_a, _), (b, of_b, _)| a.cmp(b).then_with(|| of_a.key.cmp(&of_b.key)));
         writes.sort_unstable_by_key(|(at, _)| *at);
         for (_, entry, _) in &entries {
@@ -247,15 +250,15 @@ impl Writer<'_> {
     }
 
     /// Writes a key, and attaches it to this lease only; to none if it is 0.
-    pub(super) fn put(&mut self, key: &[u8], value: Bytes, lease: i64) {
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8], lease: i64) {
         let at = self.moment(1);
         let (mut existed, mut lease_before) = (false, 0);
         let (name, key) = self.mvcc.tree.push(key, |last| {
-            let last = last.filter(|last| last.value.is_some());
+            let last = last.map(Version::content).filter(|last| last.value.is_some());
             existed = last.is_some();
             lease_before = last.map_or(0, |last| last.lease);
             let (create, count) = last.map_or((at.revision, 1), |last| (last.create, last.count + 1));
-            Version { at, create, count, value: Some(value), lease }
+            Content { at, create, count, value: Some(value), lease }
         });
         let entry = || Entry { key: Key::clone(&key), name, lease };
         if lease != lease_before {

@@ -98,7 +98,7 @@ impl Op {
     }
 
     /// Whether the operation may both change something and return a large result.
-    pub(super) fn may_write_and_return_much(&self) -> bool {
+    pub fn may_write_and_return_much(&self) -> bool {
         match self {
             Self::DeleteRange(delete) => delete.prev_kv,
             Self::Txn(txn) => !txn.is_read_only() && txn.may_return_much(),

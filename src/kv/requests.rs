@@ -72,13 +72,6 @@ impl Requests {
         }
     }
 
-    pub(super) fn retention(&self) -> Retention {
-        match self {
-            Self::Ids(_) => Retention::Ids,
-            Self::Replies(_) => Retention::Replies,
-        }
-    }
-
     /// What is known about a request.
     pub(super) fn recall(&self, id: RequestId) -> Recall {
         match self {

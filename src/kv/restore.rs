@@ -5,8 +5,9 @@ use bytes::Bytes;
 use super::bucket::{Name, Slot, block_digest};
 use super::codec::invalid;
 use super::hash::EMPTY;
-use super::history::{History, Key, Version};
+use super::history::History;
 use super::ids::Ids;
+use super::key::Key;
 use super::layout::kind;
 use super::lease::{self, Leases};
 use super::lives::{Life, OriginHeader};
@@ -15,6 +16,7 @@ use super::rules::Rules;
 use super::session::{self, Sessions};
 use super::snapshot::{FORMAT, Manifest};
 use super::store::Store;
+use super::version::{Content, Version};
 use crate::consensus::{Decode, DecodeError, Digest, Index, NodeId, Reader};
 
 /// Builds a store from the pieces of a snapshot, which may come from any source, but must come in order. Each piece is
@@ -28,7 +30,7 @@ pub struct Restore {
     /// The missing parts with their digests, the next one last; `None` before the manifest.
     wanted: Option<Vec<(Wanted, Digest)>>,
     /// The runs of a key's versions received so far, while older ones are missing. The newest run comes first.
-    runs: Vec<Vec<Version>>,
+    runs: Vec<Vec<Content<Bytes>>>,
 }
 
 /// A missing part whose digest is known.
@@ -110,7 +112,28 @@ pub enum RestoreError {
     },
 }
 
+/// A piece that was decoded and hashed, but not checked yet. This is most of the work, and needs none of the other pieces.
+#[derive(Debug)]
+pub struct DecodedPiece(Decoded);
+
+#[derive(Debug)]
+enum Decoded {
+    Manifest(Bytes),
+    Parts(u32, Result<Vec<(Part, Digest)>, DecodeError>),
+}
+
+impl DecodedPiece {
+    /// Decodes the piece with this number, for a store with these rules.
+    pub fn new(rules: &Rules, number: u32, piece: Bytes) -> Self {
+        Self(match number {
+            0 => Decoded::Manifest(piece),
+            _ => Decoded::Parts(number, decode_piece(rules.retention, piece)),
+        })
+    }
+}
+
 /// A decoded part.
+#[derive(Debug)]
 enum Part {
     Ids(Ids),
     Origin(OriginHeader),
@@ -119,7 +142,7 @@ enum Part {
     Leases(lease::Section),
     Block { before: Digest, slots: Vec<Slot> },
     Outline { before: Digest, chains: Vec<Digest> },
-    Run { key: Option<Key>, before: Digest, versions: Vec<Version> },
+    Run { key: Option<Key>, before: Digest, versions: Vec<Content<Bytes>> },
 }
 
 impl Restore {
@@ -130,15 +153,20 @@ impl Restore {
 
     /// Adds the next piece. An error changes nothing, and the piece may be fetched from another source.
     pub fn add(&mut self, number: u32, piece: Bytes) -> Result<(), RestoreError> {
-        if number == 0 {
-            return self.add_manifest(piece);
-        }
+        self.add_decoded(DecodedPiece::new(&self.store.rules, number, piece))
+    }
+
+    /// Like [`add`](Self::add), for a piece that another thread has decoded.
+    pub fn add_decoded(&mut self, piece: DecodedPiece) -> Result<(), RestoreError> {
+        let (number, parts) = match piece.0 {
+            Decoded::Manifest(piece) => return self.add_manifest(piece),
+            Decoded::Parts(number, parts) => (number, parts),
+        };
         let Some(wanted) = &self.wanted else { return Err(RestoreError::NoManifest { piece: number }) };
         if wanted.is_empty() {
             return Err(RestoreError::AlreadyComplete { piece: number });
         }
-        let parts = decode_piece(self.store.requests.retention(), piece)
-            .map_err(|error| RestoreError::Malformed { piece: number, error })?;
+        let parts = parts.map_err(|error| RestoreError::Malformed { piece: number, error })?;
         let mut wanted = wanted.clone();
         let mut found = Vec::with_capacity(parts.len());
         for (part, digest) in parts {
@@ -206,7 +234,8 @@ impl Restore {
                 self.runs.push(versions);
                 let Some(key) = key else { return };
                 let versions = self.runs.drain(..).rev().flatten();
-                let history = History::of(key, versions).expect("runs are not empty");
+                let versions = versions.map(|content| Version::new(key.clone(), &content));
+                let history = History::of(versions).expect("runs are not empty");
                 mvcc.tree.restore(bucket as usize, vec![Slot::with_chain(history, chain)]);
             }
             _ => {} // An outline contains only digests.
@@ -325,7 +354,7 @@ fn decode_part(retention: Retention, reader: &mut Reader) -> Result<(Part, Diges
 }
 
 fn decode_run(key: Option<Key>, before: Digest, reader: &mut Reader) -> Result<(Part, Digest), DecodeError> {
-    let versions = reader.list::<Version>()?;
+    let versions = reader.list::<Content<Bytes>>()?;
     if versions.is_empty() {
         return Err(invalid("the number of versions in a part", 0_u32));
     }

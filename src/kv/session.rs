@@ -166,6 +166,7 @@ impl Sessions {
 }
 
 /// The sessions of one section of a snapshot.
+#[derive(Debug)]
 pub(super) struct Section(Vec<(u64, Session)>);
 
 impl Session {

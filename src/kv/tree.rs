@@ -8,8 +8,10 @@ use std::sync::{Arc, OnceLock};
 
 use super::bucket::{Bucket, Compacted, Name, Slot};
 use super::hash::{Domain, EMPTY, Hasher};
-use super::history::{History, Key, Size, Version};
+use super::history::{History, Size};
+use super::key::Key;
 use super::leaf::Deleted;
+use super::version::{Content, Version};
 use crate::consensus::Digest;
 
 /// The number of children of the root and of each group. With a million keys, a bucket holds 250. This is few enough to
@@ -239,10 +241,10 @@ impl Tree {
 
     /// Appends a version to a key's history, or starts the history if there is none. `version` creates it from the last
     /// version. Returns the key's name, and the key in the history's own allocation.
-    pub(super) fn push(
+    pub(super) fn push<'a>(
         &mut self,
         key: &[u8],
-        version: impl FnOnce(Option<&Version>) -> Version,
+        version: impl FnOnce(Option<&Version>) -> Content<&'a [u8]>,
     ) -> (Name, Key) {
         let hash = Name::hash(key);
         let name = Name::from_hash(&hash);
