@@ -9,7 +9,7 @@ use crate::consensus::{
     Answers, Configuration, DataId, Decode, DecodeError, Epoch, Index, Keys, Lsn, Member, Misbehaviour,
     NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, Time, WallTime,
 };
-use crate::kv::{Restore, RestoreError, Rules, Store};
+use crate::kv::{DecodedPiece, Restore, RestoreError, Rules, Store};
 use crate::text::shell_path;
 use crate::wal::{
     Anchor, DataDir, Disk, Identity, Run, SnapshotReader, TornTail, WalError, WalOptions, is_spent,
@@ -241,9 +241,8 @@ pub(super) fn restore_snapshot<P: Protocol>(
     let meta = reader.meta().clone();
     let damaged = |source| OpenError::Snapshot { index: meta.index, path: path.to_owned(), source };
     let mut restore = Restore::new(rules.clone(), meta.index, meta.digest);
-    for number in 0..meta.pieces {
-        restore.add(number, reader.piece(number)?).map_err(damaged)?;
-    }
+    let decode = |number, piece| DecodedPiece::new(rules, number, piece);
+    reader.read_all(decode, |piece| restore.add_decoded(piece).map_err(damaged))?;
     let mut store = restore.finish().map_err(damaged)?;
     let (members, findings) = electorate::<P>(&meta.configuration);
     store.set_members(members, findings);

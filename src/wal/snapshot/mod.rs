@@ -7,6 +7,7 @@
 //! and removes the rest. If the newest is damaged, that is an error; an older one is never used instead, because the
 //! log may already have been truncated up to the newest.
 
+mod parallel;
 mod reader;
 mod writer;
 

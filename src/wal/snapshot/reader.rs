@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread::available_parallelism;
 
 use bytes::{Buf, Bytes};
 
@@ -9,9 +10,13 @@ use super::super::disk::{Disk, DiskFile, OpenMode};
 use super::super::error::{WalError, cannot};
 use super::super::identity::Identity;
 use super::super::segment::{check_format, crc32c};
+use super::parallel::map_in_order;
 use super::{END_MAGIC, FIXED_BYTES, FOOTER_BYTES, MAGIC, PIECE_HEADER_BYTES, snapshot_index};
 use crate::consensus::{Decode, DecodeError, NodeId, Reader, SnapshotMeta};
 use crate::text::counted;
+
+/// Another thread helps to read a snapshot for every 4 MiB, as long as there is a core for it.
+const BYTES_PER_THREAD: u64 = 4 << 20;
 
 /// An open snapshot. It stays readable after its file has been replaced or removed.
 #[derive(Clone, Debug)]
@@ -51,6 +56,21 @@ impl SnapshotReader {
     /// The snapshot's metadata.
     pub fn meta(&self) -> &SnapshotMeta {
         &self.meta
+    }
+
+    /// Reads all pieces, and passes what `decode` makes of them to `take`, in order. A large snapshot is read and decoded on
+    /// all cores. Ends at the first error.
+    pub fn read_all<T: Send, E: From<WalError>>(
+        &self,
+        decode: impl Fn(u32, Bytes) -> T + Sync,
+        mut take: impl FnMut(T) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let threads = match (self.end / BYTES_PER_THREAD) as usize {
+            0 | 1 => 1,
+            wanted => available_parallelism().map_or(1, |cores| wanted.min(cores.get())),
+        };
+        let read = |number| self.piece(number).map(|piece| decode(number, piece));
+        map_in_order(self.meta.pieces, threads, read, |piece| take(piece?))
     }
 
     /// The snapshot's owner.

@@ -68,12 +68,15 @@ impl SnapshotWriter {
             return Err(WalError::WrongPiece { index: self.meta.index, number, why });
         }
         let offset = self.end;
-        let mut piece = BytesMut::with_capacity(content.len() + super::PIECE_HEADER_BYTES as usize);
-        piece.put_u32_le(number);
-        piece.put_u32_le(content.len() as u32);
-        piece.put_u32_le(crc32c(&[&piece[..8], content]));
-        piece.put_slice(content);
-        self.append(&piece)?;
+        let mut header = BytesMut::with_capacity(super::PIECE_HEADER_BYTES as usize);
+        header.put_u32_le(number);
+        header.put_u32_le(content.len() as u32);
+        header.put_u32_le(crc32c(&[&header, content]));
+        // The end moves only once both are written, so that the piece can be tried again.
+        let start = offset + super::PIECE_HEADER_BYTES;
+        let written = self.file.write_at(offset, &header).and_then(|()| self.file.write_at(start, content));
+        written.map_err(cannot("write", &self.path))?;
+        self.end = start + content.len() as u64;
         self.table.push(offset);
         if self.end - self.synced >= SYNC_BYTES {
             self.sync()?;
