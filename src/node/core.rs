@@ -1,16 +1,17 @@
 //! The core task: takes what has arrived, gives it to the sequencer, and dispatches the effects.
 
 use std::collections::BTreeMap;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::batches::answer_all;
 use super::clock::Clock;
 use super::counters::Counters;
-use super::messages::{Call, Request, ToArchive, ToLog, ToStore};
+use super::messages::{Call, QuietProgress, Request, ToArchive, ToLog, ToStore};
 use super::reply::Reply;
 use crate::consensus::{
     Answers, Committed, Configuration, Epoch, Index, Message as _, Misbehaviour, NodeId, Pressure, Protocol,
@@ -52,6 +53,7 @@ pub(super) struct Work {
 pub(super) struct Core<P: Wire> {
     pub(super) sequencer: Sequencer<P>,
     pub(super) work: Work,
+    pub(super) applied: QuietProgress,
     pub(super) links: Links<P>,
     /// The members to which there are links.
     pub(super) configuration: Arc<Configuration>,
@@ -85,7 +87,9 @@ impl<P: Wire> Core<P> {
     pub(super) async fn run(mut self, mut inputs: Inputs<P>) {
         let (reports, messages, refused, requests) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let mut batch = InputBatch { reports, messages, refused, requests };
-        while wait_for_input(&mut inputs, &mut batch, self.due()).await {
+        // The deadline moves with most messages. Postponing a timer costs much less than replacing it.
+        let mut timer = pin!(sleep_until(Instant::now()));
+        while wait_for_input(&mut inputs, &mut batch, timer.as_mut(), self.due()).await {
             if self.waiting.len() > 1 {
                 // Under load, other links probably have something, too.
                 tokio::task::yield_now().await;
@@ -121,14 +125,13 @@ impl<P: Wire> Core<P> {
     /// deadline if it has passed, so that a flood of messages cannot delay a heartbeat.
     fn process(&mut self, batch: &mut InputBatch<P>) {
         for report in batch.reports.drain(..) {
-            match &report {
-                Event::Durable(lsn) => {
-                    tracing::debug!(target: super::STORAGE, "the log is durable up to record {lsn}");
-                }
-                Event::Applied { index, .. } => self.recorder.record(|| Happening::Executed(*index)),
-                _ => {}
+            if let Event::Durable(lsn) = &report {
+                tracing::debug!(target: super::STORAGE, "the log is durable up to record {lsn}");
             }
             self.handle(report);
+        }
+        if let Some(index) = self.applied.take() {
+            self.handle(Event::Applied { index, outcomes: Vec::new() });
         }
         if self.sequencer.deadline().is_some_and(|deadline| deadline <= self.clock.now()) {
             self.handle(Event::Timeout);
@@ -355,20 +358,18 @@ impl<P: Wire> Core<P> {
 async fn wait_for_input<P: Protocol>(
     inputs: &mut Inputs<P>,
     batch: &mut InputBatch<P>,
+    mut timer: Pin<&mut Sleep>,
     due: Option<Instant>,
 ) -> bool {
-    let timer = async {
-        match due {
-            Some(at) => tokio::time::sleep_until(at).await,
-            None => std::future::pending().await,
-        }
-    };
+    if let Some(due) = due.filter(|due| *due != timer.deadline()) {
+        timer.as_mut().reset(due);
+    }
     tokio::select! {
         biased;
         count = inputs.reports.recv_many(&mut batch.reports, MAX_BATCH) => if count == 0 { return false },
         count = inputs.messages.recv_many(&mut batch.messages, MAX_BATCH) => if count == 0 { return false },
         count = inputs.requests.recv_many(&mut batch.requests, 1) => if count == 0 { return false },
-        () = timer => {}
+        () = timer, if due.is_some() => {}
     }
     true
 }

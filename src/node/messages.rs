@@ -1,12 +1,13 @@
 //! The messages between the handle, the core task and the threads.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use super::reply::Reply;
-use crate::consensus::{Misbehaviour, NodeId, Proofs, Proposal, ReadId};
+use crate::consensus::{Index, Misbehaviour, NodeId, Proofs, Proposal, ReadId};
 use crate::engine::{ArchiveWork, ExecutorWork, LogWork, PastChanges, Query, StoreStatus, Ticket};
 use crate::kv::{self, Changes, Compacted, KeyRange, Renewal};
 use crate::telemetry::{Histogram, NodeStatus};
@@ -35,6 +36,22 @@ impl Request {
     /// How many requests this stands for.
     pub(super) fn count(&self) -> usize {
         if let Self::Calls(calls) = self { calls.len() } else { 1 }
+    }
+}
+
+/// How far the store has executed. If the store answers clients itself, nothing waits for the core to learn this, so it is
+/// not woken up: it looks here before it handles anything else.
+#[derive(Clone, Debug, Default)]
+pub(super) struct QuietProgress(Arc<AtomicU64>);
+
+impl QuietProgress {
+    pub(super) fn set(&self, index: Index) {
+        self.0.store(index.0, Ordering::Release);
+    }
+
+    /// The index, if it was set since the last call.
+    pub(super) fn take(&self) -> Option<Index> {
+        Some(Index(self.0.swap(0, Ordering::Acquire))).filter(|index| *index > Index::ZERO)
     }
 }
 

@@ -16,7 +16,7 @@ use super::core::{Core, Inputs, Work, follow};
 use super::counters::Counters;
 use super::handle::{About, Handle, Parts};
 use super::leases::run_leases;
-use super::messages::{ToArchive, ToLog, ToStore};
+use super::messages::{QuietProgress, ToArchive, ToLog, ToStore};
 use super::spawn::{NodeFailure, Stages, spawn, spawn_core, start_threads};
 use super::threads::ThreadContext;
 use super::upkeep::run_upkeep;
@@ -91,6 +91,7 @@ impl Node {
         let (reports, from_threads) = async_mpsc::unbounded_channel();
         let context = Arc::new(ThreadContext {
             reports,
+            applied: QuietProgress::default(),
             gate: gate.clone(),
             killed: killed.clone(),
             clock,
@@ -124,6 +125,7 @@ impl Node {
         let (requests, from_handle) = async_mpsc::unbounded_channel();
         let core = Core {
             sequencer,
+            applied: context.applied.clone(),
             work: work.clone(),
             links,
             configuration,

@@ -17,9 +17,9 @@ use super::batches::answer_all;
 use super::changes::{Publisher, ToHub};
 use super::clock::Clock;
 use super::counters::Counters;
-use super::messages::{ToArchive, ToLog, ToQueries, ToStore};
+use super::messages::{QuietProgress, ToArchive, ToLog, ToQueries, ToStore};
 use super::reply::{Answer, Reply};
-use crate::consensus::{Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, Time};
+use crate::consensus::{Answers, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, Time};
 use crate::engine::{
     Archive, Archived, Event, Executed, Executor, ExecutorWork, Logger, NOTICE_BYTES, StoreStatus, Ticket,
 };
@@ -35,6 +35,7 @@ const FULL_DISK_RETRY: Duration = Duration::from_millis(500);
 pub(super) struct ThreadContext<P: Protocol> {
     /// For reports to the core.
     pub(super) reports: UnboundedSender<Event<P>>,
+    pub(super) applied: QuietProgress,
     pub(super) gate: Gate,
     /// Set when the node is killed: nothing more is written or sent.
     pub(super) killed: Arc<AtomicBool>,
@@ -257,6 +258,12 @@ fn dispatch_results<P: Protocol>(
     archive: &Sender<ToArchive>,
     epoch: u64,
 ) {
+    if let Some(index) = done.applied {
+        context.recorder.record(|| Happening::Executed(index));
+    }
+    if let Some(index) = done.applied.take_if(|_| P::ANSWERS == Answers::ByNode) {
+        context.applied.set(index);
+    }
     answer_all(&mut done.answers, waiting, epoch);
     for ticket in done.unanswered.drain(..) {
         if let Some(channel) = waiting.remove(&ticket) {
