@@ -214,7 +214,7 @@ impl Raft {
         let server = &mut self.server;
         server.election.last_heard = server.now;
         server.election.removed = None;
-        server.reset_election_timer();
+        server.await_leader();
         if server.election.leader != Some(leader) {
             server.election.leader = Some(leader);
             out.trace.push(TraceEvent::Follows { leader, epoch: server.term });

@@ -17,6 +17,7 @@ pub struct Options {
     /// vote after it heard from the leader.
     pub election_timeout_min_ms: u64,
     /// The longest such time. Each timeout is chosen at random between the two, so that votes rarely split (§5.2).
+    /// The first one after a message from the leader is in the lowest third.
     pub election_timeout_max_ms: u64,
     /// The time between two heartbeats of the leader.
     pub heartbeat_interval_ms: u64,

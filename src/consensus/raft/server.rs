@@ -139,8 +139,18 @@ impl Server {
 
     /// Restarts the election timer with a new random timeout (§5.2).
     pub(super) fn reset_election_timer(&mut self) {
+        self.draw_election_timeout(1);
+    }
+
+    /// The same after a message from the leader. Clients wait for this timeout if the leader fails, so it is drawn from the
+    /// first third of the range. Should that split the vote, the next ones use all of it.
+    pub(super) fn await_leader(&mut self) {
+        self.draw_election_timeout(3);
+    }
+
+    fn draw_election_timeout(&mut self, divisor: u64) {
         let min = self.options.election_timeout_min();
-        let spread = self.options.election_timeout_max().saturating_sub(min).as_micros() as u64;
+        let spread = self.options.election_timeout_max().saturating_sub(min).as_micros() as u64 / divisor;
         let random = if spread == 0 { 0 } else { self.election.rng.next_u64() % spread };
         self.election.deadline = self.now + min + Duration::from_micros(random);
     }
