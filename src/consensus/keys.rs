@@ -12,8 +12,10 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
 use bytes::{BufMut, BytesMut};
-use ed25519_dalek::{Signer as _, SigningKey, VerifyingKey};
+use ed25519_dalek::VerifyingKey;
+use zeroize::Zeroizing;
 
 use super::codec::{Decode, DecodeError, Encode, Reader};
 use super::types::NodeId;
@@ -33,8 +35,27 @@ pub struct SecretKey(Secret);
 
 #[derive(Clone)]
 enum Secret {
-    Ed25519(Box<SigningKey>),
+    Ed25519(Arc<SigningKey>),
     Tag([u8; 32]),
+}
+
+struct SigningKey {
+    seed: Zeroizing<[u8; 32]>,
+    pair: Ed25519KeyPair,
+    public: VerifyingKey,
+}
+
+impl SigningKey {
+    fn new(seed: [u8; 32]) -> Self {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a seed");
+        let public =
+            pair.public_key().as_ref().try_into().expect("the key of a seed is a point of the curve");
+        Self { seed: seed.into(), pair, public }
+    }
+
+    fn sign(&self, bytes: &[u8]) -> [u8; 64] {
+        self.pair.sign(bytes).as_ref().try_into().expect("a signature has 64 bytes")
+    }
 }
 
 /// A public key, for checking signatures.
@@ -58,7 +79,7 @@ impl SecretKey {
     /// Creates a key from 32 secret bytes.
     pub fn from_seed(scheme: Scheme, seed: [u8; 32]) -> Self {
         Self(match scheme {
-            Scheme::Ed25519 => Secret::Ed25519(Box::new(SigningKey::from_bytes(&seed))),
+            Scheme::Ed25519 => Secret::Ed25519(Arc::new(SigningKey::new(seed))),
             Scheme::Tag => Secret::Tag(seed),
         })
     }
@@ -66,7 +87,7 @@ impl SecretKey {
     /// The 32 secret bytes.
     pub fn seed(&self) -> [u8; 32] {
         match &self.0 {
-            Secret::Ed25519(key) => key.to_bytes(),
+            Secret::Ed25519(key) => *key.seed,
             Secret::Tag(key) => *key,
         }
     }
@@ -74,7 +95,7 @@ impl SecretKey {
     /// The public key that belongs to this secret key.
     pub fn public(&self) -> PublicKey {
         PublicKey(match &self.0 {
-            Secret::Ed25519(key) => Public::Ed25519(key.verifying_key()),
+            Secret::Ed25519(key) => Public::Ed25519(key.public),
             Secret::Tag(key) => Public::Tag(*key),
         })
     }
@@ -82,7 +103,7 @@ impl SecretKey {
     /// Signs bytes. Deterministic: equal bytes have equal signatures.
     pub fn sign(&self, bytes: &[u8]) -> Signature {
         Signature(match &self.0 {
-            Secret::Ed25519(key) => key.sign(bytes).to_bytes(),
+            Secret::Ed25519(key) => key.sign(bytes),
             Secret::Tag(key) => tag(key, bytes),
         })
     }
@@ -331,6 +352,19 @@ mod tests {
             let mut changed = signature;
             changed.0[9] ^= 1;
             assert!(!key.public().verify(b"promise", &changed));
+        }
+    }
+
+    /// A replica signs a statement again after an upgrade, and must get the same bytes.
+    #[test]
+    fn both_libraries_make_the_same_keys_and_signatures() {
+        use ed25519_dalek::Signer as _;
+        for byte in 0..20 {
+            let (seed, text) = ([byte; 32], vec![byte; 50 * usize::from(byte)]);
+            let (key, other) =
+                (SecretKey::from_seed(Scheme::Ed25519, seed), ed25519_dalek::SigningKey::from(seed));
+            assert_eq!((key.seed(), key.public().to_bytes()), (seed, other.verifying_key().to_bytes()));
+            assert_eq!(key.sign(&text).0, other.sign(&text).to_bytes());
         }
     }
 

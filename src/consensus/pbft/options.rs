@@ -69,9 +69,9 @@ impl Default for Options {
             status_interval_ms: 100,
             max_batch_requests: 1024,
             max_batch_bytes: MIB,
-            // While one batch is being agreed on, the next one fills. More would make batches smaller, but none of them
-            // faster.
-            max_in_flight: 2,
+            // While one batch is being agreed on, the next one fills. With more, batches are smaller, and each has its own
+            // signatures and syncs. That pays off only if round trips take longer than these.
+            max_in_flight: 1,
             // The store's limit for a request, 1.5 MiB, and some room for its encoding.
             max_request_bytes: 1536 * KIB + 64 * KIB,
             max_pending_requests: 16_384,
