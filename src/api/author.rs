@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tonic::Request;
+use tonic::metadata::MetadataMap;
 
 use crate::kv::{Author, Token};
 use crate::tls::{Caller, Subject};
@@ -16,14 +16,13 @@ const MAX_TOKEN_AGE: Duration = Duration::from_hours(24);
 
 /// Who makes a call, by its token, or else by the certificate of its connection. `vouches` is whether the cluster accepts
 /// this node's word for what a certificate says.
-pub(super) fn author_of<T>(request: &Request<T>, vouches: bool) -> Option<Author> {
-    let metadata = request.metadata();
+pub(super) fn author_of(metadata: &MetadataMap, caller: Option<&Caller>, vouches: bool) -> Option<Author> {
     if let Some(text) = metadata.get(TOKEN).or_else(|| metadata.get(AUTHORIZATION)) {
         let token = text.to_str().ok().and_then(token_from_text).filter(|token| !is_old(token));
         // The store refuses an invalid token, but only if it needs to know who makes the call.
         return Some(Author::Token(token.unwrap_or_else(Token::invalid)));
     }
-    let caller = request.extensions().get::<Caller>()?;
+    let caller = caller?;
     match caller.subject() {
         Some(Subject::Node(_)) => Some(Author::Node),
         _ if vouches => caller.name().map(|name| Author::Certificate(name.to_owned())),

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tonic::{Code, Request, Status};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Extensions, Request, Status};
 
 use super::author::author_of;
 use super::connection::ConnectionInfo;
@@ -70,10 +71,15 @@ impl Backend {
 
     /// The same for the caller of a request.
     pub(super) fn on_behalf_of<T>(&self, request: &Request<T>) -> Self {
+        self.for_caller(request.metadata(), request.extensions())
+    }
+
+    /// The same for the caller of a request with this metadata and these extensions.
+    pub(super) fn for_caller(&self, metadata: &MetadataMap, extensions: &Extensions) -> Self {
         let vouches = matches!(&self.server, Server::Node(node) if node.answers() == Answers::ByNode);
-        let connection = request.extensions().get::<ConnectionInfo>();
+        let connection = extensions.get::<ConnectionInfo>();
         Self {
-            author: author_of(request, vouches),
+            author: author_of(metadata, connection.map(|connection| &connection.caller), vouches),
             calls: connection
                 .and_then(|connection| Some((connection.calls.clone()?, Arc::clone(&connection.probation)))),
             ..self.clone()

@@ -22,13 +22,23 @@ pub(super) const MAX_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (512 << 10);
 impl Backend {
     /// Checks and proposes a write, and waits for its execution.
     pub(super) async fn propose(&self, op: Op, bytes: usize, metadata: &MetadataMap) -> ExecuteResult {
-        validate(&op, &Limits::default()).map_err(store_error)?;
+        let session = session_of(metadata).map_err(malformed)?;
+        self.propose_command(Command { session, op }, bytes, metadata).await
+    }
+
+    /// The same for a write whose session is not in the metadata.
+    pub(super) async fn propose_command(
+        &self,
+        command: Command,
+        bytes: usize,
+        metadata: &MetadataMap,
+    ) -> ExecuteResult {
+        validate(&command.op, &Limits::default()).map_err(store_error)?;
         if bytes > MAX_REQUEST_BYTES {
             return Err(too_large());
         }
-        let session = session_of(metadata).map_err(malformed)?;
-        let span = self.span(&op, metadata);
-        let answer = pin!(self.execute(Command { session, op }, bytes));
+        let span = self.span(&command.op, metadata);
+        let answer = pin!(self.execute(command, bytes));
         within(span, pin!(Deadline::of(metadata).enforce(self, true, answer))).await
     }
 

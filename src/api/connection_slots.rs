@@ -248,6 +248,11 @@ impl HeldMemory {
         Self { bytes: 0, memory }
     }
 
+    /// Holds this much more.
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.set(self.bytes + bytes);
+    }
+
     /// Changes how much is held. If all connections together hold too much, the one that holds the most is closed.
     pub(super) fn set(&mut self, bytes: usize) {
         let ConnectionMemory { state, slots } = &self.memory;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, HOST, HeaderMap, ORIGIN};
 use axum::http::uri::Authority;
-use axum::http::{StatusCode, Uri};
+use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use tonic::{Code, Status};
 
@@ -33,36 +33,38 @@ pub(super) struct Admission {
     pub(super) clients: ClientPolicy,
 }
 
-/// Checks who sends a request and to whom, and tells the service which connection it came from.
-pub(super) async fn admit<F>(
-    admission: Admission,
-    mut request: Request,
-    serve: impl FnOnce(Request) -> F,
-) -> Response
-where
-    F: Future<Output = Response> + Send + 'static,
-{
-    let Admission { cluster_id, clients } = admission;
-    if !is_from_here(request.headers()) {
-        let words = "requests from web pages are accepted only if the page was loaded from this port, at an IP address \
-                     or at localhost\n";
-        return (StatusCode::FORBIDDEN, words).into_response();
-    }
-    // A client's configuration may contain a wrong address.
-    let meant = request.headers().get(CLUSTER).and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
-    if let Some(meant) = meant.filter(|id| *id != cluster_id && cluster_id != 0) {
-        return other_cluster(cluster_id, meant).into_http();
-    }
-    let mut counted = None;
-    if let Some(ConnectionInfo { caller, memory, calls, probation, .. }) = request.extensions().get() {
+impl Admission {
+    /// Checks who sends a request and to whom. Returns the response if the request is refused.
+    pub(super) fn refusal<B>(self, request: &Request<B>) -> Option<Response> {
+        let Self { cluster_id, clients } = self;
+        if !is_from_here(request.headers()) {
+            let words = "requests from web pages are accepted only if the page was loaded from this port, at an IP address \
+                         or at localhost\n";
+            return Some((StatusCode::FORBIDDEN, words).into_response());
+        }
+        // A client's configuration may contain a wrong address.
+        let meant =
+            request.headers().get(CLUSTER).and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
+        if let Some(meant) = meant.filter(|id| *id != cluster_id && cluster_id != 0) {
+            return Some(other_cluster(cluster_id, meant).into_http());
+        }
+        let ConnectionInfo { caller, calls, .. } = request.extensions().get()?;
         if let Some(calls) = calls {
             calls.arrived();
         }
-        if let Err(why) = clients.check(caller)
-            && !OPEN_TO_ALL.iter().any(|path| request.uri().path().starts_with(path))
-        {
-            return refuse(why, &request);
-        }
+        let why = clients.check(caller).err()?;
+        let is_open = OPEN_TO_ALL.iter().any(|path| request.uri().path().starts_with(path));
+        (!is_open).then(|| refuse(why, request.headers()))
+    }
+}
+
+/// Counts the memory that a request and its response take, and tells the service which connection it came from.
+pub(super) async fn serve_admitted<F>(mut request: Request, serve: impl FnOnce(Request) -> F) -> Response
+where
+    F: Future<Output = Response> + Send + 'static,
+{
+    let mut counted = None;
+    if let Some(ConnectionInfo { caller, memory, probation, .. }) = request.extensions().get() {
         let (caller, memory, probation) = (caller.clone(), memory.clone(), Arc::clone(probation));
         if caller.subject().is_none() {
             let call = hold_for_call(request.headers(), memory.clone());
@@ -132,13 +134,18 @@ pub(super) async fn as_in_etcd<F: Future<Output = Response>>(
 }
 
 /// Whether the messages of a request may be compressed.
-fn is_compressed(request: &Request) -> bool {
+fn is_compressed<B>(request: &Request<B>) -> bool {
     request.headers().get(ENCODING).is_some_and(|encoding| encoding != "identity")
 }
 
+/// Whether a request is a gRPC call without compression.
+pub(super) fn is_plain_grpc<B>(request: &Request<B>) -> bool {
+    request.method() == Method::POST && is_grpc(request.headers()) && !is_compressed(request)
+}
+
 /// Responds to a caller that the port does not accept, in a way that it understands.
-fn refuse(why: &str, request: &Request) -> Response {
-    if is_grpc(request.headers()) {
+fn refuse(why: &str, headers: &HeaderMap) -> Response {
+    if is_grpc(headers) {
         Status::unauthenticated(why).into_http()
     } else {
         (StatusCode::FORBIDDEN, format!("{why}\n")).into_response()

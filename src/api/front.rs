@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::Router;
@@ -11,71 +12,100 @@ use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use futures_util::FutureExt as _;
 use tonic::codegen::Service;
+use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 
 use super::backend::Backend;
+use super::connection::ConnectionInfo;
 use super::data_check::DataVerdict;
-use super::filters::{Admission, admit, as_in_etcd, not_served};
+use super::filters::{Admission, as_in_etcd, is_plain_grpc, not_served, serve_admitted};
 use super::health::HealthService;
 use super::json::with_json;
-use super::kv::KvService;
-use crate::wire::pb::etcdserverpb::kv_server::KvServer;
+use super::kv::KvCall;
+use super::memory::hold_for_call;
+use super::shortcut::{RequestBody, read_message, respond};
+use crate::wire::pb::etcdserverpb as pb;
 
-/// What the paths of etcd's `KV` service begin with.
-const KV: &str = "/etcdserverpb.KV/";
+type Responding = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
 
 /// All services of a port. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Front {
+pub(super) struct Front(Arc<Services>);
+
+struct Services {
     admission: Admission,
     data: DataVerdict,
-    /// Nearly all calls are for this service. They skip the router, which would take longer than the service itself.
-    kv: KvServer<KvService>,
-    others: Router,
+    backend: Backend,
+    router: Router,
 }
 
 impl Front {
-    /// Serves `services`, and etcd's API over plain HTTP. `kv` is among the services.
-    pub(super) fn new(
-        admission: Admission,
-        data: DataVerdict,
-        kv: KvServer<KvService>,
-        services: Routes,
-        backend: Backend,
-    ) -> Self {
+    /// Serves `services`, and etcd's API over plain HTTP.
+    pub(super) fn new(admission: Admission, data: DataVerdict, services: Routes, backend: Backend) -> Self {
         let verdict = data.clone();
         let answer =
             move |request, next: Next| as_in_etcd(verdict.clone(), request, |request| next.run(request));
         let services = services.into_axum_router().layer(from_fn(answer));
-        let others = HealthService::new(backend).with_http(with_json(&services)).fallback(not_served);
-        Self { admission, data, kv, others }
+        let router = HealthService::new(backend.clone()).with_http(with_json(&services)).fallback(not_served);
+        Self(Arc::new(Services { admission, data, backend, router }))
     }
 
-    async fn serve(mut self, request: Request<Body>) -> Response {
-        if !request.uri().path().starts_with(KV) {
-            return self.others.call(request).await.unwrap_or_else(|never| match never {});
-        }
-        let answer = |request| {
-            let call = self.kv.call(request);
-            call.map(|response| response.unwrap_or_else(|never| match never {}).map(Body::new))
+    /// The usual way, through the router.
+    fn route(&self, request: Request<RequestBody>) -> Responding {
+        let mut router = self.0.router.clone();
+        let serve = move |request: Request<Body>| router.call(request).map(|Ok(response)| response);
+        Box::pin(serve_admitted(request.map(Body::new), serve).map(Ok))
+    }
+
+    /// Takes the [shortcut](super::shortcut) if the call allows it.
+    async fn take_shortcut<C: KvCall>(self, request: Request<RequestBody>) -> Result<Response, Infallible> {
+        let (mut parts, body) = request.into_parts();
+        let Some(connection) = parts.extensions.get::<ConnectionInfo>() else {
+            return self.route(Request::from_parts(parts, body)).await;
         };
-        as_in_etcd(self.data, request, answer).await
+        let mut held = hold_for_call(&parts.headers, connection.memory.clone());
+        let call = match read_message::<C>(body, &mut held).await {
+            Ok(call) => call,
+            Err(body) => {
+                drop(held);
+                return self.route(Request::from_parts(parts, body)).await;
+            }
+        };
+        let metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
+        let backend = self.0.backend.for_caller(&metadata, &parts.extensions);
+        Ok(match call.execute(&backend, &metadata).await {
+            Ok(response) => {
+                connection.probation.served();
+                respond(&response, held, connection.memory.clone())
+            }
+            Err(status) => status.into_http(),
+        })
     }
 }
 
-impl Service<Request<tonic::body::Body>> for Front {
+impl Service<Request<RequestBody>> for Front {
     type Response = Response;
     type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
+    type Future = Responding;
 
     fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<tonic::body::Body>) -> Self::Future {
-        let front = self.clone();
-        let serve = |request| front.serve(request);
-        let response = admit(self.admission, request.map(Body::new), serve);
-        Box::pin(response.map(Ok))
+    fn call(&mut self, request: Request<RequestBody>) -> Responding {
+        if let Some(refusal) = self.0.admission.refusal(&request) {
+            return Box::pin(std::future::ready(Ok(refusal)));
+        }
+        let path = request.uri().path();
+        if !is_plain_grpc(&request) || self.0.data.forbids(path) {
+            return self.route(request);
+        }
+        match path.strip_prefix("/etcdserverpb.KV/") {
+            Some("Put") => Box::pin(self.clone().take_shortcut::<pb::PutRequest>(request)),
+            Some("Range") => Box::pin(self.clone().take_shortcut::<pb::RangeRequest>(request)),
+            Some("Txn") => Box::pin(self.clone().take_shortcut::<pb::TxnRequest>(request)),
+            Some("DeleteRange") => Box::pin(self.clone().take_shortcut::<pb::DeleteRangeRequest>(request)),
+            _ => self.route(request),
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use prost::Message;
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::backend::Backend;
@@ -25,58 +26,93 @@ impl KvService {
     }
 }
 
-#[tonic::async_trait]
-impl Kv for KvService {
-    async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
-        let (metadata, _, message) = request.into_parts();
-        let (serializable, bytes) = (message.serializable, message.encoded_len());
-        let op = Op::Range(message.try_into().map_err(malformed)?);
-        match backend.query(op, bytes, serializable, &metadata).await? {
-            (kv::Response::Range(range), header) => Ok(Response::new(header.range(range))),
+/// A request that reads or writes keys.
+pub(super) trait KvCall: Message + Default + 'static {
+    type Response: Message;
+
+    /// Executes the request with the backend of its caller.
+    fn execute(
+        self,
+        backend: &Backend,
+        metadata: &MetadataMap,
+    ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
+}
+
+impl KvCall for pb::RangeRequest {
+    type Response = pb::RangeResponse;
+
+    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+        let (serializable, bytes) = (self.serializable, self.encoded_len());
+        let op = Op::Range(self.try_into().map_err(malformed)?);
+        match backend.query(op, bytes, serializable, metadata).await? {
+            (kv::Response::Range(range), header) => Ok(header.range(range)),
             (other, _) => Err(mismatch(&other)),
         }
     }
+}
 
-    async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
-        let (metadata, _, message) = request.into_parts();
-        let bytes = message.encoded_len();
-        let op = Op::Put(message.try_into().map_err(malformed)?);
-        match backend.propose(op, bytes, &metadata).await? {
-            (kv::Response::Put(put), header) => Ok(Response::new(header.put(put))),
+impl KvCall for pb::PutRequest {
+    type Response = pb::PutResponse;
+
+    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+        let bytes = self.encoded_len();
+        let op = Op::Put(self.try_into().map_err(malformed)?);
+        match backend.propose(op, bytes, metadata).await? {
+            (kv::Response::Put(put), header) => Ok(header.put(put)),
             (other, _) => Err(mismatch(&other)),
         }
+    }
+}
+
+impl KvCall for pb::DeleteRangeRequest {
+    type Response = pb::DeleteRangeResponse;
+
+    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+        let bytes = self.encoded_len();
+        match backend.propose(Op::DeleteRange(self.into()), bytes, metadata).await? {
+            (kv::Response::DeleteRange(delete), header) => Ok(header.delete(delete)),
+            (other, _) => Err(mismatch(&other)),
+        }
+    }
+}
+
+impl KvCall for pb::TxnRequest {
+    type Response = pb::TxnResponse;
+
+    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+        let (serializable, bytes) = (is_serializable(&self), self.encoded_len());
+        let txn: kv::TxnRequest = self.try_into().map_err(malformed)?;
+        let answer = if txn.is_read_only() {
+            backend.query(Op::Txn(txn), bytes, serializable, metadata).await?
+        } else {
+            backend.propose(Op::Txn(txn), bytes, metadata).await?
+        };
+        match answer {
+            (kv::Response::Txn(txn), header) => Ok(header.txn(txn)),
+            (other, _) => Err(mismatch(&other)),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Kv for KvService {
+    async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
+        self.serve(request).await
+    }
+
+    async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
+        self.serve(request).await
     }
 
     async fn delete_range(
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
-        let (metadata, _, message) = request.into_parts();
-        let bytes = message.encoded_len();
-        match backend.propose(Op::DeleteRange(message.into()), bytes, &metadata).await? {
-            (kv::Response::DeleteRange(delete), header) => Ok(Response::new(header.delete(delete))),
-            (other, _) => Err(mismatch(&other)),
-        }
+        self.serve(request).await
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-        let backend = self.backend.on_behalf_of(&request);
-        let (metadata, _, message) = request.into_parts();
-        let bytes = message.encoded_len();
-        let serializable = is_serializable(&message);
-        let txn: kv::TxnRequest = message.try_into().map_err(malformed)?;
-        let answer = if txn.is_read_only() {
-            backend.query(Op::Txn(txn), bytes, serializable, &metadata).await?
-        } else {
-            backend.propose(Op::Txn(txn), bytes, &metadata).await?
-        };
-        match answer {
-            (kv::Response::Txn(txn), header) => Ok(Response::new(header.txn(txn))),
-            (other, _) => Err(mismatch(&other)),
-        }
+        self.serve(request).await
     }
 
     async fn compact(
@@ -99,6 +135,12 @@ impl Kv for KvService {
 }
 
 impl KvService {
+    async fn serve<C: KvCall>(&self, request: Request<C>) -> Result<Response<C::Response>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, call) = request.into_parts();
+        call.execute(&backend, &metadata).await.map(Response::new)
+    }
+
     /// Continues a compaction until all old versions are gone, and returns its last answer.
     async fn complete(&self, mut answer: (kv::Response, Header)) -> ExecuteResult {
         while let (kv::Response::Compact(CompactionResponse { pending: true, .. }), _) = answer {

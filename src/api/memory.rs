@@ -4,14 +4,15 @@
 //! client could take all memory by beginning requests that it never ends, or, with a few bytes for each, by asking for
 //! large values that it never reads.
 
-use axum::body::{Body, Bytes, HttpBody as _};
+use axum::BoxError;
+use axum::body::{Body, Bytes, HttpBody};
 use axum::http::HeaderMap;
 use http_body_util::BodyExt as _;
 
 use super::connection_slots::{ConnectionMemory, HeldMemory};
 
 /// The length of the prefix of a gRPC message: a flag and the length of the rest.
-const PREFIX: usize = 5;
+pub(super) const PREFIX: usize = 5;
 
 /// Smaller parts of responses do not count, because that would cost more than they do.
 const SMALL: usize = 1024;
@@ -24,6 +25,13 @@ pub(super) fn hold_for_call(headers: &HeaderMap, memory: ConnectionMemory) -> He
     let headers: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     let mut held = HeldMemory::new(memory);
     held.set(CALL + headers);
+    held
+}
+
+/// The memory that the commands of a batch take while they are executed: each about as much as a call, and its bytes.
+pub(super) fn hold_for_batch(commands: &[Bytes], memory: ConnectionMemory) -> HeldMemory {
+    let mut held = HeldMemory::new(memory);
+    held.set(commands.iter().map(|command| CALL + command.len()).sum());
     held
 }
 
@@ -44,9 +52,13 @@ pub(super) fn count_request(body: Body, is_grpc: bool, memory: ConnectionMemory)
 }
 
 /// Passes on the body of a response. Its parts count until they have been sent, and `call` until the body has ended.
-pub(super) fn count_response(body: Body, call: HeldMemory, memory: ConnectionMemory) -> Body {
+pub(super) fn count_response(
+    body: impl HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+    call: HeldMemory,
+    memory: ConnectionMemory,
+) -> Body {
     if body.is_end_stream() {
-        return body;
+        return Body::new(body);
     }
     Body::new(body.map_frame(move |frame| {
         let _call = &call;

@@ -74,6 +74,7 @@ mod queue;
 mod reflection;
 mod server;
 mod session;
+mod shortcut;
 mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -130,20 +130,15 @@ pub async fn serve_gateway(
     serve_routes(routes, backend, DataCheck::default(), port, stop, shutdown, grace).await
 }
 
-/// A service with etcd's limit for requests, and with gzip for clients that use it.
-macro_rules! configured {
-    ($server:ident($service:expr)) => {
-        $server::new($service)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .accept_compressed(CompressionEncoding::Gzip)
-            .send_compressed(CompressionEncoding::Gzip)
-    };
-}
-
-/// Adds such services.
+/// Adds services with etcd's limit for requests, and with gzip for clients that use it.
 macro_rules! with_services {
     ($routes:expr, $($server:ident($service:expr)),+ $(,)?) => {
-        $routes$(.add_service(configured!($server($service))))+
+        $routes$(.add_service(
+            $server::new($service)
+                .max_decoding_message_size(MAX_MESSAGE_BYTES)
+                .accept_compressed(CompressionEncoding::Gzip)
+                .send_compressed(CompressionEncoding::Gzip)
+        ))+
     };
 }
 
@@ -175,8 +170,7 @@ async fn serve_routes(
     grace: Duration,
 ) -> Result<(), ServeError> {
     let admission = Admission { cluster_id: backend.cluster_id(), clients: port.clients };
-    let kv = configured!(KvServer(KvService::new(backend.clone())));
-    let front = Front::new(admission, data_check.verdict(), kv, routes, backend);
+    let front = Front::new(admission, data_check.verdict(), routes, backend);
     // Dropped at the end of this function, or with its future, which closes all connections.
     let (disconnect, disconnected) = watch::channel(false);
     let (members, from_members) = mpsc::channel(ACCEPT_QUEUE);

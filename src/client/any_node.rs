@@ -271,6 +271,17 @@ impl AnyNode {
         }
     }
 
+    /// Numbers of this client's session for so many writes; none if the options disable sessions.
+    pub(super) async fn numbers(&self, writes: usize, limits: Limits) -> Result<Vec<SequenceNumber>, Error> {
+        if writes == 0 || !self.options.sessions {
+            return Ok(Vec::new());
+        }
+        let session = self.session(limits).await?;
+        timeout_at(limits.deadline, session.next_numbers(writes))
+            .await
+            .map_err(|_| Error::too_many_requests())
+    }
+
     /// Returns the session, and opens it if there is none. This is safe to repeat: unused sessions expire by
     /// themselves.
     async fn session(&self, limits: Limits) -> Result<Session, Error> {

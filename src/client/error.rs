@@ -38,7 +38,7 @@ pub enum Error {
 
 impl Error {
     /// A refusal for a reason that has a text of its own.
-    pub(super) fn refused(endpoint: &str, reason: impl Into<Reason> + fmt::Display) -> Self {
+    pub(crate) fn refused(endpoint: &str, reason: impl Into<Reason> + fmt::Display) -> Self {
         let message = reason.to_string();
         Self::Refused { reason: Some(reason.into()), message, endpoint: endpoint.to_owned() }
     }

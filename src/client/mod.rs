@@ -34,7 +34,7 @@
 //!    and need no sessions.
 //! 2. All attempts of one write carry the same number, and a number is never used for a second write.
 //! 3. [`Error::Refused`] and [`Error::Unreachable`] mean that nothing was executed and nothing will be.
-//! 4. A call ends by its deadline.
+//! 4. A call ends by its deadline. [`Client::execute_all`] makes several calls.
 //!
 //! # Left out
 //!
@@ -43,6 +43,7 @@
 mod alarm;
 mod any_node;
 mod attempt;
+mod batch;
 mod control;
 mod download;
 mod endpoint;

@@ -1,6 +1,7 @@
 //! The client's side of a session: which sequence numbers are in use.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Notify;
@@ -22,6 +23,8 @@ pub(super) struct Session {
 #[derive(Debug, Default)]
 struct Allocator {
     allocated: Mutex<Allocated>,
+    /// Held by the caller who gets the next numbers.
+    turn: tokio::sync::Mutex<()>,
     released: Notify,
 }
 
@@ -51,11 +54,21 @@ impl Session {
 
     /// Returns the next sequence number. Waits while the oldest one in use is too far behind it.
     pub(super) async fn next_number(&self) -> SequenceNumber {
+        self.next_numbers(1).await.swap_remove(0)
+    }
+
+    /// The same for up to [`MAX_IN_USE`] numbers. Callers are served in turn: otherwise, those who need one number could keep
+    /// those who need many waiting forever.
+    pub(super) async fn next_numbers(&self, count: usize) -> Vec<SequenceNumber> {
+        let number = |sequence| SequenceNumber {
+            tag: SessionTag { session: self.id, sequence },
+            allocator: Arc::clone(&self.allocator),
+        };
+        let _turn = self.allocator.turn.lock().await;
         loop {
             let released = self.allocator.released.notified();
-            if let Some(sequence) = self.allocator.allocate() {
-                let tag = SessionTag { session: self.id, sequence };
-                return SequenceNumber { tag, allocator: Arc::clone(&self.allocator) };
+            if let Some(sequences) = self.allocator.allocate(count as u64) {
+                return sequences.map(number).collect();
             }
             released.await;
         }
@@ -63,15 +76,15 @@ impl Session {
 }
 
 impl Allocator {
-    fn allocate(&self) -> Option<u64> {
+    fn allocate(&self, count: u64) -> Option<Range<u64>> {
         let mut allocated = self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = allocated.last + 1;
-        let oldest = allocated.in_use.first().copied().unwrap_or(next);
-        if next - oldest >= MAX_IN_USE {
+        let next = allocated.last + 1..allocated.last + 1 + count;
+        let oldest = allocated.in_use.first().copied().unwrap_or(next.start);
+        if next.end - oldest > MAX_IN_USE {
             return None;
         }
-        allocated.last = next;
-        allocated.in_use.insert(next);
+        allocated.last += count;
+        allocated.in_use.extend(next.clone());
         Some(next)
     }
 
@@ -79,7 +92,6 @@ impl Allocator {
         let mut allocated = self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
         allocated.in_use.remove(&sequence);
         drop(allocated);
-        // Wakes all waiting calls, because releasing the oldest number may make room for many.
         self.released.notify_waiters();
     }
 }
@@ -111,7 +123,8 @@ mod tests {
         for _ in 1..MAX_IN_USE {
             drop(session.next_number().await);
         }
-        let mut next = Box::pin(session.next_number());
+        // Otherwise, the runtime would make this task yield after so many locks.
+        let mut next = Box::pin(tokio::task::unconstrained(session.next_number()));
         let mut context = Context::from_waker(Waker::noop());
         assert!(next.as_mut().poll(&mut context).is_pending(), "the oldest is {MAX_IN_USE} numbers behind");
         assert_eq!(oldest.tag(), SessionTag { session: 7, sequence: 1 });

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+
 use super::Error;
 use super::any_node::AnyNode;
 #[cfg(doc)]
@@ -19,6 +21,7 @@ use crate::kv::{
     Reply, Response, TxnRequest, TxnResponse,
 };
 use crate::transport::Wire;
+use crate::wire::MAX_BATCH_COMMANDS;
 
 /// A client of a cluster's store. Clones share the connections, and the session or the identity that signs requests.
 /// See the [module](super).
@@ -214,6 +217,28 @@ impl Client {
             Backend::AnyNode(nodes) => nodes.execute(command).await,
             Backend::Voters(voters) => voters.reply_to(&command).await,
         }
+    }
+
+    /// Executes many operations with few messages, which is several times as fast as a call for each. Returns their results in
+    /// the same order. This is no transaction: each succeeds or fails by itself, and they may be executed in any order. Reads
+    /// are linearizable.
+    ///
+    /// The operations are sent in batches of up to [`MAX_BATCH_COMMANDS`], one after the other. The timeout applies to each
+    /// batch, and once more to the operations that it leaves open, which are then sent on their own.
+    pub async fn execute_all(&self, ops: Vec<Op>) -> Vec<Result<Reply, Error>> {
+        let (mut results, mut ops) = (Vec::with_capacity(ops.len()), ops.into_iter());
+        while ops.len() > 0 {
+            let batch = ops.by_ref().take(MAX_BATCH_COMMANDS);
+            results.extend(match &*self.0 {
+                Backend::AnyNode(nodes) => nodes.execute_batch(batch.collect()).await,
+                // This client always signs the commands that wait together.
+                Backend::Voters(voters) => {
+                    join_all(batch.map(|op| async { voters.reply_to(&Command { session: None, op }).await }))
+                        .await
+                }
+            });
+        }
+        results
     }
 
     #[cfg(test)]

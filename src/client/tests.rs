@@ -11,15 +11,15 @@ use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status};
 
 use super::*;
-use crate::consensus::NodeId;
-use crate::kv::{KvError, PutRequest, SessionTag};
+use crate::consensus::{Decode as _, Encode as _, NodeId};
+use crate::kv::{self, Command, KvError, Op, PutRequest, PutResponse, Reply, SessionTag};
 use crate::wire::pb::etcdserverpb::{
     self as pb, kv_server::Kv, kv_server::KvServer, maintenance_server::Maintenance,
     maintenance_server::MaintenanceServer,
 };
 use crate::wire::pb::session::{
-    ExecuteRequest, ExecuteResponse, OpenRequest, OpenResponse, session_service_server::SessionService,
-    session_service_server::SessionServiceServer,
+    BatchRequest, BatchResponse, BatchResult, ExecuteRequest, ExecuteResponse, OpenRequest, OpenResponse,
+    session_service_server::SessionService, session_service_server::SessionServiceServer,
 };
 use crate::wire::{Execution, Reason, session_of, set_leader, set_outcome, set_reason};
 
@@ -27,6 +27,8 @@ use crate::wire::{Execution, Reason, session_of, set_leader, set_outcome, set_re
 enum Step {
     Fail(Status),
     Hang,
+    /// The results of a batch. Without this step, the node does not know batches.
+    Batch(Vec<BatchResult>),
 }
 
 /// A node that follows a script and records the puts that it receives.
@@ -78,6 +80,7 @@ impl Kv for TestNode {
             }
             Some(Step::Fail(status)) => Err(status),
             Some(Step::Hang) => std::future::pending().await,
+            Some(Step::Batch(_)) => panic!("a batch was expected"),
         }
     }
 
@@ -169,6 +172,14 @@ impl SessionService for TestNode {
 
     async fn execute(&self, _: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
         Err(Status::unimplemented("the test does not need this"))
+    }
+
+    async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
+        let step = self.script.lock().unwrap().pop_front_if(|step| matches!(step, Step::Batch(_)));
+        let Some(Step::Batch(results)) = step else { return unsupported() };
+        let tag = |command| Command::from_bytes(command).unwrap().session;
+        self.received.lock().unwrap().extend(request.into_inner().commands.into_iter().map(tag));
+        Ok(Response::new(BatchResponse { results }))
     }
 }
 
@@ -287,6 +298,55 @@ async fn the_outcome_of_an_unanswered_write_stays_unknown_if_the_session_expires
     let error = client.put(a_put()).await.unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
     assert_eq!(node.received().len(), 2);
+}
+
+/// A batch whose first put is answered with revision 7, whose second one is not executed, and whose third one may be.
+fn mixed_batch() -> Step {
+    let answer = Reply::Ok(kv::Response::Put(PutResponse { revision: 7, prev_kv: None }));
+    let result = |reply, never_executed| BatchResult { reply, never_executed };
+    Step::Batch(vec![
+        result(answer.to_bytes(), false),
+        result(Bytes::new(), true),
+        result(Bytes::new(), false),
+    ])
+}
+
+/// The revisions of three puts that are sent together; `None` where the outcome is unknown.
+async fn put_three(address: String, options: Options) -> Vec<Option<i64>> {
+    let client = Client::connect(&[address], options).await.unwrap();
+    let revision = |result| match result {
+        Ok(Ok(kv::Response::Put(put))) => Some(put.revision),
+        Err(Error::Unknown { .. }) => None,
+        other => panic!("{other:?}"),
+    };
+    client.execute_all(vec![Op::Put(a_put()); 3]).await.into_iter().map(revision).collect()
+}
+
+/// Invariants 1 and 2.
+#[tokio::test]
+async fn a_write_that_its_batch_leaves_open_is_repeated_with_the_same_number() {
+    let (node, address) = TestNode::start(1, 1, [mixed_batch()]).await;
+    assert_eq!(put_three(address, Options::default()).await, [Some(7), Some(1), Some(1)]);
+    let mut numbers: Vec<_> = node.received().iter().map(|tag| tag.unwrap().sequence).collect();
+    numbers.sort_unstable();
+    assert_eq!(numbers, [1, 2, 3, 3, 4]);
+}
+
+/// Invariant 1.
+#[tokio::test]
+async fn without_a_session_only_what_a_batch_has_not_executed_is_repeated() {
+    let (node, address) = TestNode::start(1, 1, [mixed_batch()]).await;
+    assert_eq!(put_three(address, without_sessions()).await, [Some(7), Some(1), None]);
+    assert_eq!(node.received().len(), 4);
+}
+
+#[tokio::test]
+async fn a_server_that_knows_no_batches_gets_each_write_once() {
+    for options in [Options::default(), without_sessions()] {
+        let (node, address) = TestNode::start(1, 1, []).await;
+        assert_eq!(put_three(address, options).await, [Some(1); 3]);
+        assert_eq!(node.received().len(), 3);
+    }
 }
 
 #[tokio::test]

@@ -47,3 +47,6 @@ pub use requests::Malformed;
 pub(crate) use responses::Header;
 pub use responses::UnexpectedResponse;
 pub(crate) use users::{key_of_password, token_from_text, token_to_text};
+
+/// How many commands a batch may contain: see `protos/session.proto`.
+pub const MAX_BATCH_COMMANDS: usize = 128;

@@ -2,12 +2,14 @@
 
 use tonic::{Code, Request};
 
-use super::rig::{kv, put, start};
-use crate::consensus::{Change, Encode as _, Index, NodeId, Seat};
-use crate::kv::{KvError, Op};
+use super::rig::{client, kv, put, range, start};
+use crate::consensus::{Change, Decode as _, Encode as _, Index, NodeId, Seat};
+use crate::kv::{Author, Command, KvError, Op, PutRequest, Reply, Response, SessionTag};
 use crate::wire::pb::etcdserverpb as pb;
-use crate::wire::pb::session::{ExecuteRequest, OpenRequest, session_service_client::SessionServiceClient};
-use crate::wire::{OUTCOME, SESSION};
+use crate::wire::pb::session::{
+    BatchRequest, ExecuteRequest, OpenRequest, session_service_client::SessionServiceClient,
+};
+use crate::wire::{MAX_BATCH_COMMANDS, OUTCOME, SESSION};
 
 #[tokio::test]
 async fn a_command_of_a_session_is_executed_once() {
@@ -60,4 +62,51 @@ async fn clients_cannot_change_the_members() {
     let command = Op::Change(Change::new(Index::ZERO, members)).to_bytes();
     let refused = sessions.execute(ExecuteRequest { command }).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
+}
+
+#[tokio::test]
+async fn each_command_of_a_batch_is_checked_and_answered_by_itself() {
+    let node = start(true).await;
+    let mut sessions = SessionServiceClient::connect(format!("http://{}", node.address)).await.unwrap();
+    let session = sessions.open(OpenRequest {}).await.unwrap().into_inner().session;
+    let write = Command { session: Some(SessionTag { session, sequence: 1 }), op: Op::Put(put("a", "1")) };
+    let without_session = |op| Command { session: None, op }.to_bytes();
+    let commands = vec![
+        write.to_bytes(),
+        "nonsense".into(),
+        without_session(Op::Put(put("", "1"))),
+        without_session(Op::As(Author::Node, Box::new(Op::Put(put("b", "1"))))),
+        without_session(Op::Change(Change::new(Index::ZERO, [].into()))),
+        write.to_bytes(),
+    ];
+    let results = sessions.batch(BatchRequest { commands }).await.unwrap().into_inner().results;
+    let revisions: Vec<_> = results
+        .into_iter()
+        .map(|result| Reply::from_bytes(result.reply).unwrap().map(|response| response.revision()))
+        .collect();
+    let (malformed, forged) = (Err(KvError::Malformed), Err(KvError::InvalidAuthToken));
+    assert_eq!(revisions, [Ok(2), malformed, Err(KvError::EmptyKey), forged, malformed, Ok(2)]);
+
+    let commands = vec![without_session(Op::Put(put("c", "1"))); MAX_BATCH_COMMANDS + 1];
+    assert_eq!(sessions.batch(BatchRequest { commands }).await.unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(client(&node).await.revision().await.unwrap(), 2);
+}
+
+#[tokio::test]
+async fn a_client_gets_all_results_however_many_and_large_they_are() {
+    let node = start(true).await;
+    let client = client(&node).await;
+    let large = PutRequest { value: vec![7; 40 << 10].into(), ..put("a", "") };
+    let count = MAX_BATCH_COMMANDS + 20;
+    let written = client.execute_all(vec![Op::Put(large.clone()); count]).await;
+    let mut revisions: Vec<_> = written.into_iter().map(|reply| reply.unwrap().unwrap().revision()).collect();
+    revisions.sort_unstable();
+    assert_eq!(revisions, (2..).take(count).collect::<Vec<_>>());
+    let read = client.execute_all(vec![Op::Range(range("a")); count]).await;
+    let is_right =
+        |reply: &_| matches!(reply, Ok(Ok(Response::Range(range))) if range.kvs[0].value == large.value);
+    assert_eq!(read.iter().filter(|reply| is_right(reply)).count(), count);
+    let replaced = client.execute_all(vec![Op::Put(PutRequest { prev_kv: true, ..large }); count]).await;
+    let has_value = |reply: &_| matches!(reply, Ok(Ok(Response::Put(put))) if put.prev_kv.is_some());
+    assert_eq!(replaced.iter().filter(|reply| has_value(reply)).count(), count);
 }
