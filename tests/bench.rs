@@ -96,6 +96,18 @@ fn the_protocols_own_clients_can_be_measured_too() {
 }
 
 #[test]
+fn each_command_of_a_batch_counts() {
+    let temp = tempfile::tempdir().unwrap();
+    let args =
+        ["bench", "put", "--protocol", "raft,pbft", "--in-process", "--rounds", "1", "--api", "client"];
+    let results = run(temp.path(), &[&args[..], &["--batch", "7"], BRIEF].concat()).ok().json();
+    for one in results["measurements"].as_array().unwrap() {
+        assert_sound(one);
+        assert_eq!(one["commands"].as_u64().unwrap() % 7, 0, "{one:#}");
+    }
+}
+
+#[test]
 fn raft_is_compared_with_etcd_and_with_a_server_that_only_answers() {
     let temp = tempfile::tempdir().unwrap();
     let args = ["bench", "mixed", "--compare", "etcd,echo,/no/such/etcd", "--rounds", "1", "--keys", "20"];
@@ -172,6 +184,7 @@ fn invalid_options_are_refused() {
             "invalid value '1000000' for '--concurrency <LIST>': must be at most 8192: a node accepts no more \
              concurrent calls",
         ),
+        ("--batch 2", "--batch 2: etcd's API has no batches\nhint: add --api client"),
         ("--seconds 0", "invalid value '0' for '--seconds <S>': must be greater than 0"),
         ("--seconds soon", "invalid value 'soon' for '--seconds <S>': must be a number of seconds"),
         (

@@ -8,7 +8,7 @@ use super::{Api, CALL_TIMEOUT, Load, Operation};
 use crate::client::{Client, Consistency, Error, NodeClient, NodeWatch, Options, Watch, WatchEnd};
 use crate::cluster::Connector;
 use crate::kv::{
-    Change, Compare, CompareResult, CompareTarget, KeyRange, PutRequest, RangeRequest, TxnOp, TxnRequest,
+    Change, Compare, CompareResult, CompareTarget, KeyRange, Op, PutRequest, RangeRequest, TxnOp, TxnRequest,
 };
 
 /// The options of the library's clients. Their retries are part of what is measured. With protocols whose clients trust
@@ -58,6 +58,9 @@ impl BenchTarget {
 impl Caller {
     /// Makes the call with this number. Calls use the load's keys in turn.
     pub(super) async fn call(&self, load: &Load, number: u64, value: Bytes) -> Result<(), Error> {
+        if let (Self::Library(client), 2..) = (self, load.batch) {
+            return put_batch(client, load, number, value).await;
+        }
         match load.operation {
             Operation::Put => self.put(number % load.keys, value).await,
             Operation::Get => self.get(number % load.keys, load.consistency()).await,
@@ -109,6 +112,18 @@ impl Caller {
             Self::Library(client) => client.get(range, consistency).await.map(drop),
         }
     }
+}
+
+/// Writes the keys of the batch with this number. Fails if any of the writes does.
+async fn put_batch(client: &Client, load: &Load, number: u64, value: Bytes) -> Result<(), Error> {
+    let put = |key| {
+        Op::Put(PutRequest { key: name(key % load.keys), value: value.clone(), ..PutRequest::default() })
+    };
+    let puts = (number * load.batch as u64..).take(load.batch).map(put).collect();
+    for reply in client.execute_all(puts).await {
+        reply?.map_err(|error| Error::refused("the cluster", error))?;
+    }
+    Ok(())
 }
 
 /// A watch of all keys of the load.

@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status};
 
 use super::BenchTarget;
 use crate::cluster::{Access, Connector, Error};
+use crate::node::CLIENT_THREADS;
 use crate::wire::ProstCodec;
 
 /// What the paths of etcd's `KV` service begin with.
@@ -38,7 +39,7 @@ impl Drop for Echo {
 }
 
 impl Echo {
-    /// Starts the server in this process.
+    /// Starts the server in this process, on the same kind of threads on which a node serves its clients.
     pub(super) async fn start() -> Result<Self, Error> {
         let failed =
             |error: &std::io::Error| Error::failed(format!("the echo server does not start: {error}"));
@@ -46,8 +47,11 @@ impl Echo {
         let address = listener.local_addr().map_err(|error| failed(&error))?.to_string();
         let connections = TcpIncoming::from(listener).with_nodelay(Some(true));
         let never = std::future::pending::<()>();
-        let server =
-            tokio::spawn(Server::builder().serve_with_incoming_shutdown(EchoService, connections, never));
+        let server = CLIENT_THREADS.spawn(Server::builder().serve_with_incoming_shutdown(
+            EchoService,
+            connections,
+            never,
+        ));
         Ok(Self { address, server })
     }
 

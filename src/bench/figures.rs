@@ -80,6 +80,7 @@ impl Tally {
             errors: self.errors.clone(),
             per_command: costs,
             cpu_us: None,
+            system_calls: None,
             changes: None,
         }
     }
@@ -113,6 +114,8 @@ pub struct Figures {
     /// The processor time that a command took in all nodes together, in microseconds. `None` if the nodes are not processes
     /// on this machine. If they all run in one process, its other work is included.
     pub cpu_us: Option<f64>,
+    /// The system calls that a command took in all nodes together, if they were counted.
+    pub system_calls: Option<f64>,
     /// The changes that watches returned. `None` if there were no watches.
     pub changes: Option<Arrivals>,
 }

@@ -85,6 +85,10 @@ pub struct Load {
     /// How many watches of all keys there are in the meantime. If there are any, values must have at least
     /// [`MIN_WATCHED_BYTES`].
     pub watchers: usize,
+    /// How many commands a call contains. More than one only for puts through [`Api::Client`].
+    pub batch: usize,
+    /// Whether to count the [system calls](super::SystemCalls) of the nodes.
+    pub system_calls: bool,
 }
 
 impl Load {

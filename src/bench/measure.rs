@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::caller::Watcher;
 use super::figures::Tally;
 use super::meter::{self, processor_time};
-use super::{BenchTarget, Caller, Figures, Load, MIN_WATCHED_BYTES, Meter};
+use super::{BenchTarget, Caller, Figures, Load, MIN_WATCHED_BYTES, Meter, SystemCalls};
 use crate::client::Error;
 use crate::cluster::wait_for_interrupt;
 use crate::kv::Change;
@@ -75,15 +75,17 @@ impl Shared {
         }
     }
 
-    /// Records a call if the measurement window is open.
+    /// Records the commands of a call if the measurement window is open.
     fn record(&self, took: Duration, answer: &Result<(), Error>) {
         if !self.counting.load(Relaxed) {
             return;
         }
         let mut tally = lock(&self.tally);
-        match answer {
-            Ok(()) => tally.record_latency(took),
-            Err(error) => tally.errors.record(error),
+        for _ in 0..self.load.batch {
+            match answer {
+                Ok(()) => tally.record_latency(took),
+                Err(error) => tally.errors.record(error),
+            }
         }
     }
 
@@ -117,6 +119,11 @@ pub async fn measure(
     }
     drop(is_over);
     pause(load.warm_up_seconds, &mut interrupted).await;
+    let counter = if load.system_calls && !target.processes.is_empty() {
+        SystemCalls::start(&target.processes).await.ok()
+    } else {
+        None
+    };
     let before = (meter.read().await, processor_time(&target.processes));
     let started = Instant::now();
     shared.counting.store(true, Relaxed);
@@ -125,16 +132,20 @@ pub async fn measure(
     shared.counting.store(false, Relaxed);
     let took = started.elapsed();
     over.send_replace(true);
+    let calls = match counter {
+        Some(counter) => counter.finish().await.ok(),
+        None => None,
+    };
     calling.join_all().await;
     drop(watching);
     let tally = lock(&shared.tally);
     let costs = meter::costs(&before.0, &after.0, tally.commands());
-    let cpu_us =
-        before.1.zip(after.1).filter(|_| tally.commands() > 0).map(|(before, after)| {
-            after.saturating_sub(before).as_secs_f64() * 1e6 / tally.commands() as f64
-        });
+    let per_command = |total: f64| (tally.commands() > 0).then(|| total / tally.commands() as f64);
+    let cpu = before.1.zip(after.1).map(|(before, after)| after.saturating_sub(before));
+    let cpu_us = cpu.and_then(|cpu| per_command(cpu.as_secs_f64() * 1e6));
+    let system_calls = calls.and_then(|calls| per_command(calls as f64));
     let changes = (load.watchers > 0).then(|| lock(&shared.arrivals).arrivals(took));
-    Ok(Figures { cpu_us, changes, ..tally.figures(took, costs) })
+    Ok(Figures { cpu_us, system_calls, changes, ..tally.figures(took, costs) })
 }
 
 fn lock(tally: &Mutex<Tally>) -> MutexGuard<'_, Tally> {

@@ -35,6 +35,7 @@ mod measure;
 mod meter;
 pub mod plot;
 mod summary;
+mod system_calls;
 
 use std::fmt;
 
@@ -47,6 +48,7 @@ pub use load::{Api, CALL_TIMEOUT, Load, MAX_CONCURRENCY, MAX_VALUE_BYTES, MIN_WA
 pub use measure::measure;
 pub use meter::{Costs, Meter};
 pub use summary::{ArrivalsSummary, Ratio, Summary, ratios, summarize};
+pub use system_calls::SystemCalls;
 
 /// How many nodes are down during a measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

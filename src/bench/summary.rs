@@ -29,6 +29,8 @@ pub struct Summary {
     pub per_command: Option<Costs>,
     /// The processor time of a command in all nodes together, in microseconds: the median of the rounds.
     pub cpu_us: Option<f64>,
+    /// The median of the system calls for a command, if they were counted.
+    pub system_calls: Option<f64>,
     /// The changes that watches returned, if there were any watches.
     pub changes: Option<ArrivalsSummary>,
 }
@@ -107,6 +109,8 @@ fn summary(wanted: Group, measurements: &[Measurement]) -> Option<Summary> {
         latency_ms: latencies(&rounds.iter().map(|one| one.figures.latency_ms)),
         per_command: costs(&rounds),
         cpu_us: Spread::of(rounds.iter().filter_map(|one| one.figures.cpu_us)).map(|cpu| cpu.median),
+        system_calls: Spread::of(rounds.iter().filter_map(|one| one.figures.system_calls))
+            .map(|calls| calls.median),
         changes: Spread::of(arrivals.iter().map(|one| one.per_second)).map(|per_second| ArrivalsSummary {
             per_second,
             latency_ms: latencies(&arrivals.iter().map(|one| one.latency_ms)),
@@ -196,6 +200,7 @@ pub(super) mod tests {
                 errors: Errors { refused: 1, ..Errors::default() },
                 per_command: Some(Costs { fsyncs: p50, ..Costs::default() }),
                 cpu_us: None,
+                system_calls: None,
                 changes: None,
             },
         }

@@ -13,10 +13,13 @@ use tokio::task::JoinSet;
 use self::args::{LoadArgs, Settings, Target, TemporaryClusters, check_connections};
 use self::print::Results;
 use super::{CliError, CliResult, Context, Interrupt};
-use crate::bench::{BenchTarget, Fault, Load, Measurement, Operation, Plan, Update, compare, measure, plot};
+use crate::bench::{
+    BenchTarget, Fault, Load, Measurement, Operation, Plan, SystemCalls, Update, compare, measure, plot,
+};
 use crate::client::Error as ClientError;
 use crate::cluster::{Connector, NodeState, this_program};
 use crate::text::counted;
+use crate::wire::MAX_BATCH_COMMANDS;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -26,6 +29,7 @@ Examples:
                                                                  compare Raft with etcd, if it is installed
   consensusctl bench mixed --rate 2000                           2000 calls per second, half of them writes
   consensusctl bench put --watchers 100                          also measure how quickly changes arrive
+  consensusctl bench put --api client --batch 128                many commands in each message
   consensusctl bench get --serializable                          measure the running cluster
   consensusctl bench get --endpoints 10.0.0.1:5001,10.0.0.2:5001
   consensusctl bench put --protocol pbft --api client            with signed requests and replies
@@ -58,6 +62,9 @@ enum BenchCommand {
         /// Watch all keys this many times meanwhile, and measure how quickly changes arrive
         #[arg(long, value_name = "N", default_value = "0", value_parser = args::watchers)]
         watchers: usize,
+        /// Send this many puts in each call; needs `--api client`
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=MAX_BATCH_COMMANDS as i64))]
+        batch: u16,
     },
     /// Read keys, after writing them
     #[command(after_help = EXAMPLES)]
@@ -85,7 +92,9 @@ enum BenchCommand {
 /// Makes the measurements and prints the results, even if it ends early.
 pub(super) async fn run(context: &mut Context<'_>, args: BenchArgs) -> CliResult {
     let mut settings = match args.operation {
-        BenchCommand::Put { load, watchers } => load.validate(Operation::Put)?.with_watchers(watchers)?,
+        BenchCommand::Put { load, watchers, batch } => {
+            load.validate(Operation::Put)?.with_watchers(watchers)?.with_batch(batch.into())?
+        }
         BenchCommand::Get { load, serializable } => {
             let mut settings = load.validate(Operation::Get)?;
             settings.load.serializable = serializable;
@@ -110,6 +119,12 @@ pub(super) async fn run(context: &mut Context<'_>, args: BenchArgs) -> CliResult
             }
             is_installed
         });
+    }
+    if settings.load.system_calls
+        && let Err(error) = SystemCalls::check().await
+    {
+        return Err(CliError::failed(format!("--syscalls: cannot count system calls with perf: {error}"))
+            .hint("install perf (on Debian: package linux-perf), and run this as root"));
     }
     if cfg!(debug_assertions) {
         context.out.warn("this is a debug build, so the results mean little; use cargo build --release");

@@ -108,8 +108,14 @@ fn run(cli: Cli, output: &mut Output) -> CliResult {
             let mut threads = Builder::new_multi_thread();
             threads.worker_threads(worker_threads()).thread_name("protocol").enable_all().build()
         }
-        // Servers and load generators use all cores; the other commands need only one.
-        Command::Gateway(_) | Command::Supervisor(_) | Command::Cluster(_) | Command::Bench(_) => {
+        // A load generator usually shares the machine with what it measures.
+        Command::Bench(_) => Builder::new_multi_thread()
+            .worker_threads(worker_threads())
+            .thread_name("load")
+            .enable_all()
+            .build(),
+        // Servers use all cores; the other commands need only one.
+        Command::Gateway(_) | Command::Supervisor(_) | Command::Cluster(_) => {
             Builder::new_multi_thread().enable_all().build()
         }
         _ => Builder::new_current_thread().enable_all().build(),

@@ -77,6 +77,9 @@ pub(super) struct LoadArgs {
     /// Run all nodes of a cluster in a single process, instead of one process for each
     #[arg(long, requires = "temporary")]
     in_process: bool,
+    /// Also count the system calls of the nodes, which slows them down a little. Needs `perf`, and usually root
+    #[arg(long, conflicts_with = "bench_endpoints")]
+    syscalls: bool,
     /// Also draw the results as an SVG file
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
@@ -144,6 +147,23 @@ impl Settings {
         Ok(self)
     }
 
+    /// Puts several commands into each call.
+    pub(super) fn with_batch(mut self, commands: usize) -> CliResult<Self> {
+        if commands > 1 && self.load.api != Api::Client {
+            return Err(CliError::usage(format!("--batch {commands}: etcd's API has no batches"))
+                .hint("add --api client"));
+        }
+        if commands * self.load.concurrency > MAX_CONCURRENCY {
+            let message = format!(
+                "--batch {commands}: all callers together may have {MAX_CONCURRENCY} commands in progress"
+            );
+            return Err(CliError::usage(message)
+                .hint(format!("use --concurrency {} or less", MAX_CONCURRENCY / commands)));
+        }
+        self.load.batch = commands;
+        Ok(self)
+    }
+
     /// The number of measurements on one cluster.
     pub(super) fn measurements(&self) -> usize {
         self.concurrency.len() * self.rounds as usize
@@ -185,6 +205,8 @@ impl LoadArgs {
             value_size: self.value_size,
             keys: self.keys,
             watchers: 0,
+            batch: 1,
+            system_calls: self.syscalls,
         };
         let rounds = self.rounds.unwrap_or(if self.is_comparison() { ROUNDS } else { 1 });
         let (concurrency, plot) = (distinct(self.concurrency.clone()), self.plot.clone());

@@ -71,14 +71,15 @@ impl<'a> Results<'a> {
 
     /// What was measured, in one line.
     pub(super) fn title(&self) -> String {
-        let Load { operation, api, serializable, value_size, rate, .. } = self.load;
+        let Load { operation, api, serializable, value_size, rate, batch, .. } = self.load;
+        let batch = if *batch > 1 { format!(", {batch} commands per call") } else { String::new() };
         let rate = rate.map_or_else(String::new, |rate| format!(", {rate} calls/s"));
         let kind = if *serializable { "serializable " } else { "" };
         let how = match api {
             Api::Etcd => "etcd API",
             Api::Client => "the protocol's client",
         };
-        format!("{kind}{}, {value_size}-byte values, {how}{rate}", operation.name())
+        format!("{kind}{}, {value_size}-byte values, {how}{batch}{rate}", operation.name())
     }
 
     pub(super) fn print(&self, out: &mut Output) -> CliResult {
@@ -187,6 +188,7 @@ const COSTS: &[&str] = &[
     "down",
     "callers",
     "cpu us",
+    "syscalls",
     "messages",
     "message bytes",
     "signatures",
@@ -239,6 +241,7 @@ fn costs_row(one: &Summary) -> Vec<String> {
     let fault: Fault = one.fault;
     let mut row = vec![one.protocol.clone(), fault.to_string(), one.concurrency.to_string()];
     row.push(one.cpu_us.map_or_else(|| "-".to_owned(), |cpu| format!("{cpu:.1}")));
+    row.push(one.system_calls.map_or_else(|| "-".to_owned(), small));
     let Some(costs) = one.per_command else {
         row.extend(["-"; 6].map(str::to_owned));
         return row;
