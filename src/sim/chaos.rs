@@ -174,6 +174,14 @@ impl<P: Simulated> World<P> {
             self.nodes[n].pending_crash = Some(PendingCrash { effects, after, copy, crash });
         } else {
             self.crash_with_copy(n, &crash, copy);
+            if self.restarts_in_doubt()
+                && let Some(leader) = self.leader()
+                && dice.chance(500)
+            {
+                // It may be the only other node that has what was forgotten, and is back a little earlier or later.
+                let away = dice.between(away / 2, away + 1_000_000);
+                self.crash(leader, &crash_by(Fault::Kill, away, dice));
+            }
         }
         true
     }
@@ -183,8 +191,8 @@ impl<P: Simulated> World<P> {
         let last = self.nodes[n].replica.as_ref().map_or(0, |replica| replica.sequencer.status().last);
         self.crash(n, crash);
         self.nodes[n].disk = copy;
+        self.nodes[n].storage.rolled_back = true;
         if self.restarts_in_doubt() {
-            self.nodes[n].storage.rolled_back = true;
             self.nodes[n].storage.had = Some(self.observed.agreement.last().max(Index(last)));
         } else {
             self.nodes[n].storage.data = self.new_data_id(n);

@@ -56,6 +56,7 @@ impl<P: Simulated> World<P> {
     }
 
     fn started(&mut self, n: usize, opened: Opened<P>) -> Checked {
+        let in_doubt = self.restarts_in_doubt();
         let node = &mut self.nodes[n];
         self.observed.stats.restarts += u64::from(node.life > 0);
         self.observed.stats.torn_writes += u64::from(opened.recovery.torn.is_some());
@@ -64,7 +65,8 @@ impl<P: Simulated> World<P> {
         node.storage.rotten = false;
         let (recovery, snapshot) = (opened.recovery.clone(), opened.archive.newest());
         let last_lsn = recovery.last_lsn;
-        if recovery.is_old_copy || std::mem::take(&mut node.storage.rolled_back) {
+        // A node that has lost records by its own fault takes its disk for an older copy, too. That is no excuse.
+        if std::mem::take(&mut node.storage.rolled_back) && (recovery.is_old_copy || in_doubt) {
             self.observed.stats.old_copies += 1;
             let protocol = opened.sequencer.protocol();
             self.observed.watch.replaced(node.id, node.storage.data, protocol, snapshot.as_ref());

@@ -171,7 +171,7 @@ pub(super) struct Storage {
     pub(super) anchor: Option<Anchor>,
     /// An older copy of its disk.
     pub(super) copy: Option<FaultyDisk>,
-    /// Whether it was replaced by that copy since the last start, without anybody noticing it.
+    /// Whether it was replaced by that copy since the last start.
     pub(super) rolled_back: bool,
     /// The last slot that may have been on it when it was replaced.
     pub(super) had: Option<Index>,

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::Pbft;
-use super::super::message::{Message, Sequence, View};
+use super::super::message::{Message, Prepared, Sequence, View};
 use super::super::record::Record;
+use super::super::replica::Replica;
 use super::accusations::Accusations;
 use super::certificates::Certificates;
 use super::defences::Defences;
@@ -205,6 +206,7 @@ impl Watch<Pbft> for PbftWatch {
             return Ok(());
         }
         self.certificates.restarted(node, &replica.replica().changes_of_members())?;
+        void_votes_are_forgotten(node, replica.replica())?;
         let (first, stable) = (view.generation(), replica.replica().low_water_mark());
         if stable < first {
             let detail = format!(
@@ -223,4 +225,22 @@ impl Watch<Pbft> for PbftWatch {
     fn elections(&self) -> u64 {
         self.entered.len() as u64
     }
+}
+
+/// The log still has a replica's votes for slots that a change of the members has made void. After a restart, it must not stand
+/// by any of them. Such a vote decides a slot only in the rarest schedules, so this does not wait for one.
+fn void_votes_are_forgotten(node: NodeId, replica: &Replica) -> Checked {
+    let changes = replica.changes_of_members();
+    for (sequence, slot) in replica.slots() {
+        let accepted = slot.accepted.map(|accepted| accepted.pre_prepare.body.view);
+        let mut views = accepted.into_iter().chain(slot.prepared.as_ref().map(Prepared::view));
+        let is_void = |view: &View| changes.iter().any(|last| view.generation() < *last && last < sequence);
+        if let Some(view) = views.find(is_void) {
+            let detail = format!(
+                "node {node} restarts with a vote for {sequence} in view {view}, whose members had ended before"
+            );
+            return Err(Violation::new("former-orders-are-void", detail));
+        }
+    }
+    Ok(())
 }
