@@ -150,12 +150,13 @@ impl Leading<'_> {
         }
     }
 
-    /// Requests pieces from the store, up to a limit of pieces that `to` has not confirmed.
+    /// Requests pieces from the store, up to a limit of pieces that `to` has not confirmed. The same limit applies to those
+    /// that are not read yet: late answers can make the transfer begin again and again, faster than the disk reads.
     fn request_pieces(&mut self, to: NodeId, out: &mut Output<Raft>) {
         let window = self.server.options.max_inflight_pieces;
         let Some(sending) = self.sending(to) else { return };
         let limit = sending.next.saturating_add(window).min(sending.meta.pieces);
-        while sending.asked < limit {
+        while sending.asked < limit && sending.reading < window {
             out.pieces.push(PieceRequest { to, index: sending.meta.index, number: sending.asked });
             (sending.asked, sending.reading) = (sending.asked + 1, sending.reading + 1);
         }
@@ -169,18 +170,17 @@ impl Leading<'_> {
             return;
         }
         sending.reading = sending.reading.saturating_sub(1);
-        if piece.number < sending.next {
-            return;
-        }
         match piece.data {
+            _ if piece.number < sending.next => {}
             Some(data) => {
                 let meta = sending.meta.clone();
                 let install = InstallSnapshot { meta, number: piece.number, data };
                 self.server.send(piece.peer, Body::InstallSnapshot(install), Lsn::ZERO, out);
             }
-            None if newest > sending.meta.index => self.start_snapshot(piece.peer, out),
+            None if newest > sending.meta.index => return self.start_snapshot(piece.peer, out),
             None => {}
         }
+        self.request_pieces(piece.peer, out);
     }
 
     /// Handles a follower's progress report (§7).
