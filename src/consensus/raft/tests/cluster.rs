@@ -27,6 +27,8 @@ pub(super) struct Cluster {
     /// Messages in flight, oldest first.
     pub(super) network: VecDeque<Envelope>,
     blocked: BTreeSet<(u64, u64)>,
+    /// While this is set, pieces of snapshots are not read, and the requests gather here.
+    pub(super) unread: Option<Vec<PieceRequest>>,
     /// All events and messages, for golden traces.
     pub(super) journal: String,
     /// All committed entries, and the leader of each term.
@@ -117,6 +119,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             network: VecDeque::new(),
             blocked: BTreeSet::new(),
+            unread: None,
             journal: String::new(),
             committed: BTreeMap::new(),
             leaders: BTreeMap::new(),
@@ -239,7 +242,10 @@ impl Cluster {
         }
     }
 
-    fn read_piece(&mut self, id: u64, request: PieceRequest) {
+    pub(super) fn read_piece(&mut self, id: u64, request: PieceRequest) {
+        if let Some(unread) = &mut self.unread {
+            return unread.push(request);
+        }
         let newest = self.node(id).snapshot.clone().expect("a snapshot was reported durable");
         let older = self.node(id).older.as_ref().is_some_and(|older| older.index == request.index);
         let data = (older || newest.index == request.index).then(|| Bytes::from(vec![7; 8]));

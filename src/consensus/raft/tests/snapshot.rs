@@ -1,7 +1,9 @@
 //! §7, Diss. §5.
 
 use super::cluster::{Cluster, Envelope, PIECES};
-use crate::consensus::raft::{Body, InstallOutcome, InstallSnapshot, Options, Record};
+use crate::consensus::raft::{
+    Body, InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Options, Record,
+};
 use crate::consensus::{Configuration, Digest, Epoch, Index, NodeId, Role, SnapshotMeta};
 
 /// Take a snapshot after every few entries, and keep no entries below it.
@@ -376,4 +378,24 @@ fn pieces_are_not_repeated_to_a_follower_that_does_not_answer() {
     cluster.restart(3);
     cluster.advance(3_000);
     assert_eq!(cluster.commit(3), cluster.commit(1));
+}
+
+#[test]
+fn late_answers_do_not_pile_up_reads_of_pieces() {
+    let mut cluster = one_behind();
+    cluster.unread = Some(Vec::new());
+    cluster.heal();
+    cluster.advance(200);
+    let index = cluster.unread.as_ref().unwrap()[0].index;
+    for next in [1, 0].repeat(20) {
+        let response = InstallSnapshotResponse { index, outcome: InstallOutcome::Next(next) };
+        cluster.inject(3, 1, 1, Body::InstallSnapshotResponse(response));
+    }
+    let unread = cluster.unread.take().unwrap();
+    assert_eq!(unread.len(), Options::default().max_inflight_pieces as usize);
+    for request in unread {
+        cluster.read_piece(1, request);
+    }
+    cluster.advance(200);
+    assert_eq!(cluster.commit(3), cluster.commit(1), "the transfer continues without a retry");
 }
