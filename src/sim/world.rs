@@ -109,6 +109,8 @@ pub(super) struct Progress {
     pub(super) effort_until_calm: Option<Effort>,
     /// When the clients stopped.
     pub(super) quiet: Option<u64>,
+    /// When a leader last proposed a step of a compaction.
+    pub(super) compacting: u64,
     pub(super) done: bool,
 }
 

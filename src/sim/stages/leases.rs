@@ -60,6 +60,9 @@ impl<P: Simulated> World<P> {
             let _ = self.observed.recorder.invoke(now, call);
         }
         let compacts = (leads && is_compacting).then_some(Op::ContinueCompaction);
+        if compacts.is_some() {
+            self.progress.compacting = now;
+        }
         for op in [found, held, compacts].into_iter().flatten() {
             let command = encoded(&Command { session: None, op });
             self.request(n, Caller::Nobody, ClientRequest::Command(command));
