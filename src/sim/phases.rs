@@ -77,9 +77,11 @@ impl<P: Simulated> World<P> {
     fn served_by(&self) -> u64 {
         let bound = if self.has_slow_disks() { 2 * SERVED_BOUND } else { SERVED_BOUND };
         let faulty = P::tolerates(self.plan.participants.nodes) as u64;
+        // A leader whose log is full refuses clients until it has saved a snapshot, while it may read one for each follower.
+        let snapshots = if self.observed.overload.has_begun { self.nodes.len() as u64 } else { 1 };
         self.plan.options.calm_at()
             + bound
-            + self.snapshot_time()
+            + snapshots * self.snapshot_time()
             + faulty * P::longest_view_change(&self.plan.settings)
     }
 
