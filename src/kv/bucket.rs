@@ -1,5 +1,6 @@
 //! [`Bucket`]: the histories of the keys whose hashes begin alike.
 
+use std::ops::Range;
 use std::sync::OnceLock;
 
 use super::hash::{Domain, EMPTY, Hasher};
@@ -11,6 +12,9 @@ use crate::consensus::Digest;
 /// How many histories of a bucket are hashed together. A snapshot transfers such a block as a whole, unless it is too
 /// large.
 pub(super) const BLOCK: usize = 64;
+
+/// The number of bits in a [`Name`] that follow the number of its bucket.
+const PLACE_BITS: u32 = 52;
 
 /// The first bytes of a key's hash. They determine its place in the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +37,13 @@ impl Name {
     }
 
     pub(super) fn bucket(self) -> usize {
-        (self.0 >> 52) as usize
+        (self.0 >> PLACE_BITS) as usize
+    }
+
+    /// How many of a bucket's `count` names are expected before this one.
+    fn expected_position(self, count: usize) -> usize {
+        let place = self.0 & ((1 << PLACE_BITS) - 1);
+        ((u128::from(place) * count as u128) >> PLACE_BITS) as usize
     }
 }
 
@@ -116,7 +126,31 @@ impl Bucket {
     }
 
     fn find(&self, name: Name, key: &[u8]) -> Result<usize, usize> {
-        self.slots.binary_search_by(|slot| slot.name.cmp(&name).then_with(|| slot.history.key()[..].cmp(key)))
+        let Range { start, end } = self.around(name);
+        let order = |slot: &Slot| slot.name.cmp(&name).then_with(|| slot.history.key()[..].cmp(key));
+        self.slots[start..end].binary_search_by(order).map(|at| start + at).map_err(|at| start + at)
+    }
+
+    /// A few slots, before which all names are lower than this one, and after which all are higher.
+    ///
+    /// In a large store, nearly every step of a binary search would wait for memory. Names are spread evenly, so interpolation
+    /// gets close in three steps. If someone has chosen keys whose names are not, the time is still logarithmic.
+    fn around(&self, name: Name) -> Range<usize> {
+        let count = self.slots.len();
+        let expected = name.expected_position(count);
+        let correct = |at: usize| {
+            let expected_there = self.slots.get(at).map_or(count, |slot| slot.name.expected_position(count));
+            (at + expected).saturating_sub(expected_there).min(count)
+        };
+        let guess = correct(correct(expected));
+        let (mut start, mut end) = (guess, guess);
+        while start > 0 && self.slots[start - 1].name >= name {
+            start = start.saturating_sub(guess - start + 2);
+        }
+        while end < count && self.slots[end].name <= name {
+            end = count.min(end + (end - guess + 2));
+        }
+        start..end
     }
 
     /// The history of a key.
@@ -226,4 +260,38 @@ fn chains(slots: &[Slot]) -> impl Iterator<Item = &Digest> {
 pub(super) fn block_digest<'a>(before: &Digest, chains: impl Iterator<Item = &'a Digest>) -> Digest {
     let hasher = Hasher::new(Domain::Bucket).digest(before);
     chains.fold(hasher, Hasher::digest).finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// With `bits` near their limit, names are spread evenly. With few, they are crowded and collide.
+        #[test]
+        fn keys_are_found_however_their_names_are_spread(
+            numbers in proptest::collection::vec(any::<u64>(), 0..300),
+            bits in prop_oneof![Just(PLACE_BITS), 0..PLACE_BITS],
+            base in any::<u64>(),
+        ) {
+            let mut bucket = Bucket::new();
+            let mut expected: Vec<(Name, [u8; 8])> = Vec::new();
+            for number in numbers {
+                let (name, key) = (Name(base ^ (number & ((1 << bits) - 1))), number.to_be_bytes());
+                let found = expected.binary_search(&(name, key));
+                prop_assert_eq!(bucket.find(name, &key), found);
+                let Err(at) = found else { continue };
+                let mut hash = Digest::default();
+                hash.0[..8].copy_from_slice(&name.0.to_be_bytes());
+                let first = Moment { revision: 1, sub: 0 };
+                bucket.push(&hash, &key, |_| Content { at: first, create: 1, count: 1, value: Some(&[]), lease: 0 });
+                expected.insert(at, (name, key));
+            }
+            for (at, (name, key)) in expected.iter().enumerate() {
+                prop_assert_eq!(bucket.find(*name, key), Ok(at));
+            }
+        }
+    }
 }
