@@ -29,6 +29,8 @@ const CHECK_INTERVAL: Duration = Duration::from_hours(1);
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the hash of a node, which may have to catch up first.
 const HASH_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node gets another second for each this many bytes in its store. A small machine is about ten times as fast.
+const HASHED_PER_SECOND: u64 = 16 << 20;
 /// How long to wait before a node is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -108,6 +110,7 @@ impl Checker {
     async fn check(&mut self) -> Result<(), NodeError> {
         let store = self.node.store().await?;
         let (me, revision) = (self.node.id(), store.revision());
+        let limit = hash_timeout(store.memory());
         self.is_wrong.store(has_alarm(&store, me), Ordering::Relaxed);
         drop(store);
         if self.node.status(false).await?.replica.role != Role::Leader {
@@ -120,7 +123,7 @@ impl Checker {
         }
         self.due = Some(now + CHECK_INTERVAL);
         let members = self.node.members();
-        for alarm in alarms(&self.hashes(revision).await, members.len()) {
+        for alarm in alarms(&self.hashes(revision, limit).await, members.len()) {
             tracing::error!(node = alarm.member.0, revision, "the nodes' data differs");
             let op = Op::As(Author::Node, Box::new(Op::Alarm(AlarmOp::Raise(alarm))));
             self.node.execute(&Command { session: None, op }).await?;
@@ -128,17 +131,23 @@ impl Checker {
         Ok(())
     }
 
-    /// The hashes of all nodes that respond in time.
-    async fn hashes(&self, revision: i64) -> BTreeMap<NodeId, u32> {
+    /// The hashes of all nodes that respond within `limit`.
+    async fn hashes(&self, revision: i64, limit: Duration) -> BTreeMap<NodeId, u32> {
         let mut asked = JoinSet::new();
         for member in self.node.members().iter().cloned() {
             let (id, credentials) = (member.id, self.credentials.clone());
             asked.spawn(async move {
-                Some((id, timeout(HASH_TIMEOUT, hash(member, credentials, revision)).await.ok()?))
+                Some((id, timeout(limit, hash(member, credentials, revision)).await.ok()?))
             });
         }
         asked.join_all().await.into_iter().flatten().collect()
     }
+}
+
+/// How long to wait for the hash of a store that takes this much memory. With a fixed time, large stores would never be
+/// compared.
+fn hash_timeout(memory: u64) -> Duration {
+    HASH_TIMEOUT + Duration::from_secs(memory / HASHED_PER_SECOND)
 }
 
 /// Whether the data of a node is known to be wrong.
