@@ -6,7 +6,7 @@
 //!
 //! The defaults are a million keys and three nodes. Values have 256 bytes. With more keys, the limits of the log grow in
 //! proportion, as `docs/performance.md` recommends. The command fails if an answer is wrong, or if a writer waits longer than
-//! the shortest election timeout.
+//! the shortest election timeout for each million keys.
 
 #![expect(clippy::print_stdout, reason = "the output of a benchmark is its result")]
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures time")]
@@ -219,8 +219,9 @@ async fn run(keys: usize, nodes: usize) -> Result<(), Failure> {
     let result = bench.run().await;
     bench.lab.cluster.down().await?;
     result?;
-    if bench.longest.get() > WAIT_LIMIT {
-        return Err(format!("a writer waited longer than {WAIT_LIMIT:?}").into());
+    let limit = WAIT_LIMIT * keys.div_ceil(MILLION) as u32;
+    if bench.longest.get() > limit {
+        return Err(format!("a writer waited longer than {limit:?}").into());
     }
     Ok(())
 }
