@@ -1,13 +1,18 @@
 //! [`Clients`]: the streams that clients open to this replica.
 //!
 //! Unlike peers, clients come and go, and a replica never connects to them. Messages to a client are sent on the
-//! streams that it has open at that moment. Several processes may share a client's key, and the replica cannot tell
-//! them apart. All of them get every message for the client, and recognise their own by the request ids.
+//! streams that it has open at that moment.
+//!
+//! Several processes may share a client's key. If all of them got every reply, the work for each would grow with their number.
+//! So a reply goes only to the processes whose last request was from the same [incarnation](Wire::incarnation). If there is
+//! none, all get it, and recognise their own by the request ids.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::task::AbortHandle;
+use tokio_stream::StreamExt as _;
 use tonic::{Status, Streaming};
 
 use crate::consensus::{KeyChanges, NodeId};
@@ -31,6 +36,14 @@ const CLIENT_STREAMS: usize = 64;
 /// asks again. A single reply may exceed the limit in bytes. The streams of one client share the memory of their
 /// replies.
 const CLIENT_QUEUE: Bounds = Bounds { messages: 4096, bytes: 4 * 1024 * 1024 };
+
+/// One of the processes that have a client's key.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClientProcess {
+    pub(super) id: NodeId,
+    /// The random number with which it opens all its streams.
+    pub(super) instance: u64,
+}
 
 /// All clients that have a key, and their streams.
 pub(super) struct Clients<P: Wire> {
@@ -56,6 +69,10 @@ struct Streams<P: Wire> {
 struct OpenStream<M> {
     queue: Queue<M>,
     reader: AbortHandle,
+    /// The process that opened it.
+    instance: u64,
+    /// The last incarnation that a message on it has named; 0 if there was none.
+    incarnation: Arc<AtomicU64>,
 }
 
 impl<P: Wire> Clients<P> {
@@ -115,18 +132,17 @@ impl<P: Wire> Clients<P> {
             && self.lock().key_changes.get(&id).map_or_else(|| self.founding.contains(&id), Option::is_some)
     }
 
-    /// Sends a message on every stream that the client has open on the message's lane, or drops it if there is none.
+    /// Sends a message on the streams that the client has open on the message's lane, or drops it if there is none.
     pub(super) fn send(&self, to: NodeId, message: &P::Message) {
         let Lane::Response(lane) = P::lane(message) else {
             return self.context.counters.dropped_unconnected(1);
         };
         let streams = self.lock();
-        let mut sent = false;
-        for (_, stream) in streams.open.range((to, lane, 0)..=(to, lane, u64::MAX)) {
+        let recipients = streams.recipients(to, lane, P::incarnation(message));
+        for stream in &recipients {
             stream.queue.push(message.clone());
-            sent = true;
         }
-        if !sent {
+        if recipients.is_empty() {
             self.context.counters.dropped_unconnected(1);
         }
     }
@@ -135,7 +151,7 @@ impl<P: Wire> Clients<P> {
     /// outgoing ones.
     pub(super) fn accept(
         self: &Arc<Self>,
-        client: NodeId,
+        ClientProcess { id: client, instance }: ClientProcess,
         lane: usize,
         (arriving, stream): (Streaming<P::Message>, u32),
     ) -> Outgoing<P::Message> {
@@ -149,6 +165,14 @@ impl<P: Wire> Clients<P> {
         let outgoing = Filtered::new(drain, receiver.context.clone(), Direction::Out, lane, stream);
         streams.opened += 1;
         let key = (client, lane, streams.opened);
+        let incarnation = Arc::new(AtomicU64::new(0));
+        let last = Arc::clone(&incarnation);
+        let arriving = arriving.map(move |message| {
+            if let Some(named) = message.as_ref().ok().and_then(P::incarnation) {
+                last.store(named, Ordering::Relaxed);
+            }
+            message
+        });
         let clients = Arc::clone(self);
         let task = tokio::spawn(async move {
             let why = receiver.read_stream(arriving, Lane::Request(lane), stream).await;
@@ -156,7 +180,7 @@ impl<P: Wire> Clients<P> {
             guard.end(why);
             clients.lock().open.remove(&key);
         });
-        streams.open.insert(key, OpenStream { queue, reader: task.abort_handle() });
+        streams.open.insert(key, OpenStream { queue, reader: task.abort_handle(), instance, incarnation });
         streams.end_oldest(client, lane);
         outgoing
     }
@@ -177,6 +201,23 @@ impl<M: crate::consensus::Message> OpenStream<M> {
 }
 
 impl<P: Wire> Streams<P> {
+    /// A client's streams on a lane. If some are from processes that are known to have this incarnation, only those.
+    fn recipients(
+        &self,
+        client: NodeId,
+        lane: usize,
+        incarnation: Option<u64>,
+    ) -> Vec<&OpenStream<P::Message>> {
+        let on = |first, last| {
+            self.open.range((client, first, 0)..=(client, last, u64::MAX)).map(|(_, stream)| stream)
+        };
+        let asking = on(0, usize::MAX)
+            .filter(|stream| Some(stream.incarnation.load(Ordering::Relaxed)) == incarnation);
+        let instances: Vec<u64> = asking.map(|stream| stream.instance).collect();
+        let known: Vec<_> = on(lane, lane).filter(|stream| instances.contains(&stream.instance)).collect();
+        if known.is_empty() { on(lane, lane).collect() } else { known }
+    }
+
     /// Ends the oldest stream on a client's lane if there are too many.
     fn end_oldest(&mut self, client: NodeId, lane: usize) {
         let mut keys = self.open.range((client, lane, 0)..=(client, lane, u64::MAX)).map(|(key, _)| *key);

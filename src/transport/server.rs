@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::consensus::NodeId;
 use crate::tls::{self, Subject};
 
-use super::clients::Clients;
+use super::clients::{ClientProcess, Clients};
 use super::codec::LaneCodec;
 use super::endpoint::MAX_MESSAGE_BYTES;
 use super::greeting::{Greeter, UNVERSIONED, greets};
@@ -38,7 +38,9 @@ impl<P: Wire> Shared<P> {
     pub(super) fn peer<T>(&self, request: &Request<T>) -> Result<Arc<Peer<P>>, Status> {
         match self.caller(request)? {
             Caller::Peer(peer) => Ok(peer),
-            Caller::Client(id) => Err(refusal(format!("{id} is a client, but this is only for replicas"))),
+            Caller::Client(ClientProcess { id, .. }) => {
+                Err(refusal(format!("{id} is a client, but this is only for replicas")))
+            }
         }
     }
 
@@ -70,7 +72,7 @@ impl<P: Wire> Shared<P> {
             return Ok(Caller::Peer(self.peers.add(id)));
         }
         if self.clients.knows(id) {
-            return Ok(Caller::Client(id));
+            return Ok(Caller::Client(ClientProcess { id, instance: said.instance }));
         }
         Err(refusal(if self.clients.is_empty() {
             format!("replica {id} is not a peer of replica {me}")
@@ -123,7 +125,7 @@ impl<P: Wire> PeerServer<P> {
         self.shared.peers.run_state.wait_until_running().await;
         let peer = match self.shared.caller(&request)? {
             Caller::Peer(peer) => peer,
-            Caller::Client(id) => return self.accept_client(id, lane, request),
+            Caller::Client(client) => return self.accept_client(client, lane, request),
         };
         let mut readers = self.readers.lock().expect("no panic while the lock is held");
         if self.shared.peers.run_state.is_stopped() {
@@ -147,14 +149,15 @@ impl<P: Wire> PeerServer<P> {
 
     fn accept_client(
         &self,
-        client: NodeId,
+        client: ClientProcess,
         lane: usize,
         request: Request<Streaming<P::Message>>,
     ) -> Result<Response<Outgoing<P::Message>>, Status> {
         if !P::CLIENT_LANES.contains(&lane) {
             self.shared.peers.counters.refused();
             return Err(refusal(format!(
-                "{client} is a client, but {} is only for replicas",
+                "{} is a client, but {} is only for replicas",
+                client.id,
                 P::LANES[lane]
             )));
         }
@@ -188,7 +191,7 @@ pub(super) fn host_of<T>(request: &Request<T>) -> String {
 /// The peer or client that opened a stream.
 enum Caller<P: Wire> {
     Peer(Arc<Peer<P>>),
-    Client(NodeId),
+    Client(ClientProcess),
 }
 
 /// [`PeerServer`] as the gRPC service of its protocol.

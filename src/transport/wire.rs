@@ -35,6 +35,12 @@ pub trait Wire: Protocol<Message: Sync> {
     /// The lane on which a message is sent.
     fn lane(message: &Self::Message) -> Lane;
 
+    /// The incarnation of the client that makes this request, or to which this is a reply. It distinguishes the processes
+    /// that share a key. `None` for all other messages.
+    fn incarnation(_message: &Self::Message) -> Option<u64> {
+        None
+    }
+
     /// Encodes a message as the protobuf message of its lane.
     fn encode(message: Self::Message, buf: &mut impl BufMut);
 

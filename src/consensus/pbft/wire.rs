@@ -92,6 +92,14 @@ impl Wire for Pbft {
         }
     }
 
+    fn incarnation(message: &Message) -> Option<u64> {
+        match message {
+            Message::Request(request) => Some(request.body.incarnation),
+            Message::Reply(reply) => Some(reply.body.incarnation),
+            _ => None,
+        }
+    }
+
     fn encode(message: Message, buf: &mut impl BufMut) {
         let encoded = match message {
             Message::Request(request) => pack::request(request).encode(buf),

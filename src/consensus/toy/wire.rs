@@ -30,6 +30,11 @@ impl Wire for Toy {
         }
     }
 
+    /// The thousands of a number, if it has any.
+    fn incarnation(message: &ToyMessage) -> Option<u64> {
+        Some(message.number() / 1000).filter(|thousands| *thousands > 0)
+    }
+
     fn encode(message: ToyMessage, buf: &mut impl BufMut) {
         let number = message.number();
         let payload = if let ToyMessage::Ask { payload, .. } = message { payload } else { Bytes::new() };

@@ -74,6 +74,30 @@ async fn all_processes_that_share_a_key_get_its_messages() {
 }
 
 #[tokio::test]
+async fn a_reply_goes_only_to_the_process_that_asked_if_that_is_known() {
+    let mut cluster = TestCluster::new(1);
+    let mut one = cluster.start(1).await;
+    let mut processes = [(); 3].map(|()| Process::start(&cluster, CLIENT));
+    for process in &processes {
+        process.connected(&[1]).await;
+    }
+    // The second process changes its incarnation, and the third one asks nothing.
+    for (process, number) in [(0, 1000), (1, 2000), (1, 3000)] {
+        processes[process].links.send(NodeId(1), ToyMessage::ask(number));
+        assert_eq!(one.receive().await, (CLIENT.0, ToyMessage::ask(number)));
+    }
+    for number in [1000, 2000, 3000, 4000] {
+        one.send(CLIENT.0, ToyMessage::Answer { number });
+    }
+    let expected: [&[u64]; 3] = [&[1000, 2000, 4000], &[2000, 3000, 4000], &[2000, 4000]];
+    for (process, numbers) in processes.iter_mut().zip(expected) {
+        for number in numbers {
+            assert_eq!(process.receive().await, (1, ToyMessage::Answer { number: *number }));
+        }
+    }
+}
+
+#[tokio::test]
 async fn messages_to_an_absent_client_are_counted_and_it_can_come_back() {
     let mut cluster = TestCluster::new(1);
     let one = cluster.start(1).await;
