@@ -165,6 +165,9 @@ const fn etcd_error(reason: RejectReason) -> (Code, &'static str) {
         RejectReason::Change(ChangeError::Demotion) => {
             (Code::FailedPrecondition, "etcdserver: a voter cannot become a learner")
         }
+        RejectReason::Change(ChangeError::RemovedId) => {
+            (Code::FailedPrecondition, "etcdserver: the id of a removed member cannot be used again")
+        }
     }
 }
 

@@ -36,11 +36,11 @@ pub(super) async fn change_members(
 /// new node with this one.
 pub(super) async fn add(node: &Handle, urls: &[String], learner: bool) -> Result<NodeId, Status> {
     let address = address_of(urls)?;
-    let members = node.members();
-    if members.iter().any(|member| member.address == address) {
+    let configuration = node.configuration();
+    if configuration.members().any(|(_, member)| member.address == address) {
         return Err(Status::failed_precondition("etcdserver: Peer URLs already exists"));
     }
-    let id = NodeId(members.iter().map(|member| member.id.0).max().unwrap_or_default() + 1);
+    let id = configuration.next_id();
     set(node, WantedMember { id, address: Some(address), votes: !learner }).await?;
     Ok(id)
 }

@@ -33,7 +33,7 @@ impl WantedMembers {
 
     fn next_id(&self, now: &ConfigurationReport) -> u64 {
         let taken = self.members.keys().copied().chain(now.members.iter().map(|member| member.id));
-        taken.max().unwrap_or_default() + 1
+        taken.chain(now.removed.iter().copied()).max().unwrap_or_default().saturating_add(1)
     }
 
     /// Adds a member, and returns its id: `id`, or else the next free one. If an earlier command was interrupted, the
@@ -68,9 +68,19 @@ impl WantedMembers {
         self.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect()
     }
 
-    /// Refuses voters of which too many are down or convicted. `force` allows a change after which no further node may fail,
-    /// although one may now. New members are not counted as down, because they vote only once they respond.
+    /// The id of a former member that is wanted again, if there is one.
+    fn reused_id(&self, now: &ConfigurationReport) -> Option<u64> {
+        self.members.keys().copied().find(|id| now.removed.contains(id))
+    }
+
+    /// Refuses the ids of former members, and voters of which too many are down or convicted. `force` allows a change after which
+    /// no further node may fail, although one may now. New members are not counted as down, because they vote only once they
+    /// respond.
     pub fn check(&self, status: &ClusterStatus, now: &ConfigurationReport, force: bool) -> Result<()> {
+        if let Some(id) = self.reused_id(now) {
+            return Err(Error::usage(format!("node {id} was removed, and its id cannot be used again"))
+                .hint(format!("the next free id is {}", self.next_id(now))));
+        }
         let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), self.voters());
         let is_down = |id: &u64| status.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
         let is_convicted = |id: &u64| status.convicted.iter().any(|liar| liar.id == *id);
@@ -156,7 +166,8 @@ impl PendingChange {
             (pending.difference, WantedMembers::from(now).members);
         all.retain(|id, _| !removed.contains(id));
         all.extend(members);
-        (pending.command == command).then_some(WantedMembers { members: all, removed })
+        let wanted = WantedMembers { members: all, removed };
+        (pending.command == command && wanted.reused_id(now).is_none()).then_some(wanted)
     }
 
     /// Notes that the change is complete.

@@ -16,6 +16,12 @@
 //! 2. Once all members that should vote have caught up, the groups change together.
 //! 3. Once this is committed, the outgoing group is dissolved, and members that should leave are gone.
 //!
+//! # Ids are never reused
+//!
+//! A member's id is in its certificate, and in everything that it has promised or signed. A removed process may keep running
+//! with all of that. So the configuration remembers the ids of [removed](Configuration::removed) members, and no change brings
+//! one back.
+//!
 //! # Members that have lost their data
 //!
 //! A member's vote and acknowledgements are promises that are kept in its data directory. If the directory is lost, or
@@ -38,6 +44,8 @@ pub struct Configuration {
     /// The position in the order where it begins to apply. Zero for the one that the cluster started with.
     pub index: Index,
     members: BTreeMap<NodeId, Member>,
+    /// The ids of all former members.
+    removed: BTreeSet<NodeId>,
     /// The keys of clients and of the operator that differ from those that the cluster started with.
     pub keys: KeyChanges,
 }
@@ -181,6 +189,17 @@ impl Configuration {
         self.members.get(&id)
     }
 
+    /// The ids of all former members. None of them can become a member again.
+    pub const fn removed(&self) -> &BTreeSet<NodeId> {
+        &self.removed
+    }
+
+    /// The id for the next new member: above those of all present and former members.
+    pub fn next_id(&self) -> NodeId {
+        let highest = self.members.keys().chain(&self.removed).max();
+        NodeId(highest.map_or(1, |id| id.0.saturating_add(1)))
+    }
+
     /// Whether there is no member at all: a node that has not yet heard of its cluster.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
@@ -206,7 +225,7 @@ impl Configuration {
         const MEMBER_BYTES: usize = 24;
         const KEY_BYTES: usize = 42;
         let members: usize = self.members.values().map(|member| MEMBER_BYTES + member.address.len()).sum();
-        members + KEY_BYTES * self.keys.len()
+        members + KEY_BYTES * self.keys.len() + size_of::<NodeId>() * self.removed.len()
     }
 
     /// Whether the promises in this data directory are those of the member.
@@ -367,10 +386,25 @@ pub enum ChangeError {
     /// A member can only stop voting by leaving the cluster.
     #[error("a voter cannot become a learner: remove it, and add it again")]
     Demotion,
+    /// A new member has the id of a former one.
+    #[error("the id of a removed member cannot be used again")]
+    RemovedId,
 }
 
 /// Changing.
 impl Configuration {
+    /// Whether a change would give the id of a former member to a new one.
+    pub fn would_reuse_id(&self, change: &Change) -> bool {
+        change.members.keys().any(|id| self.removed.contains(id))
+    }
+
+    /// The same with other members. Those that are missing count as removed from now on.
+    fn with_members(&self, members: BTreeMap<NodeId, Member>) -> Self {
+        let gone = self.ids().filter(|id| !members.contains_key(id));
+        let removed = self.removed.iter().copied().chain(gone).collect();
+        Self { index: self.index, members, removed, keys: self.keys.clone() }
+    }
+
     /// The configuration after an operator's request, with the new goals. No vote changes yet.
     pub fn towards(&self, change: &Change) -> Result<Self, ChangeError> {
         if change.base != self.index {
@@ -381,6 +415,9 @@ impl Configuration {
         }
         if !change.members.values().any(|seat| seat.votes) {
             return Err(ChangeError::NoVoters);
+        }
+        if self.would_reuse_id(change) {
+            return Err(ChangeError::RemovedId);
         }
         let mut members = self.members.clone();
         members.retain(|id, member| member.votes() || change.members.contains_key(id));
@@ -403,7 +440,7 @@ impl Configuration {
             member.address.clone_from(address);
             member.goal = if *votes { Goal::Voter } else { Goal::Learner };
         }
-        Ok(Self { members, keys: self.keys.clone(), ..*self })
+        Ok(self.with_members(members))
     }
 
     /// The configuration after a change, for protocols in which all of it applies at once. Such
@@ -416,7 +453,7 @@ impl Configuration {
             (*id, Member { address, data: None, key: *key, goal, outgoing, incoming })
         };
         let keys = self.keys.iter().chain(&change.keys).map(|(id, key)| (*id, *key)).collect();
-        Self { index, members: change.members.iter().map(member).collect(), keys }
+        Self { index, keys, ..self.with_members(change.members.iter().map(member).collect()) }
     }
 
     /// The next step towards the goals; `None` if there is nothing to do, or not yet. The current configuration must be
@@ -452,7 +489,9 @@ impl Configuration {
             }
             member.outgoing = member.incoming;
         }
-        self.members.retain(|_, member| member.votes() || member.goal != Goal::Gone);
+        let mut members = self.members.clone();
+        members.retain(|_, member| member.votes() || member.goal != Goal::Gone);
+        *self = self.with_members(members);
     }
 
     /// Names the directories of members that were heard for the first time. A voter that has another directory than

@@ -143,3 +143,21 @@ fn configurations_and_changes_survive_encoding() {
     assert_eq!(Change::in_command(&command), Some(change));
     assert_eq!(Change::in_command(&Bytes::from_static(&[0, 1])), None);
 }
+
+#[test]
+fn the_id_of_a_removed_member_is_never_used_again() {
+    let change = |ids: &[u64]| {
+        Change::new(Index::ZERO, ids.iter().map(|id| (NodeId(*id), Seat::new(address(*id), true))).collect())
+    };
+    let joint = voters(&founding(&[1, 2, 3]), &[1, 2]).next(healthy).unwrap();
+    assert!(joint.removed().is_empty(), "node 3 still votes");
+    let by_steps = joint.next(healthy).unwrap();
+    let at_once = founding(&[1, 2, 3]).after(&change(&[1, 2]), Index::ZERO);
+    let never_voted = voters(&voters(&founding(&[1, 2]), &[1, 2, 3]), &[1, 2]);
+    for now in [by_steps, at_once, never_voted] {
+        let now = Configuration::from_bytes(now.to_bytes()).unwrap();
+        assert_eq!(now.next_id(), NodeId(4));
+        assert_eq!(now.towards(&change(&[1, 2, 3])), Err(ChangeError::RemovedId));
+        assert!(now.after(&change(&[1, 4]), Index(9)).removed().iter().eq(&[NodeId(2), NodeId(3)]));
+    }
+}

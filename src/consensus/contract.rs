@@ -519,7 +519,7 @@ pub enum RejectReason {
 
 impl RejectReason {
     /// All reasons.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::NoLeader,
         Self::TimedOut,
         Self::TooManyRequests,
@@ -533,5 +533,6 @@ impl RejectReason {
         Self::Change(ChangeError::NoQuorum),
         Self::Change(ChangeError::NewLeader),
         Self::Change(ChangeError::Demotion),
+        Self::Change(ChangeError::RemovedId),
     ];
 }

@@ -61,6 +61,11 @@ impl<P: Simulated> World<P> {
         }
         let members = &mut self.observed.members;
         if configuration.index > members.committed.index {
+            if let Some(id) = forgotten_id(&members.committed, configuration) {
+                let detail =
+                    format!("configuration {} has forgotten that node {id} was removed", configuration.index);
+                return Err(Violation::new("ids-are-not-reused", detail));
+            }
             members.committed = configuration.clone();
             self.note_keys(configuration);
         }
@@ -184,6 +189,14 @@ impl<P: Simulated> World<P> {
         let mut change = Change::new(base, members.map(seat).collect());
         self.observed.members.requested = Some((base, voters));
         let [present, void] = self.operator_keys();
+        if let Some(former) = self.observed.members.committed.removed().first() {
+            // This must be refused.
+            let mut reusing = change.clone();
+            reusing
+                .members
+                .insert(*former, Seat { key: self.key_of(*former), ..Seat::new(String::new(), false) });
+            self.request_change(n, reusing, &present);
+        }
         if P::ANSWERS == Answers::ByVote {
             let forged = Change { keys: [(THIEF, Some(void.public()))].into(), ..change.clone() };
             self.request_change(n, forged, &void);
@@ -221,19 +234,20 @@ impl<P: Simulated> World<P> {
         committed.ids().filter(stays).map(|id| (id, false)).collect::<Vec<_>>().into_iter()
     }
 
-    /// Half of the time, one node more or less. Otherwise, any others.
+    /// Half of the time, one node more or less. Otherwise, any others. Nodes that were removed keep running, but never return.
     fn draw_voters(&self, dice: &mut Dice) -> BTreeSet<NodeId> {
         let all = self.plan.participants.nodes as u64;
         let mut voters: BTreeSet<NodeId> = self.observed.members.committed.voters().swap_remove(0);
+        let is_free = |id: &NodeId| !self.observed.members.committed.removed().contains(id);
         if dice.chance(500) {
             let one = NodeId(dice.between(1, all));
-            if !voters.remove(&one) {
+            if !voters.remove(&one) && is_free(&one) {
                 voters.insert(one);
             }
             return voters;
         }
         let odds = dice.between(300, 1000);
-        (1..=all).map(NodeId).filter(|_| dice.chance(odds)).collect()
+        (1..=all).map(NodeId).filter(|id| dice.chance(odds) && is_free(id)).collect()
     }
 
     /// The id of a data directory that a node creates now.
@@ -251,4 +265,11 @@ impl<P: Simulated> World<P> {
         let id = node.id;
         self.observed.watch.emptied(id, data);
     }
+}
+
+/// A former member that a later configuration has as a member again, or does not remember.
+fn forgotten_id(before: &Configuration, later: &Configuration) -> Option<NodeId> {
+    let left = before.ids().filter(|id| later.get(*id).is_none());
+    let mut former = left.chain(before.removed().iter().copied());
+    former.find(|id| later.get(*id).is_some() || !later.removed().contains(id))
 }

@@ -3,7 +3,7 @@
 //! The node fills in this structure, and `status`, `top`, the page and the metrics read it. It travels as JSON instead of as
 //! a protobuf message, so that a new field needs no conversions. Readers ignore fields that they do not know.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -125,6 +125,9 @@ pub struct ConfigurationReport {
     pub joint: bool,
     /// The members, sorted by id.
     pub members: Vec<MemberReport>,
+    /// The ids of former members, which are never used again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed: BTreeSet<u64>,
     /// The public keys that changes have set, in hexadecimal: those of members, clients and the operator. `None` for a client
     /// whose key was revoked.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -177,6 +180,13 @@ impl From<&Configuration> for ConfigurationReport {
         let keys = of_members
             .chain(configuration.keys.clone())
             .map(|(id, key)| (id.0, key.map(|key| key.to_string())));
-        Self { index: configuration.index.0, joint: configuration.is_joint(), members, keys: keys.collect() }
+        let removed = configuration.removed().iter().map(|id| id.0).collect();
+        Self {
+            index: configuration.index.0,
+            joint: configuration.is_joint(),
+            members,
+            removed,
+            keys: keys.collect(),
+        }
     }
 }

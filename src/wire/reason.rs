@@ -36,6 +36,7 @@ impl Reason {
             Self::Rejected(RejectReason::Change(ChangeError::NoQuorum)) => "members-no-quorum",
             Self::Rejected(RejectReason::Change(ChangeError::NewLeader)) => "members-new-leader",
             Self::Rejected(RejectReason::Change(ChangeError::Demotion)) => "members-demotion",
+            Self::Rejected(RejectReason::Change(ChangeError::RemovedId)) => "members-removed-id",
             Self::Store(KvError::EmptyKey) => "empty-key",
             Self::Store(KvError::KeyNotFound) => "key-not-found",
             Self::Store(KvError::ValueProvided) => "value-provided",

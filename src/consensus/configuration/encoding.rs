@@ -18,6 +18,10 @@ pub(super) const CHANGE_COMMAND: [u8; 2] = [0, Change::COMMAND];
 /// Set in the number of members if keys follow them.
 const WITH_KEYS: u32 = 1 << 31;
 
+/// Stands in place of the number of members if the ids of removed members come first. Without any, a configuration is encoded as
+/// in earlier versions, whose signatures and backups thus stay valid.
+const REMOVED_FIRST: u32 = u32::MAX;
+
 impl Change {
     /// The tag of this kind of command in the store's encoding.
     pub const COMMAND: u8 = 11;
@@ -61,7 +65,8 @@ impl Decode for Change {
             let (address, votes) = (address(reader)?, reader.bool()?);
             Ok(Seat { address, votes, key: optional::<PublicKey>(reader)? })
         };
-        let (members, keys) = members(reader, seat)?;
+        let count = reader.u32()?;
+        let (members, keys) = members(reader, count, seat)?;
         Ok(Self { base, members, keys, signature: optional::<Signature>(reader)? })
     }
 }
@@ -69,6 +74,11 @@ impl Decode for Change {
 impl Encode for Configuration {
     fn encode(&self, buf: &mut BytesMut) {
         self.index.encode(buf);
+        if !self.removed.is_empty() {
+            buf.put_u32_le(REMOVED_FIRST);
+            buf.put_u32_le(self.removed.len() as u32);
+            self.removed.iter().for_each(|id| id.encode(buf));
+        }
         put_members(buf, &self.members, &self.keys, Member::encode);
     }
 }
@@ -76,8 +86,12 @@ impl Encode for Configuration {
 impl Decode for Configuration {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let index = Index::decode(reader)?;
-        let (members, keys) = members(reader, Member::decode)?;
-        Ok(Self { index, members, keys })
+        let (removed, count) = match reader.u32()? {
+            REMOVED_FIRST => (some_by_id(reader, |_| Ok(()))?, reader.u32()?),
+            count => (BTreeMap::new(), count),
+        };
+        let (members, keys) = members(reader, count, Member::decode)?;
+        Ok(Self { index, members, removed: removed.into_keys().collect(), keys })
     }
 }
 
@@ -141,20 +155,28 @@ fn put_members<T>(
     }
 }
 
-/// Reads a list of members, and the keys that follow it.
+/// Reads a list of members whose `count` was read already, and the keys that follow it.
 fn members<T>(
     reader: &mut Reader,
+    count: u32,
     member: impl Fn(&mut Reader) -> Result<T, DecodeError>,
 ) -> Result<(BTreeMap<NodeId, T>, KeyChanges), DecodeError> {
-    let count = reader.u32()?;
     let members = by_id(reader, count & !WITH_KEYS, member)?;
     if count & WITH_KEYS == 0 {
         return Ok((members, KeyChanges::new()));
     }
+    Ok((members, some_by_id(reader, optional::<PublicKey>)?))
+}
+
+/// Reads a list that is left out if it is empty.
+fn some_by_id<T>(
+    reader: &mut Reader,
+    item: impl Fn(&mut Reader) -> Result<T, DecodeError>,
+) -> Result<BTreeMap<NodeId, T>, DecodeError> {
     match reader.u32()? {
         // There must be only one encoding, because it is signed.
-        0 => Err(DecodeError::Invalid { what: "the number of keys", value: 0 }),
-        count => Ok((members, by_id(reader, count, optional::<PublicKey>)?)),
+        0 => Err(DecodeError::Invalid { what: "the length of an optional list", value: 0 }),
+        count => by_id(reader, count, item),
     }
 }
 

@@ -236,6 +236,7 @@ impl Context {
         change.base == self.configuration.index
             && change.members.values().any(|seat| seat.votes)
             && change.members.values().all(|seat| seat.key.is_some())
+            && !self.configuration.would_reuse_id(change)
             && change.keys.keys().all(|id| *id >= NodeId::FIRST_CLIENT)
             && change.keys.get(&NodeId::OPERATOR) != Some(&None)
             // The next members may need the data that these have.

@@ -158,6 +158,7 @@ pub(super) fn forward_rejected(term: u64, body: &ForwardRejected) -> pb::Forward
         RejectReason::Change(ChangeError::NoQuorum) => pb::RejectReason::MembersNoQuorum,
         RejectReason::Change(ChangeError::NewLeader) => pb::RejectReason::MembersNewLeader,
         RejectReason::Change(ChangeError::Demotion) => pb::RejectReason::MembersDemotion,
+        RejectReason::Change(ChangeError::RemovedId) => pb::RejectReason::MembersRemovedId,
     };
     let rejected = body.ids.iter().map(request_id).collect();
     pb::ForwardResponse { term, rejected, reason: reason.into() }

@@ -162,6 +162,7 @@ pub(super) fn forward_rejected(response: &pb::ForwardResponse) -> Result<Message
         Ok(pb::RejectReason::MembersNoQuorum) => RejectReason::Change(ChangeError::NoQuorum),
         Ok(pb::RejectReason::MembersNewLeader) => RejectReason::Change(ChangeError::NewLeader),
         Ok(pb::RejectReason::MembersDemotion) => RejectReason::Change(ChangeError::Demotion),
+        Ok(pb::RejectReason::MembersRemovedId) => RejectReason::Change(ChangeError::RemovedId),
         Ok(pb::RejectReason::Unspecified) | Err(_) => return Err(value("reason", UNKNOWN)),
     };
     let ids = response.rejected.iter().map(request_id).collect();
