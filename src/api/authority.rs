@@ -20,7 +20,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, ReadBuf};
 
-use super::pace::Frames;
+use super::throttle::Frames;
 
 /// The first bytes of an HTTP/2 connection (RFC 9113, 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -102,7 +102,7 @@ impl AuthorityRewriter {
     }
 
     /// Whether all bytes that were taken from the stream have been passed on, apart from an incomplete frame.
-    pub(super) fn has_passed_all(&self) -> bool {
+    fn has_passed_all(&self) -> bool {
         self.passed == self.ready.len()
     }
 
@@ -186,8 +186,10 @@ impl Position {
                         replace_authority(&mut rest[FRAME_HEAD..frame], flags);
                     }
                     let carries_data = kind == DATA && (frame > FRAME_HEAD || flags & END_STREAM != 0);
-                    frames.calls += usize::from(kind == HEADERS);
-                    if kind != HEADERS && !carries_data {
+                    if kind == HEADERS {
+                        frames.calls += 1;
+                        frames.header_bytes += frame;
+                    } else if !carries_data {
                         frames.control += 1 + frame / LONG_FRAME;
                     }
                     *skip = frame;

@@ -1,7 +1,6 @@
 //! [`Backend`]: executes the requests of the services.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tonic::metadata::MetadataMap;
@@ -9,12 +8,10 @@ use tonic::{Code, Extensions, Request, Status};
 
 use super::author::author_of;
 use super::connection::ConnectionInfo;
-use super::errors::{ExecuteResult, node_error, store_error, too_many_requests};
+use super::errors::{ExecuteResult, node_error, store_error};
+use super::fair_queue::{FairQueue, Flow, Permit};
 use super::gateway::Gateway;
 use super::membership;
-use super::pace::PendingCalls;
-use super::probation::Probation;
-use super::turns::{Turn, Turns};
 use super::version::VERSION;
 use crate::consensus::{Answers, NodeId};
 use crate::kv::{AuthOp, Author, Command, Op, Renewal};
@@ -23,9 +20,9 @@ use crate::telemetry::NodeStatus;
 use crate::wire::Header;
 use crate::wire::pb::etcdserverpb as pb;
 
-/// How many calls of clients are executed at the same time: several times as many as it takes to use the capacity of a
-/// cluster.
-const MAX_EXECUTING: usize = 4096;
+/// How many calls of clients are executed at the same time: enough to use the capacity of a cluster. A call whose turn has
+/// come waits for these, so more would only add latency.
+const MAX_EXECUTING: usize = 1024;
 
 /// The same where replicas may lie. There, it takes longer to execute a call, and if too many wait, replicas suspect that
 /// their primary is withholding them.
@@ -38,10 +35,10 @@ pub(super) struct Backend {
     /// Who makes the requests; `None` if they have not said.
     author: Option<Author>,
     /// For what the whole cluster does, which may have to wait for it, and for what the server does alone.
-    turns: Turns,
-    local_turns: Turns,
-    /// The caller's pending calls and probation; `None` if the requests need no turn.
-    calls: Option<(PendingCalls, Arc<Probation>)>,
+    queue: FairQueue,
+    local_queue: FairQueue,
+    /// The caller's flow; `None` for members and this process, whose requests do not wait for others.
+    flow: Option<Flow>,
 }
 
 /// What serves a port: a node of the cluster, or a gateway, which is a client of the cluster.
@@ -60,8 +57,8 @@ impl Backend {
             Server::Node(node) if node.answers() == Answers::ByVote => MAX_VOTED,
             _ => MAX_EXECUTING,
         };
-        let (turns, local_turns) = (Turns::new(most), Turns::new(MAX_EXECUTING));
-        Self { server, author: None, turns, local_turns, calls: None }
+        let (queue, local_queue) = (FairQueue::new(most), FairQueue::new(MAX_EXECUTING));
+        Self { server, author: None, queue, local_queue, flow: None }
     }
 
     /// What serves the port.
@@ -80,8 +77,7 @@ impl Backend {
         let connection = extensions.get::<ConnectionInfo>();
         Self {
             author: author_of(metadata, connection.map(|connection| &connection.caller), vouches),
-            calls: connection
-                .and_then(|connection| Some((connection.calls.clone()?, Arc::clone(&connection.probation)))),
+            flow: connection.and_then(ConnectionInfo::client_flow),
             ..self.clone()
         }
     }
@@ -95,12 +91,8 @@ impl Backend {
         }
     }
 
-    async fn take(&self, turns: &Turns) -> Result<Option<Turn>, Status> {
-        let Some((calls, probation)) = &self.calls else { return Ok(None) };
-        if probation.is_throttled() && !Box::pin(calls.admit(probation)).await {
-            return Err(too_many_requests());
-        }
-        Ok(Some(turns.take(calls).await))
+    async fn admit(&self, queue: &FairQueue) -> Option<Permit> {
+        Some(queue.acquire(self.flow.as_ref()?).await)
     }
 
     /// The operation in the name of the caller.
@@ -118,7 +110,7 @@ impl Backend {
 
     /// Orders and executes a command. `bytes` is the size of the request.
     pub(super) async fn execute(&self, command: Command, bytes: usize) -> ExecuteResult {
-        let _turn = self.take(&self.turns).await?;
+        let _permit = self.admit(&self.queue).await;
         let command = Command { op: self.in_name_of_caller(command.op), ..command };
         match &self.server {
             Server::Node(node) => node_response(node, node.execute(&command).await),
@@ -137,7 +129,7 @@ impl Backend {
 
     /// Reads linearizably. `op` must not write.
     pub(super) async fn read(&self, op: Op, bytes: usize) -> ExecuteResult {
-        let _turn = self.take(&self.turns).await?;
+        let _permit = self.admit(&self.queue).await;
         let op = self.in_name_of_caller(op);
         match &self.server {
             Server::Node(node) => node_response(node, node.read(op).await),
@@ -150,7 +142,7 @@ impl Backend {
     pub(super) async fn read_serializable(&self, op: Op, bytes: usize) -> ExecuteResult {
         match &self.server {
             Server::Node(node) => {
-                let _turn = self.take(&self.local_turns).await?;
+                let _permit = self.admit(&self.local_queue).await;
                 node_response(node, node.read_serializable(self.in_name_of_caller(op)).await)
             }
             Server::Gateway(_) => self.read(op, bytes).await,

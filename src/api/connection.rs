@@ -12,15 +12,21 @@ use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
 
 use super::authority::AuthorityRewriter;
-use super::connection_slots::{ConnectionMemory, ConnectionSlot};
-use super::pace::{Pace, PendingCalls};
-use super::probation::Probation;
+use super::connection_slots::{ConnectionMemory, ConnectionSlot, HeldMemory};
+use super::fair_queue::Flow;
+use super::throttle::Throttle;
 use crate::tls::{Caller, ServerStream};
 use crate::transport::{Gate, Gathered};
 
 /// How long a connection may be idle before it becomes HTTP/2. After that, HTTP/2's own pings find out whether the
 /// other end is still there.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time between the reads of a connection that holds much memory while little is left.
+const MEMORY_PAUSE: Duration = Duration::from_millis(10);
+
+/// How much the HTTP/1 library buffers at most, for example of headers that never end.
+const HTTP1_BUFFER: usize = 408 << 10;
 
 /// A connection that closes when its shutdown signal is sent or dropped. The server runs each connection in its own
 /// task, which outlives the server; without this, a node that was killed within its process would keep communicating.
@@ -34,8 +40,10 @@ pub(super) struct Connection {
     /// Completes when the gate opens; `None` while it is open.
     paused: Option<Signal>,
     slot: ConnectionSlot,
-    /// `None` for members, which may send as much as they like.
-    pace: Option<Pace>,
+    /// Completes when the connection may be read again; `None` if it need not wait.
+    delay: Option<Signal>,
+    /// What the HTTP/1 library may have buffered since the last response.
+    buffered: HeldMemory,
     /// Fires when the connection has been idle for too long; `None` once it is HTTP/2.
     idle_timer: Option<Pin<Box<Sleep>>>,
     /// Has clones while a response is in progress that may take a long time.
@@ -73,18 +81,26 @@ impl Connection {
         let idle_timer = Some(Box::pin(tokio::time::sleep(IDLE_TIMEOUT)));
         let (kept_open, rewriter) = (Arc::default(), AuthorityRewriter::new());
         let cut: Option<Signal> = Some(Box::pin(cut));
-        let pace = stream
-            .caller()
-            .subject()
-            .is_none()
-            .then(|| Pace::new(slot.pending_calls(), Arc::clone(slot.probation())));
-        let stream = Gathered::new(stream);
-        Self { stream, gate, paused: None, slot, pace, idle_timer, kept_open, rewriter, cut, read_in_turn: 0 }
+        let (stream, buffered) = (Gathered::new(stream), HeldMemory::new(slot.memory()));
+        let (paused, delay) = (None, None);
+        Self {
+            stream,
+            gate,
+            paused,
+            slot,
+            delay,
+            buffered,
+            idle_timer,
+            kept_open,
+            rewriter,
+            cut,
+            read_in_turn: 0,
+        }
     }
 
-    /// Reads what has arrived, but only a little if the connection has to rest afterwards.
+    /// Reads what has arrived, but only a little if the connection has to pay for it.
     fn poll_bytes(&mut self, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if !self.slot.probation().is_throttled() {
+        if !self.slot.throttle().is_new() {
             return self.rewriter.poll_read(self.stream.get_mut(), context, buf);
         }
         let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(TURN_BYTES)));
@@ -92,6 +108,36 @@ impl Connection {
         let bytes = part.filled().len();
         buf.advance(bytes);
         Poll::Ready(Ok(()))
+    }
+
+    /// Notes what was read, and decides whether the next read has to wait. Members may send as much as they like.
+    fn note_read(&mut self, bytes: usize) {
+        self.read_in_turn += bytes;
+        self.slot.record_activity();
+        let frames = self.rewriter.take_frames();
+        if self.rewriter.is_http2() {
+            self.idle_timer = None;
+        } else if let Some(idle_timer) = &mut self.idle_timer {
+            idle_timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
+            self.buffered.set((self.buffered.bytes() + bytes).min(HTTP1_BUFFER));
+        }
+        if self.stream.get_ref().caller().subject().is_some() {
+            return;
+        }
+        if self.slot.throttle().on_read(frames, bytes) {
+            let throttle = Arc::clone(self.slot.throttle());
+            self.delay = Some(Box::pin(async move { throttle.pay().await }));
+        } else if self.slot.holds_scarce_memory() {
+            self.delay = Some(Box::pin(tokio::time::sleep(MEMORY_PAUSE)));
+        }
+    }
+
+    /// Ready when the connection may be read, or with an error if its caller has gone in the meantime.
+    fn poll_delay(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Some(delay) = &mut self.delay else { return Poll::Ready(Ok(())) };
+        ready!(delay.as_mut().poll(context));
+        self.delay = None;
+        Poll::Ready(self.stream.get_ref().check_reset())
     }
 
     /// Ready when the gate is open.
@@ -120,8 +166,11 @@ impl Connection {
 
     /// Restarts the idle timer after a write: a large response may take a long time.
     fn note_written(&mut self, written: &Poll<io::Result<usize>>) {
-        if let (Some(idle_timer), Poll::Ready(Ok(_))) = (&mut self.idle_timer, written) {
+        let Poll::Ready(Ok(bytes)) = written else { return };
+        self.slot.throttle().on_written(*bytes);
+        if let Some(idle_timer) = &mut self.idle_timer {
             idle_timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
+            self.buffered.set(0);
         }
     }
 
@@ -160,10 +209,7 @@ impl AsyncRead for Connection {
         if self.poll_gate(context).is_pending() {
             return self.poll_cut(context).map(Err);
         }
-        if self.rewriter.has_passed_all()
-            && let Some(pace) = &mut self.pace
-            && pace.poll_rest(context).is_pending()
-        {
+        if self.poll_delay(context)?.is_pending() {
             return self.poll_cut(context).map(Err);
         }
         if self.read_in_turn >= TURN_BYTES {
@@ -174,23 +220,12 @@ impl AsyncRead for Connection {
         let filled = buf.filled().len();
         match self.poll_bytes(context, buf) {
             Poll::Pending => {
-                self.slot.probation().waits();
+                self.slot.throttle().on_drained();
                 self.read_in_turn = 0;
                 self.poll_cut(context).map(Err)
             }
             ready @ Poll::Ready(_) => {
-                let bytes = buf.filled().len() - filled;
-                self.read_in_turn += bytes;
-                self.slot.record_activity();
-                let frames = self.rewriter.take_frames();
-                if let Some(pace) = &mut self.pace {
-                    pace.record(frames, bytes);
-                }
-                if self.rewriter.is_http2() {
-                    self.idle_timer = None;
-                } else if let Some(idle_timer) = &mut self.idle_timer {
-                    idle_timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
-                }
+                self.note_read(buf.filled().len() - filled);
                 ready
             }
         }
@@ -236,8 +271,8 @@ impl Connected for Connection {
     fn connect_info(&self) -> ConnectionInfo {
         let caller = self.stream.get_ref().connect_info();
         let (kept_open, memory) = (Arc::downgrade(&self.kept_open), self.slot.memory());
-        let calls = self.pace.as_ref().map(|pace| pace.calls().clone());
-        ConnectionInfo { caller, memory, calls, probation: Arc::clone(self.slot.probation()), kept_open }
+        let (flow, throttle) = (self.slot.flow().clone(), Arc::clone(self.slot.throttle()));
+        ConnectionInfo { caller, memory, flow, throttle, kept_open }
     }
 }
 
@@ -246,13 +281,17 @@ impl Connected for Connection {
 pub(super) struct ConnectionInfo {
     pub(super) caller: Caller,
     pub(super) memory: ConnectionMemory,
-    /// The connection's calls; `None` for members, whose calls do not wait for others.
-    pub(super) calls: Option<PendingCalls>,
-    pub(super) probation: Arc<Probation>,
+    pub(super) flow: Flow,
+    pub(super) throttle: Arc<Throttle>,
     kept_open: Weak<()>,
 }
 
 impl ConnectionInfo {
+    /// The flow, unless the caller is a member or the operator.
+    pub(super) fn client_flow(&self) -> Option<Flow> {
+        self.caller.subject().is_none().then(|| self.flow.clone())
+    }
+
     /// Keeps the connection open while the result exists, even if nothing is sent. `None` if it is closed already.
     pub(super) fn keep_open(&self) -> Option<Arc<()>> {
         self.kept_open.upgrade()

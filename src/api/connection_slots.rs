@@ -9,8 +9,8 @@
 //! have proved who they are, always keep theirs. In addition, a connection that is not yet HTTP/2 must send something
 //! every few seconds.
 //!
-//! Connections also share a limit on the memory for messages that are incomplete or unsent. When it is exceeded, the
-//! connection that takes the most is closed.
+//! Connections also share a limit on the memory for their calls. When little is left, those that hold much are read slowly.
+//! When the limit is exceeded, a connection is closed: of the address that holds the most, the one that holds the most.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,8 +22,8 @@ use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::pace::PendingCalls;
-use super::probation::{Probation, Source};
+use super::fair_queue::{Flow, Principal};
+use super::throttle::{Budget, Throttle};
 use crate::warnings::RepeatedWarning;
 
 /// At least this many descriptors stay free for logs, snapshots, links and everything else, if the process may have
@@ -33,11 +33,12 @@ const RESERVED_DESCRIPTORS: u64 = 256;
 /// More connections than any process needs.
 const MAX_CONNECTIONS: u64 = 65_536;
 
-/// How much memory messages that are incomplete or unsent may take: enough for 256 of the largest requests.
+/// How much memory calls and their messages may take: enough for 256 of the largest requests.
 const MAX_HELD_BYTES: usize = 512 << 20;
 
-/// How many addresses without a connection are remembered, at least.
-const PAST_SOURCES: usize = 4096;
+/// While all connections together hold more than the first number, those that hold more than the second are read slowly.
+const SCARCE_BYTES: usize = MAX_HELD_BYTES / 4 * 3;
+const MUCH_BYTES: usize = 1 << 20;
 
 /// The connection slots of a process's ports.
 #[derive(Clone)]
@@ -52,13 +53,15 @@ struct Shared {
     freed: Notify,
     /// How much memory all connections hold together.
     held: AtomicUsize,
+    budget: Arc<Budget>,
 }
 
 #[derive(Default)]
 struct OpenConnections {
     next: u64,
     slots: BTreeMap<u64, Arc<State>>,
-    sources: BTreeMap<IpAddr, Arc<Source>>,
+    /// The connection that has been told to close, until it has.
+    closing: Option<u64>,
     /// Logged when connections are closed for others.
     warning: RepeatedWarning,
     /// Logged when connections are closed because of their memory.
@@ -72,15 +75,15 @@ struct State {
     held: AtomicUsize,
     /// Whether the connection is that of a member, which is never closed for others.
     is_kept: AtomicBool,
-    probation: Arc<Probation>,
+    flow: Flow,
     evicted: Notify,
-    is_evicted: AtomicBool,
 }
 
 /// A connection's slot. Dropping it frees the slot.
 pub(super) struct ConnectionSlot {
     number: u64,
     state: Arc<State>,
+    throttle: Arc<Throttle>,
     slots: ConnectionSlots,
 }
 
@@ -99,7 +102,14 @@ impl ConnectionSlots {
     fn new(capacity: usize) -> Self {
         let open = Mutex::default();
         let (freed, held) = (Notify::new(), AtomicUsize::new(0));
-        Self(Arc::new(Shared { capacity, start: Instant::now(), open, freed, held }))
+        Self(Arc::new(Shared {
+            capacity,
+            start: Instant::now(),
+            open,
+            freed,
+            held,
+            budget: Arc::new(Budget::new()),
+        }))
     }
 
     fn lock(&self) -> MutexGuard<'_, OpenConnections> {
@@ -129,46 +139,47 @@ impl ConnectionSlots {
         }
         open.next += 1;
         let number = open.next;
+        let flow = Flow::new(caller, number);
+        let throttle = Arc::new(Throttle::new(Arc::clone(&self.0.budget), flow.clone()));
         let state = State {
             last_active: AtomicU64::new(self.now()),
             held: AtomicUsize::new(0),
             is_kept: false.into(),
-            probation: Arc::new(Probation::new(open.source(caller))),
+            flow,
             evicted: Notify::new(),
-            is_evicted: false.into(),
         };
         let state = Arc::new(state);
         open.slots.insert(number, Arc::clone(&state));
-        Some(ConnectionSlot { number, state, slots: self.clone() })
+        Some(ConnectionSlot { number, state, throttle, slots: self.clone() })
     }
 }
 
 impl OpenConnections {
-    fn source(&mut self, caller: IpAddr) -> Arc<Source> {
-        if self.sources.len() > 2 * self.slots.len() + PAST_SOURCES {
-            self.sources.retain(|_, source| Arc::strong_count(source) > 1);
-        }
-        Arc::clone(self.sources.entry(Source::address(caller)).or_default())
-    }
-
-    /// Tells the connection with the lowest key to close, unless another is already closing. Returns whether it did.
-    fn evict<K: Ord>(&self, key: impl Fn(&State) -> K) -> bool {
-        if self.slots.values().any(|slot| slot.is_evicted.load(Ordering::Acquire)) {
+    /// Tells a client's connection to close, unless another is already closing: of the address whose connections have the
+    /// most `weight` together, the one with the lowest `key`. Returns whether it did.
+    fn evict<K: Ord>(&mut self, weight: impl Fn(&State) -> usize, key: impl Fn(&State) -> K) -> bool {
+        if self.closing.is_some() {
             return false;
         }
-        let clients = self.slots.values().filter(|slot| !slot.is_kept.load(Ordering::Acquire));
-        let Some(slot) = clients.min_by_key(|slot| key(slot)) else { return false };
-        slot.is_evicted.store(true, Ordering::Release);
+        let clients = self.slots.iter().filter(|(_, slot)| !slot.is_kept.load(Ordering::Acquire));
+        let mut weights = BTreeMap::<&Principal, usize>::new();
+        for (_, slot) in clients.clone() {
+            *weights.entry(&slot.flow.principal).or_default() += weight(slot);
+        }
+        let rank = |slot: &State| (Reverse(weights.get(&slot.flow.principal).copied()), key(slot));
+        let Some((number, slot)) = clients.min_by_key(|(_, slot)| rank(slot)) else { return false };
         slot.evicted.notify_one();
+        self.closing = Some(*number);
         true
     }
 
     fn evict_largest(&mut self) {
-        if self.evict(|slot| Reverse(slot.held.load(Ordering::Relaxed)))
+        let held = |slot: &State| slot.held.load(Ordering::Relaxed);
+        if self.evict(held, |slot| Reverse(held(slot)))
             && let Some(evicted) = self.memory_warning.record(Instant::now())
         {
             tracing::warn!(
-                "incomplete requests and unread responses take more than {} MiB: closed {evicted} connections that had \
+                "requests and unread responses take more than {} MiB: closed {evicted} connections that had \
                  the most",
                 MAX_HELD_BYTES >> 20
             );
@@ -176,8 +187,7 @@ impl OpenConnections {
     }
 
     fn evict_longest_idle(&mut self, capacity: usize) {
-        let key = |slot: &State| (Reverse(slot.probation.crowd()), slot.last_active.load(Ordering::Acquire));
-        if self.evict(key)
+        if self.evict(|_| 1, |slot| slot.last_active.load(Ordering::Acquire))
             && let Some(evicted) = self.warning.record(Instant::now())
         {
             tracing::warn!(
@@ -197,17 +207,22 @@ impl ConnectionSlot {
     /// Makes sure that the connection is not closed for others.
     pub(super) fn keep(&self) {
         self.state.is_kept.store(true, Ordering::Release);
-        self.state.probation.pass();
+        self.throttle.on_answer();
+        self.throttle.on_drained();
     }
 
-    /// Whether the connection has behaved like a client.
-    pub(super) fn probation(&self) -> &Arc<Probation> {
-        &self.state.probation
+    pub(super) fn flow(&self) -> &Flow {
+        &self.state.flow
     }
 
-    /// The connection's calls, of which there are none yet.
-    pub(super) fn pending_calls(&self) -> PendingCalls {
-        PendingCalls::new(self.number)
+    pub(super) fn throttle(&self) -> &Arc<Throttle> {
+        &self.throttle
+    }
+
+    /// Whether the connection holds much memory while little is left.
+    pub(super) fn holds_scarce_memory(&self) -> bool {
+        self.state.held.load(Ordering::Relaxed) > MUCH_BYTES
+            && self.slots.0.held.load(Ordering::Relaxed) > SCARCE_BYTES
     }
 
     /// The connection's memory.
@@ -224,7 +239,9 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.slots.lock().slots.remove(&self.number);
+        let mut open = self.slots.lock();
+        open.slots.remove(&self.number);
+        open.closing.take_if(|closing| *closing == self.number);
         self.slots.0.freed.notify_one();
     }
 }
@@ -248,12 +265,16 @@ impl HeldMemory {
         Self { bytes: 0, memory }
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Holds this much more.
     pub(super) fn add(&mut self, bytes: usize) {
         self.set(self.bytes + bytes);
     }
 
-    /// Changes how much is held. If all connections together hold too much, the one that holds the most is closed.
+    /// Changes how much is held. If all connections together hold too much, one is closed.
     pub(super) fn set(&mut self, bytes: usize) {
         let ConnectionMemory { state, slots } = &self.memory;
         // If less is held than before, the sums wrap around to the right result.
@@ -292,7 +313,7 @@ mod tests {
         let all =
             [slots.take([127, 0, 0, 2].into()).await, slots.take(CALLER).await, slots.take(CALLER).await];
         assert!(slots.take(CALLER).now_or_never().is_none());
-        assert_eq!(all.map(|slot| slot.state.is_evicted.load(Ordering::Acquire)), [false, true, false]);
+        assert_eq!(slots.lock().closing, Some(all[1].number));
     }
 
     #[test]
@@ -302,19 +323,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_connection_that_holds_the_most_memory_is_closed() {
-        let slots = ConnectionSlots::new(3);
-        let [member, one, other] =
+    async fn the_address_that_holds_the_most_memory_is_slowed_down_and_then_loses_a_connection() {
+        let slots = ConnectionSlots::new(4);
+        let [member, one, two] =
             [slots.take(CALLER).await, slots.take(CALLER).await, slots.take(CALLER).await];
+        let other = slots.take([127, 0, 0, 2].into()).await;
         member.keep();
-        let mut held = [&member, &one, &other].map(|slot| HeldMemory::new(slot.memory()));
-        for (held, bytes) in held.iter_mut().zip([MAX_HELD_BYTES / 2, 1, MAX_HELD_BYTES / 4]) {
-            held.set(bytes);
+        let mut held = [&member, &one, &two, &other].map(|slot| HeldMemory::new(slot.memory()));
+        for (held, sixteenths) in held.iter_mut().zip([7, 0, 2, 4]) {
+            held.set(MAX_HELD_BYTES / 16 * sixteenths);
         }
-        let is_evicted = |slot: &ConnectionSlot| slot.state.is_evicted.load(Ordering::Acquire);
-        assert!(!is_evicted(&other), "there is enough memory");
-        held[1].set(MAX_HELD_BYTES / 4 + 1);
-        assert_eq!([&member, &one, &other].map(is_evicted), [false, true, false]);
+        assert_eq!([&one, &two].map(ConnectionSlot::holds_scarce_memory), [false, true]);
+        assert_eq!(slots.lock().closing, None, "there is enough memory");
+        held[1].set(MAX_HELD_BYTES / 16 * 3 + 1);
+        assert_eq!(
+            slots.lock().closing,
+            Some(one.number),
+            "although another address has a larger connection"
+        );
         drop(held);
         assert_eq!(slots.0.held.load(Ordering::Relaxed), 0);
     }

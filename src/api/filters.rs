@@ -1,7 +1,6 @@
 //! What happens to every request of a port before and after its service: checks, and responses as etcd would send them.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, HOST, HeaderMap, ORIGIN};
@@ -14,7 +13,7 @@ use super::aside::serve_aside;
 use super::connection::ConnectionInfo;
 use super::data_check::DataVerdict;
 use super::errors::{invalid_message, other_cluster, wrong_data};
-use super::memory::{count_request, count_response, hold_for_call};
+use super::memory::{count_request, count_response};
 use crate::tls::ClientPolicy;
 use crate::wire::CLUSTER;
 
@@ -48,10 +47,7 @@ impl Admission {
         if let Some(meant) = meant.filter(|id| *id != cluster_id && cluster_id != 0) {
             return Some(other_cluster(cluster_id, meant).into_http());
         }
-        let ConnectionInfo { caller, calls, .. } = request.extensions().get()?;
-        if let Some(calls) = calls {
-            calls.arrived();
-        }
+        let ConnectionInfo { caller, .. } = request.extensions().get()?;
         let why = clients.check(caller).err()?;
         let is_open = OPEN_TO_ALL.iter().any(|path| request.uri().path().starts_with(path));
         (!is_open).then(|| refuse(why, request.headers()))
@@ -64,31 +60,46 @@ where
     F: Future<Output = Response> + Send + 'static,
 {
     let mut counted = None;
-    if let Some(ConnectionInfo { caller, memory, probation, .. }) = request.extensions().get() {
-        let (caller, memory, probation) = (caller.clone(), memory.clone(), Arc::clone(probation));
-        if caller.subject().is_none() {
-            let call = hold_for_call(request.headers(), memory.clone());
-            let is_grpc = is_grpc(request.headers());
-            request = request.map(|body| count_request(body, is_grpc, memory.clone()));
-            counted = Some((call, memory, probation));
-        }
+    if let Some(connection) = request.extensions().get::<ConnectionInfo>().cloned() {
         // The library looks for this type when it is asked for the caller's address.
-        request.extensions_mut().insert(caller.addresses.clone());
-        request.extensions_mut().insert(caller);
+        request.extensions_mut().insert(connection.caller.addresses.clone());
+        request.extensions_mut().insert(connection.caller.clone());
+        if connection.caller.subject().is_none() {
+            let is_grpc = is_grpc(request.headers());
+            let call;
+            (request, call) = count_request(request, is_grpc, connection.memory.clone());
+            if is_compressed(&request) {
+                connection.throttle.on_compressed_call();
+            }
+            counted = Some((call, connection));
+        }
     }
     let response =
         if is_compressed(&request) { serve_aside(serve(request)).await } else { serve(request).await };
-    let Some((call, memory, probation)) = counted else { return response };
-    // With gRPC, only errors have their status among the headers.
-    if response.status().is_success() && !response.headers().contains_key(Status::GRPC_STATUS) {
-        probation.served();
+    let Some((call, connection)) = counted else { return response };
+    if is_answer(&response) {
+        connection.throttle.on_answer();
     }
-    // Over plain HTTP, a connection has only one response at a time, and its length must stay known.
-    if is_grpc(response.headers()) {
-        response.map(|body| count_response(body, call, memory))
-    } else {
-        response
+    response.map(|body| count_response(body, call, &connection))
+}
+
+/// Whether a response answers a well-formed call, if only with an error. The messages of a gRPC call that succeeds count only
+/// once the caller takes them.
+pub(super) fn is_answer(response: &Response) -> bool {
+    if !is_grpc(response.headers()) {
+        return response.status().is_success()
+            || response.extensions().get().is_some_and(|code| is_outcome(*code));
     }
+    response
+        .headers()
+        .get(Status::GRPC_STATUS)
+        .is_some_and(|code| is_outcome(Code::from_bytes(code.as_bytes())))
+}
+
+/// Whether an error is about the state of the cluster, and not about the call or its caller.
+fn is_outcome(code: Code) -> bool {
+    use Code::{AlreadyExists, NotFound, OutOfRange, Unavailable, Unknown};
+    matches!(code, NotFound | AlreadyExists | OutOfRange | Unavailable | Unknown)
 }
 
 /// Whether a request does not come from a foreign web page. Browsers let any page send requests to any address, including

@@ -18,7 +18,7 @@ use tonic::service::Routes;
 use super::backend::Backend;
 use super::connection::ConnectionInfo;
 use super::data_check::DataVerdict;
-use super::filters::{Admission, as_in_etcd, is_plain_grpc, not_served, serve_admitted};
+use super::filters::{Admission, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted};
 use super::health::HealthService;
 use super::json::with_json;
 use super::kv::KvCall;
@@ -73,12 +73,17 @@ impl Front {
         };
         let metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
         let backend = self.0.backend.for_caller(&metadata, &parts.extensions);
+        let is_range = parts.uri.path().ends_with("/Range");
+        let permit = if is_range { connection.throttle.begin_range().await } else { None };
         Ok(match call.execute(&backend, &metadata).await {
-            Ok(response) => {
-                connection.probation.served();
-                respond(&response, held, connection.memory.clone())
+            Ok(response) => respond(&response, (held, permit), connection),
+            Err(status) => {
+                let response = status.into_http();
+                if is_answer(&response) {
+                    connection.throttle.on_answer();
+                }
+                response
             }
-            Err(status) => status.into_http(),
         })
     }
 }

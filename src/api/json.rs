@@ -282,7 +282,10 @@ fn document(status: StatusCode, body: impl Into<Body>) -> Response {
 
 fn error_response(status: &Status) -> Response {
     let (text, code) = (status.message(), status.code() as i32);
-    document(http_status(status.code()), json!({"error": text, "message": text, "code": code}).to_string())
+    let body = json!({"error": text, "message": text, "code": code}).to_string();
+    let mut response = document(http_status(status.code()), body);
+    response.extensions_mut().insert(status.code());
+    response
 }
 
 /// The HTTP status for a code of gRPC, as in etcd.

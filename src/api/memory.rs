@@ -1,15 +1,23 @@
-//! Makes messages count towards their connection's memory while they are incomplete or unsent.
+//! Makes calls count towards their connection's memory, from their first byte until their response has been sent.
 //!
 //! A message can be many megabytes long, and a connection can have thousands of them on their way. Without a limit, a
 //! client could take all memory by beginning requests that it never ends, or, with a few bytes for each, by asking for
 //! large values that it never reads.
 
-use axum::BoxError;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
 use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::Request;
 use axum::http::HeaderMap;
+use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt as _;
 
+use super::calls::MAX_MESSAGE_BYTES;
+use super::connection::ConnectionInfo;
 use super::connection_slots::{ConnectionMemory, HeldMemory};
+use super::throttle::Throttle;
 
 /// The length of the prefix of a gRPC message: a flag and the length of the rest.
 pub(super) const PREFIX: usize = 5;
@@ -19,6 +27,12 @@ const SMALL: usize = 1024;
 
 /// What a call takes until its response has been sent, apart from its headers and messages.
 const CALL: usize = 3 << 10;
+
+/// What a call takes in addition if it goes through the gRPC library, which has buffers for both directions.
+const BUFFERS: usize = 12 << 10;
+
+/// gzip makes a message at most this many times smaller.
+const MAX_COMPRESSION: usize = 1032;
 
 /// The memory that a request takes until its response has been sent, apart from its messages.
 pub(super) fn hold_for_call(headers: &HeaderMap, memory: ConnectionMemory) -> HeldMemory {
@@ -35,42 +49,81 @@ pub(super) fn hold_for_batch(commands: &[Bytes], memory: ConnectionMemory) -> He
     held
 }
 
-/// Passes on the body of a request. The bytes of its current message count until the message is complete. Without gRPC,
-/// the whole body is one message.
-pub(super) fn count_request(body: Body, is_grpc: bool, memory: ConnectionMemory) -> Body {
-    if body.is_end_stream() {
-        return body;
+/// Counts a request until it and the result have been dropped. Its largest message counts for all this time: it may wait for
+/// its turn, and the buffer of a stream never shrinks. Without gRPC, the whole body is one message.
+pub(super) fn count_request(
+    request: Request,
+    is_grpc: bool,
+    memory: ConnectionMemory,
+) -> (Request, Arc<Mutex<HeldMemory>>) {
+    let mut held = hold_for_call(request.headers(), memory);
+    held.add(BUFFERS);
+    let (fixed, held) = (held.bytes(), Arc::new(Mutex::new(held)));
+    if request.body().is_end_stream() {
+        return (request, held);
     }
-    let (mut message, mut held) = (ArrivingMessage::new(is_grpc), HeldMemory::new(memory));
-    Body::new(body.map_frame(move |frame| {
+    let (mut messages, shared) = (ArrivingMessages::new(is_grpc), Arc::clone(&held));
+    let count = move |frame: Frame<Bytes>| {
         if let Some(data) = frame.data_ref() {
-            message.advance(data);
-            held.set(message.arrived);
+            messages.advance(data);
+            shared.lock().expect("no panic while the lock is held").set(fixed + messages.largest);
         }
         frame
-    }))
+    };
+    (request.map(|body| Body::new(body.map_frame(count))), held)
 }
 
-/// Passes on the body of a response. Its parts count until they have been sent, and `call` until the body has ended.
+/// Passes on the body of a response. Its parts count until they have been sent, and `call` is kept until the body has ended.
 pub(super) fn count_response(
-    body: impl HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
-    call: HeldMemory,
-    memory: ConnectionMemory,
+    body: impl HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + Unpin + 'static,
+    call: impl Send + Unpin + 'static,
+    connection: &ConnectionInfo,
 ) -> Body {
-    if body.is_end_stream() {
-        return Body::new(body);
-    }
-    Body::new(body.map_frame(move |frame| {
-        let _call = &call;
-        frame.map_data(|data| {
-            if data.len() < SMALL {
-                return data;
-            }
-            let mut held = HeldMemory::new(memory.clone());
-            held.set(data.len());
-            Bytes::from_owner(UnsentData { data, _held: held })
+    let (memory, throttle) = (connection.memory.clone(), Arc::clone(&connection.throttle));
+    Body::new(CountedResponse { body, _call: call, memory, throttle, is_sending: false })
+}
+
+struct CountedResponse<B, C> {
+    body: B,
+    _call: C,
+    memory: ConnectionMemory,
+    throttle: Arc<Throttle>,
+    /// Whether the last frame was data. The library asks for the next one once the client has room for that.
+    is_sending: bool,
+}
+
+impl<B: HttpBody<Data = Bytes> + Unpin, C: Unpin> HttpBody for CountedResponse<B, C> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        if std::mem::take(&mut self.is_sending) {
+            self.throttle.on_answer();
+        }
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        frame.map_ok(|frame| {
+            frame.map_data(|data| {
+                self.is_sending = true;
+                if data.len() < SMALL {
+                    return data;
+                }
+                let mut held = HeldMemory::new(self.memory.clone());
+                held.set(data.len());
+                Bytes::from_owner(UnsentData { data, _held: held })
+            })
         })
-    }))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
 }
 
 /// A part of a response, which is dropped when it has been sent.
@@ -85,27 +138,33 @@ impl AsRef<[u8]> for UnsentData {
     }
 }
 
-/// The message that is arriving.
-struct ArrivingMessage {
-    /// How many of its bytes have arrived, with the prefix.
+/// Follows the messages of a request.
+#[derive(Default)]
+struct ArrivingMessages {
+    /// How many bytes of the current one have arrived, with the prefix.
     arrived: usize,
     /// Its length without the prefix, as far as that has arrived.
     length: usize,
+    is_compressed: bool,
+    /// The most memory that one of them can have taken.
+    largest: usize,
 }
 
-impl ArrivingMessage {
+impl ArrivingMessages {
     fn new(is_grpc: bool) -> Self {
         if is_grpc {
-            Self { arrived: 0, length: 0 }
+            Self::default()
         } else {
-            Self { arrived: PREFIX, length: usize::MAX / 2 }
+            Self { arrived: PREFIX, length: usize::MAX / 2, ..Self::default() }
         }
     }
 
     fn advance(&mut self, mut data: &[u8]) {
         while let Some((first, rest)) = data.split_first() {
             if self.arrived < PREFIX {
-                if self.arrived > 0 {
+                if self.arrived == 0 {
+                    self.is_compressed = *first != 0;
+                } else {
                     self.length = (self.length << 8) | usize::from(*first);
                 }
                 self.arrived += 1;
@@ -115,8 +174,11 @@ impl ArrivingMessage {
                 self.arrived += more;
                 data = &data[more..];
             }
+            self.largest = self.largest.max(self.arrived);
             if self.arrived == PREFIX + self.length {
-                *self = Self::new(true);
+                let inflated = if self.is_compressed { self.length * MAX_COMPRESSION } else { 0 };
+                let largest = self.largest.max(self.arrived + inflated.min(MAX_MESSAGE_BYTES));
+                *self = Self { largest, ..Self::default() };
             }
         }
     }
@@ -127,23 +189,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_bytes_of_incomplete_messages_count() {
-        // A message of three bytes, an empty one, and the beginning of one with 258 bytes.
-        let body = [&[0, 0, 0, 0, 3, 1, 2, 3][..], &[0; 5], &[1, 0, 0, 1, 2, 7]].concat();
-        let arrived_after = |pieces: &[&[u8]]| {
-            let mut message = ArrivingMessage::new(true);
-            for piece in pieces {
-                message.advance(piece);
-            }
-            message.arrived
+    fn the_largest_message_counts_with_what_it_may_inflate_to() {
+        // A message of three bytes, an empty one, and a compressed one of two bytes.
+        let body = [&[0, 0, 0, 0, 3, 1, 2, 3][..], &[0; 5], &[1, 0, 0, 0, 2, 7, 7]].concat();
+        let largest = |is_grpc, bytes, piece| {
+            let mut messages = ArrivingMessages::new(is_grpc);
+            body[..bytes].chunks(piece).for_each(|piece| messages.advance(piece));
+            messages.largest
         };
-        assert_eq!(arrived_after(&[&body[..7]]), 7);
-        assert_eq!(arrived_after(&[&body[..8]]), 0);
-        assert_eq!(arrived_after(&[&body[..13]]), 0);
-        assert_eq!(arrived_after(&[&body]), 6);
-        assert_eq!(arrived_after(&body.chunks(1).collect::<Vec<_>>()), 6);
-        let mut json = ArrivingMessage::new(false);
-        json.advance(&body);
-        assert_eq!(json.arrived, PREFIX + body.len());
+        for piece in [1, 100] {
+            let counted = [7, 8, 19, 20].map(|bytes| largest(true, bytes, piece));
+            assert_eq!(counted, [7, 8, 8, 7 + 2 * MAX_COMPRESSION]);
+            assert_eq!(largest(false, 20, piece), PREFIX + 20);
+        }
     }
 }

@@ -53,6 +53,7 @@ mod deadline;
 mod election;
 mod errors;
 mod exposition;
+mod fair_queue;
 mod feed;
 mod filters;
 mod followers;
@@ -68,8 +69,6 @@ mod maintenance;
 mod membership;
 mod memory;
 mod metrics;
-mod pace;
-mod probation;
 mod queue;
 mod reflection;
 mod server;
@@ -78,7 +77,7 @@ mod shortcut;
 mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
-mod turns;
+mod throttle;
 mod version;
 mod watch;
 

@@ -282,12 +282,17 @@ async fn open(
 ) {
     let opened = async {
         gate.wait_until_open().await;
-        slot.probation().admit().await;
-        let stream = prepare(stream).ok()?;
-        match acceptor {
-            Some(acceptor) => timeout(OPENING_TIMEOUT, acceptor.accept(stream)).await.ok()?.ok(),
-            None => Some(stream.into()),
-        }
+        let stream = async {
+            // A health check that only connects costs nothing.
+            stream.peek(&mut [0]).await.ok().filter(|bytes| *bytes > 0)?;
+            slot.throttle().open().await;
+            let stream = prepare(stream).ok()?;
+            match acceptor {
+                Some(acceptor) => acceptor.accept(stream).await.ok(),
+                None => Some(stream.into()),
+            }
+        };
+        timeout(OPENING_TIMEOUT, stream).await.ok()?
     };
     let opened = tokio::select! {
         opened = opened => opened,

@@ -16,7 +16,8 @@ use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use prost::Message;
 use tonic::Status;
 
-use super::connection_slots::{ConnectionMemory, HeldMemory};
+use super::connection::ConnectionInfo;
+use super::connection_slots::HeldMemory;
 use super::memory::{PREFIX, count_response};
 
 /// The body of a request, as the gRPC library passes it on.
@@ -62,7 +63,11 @@ fn put_back(
 }
 
 /// The response of a call that has succeeded. `call` is held until it has been sent.
-pub(super) fn respond(message: &impl Message, call: HeldMemory, memory: ConnectionMemory) -> Response {
+pub(super) fn respond(
+    message: &impl Message,
+    call: impl Send + Unpin + 'static,
+    connection: &ConnectionInfo,
+) -> Response {
     let length = message.encoded_len();
     let mut data = BytesMut::with_capacity(PREFIX + length);
     data.put_u8(0);
@@ -71,7 +76,7 @@ pub(super) fn respond(message: &impl Message, call: HeldMemory, memory: Connecti
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
     let frames = [Frame::data(data.freeze()), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
-    let body: Body = count_response(StreamBody::new(stream::iter(frames)), call, memory);
+    let body: Body = count_response(StreamBody::new(stream::iter(frames)), call, connection);
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response

@@ -119,6 +119,15 @@ impl ServerStream {
         }
     }
 
+    /// Fails if the other end has reset the connection, even while there is something left to read.
+    pub fn check_reset(&self) -> io::Result<()> {
+        let socket = match &self.stream {
+            Either::Left(socket) => socket,
+            Either::Right(tls) => tls.get_ref().0,
+        };
+        socket.peer_addr().map(drop)
+    }
+
     /// Lets another runtime wait for the socket. Otherwise, everything that arrives would wake a thread of the runtime that
     /// accepted the connection, only to wake one of `runtime`. After an error, the connection works as before.
     pub fn move_to(&mut self, runtime: &Handle) -> io::Result<()> {

@@ -5,7 +5,8 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::rig::{TIMEOUT, client, http, put, start};
+use super::rig::{TIMEOUT, client, http, kv, put, start};
+use crate::wire::pb::etcdserverpb::{PutRequest, RangeRequest};
 
 /// Calls the port with this `:authority`, in HTTP/2 as Go clients write it. Returns the type of the first frame in
 /// response.
@@ -53,6 +54,25 @@ async fn any_authority_is_accepted() {
         // HEADERS, not RST_STREAM.
         assert_eq!(answered, Ok(1), "{authority:?}");
     }
+}
+
+/// Such connections come from pools and health checks.
+#[tokio::test]
+async fn unused_connections_cost_the_clients_at_their_address_no_call() {
+    let node = start(false).await;
+    for _ in 0..100 {
+        let mut unused = TcpStream::connect(&node.address).await.unwrap();
+        unused.shutdown().await.unwrap();
+        unused.read_to_end(&mut Vec::new()).await.unwrap();
+    }
+    let (writer, reader) = (kv(&node).await, kv(&node).await);
+    let calls = (0..100).map(async |_| {
+        let (mut writer, mut reader) = (writer.clone(), reader.clone());
+        let put = writer.put(PutRequest { key: "k".into(), ..PutRequest::default() });
+        let range = reader.range(RangeRequest { key: "k".into(), ..RangeRequest::default() });
+        tokio::try_join!(put, range)
+    });
+    futures_util::future::try_join_all(calls).await.unwrap();
 }
 
 #[tokio::test]
