@@ -16,7 +16,7 @@ Examples:
 
 The page shows the nodes, every message between them, the log, and why things are as they are. It can also break and heal \
 the cluster. The cluster's supervisor serves it until the cluster is taken down, on a port that only this machine can reach. \
-Whoever knows the address can use the page, so do not share it.")]
+Only the user who started the cluster, and root, can use the page. Do not share its address.")]
 pub struct UiArgs {
     /// Only print the address, and do not open it in the browser
     #[arg(long)]

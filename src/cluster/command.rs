@@ -38,14 +38,6 @@ impl ClusterDir {
             Request::Restart { ids, rolling } => {
                 format!("cluster restart {}{}", list(ids), if *rolling { " --rolling" } else { "" })
             }
-            Request::Upgrade { ids, program, rolling } => {
-                format!(
-                    "cluster upgrade {} {}{}",
-                    shell_path(program),
-                    list(ids),
-                    if *rolling { " --rolling" } else { "" }
-                )
-            }
             Request::Partition(partition) if partition.is_healed() => "partition heal".to_owned(),
             Request::Partition(partition) => {
                 let groups: Vec<String> = partition.groups.iter().map(list).collect();
@@ -76,6 +68,7 @@ impl ClusterDir {
             }
             Request::Info
             | Request::Page { .. }
+            | Request::Upgrade { .. }
             | Request::AddNodes { .. }
             | Request::RemoveNodes { .. }
             | Request::Recover { .. }

@@ -59,12 +59,29 @@ pub(super) async fn act(cluster: &Cluster, body: &[u8]) -> Result<Done> {
     request_all(cluster, vec![request]).await
 }
 
+/// The requests that the page may pass to the supervisor: faults, and their repair. Anything else is refused.
+const fn is_allowed(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Kill { .. }
+            | Request::Pause { .. }
+            | Request::Resume { .. }
+            | Request::Restart { .. }
+            | Request::Partition(_)
+            | Request::Link(_)
+            | Request::HealLinks
+            | Request::Disk { .. }
+            | Request::Lie { .. }
+    )
+}
+
 async fn request_all(cluster: &Cluster, requests: Vec<Request>) -> Result<Done> {
     let mut done = Done::default();
     for request in requests {
         let command = cluster
             .dir()
             .command_for(&request)
+            .filter(|_| is_allowed(&request))
             .ok_or_else(|| Error::usage("the page cannot do this: use the command line"))?;
         cluster.call(request, |_| {}).await?;
         done.commands.push(command);

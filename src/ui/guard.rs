@@ -20,9 +20,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 pub(super) async fn guard(port: u16, request: Request, next: Next) -> Response {
     let caller = request.extensions().get::<ConnectInfo<Caller>>();
     let mut response = match problem(port, request.method(), request.headers()) {
-        _ if caller.is_some_and(|ConnectInfo(caller)| !caller.is_this_user) => {
-            refuse("the page belongs to another user of this machine")
-        }
+        _ if !caller.is_some_and(|ConnectInfo(caller)| caller.is_this_user) => refuse(
+            "the page serves only connections that the system attributes to the cluster's user, or to root",
+        ),
         Some(why) => refuse(why),
         None => next.run(request).await,
     };
