@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use consensusctl::cluster::{free_ports, read_backup};
 use consensusctl::engine::{write_backup, write_seal};
-use support::{Lab, Mode};
+use support::{Lab, Mode, Running, eventually, files, signal};
 
 #[test]
 fn a_new_cluster_starts_with_everything_in_a_backup() {
@@ -67,6 +67,28 @@ fn a_new_cluster_starts_with_everything_in_a_backup() {
     );
     assert_eq!(run(&["user", "list"]).stdout, "anna\n");
     run(&["cluster", "down"]);
+}
+
+#[test]
+fn of_several_saves_under_one_name_exactly_one_succeeds() {
+    let lab = Lab::up(1, Mode::InProcess);
+    lab.put("a", "1");
+    let dir = lab.dir.path().join("backups");
+    fs::create_dir(&dir).unwrap();
+    let file = dir.join("monday");
+    let name = file.to_str().unwrap();
+    lab.run(&["kill", "1"]).ok();
+    let mut saves = [(); 3]
+        .map(|()| Running(lab.command(&["backup", "save", name, "--timeout", "60s"]).spawn().unwrap()));
+    eventually("each save has a file of its own", || (files(&dir).len() == 3).then_some(()));
+    signal(saves[0].0.id(), "TERM");
+    assert_eq!(saves[0].0.wait().unwrap().code(), Some(1));
+    lab.run(&["cluster", "restart", "1"]).ok();
+    let mut codes = saves.map(|mut save| save.0.wait().unwrap().code());
+    codes.sort_unstable();
+    assert_eq!(codes, [0, 1, 2].map(Some));
+    assert!(lab.run(&["backup", "verify", name]).ok().stdout.contains("1 key"));
+    assert_eq!(files(&dir), [file]);
 }
 
 #[test]

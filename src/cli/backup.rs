@@ -1,21 +1,21 @@
 //! `backup`: the whole store in one file.
 
 use std::collections::BTreeSet;
-use std::fs::{self, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs::File;
+use std::io::{ErrorKind, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use serde_json::json;
+use tempfile::NamedTempFile;
 
 use super::kv::connect::ConnectArgs;
 use super::kv::failure::Failure;
 use super::launch::{NewClusterArgs, write_temporary};
 use super::parse::positive_duration;
-use super::{CliError, CliResult, Context};
+use super::{CliError, CliResult, Context, interrupted};
 use crate::client::{Download, Options};
 use crate::cluster::{Connector, check_seal, collect_seal, node_list, read_backup};
 use crate::config::ClusterConfig;
@@ -98,46 +98,50 @@ pub(super) async fn run(context: &mut Context<'_>, args: BackupArgs) -> CliResul
     }
 }
 
-/// Downloads to a temporary file, checks it, and only then gives it its name.
+/// Downloads to a temporary file of its own, checks it, and only then gives it its name, unless another file has taken that
+/// name in the meantime.
 async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duration, file: &Path) -> CliResult {
-    if file.exists() {
-        return Err(CliError::usage(format!("{} exists already", file.display())).hint("choose another name"));
+    let exists = || CliError::usage(format!("{} exists already", file.display())).hint("choose another name");
+    if file.symlink_metadata().is_ok() {
+        return Err(exists());
     }
-    let mut name = file.file_name().unwrap_or_default().to_owned();
-    name.push(".part");
-    let part = file.with_file_name(name);
+    let interrupted = interrupted()?;
+    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let mut prefix = file.file_name().unwrap_or_default().to_owned();
+    prefix.push(".");
+    // Only its owner may read it: it contains everything in the store, and the users' password hashes. It is removed when it
+    // is dropped.
+    let part = tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(dir);
+    let part = part.map_err(|error| cannot_write(file, &error))?;
     let bar = context.out.byte_progress(0, "saving");
-    let saved = download(connector, timeout, &part, &bar).await;
-    bar.finish_and_clear();
-    let checked = match saved {
-        Ok(backup) => Ok(backup),
-        Err(failure) => Err(failure.explain(connector).await),
+    let saved = tokio::select! {
+        saved = download(connector, timeout, &part, &bar) => saved,
+        () = interrupted => Err(CliError::failed("interrupted; nothing was saved").into()),
     };
-    let renamed = checked.and_then(|backup| {
-        fs::rename(&part, file).map_err(|error| cannot_write(file, &error))?;
-        Ok(backup)
-    });
-    match renamed {
-        Ok(backup) => {
-            if connector.counts_votes() && backup.seal.is_none() {
-                context.out.warn("too few nodes have signed the backup in time, so it cannot be proved later that it is genuine");
-            }
-            let signers = backup.seal.iter().flat_map(|seal| seal.signatures.keys()).map(|id| id.0).collect();
-            describe(context, "saved ", file, &backup, &signers)
-        }
-        Err(error) => {
-            // What has arrived is of no use. If it cannot be removed, it was not created either.
-            let _ = fs::remove_file(&part);
-            Err(error)
-        }
+    bar.finish_and_clear();
+    let backup = match saved {
+        Ok(backup) => backup,
+        Err(failure) => return Err(failure.explain(connector).await),
+    };
+    part.persist_noclobber(file).map_err(|failed| match failed.error.kind() {
+        ErrorKind::AlreadyExists => exists(),
+        _ => cannot_write(file, &failed.error),
+    })?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| cannot_write(file, &error))?;
+    if connector.counts_votes() && backup.seal.is_none() {
+        context.out.warn(
+            "too few nodes have signed the backup in time, so it cannot be proved later that it is genuine",
+        );
     }
+    let signers = backup.seal.iter().flat_map(|seal| seal.signatures.keys()).map(|id| id.0).collect();
+    describe(context, "saved ", file, &backup, &signers)
 }
 
 /// Downloads the state from the first node that has the right one.
 async fn download(
     connector: &Connector,
     timeout: Duration,
-    part: &Path,
+    part: &NamedTempFile,
     bar: &ProgressBar,
 ) -> Result<Backup, Failure> {
     let client = connector.connect(Options { timeout, ..Options::default() }).await?;
@@ -171,15 +175,13 @@ async fn download(
 async fn fetch(
     mut download: Download,
     seal: Option<&Seal>,
-    part: &Path,
+    part: &NamedTempFile,
     bar: &ProgressBar,
 ) -> Result<Backup, Failure> {
-    let cannot = |error| cannot_write(part, &error);
-    // Only its owner may read it: it contains everything in the store, and the users' password hashes. So a file that is
-    // left there, perhaps with other permissions, is not used again. Usually there is none.
-    let _ = fs::remove_file(part);
-    let opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(part);
-    let mut output = opened.map_err(cannot)?;
+    let cannot = |error| cannot_write(part.path(), &error);
+    // It may contain what another node has sent.
+    let mut output = part.as_file();
+    output.set_len(0).and_then(|()| output.rewind()).map_err(cannot)?;
     bar.reset();
     bar.set_message("saving");
     while let Some((bytes, left)) = download.next().await? {
@@ -191,7 +193,7 @@ async fn fetch(
     output.sync_all().map_err(cannot)?;
     bar.reset();
     bar.set_message("checking");
-    let backup = read_backup(part, |input| bar.wrap_read(input)).map_err(CliError::from)?;
+    let backup = read_backup(part.path(), |input| bar.wrap_read(input)).map_err(CliError::from)?;
     if download.expected.is_some_and(|expected| expected != backup.digest) || backup.seal.as_ref() != seal {
         return Err(CliError::failed("the state differs from the one on which the nodes agree").into());
     }

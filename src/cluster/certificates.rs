@@ -25,6 +25,7 @@ use crate::config::key_file::read_private;
 use crate::config::{ClusterConfig, MemberConfig};
 use crate::consensus::NodeId;
 use crate::tls::{Authority, Credentials, Issued, Subject, VALIDITY};
+use crate::wal::final_name;
 
 /// The directory for keys and certificates, next to the configuration.
 pub const KEYS: &str = "keys";
@@ -191,7 +192,7 @@ pub(super) fn issued(file: &Path) -> Option<Issued> {
 
 /// Whether a file in the directory of keys was written by [`certify`].
 pub(super) fn is_certificate(name: &str) -> bool {
-    let name = name.strip_suffix(".tmp").unwrap_or(name);
+    let name = final_name(name);
     let owner = name.strip_suffix(".pem").unwrap_or_default();
     let id = owner.strip_prefix("node-").map(str::parse::<u64>);
     [AUTHORITY, AUTHORITY_KEY, NEXT_KEY, PREVIOUS].contains(&name)

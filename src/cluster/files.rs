@@ -92,13 +92,36 @@ mod tests {
     }
 
     #[test]
-    fn a_link_at_the_temporary_path_is_not_followed() {
+    fn writers_of_one_file_do_not_share_a_temporary_file() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = &temp.path().join("served");
+        let texts = ["a".repeat(100), "b".repeat(5000)];
+        std::thread::scope(|scope| {
+            for text in &texts {
+                scope.spawn(|| {
+                    for _ in 0..20 {
+                        replace(path, text).unwrap();
+                        assert!(texts.contains(&fs::read_to_string(path).unwrap()));
+                    }
+                });
+            }
+        });
+    }
+
+    #[test]
+    fn a_link_at_a_predictable_temporary_path_has_no_effect() {
         let temp = tempfile::tempdir().unwrap();
         let (path, victim) = (temp.path().join("served"), temp.path().join("victim"));
         fs::write(&victim, "precious").unwrap();
         symlink(&victim, temp.path().join("served.tmp")).unwrap();
-        assert!(replace(&path, "new").is_err());
+        replace(&path, "new").unwrap();
         assert_eq!(fs::read_to_string(&victim).unwrap(), "precious");
+    }
+
+    #[test]
+    fn a_temporary_file_that_a_crash_has_left_is_recognized() {
+        let names = ["a.toml.00000000000000ff.tmp", "a.toml.tmp", "a.toml"];
+        assert_eq!(names.map(crate::wal::final_name), ["a.toml"; 3]);
     }
 
     #[test]

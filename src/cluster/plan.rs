@@ -14,7 +14,7 @@ use super::{Attempt, ClusterDir, Error, Lock, MaliciousChoice, MaliciousNodes, P
 use crate::config::{ClientConfig, ClusterConfig, ConfigError, Draft, FIRST_CLIENT, MAX_NODES};
 use crate::registry::{self, Entry};
 use crate::text::{counted, shell_path, shell_word};
-use crate::wal::{RealDisk, WalError, clean, in_use, list_data_dir};
+use crate::wal::{RealDisk, WalError, clean, final_name, in_use, list_data_dir};
 
 /// How long a process may take to exit after SIGKILL.
 const REAP: Duration = Duration::from_secs(10);
@@ -300,7 +300,7 @@ fn is_ours(name: &str) -> bool {
         "restoring",
         "lesson",
     ];
-    fixed.contains(&name.strip_suffix(".tmp").unwrap_or(name)) || is_node(stem.unwrap_or(name))
+    fixed.contains(&final_name(name)) || is_node(stem.unwrap_or(name))
 }
 
 /// Whether this is `node-N`, or the name of data that was moved away, such as `node-N-lost` or `node-N-lost-2`.

@@ -73,7 +73,7 @@ pub use prepare::{Preparation, Prepared};
 pub use recovery::{Opened, TornTail};
 pub use repair::{Cut, Damage, Readable, cut_off, read_as_far_as_possible};
 pub use segment::FORMAT;
-pub use small_file::replace_file;
+pub use small_file::{final_name, replace_file};
 pub use snapshot::{SnapshotReader, SnapshotWriter, Snapshots};
 pub use spent_key::{is_spent, mark_spent};
 pub use verify::{Report, SnapshotReport, verify};

@@ -1,6 +1,9 @@
 //! Small files that are replaced atomically: lines of `key = value`, with a checksum on the last line.
+//!
+//! A temporary file has a fixed name only if a node's lock on its data directory excludes other writers. Elsewhere, one writer
+//! could give the final name to the half-written file of another.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::disk::{Disk, OpenMode, read_all};
 use super::error::{WalError, cannot};
@@ -8,18 +11,39 @@ use super::segment::{UNFINISHED, crc32c};
 
 /// Durably replaces a file, so that a crash leaves either the old or the new content: writes and syncs a temporary
 /// file, renames it, and syncs the directory.
+///
+/// Several processes may do this at once: the last one wins. A crash may leave a temporary file; see [`final_name`].
 pub fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> Result<(), WalError> {
+    let unfinished = with_suffix(path, &format!(".{:016x}{UNFINISHED}", rand::random::<u64>()));
+    replace_through(disk, &unfinished, path, content).inspect_err(|_| {
+        // It may not have been created, or have been renamed already.
+        let _ = disk.remove(&unfinished);
+    })
+}
+
+/// The name that a temporary file was about to get. Other names are returned unchanged.
+pub fn final_name(name: &str) -> &str {
+    let Some(stem) = name.strip_suffix(UNFINISHED) else { return name };
+    let is_random = |part: &str| part.len() == 16 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    stem.rsplit_once('.').filter(|(_, part)| is_random(part)).map_or(stem, |(name, _)| name)
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+fn replace_through(disk: &dyn Disk, unfinished: &Path, path: &Path, content: &[u8]) -> Result<(), WalError> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let unfinished = dir.join(format!("{name}{UNFINISHED}"));
-    let file = disk.open(&unfinished, OpenMode::Create).map_err(cannot("create", &unfinished))?;
-    file.write_at(0, content).map_err(cannot("write", &unfinished))?;
-    file.sync_data().map_err(cannot("sync", &unfinished))?;
-    disk.rename(&unfinished, path).map_err(cannot("rename", &unfinished))?;
+    let file = disk.open(unfinished, OpenMode::Create).map_err(cannot("create", unfinished))?;
+    file.write_at(0, content).map_err(cannot("write", unfinished))?;
+    file.sync_data().map_err(cannot("sync", unfinished))?;
+    disk.rename(unfinished, path).map_err(cannot("rename", unfinished))?;
     disk.sync_dir(dir).map_err(cannot("sync", dir))
 }
 
-/// Durably replaces a file with these lines and their checksum.
+/// Durably replaces a file with these lines and their checksum. The caller holds the lock of its node.
 pub(super) fn replace_checksummed(
     disk: &dyn Disk,
     path: &Path,
@@ -27,7 +51,7 @@ pub(super) fn replace_checksummed(
 ) -> Result<(), WalError> {
     let body = lines.iter().fold(String::new(), |body, (key, value)| body + key + " = " + value + "\n");
     let content = format!("{body}crc32c = {:08x}\n", crc32c(&[body.as_bytes()]));
-    replace_file(disk, path, content.as_bytes())
+    replace_through(disk, &with_suffix(path, UNFINISHED), path, content.as_bytes())
 }
 
 /// A file of lines whose checksum was verified.
