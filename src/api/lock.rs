@@ -56,6 +56,7 @@ impl Lock for LockService {
 #[derive(Debug)]
 pub struct HeldLock {
     key: Bytes,
+    revision: i64,
 }
 
 impl HeldLock {
@@ -65,9 +66,14 @@ impl HeldLock {
         let config = GatewayConfig { client, watcher, cluster_id: 0, id: NodeId::ZERO, members: Vec::new() };
         let queue = Queue::new(&Backend::new(Server::Gateway(Gateway::new(config))), name);
         let mut place = queue.enter(lease, Bytes::new()).await?;
-        queue.wait_for_turn(&place).await?;
+        let revision = queue.wait_for_turn(&place).await?.revision;
         place.keep();
-        Ok(Self { key: place.key.clone() })
+        Ok(Self { key: place.key.clone(), revision })
+    }
+
+    /// The store's revision when the lock was acquired. Each later holder has a higher one.
+    pub fn revision(&self) -> i64 {
+        self.revision
     }
 
     /// The key that exists for as long as the lock is held.

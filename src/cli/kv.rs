@@ -8,6 +8,7 @@
 mod alarm;
 pub(super) mod connect;
 pub(in crate::cli) mod failure;
+pub(super) mod job;
 mod lease;
 mod lock;
 pub(super) mod pages;
@@ -172,8 +173,10 @@ enum KvCommand {
     Alarm(AlarmCommand),
     /// Run a program while holding a lock
     #[command(after_help = "Example:\n  consensusctl kv lock backup -- ./backup.sh\n\n\
-                            The lock is compatible with etcd's. The exit code is that of the program. If the lock is lost, \
-                            because the cluster did not respond for longer than the lease lasts, the program is terminated. \
+                            The lock is compatible with etcd's. The exit code is that of the program. The program gets the lock's key in \
+                            ETCD_LOCK_KEY, and a fencing token in ETCD_LOCK_REV. It runs in a process group of its own, \
+                            which is ended before the lock is released, and killed if the lock is lost or this command is \
+                            killed. Signals are passed on to it; Ctrl-Z does not suspend it. \
                             Without a program, this command prints the lock's key and holds the lock until you \
                             interrupt it.\n\n\
                             If someone else holds the lock, this command waits until it is free, no matter how long: \

@@ -81,7 +81,7 @@ pub(super) async fn run(command: LeaseCommand, client: &Client, out: &mut Output
             let ttl = keep_alive(client, id).await?;
             print_ttl(out, id, ttl)?;
             if !once {
-                keep_alive_forever(client, id, ttl, asked).await?;
+                return Err(keep_alive_forever(client, id, ttl, asked, Duration::ZERO).await.failure);
             }
         }
         LeaseCommand::List => {
@@ -132,30 +132,48 @@ async fn keep_alive(client: &Client, id: i64) -> Result<i64, Failure> {
     ttls.first().copied().filter(|ttl| *ttl > 0).ok_or_else(|| no_lease(id).into())
 }
 
-/// Keeps alive a lease that a call at `renewed` has renewed. Returns only if the lease has ended, or may have ended
-/// because no keep-alive succeeded within its time to live.
+/// Why a lease is no longer kept alive.
+pub(super) struct Lapse {
+    pub(super) failure: Failure,
+    /// The lease can be relied on until then.
+    pub(super) lasts_until: Instant,
+}
+
+impl Lapse {
+    /// The lease can no longer be relied on.
+    pub(super) fn now(failure: Failure) -> Self {
+        Self { failure, lasts_until: Instant::now() }
+    }
+}
+
+/// Keeps alive a lease that a call at `renewed` has renewed. Returns only if the lease has ended, or may end within `margin`
+/// because no keep-alive has succeeded.
 pub(super) async fn keep_alive_forever(
     client: &Client,
     id: i64,
     ttl: i64,
     renewed: Instant,
-) -> Result<(), Failure> {
+    margin: Duration,
+) -> Lapse {
     let ttl = Duration::from_secs(ttl.unsigned_abs());
     let mut lasts_until = renewed + ttl;
     // As in etcd's clients: two attempts may fail.
     let mut interval = interval(ttl / 3);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        interval.tick().await;
-        let asked = Instant::now();
-        match timeout_at(lasts_until, keep_alive(client, id)).await {
-            Ok(Ok(_)) => lasts_until = asked + ttl,
+        let renew = async {
+            interval.tick().await;
+            let asked = Instant::now();
+            keep_alive(client, id).await.map(|_| asked)
+        };
+        match timeout_at(lasts_until - margin, renew).await {
+            Ok(Ok(asked)) => lasts_until = asked + ttl,
             Ok(Err(Failure::Call(error))) if !is_refused_by_store(&error) => {}
-            Ok(Err(failure)) => return Err(failure),
+            Ok(Err(failure)) => return Lapse::now(failure),
             Err(_) => {
                 let message =
                     format!("lease {} may have ended: it could not be kept alive in time", lease_name(id));
-                return Err(CliError::unreachable(message).into());
+                return Lapse { failure: CliError::unreachable(message).into(), lasts_until };
             }
         }
     }
