@@ -17,7 +17,7 @@ use crate::consensus::{
     Answers, Behaviour, Configuration, DataId, Decode, Founder, InvalidOption, JudgeEvidence, Message,
     Misbehaviour, NodeId, Protocol, Role, TrustedCluster,
 };
-use crate::engine::{self, Backup, OpenError, Salvage};
+use crate::engine::{self, Backup, Salvage, SalvageReport, Survivor};
 use crate::kv::Rules;
 use crate::node::{Node, NodeConfig, StartError};
 use crate::sim::{self, Chances, Failure, Report, RunOptions, Shrunk, Simulated, Sweep, SweepReport};
@@ -60,8 +60,8 @@ pub struct Entry {
     pub connect_equivocating: Option<Connect>,
     /// The rules for its nodes' stores. See [`engine::rules`].
     pub rules: fn(&[NodeId], usize, usize) -> Rules,
-    /// Reads the data of a node that does not run. See [`engine::salvage`].
-    pub salvage: fn(&Path, &Rules) -> Result<Salvage, OpenError>,
+    /// Reads the data of nodes that do not run. See [`engine::salvage`].
+    pub salvage: fn(&[Survivor], &TrustedCluster, &Rules, SalvageReport<'_>) -> Option<Salvage>,
     /// Writes the data directory of the only member of a new cluster. See [`Backup::found`].
     pub found: Found,
     /// Starts a node. Must be called within a tokio runtime.
@@ -260,7 +260,9 @@ const fn entry<P: Wire + Simulated>(profile: Profile) -> Entry {
         connect: profile.connect,
         connect_equivocating: profile.connect_equivocating,
         rules: engine::rules::<P>,
-        salvage: |dir, rules| engine::salvage::<P>(&RealDisk, dir, rules),
+        salvage: |nodes, trusted, rules, report| {
+            engine::salvage::<P>(&RealDisk, nodes, trusted, rules, report)
+        },
         found: |backup, dir, founder, options, data| {
             backup.found::<P>(Arc::new(RealDisk), dir, founder, options, data)
         },

@@ -3,6 +3,7 @@
 mod support;
 
 use std::fs;
+use std::mem::ManuallyDrop;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -15,9 +16,9 @@ fn copy(from: &Path, to: &Path) {
     assert!(copied.is_ok_and(|status| status.success()), "{} to {}", from.display(), to.display());
 }
 
-/// A port for a new cluster of one node.
+/// A port for a new cluster of one node. It stays reserved, or a test that runs at the same time would get it, too.
 fn free_port() -> String {
-    free_ports(1).unwrap_or_else(|error| panic!("{error}")).first().to_string()
+    ManuallyDrop::new(free_ports(1).unwrap_or_else(|error| panic!("{error}"))).first().to_string()
 }
 
 /// Flips a bit in the middle of a node's log. Returns the file and its new content.
@@ -44,7 +45,7 @@ fn a_cluster_that_lost_its_quorum_goes_on_with_the_data_of_a_survivor() {
     copy(&lab.node_dir(2), &saved);
     recover(&["--from", "7"]).fails(2, "error: the cluster lab has no node 7\nhint: its nodes are 1, 2, 3");
     let notes = recover(&["--in-process", "--port", &free_port()]).ok().stderr;
-    for expected in ["the data of node 2 ends at index", "it would take 2 of 3 to be sure"] {
+    for expected in ["the data of node 2 leads to index", "it would take 2 of 3 to be sure"] {
         assert!(notes.contains(expected), "{notes}");
     }
     let new = ["--cluster", "lab-recovered"];
@@ -57,6 +58,44 @@ fn a_cluster_that_lost_its_quorum_goes_on_with_the_data_of_a_survivor() {
         );
     }
     lab.run(&[&["cluster", "down"], &new[..]].concat()).ok();
+}
+
+#[test]
+fn a_recovered_pbft_cluster_has_the_state_of_members_that_were_not_its_founders() {
+    let lab = Lab::of("pbft", 1, Mode::InProcess);
+    lab.start().ok();
+    lab.run(&["member", "replace", "1"]).ok();
+    // Only members can end a lease.
+    let lease = lab.run(&["kv", "lease", "grant", "3s"]).ok().stdout;
+    lab.run(&["kv", "put", "leased", "1", "--lease", lease.trim()]).ok();
+    eventually("the lease ends", || (lab.run(&["kv", "get", "leased"]).code == 1).then_some(()));
+    lab.put("a", "1");
+    let all = |cluster| {
+        lab.run(&["kv", "get", "", "--prefix", "--output", "json", "--cluster", cluster]).ok().json()
+    };
+    let before = all("lab");
+    lab.run(&["cluster", "down"]).ok();
+    let recovered =
+        lab.run(&["cluster", "recover", "--nodes", "1", "--in-process", "--port", &free_port()]).ok();
+    assert!(recovered.stderr.contains("has everything that was acknowledged"), "{recovered:#?}");
+    assert_eq!(all("lab-recovered"), before);
+    lab.run(&["cluster", "down", "--cluster", "lab-recovered"]).ok();
+}
+
+#[test]
+fn an_old_copy_does_not_count_towards_the_quorum_that_has_everything() {
+    let lab = Lab::up(1, Mode::InProcess);
+    lab.run(&["cluster", "down"]).ok();
+    let old = lab.dir.path().join("old");
+    copy(&lab.node_dir(1), &old);
+    lab.start().ok();
+    lab.put("a", "1");
+    lab.run(&["cluster", "down"]).ok();
+    fs::remove_dir_all(lab.node_dir(1)).and_then(|()| fs::rename(old, lab.node_dir(1))).unwrap();
+    let recovered =
+        lab.run(&["cluster", "recover", "--nodes", "1", "--in-process", "--port", &free_port()]).ok();
+    assert!(recovered.stderr.contains("writes may be missing"), "{recovered:#?}");
+    lab.run(&["cluster", "down", "--cluster", "lab-recovered"]).ok();
 }
 
 #[test]

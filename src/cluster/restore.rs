@@ -4,13 +4,14 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::Path;
 
-use super::{Error, Result, keys};
+use super::evidence_file::trusted_cluster;
+use super::{ClusterDir, Error, Result, keys};
 use crate::config::ClusterConfig;
 use crate::consensus::{Founder, Index, Keys, NodeId};
-use crate::engine::{Backup, BackupError, OpenError, Salvage};
+use crate::engine::{Backup, BackupError, Salvage, SalvageReport, Survivor};
 use crate::kv::{COMPACTION_STEP, MAX_SESSIONS};
 use crate::node::new_data_id;
-use crate::registry::{self, Entry};
+use crate::registry;
 use crate::wal::WalOptions;
 
 /// The slot after which the state of a new cluster begins. Any slot but the first would do.
@@ -51,11 +52,20 @@ pub fn restore(file: &Path, config: &ClusterConfig, data_dir: &Path, key_file: O
     Ok(())
 }
 
-/// Reads the data of a node that does not run. `members` are those with which its cluster started.
-pub fn salvage(entry: &Entry, dir: &Path, members: &[NodeId]) -> Result<Salvage> {
-    let rules = (entry.rules)(members, MAX_SESSIONS, COMPACTION_STEP);
-    (entry.salvage)(dir, &rules).map_err(|error| match error {
-        OpenError::Wal(error) => error.into(),
-        error => Error::failed(error.to_string()),
-    })
+/// Reads the data of these members of a cluster that does not run, and returns the best state.
+pub fn salvage(
+    config: &ClusterConfig,
+    dir: &ClusterDir,
+    ids: &[u64],
+    report: SalvageReport<'_>,
+) -> Option<Salvage> {
+    let survivor = |&id: &u64| Survivor {
+        id: NodeId(id),
+        dir: dir.node_dir(id),
+        anchor: dir.node_anchor(id),
+        key: config.member(id).and_then(|member| member.public_key),
+    };
+    let (entry, trusted) = (config.entry(), trusted_cluster(config));
+    let rules = (entry.rules)(&trusted.members, MAX_SESSIONS, COMPACTION_STEP);
+    (entry.salvage)(&ids.iter().map(survivor).collect::<Vec<_>>(), &trusted, &rules, report)
 }

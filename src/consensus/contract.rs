@@ -17,6 +17,7 @@ use super::keys::Keys;
 use super::message::{Checked, Message, Refused};
 use super::misbehaviour::{Behaviour, Misbehaviour};
 use super::pressure::Pressure;
+use super::salvage::{Incomplete, Remains};
 use super::snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece};
 use super::status::{Status, TraceEvent};
 use super::types::{DataId, Digest, Epoch, Index, Lsn, NodeId, ReadId, RequestId, Time, WallTime};
@@ -62,13 +63,13 @@ pub trait Protocol: Sized + Send + 'static {
         Vec::new()
     }
 
-    /// The slots that follow a snapshot in these records, in order and without a gap. They may include slots that were
-    /// never decided. So this is only for saving the data of a cluster that has lost its quorum.
+    /// For each of these nodes, the slots that follow its snapshot, as far as all their logs tell. They may include slots
+    /// that were never committed. So this is only for saving the data of a cluster that has lost its quorum.
     fn salvage(
-        _snapshot: Option<&SnapshotMeta>,
-        _records: Vec<(Lsn, Self::Record)>,
-    ) -> Result<Vec<Committed>, RecoverError> {
-        Ok(Vec::new())
+        _trusted: &TrustedCluster,
+        _remains: Vec<Remains<Self::Record>>,
+    ) -> Vec<Result<Salvaged, RecoverError>> {
+        Vec::new()
     }
 
     /// Refuses settings that cannot work.
@@ -255,6 +256,17 @@ pub struct Recovered<R> {
     pub records: Vec<(Lsn, R)>,
     /// The number of the next record.
     pub next_lsn: Lsn,
+}
+
+/// The slots that follow the snapshot of a node that does not run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Salvaged {
+    /// The slots, in order and without a gap, exactly as a running replica would hand them to its store.
+    pub slots: Vec<Committed>,
+    /// The last slot that is known to be committed.
+    pub committed: Index,
+    /// Why an acknowledged slot may be missing; `None` if that is impossible within the fault model.
+    pub incomplete: Option<Incomplete>,
 }
 
 /// Why a replica cannot be rebuilt: its log contradicts itself or its snapshot.

@@ -38,6 +38,7 @@ mod misbehaviour;
 pub mod pbft;
 mod pressure;
 pub mod raft;
+mod salvage;
 mod snapshot;
 mod status;
 #[cfg(test)]
@@ -55,6 +56,7 @@ pub use member_change::{MemberChange, UnsuitableChange, WantedMember};
 pub use message::*;
 pub use misbehaviour::{Behaviour, Misbehaviour, Proof};
 pub use pressure::{Pressure, Shortage};
+pub use salvage::{Incomplete, Remains};
 pub use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece};
 pub use status::{Conviction, PeerStatus, Receiving, Role, Status, Suspicion, TraceEvent};
 pub use types::*;

@@ -75,7 +75,7 @@ pub use logger::{LogWork, Logged, Logger};
 pub use notices::{Lacking, Notice, NoticeKind, WatchError, WatchRequest};
 pub use recent::{Recent, Update};
 pub use recovery::{EngineConfig, OpenError, Opened, Recovery, electorate, open, rules};
-pub use salvage::{Salvage, salvage};
+pub use salvage::{Salvage, SalvageReport, Survivor, salvage};
 pub use seal::Seal;
 pub use sequencer::{Effects, Event, Sequencer};
 pub use watches::{NOTICE_BYTES, Watches};

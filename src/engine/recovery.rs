@@ -249,7 +249,7 @@ pub(super) fn restore_snapshot<P: Protocol>(
     Ok((Some(meta), store))
 }
 
-fn decode<P: Protocol>(
+pub(super) fn decode<P: Protocol>(
     records: Vec<(Lsn, bytes::Bytes)>,
     path: &Path,
 ) -> Result<Vec<(Lsn, P::Record)>, OpenError> {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+use super::anchor::Anchor;
 use super::clean::in_use;
 use super::data_dir::{LOG, SNAPSHOTS, lock, read_boots, read_identity, write_boots};
 use super::disk::{Disk, OpenMode};
@@ -23,8 +24,8 @@ use crate::consensus::{DataId, Lsn};
 pub struct Readable {
     /// The directory's owner.
     pub identity: Identity,
-    /// The id of the directory, unless the file with it is damaged.
-    pub data_id: Option<DataId>,
+    /// How far the directory has got, unless the file with its id is damaged.
+    pub reached: Option<Anchor>,
     /// The newest snapshot. Its pieces were not checked.
     pub snapshot: Option<SnapshotReader>,
     /// The records before the first damage, in order.
@@ -69,8 +70,14 @@ pub fn read_as_far_as_possible(disk: &dyn Disk, dir: &Path) -> Result<Readable, 
     let open = |index| SnapshotReader::open(disk, &snapshot_path(&snapshots, index), &identity);
     let snapshot = newest.map(open).transpose()?;
     let (records, damage) = read_log(disk, &dir.join(LOG), &identity)?;
-    let data_id = read_boots(disk, dir).ok().map(|(_, data_id)| data_id);
-    Ok(Readable { identity, data_id, snapshot, records, damage })
+    let last_lsn = records.last().map_or(Lsn::ZERO, |(lsn, _)| *lsn);
+    let anchor = |(boots, data_id): (u64, DataId)| Anchor {
+        data_id,
+        incarnation: data_id.first_incarnation().saturating_add(boots),
+        last_lsn,
+    };
+    let reached = read_boots(disk, dir).ok().map(anchor);
+    Ok(Readable { identity, reached, snapshot, records, damage })
 }
 
 type Records = Vec<(Lsn, Bytes)>;

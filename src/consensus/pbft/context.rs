@@ -5,13 +5,11 @@ use std::sync::Arc;
 
 use super::Pbft;
 use super::disk::Disk;
-use super::message::{Batch, Commit, Message, PrePrepare, Prepare, Sequence, Signed, Succession, View};
+use super::message::{Commit, Message, PrePrepare, Prepare, Sequence, Signed, Succession, View};
 use super::options::Options;
 use super::proof::{Generation, Generations, Quorum, Signer, digest_of};
 use super::record::Record;
-use crate::consensus::{
-    Change, Configuration, Digest, Index, Keys, Lsn, NodeId, Outgoing, Output, SecretKey, Setup, Time,
-};
+use crate::consensus::{Configuration, Digest, Keys, Lsn, NodeId, Outgoing, Output, SecretKey, Setup, Time};
 
 /// The actions that a replica requests.
 pub(super) type Out = Output<Pbft>;
@@ -23,7 +21,6 @@ pub(super) type Handled = Result<(), &'static str>;
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) id: NodeId,
-    pub(super) cluster_id: u64,
     /// The members that vote.
     pub(super) quorum: Quorum,
     /// All members: those that vote, and learners.
@@ -109,7 +106,6 @@ impl Context {
         let latest = generations.latest();
         Self {
             id: setup.id,
-            cluster_id: setup.cluster_id,
             quorum: latest.quorum.clone(),
             configuration: Arc::clone(&latest.configuration),
             generations,
@@ -211,37 +207,6 @@ impl Context {
         (self.successor, self.members_since) = (None, self.now);
         self.has_known_key = knows_owner(&latest, self.id, &self.keys);
         self.votes.clear();
-    }
-
-    /// The configuration that begins after a slot with this batch, if the members change there.
-    pub(super) fn configuration_after(
-        &self,
-        sequence: Sequence,
-        batch: &Batch,
-    ) -> Option<Arc<Configuration>> {
-        if let Some(known) = self.generations.beginning_after(sequence) {
-            return Some(Arc::clone(&known.configuration));
-        }
-        let is_last = sequence > self.configuration.index.into();
-        let mut commands = batch.0.iter().flat_map(|request| &request.body.commands).filter(|_| is_last);
-        let change = commands
-            .find_map(|(_, command)| Change::in_command(command).filter(|change| self.accepts(change)))?;
-        Some(Arc::new(self.configuration.after(&change, Index(sequence.0))))
-    }
-
-    /// Whether the present members are changed by this. Each replica comes to the same result.
-    fn accepts(&self, change: &Change) -> bool {
-        let present = self.generations.latest();
-        let operator = present.verifier.key(NodeId::OPERATOR);
-        change.base == self.configuration.index
-            && change.members.values().any(|seat| seat.votes)
-            && change.members.values().all(|seat| seat.key.is_some())
-            && !self.configuration.would_reuse_id(change)
-            && change.keys.keys().all(|id| *id >= NodeId::FIRST_CLIENT)
-            && change.keys.get(&NodeId::OPERATOR) != Some(&None)
-            // The next members may need the data that these have.
-            && self.quorum.members().iter().all(|id| change.members.contains_key(id))
-            && operator.is_some_and(|operator| change.is_signed(self.cluster_id, operator))
     }
 
     /// The digest of the configuration that applies after a slot, as CHECKPOINTs name it.

@@ -14,9 +14,9 @@ use super::proof::{Checker, Generations, Signer, most_faulty};
 use super::record::Record;
 use super::replica::Replica;
 use crate::consensus::{
-    Answers, Behaviour, Checked, Committed, Configuration, Digest, Encode, Founder, Input, InvalidOption,
-    Judgement, Lsn, Misbehaviour, NodeId, Output, Proofs, Protocol, RecoverError, Recovered, Refused, Role,
-    Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster,
+    Answers, Behaviour, Checked, Configuration, Digest, Encode, Founder, Input, InvalidOption, Judgement,
+    Misbehaviour, NodeId, Output, Proofs, Protocol, RecoverError, Recovered, Refused, Remains, Role,
+    Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster,
 };
 
 /// A PBFT replica, which can be made to lie.
@@ -72,10 +72,10 @@ impl Protocol for Pbft {
     }
 
     fn salvage(
-        snapshot: Option<&SnapshotMeta>,
-        records: Vec<(Lsn, Record)>,
-    ) -> Result<Vec<Committed>, RecoverError> {
-        super::replica::salvage(snapshot, records)
+        trusted: &TrustedCluster,
+        remains: Vec<Remains<Record>>,
+    ) -> Vec<Result<Salvaged, RecoverError>> {
+        super::replica::salvage(trusted, remains)
     }
 
     fn check_options(options: &Options) -> Result<(), InvalidOption> {

@@ -11,6 +11,7 @@ mod ordering;
 mod recover;
 mod requests;
 mod resend;
+mod salvage;
 mod status;
 mod transfer;
 mod views;
@@ -28,7 +29,7 @@ use super::transfer::StateTransfer;
 use super::views::Views;
 use crate::consensus::{Checked, Input, Message as _, NodeId, Time, TraceEvent, VotingClient as _};
 
-pub(super) use recover::salvage;
+pub(super) use salvage::salvage;
 
 /// An honest PBFT replica.
 #[derive(Debug)]

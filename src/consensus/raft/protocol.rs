@@ -13,9 +13,9 @@ use super::server::{Server, ignore, ignore_kind};
 use super::snapshot::Receiving;
 use super::transfer::BECAUSE_OF_DISK;
 use crate::consensus::{
-    Answers, Checked, Committed, Configuration, Index, Input, InvalidOption, Lsn, Message as _, NodeId,
-    Output, Pressure, Protocol, RecoverError, Recovered, Refused, Release, Role, Setup, Shortage,
-    SnapshotMeta, Status, Time,
+    Answers, Checked, Configuration, Index, Input, InvalidOption, Lsn, Message as _, NodeId, Output,
+    Pressure, Protocol, RecoverError, Recovered, Refused, Release, Remains, Role, Salvaged, Setup, Shortage,
+    Status, Time, TrustedCluster,
 };
 
 /// A Raft server.
@@ -52,10 +52,10 @@ impl Protocol for Raft {
     }
 
     fn salvage(
-        snapshot: Option<&SnapshotMeta>,
-        records: Vec<(Lsn, Record)>,
-    ) -> Result<Vec<Committed>, RecoverError> {
-        super::recover::salvage(snapshot, records)
+        trusted: &TrustedCluster,
+        remains: Vec<Remains<Record>>,
+    ) -> Vec<Result<Salvaged, RecoverError>> {
+        super::recover::salvage(trusted, remains)
     }
 
     fn restarts_in_doubt(options: &Options) -> bool {

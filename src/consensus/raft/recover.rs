@@ -25,7 +25,10 @@ use super::reads::Reads;
 use super::record::{Entry, Payload, Record, Term};
 use super::rollback::Recollection;
 use super::server::{Clients, Election, Server, Snapshots};
-use crate::consensus::{Committed, DataId, Index, Lsn, NodeId, RecoverError, Recovered, Setup, SnapshotMeta};
+use crate::consensus::{
+    Committed, Configuration, DataId, Incomplete, Index, Lsn, NodeId, RecoverError, Recovered, Remains,
+    Salvaged, Setup, SnapshotMeta, TrustedCluster,
+};
 
 /// Rebuilds a server. See [`crate::consensus::Protocol::recover`].
 pub(super) fn recover(setup: Setup<Raft>, recovered: Recovered<Record>) -> Result<Server, RecoverError> {
@@ -84,8 +87,36 @@ pub(super) fn recover(setup: Setup<Raft>, recovered: Recovered<Record>) -> Resul
     Ok(server)
 }
 
-/// All entries after a snapshot, whether or not they were committed.
+/// See [`crate::consensus::Protocol::salvage`]. A log has every committed entry if it could win an election among the intact
+/// ones (§5.4.1).
 pub(super) fn salvage(
+    trusted: &TrustedCluster,
+    remains: Vec<Remains<Record>>,
+) -> Vec<Result<Salvaged, RecoverError>> {
+    let (mut logs, mut voters) = (Vec::new(), Vec::new());
+    for Remains { id, intact, snapshot, records, .. } in remains {
+        logs.push(entries_after(snapshot.as_ref(), records).map(|slots| {
+            let base = snapshot.as_ref().map_or((Term::ZERO, Index::ZERO), |meta| (meta.epoch, meta.index));
+            let last = slots.last().map_or(base, |slot| (slot.epoch, slot.index));
+            voters.extend(intact.map(|data| (id, data, last)));
+            (snapshot, slots, last)
+        }));
+    }
+    let founding = Configuration::without_addresses(trusted.members.iter().copied());
+    let elect = |(snapshot, slots, last): (Option<SnapshotMeta>, Vec<Committed>, (Term, Index))| {
+        let newest = slots.iter().rev().find_map(|slot| slot.configuration.as_deref());
+        let members = newest.or(snapshot.as_ref().map(|meta| &meta.configuration)).unwrap_or(&founding);
+        let tally = members.tally(|id| {
+            voters.iter().any(|(voter, data, own)| *voter == id && members.trusts(id, *data) && *own <= last)
+        });
+        let incomplete = (!tally.is_quorum()).then_some(Incomplete::NoQuorum(tally));
+        Salvaged { slots, committed: snapshot.map_or(Index::ZERO, |meta| meta.index), incomplete }
+    };
+    logs.into_iter().map(|log| log.map(elect)).collect()
+}
+
+/// All entries after a snapshot, whether or not they were committed.
+fn entries_after(
     snapshot: Option<&SnapshotMeta>,
     records: Vec<(Lsn, Record)>,
 ) -> Result<Vec<Committed>, RecoverError> {

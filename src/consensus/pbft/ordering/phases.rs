@@ -369,7 +369,7 @@ impl Ordering {
         self.executed = sequence;
         let is_progress = at.active && !batch.is_null() && slot.accepted_in(at.view).is_some();
         let displaced = slot.accepted_batch().filter(|other| **other != batch).cloned();
-        let configuration = ctx.configuration_after(sequence, &batch);
+        let configuration = ctx.generations.configuration_after(sequence, &batch);
         let ends = configuration.as_ref().is_some_and(|next| next.index > ctx.configuration.index);
         ctx.successor = configuration.clone().filter(|_| ends);
         // New members start from this state, even if the slot is only executed again after a restart.

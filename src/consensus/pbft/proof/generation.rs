@@ -13,12 +13,12 @@ use std::sync::{Arc, PoisonError, RwLock};
 use bytes::{Bytes, BytesMut};
 use sha2::{Digest as _, Sha256};
 
-use super::super::message::{Sequence, Stable, Succession, View};
+use super::super::message::{Batch, Sequence, Stable, Succession, View};
 use super::certificate::require;
 use super::quorum::Quorum;
 use super::signing::Verifier;
 use crate::consensus::{
-    Configuration, Decode as _, Digest, Encode as _, Index, Keys, NodeId, Reader, TrustedCluster,
+    Change, Configuration, Decode as _, Digest, Encode as _, Index, Keys, NodeId, Reader, TrustedCluster,
 };
 
 /// The prefix of the digest of a configuration.
@@ -200,6 +200,41 @@ impl Generations {
         assert!(before < generation.after(), "generations are added in order");
         known.push(Arc::clone(&generation));
         generation
+    }
+}
+
+/// Membership changes in the order.
+impl Generations {
+    /// The configuration that begins after a slot with this batch, if the members change there.
+    pub(in super::super) fn configuration_after(
+        &self,
+        sequence: Sequence,
+        batch: &Batch,
+    ) -> Option<Arc<Configuration>> {
+        if let Some(known) = self.beginning_after(sequence) {
+            return Some(Arc::clone(&known.configuration));
+        }
+        let present = self.latest();
+        let is_last = sequence > present.after();
+        let mut commands = batch.0.iter().flat_map(|request| &request.body.commands).filter(|_| is_last);
+        let change = commands
+            .find_map(|(_, command)| Change::in_command(command).filter(|change| self.accepts(change)))?;
+        Some(Arc::new(present.configuration.after(&change, Index(sequence.0))))
+    }
+
+    /// Whether the present members are changed by this. Each replica comes to the same result.
+    fn accepts(&self, change: &Change) -> bool {
+        let present = self.latest();
+        let operator = present.verifier.key(NodeId::OPERATOR);
+        change.base == present.configuration.index
+            && change.members.values().any(|seat| seat.votes)
+            && change.members.values().all(|seat| seat.key.is_some())
+            && !present.configuration.would_reuse_id(change)
+            && change.keys.keys().all(|id| *id >= NodeId::FIRST_CLIENT)
+            && change.keys.get(&NodeId::OPERATOR) != Some(&None)
+            // The next members may need the data that these have.
+            && present.quorum.members().iter().all(|id| change.members.contains_key(id))
+            && operator.is_some_and(|operator| change.is_signed(self.cluster_id, operator))
     }
 }
 

@@ -1,11 +1,11 @@
 //! Changes of the members: how one generation follows another.
 //!
-//! An ordered command changes the members, if the operator has signed it ([`Context::configuration_after`]). The slot that
+//! An ordered command changes the members, if the operator has signed it ([`configuration_after`]). The slot that
 //! contains it is the last one of the present members: replicas execute nothing after it until a quorum of them has signed
 //! the state there, together with the new configuration. This is the proof with which the next generation begins. It starts
 //! in a view of its own, with the state at that slot and nothing else.
 //!
-//! [`Context::configuration_after`]: super::super::context::Context::configuration_after
+//! [`configuration_after`]: super::super::proof::Generations::configuration_after
 //!
 //! # Invariants
 //!

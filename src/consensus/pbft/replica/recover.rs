@@ -11,7 +11,7 @@ use super::super::disk::Disk;
 use super::super::evidence::{Detector, Evidence, EvidencePool, SignedStatement};
 use super::super::message::{Checkpoint, NewView, Sequence, Signed, Stable, Succession, View, ViewChange};
 use super::super::observers::{Disputes, Pace, Suspicions};
-use super::super::ordering::{Accepted, Ordering, Slot, committed};
+use super::super::ordering::{Accepted, Ordering, Slot};
 use super::super::peers::Peers;
 use super::super::proof::Generations;
 use super::super::record::Record;
@@ -19,27 +19,27 @@ use super::super::requests::Pool;
 use super::super::transfer::StateTransfer;
 use super::super::views::Views;
 use super::Replica;
-use crate::consensus::{ClientSetup, Committed, Lsn, RecoverError, Recovered, Setup, SnapshotMeta};
+use crate::consensus::{ClientSetup, Lsn, RecoverError, Recovered, Setup};
 
 /// The state that the records add up to.
 #[derive(Default)]
-struct LogReplay {
+pub(super) struct LogReplay {
     view: View,
     new_view: Option<(Signed<NewView>, Lsn)>,
     /// The last VIEW-CHANGE, if there was no NEW-VIEW after it.
     view_change: Option<(Signed<ViewChange>, Lsn)>,
-    stable: Stable,
+    pub(super) stable: Stable,
     checkpoints: Vec<(Signed<Checkpoint>, Lsn)>,
-    slots: BTreeMap<Sequence, Slot>,
+    pub(super) slots: BTreeMap<Sequence, Slot>,
     evidence: Vec<Evidence>,
     /// The first statement of a piece of evidence whose second is in the next record, unless the crash came in between.
     half: Option<SignedStatement>,
     /// The changes of the members, with their records.
-    successions: Vec<(Succession, Lsn)>,
+    pub(super) successions: Vec<(Succession, Lsn)>,
 }
 
 impl LogReplay {
-    fn read(&mut self, lsn: Lsn, record: Record) -> Result<(), RecoverError> {
+    pub(super) fn read(&mut self, lsn: Lsn, record: Record) -> Result<(), RecoverError> {
         let half = self.half.take();
         match record {
             Record::PrePrepare { pre_prepare, batch } => {
@@ -203,23 +203,6 @@ impl Replica {
             detector: Detector::recover(evidence, &replay.evidence),
         })
     }
-}
-
-/// The slots that were decided after a snapshot, up to the first one whose batch is missing.
-pub(in super::super) fn salvage(
-    snapshot: Option<&SnapshotMeta>,
-    records: Vec<(Lsn, Record)>,
-) -> Result<Vec<Committed>, RecoverError> {
-    let mut replay = LogReplay::default();
-    for (lsn, record) in records {
-        replay.read(lsn, record)?;
-    }
-    let first = snapshot.map_or(Sequence::ZERO, |meta| meta.index.into()).next();
-    let decided = (first.0..).map(Sequence).map_while(|sequence| {
-        let slot = replay.slots.get(&sequence)?;
-        Some(committed(sequence, slot.batch(&slot.decided?)?))
-    });
-    Ok(decided.collect())
 }
 
 /// The client that acts for this node's own callers.

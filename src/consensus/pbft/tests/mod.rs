@@ -11,6 +11,7 @@ mod notation;
 mod pace;
 mod promises;
 mod requests;
+mod salvage;
 mod store;
 mod transfer;
 mod view_change;

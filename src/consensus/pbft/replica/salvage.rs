@@ -1,0 +1,147 @@
+//! Disaster recovery: the order, from the logs of replicas that do not run.
+//!
+//! A replica answers before its record of the decision is durable, so an acknowledged slot may be decided in no log. But it
+//! has prepared durably at Q replicas, and any Q logs include an honest one of these. So the logs are combined as a view
+//! change combines VIEW-CHANGEs (OSDI'99 §4.4): a slot gets the batch of the certificate from the highest view.
+//!
+//! # Invariants
+//!
+//! 1. A log may be a liar's. Its snapshot and its decisions, which have no proof, affect only its own result. Other
+//!    results use only what has valid signatures.
+//! 2. The members change by the same rule as in a running replica, and what former members have ordered is void.
+//! 3. A result is complete only if every slot that it takes from a certificate, and the slot after its last one, was looked
+//!    up in the intact logs of a quorum of that slot's members.
+
+use std::cmp::Reverse;
+
+use super::super::message::{Batch, Prepared, Sequence, Stable, Succession};
+use super::super::ordering::{Slot, committed};
+use super::super::proof::{Generation, Generations};
+use super::super::record::Record;
+use super::recover::LogReplay;
+use crate::consensus::{
+    Committed, Configuration, Digest, Incomplete, RecoverError, Remains, Salvaged, Tally, TrustedCluster,
+};
+
+/// The log of a replica. Its records have been moved from `remains` to `replay`.
+struct Log {
+    remains: Remains<Record>,
+    replay: LogReplay,
+}
+
+/// All logs that do not contradict themselves.
+struct Logs<'a> {
+    all: Vec<&'a Log>,
+    /// The members over time, as far as any log proves them.
+    proven: Generations,
+}
+
+/// See [`crate::consensus::Protocol::salvage`].
+pub(in super::super) fn salvage(
+    trusted: &TrustedCluster,
+    remains: Vec<Remains<Record>>,
+) -> Vec<Result<Salvaged, RecoverError>> {
+    let read = |mut remains: Remains<Record>| {
+        let mut replay = LogReplay::default();
+        for (lsn, record) in std::mem::take(&mut remains.records) {
+            replay.read(lsn, record)?;
+        }
+        Ok(Log { remains, replay })
+    };
+    let read: Vec<Result<Log, RecoverError>> = remains.into_iter().map(read).collect();
+    let logs = Logs::new(trusted, read.iter().flatten().collect());
+    read.iter().map(|log| log.as_ref().map(|own| logs.after_snapshot_of(own)).map_err(Clone::clone)).collect()
+}
+
+impl<'a> Logs<'a> {
+    fn new(trusted: &TrustedCluster, all: Vec<&'a Log>) -> Self {
+        let founding = Configuration::without_addresses(trusted.members.iter().copied());
+        let proven = Generations::new(trusted.cluster_id, founding, trusted.keys.clone());
+        let mut successions: Vec<_> = all.iter().flat_map(|log| &log.replay.successions).collect();
+        successions.sort_by_key(|(next, _)| next.configuration.index);
+        for (next, _) in successions {
+            if proven.check(next).is_ok() {
+                proven.add(next.clone());
+            }
+        }
+        Self { all, proven }
+    }
+
+    fn after_snapshot_of(&self, own: &Log) -> Salvaged {
+        let generations = self.proven.detached();
+        // The cluster may have stopped before the next members were proved.
+        let follow = |next: &Configuration| {
+            if next.index > generations.latest().configuration.index {
+                generations.add(Succession { configuration: next.clone(), stable: Stable::default() });
+            }
+        };
+        let snapshot = own.remains.snapshot.as_ref();
+        snapshot.iter().for_each(|meta| follow(&meta.configuration));
+        let mut last = snapshot.map_or(Sequence::ZERO, |meta| meta.index.into());
+        let (mut slots, mut decided, mut incomplete) = (Vec::new(), last, None);
+        while let Some(sequence) = last.0.checked_add(1).map(Sequence) {
+            let members = generations.of_slot(sequence);
+            let decision = own.replay.slots.get(&sequence).and_then(|slot| slot.decided);
+            if decision.is_none() {
+                incomplete = incomplete.or_else(|| self.lacks_quorum(&members));
+            }
+            let Some(digest) = decision.or_else(|| self.prepared(sequence, &members)) else { break };
+            let Some(batch) = self.batch(sequence, &digest) else {
+                incomplete = incomplete.or(Some(Incomplete::After(last.into())));
+                break;
+            };
+            let configuration = generations.configuration_after(sequence, &batch);
+            configuration.iter().for_each(|next| follow(next));
+            slots.push(Committed { configuration, ..committed(sequence, &batch) });
+            last = sequence;
+            decided = if decision.is_some() { sequence } else { decided };
+        }
+        let incomplete =
+            incomplete.or_else(|| self.go_beyond(last).then_some(Incomplete::After(last.into())));
+        Salvaged { slots, committed: decided.into(), incomplete }
+    }
+
+    fn slots(&self, sequence: Sequence) -> impl Iterator<Item = &Slot> {
+        self.all.iter().filter_map(move |log| log.replay.slots.get(&sequence))
+    }
+
+    /// The digest in the valid certificate from the highest view of these members.
+    fn prepared(&self, sequence: Sequence, members: &Generation) -> Option<Digest> {
+        let mut certificates: Vec<_> =
+            self.slots(sequence).filter_map(|slot| slot.prepared.as_ref()).collect();
+        certificates.sort_by_key(|prepared| Reverse(prepared.view()));
+        let is_valid = |prepared: &&Prepared| {
+            prepared.view().generation() == members.after()
+                && prepared.check(&members.quorum).is_ok()
+                && prepared.verify(&members.verifier)
+        };
+        certificates.into_iter().find(is_valid).map(Prepared::digest)
+    }
+
+    /// The batch with this digest. The null request needs no record.
+    fn batch(&self, sequence: Sequence, digest: &Digest) -> Option<Batch> {
+        let logged = self.slots(sequence).filter_map(|slot| slot.batch(digest).cloned());
+        logged.chain([Batch::default()]).find(|batch| batch.digest() == *digest)
+    }
+
+    /// A replica that has another key than these members know has forgotten what it promised them.
+    fn lacks_quorum(&self, members: &Generation) -> Option<Incomplete> {
+        let counts = |Remains { id, intact, key, .. }: &Remains<Record>| {
+            intact.is_some() && members.quorum.contains(*id) && key.as_ref() == members.verifier.key(*id)
+        };
+        let agree = self.all.iter().filter(|log| counts(&log.remains)).count();
+        let tally = Tally { agree, needed: members.quorum.quorum(), voters: members.quorum.n() };
+        (!tally.is_quorum()).then_some(Incomplete::NoQuorum(tally))
+    }
+
+    /// Whether a later checkpoint is stable. Then the logs may have dropped the slots before it.
+    fn go_beyond(&self, last: Sequence) -> bool {
+        let proves = |stable: &Stable| {
+            let members = self.proven.of_slot(stable.sequence());
+            stable.sequence() > last
+                && stable.check(&members.quorum).is_ok()
+                && stable.verify(&members.verifier)
+        };
+        self.proven.latest().after() > last || self.all.iter().any(|log| proves(&log.replay.stable))
+    }
+}
