@@ -10,8 +10,8 @@
 //! The response of a stream has a line for each message: `{"result": …}`, or `{"error": …}` at the end. The body of such
 //! a call may contain several objects, one after another. The response begins after the whole body has arrived.
 //!
-//! A message takes many times its size while it is translated. So responses are limited, and large ones are translated
-//! one after the other, on a thread where they delay nothing else.
+//! A message takes many times its size while it is translated. So only encoded messages are kept, responses are limited, and
+//! large bodies and responses are translated one after the other, on a thread where they delay nothing else.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,14 +24,13 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, StatusCode, request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
-use bytes::{Buf as _, Bytes};
-use prost_reflect::prost::Message as _;
+use bytes::{Buf as _, BufMut as _, Bytes};
+use prost_reflect::prost::{Message as _, decode_length_delimiter};
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
 };
 use serde_json::value::RawValue;
 use serde_json::{Deserializer, Serializer, json};
-use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
@@ -42,8 +41,10 @@ use tonic::{Code, Status};
 
 use super::calls::MAX_MESSAGE_BYTES;
 use super::connection::ConnectionInfo;
+use super::connection_slots::HeldMemory;
 use super::deadline::{TIMEOUT, latest_response};
 use super::errors::{node_error, too_large};
+use super::fair_queue::{FairQueue, Flow};
 use crate::node::NodeError;
 use crate::wire::pb::DESCRIPTORS;
 
@@ -120,7 +121,7 @@ const METHODS: &[(&str, &str, &str)] = &[
 /// Adds a path for each method of the services for clients.
 pub(super) fn with_json(services: &Router) -> Router {
     let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build encodes valid descriptors");
-    let (mut router, translations) = (services.clone(), Translations(Arc::new(Semaphore::new(1))));
+    let (mut router, translations) = (services.clone(), FairQueue::new(1));
     for (path, service, name) in METHODS {
         let service = pool.get_service_by_name(service).expect("the service is in the protos");
         let method = service.methods().find(|method| method.name() == *name);
@@ -147,7 +148,8 @@ struct Method {
     descriptor: MethodDescriptor,
     /// Serves the calls.
     services: Router,
-    translations: Translations,
+    /// The one permit for a large translation.
+    translations: FairQueue,
 }
 
 impl Method {
@@ -168,22 +170,26 @@ impl Method {
         let body = body.map_err(|_| Status::deadline_exceeded("the request did not arrive in time"))?;
         let body = body.map_err(|_| too_large())?;
         // From now on, the connection stays open even if nothing is sent for a long time.
-        let connection = extensions.get::<ConnectionInfo>().and_then(ConnectionInfo::keep_open);
-        let requests = tokio_stream::iter(self.requests(&body)?);
+        let connection = extensions.get::<ConnectionInfo>().cloned();
+        let kept_open = connection.as_ref().and_then(ConnectionInfo::keep_open);
+        let (translations, method) =
+            (Translations { queue: self.translations.clone(), connection }, self.descriptor.clone());
+        let requests = translations.run(body, move |body| from_json(&method, &body)).await?;
+        let requests = tokio_stream::iter(split(requests));
         let request = tonic::Request::from_parts(metadata_of(&headers), extensions, requests);
         let service = self.descriptor.parent_service().full_name();
         let path = format!("/{service}/{}", self.descriptor.name());
         let path = path.parse().map_err(|_| Status::internal(format!("{path} is not a valid path")))?;
         let mut services = Grpc::new(self.services.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let mut responses = services.streaming(request, path, BytesCodec).await?.into_inner();
-        let (translations, output) = (self.translations.clone(), self.descriptor.output());
+        let output = self.descriptor.output();
         if !self.descriptor.is_server_streaming() {
             let message = responses.message().await?.unwrap_or_default();
             return Ok(document(StatusCode::OK, translations.to_json(&output, message).await?));
         }
         let lines = responses.then(move |message| {
             // The connection is kept open until the stream ends.
-            let _ = &connection;
+            let _ = &kept_open;
             let (translations, output) = (translations.clone(), output.clone());
             async move {
                 let json = match message {
@@ -195,43 +201,68 @@ impl Method {
         });
         Ok(document(StatusCode::OK, Body::from_stream(lines)))
     }
-
-    /// The messages in a body. If the method takes only one, the rest is ignored, and no object means an empty one.
-    fn requests(&self, body: &[u8]) -> Result<Vec<DynamicMessage>, Status> {
-        let objects = Deserializer::from_slice(body).into_iter::<&RawValue>();
-        let options = DeserializeOptions::new().deny_unknown_fields(false);
-        let message = |object: serde_json::Result<&RawValue>| {
-            let mut object = Deserializer::from_str(object?.get());
-            DynamicMessage::deserialize_with_options(self.descriptor.input(), &mut object, &options)
-        };
-        let most = if self.descriptor.is_client_streaming() { usize::MAX } else { 1 };
-        let messages: Result<Vec<_>, _> = objects.take(most).map(message).collect();
-        let mut messages = messages.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        if messages.is_empty() && !self.descriptor.is_client_streaming() {
-            messages.push(DynamicMessage::new(self.descriptor.input()));
-        }
-        Ok(messages)
-    }
 }
 
-/// Translates messages to JSON, but only one large message at a time. Clones share this limit.
+/// Encodes the messages in a body, each after its length. If the method takes only one, the rest is ignored, and no object means
+/// an empty one.
+fn from_json(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
+    let invalid = |error: serde_json::Error| Status::invalid_argument(error.to_string());
+    let (options, mut encoded) = (DeserializeOptions::new().deny_unknown_fields(false), Vec::new());
+    let most = if method.is_client_streaming() { usize::MAX } else { 1 };
+    for object in Deserializer::from_slice(body).into_iter::<&RawValue>().take(most) {
+        let mut object = Deserializer::from_str(object.map_err(invalid)?.get());
+        let message = DynamicMessage::deserialize_with_options(method.input(), &mut object, &options)
+            .map_err(invalid)?;
+        message.encode_length_delimited(&mut encoded).expect("a vector has room for any message");
+    }
+    if encoded.is_empty() && !method.is_client_streaming() {
+        encoded.push(0);
+    }
+    Ok(encoded.into())
+}
+
+/// The messages that [`from_json`] has encoded.
+fn split(mut encoded: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        let length = decode_length_delimiter(&mut encoded).ok()?;
+        Some(encoded.split_to(length))
+    })
+}
+
+/// Translates the messages of a call.
 #[derive(Clone)]
-struct Translations(Arc<Semaphore>);
+struct Translations {
+    queue: FairQueue,
+    connection: Option<ConnectionInfo>,
+}
 
 impl Translations {
     async fn to_json(&self, kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
-        if message.len() < LARGE {
-            return to_json(kind.clone(), message);
+        // It may have to wait for its turn.
+        let mut held = self.connection.as_ref().map(|connection| HeldMemory::new(connection.memory.clone()));
+        if let Some(held) = &mut held {
+            held.set(message.len());
         }
-        let stopped = || node_error(NodeError::Stopped);
-        // The semaphore is never closed, and the task fails only if the runtime is shutting down.
-        let permit = Arc::clone(&self.0).acquire_owned().await.map_err(|_| stopped())?;
         let kind = kind.clone();
-        let json = spawn_blocking(move || {
+        self.run(message, |message| to_json(kind, message)).await
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        input: Bytes,
+        translate: impl FnOnce(Bytes) -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
+        if input.len() < LARGE {
+            return translate(input);
+        }
+        let flow = self.connection.as_ref().map_or_else(Flow::default, |connection| connection.flow.clone());
+        let permit = self.queue.acquire(&flow).await;
+        let output = spawn_blocking(move || {
             let _permit = permit;
-            to_json(kind, message)
+            translate(input)
         });
-        json.await.map_err(|_| stopped())?
+        // The task fails only if the runtime is shutting down.
+        output.await.map_err(|_| node_error(NodeError::Stopped))?
     }
 }
 
@@ -307,11 +338,11 @@ fn http_status(code: Code) -> StatusCode {
     }
 }
 
-/// Encodes requests, and leaves responses as they are.
+/// Leaves messages as they are.
 struct BytesCodec;
 
 impl Codec for BytesCodec {
-    type Encode = DynamicMessage;
+    type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
     type Decoder = Self;
@@ -326,11 +357,12 @@ impl Codec for BytesCodec {
 }
 
 impl Encoder for BytesCodec {
-    type Item = DynamicMessage;
+    type Item = Bytes;
     type Error = Status;
 
-    fn encode(&mut self, message: DynamicMessage, buf: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        message.encode(buf).map_err(|error| Status::internal(error.to_string()))
+    fn encode(&mut self, message: Bytes, buf: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buf.put(message);
+        Ok(())
     }
 }
 
@@ -340,5 +372,22 @@ impl Decoder for BytesCodec {
 
     fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
         Ok(Some(buf.copy_to_bytes(buf.remaining())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_messages_of_a_stream_take_less_memory_than_its_body() {
+        let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
+        let lease = pool.get_service_by_name("etcdserverpb.Lease").unwrap();
+        let method = lease.methods().find(MethodDescriptor::is_client_streaming).unwrap();
+        let body = "{}".repeat(1000) + r#"{"ID": 5}"#;
+        let encoded = from_json(&method, body.as_bytes()).unwrap();
+        assert!(encoded.len() < body.len());
+        let messages: Vec<_> = split(encoded).collect();
+        assert_eq!((messages.len(), &*messages[0], &*messages[1000]), (1001, &[][..], &[8, 5][..]));
     }
 }
