@@ -29,7 +29,7 @@ use crate::wire::Header;
 use crate::wire::pb::etcdserverpb as pb;
 
 /// The limit of concurrent calls, in units of [`UNIT`]: this many short calls, or fewer long ones. It is several times
-/// what a replica keeps for one client. Calls above the limit are refused instead of queued.
+/// what a replica keeps for one client. Commands above the limit wait, and other calls are refused.
 const MAX_UNITS: usize = 4096;
 
 /// A call takes one unit, and another for each time that its request fills this many bytes. In total, at most 64 MiB of
@@ -39,6 +39,10 @@ const UNIT: usize = 16 * 1024;
 /// How long to wait for the cluster before the status reports that it does not respond: less than etcd's tools wait for
 /// a status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn units_of(bytes: usize) -> u32 {
+    1 + (bytes / UNIT) as u32
+}
 
 /// The settings of a gateway.
 #[derive(Clone, Debug)]
@@ -80,7 +84,7 @@ impl Gateway {
 
     /// Executes a command on the cluster.
     pub(super) async fn execute(&self, command: Command, bytes: usize) -> ExecuteResult {
-        let _permit = self.admit(bytes)?;
+        let _permit = self.0.units.acquire_many(units_of(bytes)).await;
         let began = Instant::now();
         let reply = self.0.config.client.execute(command).await.map_err(client_error)?;
         self.0.requests.add(began.elapsed());
@@ -109,8 +113,7 @@ impl Gateway {
     }
 
     fn admit(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Status> {
-        let units = 1 + (bytes / UNIT) as u32;
-        self.0.units.try_acquire_many(units).map_err(|_| too_many_requests())
+        self.0.units.try_acquire_many(units_of(bytes)).map_err(|_| too_many_requests())
     }
 
     /// The header for the store's responses.
@@ -200,10 +203,10 @@ mod tests {
         let large = gateway.admit(MAX_UNITS / 2 * UNIT).unwrap();
         let short: Vec<_> = std::iter::from_fn(|| gateway.admit(100).ok()).collect();
         assert_eq!(short.len(), MAX_UNITS / 2 - 1);
-        let refused = gateway
-            .execute(Command { session: None, op: Op::Range(RangeRequest::only_revision()) }, 0)
-            .await
-            .unwrap_err();
+        let read = Command { session: None, op: Op::Range(RangeRequest::only_revision()) };
+        let mut waiting = Box::pin(gateway.execute(read, 0));
+        assert!(futures_util::FutureExt::now_or_never(&mut waiting).is_none());
+        let refused = gateway.header().await.unwrap_err();
         assert_eq!((refused.code(), outcome(&refused)), (Code::ResourceExhausted, "never-executed"));
         assert_eq!(refused.message(), "etcdserver: too many requests");
         drop(large);
