@@ -91,6 +91,11 @@ impl Backend {
         }
     }
 
+    /// The flow that the caller's streams count towards.
+    pub(super) fn flow(&self) -> Flow {
+        self.flow.clone().unwrap_or_default()
+    }
+
     async fn admit(&self, queue: &FairQueue) -> Option<Permit> {
         Some(queue.acquire(self.flow.as_ref()?).await)
     }

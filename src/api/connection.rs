@@ -292,6 +292,11 @@ impl ConnectionInfo {
         self.caller.subject().is_none().then(|| self.flow.clone())
     }
 
+    /// A count of memory for the connection of a request, if it has one.
+    pub(super) fn hold_memory(request: &tonic::Extensions) -> Option<HeldMemory> {
+        request.get::<Self>().map(|connection| HeldMemory::new(connection.memory.clone()))
+    }
+
     /// Keeps the connection open while the result exists, even if nothing is sent. `None` if it is closed already.
     pub(super) fn keep_open(&self) -> Option<Arc<()>> {
         self.kept_open.upgrade()

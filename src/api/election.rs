@@ -1,8 +1,7 @@
 //! etcd's `Election` service.
 
-use std::sync::Arc;
-
-use tokio::sync::{Semaphore, mpsc};
+use futures_util::stream::BoxStream;
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -10,6 +9,7 @@ use super::backend::Backend;
 use super::errors::too_many_streams;
 use super::followers::Follower;
 use super::queue::Queue;
+use super::stream_limit::{Holder, StreamLimit};
 use crate::wire::pb::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse, election_server::Election,
@@ -22,13 +22,13 @@ const MAX_STREAMS: usize = 4096;
 #[derive(Clone)]
 pub(super) struct ElectionService {
     backend: Backend,
-    streams: Arc<Semaphore>,
+    streams: StreamLimit,
 }
 
 impl ElectionService {
     /// Serves requests with `backend`.
     pub(super) fn new(backend: Backend) -> Self {
-        Self { backend, streams: Arc::new(Semaphore::new(MAX_STREAMS)) }
+        Self { backend, streams: StreamLimit::new(MAX_STREAMS) }
     }
 }
 
@@ -70,15 +70,17 @@ impl Election for ElectionService {
         Ok(Response::new(LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.into()) }))
     }
 
-    type ObserveStream = ReceiverStream<Result<LeaderResponse, Status>>;
+    type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
 
     async fn observe(
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let permit = Arc::clone(&self.streams).try_acquire_owned();
-        let permit = permit.map_err(|_| too_many_streams("observer", MAX_STREAMS))?;
-        let queue = Queue::new(&self.backend.on_behalf_of(&request), &request.into_inner().name);
+        let backend = self.backend.on_behalf_of(&request);
+        let holder = Holder::new(backend.flow());
+        let permit =
+            self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("observer", MAX_STREAMS))?;
+        let queue = Queue::new(&backend, &request.into_inner().name);
         let follower = Follower::start(&self.backend).await?;
         let (responses, stream) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -91,7 +93,7 @@ impl Election for ElectionService {
             }
             drop(permit);
         });
-        Ok(Response::new(ReceiverStream::new(stream)))
+        Ok(Response::new(holder.serve(ReceiverStream::new(stream))))
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {

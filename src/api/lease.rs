@@ -1,15 +1,18 @@
 //! etcd's `Lease` service.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use futures_util::stream::BoxStream;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backend::Backend;
+use super::connection::ConnectionInfo;
+use super::connection_slots::HeldMemory;
 use super::errors::{node_error, too_many_streams};
 use super::kv::mismatch;
+use super::stream_limit::{Holder, StreamLimit};
 use crate::kv::{self, Command, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Op, Renewal};
 use crate::node::NodeError;
 use crate::wire::Header;
@@ -21,6 +24,9 @@ const MAX_STREAMS: usize = 16_384;
 /// How many keep-alives of a stream may be waiting for their responses. While there are more, the stream is not read.
 const MAX_WAITING: usize = 1024;
 
+/// Roughly how much memory each of them takes.
+const WAITING_BYTES: usize = 192;
+
 /// The maximum number of keep-alives that share a command.
 const MAX_BATCH: usize = 4096;
 
@@ -28,7 +34,7 @@ const MAX_BATCH: usize = 4096;
 #[derive(Clone)]
 pub(super) struct LeaseService {
     backend: Backend,
-    streams: Arc<Semaphore>,
+    streams: StreamLimit,
     keep_alives: mpsc::Sender<KeepAlive>,
 }
 
@@ -43,7 +49,7 @@ impl LeaseService {
     pub(super) fn new(backend: Backend) -> Self {
         let (keep_alives, waiting) = mpsc::channel(MAX_BATCH);
         tokio::spawn(keep_alive(backend.clone(), waiting));
-        Self { backend, streams: Arc::new(Semaphore::new(MAX_STREAMS)), keep_alives }
+        Self { backend, streams: StreamLimit::new(MAX_STREAMS), keep_alives }
     }
 }
 
@@ -103,24 +109,26 @@ impl Lease for LeaseService {
         Ok(Response::new(pb::LeaseRevokeResponse { header: Some(header.at(response.revision)) }))
     }
 
-    type LeaseKeepAliveStream = ReceiverStream<KeptAlive>;
+    type LeaseKeepAliveStream = BoxStream<'static, KeptAlive>;
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let permit = Arc::clone(&self.streams).try_acquire_owned();
-        let permit = permit.map_err(|_| too_many_streams("keep-alive", MAX_STREAMS))?;
+        let holder = Holder::new(self.backend.on_behalf_of(&request).flow());
+        let permit =
+            self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("keep-alive", MAX_STREAMS))?;
+        let held = ConnectionInfo::hold_memory(request.extensions());
         let (responses, stream) = mpsc::channel(1);
         let keep_alives = self.keep_alives.clone();
         tokio::spawn(async move {
-            if let Err(status) = serve_stream(request.into_inner(), &keep_alives, &responses).await {
+            if let Err(status) = serve_stream(request.into_inner(), &keep_alives, &responses, held).await {
                 // The client may be gone.
                 let _ = responses.send(Err(status)).await;
             }
             drop(permit);
         });
-        Ok(Response::new(ReceiverStream::new(stream)))
+        Ok(Response::new(holder.serve(ReceiverStream::new(stream))))
     }
 
     async fn lease_time_to_live(
@@ -172,10 +180,14 @@ async fn serve_stream(
     mut requests: Streaming<pb::LeaseKeepAliveRequest>,
     keep_alives: &mpsc::Sender<KeepAlive>,
     responses: &mpsc::Sender<KeptAlive>,
+    mut held: Option<HeldMemory>,
 ) -> Result<(), Status> {
     let mut waiting = VecDeque::new();
     let mut ended = false;
     while !ended || !waiting.is_empty() {
+        if let Some(held) = &mut held {
+            held.set(waiting.len() * WAITING_BYTES);
+        }
         tokio::select! {
             request = requests.message(), if !ended && waiting.len() < MAX_WAITING => match request? {
                 Some(request) => {

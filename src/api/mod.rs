@@ -75,6 +75,7 @@ mod server;
 mod session;
 mod shortcut;
 mod snapshot;
+mod stream_limit;
 #[cfg(test)]
 pub(crate) mod tests;
 mod throttle;

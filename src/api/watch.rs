@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 use tokio_stream::Stream;
@@ -18,6 +18,7 @@ use super::backend::Backend;
 use super::errors::{no_leader, node_error, too_many_streams};
 use super::feed::PastChanges;
 use super::followers::Follower;
+use super::stream_limit::{Holder, Share, StreamLimit};
 use crate::client::WatchEnd;
 use crate::engine::{Notice, NoticeKind, WatchError, WatchRequest, Watches};
 use crate::kv::{AuthOp, KeyRange, KvError};
@@ -50,8 +51,8 @@ const LEADERLESS_CHECKS: u32 = 3;
 #[derive(Clone)]
 pub(super) struct WatchService {
     backend: Backend,
-    streams: Arc<Semaphore>,
-    memory: Arc<Semaphore>,
+    streams: StreamLimit,
+    memory: StreamLimit,
     /// Whether there is a leader. Up to date only while there are receivers.
     has_leader: Arc<watch::Sender<bool>>,
     /// Turns true when the port is closed.
@@ -63,7 +64,7 @@ impl WatchService {
     pub(super) fn new(backend: Backend, stopped: watch::Receiver<bool>) -> Self {
         let has_leader = Arc::new(watch::Sender::new(true));
         tokio::spawn(look_for_leader(backend.clone(), Arc::downgrade(&has_leader)));
-        let [streams, memory] = [MAX_STREAMS, MAX_MEMORY].map(|limit| Arc::new(Semaphore::new(limit)));
+        let [streams, memory] = [MAX_STREAMS, MAX_MEMORY].map(StreamLimit::new);
         Self { backend, streams, memory, has_leader, stopped }
     }
 }
@@ -91,9 +92,9 @@ impl pb::watch_server::Watch for WatchService {
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let permit =
-            self.streams.clone().try_acquire_owned().map_err(|_| too_many_streams("watch", MAX_STREAMS))?;
         let backend = self.backend.on_behalf_of(&request);
+        let holder = Holder::new(backend.flow());
+        let permit = self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("watch", MAX_STREAMS))?;
         let (metadata, _, requests) = request.into_parts();
         let leader = if metadata.get(REQUIRE_LEADER).is_some_and(|value| value == "true") {
             if !self.backend.has_leader().await {
@@ -108,7 +109,8 @@ impl pb::watch_server::Watch for WatchService {
             header: self.backend.stream_header().await?,
             follower: Follower::start(&self.backend).await?,
             watches: Watches::default(),
-            memory: Arc::clone(&self.memory),
+            memory: self.memory.clone(),
+            holder: holder.clone(),
             permits: BTreeMap::new(),
             requests: select_all([requests]),
             signals: signals(leader, self.stopped.clone()),
@@ -119,7 +121,7 @@ impl pb::watch_server::Watch for WatchService {
             _permit: permit,
         };
         // The connection's own task runs the session, which saves waking another one for each change.
-        Ok(Response::new(Box::pin(unfold(Some(Box::new(session)), |session| async {
+        Ok(Response::new(holder.serve(unfold(Some(Box::new(session)), |session| async {
             let mut session = session?;
             let response = session.next().await;
             let session = response.is_ok().then_some(session);
@@ -137,8 +139,9 @@ struct Session {
     follower: Follower,
     watches: Watches,
     /// The memory that all watches of the port may take, and how much of it each watch of this stream takes.
-    memory: Arc<Semaphore>,
-    permits: BTreeMap<i64, OwnedSemaphorePermit>,
+    memory: StreamLimit,
+    permits: BTreeMap<i64, Share>,
+    holder: Holder,
     /// A `SelectAll` polls a stream only when that has woken it. So these two cost nothing while changes are passed on.
     requests: SelectAll<Streaming<pb::WatchRequest>>,
     signals: SelectAll<BoxStream<'static, Signal>>,
@@ -151,7 +154,7 @@ struct Session {
     waiting: Option<(RequestUnion, Admission)>,
     /// Whether all changes so far were passed on, so that only an event can cause another response.
     is_settled: bool,
-    _permit: OwnedSemaphorePermit,
+    _permit: Share,
 }
 
 impl Session {
@@ -250,7 +253,7 @@ impl Session {
     fn create(&mut self, request: WatchRequest) {
         let recent = self.follower.recent();
         let units = 1 + (request.keys.key.len() + request.keys.range_end.len()) / MEMORY_UNIT;
-        let Ok(permit) = Arc::clone(&self.memory).try_acquire_many_owned(units as u32) else {
+        let Some(permit) = self.memory.take(&self.holder, units) else {
             return self.watches.refuse(WatchError::NoMemory, &recent);
         };
         if let Some(id) = self.watches.create(request, &recent) {

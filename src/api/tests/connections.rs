@@ -8,35 +8,67 @@ use tokio::net::TcpStream;
 use super::rig::{TIMEOUT, client, http, kv, put, start};
 use crate::wire::pb::etcdserverpb::{PutRequest, RangeRequest};
 
-/// Calls the port with this `:authority`, in HTTP/2 as Go clients write it. Returns the type of the first frame in
-/// response.
-async fn answered_to(address: &str, authority: &[u8]) -> u8 {
-    let path = b"/grpc.health.v1.Health/Check";
-    let content = b"application/grpc";
+/// The types of some frames of HTTP/2.
+const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
+const WINDOW_UPDATE: u8 = 8;
+
+fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+    [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
+}
+
+/// A call, in HTTP/2 as Go clients write it.
+fn call(stream: u8, path: &str, authority: &str, message: &[u8]) -> Vec<u8> {
+    let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
     // POST, http, the path, the authority, and the content type.
     let block = [
-        &[0x83, 0x86, 0x04, path.len() as u8][..],
-        path,
-        &[0x41, authority.len() as u8],
-        authority,
-        &[0x0f, 0x10, content.len() as u8],
-        content,
-    ]
-    .concat();
-    let call = [&[0, 0, block.len() as u8, 1, 4, 0, 0, 0, 1][..], &block].concat();
-    let body = [0, 0, 5, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0];
+        vec![0x83, 0x86, 0x04],
+        text(path),
+        vec![0x41],
+        text(authority),
+        vec![0x0f, 0x10],
+        text("application/grpc"),
+    ];
+    let body = [&[0, 0, 0, 0, message.len() as u8], message].concat();
+    [frame(HEADERS, 4, stream, &block.concat()), frame(0, 1, stream, &body)].concat()
+}
+
+async fn connect(address: &str, settings: &[u8], calls: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &[0, 0, 0, 4, 0, 0, 0, 0, 0][..]].concat();
-    stream.write_all(&[&preface[..], &call, &body].concat()).await.unwrap();
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    stream.write_all(&[preface, &*frame(SETTINGS, 0, 0, settings), calls].concat()).await.unwrap();
+    stream
+}
+
+/// The type and the stream of the next frame of a response.
+async fn next_frame(stream: &mut TcpStream) -> (u8, u8) {
     loop {
         let mut head = [0; 9];
-        stream.read_exact(&mut head).await.unwrap();
+        tokio::time::timeout(TIMEOUT, stream.read_exact(&mut head)).await.unwrap().unwrap();
         let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
-        let mut payload = vec![0; length as usize];
-        stream.read_exact(&mut payload).await.unwrap();
-        if head[5..] == [0, 0, 0, 1] && head[3] != 8 {
-            return head[3];
+        stream.read_exact(&mut vec![0; length as usize]).await.unwrap();
+        if head[8] != 0 && head[3] != WINDOW_UPDATE {
+            return (head[3], head[8]);
         }
+    }
+}
+
+#[tokio::test]
+async fn a_caller_that_takes_no_answer_gets_only_two_ranges_read() {
+    let node = start(false).await;
+    let on_key = |stream, method| call(stream, &format!("/etcdserverpb.KV/{method}"), "a", &[0x0a, 1, b'k']);
+    let window = |bytes| [0, 4, 0, 0, 0, bytes];
+    let ranges = [1, 3, 5].map(|stream| on_key(stream, "Range")).concat();
+    let mut stream = connect(&node.address, &window(0), &ranges).await;
+    for _ in 0..2 {
+        assert_eq!(next_frame(&mut stream).await.0, HEADERS);
+    }
+    stream.write_all(&on_key(7, "Put")).await.unwrap();
+    assert_eq!(next_frame(&mut stream).await, (HEADERS, 7), "the third range still waits");
+    stream.write_all(&frame(SETTINGS, 0, 0, &window(255))).await.unwrap();
+    // The third range begins, and each of the four responses has data and trailers.
+    for _ in 0..9 {
+        next_frame(&mut stream).await;
     }
 }
 
@@ -49,10 +81,9 @@ async fn any_authority_is_accepted() {
         "#initially=[http://127.0.0.1:5001;http://[::1]:5002]",
         "a b",
     ] {
-        let answered =
-            tokio::time::timeout(TIMEOUT, answered_to(&served.address, authority.as_bytes())).await;
-        // HEADERS, not RST_STREAM.
-        assert_eq!(answered, Ok(1), "{authority:?}");
+        let check = call(1, "/grpc.health.v1.Health/Check", authority, &[]);
+        let mut stream = connect(&served.address, &[], &check).await;
+        assert_eq!(next_frame(&mut stream).await, (HEADERS, 1), "{authority:?} is reset");
     }
 }
 

@@ -56,6 +56,21 @@ impl Stream {
     }
 }
 
+#[tokio::test]
+async fn one_connection_cannot_take_all_streams() {
+    let node = start(false).await;
+    let greedy = WatchClient::new(channel(&node.address).await);
+    let open = async |_| greedy.clone().watch(tokio_stream::pending()).await.map(tonic::Response::into_inner);
+    let streams = futures_util::future::try_join_all((0..4096).map(open)).await.unwrap();
+    assert_eq!(open(0).await.unwrap_err().code(), Code::ResourceExhausted);
+    let mut other = Stream::open(&node.address, false).await.unwrap();
+    other.create(watch("a")).await;
+    assert!(other.response().await.created);
+    let mut streams = futures_util::stream::select_all(streams);
+    let ended = timeout(TIMEOUT, tokio_stream::StreamExt::next(&mut streams)).await.unwrap();
+    assert_eq!(ended.unwrap().unwrap_err().code(), Code::Unavailable);
+}
+
 fn watch(key: &'static str) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: key.into(), ..Default::default() }
 }
