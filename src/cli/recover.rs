@@ -105,8 +105,7 @@ fn describe(config: &ClusterConfig, data: &Salvage) -> String {
 /// Says what the new cluster may lack or have in addition, compared with what the old one has acknowledged.
 fn what_may_be_missing(config: &ClusterConfig, found: &Salvage) -> String {
     let entry = config.entry();
-    let mut text = format!("using the data of node {}", found.id);
-    text += &match found.incomplete {
+    let missing = match found.incomplete {
         None => ", which has everything that was acknowledged".to_owned(),
         Some(Incomplete::NoQuorum(Tally { agree, needed, voters })) => format!(
             "; writes may be missing that only the others have acknowledged: undamaged data of {} was found, and it would \
@@ -118,6 +117,7 @@ fn what_may_be_missing(config: &ClusterConfig, found: &Salvage) -> String {
             entry.words.index
         ),
     };
+    let mut text = format!("using the data of node {}{missing}", found.id);
     // A liar's data may name fewer members than there were.
     let members = found.configuration.ids().count().max(config.members.len());
     if entry.signs && found.agree as u64 <= entry.max_faults(members as u64) {

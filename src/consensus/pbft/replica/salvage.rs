@@ -76,7 +76,10 @@ impl<'a> Logs<'a> {
             }
         };
         let snapshot = own.remains.snapshot.as_ref();
-        snapshot.iter().for_each(|meta| follow(&meta.configuration));
+        // A liar's snapshot may have no voters.
+        if let Some(meta) = snapshot.filter(|meta| meta.configuration.members().any(|(_, it)| it.votes())) {
+            follow(&meta.configuration);
+        }
         let mut last = snapshot.map_or(Sequence::ZERO, |meta| meta.index.into());
         let (mut slots, mut decided, mut incomplete) = (Vec::new(), last, None);
         while let Some(sequence) = last.0.checked_add(1).map(Sequence) {
@@ -91,7 +94,9 @@ impl<'a> Logs<'a> {
                 break;
             };
             let configuration = generations.configuration_after(sequence, &batch);
-            configuration.iter().for_each(|next| follow(next));
+            if let Some(next) = &configuration {
+                follow(next);
+            }
             slots.push(Committed { configuration, ..committed(sequence, &batch) });
             last = sequence;
             decided = if decision.is_some() { sequence } else { decided };
