@@ -3,7 +3,7 @@
 mod support;
 
 use consensusctl::cluster::free_ports;
-use support::{Lab, Mode};
+use support::{Lab, Mode, eventually};
 
 fn members(lab: &Lab) -> Vec<(u64, String)> {
     let listed = lab.run(&["member", "list", "--output", "json"]).ok().json();
@@ -70,6 +70,19 @@ fn nodes_join_and_leave_and_mistakes_change_nothing() {
         lab.run(&["cluster", "restart"]).ok();
         assert_eq!((lab.get("a"), members(&lab)), ("1".to_owned(), voters(&[2, 3, 4])));
     }
+}
+
+#[test]
+fn a_supervisor_does_not_restart_a_node_that_was_removed_behind_its_back() {
+    let lab = Lab::up(3, Mode::Processes);
+    let config = lab.state_dir().join(&lab.name).join("cluster.toml");
+    let operator = config.with_file_name("keys/operator.pem").display().to_string();
+    lab.run(&["member", "remove", "3", "--endpoints", &lab.address(1), "--cert", &operator]).ok();
+    eventually("node 3 has exited", || (lab.status()["nodes"][2]["state"] == "stopped").then_some(()));
+    let why = "removed from the cluster; delete its data with: consensusctl member remove 3 …";
+    lab.run(&["cluster", "restart", "3"]).fails(1, &lab.failed_to_start(3, why));
+    lab.run(&["member", "remove", "3"]).ok();
+    assert!(!lab.node_dir(3).exists());
 }
 
 #[test]

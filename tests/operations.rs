@@ -145,6 +145,35 @@ fn a_member_moves_to_a_new_host() {
 }
 
 #[test]
+fn a_removed_node_exits_and_its_id_stays_taken() {
+    for (protocol, last) in [("raft", 3), ("pbft", 5)] {
+        let mut hosts = Hosts::new(protocol, last);
+        let id = last.to_string();
+        hosts.nodes.remove(&last);
+        copy(&hosts.path(last, "data"), &hosts.path(last, "before"));
+        hosts.start(last, &[]);
+        hosts.run(&["member", "remove", &id, "--force", "--timeout", "60s"]).ok();
+        assert_eq!(hosts.nodes.get_mut(&last).unwrap().exit_code(), Some(7), "{protocol}");
+        hosts.logs(last, "this node was removed from the cluster");
+
+        // With this data, it knows nothing of its removal, and has to be told.
+        fs::remove_dir_all(hosts.path(last, "data")).unwrap();
+        copy(&hosts.path(last, "before"), &hosts.path(last, "data"));
+        hosts.start(last, &[]);
+        assert_eq!(hosts.nodes.get_mut(&last).unwrap().exit_code(), Some(7), "{protocol}");
+        hosts.wait_until_healthy();
+
+        let (next, address) = (last + 1, hosts.lab.address(last + 1));
+        hosts.run(&["member", "add", &format!("{id}={address}")]).fails(
+            2,
+            &format!("error: node {id} was removed, and its id cannot be used again\nhint: the next free id is {next}"),
+        );
+        let added = hosts.run(&["member", "add", "--learner", &address, "--timeout", "60s"]).ok();
+        assert!(added.stderr.contains(&format!("node --id {next} ")), "{added:#?}");
+    }
+}
+
+#[test]
 fn a_backup_is_restored_to_several_hosts() {
     let old = Hosts::new("raft", 1);
     let backup = old.lab.dir.path().join("backup").display().to_string();

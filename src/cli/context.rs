@@ -140,6 +140,7 @@ impl From<Error> for CliError {
         let exit = match error.kind {
             ErrorKind::Failed => Exit::Failed,
             ErrorKind::Partial => Exit::Partial,
+            ErrorKind::Removed => Exit::Removed,
             ErrorKind::Usage => Exit::Usage,
             ErrorKind::Unreachable => Exit::Unreachable,
         };

@@ -19,6 +19,8 @@ pub enum Exit {
     Unreachable,
     /// Partly done: the cluster serves, but some nodes could not be started.
     Partial,
+    /// The node was removed from the cluster, so there is no point in starting it again.
+    Removed,
     /// The exit code of a program that the command has run.
     Program(u8),
 }
@@ -34,6 +36,7 @@ impl Exit {
             Self::Unknown => 4,
             Self::Unreachable => 5,
             Self::Partial => 6,
+            Self::Removed => 7,
             Self::Program(code) => code,
         }
     }

@@ -28,7 +28,8 @@ Example, on the host of member 2:
 The node proves to the others who it is with a certificate. If the protocol signs messages, as PBFT does, it also \
 needs a private key. `consensusctl cluster new` makes both for each node.
 
-SIGTERM and Ctrl-C stop the node gracefully. Logs go to standard error.")]
+SIGTERM and Ctrl-C stop the node gracefully. A node that was removed from the cluster exits with 7. Logs go to standard \
+error.")]
 pub struct NodeArgs {
     /// The id of the member to run
     #[arg(long)]

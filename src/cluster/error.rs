@@ -19,6 +19,8 @@ pub enum ErrorKind {
     Usage,
     /// No supervisor or node could be reached.
     Unreachable,
+    /// The node was removed from the cluster.
+    Removed,
 }
 
 /// An error: what went wrong, where, and what to do next.

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use super::certificates::credentials;
 use super::links::rules_of;
 use super::renewal::follow_file;
-use super::{DiskFault, Error, LinkFault, Result, keys};
+use super::{DiskFault, Error, ErrorKind, LinkFault, Result, keys};
 use crate::api;
 use crate::config::ClusterConfig;
 use crate::consensus::{DataId, Keys, Misbehaviour, NodeId};
@@ -184,14 +184,25 @@ impl NodeServer {
         }
     }
 
-    /// Kills a node that has failed. If it has only found out that its data is old, it starts again, in order to catch up.
+    /// Ends a node that has stopped by itself. If it has only found out that its data is old, it starts again, in order to catch up.
     pub async fn recover(self, failure: NodeFailure) -> Result<Self> {
         let (entry, config, address) = *self.started.clone();
         let config = self.handle().with_present_faults(config);
-        self.kill().await;
         match failure {
-            NodeFailure::Broken(why) => Err(Error::failed(why)),
-            NodeFailure::OldCopy(_) => Self::start(entry, config, Some(&address)).await,
+            NodeFailure::Broken(why) => {
+                self.kill().await;
+                Err(Error::failed(why))
+            }
+            NodeFailure::OldCopy(_) => {
+                self.kill().await;
+                Self::start(entry, config, Some(&address)).await
+            }
+            NodeFailure::Removed => {
+                // Clients are told that their streams end, and turn to other nodes.
+                self.stop().await;
+                let error = Error { kind: ErrorKind::Removed, ..Error::failed(failure.to_string()) };
+                Err(error.hint("delete its data and keys; to use this host again, add it under a new id with `member add`"))
+            }
         }
     }
 

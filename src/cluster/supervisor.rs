@@ -18,7 +18,7 @@ use super::{
 };
 use crate::config::{ClusterConfig, MemberConfig};
 use crate::consensus::DataId;
-use crate::node::{new_data_id, unix_micros};
+use crate::node::{NodeFailure, new_data_id, unix_micros};
 
 /// What a supervisor runs, and how.
 #[derive(Clone, Debug)]
@@ -77,6 +77,8 @@ struct Slot {
     since_us: Option<u64>,
     /// Whether it may start with an empty data directory, because it has joined, or has lost its data.
     joins: bool,
+    /// Whether it has exited because it is no longer a member. Then it is not started again.
+    is_removed: bool,
     disk: DiskFault,
 }
 
@@ -253,6 +255,11 @@ impl Supervisor {
         if slot.member.is_some() {
             return Ok(());
         }
+        if slot.is_removed {
+            let why = removed(dir, id);
+            (slot.ended_by, slot.why) = (Some(why.clone()), Some(why.clone()));
+            return Err(Error::failed(why));
+        }
         let start = NodeStart {
             id,
             data_dir: dir.node_dir(id),
@@ -300,6 +307,9 @@ impl Supervisor {
         let mut state = self.state();
         if let Some(slot) = state.slots.get_mut(&id) {
             slot.member = None;
+            if why == NodeFailure::Removed.to_string() {
+                (slot.is_removed, slot.ended_by) = (true, Some(removed(&self.setup.dir, id)));
+            }
             slot.since_us = Some(unix_micros());
             slot.why = Some(slot.ended_by.clone().unwrap_or_else(|| why.clone()));
             if let Some(by) = &slot.ended_by {
@@ -383,6 +393,11 @@ impl Supervisor {
             slot.disk = fault;
         }
     }
+}
+
+/// Why a former member does not run.
+fn removed(dir: &ClusterDir, id: u64) -> String {
+    format!("removed from the cluster; delete its data with: {}", dir.command(format!("member remove {id}")))
 }
 
 impl Slot {

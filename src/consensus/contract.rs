@@ -116,6 +116,12 @@ pub trait Protocol: Sized + Send + 'static {
     /// changes.
     fn configuration(&self) -> &Arc<Configuration>;
 
+    /// The newest configuration that is decided, as far as this replica knows. Unlike one that is only in its log, it is never
+    /// taken back.
+    fn decided_configuration(&self) -> &Arc<Configuration> {
+        self.configuration()
+    }
+
     /// How the replica sees itself and the cluster, in neutral terms.
     fn status(&self) -> Status;
 

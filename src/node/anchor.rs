@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::config::NodeConfig;
 use super::counters::Counters;
-use super::spawn::NodeFailure;
+use super::failure::NodeFailure;
 use crate::consensus::{Lsn, NodeId};
 use crate::transport::{Greeter, GreeterSetup};
 use crate::wal::{Anchor, PeerAnchors, RealDisk, Run, WalError};

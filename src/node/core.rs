@@ -6,12 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::batches::answer_all;
 use super::clock::Clock;
 use super::counters::Counters;
+use super::failure::NodeFailure;
 use super::messages::{Call, QuietProgress, Request, ToArchive, ToLog, ToStore};
+use super::removals::Removals;
 use super::reply::Reply;
 use crate::consensus::{
     Answers, Committed, Configuration, Epoch, Index, Message as _, Misbehaviour, NodeId, Pressure, Protocol,
@@ -57,6 +60,9 @@ pub(super) struct Core<P: Wire> {
     pub(super) links: Links<P>,
     /// The members to which there are links.
     pub(super) configuration: Arc<Configuration>,
+    pub(super) removals: Removals,
+    /// Ends the node.
+    pub(super) failed: watch::Sender<Option<NodeFailure>>,
     pub(super) clock: Clock,
     pub(super) gate: Gate,
     pub(super) epoch: Arc<AtomicU64>,
@@ -98,6 +104,7 @@ impl<P: Wire> Core<P> {
             self.gate.wait_until_open().await;
             self.process(&mut batch);
             self.follow_members();
+            self.follow_removals();
             if self.dispatch_effects().is_err() {
                 return; // A thread has ended and logged why; the node is stopping.
             }
@@ -113,6 +120,20 @@ impl<P: Wire> Core<P> {
         self.configuration = Arc::clone(configuration);
         if let Err(error) = follow(&mut self.links, &self.configuration) {
             tracing::error!("{error}");
+        }
+    }
+
+    /// Cuts off former members, and ends the node if it is one.
+    fn follow_removals(&mut self) {
+        let (decided, links) = (self.sequencer.protocol().decided_configuration(), &mut self.links);
+        let Some(removed) = self.removals.look(self.clock.now(), decided, || links.reporting_removal())
+        else {
+            return;
+        };
+        links.cut_off(&removed);
+        if removed.contains(&self.origin.0) && self.failed.borrow().is_none() {
+            tracing::warn!("the node is stopping: {}", NodeFailure::Removed);
+            self.failed.send_replace(Some(NodeFailure::Removed));
         }
     }
 
@@ -393,6 +414,9 @@ fn take_arrived<P: Protocol>(inputs: &mut Inputs<P>, batch: &mut InputBatch<P>) 
 /// Connects to the members of a configuration, and accepts its clients.
 pub(super) fn follow<P: Wire>(links: &mut Links<P>, configuration: &Configuration) -> Result<(), BadAddress> {
     links.set_key_changes(&configuration.keys);
+    if configuration.is_empty() {
+        return links.set_peers_from_hints();
+    }
     links.set_peers(configuration.members().map(|(id, member)| (id, &*member.address)))
 }
 

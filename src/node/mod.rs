@@ -41,10 +41,12 @@ mod clock;
 mod config;
 mod core;
 mod counters;
+mod failure;
 mod handle;
 mod leases;
 mod members;
 mod messages;
+mod removals;
 mod reply;
 mod runtime;
 mod shell;
@@ -61,12 +63,12 @@ pub use changes::Follower;
 pub use clock::{Clock, unix_micros, wall_time};
 pub use config::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig, StoreLimits, new_data_id, version};
 pub use counters::Timings;
+pub use failure::NodeFailure;
 pub use handle::Handle;
 pub use members::MemberChangeError;
 pub use reply::{Answer, NodeError};
 pub use runtime::{CLIENT_THREADS, worker_threads};
 pub use shell::{Node, StartError};
-pub use spawn::NodeFailure;
 
 #[cfg(test)]
 mod tests;

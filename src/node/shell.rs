@@ -14,10 +14,12 @@ use super::clock::{Clock, both_clocks, wall_time};
 use super::config::{NodeConfig, new_data_id};
 use super::core::{Core, Inputs, Work, follow};
 use super::counters::Counters;
+use super::failure::NodeFailure;
 use super::handle::{About, Handle, Parts};
 use super::leases::run_leases;
 use super::messages::{QuietProgress, ToArchive, ToLog, ToStore};
-use super::spawn::{NodeFailure, Stages, spawn, spawn_core, start_threads};
+use super::removals::Removals;
+use super::spawn::{Stages, spawn, spawn_core, start_threads};
 use super::threads::ThreadContext;
 use super::upkeep::run_upkeep;
 use crate::consensus::{Answers, NodeId};
@@ -110,6 +112,7 @@ impl Node {
         let mut links = start_links(&config, (checker, greeter.clone()), &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
         follow(&mut links, &configuration)?;
+        let removals = removals(config.id, sequencer.protocol(), &mut links);
         let (routes, acceptor) = (links.routes(), links.acceptor());
         let epoch = Arc::new(AtomicU64::new(sequencer.status().epoch));
         let address = config.member().map(|member| member.address.clone());
@@ -129,6 +132,8 @@ impl Node {
             work: work.clone(),
             links,
             configuration,
+            removals,
+            failed: failed.clone(),
             clock,
             gate: gate.clone(),
             epoch,
@@ -258,6 +263,13 @@ impl Drop for Node {
         self.gate.resume();
         self.stop_threads();
     }
+}
+
+/// Cuts off the former members that the node knows of at its start.
+fn removals<P: Wire>(id: NodeId, protocol: &P, links: &mut Links<P>) -> Removals {
+    let decided = protocol.decided_configuration();
+    links.cut_off(decided.removed());
+    Removals::new(id, (P::ANSWERS == Answers::ByVote).then_some(P::most_liars as fn(usize) -> usize), decided)
 }
 
 fn about<P: Wire>(config: NodeConfig, incarnation: u64) -> About {

@@ -9,22 +9,12 @@ use tokio::task::AbortHandle;
 
 use super::changes::{Publisher, run_hub};
 use super::core::Work;
+use super::failure::NodeFailure;
 use super::runtime::CLIENT_THREADS;
 use super::threads::{self, StoreOutputs, ThreadContext};
 use crate::consensus::{NodeId, Protocol};
 use crate::engine::{Archive, Executor, Logger, StoreStatus};
 use crate::wal::DataDir;
-
-/// Why a node stopped by itself.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NodeFailure {
-    /// A disk has failed, or an invariant is broken.
-    #[error("{0}")]
-    Broken(String),
-    /// This peer has shown that the data directory is an older copy. The next run knows that, and can start at once.
-    #[error("node {0} remembers more about this node than its data directory does")]
-    OldCopy(NodeId),
-}
 
 /// The stages that the threads own.
 pub(super) struct Stages {

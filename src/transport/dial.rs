@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rand::{RngExt, SeedableRng};
@@ -17,7 +18,7 @@ use super::codec::LaneCodec;
 use super::endpoint::{self, CONNECT_TIMEOUT, MAX_MESSAGE_BYTES};
 use super::gather::Connector;
 use super::greeting::{Greeter, introduce};
-use super::identity::{Identity, write_stream_number};
+use super::identity::{Identity, is_removal, write_stream_number};
 use super::peer::Peer;
 use super::probe::Prober;
 use super::wire::{Lane, Wire};
@@ -110,6 +111,7 @@ impl<P: Wire> Dialer<P> {
             if began.elapsed() >= GOOD_CONNECTION {
                 self.pause = FIRST_PAUSE;
             }
+            self.peer.reports_removal.fetch_or(is_removal(&why), Ordering::Relaxed);
             self.report(&why);
             self.addresses.rotate_left(1);
             self.wait().await;

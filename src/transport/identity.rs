@@ -27,6 +27,7 @@ const INSTANCE: &str = "instance";
 const PROCESS_ID: &str = "process-id";
 const SIGNATURE: &str = "signature-bin";
 const STREAM: &str = "stream";
+const REMOVED: &str = "removed";
 
 /// Separates these signatures from all others that are made with the same keys.
 const DOMAIN: &[u8] = b"consensusctl stream 2";
@@ -159,6 +160,18 @@ pub(super) fn read_stream_number(metadata: &MetadataMap) -> u32 {
 /// Refuses a caller that reached the wrong node. Retrying does not help until a configuration has changed.
 pub(super) fn refusal(why: impl Display) -> Status {
     Status::failed_precondition(why.to_string())
+}
+
+/// Refuses a former member, and tells it so.
+pub(super) fn removal(id: NodeId) -> Status {
+    let mut status = refusal(format!("node {id} was removed from the cluster"));
+    status.metadata_mut().insert(REMOVED, AsciiMetadataValue::from(id.0));
+    status
+}
+
+/// Whether a refusal says that the caller was removed.
+pub(super) fn is_removal(status: &Status) -> bool {
+    status.metadata().contains_key(REMOVED)
 }
 
 fn read<T: FromStr>(metadata: &MetadataMap, key: &'static str) -> Result<T, Status> {

@@ -117,6 +117,23 @@ impl<P: Wire> Links<P> {
         result
     }
 
+    /// Ends all links with these former members, for good. When they call, they are told that they were removed.
+    pub fn cut_off(&mut self, removed: &BTreeSet<NodeId>) {
+        self.dialers.retain(|id, _| !removed.contains(id));
+        self.server.cut_off(removed);
+    }
+
+    /// The peers that have told this replica that it was removed. Each has proved who it is, but may lie.
+    pub fn reporting_removal(&self) -> BTreeSet<NodeId> {
+        self.shared.peers.reporting_removal()
+    }
+
+    /// Connects to the members in this replica's own configuration, as long as it knows no others.
+    pub fn set_peers_from_hints(&mut self) -> Result<(), BadAddress> {
+        let hints = self.hints.clone();
+        self.set_peers(hints.iter().map(|(id, address)| (*id, &**address)))
+    }
+
     /// Accepts clients with these keys from now on, instead of those that the cluster started with.
     pub fn set_key_changes(&self, changes: &KeyChanges) {
         self.shared.clients.set_key_changes(changes);

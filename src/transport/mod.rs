@@ -14,8 +14,8 @@
 //! lanes. Messages are lost while a connection is down.
 //!
 //! The peers follow the members of the cluster ([`Links::set_peers`]). If these can change, a replica also accepts links
-//! from nodes that it does not know as members yet, or no longer: they may know more than it does. Their certificate
-//! still has to be from this cluster's authority.
+//! from nodes that it does not know as members yet: they may know more than it does. Their certificate still has to be
+//! from this cluster's authority. That of a former member opens no link ([`Links::cut_off`]).
 //!
 //! Where clients take part in a protocol, they open some of the lanes too ([`Wire::CLIENT_LANES`]), using
 //! [`ClientLinks`]. A client is identified by the id of a key that the replica knows; these ids are higher than those

@@ -1,7 +1,7 @@
 //! The state that a replica keeps for one peer.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
@@ -29,6 +29,8 @@ pub(super) struct Peer<P: Wire> {
     /// How many of the streams that this replica opened are up.
     open_lanes: AtomicUsize,
     pub(super) refusals: Arc<Refusals>,
+    /// Whether it has said that this replica was removed from the cluster.
+    pub(super) reports_removal: AtomicBool,
     /// How long probes took to the peer and back.
     pub(super) round_trips: Arc<Histogram>,
 }
@@ -52,6 +54,7 @@ impl<P: Wire> Peer<P> {
             retry_now: Notify::new(),
             open_lanes: AtomicUsize::new(0),
             refusals,
+            reports_removal: AtomicBool::new(false),
             round_trips: Arc::default(),
             lanes,
             receiver: MessageReceiver::new(context, checker, inbox),

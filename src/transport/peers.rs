@@ -1,6 +1,7 @@
 //! [`Peers`]: the peers of a replica. They change with the members of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use super::counters::Counters;
@@ -18,6 +19,8 @@ use crate::telemetry::Recorder;
 pub(super) struct Peers<P: Wire> {
     /// Locked only for a look-up, and to add a peer.
     known: RwLock<BTreeMap<NodeId, Arc<Peer<P>>>>,
+    /// The former members.
+    removed: RwLock<BTreeSet<NodeId>>,
     pub(super) run_state: RunState,
     pub(super) faults: LinkFaults,
     pub(super) counters: Arc<Counters>,
@@ -35,8 +38,8 @@ impl<P: Wire> Peers<P> {
         checker: P::Checker,
         inbox: InboxSender<P::Message>,
     ) -> Self {
-        let (known, refusals) = (RwLock::default(), Arc::default());
-        Self { known, run_state, faults, counters, recorder, refusals, checker, inbox }
+        let (known, removed, refusals) = (RwLock::default(), RwLock::default(), Arc::default());
+        Self { known, removed, run_state, faults, counters, recorder, refusals, checker, inbox }
     }
 
     pub(super) fn get(&self, id: NodeId) -> Option<Arc<Peer<P>>> {
@@ -59,6 +62,24 @@ impl<P: Wire> Peers<P> {
             Arc::new(Peer::new(context, lanes, checker, inbox, Arc::clone(&self.refusals)))
         });
         Arc::clone(peer)
+    }
+
+    pub(super) fn is_removed(&self, id: NodeId) -> bool {
+        self.removed.read().unwrap_or_else(PoisonError::into_inner).contains(&id)
+    }
+
+    pub(super) fn note_removed(&self, ids: &BTreeSet<NodeId>) {
+        self.removed.write().unwrap_or_else(PoisonError::into_inner).extend(ids);
+    }
+
+    /// The peers that have said that this replica was removed.
+    pub(super) fn reporting_removal(&self) -> BTreeSet<NodeId> {
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        known
+            .iter()
+            .filter(|(_, peer)| peer.reports_removal.load(Ordering::Relaxed))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// The peers to which all of this replica's streams are open, in ascending order.

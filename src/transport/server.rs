@@ -1,6 +1,6 @@
 //! The service that peers connect to.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
@@ -20,7 +20,7 @@ use super::clients::{ClientProcess, Clients};
 use super::codec::LaneCodec;
 use super::endpoint::MAX_MESSAGE_BYTES;
 use super::greeting::{Greeter, UNVERSIONED, greets};
-use super::identity::{Identity, Introduction, read_stream_number, refusal};
+use super::identity::{Identity, Introduction, read_stream_number, refusal, removal};
 use super::peer::{Outgoing, Peer};
 use super::peers::Peers;
 use super::wire::{Lane, Wire};
@@ -66,6 +66,10 @@ impl<P: Wire> Shared<P> {
             Identity { keys: self.identity.keys.with(&self.clients.key_changes()), ..self.identity };
         identity.admit(said, proved, is_peer).map_err(|why| refuse(&why))?;
         if is_peer {
+            // Not reported: nothing is wrong with this replica.
+            if self.peers.is_removed(id) {
+                return Err(removal(id));
+            }
             if !greets(request.metadata()) {
                 return Err(refuse(UNVERSIONED));
             }
@@ -131,6 +135,10 @@ impl<P: Wire> PeerServer<P> {
         if self.shared.peers.run_state.is_stopped() {
             return Err(Status::unavailable("the replica has stopped"));
         }
+        // `cut_off` takes the same lock, and may have run since the caller was admitted.
+        if self.shared.peers.is_removed(peer.context().peer) {
+            return Err(removal(peer.context().peer));
+        }
         let stream = read_stream_number(request.metadata());
         let (outgoing, guard) = peer.open(Lane::Response(lane), stream);
         let reader = Arc::clone(&peer);
@@ -168,6 +176,15 @@ impl<P: Wire> PeerServer<P> {
         }
         let stream = read_stream_number(request.metadata());
         Ok(Response::new(self.shared.clients.accept(client, lane, (request.into_inner(), stream))))
+    }
+
+    /// Ends the streams of former members, and accepts no new ones from them.
+    pub(super) fn cut_off(&self, removed: &BTreeSet<NodeId>) {
+        let mut readers = self.readers.lock().expect("no panic while the lock is held");
+        self.shared.peers.note_removed(removed);
+        for (_, reader) in readers.extract_if(.., |(peer, _), _| removed.contains(peer)) {
+            reader.abort();
+        }
     }
 
     /// Ends all streams and accepts no new ones.

@@ -456,6 +456,12 @@ impl Node {
         Self { process }
     }
 
+    /// Waits until it exits by itself, and returns its exit code.
+    #[track_caller]
+    pub(crate) fn exit_code(&mut self) -> Option<i32> {
+        eventually("the node exits", || self.process.0.try_wait().unwrap()).code()
+    }
+
     pub(crate) fn pid(&self) -> u32 {
         self.process.0.id()
     }

@@ -127,6 +127,10 @@ impl Protocol for Raft {
         self.server.newest_members()
     }
 
+    fn decided_configuration(&self) -> &Arc<Configuration> {
+        self.server.configurations.at(self.server.commit_index)
+    }
+
     fn status(&self) -> Status {
         self.describe()
     }

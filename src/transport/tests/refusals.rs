@@ -58,6 +58,18 @@ const GOOD: [(&str, &str); 7] = [
 ];
 
 #[tokio::test]
+async fn the_certificate_of_a_former_member_opens_no_link() {
+    let (mut one, two, cluster) = pair().await;
+    one.links.cut_off(&[NodeId(2)].into());
+    until("replica 2 is told", || two.links.reporting_removal() == [NodeId(1)].into()).await;
+    until("all streams have ended", || one.links.connected().is_empty() && two.links.connected().is_empty())
+        .await;
+    let refused = open_stream(&cluster, &GOOD).await.unwrap_err();
+    assert_eq!(refused.message(), "node 2 was removed from the cluster");
+    assert!(one.links.refusals().is_empty(), "nothing is wrong with replica 1");
+}
+
+#[tokio::test]
 async fn callers_that_reach_the_wrong_node_are_told_why() {
     let mut cluster = TestCluster::new(2);
     let mut one = cluster.start(1).await;

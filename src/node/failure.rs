@@ -1,0 +1,17 @@
+//! [`NodeFailure`]: why a node stops by itself.
+
+use crate::consensus::NodeId;
+
+/// Why a node stopped by itself.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NodeFailure {
+    /// A disk has failed, or an invariant is broken.
+    #[error("{0}")]
+    Broken(String),
+    /// This peer has shown that the data directory is an older copy. The next run knows that, and can start at once.
+    #[error("node {0} remembers more about this node than its data directory does")]
+    OldCopy(NodeId),
+    /// It is no longer a member, and never will be again.
+    #[error("this node was removed from the cluster")]
+    Removed,
+}

@@ -1,0 +1,99 @@
+//! [`Removals`]: decides when a node cuts off former members, and when it ends because it is one.
+//!
+//! A node knows that a member was removed from a decided configuration. About itself, it may never get that one, because the
+//! others no longer send it anything. They tell it when they refuse its links. Where nodes may lie, it believes only f + 1 voters,
+//! so that no liar can make it exit.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::consensus::{Configuration, NodeId, Time};
+
+/// How often to look. A removal takes effect at the look after the one that finds it. Until then, a leader that has removed itself
+/// can answer the operator, and hand over to its successor.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// The removals that a node has noticed.
+#[derive(Debug)]
+pub(super) struct Removals {
+    me: NodeId,
+    /// How many of this many voters may lie; `None` if no node lies.
+    most_liars: Option<fn(usize) -> usize>,
+    noticed: BTreeSet<NodeId>,
+    next_look: Time,
+}
+
+impl Removals {
+    pub(super) fn new(me: NodeId, most_liars: Option<fn(usize) -> usize>, decided: &Configuration) -> Self {
+        Self { me, most_liars, noticed: decided.removed().clone(), next_look: Time::ZERO }
+    }
+
+    /// The nodes whose removal takes effect, which may include this one; `None` if it is too early to look again. `reporting` returns
+    /// the peers that say that this node was removed.
+    pub(super) fn look(
+        &mut self,
+        now: Time,
+        decided: &Configuration,
+        reporting: impl FnOnce() -> BTreeSet<NodeId>,
+    ) -> Option<BTreeSet<NodeId>> {
+        if now < self.next_look {
+            return None;
+        }
+        self.next_look = now + INTERVAL;
+        let due = self.noticed.clone();
+        self.noticed.extend(decided.removed());
+        if self.is_credible(decided, &reporting()) {
+            self.noticed.insert(self.me);
+        }
+        Some(due)
+    }
+
+    /// Whether one of these peers is honest for certain.
+    fn is_credible(&self, decided: &Configuration, peers: &BTreeSet<NodeId>) -> bool {
+        let Some(most_liars) = self.most_liars else { return !peers.is_empty() };
+        let voters = decided.ids().filter(|id| decided.is_voter(*id)).count();
+        peers.iter().filter(|id| decided.is_voter(**id)).count() > most_liars(voters)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::{Change, Index, Seat};
+
+    const ME: NodeId = NodeId(1);
+
+    const BYZANTINE: Option<fn(usize) -> usize> = Some(|voters| voters.saturating_sub(1) / 3);
+
+    /// Nodes 1 to 4 vote, node 5 is a learner, and node 6 was removed.
+    fn members() -> Configuration {
+        let seats = (1..=5).map(|id| (NodeId(id), Seat::new(String::new(), id < 5))).collect();
+        Configuration::without_addresses((1..=6).map(NodeId))
+            .after(&Change::new(Index::ZERO, seats), Index(7))
+    }
+
+    #[test]
+    fn a_liar_cannot_make_a_node_exit() {
+        let exits = |most_liars, peers: &[u64]| {
+            let mut removals = Removals::new(ME, most_liars, &members());
+            let mut look =
+                |now| removals.look(now, &members(), || peers.iter().copied().map(NodeId).collect());
+            look(Time::ZERO);
+            look(Time::ZERO + INTERVAL).unwrap().contains(&ME)
+        };
+        assert!(!exits(BYZANTINE, &[2]));
+        assert!(!exits(BYZANTINE, &[2, 5, 6, 7]), "only voters count");
+        assert!(exits(BYZANTINE, &[2, 3]));
+        assert!(!exits(None, &[]));
+        assert!(exits(None, &[7]), "where nobody lies, a member that is not known here yet is right, too");
+    }
+
+    #[test]
+    fn a_removal_takes_effect_after_a_pause() {
+        let mut removals = Removals::new(ME, BYZANTINE, &Configuration::default());
+        let mut look = |after| removals.look(Time::ZERO + after, &members(), BTreeSet::new);
+        assert_eq!(look(Duration::ZERO), Some(BTreeSet::new()));
+        assert_eq!(look(INTERVAL / 2), None);
+        assert_eq!(look(INTERVAL), Some([NodeId(6)].into()));
+    }
+}
