@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use consensusctl::cluster::host_folder;
+use consensusctl::wal::{Anchor, PeerAnchors, RealDisk};
 use support::{CommandOutput, Lab, Mode, Node, eventually};
 
 struct Hosts {
@@ -101,21 +102,72 @@ impl Hosts {
         });
     }
 
+    /// A number in the status of a node.
+    fn number(&self, id: u64, name: &str) -> u64 {
+        eventually(name, || {
+            self.run(&["status", "--output", "json"]).json()["nodes"][id as usize - 1][name].as_u64()
+        })
+    }
+
+    /// The incarnation with which a node has last started.
+    fn incarnation(&self, id: u64) -> u64 {
+        let log = fs::read_to_string(self.path(id, "data.log")).unwrap();
+        log.rsplit_once("starts (incarnation ").unwrap().1.split(')').next().unwrap().parse().unwrap()
+    }
+
+    /// Waits until node `witness` has written down the present run of node `id`.
+    fn remembers(&self, witness: u64, id: u64) {
+        let run = self.incarnation(id);
+        eventually("the witness remembers the run", || {
+            let peers = fs::read_to_string(self.path(witness, "data/peers")).ok()?;
+            let is_it =
+                |line: &str| line.starts_with(&format!("peer = {id} ")) && line.contains(&format!(" {run} "));
+            peers.lines().any(is_it).then_some(())
+        });
+    }
+
+    /// Stops a node, and replaces its data by a copy.
+    fn put_back(&mut self, id: u64, name: &str) {
+        self.nodes.remove(&id);
+        fs::remove_dir_all(self.path(id, "data")).unwrap();
+        copy(&self.path(id, name), &self.path(id, "data"));
+    }
+
+    /// Changes the configuration on all hosts, and restarts the nodes.
+    fn use_strict_protection(&mut self) {
+        let strict =
+            fs::read_to_string(&self.config).unwrap() + "\n[raft]\nrollback_protection = \"strict\"\n";
+        fs::write(&self.config, strict).unwrap();
+        self.nodes
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|id| self.install(id, "--laboratory"));
+        self.put("1");
+    }
+
+    /// Writes through this node only.
+    #[track_caller]
+    fn put_at(&self, id: u64, key: &str) {
+        let put = ["kv", "put", key, "1", "--endpoints", &self.lab.address(id), "--timeout", "5s"];
+        eventually("a write through the node", || (self.lab.run(&put).code == 0).then_some(()));
+    }
+
+    #[track_caller]
+    fn raises_alarm(&self) {
+        eventually("the alarm", || self.run(&["kv", "alarm", "list"]).stdout.to_lowercase().find("corrupt"));
+    }
+
     /// Lets node 3 run for a while, stops all nodes, and puts its earlier data back.
     fn roll_back(&mut self) {
         self.nodes.remove(&3);
         copy(&self.path(3, "data"), &self.path(3, "old"));
         self.start(3, &[]);
         self.put("2");
-        let run = eventually("node 3", || {
-            self.run(&["status", "--output", "json"]).json()["nodes"][2]["incarnation"].as_u64()
-        });
-        eventually("node 2 remembers the run", || {
-            fs::read_to_string(self.path(2, "data/peers")).ok()?.find(&format!("3 0 {run} "))
-        });
+        self.remembers(2, 3);
         self.nodes.clear();
-        fs::remove_dir_all(self.path(3, "data")).unwrap();
-        copy(&self.path(3, "old"), &self.path(3, "data"));
+        self.put_back(3, "old");
     }
 }
 
@@ -131,6 +183,9 @@ fn a_member_moves_to_a_new_host() {
             added.stderr.contains("run in it: consensusctl node --id 5 --config cluster.toml --join"),
             "{added:#?}"
         );
+        hosts
+            .run(&["node", "--id", "5", "--create"])
+            .fails(2, "error: --create is only for a new cluster, …\nhint: …");
         hosts.install(5, "--join");
         hosts.run(&["member", "set", "2,3,4,5", "--timeout", "60s"]).ok();
         assert!(!host_folder(&hosts.config, 1).exists());
@@ -157,8 +212,7 @@ fn a_removed_node_exits_and_its_id_stays_taken() {
         hosts.logs(last, "this node was removed from the cluster");
 
         // With this data, it knows nothing of its removal, and has to be told.
-        fs::remove_dir_all(hosts.path(last, "data")).unwrap();
-        copy(&hosts.path(last, "before"), &hosts.path(last, "data"));
+        hosts.put_back(last, "before");
         hosts.start(last, &[]);
         assert_eq!(hosts.nodes.get_mut(&last).unwrap().exit_code(), Some(7), "{protocol}");
         hosts.wait_until_healthy();
@@ -201,6 +255,89 @@ fn a_raft_node_learns_from_a_peer_that_its_data_is_old() {
     hosts.start(1, &[]);
     assert_eq!(hosts.get(), "2");
     hosts.wait_until_healthy();
+}
+
+#[test]
+fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
+    let mut hosts = Hosts::new("raft", 3);
+    // An anchor gives it the incarnation that it would get in the year 2100.
+    let (anchor, incarnation) = (hosts.path(3, "anchor"), 4_102_444_800_000);
+    hosts.nodes.remove(&3);
+    fs::remove_dir_all(hosts.path(3, "data")).unwrap();
+    Anchor { incarnation, ..Anchor::default() }.write(&RealDisk, &anchor).unwrap();
+    hosts.start(3, &["--join", "--anchor", anchor.to_str().unwrap()]);
+    hosts.put_at(3, "ahead");
+    for peers_remember in [true, false] {
+        hosts.wait_until_healthy();
+        hosts.remembers(1, 3);
+        hosts.nodes.remove(&3);
+        fs::remove_dir_all(hosts.path(3, "data")).unwrap();
+        for id in [1, 2].into_iter().filter(|_| !peers_remember) {
+            hosts.nodes.remove(&id);
+            fs::remove_file(hosts.path(id, "data/peers")).unwrap();
+            hosts.start(id, &[]);
+        }
+        hosts.start(3, &["--join"]);
+        hosts.put_at(3, "right");
+        assert!(hosts.incarnation(3) > incarnation);
+    }
+}
+
+#[test]
+fn a_copy_from_when_a_node_was_alone_keeps_nothing_that_it_wrote_meanwhile() {
+    let mut hosts = Hosts::new("raft", 1);
+    hosts.use_strict_protection();
+    hosts.nodes.clear();
+    copy(&hosts.path(1, "data"), &hosts.path(1, "alone"));
+    hosts.start(1, &[]);
+    let add = format!("2={}", hosts.lab.address(2));
+    hosts.run(&["member", "add", "--learner", &add, "--timeout", "60s"]).ok();
+    hosts.install(2, "--join");
+    hosts.run(&["member", "promote", "2", "--timeout", "60s"]).ok();
+    hosts.remembers(2, 1);
+    hosts.nodes.clear();
+    hosts.put_back(1, "alone");
+    hosts.start(1, &[]);
+    hosts.put_at(1, "meanwhile");
+    hosts.start(2, &[]);
+    hosts.logs(1, "is an older copy of the data directory");
+    hosts.logs(1, "the cluster has lost writes that were committed");
+    let read = ["kv", "get", "meanwhile", "--serializable", "--endpoints", &hosts.lab.address(1)];
+    assert_eq!(hosts.lab.run(&read).code, 1, "the key is gone");
+}
+
+#[test]
+fn an_old_copy_that_nobody_notices_in_time_raises_an_alarm() {
+    let mut hosts = Hosts::new("raft", 3);
+    hosts.nodes.clear();
+    for id in [2, 3] {
+        copy(&hosts.path(id, "data"), &hosts.path(id, "old"));
+    }
+    (1..=3).for_each(|id| hosts.start(id, &[]));
+    let committed = |hosts: &Hosts| {
+        PeerAnchors::read(&RealDisk, &hosts.path(1, "data"))
+            .unwrap()
+            .committed
+            .map_or(0, |point| point.index.0)
+    };
+    (0..10).for_each(|_| hosts.put("lost"));
+    let last = hosts.number(1, "committed");
+    eventually("node 1 has written down what is committed", || (committed(&hosts) >= last).then_some(()));
+    hosts.nodes.clear();
+    // It would expose the others, and with two older copies of three there would be no quorum.
+    let known = PeerAnchors::read(&RealDisk, &hosts.path(1, "data")).unwrap();
+    let epoch = known.committed.unwrap().epoch.0;
+    PeerAnchors { of: BTreeMap::new(), ..known }.write(&RealDisk, &hosts.path(1, "data")).unwrap();
+    for id in [2, 3] {
+        hosts.put_back(id, "old");
+    }
+    eventually("a later term", || {
+        [2, 3].into_iter().for_each(|id| hosts.start(id, &[]));
+        hosts.put("2");
+        (hosts.number(2, "epoch") > epoch).then_some(())
+    });
+    hosts.start(1, &[]);
+    hosts.raises_alarm();
 }
 
 #[test]

@@ -4,7 +4,8 @@
 //! that has executed something wrongly, because of a memory error for example, would not be noticed. So the leader asks
 //! all nodes for a hash of their keys at the same revision: once after it was elected, and then every hour. A node that
 //! differs from a majority gets the alarm `CORRUPT`, and no longer serves clients. If there is no majority, nobody can
-//! tell which data is right, and the whole cluster refuses writes.
+//! tell which data is right, and the whole cluster refuses writes. So it does if a node reports that committed writes
+//! [were lost](crate::consensus::Status::lost).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,7 +59,10 @@ impl DataCheck {
         let mut check = Self::default();
         if node.answers() == Answers::ByNode {
             let is_wrong = Arc::clone(&check.is_wrong);
-            check.task.spawn(Checker { node: node.clone(), credentials, is_wrong, due: None }.run());
+            check.task.spawn(
+                Checker { node: node.clone(), credentials, is_wrong, due: None, has_reported_loss: false }
+                    .run(),
+            );
         }
         check
     }
@@ -87,6 +91,7 @@ struct Checker {
     is_wrong: Arc<AtomicBool>,
     /// When to compare the data, if this node leads.
     due: Option<Instant>,
+    has_reported_loss: bool,
 }
 
 impl Checker {
@@ -111,9 +116,17 @@ impl Checker {
         let store = self.node.store().await?;
         let (me, revision) = (self.node.id(), store.revision());
         let limit = hash_timeout(store.memory());
-        self.is_wrong.store(has_alarm(&store, me), Ordering::Relaxed);
+        let has_alarm = has_alarm(&store, me);
         drop(store);
-        if self.node.status(false).await?.replica.role != Role::Leader {
+        let replica = self.node.status(false).await?.replica;
+        self.is_wrong
+            .store(has_alarm || replica.lost.is_some_and(|lost| lost.is_executed), Ordering::Relaxed);
+        if let Some(lost) = replica.lost.filter(|_| !self.has_reported_loss) {
+            tracing::error!(index = lost.index, "the cluster has lost writes that were committed");
+            self.raise(Alarm { kind: AlarmKind::Corrupt, member: NodeId::ZERO }).await?;
+            self.has_reported_loss = true;
+        }
+        if replica.role != Role::Leader {
             self.due = None;
             return Ok(());
         }
@@ -125,10 +138,14 @@ impl Checker {
         let members = self.node.members();
         for alarm in alarms(&self.hashes(revision, limit).await, members.len()) {
             tracing::error!(node = alarm.member.0, revision, "the nodes' data differs");
-            let op = Op::As(Author::Node, Box::new(Op::Alarm(AlarmOp::Raise(alarm))));
-            self.node.execute(&Command { session: None, op }).await?;
+            self.raise(alarm).await?;
         }
         Ok(())
+    }
+
+    async fn raise(&self, alarm: Alarm) -> Result<(), NodeError> {
+        let op = Op::As(Author::Node, Box::new(Op::Alarm(AlarmOp::Raise(alarm))));
+        self.node.execute(&Command { session: None, op }).await.map(drop)
     }
 
     /// The hashes of all nodes that respond within `limit`.

@@ -16,6 +16,7 @@ use crate::consensus::{DataId, Misbehaviour};
 use crate::node::{Handle, new_data_id};
 use crate::spans::SpanExport;
 use crate::tls::ClientPolicy;
+use crate::wal::{RealDisk, list_data_dir};
 
 /// Arguments of `node`.
 #[derive(Debug, Args)]
@@ -98,8 +99,8 @@ pub(super) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
     }
     let start = NodeStart {
         id: args.id,
+        create: data_id(&args, &config, &data_dir)?.map(|id| id.0),
         data_dir,
-        create: data_id(&args, &config)?.map(|id| id.0),
         anchor: args.anchor.clone(),
         laboratory: args.laboratory,
         blocked: BTreeSet::new(),
@@ -113,7 +114,15 @@ pub(super) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
 }
 
 /// The id with which the data directory may be created.
-fn data_id(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<DataId>> {
+fn data_id(args: &NodeArgs, config: &ClusterConfig, data_dir: &Path) -> CliResult<Option<DataId>> {
+    let has_data = || list_data_dir(&RealDisk, data_dir).is_ok_and(|found| found.identity.is_some());
+    // Nodes that were added later could otherwise found the cluster a second time.
+    if args.create && !config.founders.is_empty() && !has_data() {
+        return Err(CliError::usage(
+            "--create is only for a new cluster, but the members of this one have changed",
+        )
+        .hint("start a new member, or one that has lost its data, with --join"));
+    }
     let key = config.member(args.id).and_then(|member| member.public_key);
     if args.join && key.is_some() && config.founding_keys().get(&args.id) == key.as_ref() {
         return Err(CliError::usage(format!(

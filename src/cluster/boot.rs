@@ -165,6 +165,9 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
     if boot.fresh || boot.backup.is_some() {
         wipe(dir)?;
     }
+    if !dir.served().exists() && !plan::has_data(dir)? {
+        config.start_over(); // `wal clean` has left only the configuration.
+    }
     if config.entry().signs {
         keys::complete(&mut config, dir)?;
     }

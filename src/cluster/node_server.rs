@@ -114,7 +114,9 @@ fn cannot_listen(address: &str, error: &io::Error) -> Error {
 /// A node that has no data does not start, however often it is tried.
 fn cannot_start(error: &StartError) -> Error {
     match error {
-        StartError::Open(OpenError::Wal(WalError::Missing { .. })) => Error::usage(error.to_string()),
+        StartError::Open(OpenError::Wal(WalError::Missing { .. }) | OpenError::PartlyRestored(_)) => {
+            Error::usage(error.to_string())
+        }
         _ => Error::failed(error.to_string()),
     }
 }
@@ -184,7 +186,7 @@ impl NodeServer {
         }
     }
 
-    /// Ends a node that has stopped by itself. If it has only found out that its data is old, it starts again, in order to catch up.
+    /// Ends a node that has stopped by itself. If it has only found out that its data or its incarnation is old, it starts again.
     pub async fn recover(self, failure: NodeFailure) -> Result<Self> {
         let (entry, config, address) = *self.started.clone();
         let config = self.handle().with_present_faults(config);
@@ -193,7 +195,7 @@ impl NodeServer {
                 self.kill().await;
                 Err(Error::failed(why))
             }
-            NodeFailure::OldCopy(_) => {
+            NodeFailure::OldCopy(_) | NodeFailure::Superseded => {
                 self.kill().await;
                 Self::start(entry, config, Some(&address)).await
             }

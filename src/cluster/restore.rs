@@ -12,7 +12,7 @@ use crate::engine::{Backup, BackupError, Salvage, SalvageReport, Survivor};
 use crate::kv::{COMPACTION_STEP, MAX_SESSIONS};
 use crate::node::new_data_id;
 use crate::registry;
-use crate::wal::WalOptions;
+use crate::wal::{RealDisk, WalOptions, is_partly_restored, restore_into};
 
 /// The slot after which the state of a new cluster begins. Any slot but the first would do.
 const FIRST: Index = Index(1);
@@ -28,7 +28,8 @@ pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Res
 /// Writes the data of a backup to the data directory of the only node of a new cluster. `key_file` has its private key, if
 /// the protocol signs.
 pub fn restore(file: &Path, config: &ClusterConfig, data_dir: &Path, key_file: Option<&Path>) -> Result<()> {
-    if data_dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+    let is_empty = !data_dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    if !is_empty && !is_partly_restored(&RealDisk, data_dir)? {
         return Err(Error::usage(format!("{} is not empty; nothing was restored", data_dir.display())));
     }
     let backup = read_backup(file, |input| input)?;
@@ -48,7 +49,9 @@ pub fn restore(file: &Path, config: &ClusterConfig, data_dir: &Path, key_file: O
     let mut backup = Backup { store: backup.store.for_new_cluster(rules, FIRST), ..backup };
     let options = WalOptions::with_segment_bytes(config.segment_bytes);
     let founder = (&founder, member.address.clone());
-    (entry.found)(&mut backup, data_dir, founder, options, new_data_id())?;
+    restore_into(&RealDisk, data_dir, || {
+        (entry.found)(&mut backup, data_dir, founder, options, new_data_id())
+    })?;
     Ok(())
 }
 

@@ -110,8 +110,8 @@ pub struct ClusterConfig {
     pub protocol: &'static str,
     /// Its members, sorted by id.
     pub members: Vec<MemberConfig>,
-    /// The members that the cluster started with, if these are others. Only with a protocol that signs: they prove who the
-    /// present ones are.
+    /// The members that the cluster started with, if these are others. Then no node starts with `--create`. If the protocol
+    /// signs, they prove who the present ones are.
     pub founders: Vec<MemberConfig>,
     /// The key of the operator, who signs changes of the members. `None` if the protocol does not sign, or as long as no keys
     /// are generated.
@@ -176,9 +176,9 @@ impl ClusterConfig {
         Configuration::founding(founders.iter().map(|member| (NodeId(member.id), member.address.clone())))
     }
 
-    /// Remembers the members that the cluster started with, if the protocol signs. Call this before changing them.
+    /// Remembers the members that the cluster started with. Call this before changing them.
     pub fn keep_founders(&mut self) {
-        if self.entry().signs && self.founders.is_empty() {
+        if self.founders.is_empty() {
             self.founders =
                 self.members.iter().map(|member| MemberConfig { key_file: None, ..member.clone() }).collect();
         }

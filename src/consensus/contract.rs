@@ -20,7 +20,9 @@ use super::pressure::Pressure;
 use super::salvage::{Incomplete, Remains};
 use super::snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece};
 use super::status::{Status, TraceEvent};
-use super::types::{DataId, Digest, Epoch, Index, Lsn, NodeId, ReadId, RequestId, Time, WallTime};
+use super::types::{
+    CommitPoint, DataId, Digest, Epoch, Index, Lsn, NodeId, ReadId, RequestId, Time, WallTime,
+};
 
 /// A consensus protocol: a deterministic state machine (see the [module](super) for the caller's duty).
 pub trait Protocol: Sized + Send + 'static {
@@ -86,6 +88,21 @@ pub trait Protocol: Sized + Send + 'static {
     fn restarts_in_doubt(_options: &Self::Options) -> bool {
         false
     }
+
+    /// Whether this replica, which has just started, does ask others. If not, it needs the protection that all others have.
+    fn survives_old_copy(&self) -> bool {
+        false
+    }
+
+    /// What the replica knows to be committed, in protocols that trust a leader and do not keep this in their log. The node keeps
+    /// it for the next run.
+    fn commit_point(&self) -> Option<CommitPoint> {
+        None
+    }
+
+    /// Gives a replica that has just started the [`commit_point`](Self::commit_point) of an earlier run. It decides nothing by
+    /// it, but reports a leader that contradicts it: see [`Status::lost`].
+    fn remember(&mut self, _committed: CommitPoint) {}
 
     /// How many replicas of a cluster may lie without harm.
     fn most_liars(_members: usize) -> usize {

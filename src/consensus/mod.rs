@@ -58,5 +58,5 @@ pub use misbehaviour::{Behaviour, Misbehaviour, Proof};
 pub use pressure::{Pressure, Shortage};
 pub use salvage::{Incomplete, Remains};
 pub use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece};
-pub use status::{Conviction, PeerStatus, Receiving, Role, Status, Suspicion, TraceEvent};
+pub use status::{Conviction, LostCommit, PeerStatus, Receiving, Role, Status, Suspicion, TraceEvent};
 pub use types::*;

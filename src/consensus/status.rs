@@ -41,6 +41,19 @@ pub struct Status {
     /// The snapshot that it is receiving.
     #[serde(default)]
     pub receiving: Option<Receiving>,
+    /// Set for the rest of the run once it has found that the cluster has lost committed slots. This takes a fault outside the
+    /// fault model, such as an older copy of a data directory that nobody has noticed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost: Option<LostCommit>,
+}
+
+/// Slots that were committed, and that the leader lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostCommit {
+    /// The last one that this replica knows of.
+    pub index: u64,
+    /// Whether its store has executed some of them, so that it differs from the stores of the others.
+    pub is_executed: bool,
 }
 
 /// How much of a snapshot has arrived.

@@ -71,9 +71,22 @@ impl DataId {
     /// The directory of a member that the cluster started with.
     pub const FOUNDING: Self = Self::ZERO;
 
+    /// The highest incarnation above which there is certainly room for more directories. As a time, it is in the year 6429.
+    pub const MAX_INCARNATION: u64 = 1 << 47;
+
     /// The id of a directory that is created later: when, in milliseconds since the Unix epoch, and a random number.
     pub const fn new(created_ms: u64, random: u16) -> Self {
         Self(created_ms << 16 | random as u64)
+    }
+
+    /// This id, or a higher one if its incarnations would not be above `incarnation`: clocks can be wrong.
+    #[must_use]
+    pub const fn above(self, incarnation: u64) -> Self {
+        if self.0 >> 16 > incarnation {
+            self
+        } else {
+            Self::new(incarnation.saturating_add(1), self.0 as u16)
+        }
     }
 
     /// What the incarnations of a node with this directory begin with. A node that has lost its data must not use an
@@ -81,6 +94,15 @@ impl DataId {
     pub const fn first_incarnation(self) -> u64 {
         self.0 >> 16
     }
+}
+
+/// A slot that a replica knew to be committed while it was in the slot's own epoch. Every leader from that epoch on has it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct CommitPoint {
+    /// The epoch in which the slot was proposed.
+    pub epoch: Epoch,
+    /// Its index.
+    pub index: Index,
 }
 
 /// Time on one node's monotonic clock, since that clock's own origin. It never goes backward. Times of different nodes

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use super::{Archive, Executor, Logger, Sequencer};
 use crate::consensus::{
-    Answers, Configuration, DataId, Decode, DecodeError, Epoch, Index, Keys, Lsn, Member, Misbehaviour,
-    NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, Time, WallTime,
+    Answers, CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, Index, Keys, Lsn, Member,
+    Misbehaviour, NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, Time, WallTime,
 };
 use crate::kv::{DecodedPiece, Restore, RestoreError, Rules, Store};
 use crate::text::shell_path;
 use crate::wal::{
-    Anchor, DataDir, Disk, Identity, Run, SnapshotReader, TornTail, WalError, WalOptions, is_spent,
-    mark_spent,
+    Anchor, DataDir, Disk, Identity, Run, SnapshotReader, TornTail, WalError, WalOptions, is_partly_restored,
+    is_spent, mark_spent,
 };
 
 /// The settings for opening a replica.
@@ -35,7 +35,9 @@ pub struct EngineConfig<P: Protocol> {
     /// How far the node was, as known outside the directory, and the id that the directory gets if it turns out to be an
     /// older copy.
     pub known: Option<(Anchor, DataId)>,
-    /// The wall-clock time at startup.
+    /// What an earlier run knew to be committed.
+    pub committed: Option<CommitPoint>,
+    /// The wall-clock time at startup, or later: above all incarnations of the node that are known outside the directory.
     pub started: WallTime,
     /// The seed for the protocol's random numbers.
     pub seed: u64,
@@ -101,6 +103,9 @@ pub enum OpenError {
     /// The directory, the log or a snapshot is in use, is damaged, or belongs to another node.
     #[error(transparent)]
     Wal(#[from] WalError),
+    /// The directory has only a part of a backup.
+    #[error("the restore of a backup to {} was interrupted: repeat it with `node --restore`", .0.display())]
+    PartlyRestored(PathBuf),
     /// A snapshot passes its checksums but is not a state of the store.
     #[error("snapshot {index} in {}: {source}", path.display())]
     Snapshot {
@@ -139,7 +144,15 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
     let identity = Identity { cluster_id: config.cluster_id, node: config.id, protocol: P::NAME.to_owned() };
     let path = config.data_dir;
     let key = config.keys.secret().map(SecretKey::public).filter(|_| P::ANSWERS == Answers::ByVote);
+    if is_partly_restored(&*disk, &path)? {
+        return Err(OpenError::PartlyRestored(path));
+    }
     let mut data_dir = DataDir::open(disk, &path, identity, config.wal, config.create, config.started)?;
+    // A copy that a peer has exposed was running until then. It may have decided slots that differ from those of the others
+    // although their epoch is the same, and no protocol could tell.
+    if config.known.is_some_and(|(anchor, _)| anchor == Anchor::beyond(data_dir.data_id())) {
+        data_dir.set_aside()?;
+    }
     let snapshots = data_dir.open_snapshots()?;
     let (wal, log) = data_dir.open_wal()?;
     let last_lsn = log.next_lsn.prev();
@@ -199,6 +212,9 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
     let recovered = Recovered { snapshot, records, next_lsn: log.next_lsn };
     let mut protocol = P::recover(setup, recovered).map_err(|source| OpenError::Recover { path, source })?;
     protocol.misbehave(config.misbehaviour).map_err(OpenError::Misbehaviour)?;
+    if let Some(committed) = config.committed.filter(|_| newer.is_none()) {
+        protocol.remember(committed);
+    }
     let (checker, applied) = (protocol.checker(), executor.store().applied());
     Ok(Opened {
         sequencer: Sequencer::new(protocol, config.now, recovery.last_lsn, applied),

@@ -39,6 +39,7 @@ impl Replica {
                 data_dir: PathBuf::from("/node"),
                 create: Some(DataId::FOUNDING),
                 known: None,
+                committed: None,
                 started: WallTime::default(),
                 seed: 1,
                 now: Time::ZERO,
@@ -326,4 +327,14 @@ fn after_a_full_disk_no_segment_is_prepared_before_the_retry() {
     let preparation = logger.preparation().expect("the retry allows another preparation");
     logger.prepared(preparation.run()).unwrap();
     assert_eq!(logger.pressure(), crate::consensus::Pressure::Ok);
+}
+
+#[test]
+fn a_replica_does_not_start_from_an_interrupted_restore() {
+    let (disk, dir) = (FaultyDisk::new(), PathBuf::from("/node"));
+    let interrupted = crate::wal::restore_into(&disk, &dir, || Err(crate::wal::WalError::Unprepared));
+    assert!(interrupted.is_err());
+    assert!(matches!(Replica::open(&disk), Err(OpenError::PartlyRestored(_))));
+    crate::wal::restore_into(&disk, &dir, || Ok(())).unwrap();
+    assert!(Replica::open(&disk).is_ok());
 }

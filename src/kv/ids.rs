@@ -86,6 +86,11 @@ impl Ids {
         window.admit(id.counter)
     }
 
+    /// The newest life of an origin from which a request was executed.
+    pub(super) fn newest_life(&self, origin: NodeId) -> Option<u64> {
+        self.origins.get(&origin).map(|window| window.incarnation)
+    }
+
     /// Whether a request was executed earlier, or may have been.
     pub(super) fn has(&self, id: RequestId) -> bool {
         self.origins.get(&id.origin).is_some_and(|window| {

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use super::ids::Ids;
 use super::lives::Lives;
 use super::response::Reply;
-use crate::consensus::{Answers, Digest, Encode, Outcome, Recall, RequestId};
+use crate::consensus::{Answers, Digest, Encode, NodeId, Outcome, Recall, RequestId};
 
 /// What a store remembers about executed requests. This is part of the replicated state, so all replicas of a cluster
 /// use the same setting.
@@ -78,6 +78,15 @@ impl Requests {
             Self::Ids(ids) if ids.has(id) => Recall::Executed(Outcome::Forgotten),
             Self::Ids(_) => Recall::NotExecuted,
             Self::Replies(lives) => lives.recall(id),
+        }
+    }
+
+    /// If no further request of this incarnation would be executed: the number that a new incarnation must exceed.
+    pub(super) fn superseding(&self, origin: NodeId, incarnation: u64) -> Option<u64> {
+        match (self, self.recall(RequestId { origin, incarnation, counter: u64::MAX })) {
+            (Self::Ids(ids), _) => ids.newest_life(origin).filter(|newest| *newest > incarnation),
+            (_, Recall::Executed(Outcome::LifeEnded { newest })) => Some(newest),
+            _ => None,
         }
     }
 

@@ -185,6 +185,11 @@ impl Store {
         self.requests.executed(proposal.id, reply)
     }
 
+    /// If no further request of this incarnation would be executed: the number that a new incarnation must exceed.
+    pub fn superseding(&self, origin: NodeId, incarnation: u64) -> Option<u64> {
+        self.requests.superseding(origin, incarnation)
+    }
+
     /// What is known about a request: whether it was executed, and its reply if that is kept.
     pub fn recall(&self, id: RequestId) -> Recall {
         self.requests.recall(id)

@@ -9,6 +9,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until};
 
+use super::anchor::SharedCommits;
 use super::batches::answer_all;
 use super::clock::Clock;
 use super::counters::Counters;
@@ -17,8 +18,8 @@ use super::messages::{Call, QuietProgress, Request, ToArchive, ToLog, ToStore};
 use super::removals::Removals;
 use super::reply::Reply;
 use crate::consensus::{
-    Answers, Committed, Configuration, Epoch, Index, Message as _, Misbehaviour, NodeId, Pressure, Protocol,
-    RequestId, Role, Shortage, TraceEvent,
+    Answers, Committed, Configuration, Epoch, Index, LostCommit, Message as _, Misbehaviour, NodeId,
+    Pressure, Protocol, RequestId, Role, Shortage, TraceEvent,
 };
 use crate::engine::{Effects, Event, ExecutorWork, Sequencer, Ticket};
 use crate::telemetry::{self, EventKind, Happening, MessageId, MessageRecord, NodeStatus, Recorder};
@@ -61,6 +62,9 @@ pub(super) struct Core<P: Wire> {
     /// The members to which there are links.
     pub(super) configuration: Arc<Configuration>,
     pub(super) removals: Removals,
+    pub(super) commits: SharedCommits,
+    /// The last command that the run before this one has acknowledged although it had an older copy.
+    pub(super) lost: Option<Index>,
     /// Ends the node.
     pub(super) failed: watch::Sender<Option<NodeFailure>>,
     pub(super) clock: Clock,
@@ -176,6 +180,8 @@ impl<P: Wire> Core<P> {
                 Request::Status(reply) => {
                     let mut status = self.sequencer.status();
                     status.why.extend(self.links.refusals());
+                    let lost = self.lost.map(|index| LostCommit { index: index.0, is_executed: false });
+                    status.lost = status.lost.or(lost);
                     // The caller may have stopped waiting.
                     let _ = reply.send(NodeStatus {
                         replica: status,
@@ -278,6 +284,7 @@ impl<P: Wire> Core<P> {
         }
         for (to, message) in self.effects.send.drain(..) {
             tracing::debug!(target: super::MESSAGES, "{} to {to}", message.kind());
+            self.links.call_back(to, &message);
             self.links.send(to, message);
         }
         self.dispatch_to_store()?;
@@ -305,7 +312,10 @@ impl<P: Wire> Core<P> {
                     reads.extend(self.waiting.remove(&Ticket::Read(*id)).map(|reply| (work, reply)));
                     continue;
                 }
-                ExecutorWork::Commit(slots) => self.take_replies(slots),
+                ExecutorWork::Commit(slots) => {
+                    self.note_commits(slots);
+                    self.take_replies(slots)
+                }
                 _ => Vec::new(),
             };
             self.work.store.send(ToStore::Work { work, replies }).map_err(|_| Disconnected)?;
@@ -314,6 +324,19 @@ impl<P: Wire> Core<P> {
             return Ok(());
         }
         self.work.store.send(ToStore::Reads(reads)).map_err(|_| Disconnected)
+    }
+
+    /// Notes what the next run must know about these slots.
+    fn note_commits(&self, slots: &[Committed]) {
+        let is_own = |slot: &&Committed| {
+            slot.proposals.iter().any(|proposal| (proposal.id.origin, proposal.id.incarnation) == self.origin)
+        };
+        let is_alone =
+            self.configuration.members().all(|(id, member)| id == self.origin.0 || !member.votes());
+        let mut commits = self.commits.lock();
+        commits.point = self.sequencer.protocol().commit_point();
+        commits.alone =
+            if is_alone { slots.iter().rfind(is_own).map(|slot| slot.index).or(commits.alone) } else { None };
     }
 
     /// Takes the reply channels for these slots. Where clients count votes, the channels stay here, because the protocol

@@ -11,6 +11,9 @@ pub enum NodeFailure {
     /// This peer has shown that the data directory is an older copy. The next run knows that, and can start at once.
     #[error("node {0} remembers more about this node than its data directory does")]
     OldCopy(NodeId),
+    /// The cluster ignores this incarnation, because it knows a higher one. The next run exceeds it, and can start at once.
+    #[error("the cluster knows a higher incarnation of this node, so a clock is or was wrong")]
+    Superseded,
     /// It is no longer a member, and never will be again.
     #[error("this node was removed from the cluster")]
     Removed,

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use tokio::sync::{mpsc as async_mpsc, watch};
 use tokio::task::AbortHandle;
 
-use super::anchor::{Anchors, ToAnchors};
+use super::anchor::{Anchors, SharedCommits, ToAnchors, watch_incarnation};
 use super::changes::Publisher;
 use super::clock::{Clock, both_clocks, wall_time};
 use super::config::{NodeConfig, new_data_id};
@@ -22,7 +22,7 @@ use super::removals::Removals;
 use super::spawn::{Stages, spawn, spawn_core, start_threads};
 use super::threads::ThreadContext;
 use super::upkeep::run_upkeep;
-use crate::consensus::{Answers, NodeId};
+use crate::consensus::{Answers, DataId, NodeId, WallTime};
 use crate::engine::{self, EngineConfig, OpenError, Opened};
 use crate::kv::{COMPACTION_STEP, MAX_SESSIONS, PIECE_BYTES};
 use crate::telemetry::{EventKind, Happening, Recorder, Terms};
@@ -30,7 +30,7 @@ use crate::text::counted;
 use crate::transport::{
     self, Acceptor, BadAddress, Gate, Greeter, InboxSender, LinkFaults, LinkSetup, Links, Wire,
 };
-use crate::wal::{Anchor, DiskFault, DiskFaults, RealDisk, Run, WalOptions};
+use crate::wal::{DiskFault, DiskFaults, RealDisk, Run, WalOptions};
 
 /// How many messages of each peer and client may wait for the core. At this limit, its links are not read.
 const INBOX: usize = 1024;
@@ -79,13 +79,16 @@ pub struct Node {
 impl Node {
     /// Recovers the replica from its disk and starts it. Its peers reach it once the caller serves
     /// [`peer_routes`](Self::peer_routes) on the node's port.
+    #[expect(
+        clippy::too_many_lines,
+        reason = "it only connects the parts, each of which needs several others"
+    )]
     pub fn start<P: Wire>(config: NodeConfig) -> Result<Self, StartError> {
         let clock = Clock::start();
         let disk = DiskFaults::new();
         disk.set(config.disk_fault);
         let (options, anchors) = (options::<P>(&config)?, Anchors::read(&config).map_err(OpenError::from)?);
-        let survives_old_copy = P::restarts_in_doubt(&options);
-        let opened = open::<P>(&config, options, anchors.known(), &disk, &clock)?;
+        let opened = open::<P>(&config, options, &anchors, &disk, &clock)?;
         let gate = Gate::new();
         let killed = Arc::new(AtomicBool::new(false));
         let counters = Arc::new(Counters::new(config.keys.clone()));
@@ -107,6 +110,7 @@ impl Node {
         let faults = LinkFaults::new(rand::random());
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
         let run = Run::new(&data_dir, recovery.last_lsn);
+        let (survives_old_copy, lost) = (sequencer.protocol().survives_old_copy(), anchors.lost());
         let (greeter, to_anchors, for_anchors) =
             anchors.greeter(&config, (run, recovery.key_is_spent), counters.clone(), survives_old_copy);
         let mut links = start_links(&config, (checker, greeter.clone()), &faults, (&gate, &recorder), &inbox);
@@ -122,7 +126,10 @@ impl Node {
         let (store_status, of_store) = watch::channel(stages.executor.status(false));
         let outputs = (publisher.clone(), store_status);
         let (mut threads, work) = start_threads(config.id, &context, stages, &epoch, outputs, &failed)?;
-        let write_anchors = move || anchors.run(&greeter, &for_anchors);
+        let commits = SharedCommits::default();
+        commits.lock().point = sequencer.protocol().commit_point();
+        let shared = commits.clone();
+        let write_anchors = move || anchors.run(&greeter, &shared, &for_anchors);
         threads.push(spawn(format!("anchors-{}", config.id), failed.clone(), write_anchors)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
@@ -133,6 +140,8 @@ impl Node {
             links,
             configuration,
             removals,
+            commits,
+            lost,
             failed: failed.clone(),
             clock,
             gate: gate.clone(),
@@ -163,6 +172,7 @@ impl Node {
         };
         let limits = config.store;
         let handle = Handle::new(about::<P>(config, recovery.incarnation), parts);
+        tokio::spawn(watch_incarnation(handle.clone(), to_anchors.clone()));
         tokio::spawn(run_leases(handle.clone(), questions));
         tokio::spawn(run_upkeep(handle.clone(), limits, address));
         Ok(Self {
@@ -299,13 +309,14 @@ fn options<P: Wire>(config: &NodeConfig) -> Result<P::Options, StartError> {
 fn open<P: Wire>(
     config: &NodeConfig,
     options: P::Options,
-    known: Option<Anchor>,
+    anchors: &Anchors,
     disk: &DiskFaults,
     clock: &Clock,
 ) -> Result<Opened<P>, StartError> {
     config.member().ok_or(StartError::NotAMember(config.id))?;
     // The cluster may grow.
     let wal = config.wal.with_room_for(P::largest_record(&options, 2 * config.members.len()));
+    let floor = anchors.floor();
     let opened = engine::open::<P>(
         disk.wrap(Arc::new(RealDisk)),
         EngineConfig {
@@ -314,9 +325,10 @@ fn open<P: Wire>(
             cluster_id: config.cluster_id,
             configuration: config.founding.clone(),
             data_dir: config.data_dir.clone(),
-            create: config.create,
-            known: known.map(|anchor| (anchor, new_data_id())),
-            started: wall_time(),
+            create: config.create.map(|id| if id == DataId::FOUNDING { id } else { id.above(floor) }),
+            known: anchors.known().map(|anchor| (anchor, new_data_id().above(floor))),
+            committed: anchors.committed(),
+            started: wall_time().max(WallTime(floor + 1)),
             seed: rand::random(),
             now: clock.now(),
             request_timeout: config.request_timeout,

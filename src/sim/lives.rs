@@ -38,6 +38,7 @@ impl<P: Simulated> World<P> {
             data_dir: DATA_DIR.into(),
             create: (!node.storage.initialised).then_some(node.storage.data),
             known: known.map(|anchor| (anchor, node.storage.data)),
+            committed: node.storage.committed,
             started: self.wall_time(),
             seed: salt.0,
             now: node.clock.at(self.now),
@@ -172,6 +173,8 @@ impl<P: Simulated> World<P> {
         self.observed.stats.crashes += 1;
         self.trace_life(n, false, || format!("✗ crash: {}", crash.why));
         let node = &mut self.nodes[n];
+        let committed = node.replica.as_ref().and_then(|replica| replica.sequencer.protocol().commit_point());
+        node.storage.committed = node.storage.committed.max(committed);
         let unsynced = node.replica.as_ref().is_some_and(|replica| replica.log.syncing);
         let callers: Vec<Caller> = node.replica.take().map_or_else(Vec::new, |replica| {
             let asked = replica.core.requests.iter().map(|(caller, _)| *caller);

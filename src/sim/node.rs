@@ -10,7 +10,7 @@ use super::leases::{Holder, LeaseTimes};
 use super::lockers::Locker;
 use super::simulated::Simulated;
 use super::watchers::{WatchStream, Watcher};
-use crate::consensus::{DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, Time};
+use crate::consensus::{CommitPoint, DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, Time};
 use crate::engine::{Archive, Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, Ticket};
 use crate::kv::Op;
 use crate::wal::{Anchor, DataDir, FaultyDisk, Prepared};
@@ -169,6 +169,8 @@ pub(super) struct Storage {
     pub(super) data: DataId,
     /// How far the node was in its last life.
     pub(super) anchor: Option<Anchor>,
+    /// What it knew to be committed in earlier lives.
+    pub(super) committed: Option<CommitPoint>,
     /// An older copy of its disk.
     pub(super) copy: Option<FaultyDisk>,
     /// Whether it was replaced by that copy since the last start.

@@ -10,6 +10,8 @@
 //! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the other
 //!    does not know of. The one that was started earlier is refused for as long as the other one is heard. After that, it is an
 //!    older copy.
+//! 4. **Wrong clocks.** Incarnations and the ids of directories follow the clock, but must grow even if it is wrong. A node that is
+//!    not above what a peer remembers of an earlier run refuses all links, and starts again above it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -32,6 +34,9 @@ const DOMAIN: &[u8] = b"consensusctl anchor 1";
 
 /// Why a node with an older copy refuses links.
 const OLD_COPY: &str = "a peer remembers more about this replica than its data directory does";
+
+/// Why a node refuses links until it has a higher incarnation.
+const SUPERSEDED: &str = "a peer remembers a higher incarnation of this replica";
 
 /// The metadata key for the newest wire version of a caller.
 const VERSION: &str = "wire-version";
@@ -63,9 +68,12 @@ pub struct GreeterSetup {
     pub run: Run,
     /// Returns the last durable record of its log.
     pub durable: Box<dyn Fn() -> Lsn + Send + Sync>,
-    /// Called with the peer that has shown that the data directory is an older copy. `None` if the protocol deals with older
-    /// copies by itself.
-    pub on_old_copy: Option<Box<dyn Fn(NodeId) + Send + Sync>>,
+    /// The node's address.
+    pub address: String,
+    /// Whether the protocol deals with an older copy of this directory by itself.
+    pub survives_old_copy: bool,
+    /// Called with the peer that has shown that the node must start again. [`Greeter::remembered`] says why.
+    pub on_outdated: Box<dyn Fn(NodeId) + Send + Sync>,
 }
 
 /// Makes a node's greetings, and judges those of its peers.
@@ -98,8 +106,10 @@ impl Known {
 impl Greeter {
     /// Starts with what earlier runs have remembered about the peers.
     pub fn new(setup: GreeterSetup, remembered: BTreeMap<NodeId, SignedAnchor>) -> Self {
-        let known =
-            Known { anchors: PeerAnchors { of: remembered, old_copy: None }, processes: BTreeMap::new() };
+        let known = Known {
+            anchors: PeerAnchors { of: remembered, ..PeerAnchors::default() },
+            processes: BTreeMap::new(),
+        };
         Self { setup, instance: rand::random(), known: Mutex::new(known) }
     }
 
@@ -134,6 +144,8 @@ impl Greeter {
             reached: reached.as_ref().map(pack),
             remembered: known.anchors.of.get(&peer).map(pack),
             is_recent: known.running(peer, now).is_some(),
+            survives_old_copy: self.setup.survives_old_copy,
+            address: self.setup.address.clone(),
         }
     }
 
@@ -170,9 +182,14 @@ impl Greeter {
                 other.name
             ));
         }
-        // The peer must still find out that it has an older copy if an answer is lost.
-        let is_old_copy = known.anchors.of.get(&peer).is_some_and(|last| has_forgotten(&run, &last.anchor));
-        if !is_old_copy || self.setup.on_old_copy.is_none() {
+        // The peer must still find out that it is outdated if an answer is lost.
+        let claim = Claim {
+            run,
+            durable: Lsn(reached.record),
+            signs: !reached.signature.is_empty(),
+            survives_old_copy: greeting.survives_old_copy,
+        };
+        if known.anchors.of.get(&peer).is_none_or(|last| claim.outdated_by(&last.anchor).is_none()) {
             known.anchors.of.insert(peer, unpack(reached));
             known.processes.insert(
                 peer,
@@ -184,15 +201,21 @@ impl Greeter {
 
     /// Compares this node's data with what a peer remembers.
     fn judge_own_data(&self, peer: NodeId, greeting: &Greeting) -> Result<(), String> {
-        let GreeterSetup { key, run, on_old_copy, .. } = &self.setup;
+        let GreeterSetup { key, run, survives_old_copy, on_outdated, .. } = &self.setup;
         let is_credible = |SignedAnchor { anchor, signature }: &SignedAnchor| {
             key.as_ref().is_none_or(|key| {
                 signature.is_some_and(|signature| key.public().verify(&self.signed(anchor), &signature))
             })
         };
+        let claim = Claim {
+            run: *run,
+            durable: run.anchor((self.setup.durable)()).last_lsn,
+            signs: key.is_some(),
+            survives_old_copy: *survives_old_copy,
+        };
         let of_other_run =
-            greeting.remembered.as_ref().filter(|anchor| anchor.incarnation != run.incarnation);
-        if let Some(SignedAnchor { anchor, .. }) = of_other_run.map(unpack).filter(is_credible) {
+            greeting.remembered.as_ref().map(unpack).filter(|last| !claim.is_from(&last.anchor));
+        if let Some(SignedAnchor { anchor, .. }) = of_other_run.filter(is_credible) {
             // A directory that was replaced must not displace its successor, for example when an old host is switched on.
             if greeting.is_recent
                 && (anchor.incarnation > run.incarnation || anchor.data_id > run.found.data_id)
@@ -201,14 +224,21 @@ impl Greeter {
             }
             // A key belongs to one directory, because only that knows what was signed with it.
             let reuses_key = key.is_some() && anchor.data_id != run.found.data_id;
-            if let Some(on_old_copy) = on_old_copy
-                && (reuses_key || has_forgotten(run, &anchor))
+            if let Some(why) = reuses_key.then_some(Outdated::OldCopy).or_else(|| claim.outdated_by(&anchor))
             {
-                self.lock().anchors.old_copy = Some(run.found.data_id);
-                on_old_copy(peer);
+                let anchors = &mut self.lock().anchors;
+                anchors.floor = anchors.floor.max(Some(anchor.incarnation));
+                if why == Outdated::OldCopy {
+                    anchors.old_copy = Some(run.found.data_id);
+                }
+                on_outdated(peer);
             }
         }
-        self.lock().anchors.old_copy.map_or(Ok(()), |_| Err(OLD_COPY.to_owned()))
+        match self.lock().anchors {
+            PeerAnchors { old_copy: Some(_), .. } => Err(OLD_COPY.to_owned()),
+            PeerAnchors { floor: Some(_), .. } => Err(SUPERSEDED.to_owned()),
+            _ => Ok(()),
+        }
     }
 
     /// The bytes that a signature of an anchor covers.
@@ -218,10 +248,44 @@ impl Greeter {
     }
 }
 
-/// Whether a run lacks promises of another one. A node that has just joined claims none.
-fn has_forgotten(run: &Run, other: &Anchor) -> bool {
-    let joins = run.is_first() && ![DataId::FOUNDING, other.data_id].contains(&run.found.data_id);
-    other.incarnation != run.incarnation && !joins && run.lacks(other)
+/// What a run says about itself. The node and its peers judge it in the same way.
+struct Claim {
+    run: Run,
+    /// The last durable record of its log.
+    durable: Lsn,
+    signs: bool,
+    survives_old_copy: bool,
+}
+
+/// Why a run must not continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outdated {
+    /// It lacks promises of another run, or its directory has a lower id than an earlier one. It needs a new id.
+    OldCopy,
+    /// It needs a higher incarnation.
+    Superseded,
+}
+
+impl Claim {
+    /// Whether this run can have written an anchor. With a clock that is behind, a copy repeats the incarnations of the original.
+    fn is_from(&self, anchor: &Anchor) -> bool {
+        (anchor.data_id, anchor.incarnation) == (self.run.found.data_id, self.run.incarnation)
+            && anchor.last_lsn <= self.durable
+    }
+
+    /// Compares the run with what a peer remembers about its node.
+    fn outdated_by(&self, last: &Anchor) -> Option<Outdated> {
+        let Self { run, signs, survives_old_copy, .. } = *self;
+        // A node with a new key cannot check what was signed with the old one. The members know it by its key.
+        let joins = run.is_first() && ![DataId::FOUNDING, last.data_id].contains(&run.found.data_id);
+        if self.is_from(last) || (signs && joins) {
+            return None;
+        }
+        if run.lacks(last) && !(survives_old_copy && last.data_id == run.found.data_id) {
+            return Some(Outdated::OldCopy);
+        }
+        (!signs && last.incarnation >= run.incarnation).then_some(Outdated::Superseded)
+    }
 }
 
 fn pack(SignedAnchor { anchor, signature }: &SignedAnchor) -> pb::Anchor {

@@ -12,7 +12,9 @@ fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnati
         key: key.map(|seed| SecretKey::from_seed(Scheme::Ed25519, [seed; 32])),
         run: Run { incarnation, found: Anchor { data_id, incarnation: previous, last_lsn: Lsn(last) } },
         durable: Box::new(|| Lsn(50)),
-        on_old_copy: Some(Box::new(drop)),
+        address: String::new(),
+        survives_old_copy: false,
+        on_outdated: Box::new(drop),
     };
     Greeter::new(setup, BTreeMap::new())
 }
@@ -55,6 +57,42 @@ fn a_new_directory_needs_a_new_key() {
     {
         let node = run(after, DataId::new(30, 1), (30, 0), 31);
         assert_eq!(greet(&node, &witness(before, now), now).is_ok(), is_accepted);
+    }
+}
+
+#[test]
+fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
+    let later = Instant::now() + RECENT;
+    let told = |node: Greeter, witness: Greeter| {
+        // The answer to the first greeting is lost.
+        witness.judge(NODE, "a", &node.greeting(WITNESS, later), later).unwrap();
+        assert!(greet(&node, &witness, later).is_err());
+        (node.remembered().floor, node.remembered().old_copy.is_some())
+    };
+    let witness = || witness(None, later - RECENT);
+    assert_eq!(told(run(None, DataId::new(14, 1), (14, 0), 15), witness()), (Some(20), false), "it joins");
+
+    let mut copy = run(None, DataId::FOUNDING, (10, 40), 11);
+    copy.setup.survives_old_copy = true;
+    assert_eq!(told(copy, witness()), (Some(20), false), "an older copy");
+
+    let mut copy = run(None, DataId::FOUNDING, (19, 40), 20);
+    copy.setup.durable = Box::new(|| Lsn(41));
+    assert_eq!(told(copy, witness()), (Some(20), true), "a copy repeats the incarnation");
+
+    let witness = witness();
+    greet(&run(None, DataId::new(90, 1), (90, 0), 91), &witness, later - RECENT).unwrap();
+    assert_eq!(told(run(None, DataId::new(30, 1), (30, 0), 31), witness), (Some(91), true), "it joins again");
+}
+
+#[test]
+fn only_a_node_that_asks_others_may_have_an_older_copy() {
+    let now = Instant::now();
+    for survives_old_copy in [false, true] {
+        let (mut node, mut witness) = (run(None, DataId::FOUNDING, (0, 0), 30), witness(None, now));
+        (node.setup.survives_old_copy, witness.setup.survives_old_copy) = (survives_old_copy, true);
+        witness.judge(NODE, "a", &node.greeting(WITNESS, now), now).unwrap();
+        assert_eq!(greet(&node, &witness, now).is_ok(), survives_old_copy);
     }
 }
 

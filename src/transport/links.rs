@@ -22,7 +22,7 @@ use super::peers::Peers;
 use super::probe::ProbeService;
 use super::run_state::RunState;
 use super::server::{PeerServer, PeerService, Shared};
-use super::wire::Wire;
+use super::wire::{Lane, Wire};
 
 /// The settings of [`Links`].
 pub struct LinkSetup<P: Wire> {
@@ -147,6 +147,21 @@ impl<P: Wire> Links<P> {
         Ok(Dialing::start(
             dialer.of_replica(Arc::clone(&self.shared.greeter), self.credentials.clone()).run(),
         ))
+    }
+
+    /// Makes sure that a request can reach a node that has called this replica without being among its peers, such as a member that
+    /// it has not heard of yet. The link lasts until the peers are set again. Must be called within a tokio runtime.
+    pub fn call_back(&mut self, to: NodeId, message: &P::Message) {
+        if self.dialers.contains_key(&to) || matches!(P::lane(message), Lane::Response(_)) {
+            return;
+        }
+        let peers = &self.shared.peers;
+        if let Some(address) = peers.get(to).and_then(|peer| peer.replace_address(None))
+            && !peers.is_removed(to)
+            && let Ok(dialing) = self.dial(to, &address)
+        {
+            self.dialers.insert(to, (address, dialing));
+        }
     }
 
     /// Sends a message without waiting. The message is dropped if the receiver is unknown, is not connected, or does

@@ -1,7 +1,7 @@
 //! The state that a replica keeps for one peer.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
@@ -31,6 +31,8 @@ pub(super) struct Peer<P: Wire> {
     pub(super) refusals: Arc<Refusals>,
     /// Whether it has said that this replica was removed from the cluster.
     pub(super) reports_removal: AtomicBool,
+    /// The address in its last greeting, until that is used.
+    address: Mutex<Option<String>>,
     /// How long probes took to the peer and back.
     pub(super) round_trips: Arc<Histogram>,
 }
@@ -55,6 +57,7 @@ impl<P: Wire> Peer<P> {
             open_lanes: AtomicUsize::new(0),
             refusals,
             reports_removal: AtomicBool::new(false),
+            address: Mutex::default(),
             round_trips: Arc::default(),
             lanes,
             receiver: MessageReceiver::new(context, checker, inbox),
@@ -67,6 +70,11 @@ impl<P: Wire> Peer<P> {
 
     pub(super) fn context(&self) -> &LinkContext {
         &self.receiver.context
+    }
+
+    /// Replaces the address that the peer has named, and returns the previous one.
+    pub(super) fn replace_address(&self, address: Option<String>) -> Option<String> {
+        std::mem::replace(&mut self.address.lock().unwrap_or_else(PoisonError::into_inner), address)
     }
 
     fn queue(&self, lane: Lane) -> &Queue<P::Message> {

@@ -124,7 +124,9 @@ impl<P: Wire> ProbeService<P> {
         let (greeter, now) = (&self.0.greeter, Instant::now());
         // With what this node remembered before the call.
         let answer = greeter.greeting(peer, now);
-        greeter.judge(peer, &host_of(request), request.get_ref(), now).map(|()| Response::new(answer))
+        greeter.judge(peer, &host_of(request), request.get_ref(), now)?;
+        self.0.peers.add(peer).replace_address(Some(request.get_ref().address.clone()));
+        Ok(Response::new(answer))
     }
 }
 

@@ -23,6 +23,11 @@ pub struct Anchor {
 }
 
 impl Anchor {
+    /// Stands for a peer's report that the directory with this id is an older copy.
+    pub const fn beyond(data_id: DataId) -> Self {
+        Self { data_id, incarnation: u64::MAX, last_lsn: Lsn::ZERO }
+    }
+
     /// Reads an anchor; `None` if there is none yet.
     pub fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Self>, WalError> {
         let Some(file) = ChecksummedFile::read(disk, path)? else { return Ok(None) };
@@ -70,7 +75,8 @@ impl Run {
         self.found.incarnation == self.found.data_id.first_incarnation()
     }
 
-    /// Whether another run has got further than the directory says. Ids of directories grow with time.
+    /// Whether another run has got further than the directory says. Each directory of a node has a higher id than those
+    /// before it.
     pub fn lacks(&self, other: &Anchor) -> bool {
         match other.data_id.cmp(&self.found.data_id) {
             std::cmp::Ordering::Equal => {

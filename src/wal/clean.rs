@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::data_dir::{IDENTITY, LOCK, LOG, SNAPSHOTS, is_known, lock, read_identity};
+use super::data_dir::{IDENTITY, LOCK, LOG, SET_ASIDE, SNAPSHOTS, is_known, lock, read_identity};
 use super::disk::{Disk, OpenMode};
 use super::error::{WalError, cannot};
 use super::identity::Identity;
@@ -95,7 +95,9 @@ pub fn clean(disk: &dyn Disk, dir: &Path) -> Result<DataDirContents, WalError> {
 
 /// Whether the log or the snapshot directory may contain a file with this name.
 fn is_data(name: &str) -> bool {
-    segment_id(name).is_some() || snapshot_index(name).is_some() || name.ends_with(UNFINISHED)
+    segment_id(name).is_some()
+        || snapshot_index(name).is_some()
+        || [UNFINISHED, SET_ASIDE].iter().any(|end| name.ends_with(end))
 }
 
 /// Adds the files of a directory, all of which must have known names.

@@ -22,8 +22,12 @@ pub(super) const IDENTITY: &str = "identity";
 pub(super) const BOOTS: &str = "boots";
 pub(super) const PEERS: &str = "peers";
 pub(super) const SPENT_KEY: &str = "spent-key";
+pub(super) const RESTORING: &str = "restoring";
 pub(super) const LOG: &str = "wal";
 pub(super) const SNAPSHOTS: &str = "snapshots";
+
+/// Ends the names of segments and snapshots that were [set aside](DataDir::set_aside).
+pub(super) const SET_ASIDE: &str = ".old";
 
 /// The disk space that everything below `dir` uses, in bytes. Files removed while counting may or may not be included.
 pub fn bytes_on_disk(dir: &Path) -> u64 {
@@ -43,8 +47,8 @@ pub fn bytes_on_disk(dir: &Path) -> u64 {
 ///
 /// 1. The identity file is written last: a directory with one is complete, and a directory without one is completed by
 ///    the next open that may create it.
-/// 2. [`incarnation`](Self::incarnation) is larger than in any earlier run, and durable before it is used. This even
-///    holds if the directory is replaced by an older copy, unless the clock was set back.
+/// 2. [`incarnation`](Self::incarnation) is larger than in any earlier run, and durable before it is used. Of runs
+///    that the directory does not know, this holds if the time given to [`open`](Self::open) is above their incarnations.
 #[derive(Debug)]
 pub struct DataDir {
     disk: Arc<dyn Disk>,
@@ -112,10 +116,33 @@ impl DataDir {
     /// The directory has turned out to be an older copy, so its promises no longer count. It gets a new id, under which the
     /// others treat the node like one that has lost its data.
     pub fn renew(&mut self, data_id: DataId) -> Result<(), WalError> {
+        let data_id = data_id.above(self.last_incarnation);
         write_boots(&*self.disk, &self.path, 1, data_id)?;
         (self.data_id, self.last_incarnation) = (data_id, data_id.first_incarnation());
         self.incarnation = self.last_incarnation + 1;
         Ok(())
+    }
+
+    /// Leaves the directory with an empty log and without a snapshot. The files stay for the operator, with the directory's id and
+    /// `.old` added to their names. If a crash interrupts this, it must be called again before the log is opened.
+    pub fn set_aside(&self) -> Result<(), WalError> {
+        let disk = &*self.disk;
+        for dir in [self.path.join(SNAPSHOTS), self.path.join(LOG)] {
+            let names = disk.list(&dir).map_err(cannot("list", &dir))?;
+            for name in names.iter().filter(|name| !name.ends_with(SET_ASIDE) && !name.ends_with(UNFINISHED))
+            {
+                let (path, kept) = (dir.join(name), format!("{name}.{}{SET_ASIDE}", self.data_id));
+                // If that name is taken, this is the empty segment of an interrupted call.
+                let done = if names.contains(&kept) {
+                    disk.remove(&path)
+                } else {
+                    disk.rename(&path, &dir.join(kept))
+                };
+                done.map_err(cannot("set aside", &path))?;
+            }
+            disk.sync_dir(&dir).map_err(cannot("sync", &dir))?;
+        }
+        Wal::create(&self.disk, &self.path.join(LOG), &self.identity, self.options)
     }
 
     /// The disk that it is on.
@@ -161,7 +188,7 @@ pub(super) fn read_identity(disk: &dyn Disk, dir: &Path) -> Result<Option<Identi
 }
 
 /// Creates a directory and its missing parents, each durable before the next.
-fn create_with_parents(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+pub(super) fn create_with_parents(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
     let parent = parent.unwrap_or(Path::new("."));
     if !disk.exists(parent).map_err(cannot("access", parent))? {
@@ -236,7 +263,8 @@ fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
 /// Whether a data directory may have an entry of this name.
 pub(super) fn is_known(name: &str) -> bool {
     let small_file = name.strip_suffix(UNFINISHED).unwrap_or(name);
-    [LOCK, LOG, SNAPSHOTS].contains(&name) || [IDENTITY, BOOTS, PEERS, SPENT_KEY].contains(&small_file)
+    [LOCK, LOG, SNAPSHOTS].contains(&name)
+        || [IDENTITY, BOOTS, PEERS, SPENT_KEY, RESTORING].contains(&small_file)
 }
 
 pub(super) fn write_boots(disk: &dyn Disk, dir: &Path, boots: u64, data_id: DataId) -> Result<(), WalError> {

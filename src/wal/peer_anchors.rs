@@ -10,7 +10,7 @@ use super::data_dir::PEERS;
 use super::disk::Disk;
 use super::error::WalError;
 use super::small_file::{ChecksummedFile, replace_checksummed};
-use crate::consensus::{DataId, Lsn, NodeId, Signature};
+use crate::consensus::{CommitPoint, DataId, Epoch, Index, Lsn, NodeId, Signature};
 
 /// How far a node has said that it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +28,12 @@ pub struct PeerAnchors {
     pub of: BTreeMap<NodeId, SignedAnchor>,
     /// The id of this directory, if a peer has shown that it is an older copy.
     pub old_copy: Option<DataId>,
+    /// An incarnation of this node that the cluster knows, and that the next one must exceed.
+    pub floor: Option<u64>,
+    /// How far the node knew the order to be committed. Its log does not say that.
+    pub committed: Option<CommitPoint>,
+    /// The last command that the older copy has committed as the only voter, and that the cluster therefore lacks.
+    pub lost: Option<Index>,
 }
 
 impl PeerAnchors {
@@ -35,9 +41,14 @@ impl PeerAnchors {
     pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
         let path = dir.join(PEERS);
         let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(Self::default()) };
+        let committed = file.get("committed_epoch").ok().zip(file.get("committed_index").ok());
         Ok(Self {
             of: file.all("peer").filter_map(parse).collect(),
             old_copy: file.get("old_copy").ok().map(DataId),
+            floor: file.get("floor").ok(),
+            committed: committed
+                .map(|(epoch, index)| CommitPoint { epoch: Epoch(epoch), index: Index(index) }),
+            lost: file.get("lost").ok().map(Index),
         })
     }
 
@@ -48,7 +59,15 @@ impl PeerAnchors {
             let signature = signature.map_or("-".to_owned(), |signature| BASE64_STANDARD.encode(signature.0));
             ("peer", format!("{id} {data_id} {incarnation} {last_lsn} {signature}"))
         });
-        let lines: Vec<_> = peers.chain(self.old_copy.map(|id| ("old_copy", id.to_string()))).collect();
+        let own = [
+            ("old_copy", self.old_copy.map(|id| id.0)),
+            ("floor", self.floor),
+            ("committed_epoch", self.committed.map(|point| point.epoch.0)),
+            ("committed_index", self.committed.map(|point| point.index.0)),
+            ("lost", self.lost.map(|index| index.0)),
+        ];
+        let own = own.into_iter().filter_map(|(key, number)| Some((key, number?.to_string())));
+        let lines: Vec<_> = peers.chain(own).collect();
         replace_checksummed(disk, &dir.join(PEERS), &lines)
     }
 }

@@ -126,7 +126,8 @@ pub fn cut_off(disk: &dyn Disk, dir: &Path, cut: &Cut, data_id: DataId, kept: &P
     }
     // From here on, nobody counts on what the log promised. The directory must not look new, or a copy of it would
     // not be recognized as old later.
-    write_boots(disk, dir, 1, data_id)?;
+    let last_incarnation = read_boots(disk, dir).map_or(0, |(boots, id)| id.first_incarnation() + boots);
+    write_boots(disk, dir, 1, data_id.above(last_incarnation))?;
     for path in cut.rest.iter().rev() {
         disk.remove(path).map_err(cannot("remove", path))?;
     }

@@ -14,6 +14,8 @@ impl Raft {
             return ignore_kind(out, from, "AppendEntries", "this server is the leader of this term");
         }
         self.follow(from, out);
+        self.server.check_for_loss(append.prev_index, append.prev_term, out);
+        append.entries.iter().for_each(|entry| self.server.check_for_loss(entry.index, entry.term, out));
         let (round, reply) = (append.round, append.reply);
         if let Some((outcome, promise)) = self.server.try_append(from, append, out)
             && reply

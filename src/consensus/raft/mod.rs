@@ -25,6 +25,7 @@
 //! | changes of the members | `membership`, [`Configuration`](crate::consensus::Configuration) | §6, Diss. §4 |
 //! | after a crash | `recover`, `disk` | §5.1, Diss. §3.8 |
 //! | strict protection against older copies of the data | `rollback`, `crash_vector` | the sources that they name |
+//! | noticing that committed entries were lost | `loss` | §5.4.3 |
 //!
 //! # Invariants
 //!
@@ -83,6 +84,7 @@ mod follower;
 mod invariants;
 mod leader;
 mod log;
+mod loss;
 mod membership;
 mod message;
 mod options;

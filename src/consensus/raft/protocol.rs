@@ -13,9 +13,9 @@ use super::server::{Server, ignore, ignore_kind};
 use super::snapshot::Receiving;
 use super::transfer::BECAUSE_OF_DISK;
 use crate::consensus::{
-    Answers, Checked, Configuration, Index, Input, InvalidOption, Lsn, Message as _, NodeId, Output,
-    Pressure, Protocol, RecoverError, Recovered, Refused, Release, Remains, Role, Salvaged, Setup, Shortage,
-    Status, Time, TrustedCluster,
+    Answers, Checked, CommitPoint, Configuration, Index, Input, InvalidOption, Lsn, Message as _, NodeId,
+    Output, Pressure, Protocol, RecoverError, Recovered, Refused, Release, Remains, Role, Salvaged, Setup,
+    Shortage, Status, Time, TrustedCluster,
 };
 
 /// A Raft server.
@@ -60,6 +60,18 @@ impl Protocol for Raft {
 
     fn restarts_in_doubt(options: &Options) -> bool {
         options.rollback_protection == RollbackProtection::Strict
+    }
+
+    fn survives_old_copy(&self) -> bool {
+        self.server.asks_others()
+    }
+
+    fn commit_point(&self) -> Option<CommitPoint> {
+        self.server.commit_point
+    }
+
+    fn remember(&mut self, committed: CommitPoint) {
+        self.server.commit_point = Some(committed);
     }
 
     fn check_options(options: &Options) -> Result<(), InvalidOption> {
@@ -172,6 +184,7 @@ impl Raft {
         }
         let server = &self.server;
         if server.recollection.is_in_doubt() {
+            server.ask_unknown(from, out);
             return ignore(out, from, &message, "this server may have forgotten what it promised");
         }
         if message.term < server.term {

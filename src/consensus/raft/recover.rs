@@ -78,6 +78,8 @@ pub(super) fn recover(setup: Setup<Raft>, recovered: Recovered<Record>) -> Resul
         disk: Disk::new(recovered.next_lsn, setup.now),
         commit_index,
         applied: commit_index,
+        commit_point: None,
+        lost: None,
         recollection,
         election,
         clients,

@@ -212,5 +212,6 @@ impl Server {
         out.committed.extend(committed);
         self.forget_committed(&out.committed[first_new..]);
         self.request_checkpoint_if_due(out);
+        self.note_commit_point();
     }
 }

@@ -14,7 +14,8 @@
 //!   for others to form a quorum. So all answers that count carry a [`CrashVector`]: whoever counts them drops what an
 //!   earlier run of a server has promised. Those who have answered the server know its new run, durably.
 //!
-//! This protects against one rollback at a time: until the server has caught up, the others must not be rolled back, too.
+//! This protects against one rollback at a time: until the server has caught up, the others must not be rolled back, too. It does
+//! not protect a server that sees no reason to ask: one with a new directory, or with a copy in which no other server votes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -147,6 +148,19 @@ impl Server {
         for to in asked {
             self.send(to, Body::Recovery(self.recollection.run), Lsn::ZERO, out);
         }
+    }
+
+    /// Asks a server that this one does not know as a member. All those that it knows may have been replaced.
+    pub(super) fn ask_unknown(&self, id: NodeId, out: &mut Output<Raft>) {
+        let is_known = self.possible_configurations().any(|one| one.get(id).is_some());
+        if !is_known && !self.recollection.answers.contains_key(&id) {
+            self.send(id, Body::Recovery(self.recollection.run), Lsn::ZERO, out);
+        }
+    }
+
+    /// Whether this server promises nothing before another one has told it what it may have forgotten.
+    pub(super) fn asks_others(&self) -> bool {
+        self.recollection.is_in_doubt() && !self.knows_enough()
     }
 
     /// Asks again those who had more entries than this server has. They may have got an older copy themselves since. If these

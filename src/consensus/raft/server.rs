@@ -18,7 +18,8 @@ use super::record::{Entry, Record, Term};
 use super::rollback::Recollection;
 use super::snapshot::Receiving;
 use crate::consensus::{
-    DataId, Index, Lsn, Message as _, NodeId, Outgoing, Output, Role, SnapshotMeta, Time, TraceEvent,
+    CommitPoint, DataId, Index, LostCommit, Lsn, Message as _, NodeId, Outgoing, Output, Role, SnapshotMeta,
+    Time, TraceEvent,
 };
 
 /// The state that a server has in every role (§5, Figure 2: "state on all servers").
@@ -37,6 +38,9 @@ pub(super) struct Server {
     pub(super) disk: Disk,
     pub(super) commit_index: Index,
     pub(super) applied: Index,
+    /// The newest one of this run, or of earlier ones.
+    pub(super) commit_point: Option<CommitPoint>,
+    pub(super) lost: Option<LostCommit>,
 
     pub(super) recollection: Recollection,
     pub(super) election: Election,

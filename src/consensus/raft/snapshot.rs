@@ -260,6 +260,7 @@ impl Raft {
             return ignore_kind(out, from, "InstallSnapshot", "this server is the leader of this term");
         }
         self.follow(from, out);
+        self.server.check_for_loss(piece.meta.index, piece.meta.epoch, out);
         let server = &mut self.server;
         let index = piece.meta.index;
         if index <= server.commit_index {

@@ -32,6 +32,7 @@ impl Raft {
             suspicions: Vec::new(),
             needs_key: false,
             receiving: None,
+            lost: server.lost,
         }
     }
 
@@ -88,7 +89,7 @@ impl Server {
 
     /// Why this server does not take part, although it runs.
     fn why_not_counted(&self) -> Option<String> {
-        if let Some(why) = self.why_in_doubt() {
+        if let Some(why) = self.why_in_doubt().or_else(|| self.why_diverged()) {
             return Some(why);
         }
         if self.may_lead() && self.election.removed.is_none() {

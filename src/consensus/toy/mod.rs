@@ -139,6 +139,7 @@ impl Protocol for Toy {
             convicted: Vec::new(),
             suspicions: Vec::new(),
             needs_key: false,
+            lost: None,
             receiving: None,
         }
     }

@@ -148,3 +148,17 @@ async fn a_paused_node_accepts_no_new_stream() {
     two.gate.resume();
     one.connected_to(&[2]).await;
 }
+
+#[tokio::test]
+async fn a_replica_calls_back_a_caller_whose_address_it_does_not_know() {
+    let mut cluster = TestCluster::new(2);
+    let mut one = cluster.start(1).await;
+    one.links.set_peers([]).unwrap();
+    let mut two = cluster.start(2).await;
+    two.connected_to(&[1]).await;
+    let request = ToyMessage::ask(1);
+    one.links.call_back(NodeId(2), &request);
+    one.connected_to(&[2]).await;
+    one.send(2, request.clone());
+    assert_eq!(two.receive().await, (1, request));
+}

@@ -169,7 +169,7 @@ impl Replica {
             credentials,
             keys,
             clients: BTreeSet::from([CLIENT]),
-            greeter: greeter(),
+            greeter: greeter_at(listener.local_addr().unwrap().to_string()),
             checker: (),
             faults: faults.clone(),
             recorder: recorder.clone(),
@@ -225,6 +225,10 @@ fn issue(authority: &Authority, id: NodeId) -> Credentials {
 
 /// For a replica without data, which is younger than all earlier ones.
 pub(crate) fn greeter() -> Arc<Greeter> {
+    greeter_at(String::new())
+}
+
+fn greeter_at(address: String) -> Arc<Greeter> {
     static RUNS: AtomicU64 = AtomicU64::new(1);
     let run = Run { incarnation: RUNS.fetch_add(1, Ordering::Relaxed), ..Run::default() };
     let setup = GreeterSetup {
@@ -233,7 +237,9 @@ pub(crate) fn greeter() -> Arc<Greeter> {
         key: None,
         run,
         durable: Box::new(|| Lsn::ZERO),
-        on_old_copy: None,
+        address,
+        survives_old_copy: true,
+        on_outdated: Box::new(drop),
     };
     Arc::new(Greeter::new(setup, BTreeMap::new()))
 }

@@ -1,6 +1,7 @@
 //! Data directories: creation, ownership, locks, incarnations.
 
 use super::*;
+use crate::consensus::Index;
 
 const HOME: &str = "/state/node-3";
 
@@ -251,7 +252,37 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     let signed = |signature| SignedAnchor { anchor: newer, signature };
     let of =
         [(NodeId(2), signed(None)), (NodeId(3), signed(Some(crate::consensus::Signature([7; 64]))))].into();
-    let peers = PeerAnchors { of, old_copy: Some(new_id) };
+    let committed =
+        Some(crate::consensus::CommitPoint { epoch: crate::consensus::Epoch(2), index: Index(3) });
+    let peers = PeerAnchors { of, old_copy: Some(new_id), floor: Some(4), committed, lost: Some(Index(5)) };
     peers.write(&disk, Path::new(HOME)).unwrap();
     assert_eq!(PeerAnchors::read(&disk, Path::new(HOME)), Ok(peers));
+}
+
+#[test]
+fn a_renewed_directory_has_higher_incarnations_whatever_the_clock_says() {
+    let disk = FaultyDisk::new();
+    drop(open_dir(&disk, true).unwrap());
+    let mut dir = open_dir(&disk, false).unwrap();
+    dir.renew(DataId::new(3, 0)).unwrap();
+    assert!(dir.data_id() > DataId::new(70, 1) && dir.incarnation() > 71, "{dir:?}");
+}
+
+#[test]
+fn a_log_that_is_set_aside_stays_on_disk() {
+    let disk = FaultyDisk::new();
+    let dir = open_dir(&disk, true).unwrap();
+    append(&mut dir.open_wal().unwrap().0, 10);
+    let kept = Path::new(HOME).join(format!("wal/0000000000000001.wal.{}.old", dir.data_id()));
+    let content =
+        |path: &Path| crate::wal::disk::read_all(&*disk.open(path, OpenMode::Read).unwrap()).unwrap();
+    let before = content(&Path::new(HOME).join("wal/0000000000000001.wal"));
+    // The second time stands for a repetition after a crash.
+    for _ in 0..2 {
+        dir.set_aside().unwrap();
+        assert_eq!(dir.open_wal().unwrap().1.next_lsn, Lsn(1));
+        assert!(content(&kept) == before);
+    }
+    drop(dir);
+    clean(&disk, Path::new(HOME)).unwrap();
 }

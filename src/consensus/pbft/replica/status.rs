@@ -32,6 +32,7 @@ impl Replica {
             },
             needs_key: self.ctx.is_recovering(),
             receiving: None,
+            lost: None,
         }
     }
 

@@ -176,6 +176,11 @@ impl Watch<Raft> for RaftWatch {
         if leads && commit > before {
             self.leader_commit(node, replica)?;
         }
+        if let Some(lost) = replica.server.lost {
+            let detail =
+                format!("node {node} reports that the leader lacks the committed entry {}", lost.index);
+            return Err(Violation::new("leader-completeness", detail));
+        }
         let view = self.view(node);
         (view.term, view.commit, view.leads) = (term, commit, leads);
         view.last = replica.last_index();

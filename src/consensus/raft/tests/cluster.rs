@@ -169,6 +169,10 @@ impl Cluster {
         self.node(id).raft()
     }
 
+    pub(super) fn raft_mut(&mut self, id: u64) -> &mut Raft {
+        self.node_mut(id).raft.as_mut().expect("the node is running")
+    }
+
     pub(super) fn role(&self, id: u64) -> Role {
         self.node(id).status().role
     }

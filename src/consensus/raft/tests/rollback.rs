@@ -2,8 +2,8 @@
 
 use super::cluster::Cluster;
 use crate::consensus::raft::message::AppendEntries;
-use crate::consensus::raft::{Body, RequestVote, RollbackProtection};
-use crate::consensus::{Epoch, Index, NodeId, Protocol as _, Role};
+use crate::consensus::raft::{Body, Entry, Payload, RequestVote, RollbackProtection};
+use crate::consensus::{Epoch, Index, LostCommit, NodeId, Protocol as _, Role};
 
 fn strict(size: u64) -> Cluster {
     Cluster::led_with(size, |options| options.rollback_protection = RollbackProtection::Strict)
@@ -185,4 +185,53 @@ fn nobody_waits_for_an_entry_that_only_the_owner_of_an_old_copy_had() {
     cluster.restart(1);
     cluster.advance(20_000);
     assert!((1..=3).any(|id| cluster.role(id) == Role::Leader));
+}
+
+#[test]
+fn a_server_whose_known_peers_were_all_replaced_asks_those_that_call_it() {
+    let mut cluster = strict(3);
+    cluster.crash(3);
+    cluster.join(4);
+    cluster.join(5);
+    cluster.change_voters(1, &[3, 4, 5]);
+    cluster.advance(10_000);
+    cluster.crash(1);
+    cluster.crash(2);
+    cluster.restart(3);
+    assert!(cluster.raft(3).survives_old_copy());
+    cluster.advance(10_000);
+    assert!(!cluster.raft(3).server.recollection.is_in_doubt());
+    assert_eq!(cluster.commit(3), cluster.commit(4));
+}
+
+#[test]
+fn a_server_that_asks_nobody_does_not_claim_to_survive_an_old_copy() {
+    assert!(!strict(3).raft(1).survives_old_copy(), "its directory is new");
+    let mut alone = strict(1);
+    alone.restart(1);
+    assert!(!alone.raft(1).survives_old_copy());
+}
+
+#[test]
+fn a_server_reports_a_leader_that_lacks_what_was_committed() {
+    for restarts in [false, true] {
+        let mut cluster = Cluster::led(3);
+        cluster.propose(1, "acknowledged");
+        cluster.settle();
+        if restarts {
+            let committed = cluster.raft(2).commit_point().unwrap();
+            cluster.restart(2);
+            cluster.raft_mut(2).remember(committed);
+        }
+        let (old, new) = (cluster.raft(1).term(), cluster.raft(1).term().next());
+        let mut append = |entries| {
+            let (prev_index, commit) = (Index(1), Index(1));
+            let append = AppendEntries { prev_index, prev_term: old, commit, round: 0, reply: true, entries };
+            cluster.inject(3, 2, new.0, Body::AppendEntries(append));
+            cluster.node(2).status().lost
+        };
+        assert_eq!(append(Vec::new()), None);
+        let lost = append(vec![Entry { index: Index(2), term: new, payload: Payload::Noop }]);
+        assert_eq!(lost, Some(LostCommit { index: 2, is_executed: !restarts }));
+    }
 }
