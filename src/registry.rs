@@ -14,8 +14,8 @@ use crate::client::{self, Client, EquivocatingClient, VoterConfig};
 use crate::consensus::pbft::{self, Pbft};
 use crate::consensus::raft::Raft;
 use crate::consensus::{
-    Answers, Behaviour, Configuration, DataId, Decode, Founder, InvalidOption, JudgeEvidence, Message,
-    Misbehaviour, NodeId, Protocol, Role, TrustedCluster,
+    Answers, Behaviour, Configuration, Decode, Founder, InvalidOption, JudgeEvidence, Message, Misbehaviour,
+    NodeId, Protocol, Role, TrustedCluster,
 };
 use crate::engine::{self, Backup, Salvage, SalvageReport, Survivor};
 use crate::kv::Rules;
@@ -62,7 +62,7 @@ pub struct Entry {
     pub rules: fn(&[NodeId], usize, usize) -> Rules,
     /// Reads the data of nodes that do not run. See [`engine::salvage`].
     pub salvage: fn(&[Survivor], &TrustedCluster, &Rules, SalvageReport<'_>) -> Option<Salvage>,
-    /// Writes the data directory of the only member of a new cluster. See [`Backup::found`].
+    /// Writes the data directory of a founding member of a new cluster. See [`Backup::found`].
     pub found: Found,
     /// Starts a node. Must be called within a tokio runtime.
     pub start: fn(NodeConfig) -> Result<Node, StartError>,
@@ -83,8 +83,8 @@ pub struct Entry {
 /// Creates a client that counts votes. Must be called within a tokio runtime.
 pub type Connect = fn(&VoterConfig, client::Options) -> Result<Client, client::Error>;
 
-/// Writes the data directory of the only member of a new cluster, which has this address.
-pub type Found = fn(&mut Backup, &Path, (&Founder, String), WalOptions, DataId) -> Result<(), WalError>;
+/// Writes the data directory of one of the founding members of a new cluster.
+pub type Found = fn(&mut Backup, &Path, (&Founder, &Configuration), WalOptions) -> Result<(), WalError>;
 
 /// Checks a choice of lying nodes and their behaviours. The number of nodes is given if it is known.
 pub type CheckLiars = fn(&[(NodeId, String)], Option<usize>) -> Result<(), String>;
@@ -263,9 +263,7 @@ const fn entry<P: Wire + Simulated>(profile: Profile) -> Entry {
         salvage: |nodes, trusted, rules, report| {
             engine::salvage::<P>(&RealDisk, nodes, trusted, rules, report)
         },
-        found: |backup, dir, founder, options, data| {
-            backup.found::<P>(Arc::new(RealDisk), dir, founder, options, data)
-        },
+        found: |backup, dir, founder, options| backup.found::<P>(Arc::new(RealDisk), dir, founder, options),
         start: Node::start::<P>,
         check_options: check_options::<P>,
         default_options: default_options::<P>,

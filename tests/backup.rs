@@ -47,6 +47,7 @@ fn a_new_cluster_starts_with_everything_in_a_backup() {
         (Some(3), &true.into()),
         "{status}"
     );
+    assert_eq!(status["configuration"]["index"], 0, "the cluster never had fewer members");
     for (cluster, newest) in [(here, "newest\n"), (copy, "new\n")] {
         let run = |args: &[&str]| lab.run(&[args, &cluster].concat()).ok().stdout;
         assert_eq!(run(&["kv", "get", "a"]), newest);

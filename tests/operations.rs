@@ -233,14 +233,13 @@ fn a_backup_is_restored_to_several_hosts() {
     let backup = old.lab.dir.path().join("backup").display().to_string();
     old.run(&["backup", "save", &backup]).ok();
     for protocol in ["raft", "pbft"] {
-        let mut hosts = Hosts::with(protocol, 1, &format!("--restore={backup}"));
-        let add = format!("2={}", hosts.lab.address(2));
-        hosts
-            .run(&["member", "add", &add, "--timeout", "3s"])
-            .fails(1, "error: the change is not complete yet\nhint: …");
-        hosts.install(2, "--join");
-        hosts.run(&["member", "add", &add, "--timeout", "60s"]).ok();
+        let mut hosts = Hosts::with(protocol, 4, &format!("--restore={backup}"));
         assert_eq!(hosts.get(), "1");
+        hosts.wait_until_healthy();
+        let members = hosts.run(&["member", "list", "--output", "json"]).ok().json();
+        assert_eq!(members["index"], 0, "{protocol}: all members are founding members");
+        hosts.nodes.remove(&1);
+        assert_eq!(hosts.get(), "1", "{protocol}: the others have the data, too");
     }
 }
 

@@ -1,12 +1,12 @@
 //! Starting a cluster, perhaps with existing data.
 
 use std::io::{BufWriter, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::Args;
 use tempfile::NamedTempFile;
 
-use super::{CliError, CliResult, Context, interrupted, member, parse};
+use super::{CliError, CliResult, Context, interrupted, parse};
 use crate::cluster::{self, Boot, LaunchOptions, UpOutcome, this_program};
 use crate::engine::{BackupOrigin, write_backup};
 use crate::kv::Store;
@@ -30,8 +30,7 @@ pub(super) struct NewClusterArgs {
 }
 
 impl NewClusterArgs {
-    /// Starts the cluster with the data in `backup`, which comes from a cluster with the protocol `before`: first one node,
-    /// and then the others.
+    /// Starts the cluster with the data in `backup`, which comes from a cluster with the protocol `before`.
     pub(super) async fn start(&self, context: &mut Context<'_>, backup: &Path, before: &str) -> CliResult {
         let protocol = self.protocol.as_deref().unwrap_or(before);
         let entry = registry::named(protocol).map_err(CliError::usage)?;
@@ -39,12 +38,18 @@ impl NewClusterArgs {
             .map_err(|error| CliError::usage(format!("{}: {error}", backup.display())))?;
         let options = LaunchOptions {
             protocol: Some(entry.name.to_owned()),
-            nodes: Some(1),
+            nodes: Some(self.nodes.unwrap_or(entry.default_nodes as usize)),
             port: self.port,
             ..LaunchOptions::default()
         };
-        let nodes = self.nodes.unwrap_or(entry.default_nodes as usize);
-        restore(context, options, self.in_process, (backup, nodes)).await
+        let boot = Boot { in_process: self.in_process, backup: Some(backup), ..boot(context, options)? };
+        let name = boot.dir.name().to_owned();
+        if let UpOutcome::AlreadyRunning(_) = start(context, &boot).await? {
+            return Err(boot.refuse_existing().into());
+        }
+        context.out.note(&format!("the cluster {name} is up with the data"));
+        context.name = Some(name);
+        Ok(())
     }
 }
 
@@ -70,23 +75,6 @@ pub(super) async fn start(context: &mut Context<'_>, boot: &Boot) -> CliResult<U
         context.out.note(text);
     }
     Ok(outcome?)
-}
-
-/// Starts a new cluster of one node with the data in `backup`, and then adds the others.
-async fn restore(
-    context: &mut Context<'_>,
-    options: LaunchOptions,
-    in_process: bool,
-    (backup, nodes): (PathBuf, usize),
-) -> CliResult {
-    let boot = Boot { in_process, backup: Some(backup), ..boot(context, options)? };
-    let name = boot.dir.name().to_owned();
-    if let UpOutcome::AlreadyRunning(_) = start(context, &boot).await? {
-        return Err(boot.refuse_existing().into());
-    }
-    context.out.note(&format!("the cluster {name} is up with the data"));
-    context.name = Some(name);
-    member::scale(context, nodes, member::ChangeOptions::default()).await
 }
 
 /// Writes a state to a temporary file, from which a cluster can start.

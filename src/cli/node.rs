@@ -9,7 +9,7 @@ use sd_notify::NotifyState;
 
 use super::{CliError, CliResult, Context, interrupted, logging, parse};
 use crate::cluster::{
-    DiskFault, Lie, NodeServer, NodeStart, certificate_file, is_loopback, node_config, restore,
+    DiskFault, Lie, NodeServer, NodeStart, RestoreTarget, certificate_file, is_loopback, node_config, restore,
 };
 use crate::config::{ClusterConfig, MAKE_KEYS};
 use crate::consensus::{DataId, Misbehaviour};
@@ -68,7 +68,7 @@ pub struct NodeArgs {
     /// up to date before it votes
     #[arg(long, conflicts_with = "create")]
     join: bool,
-    /// Create the data directory from a backup, as the only member of a new cluster; `member add` then adds the others
+    /// Create the data directory from a backup, on the first start of a new cluster; give every member the same backup
     #[arg(long, value_name = "FILE", conflicts_with_all = ["create", "join"])]
     restore: Option<PathBuf>,
 }
@@ -95,7 +95,8 @@ pub(super) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
     let data_dir = std::path::absolute(&data_dir)
         .map_err(|error| CliError::usage(format!("{}: {error}", data_dir.display())))?;
     if let Some(backup) = &args.restore {
-        restore(backup, &config, &data_dir, key_file.as_deref())?;
+        let target = RestoreTarget { id: args.id, data_dir: data_dir.clone(), key_file: key_file.clone() };
+        restore(backup, &config, &[target])?;
     }
     let start = NodeStart {
         id: args.id,

@@ -12,7 +12,7 @@ use super::operations::Progress;
 use super::plan;
 use super::process::keep_inherited_files;
 use super::renewal::keep_valid;
-use super::restore::restore;
+use super::restore::{RestoreTarget, restore};
 use super::server::Socket;
 use super::{
     Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, MaliciousNodes, Result, ServePage, Supervisor,
@@ -36,7 +36,7 @@ pub struct Boot {
     pub in_process: bool,
     /// Whether to delete the existing data.
     pub fresh: bool,
-    /// A backup with whose data a new cluster of one node starts.
+    /// A backup with whose data a new cluster starts.
     pub backup: Option<PathBuf>,
     /// The program that runs supervisors and nodes.
     pub program: PathBuf,
@@ -174,9 +174,13 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
     certify(&config, dir.path(), &CertificateTerms::default())?;
     if let Some(backup) = &boot.backup {
         replace(&dir.restoring(), "")?;
-        let id = config.members[0].id;
-        let key_file = config.entry().signs.then(|| keys::file_of(&config, dir.path(), id));
-        restore(backup, &config, &dir.node_dir(id), key_file.as_deref())?;
+        let target = |id| RestoreTarget {
+            id,
+            data_dir: dir.node_dir(id),
+            key_file: config.entry().signs.then(|| keys::file_of(&config, dir.path(), id)),
+        };
+        let targets: Vec<_> = config.members.iter().map(|member| target(member.id)).collect();
+        restore(backup, &config, &targets)?;
     }
     replace(&dir.config(), &config.to_toml())?;
     remove_if_there(&dir.restoring())?;

@@ -115,7 +115,7 @@ pub use plan::{LaunchOptions, reap, remove, wipe};
 pub use ports::{FreePorts, check_free, free_ports, holder, is_loopback, listen};
 pub use process::{ProcessId, this_program};
 pub use renewal::hand_out_certificates;
-pub use restore::{read_backup, restore, salvage};
+pub use restore::{RestoreTarget, read_backup, restore, salvage};
 pub use roster::Roster;
 pub use seals::{check_seal, collect_seal};
 pub use status::{ClusterStatus, Condition, ConvictedNode, ObservedNode, StatusCollector, SuspectedNode};

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{BufReader, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::evidence_file::trusted_cluster;
 use super::{ClusterDir, Error, Result, keys};
@@ -10,7 +10,6 @@ use crate::config::ClusterConfig;
 use crate::consensus::{Founder, Index, Keys, NodeId};
 use crate::engine::{Backup, BackupError, Salvage, SalvageReport, Survivor};
 use crate::kv::{COMPACTION_STEP, MAX_SESSIONS};
-use crate::node::new_data_id;
 use crate::registry;
 use crate::wal::{RealDisk, WalOptions, is_partly_restored, restore_into};
 
@@ -25,33 +24,49 @@ pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Res
     read.map_err(|error| Error::usage(format!("cannot use the backup {}: {error}", file.display())))
 }
 
-/// Writes the data of a backup to the data directory of the only node of a new cluster. `key_file` has its private key, if
-/// the protocol signs.
-pub fn restore(file: &Path, config: &ClusterConfig, data_dir: &Path, key_file: Option<&Path>) -> Result<()> {
-    let is_empty = !data_dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
-    if !is_empty && !is_partly_restored(&RealDisk, data_dir)? {
-        return Err(Error::usage(format!("{} is not empty; nothing was restored", data_dir.display())));
+/// A member of a new cluster whose data directory is to be restored.
+#[derive(Clone, Debug)]
+pub struct RestoreTarget {
+    /// The member's id.
+    pub id: u64,
+    /// Its data directory, which must be empty or missing.
+    pub data_dir: PathBuf,
+    /// The file with its private key, if the protocol signs.
+    pub key_file: Option<PathBuf>,
+}
+
+/// Writes the data of a backup to the data directories of members of a new cluster. All members in `config` vote from the
+/// start, so the cluster never tolerates fewer faults than the operator asked for. Each needs the same backup.
+pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -> Result<()> {
+    for RestoreTarget { data_dir, .. } in targets {
+        let is_empty = !data_dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+        if !is_empty && !is_partly_restored(&RealDisk, data_dir)? {
+            return Err(Error::usage(format!("{} is not empty; nothing was restored", data_dir.display())));
+        }
+    }
+    if !config.founders.is_empty() {
+        return Err(Error::usage("the configuration is that of a cluster that has run before")
+            .hint("restore the backup to a new cluster: see `consensusctl cluster new --help`"));
     }
     let backup = read_backup(file, |input| input)?;
-    let Some(member) = config.members.first().filter(|_| config.members.len() == 1) else {
-        return Err(Error::usage("a backup is restored to one node, to which others can be added"));
-    };
     if backup.origin.cluster_id == config.cluster_id {
         return Err(Error::usage(
             "the backup is of this cluster, whose other nodes may still have newer data",
         )
         .hint("restore it to a new cluster: see `consensusctl cluster new --help`"));
     }
-    let (entry, id) = (config.entry(), NodeId(member.id));
-    let keys = key_file.map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, member.id, file))?;
-    let founder = Founder { id, cluster_id: config.cluster_id, keys };
-    let rules = (entry.rules)(&[id], MAX_SESSIONS, COMPACTION_STEP);
+    let (entry, founding) = (config.entry(), config.founding());
+    let rules = (entry.rules)(&founding.ids().collect::<Vec<_>>(), MAX_SESSIONS, COMPACTION_STEP);
     let mut backup = Backup { store: backup.store.for_new_cluster(rules, FIRST), ..backup };
-    let options = WalOptions::with_segment_bytes(config.segment_bytes);
-    let founder = (&founder, member.address.clone());
-    restore_into(&RealDisk, data_dir, || {
-        (entry.found)(&mut backup, data_dir, founder, options, new_data_id())
-    })?;
+    for RestoreTarget { id, data_dir, key_file } in targets {
+        let keys =
+            key_file.as_ref().map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, *id, file))?;
+        let founder = Founder { id: NodeId(*id), cluster_id: config.cluster_id, keys };
+        let options = WalOptions::with_segment_bytes(config.segment_bytes);
+        restore_into(&RealDisk, data_dir, || {
+            (entry.found)(&mut backup, data_dir, (&founder, &founding), options)
+        })?;
+    }
     Ok(())
 }
 

@@ -162,13 +162,6 @@ impl Configuration {
         Self { members: members.into_iter().map(voter).collect(), ..Self::default() }
     }
 
-    /// The configuration of a new cluster with one member, whose data directory has this id.
-    pub fn of_one(id: NodeId, address: String, data: DataId) -> Self {
-        let mut configuration = Self::founding([(id, address)]);
-        configuration.members.values_mut().for_each(|member| member.data = Some(data));
-        configuration
-    }
-
     /// Like [`founding`](Self::founding), for clusters without real links.
     pub fn without_addresses(members: impl IntoIterator<Item = NodeId>) -> Self {
         Self::founding(members.into_iter().map(|id| (id, String::new())))

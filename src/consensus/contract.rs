@@ -60,7 +60,7 @@ pub trait Protocol: Sized + Send + 'static {
     /// The epoch of the state with which a new cluster starts, if it does not start empty.
     const FIRST_EPOCH: Epoch = Epoch::ZERO;
 
-    /// The records with which the log of a new cluster begins whose only member starts with this snapshot.
+    /// The records with which the log of a founding member begins, if all of them start with this snapshot.
     fn founding_records(_founder: &Founder, _snapshot: &SnapshotMeta) -> Vec<Self::Record> {
         Vec::new()
     }
@@ -258,7 +258,7 @@ impl<P: Protocol> Clone for Setup<P> {
     }
 }
 
-/// The only member of a new cluster.
+/// A founding member of a new cluster.
 #[derive(Clone, Debug)]
 pub struct Founder {
     /// The member.

@@ -168,23 +168,23 @@ impl Backup {
         Ok(Self { origin: BackupOrigin { cluster_id, protocol }, digest, store: restore.finish()?, seal })
     }
 
-    /// Writes the state to a new data directory. Its owner is the only member of a new cluster, at `address`.
+    /// Writes the state to a new data directory. Its owner is one of the `founding` members of a new cluster, all of which
+    /// must start with the same state.
     pub fn found<P: Protocol>(
         &mut self,
         disk: Arc<dyn Disk>,
         dir: &Path,
-        (founder, address): (&Founder, String),
+        (founder, founding): (&Founder, &Configuration),
         options: WalOptions,
-        data: DataId,
     ) -> Result<(), WalError> {
         let Founder { id, cluster_id, .. } = *founder;
         let owner = Identity { cluster_id, node: id, protocol: P::NAME.to_owned() };
-        let dir = DataDir::open(disk, dir, owner, options, Some(data), WallTime::default())?;
+        let dir = DataDir::open(disk, dir, owner, options, Some(DataId::FOUNDING), WallTime::default())?;
         let frozen = self.store.freeze();
         let meta = SnapshotMeta {
             index: frozen.index(),
             epoch: P::FIRST_EPOCH,
-            configuration: Configuration::of_one(id, address, data),
+            configuration: founding.clone(),
             digest: frozen.digest(),
             pieces: frozen.pieces(),
         };
@@ -278,20 +278,21 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_has_the_state_and_starts_a_cluster_of_one_member() {
+    fn a_backup_has_the_state_and_starts_a_cluster_with_all_its_members() {
         let (digest, bytes) = backup("known");
         let mut backup = Backup::read(&bytes[..], rules).unwrap();
         assert_eq!(backup.origin, BackupOrigin { cluster_id: 7, protocol: "known".to_owned() });
         assert_eq!(backup.store.digest(), digest);
         let founder = Founder { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
         let owner = Identity { cluster_id: 8, node: NodeId(1), protocol: Raft::NAME.to_owned() };
-        let (disk, dir, data) = (Arc::new(FaultyDisk::new()), Path::new("/node"), DataId::new(5, 1));
+        let (disk, dir, data) = (Arc::new(FaultyDisk::new()), Path::new("/node"), DataId::FOUNDING);
+        let founding = Configuration::without_addresses([1, 2, 3].map(NodeId));
         let options = WalOptions::with_segment_bytes(64 << 10);
-        backup.found::<Raft>(disk.clone(), dir, (&founder, "a:1".to_owned()), options, data).unwrap();
+        backup.found::<Raft>(disk.clone(), dir, (&founder, &founding), options).unwrap();
         let opened = DataDir::open(disk, dir, owner, options, None, WallTime::default()).unwrap();
         let meta = opened.open_snapshots().unwrap().newest().unwrap();
         assert_eq!((meta.digest, opened.data_id()), (digest, data));
-        assert!(meta.configuration.trusts(NodeId(1), data) && meta.configuration.has_quorum(|_| true));
+        assert_eq!(meta.configuration, founding);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use super::context::Context;
 use super::evidence::judge_bytes;
 use super::message::{Checkpoint, Message, Stable, View, largest_record};
 use super::options::Options;
-use super::proof::{Checker, Generations, Signer, most_faulty};
+use super::proof::{Checker, Generations, Quorum, Signer, most_faulty};
 use super::record::Record;
 use super::replica::Replica;
 use crate::consensus::{
@@ -68,7 +68,13 @@ impl Protocol for Pbft {
             configuration: Digest::default(),
             replica: founder.id,
         };
-        vec![Record::Stable(Stable { checkpoints: vec![signer.sign(checkpoint)] })]
+        let checkpoint = signer.sign(checkpoint);
+        // Several members complete the proof when they first hear from each other, as after any restart.
+        let members: Vec<NodeId> = snapshot.configuration.ids().collect();
+        vec![
+            Stable::of(&Quorum::new(&members), [&checkpoint])
+                .map_or(Record::Checkpoint(checkpoint), Record::Stable),
+        ]
     }
 
     fn salvage(
