@@ -357,6 +357,7 @@ impl Executor {
             self.store = store;
             let (members, findings) = (self.electorate)(&meta.configuration);
             self.store.set_members(members, findings);
+            self.store.set_client_keys(&meta.configuration.keys);
             self.configuration = Arc::new(meta.configuration.clone());
             if self.is_watched {
                 done.updates.push(Update::Jump(self.store.revision()));

@@ -262,6 +262,7 @@ pub(super) fn restore_snapshot<P: Protocol>(
     let mut store = restore.finish().map_err(damaged)?;
     let (members, findings) = electorate::<P>(&meta.configuration);
     store.set_members(members, findings);
+    store.set_client_keys(&meta.configuration.keys);
     Ok((Some(meta), store))
 }
 

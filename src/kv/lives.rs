@@ -3,8 +3,12 @@
 //! If clients sign their requests, an origin is a key, and several processes can share it. Each process is a separate
 //! life, identified by its incarnation. The store keeps the most recently used lives, and a new life does not end
 //! another, so that processes with the same key do not affect each other.
+//!
+//! What is kept belongs to the key, not to the id. A thief of the key can use up all incarnations, so an origin starts over when
+//! its key is replaced. Nothing is executed twice because of that: requests with the old key are no longer ordered.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use imbl::OrdMap;
@@ -13,7 +17,9 @@ use super::codec::ascending;
 use super::hash::{Domain, Hasher};
 use super::replies::{Lookup, Replies, ReplyLimits};
 use super::session::SESSION_REPLY_BYTES;
-use crate::consensus::{Decode, DecodeError, Digest, Encode, NodeId, Outcome, Reader, Recall, RequestId};
+use crate::consensus::{
+    Decode, DecodeError, Digest, Encode, KeyChanges, NodeId, Outcome, Reader, Recall, RequestId,
+};
 
 /// How far a counter may lag behind its life's newest executed one and still be executed, or answered again. This
 /// limits the number of requests that a client may have in flight.
@@ -37,6 +43,8 @@ const LIMITS: ReplyLimits =
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lives {
     origins: OrdMap<NodeId, Origin>,
+    /// The clients' keys in the present configuration. Not part of the state: a snapshot has its configuration.
+    pub(super) keys: Arc<KeyChanges>,
 }
 
 /// The executed requests of one origin.
@@ -68,6 +76,14 @@ impl Lives {
     pub(super) fn executed(&mut self, id: RequestId, reply: Bytes) {
         let origin = self.origins.entry(id.origin).or_default();
         origin.executed(id.incarnation, id.counter, reply);
+    }
+
+    /// A configuration with these keys begins: forgets the origins whose keys were others before.
+    pub(super) fn change_keys(&mut self, keys: &KeyChanges) {
+        for (id, _) in keys.iter().filter(|(id, key)| self.keys.get(id) != Some(key)) {
+            self.origins.remove(id);
+        }
+        self.keys = Arc::new(keys.clone());
     }
 
     /// The digest of each origin, numbered in the order of ids.

@@ -28,7 +28,7 @@ use super::session::{Admission, Sessions};
 use super::snapshot::{Frozen, PIECE_BYTES};
 use super::txn;
 use super::validate::check;
-use crate::consensus::{Committed, Decode, Digest, Index, NodeId, Proposal, Recall, RequestId};
+use crate::consensus::{Committed, Decode, Digest, Index, KeyChanges, NodeId, Proposal, Recall, RequestId};
 
 /// How many slots later a kept state is dropped, if it has not been replaced. A large state takes minutes to download, and
 /// everything that is overwritten in the meantime stays in memory.
@@ -162,6 +162,10 @@ impl Store {
             (proposal.id, answered)
         };
         let answered = committed.proposals.iter().map(apply).collect();
+        // Only now, because the slot that replaces a key can still contain requests with the old one.
+        if let (Some(next), Requests::Replies(lives)) = (&committed.configuration, &mut self.requests) {
+            lives.change_keys(&next.keys);
+        }
         self.mvcc.continue_compaction(self.rules.compacted_after_slot());
         answered
     }
@@ -221,6 +225,13 @@ impl Store {
     /// Like [`change_members`](Self::change_members), for a store that was loaded: it contains the state of these members.
     pub fn set_members(&mut self, members: Vec<NodeId>, findings: usize) {
         (self.rules.members, self.rules.findings) = (members.into(), findings);
+    }
+
+    /// Tells a store that was loaded the clients' keys in the configuration of its snapshot.
+    pub fn set_client_keys(&mut self, keys: &KeyChanges) {
+        if let Requests::Replies(lives) = &mut self.requests {
+            lives.keys = Arc::new(keys.clone());
+        }
     }
 
     /// Executes one operation outside the order, for models and tests. [`Self::applied`] does not change.

@@ -225,3 +225,24 @@ proptest! {
         prop_assert_eq!(restored(&mut store).digest(), store.digest());
     }
 }
+
+#[test]
+fn an_origin_starts_over_after_the_slot_that_replaces_its_key() {
+    use crate::consensus::{Configuration, Scheme, SecretKey};
+    let change = |store: &mut Store, seed: u8, ids: &[RequestId]| {
+        let mut configuration = Configuration::default();
+        configuration.keys.insert(CLIENT, Some(SecretKey::from_seed(Scheme::Tag, [seed; 32]).public()));
+        let proposal = |id: &RequestId| Proposal { id: *id, time: WallTime(0), command: Bytes::new() };
+        let slot = Committed::new(store.applied().next(), Epoch(1), ids.iter().map(proposal).collect());
+        store.apply(&Committed { configuration: Some(configuration.into()), ..slot });
+    };
+    let mut store = store();
+    let stolen: Vec<_> = (0..=REPLY_LIVES as u64).map(|number| id(u64::MAX - number, 1)).collect();
+    change(&mut store, 1, &stolen);
+    execute(&mut store, id(5, 1));
+    change(&mut store, 1, &stolen);
+    let ended = Recall::Executed(Outcome::LifeEnded { newest: u64::MAX });
+    assert_eq!(store.recall(id(6, 1)), ended, "another change leaves the key's requests alone");
+    change(&mut store, 2, &stolen);
+    execute(&mut store, id(6, 1));
+}
