@@ -15,7 +15,7 @@ use crate::consensus::pbft::{self, Pbft};
 use crate::consensus::raft::Raft;
 use crate::consensus::{
     Answers, Behaviour, Configuration, Decode, Founder, InvalidOption, JudgeEvidence, Message, Misbehaviour,
-    NodeId, Protocol, Role, TrustedCluster,
+    NodeId, Protocol, ProvenMembers, Role, TrustedCluster,
 };
 use crate::engine::{self, Backup, Salvage, SalvageReport, Survivor};
 use crate::kv::Rules;
@@ -75,7 +75,7 @@ pub struct Entry {
     /// Checks a piece of evidence and explains it.
     pub judge_evidence: JudgeEvidence,
     /// Checks the proofs of changes of the members, and returns the last configuration.
-    pub proven_members: fn(&TrustedCluster, &Bytes) -> Option<Configuration>,
+    pub proven_members: fn(&TrustedCluster, &Bytes) -> Result<ProvenMembers, String>,
     /// Runs it in the simulator.
     pub simulation: Simulation,
 }
@@ -203,6 +203,11 @@ impl Entry {
     /// How many faults a cluster of this size tolerates.
     pub const fn max_faults(&self, nodes: u64) -> u64 {
         nodes.saturating_sub(1) / self.nodes_per_fault
+    }
+
+    /// How many nodes of a cluster of this size may lie.
+    pub const fn liars(&self, nodes: usize) -> usize {
+        if self.signs { self.max_faults(nodes as u64) as usize } else { 0 }
     }
 
     /// The size of a quorum in a cluster of this size. Any two quorums share a node, and if nodes may lie, an honest

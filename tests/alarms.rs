@@ -35,6 +35,9 @@ fn a_full_store_refuses_new_data_until_there_is_space_and_the_alarm_is_disarmed(
         }
         let status = lab.run(&["status"]).ok().stdout;
         assert!(status.contains("the store has reached its quota"), "{status}");
+        // Repairs do not wait for the end of the alarm.
+        lab.run(&["member", "replace", "3", "--timeout", "60s"]).ok();
+        lab.run(&["member", "recover", "2", "--timeout", "60s"]).ok();
 
         lab.run(&["kv", "del", "old"]).ok();
         lab.run(&["kv", "compact"]).ok();

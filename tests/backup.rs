@@ -6,6 +6,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use consensusctl::cluster::{free_ports, read_backup};
+use consensusctl::consensus::{Scheme, SecretKey};
 use consensusctl::engine::{write_backup, write_seal};
 use support::{Lab, Mode, Running, eventually, files, signal};
 
@@ -47,7 +48,7 @@ fn a_new_cluster_starts_with_everything_in_a_backup() {
         (Some(3), &true.into()),
         "{status}"
     );
-    assert_eq!(status["configuration"]["index"], 0, "the cluster never had fewer members");
+    assert_eq!(status["configuration"]["index"], 2, "the first leader's entry has all members");
     for (cluster, newest) in [(here, "newest\n"), (copy, "new\n")] {
         let run = |args: &[&str]| lab.run(&[args, &cluster].concat()).ok().stdout;
         assert_eq!(run(&["kv", "get", "a"]), newest);
@@ -127,6 +128,27 @@ fn replicas_agree_on_a_backup_which_can_start_a_cluster_of_another_protocol() {
         }
         lab.run(&["cluster", "down", "--cluster", protocol]).ok();
     }
+}
+
+#[test]
+fn a_founder_that_once_was_alone_cannot_seal_a_backup() {
+    let lab = Lab::of("pbft", 1, Mode::InProcess);
+    lab.start().ok();
+    let path = |name: &str| lab.dir.path().join(name).display().to_string();
+    let config = lab.node_dir(1).with_file_name("cluster.toml").display().to_string();
+    // Node 1 could have made up this history, and the keys of the signers with it.
+    lab.run(&["cluster", "scale", "4"]).ok();
+    lab.run(&["backup", "save", &path("grown")]).ok();
+    lab.run(&["backup", "verify", &path("grown"), "--config", &config]).ok();
+    // So it proves nothing to an operator whose node 1 has named other members.
+    let mut other = consensusctl::config::ClusterConfig::load(config.as_ref()).unwrap();
+    for (seed, member) in (1..).zip(&mut other.members[1..]) {
+        member.public_key = Some(SecretKey::from_seed(Scheme::Ed25519, [seed; 32]).public());
+    }
+    other.checkpoint.as_mut().unwrap().digest.0[0] ^= 1;
+    fs::write(path("other.toml"), other.to_toml()).unwrap();
+    lab.run(&["backup", "verify", &path("grown"), "--config", &path("other.toml")])
+        .fails(1, "error: the backup's signers are not proved to be members: …\nhint: …");
 }
 
 #[test]

@@ -237,7 +237,9 @@ fn a_backup_is_restored_to_several_hosts() {
         assert_eq!(hosts.get(), "1");
         hosts.wait_until_healthy();
         let members = hosts.run(&["member", "list", "--output", "json"]).ok().json();
-        assert_eq!(members["index"], 0, "{protocol}: all members are founding members");
+        // Raft's first leader writes the founding members into its log.
+        let founding = if protocol == "raft" { 2 } else { 0 };
+        assert_eq!(members["index"], founding, "{protocol}: the members have never changed");
         hosts.nodes.remove(&1);
         assert_eq!(hosts.get(), "1", "{protocol}: the others have the data, too");
     }

@@ -172,3 +172,36 @@ async fn write(client: Client, key: &'static str, times: usize) {
         written.unwrap().unwrap();
     }
 }
+
+#[test]
+fn a_client_follows_the_members_in_a_new_incarnation_and_remembers_them() {
+    let lab = four(&[]);
+    let dir = StateDir::new(Some(lab.state_dir())).unwrap().cluster(&lab.name).unwrap();
+    let connector = Connector::to_local(&dir).unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let connect =
+        || runtime.block_on(connector.connect(Options { timeout: TIMEOUT, ..Options::default() })).unwrap();
+    let read = |client: &Client| runtime.block_on(client.revision()).unwrap();
+    let client = connect();
+    read(&client);
+    for _ in 0..REPLY_LIVES {
+        read(&connect());
+    }
+    read(&client);
+    lab.run(&["keys", "add", "1050"]).ok();
+    read(&client);
+    assert!(dir.key(1001).with_added_extension("checkpoint").exists());
+}
+
+#[test]
+fn a_client_with_an_old_file_does_not_follow_a_cluster_that_tolerates_fewer_faults() {
+    let lab = four(&[]);
+    let dir = StateDir::new(Some(lab.state_dir())).unwrap().cluster(&lab.name).unwrap();
+    let (old, key) = (dir.path().join("old.toml"), dir.key(1002));
+    std::fs::copy(dir.config(), &old).unwrap();
+    lab.run(&["member", "remove", "4"]).ok();
+    lab.put("a", "1");
+    let get = lab.run(&["kv", "get", "a", "--config", old.to_str().unwrap(), "--key", key.to_str().unwrap()]);
+    assert!(get.code != 0 && get.stderr.contains("tolerates fewer faults than the 1 that"), "{get:#?}");
+    std::fs::remove_file(old).unwrap();
+}

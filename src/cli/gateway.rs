@@ -122,7 +122,7 @@ impl GatewayArgs {
             }
             None => gateway_connector(&config, dir.as_ref(), access)?,
         };
-        Ok(Upstream { connector, cluster: config.name, _claim: claim })
+        Ok(Upstream { connector: connector.following(&file), cluster: config.name, _claim: claim })
     }
 }
 

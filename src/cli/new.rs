@@ -10,7 +10,9 @@ use serde_json::json;
 use super::keys::{Addresses, KeyPairs, placeholder_addresses};
 use super::{CliError, CliResult, Context, parse};
 use crate::cluster::{AUTHORITY_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders};
-use crate::config::{ClusterConfig, Draft, is_valid_name, new_cluster_id, rewrite, with_cluster_id};
+use crate::config::{
+    ClusterConfig, Draft, is_valid_name, new_cluster_id, rewrite, with_cluster_id, write_checkpoint,
+};
 use crate::registry;
 use crate::text::{counted, shell_path};
 
@@ -91,9 +93,10 @@ fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     let id = new_cluster_id();
     rewrite(path, |text| with_cluster_id(text, path, id))?;
     let mut config = draft.into_new();
-    if !config.founders.is_empty() || !config.first_keys.is_empty() {
+    if !config.founders.is_empty() || !config.first_keys.is_empty() || config.checkpoint.is_some() {
         config.start_over();
         config.update_file(path)?;
+        write_checkpoint(path, None)?;
     }
     let message = match replaced {
         None => {

@@ -67,5 +67,5 @@ pub(crate) use login::{ask_for_salt, sign_token};
 pub use node::{NodeClient, NodeWatch};
 pub use options::{Consistency, Options, User};
 pub use store::Client;
-pub use voters::{DEFAULT_RETRY, EquivocatingClient, VARIANT_A, VARIANT_B, VoterConfig};
+pub use voters::{CheckpointStore, DEFAULT_RETRY, EquivocatingClient, VARIANT_A, VARIANT_B, VoterConfig};
 pub use watch::{Watch, WatchEnd};

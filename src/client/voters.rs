@@ -24,6 +24,7 @@
 mod agreement;
 mod answer;
 mod calls;
+mod checkpoints;
 mod driver;
 mod equivocating;
 mod life;
@@ -58,6 +59,7 @@ use crate::kv::{Author, Command, KeyRange, Limits, Op, Renewal, Reply, Response,
 use crate::transport::{ClientLinkSetup, ClientLinks, Inbox, Wire, inbox};
 
 pub(super) use self::answer::Answer;
+pub use self::checkpoints::CheckpointStore;
 pub use self::equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
 
 /// The size limit for commands, the same as in a node's API.
@@ -81,9 +83,11 @@ pub struct VoterConfig {
     pub founding: Configuration,
     /// The client's id, which is above all members' ids.
     pub id: NodeId,
-    /// The client's secret key, and the public ones of the members that the cluster started with. The replicas must know the
-    /// client's public key.
+    /// The client's secret key, the public ones of the members that the cluster started with, and its trusted checkpoint. The
+    /// replicas must know the client's public key.
     pub keys: Keys,
+    /// Where it keeps later checkpoints. Without this, they end with the client.
+    pub checkpoints: Option<Arc<dyn CheckpointStore>>,
     /// How many replicas must give the same answer: one more than may lie. While fewer are connected, nothing is sent.
     pub votes: usize,
     /// After how long a request without enough replies is sent again, to all replicas.
@@ -98,16 +102,13 @@ impl VoterConfig {
             incarnation: 0,
             cluster_id: self.cluster_id,
             founding: self.founding.clone(),
-            contacts: Vec::new(),
+            contacts: self.members.iter().map(|(id, _)| *id).collect(),
             keys: self.keys.clone(),
             retry: self.retry,
             request_timeout: timeout_of(options),
         };
         let settings = CallSettings { id: self.id, replicas: self.members.len(), votes: self.votes };
-        let contacts = self.members.iter().map(|(id, _)| *id).collect();
-        Calls::new(settings, contacts, move |incarnation, contacts| {
-            C::new(ClientSetup { incarnation, contacts, ..setup.clone() })
-        })
+        Calls::new(settings, |incarnation| C::new(ClientSetup { incarnation, ..setup }))
     }
 
     /// Checks that the keys are complete; otherwise no request could get an answer.
@@ -181,7 +182,8 @@ impl Voters {
         let members = Arc::new(PresentMembers::new(addresses, config.votes, options)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
         let inboxes = Inboxes { calls: queued, replies };
-        let driver = tokio::spawn(drive(calls, replicas, inboxes, Arc::clone(&members)));
+        let driver =
+            tokio::spawn(drive(calls, replicas, inboxes, Arc::clone(&members), config.checkpoints.clone()));
         Ok(Self { queue, driver, timeout, members, id: config.id, author: None })
     }
 

@@ -12,6 +12,7 @@ use super::catch_up::CatchUp;
 use super::faults::node_list;
 use super::hosts::{how_to_join, link_host_folders};
 use super::wanted::WantedMembers;
+use super::wire::entry_of;
 use super::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Result};
 use crate::client::Error as ClientError;
 use crate::consensus::{Index, MemberChange};
@@ -50,16 +51,17 @@ impl AnyCluster {
         self.wait(&[Condition::Leader], LEADER).await
     }
 
-    /// The members, as the leader knows them. Where nodes may lie, they are checked with the keys in the configuration file.
+    /// The members, as the leader knows them. Where nodes may lie, as they can be proved with the
+    /// configuration file.
     pub async fn members(&mut self) -> Result<ConfigurationReport> {
-        let status = self.await_leader().await?;
-        let entry = status.entry();
+        let entry = entry_of(&self.roster().await?.protocol);
         if !entry.members_change {
             return Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)));
         }
         if entry.signs && self.file().is_some() {
-            return self.await_proven(Index::ZERO).await;
+            return Ok(self.await_proven(Index::ZERO).await?.members);
         }
+        let status = self.await_leader().await?;
         status.configuration.ok_or_else(|| Error::failed("the leader has not reported the members"))
     }
 
@@ -263,8 +265,9 @@ impl AnyCluster {
         loop {
             let status = self.status(false).await?;
             let counts =
-                status.node(id).is_some_and(|node| node.reachable && node.votes() && node.why.is_empty());
-            if counts && status.configuration.as_ref().is_some_and(ConfigurationReport::is_settled) {
+                status.node(id).is_some_and(|node| node.reachable && node.votes() && status.is_ready(node));
+            let is_settled = status.configuration.as_ref().is_some_and(ConfigurationReport::is_settled);
+            if counts && (is_settled || info.entry().signs) {
                 return Ok(());
             }
             progress(ChangeProgress::Waits(waits_for(&status, &mut catch_up)));

@@ -1,8 +1,10 @@
 //! [`Connector`]: connects clients to a cluster, whatever its protocol.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::checkpoint_file::CheckpointFiles;
 use super::evidence_file::trusted_cluster;
 use super::{Access, ClusterDir, Result, keys};
 use crate::client::{Client, DEFAULT_RETRY, Error as ClientError, Options, User, VoterConfig};
@@ -24,6 +26,8 @@ pub struct Connector {
     voters: Option<(Connect, VoterConfig)>,
     /// For the same protocols: what it takes to check signatures.
     trusted: Option<(&'static Entry, TrustedCluster)>,
+    /// For the same protocols: where the client's trusted checkpoint is.
+    checkpoints: Option<CheckpointFiles>,
     /// The cluster's directory, if it runs on this machine.
     local: Option<ClusterDir>,
     access: Access,
@@ -43,7 +47,16 @@ pub(super) struct Membership {
 impl Connector {
     /// A connector to any of these nodes. Its clients trust the answer of a single node.
     pub fn to_any_node(addresses: Vec<String>, access: Access) -> Self {
-        Self { addresses, known: None, voters: None, trusted: None, local: None, access, user: None }
+        Self {
+            addresses,
+            known: None,
+            voters: None,
+            trusted: None,
+            checkpoints: None,
+            local: None,
+            access,
+            user: None,
+        }
     }
 
     /// A connector to the cluster in this directory. If the protocol signs, it uses the key of this machine's client.
@@ -51,7 +64,10 @@ impl Connector {
         let config = ClusterConfig::load(&dir.config())?;
         let file = keys::file_of(&config, dir.path(), FIRST_CLIENT);
         let access = Access::of(&config, dir.path())?;
-        Ok(Self { local: Some(dir.clone()), ..Self::open(&config, FIRST_CLIENT, &file, access)? })
+        Ok(Self {
+            local: Some(dir.clone()),
+            ..Self::open(&config, FIRST_CLIENT, &file, access)?.following(&dir.config())
+        })
     }
 
     /// A connector to the cluster of `config` for the client `id`, whose private key is in `file`. If the protocol does
@@ -70,6 +86,7 @@ impl Connector {
                 known,
                 voters: None,
                 trusted: None,
+                checkpoints: None,
                 local: None,
                 access,
                 user: None,
@@ -82,6 +99,7 @@ impl Connector {
             founding: config.founding(),
             id: NodeId(id),
             keys: keys::ring(config, id, file)?,
+            checkpoints: None,
             votes: entry.max_faults(config.members.len() as u64) as usize + 1,
             retry: retry_of(config),
         };
@@ -91,10 +109,20 @@ impl Connector {
             known,
             voters: Some((connect, voters)),
             trusted,
+            checkpoints: Some(CheckpointFiles::new(config, file)),
             local: None,
             access,
             user: None,
         })
+    }
+
+    /// Names the configuration file. A client that cannot follow the cluster looks there for a newer checkpoint.
+    #[must_use]
+    pub fn following(mut self, config: &Path) -> Self {
+        if let Some(files) = &mut self.checkpoints {
+            files.config = Some(config.to_owned());
+        }
+        self
     }
 
     /// Logs in as this user, if there is one.
@@ -180,7 +208,12 @@ impl Connector {
             Options { cluster_id, tls: self.access.store.clone(), user: self.user.clone(), ..options };
         match &self.voters {
             Some((connect, voters)) => {
-                let client = connect(voters, options)?;
+                let mut voters = voters.clone();
+                if let Some(files) = &self.checkpoints {
+                    voters.keys = voters.keys.trusting(files.newest());
+                    voters.checkpoints = Some(Arc::new(files.clone()));
+                }
+                let client = connect(&voters, options)?;
                 match &self.user {
                     Some(user) => client.log_in(user.clone()).await,
                     None => Ok(client),

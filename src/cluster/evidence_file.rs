@@ -121,7 +121,7 @@ pub(super) fn trusted_cluster(config: &ClusterConfig) -> TrustedCluster {
     TrustedCluster {
         cluster_id: config.cluster_id,
         members: config.founding().ids().collect(),
-        keys: Keys::public_only(keys),
+        keys: Keys::public_only(keys).trusting(config.trusted()),
     }
 }
 

@@ -13,6 +13,7 @@ use super::faults::node_list;
 use super::files::{remove_if_there, replace};
 use super::operations::{POLL, Progress};
 use super::ports::{check_free, next_free};
+use super::proven::proven_members;
 use super::{ClusterStatus, Error, KillSignal, ObservedNode, Result, Supervisor, keys};
 use crate::config::{ClusterConfig, Draft, MAX_NODES, MemberConfig};
 use crate::consensus::PublicKey;
@@ -150,9 +151,16 @@ impl Supervisor {
         Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)))
     }
 
-    /// The members, as the leader knows them.
+    /// The members, as the leader knows them, or as they can be proved where nodes may lie.
     async fn members_now(&self) -> Result<ConfigurationReport> {
         let status = self.collector().collect(&self.info().into(), false).await;
+        if status.entry().signs {
+            let proven = proven_members(&self.config()?, &self.access(), &status).await;
+            return proven.map(|proven| proven.members).map_err(|why| {
+                Error::unreachable(format!("no quorum can prove who the members are: {why}"))
+                    .hint("start the nodes that are down")
+            });
+        }
         status.configuration.ok_or_else(|| {
             Error::unreachable(format!("there is no leader: {}", status.why.join("; ")))
                 .hint("start the nodes that are down")

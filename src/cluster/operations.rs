@@ -185,7 +185,7 @@ impl Supervisor {
             loop {
                 let status = collector.collect(&self.info().into(), false).await;
                 let well = status.node(id).is_some_and(|node| {
-                    let well = status.keeps_up(node) && node.leader().is_some();
+                    let well = status.is_ready(node) && node.leader().is_some();
                     node.reachable && (well || !node.is_honest())
                 });
                 if well && status.leader.is_some() {

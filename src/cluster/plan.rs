@@ -202,6 +202,7 @@ fn take_local_client(config: &mut ClusterConfig, existing: &ClusterConfig) {
 fn take_history(config: &mut ClusterConfig, existing: &ClusterConfig) {
     config.founders.clone_from(&existing.founders);
     config.first_keys.clone_from(&existing.first_keys);
+    config.checkpoint = existing.checkpoint;
     if !existing.first_keys.is_empty() {
         config.clients.clone_from(&existing.clients);
         config.operator_key = existing.operator_key;

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::evidence_file::trusted_cluster;
 use super::{Connector, Error, Result};
 use crate::client::ControlClient;
 use crate::config::ClusterConfig;
-use crate::consensus::{Digest, NodeId, PublicKey, TrustedCluster};
+use crate::consensus::{Digest, NodeId, ProvenMembers, PublicKey, TrustedCheckpoint, TrustedCluster};
 use crate::engine::{Backup, Seal};
 use crate::registry::Entry;
 use crate::text::counted;
@@ -36,7 +37,7 @@ pub async fn collect_seal(connector: &Connector, state: Digest, limit: Duration)
     let enough = async {
         loop {
             received.push(answers.next().await?);
-            if let Some(seal) = combine(entry, trusted, &state, &received, connector.votes()) {
+            if let Some(seal) = combine(entry, trusted, &state, &received) {
                 return Some(seal);
             }
         }
@@ -62,55 +63,57 @@ pub fn check_seal(config: &ClusterConfig, backup: &Backup) -> Result<BTreeSet<u6
         .as_ref()
         .filter(|_| backup.origin.protocol == config.protocol)
         .ok_or_else(|| Error::failed("the backup is not signed"))?;
-    let (voters, needed) = voters(config.entry(), &trusted_cluster(config), seal);
-    let signers = seal.signers(&Seal::statement(config.cluster_id, &backup.digest), &voters);
+    let (trusted, statement) = (trusted_cluster(config), Seal::statement(config.cluster_id, &backup.digest));
+    let ids = |signers: BTreeSet<NodeId>| signers.into_iter().map(|id| id.0).collect();
+    // The file vouches for the keys of its own members, whatever the cluster was like when they signed.
+    let liars = config.entry().liars(config.members.len()).max(config.trusted().min_faults);
+    let present = config.members.iter().filter_map(|member| Some((NodeId(member.id), member.public_key?)));
+    let signers = seal.signers(&statement, &present.collect());
+    if signers.len() > liars {
+        return Ok(ids(signers));
+    }
+    // Otherwise, a single liar could pretend that the backup is from a time when it was the only member.
+    let checkpoint = TrustedCheckpoint { min_faults: liars, ..config.trusted() };
+    let trusted = TrustedCluster { keys: trusted.keys.trusting(checkpoint), ..trusted };
+    let older =
+        "if you know that it is from a time when the cluster was smaller, use the configuration of that time";
+    let proven = (config.entry().proven_members)(&trusted, &seal.members).map_err(|why| {
+        Error::failed(format!("the backup's signers are not proved to be members: {why}")).hint(older)
+    })?;
+    let (signers, needed) =
+        (seal.signers(&statement, &voters(&trusted, &proven)), proven.checkpoint.min_faults + 1);
     if signers.len() < needed {
         let valid = counted(signers.len() as u64, "valid signature", "valid signatures");
         return Err(Error::failed(format!("the backup has {valid}, but needs {needed}: it may be forged")));
     }
-    // Otherwise, a single liar could pretend that the backup is from a time when it was the only member.
-    let liars = config.entry().max_faults(config.members.len() as u64);
-    if signers.len() as u64 <= liars {
+    if signers.len() <= liars {
         let nodes = counted(signers.len() as u64, "node", "nodes");
-        return Err(Error::failed(format!("the backup is signed by {nodes}, but {liars} of the present members may lie"))
-            .hint("if you know that it is from a time when the cluster was smaller, use the configuration of that time"));
+        let message = format!("the backup is signed by {nodes}, but {liars} of the present members may lie");
+        return Err(Error::failed(message).hint(older));
     }
-    Ok(signers.into_iter().map(|id| id.0).collect())
+    Ok(ids(signers))
 }
 
-/// Makes a valid seal from the answers of single replicas, of which some may be lies. Only the newest members that any of them
-/// can prove count. It has at least `wanted` signatures if there are that many voters.
-fn combine(
-    entry: &Entry,
-    trusted: &TrustedCluster,
-    state: &Digest,
-    answers: &[Seal],
-    wanted: usize,
-) -> Option<Seal> {
-    let proven =
-        answers.iter().filter_map(|seal| Some(((entry.proven_members)(trusted, &seal.members)?.index, seal)));
-    let members = proven.max_by_key(|(index, _)| *index).map(|(_, seal)| seal.members.clone());
-    let mut seal = Seal { members: members.unwrap_or_default(), ..Seal::default() };
-    let (voters, needed) = voters(entry, trusted, &seal);
+/// Makes a valid seal from the answers of single replicas, of which some may be lies. Only the newest members count that any of
+/// them can prove, and that the trusted checkpoint admits.
+fn combine(entry: &Entry, trusted: &TrustedCluster, state: &Digest, answers: &[Seal]) -> Option<Seal> {
+    let chains = answers.iter().map(|seal| seal.members.clone()).chain([Bytes::new()]);
+    let proven = chains.filter_map(|chain| Some(((entry.proven_members)(trusted, &chain).ok()?, chain)));
+    let admitted = proven.filter(|(proven, _)| trusted.keys.checkpoint().admits(&proven.checkpoint).is_ok());
+    let (proven, members) = admitted.max_by_key(|(proven, _)| proven.checkpoint.index)?;
+    let (mut seal, voters) = (Seal { members, ..Seal::default() }, voters(trusted, &proven));
     let statement = Seal::statement(trusted.cluster_id, state);
     for answer in answers {
         let signers = answer.signers(&statement, &voters);
         seal.signatures.extend(signers.into_iter().map(|id| (id, answer.signatures[&id])));
     }
-    (seal.signatures.len() >= needed.max(wanted.min(voters.len()))).then_some(seal)
+    (seal.signatures.len() > proven.checkpoint.min_faults).then_some(seal)
 }
 
-/// The keys of the voters that a seal proves, or else of the founding members, and how many of them must sign.
-fn voters(entry: &Entry, trusted: &TrustedCluster, seal: &Seal) -> (BTreeMap<NodeId, PublicKey>, usize) {
-    let keys: BTreeMap<_, _> = match (entry.proven_members)(trusted, &seal.members) {
-        Some(proven) => {
-            let voters = proven.members().filter(|(_, member)| member.votes());
-            voters.filter_map(|(id, member)| Some((id, member.key?))).collect()
-        }
-        None => trusted.members.iter().filter_map(|id| Some((*id, *trusted.keys.public(*id)?))).collect(),
-    };
-    let needed = entry.max_faults(keys.len() as u64) as usize + 1;
-    (keys, needed)
+/// The keys of the voters. Only the founding configuration lacks them.
+fn voters(trusted: &TrustedCluster, proven: &ProvenMembers) -> BTreeMap<NodeId, PublicKey> {
+    let voters = proven.configuration.members().filter(|(_, member)| member.votes());
+    voters.filter_map(|(id, member)| Some((id, member.key.or(trusted.keys.public(id).copied())?))).collect()
 }
 
 #[cfg(test)]
@@ -129,7 +132,7 @@ mod tests {
             signatures: [(NodeId(id), key(signer).sign(&Seal::statement(7, &state)))].into(),
         };
         let signers = |answers: &[Seal]| {
-            let seal = combine(crate::registry::tests::byzantine(), &trusted, &state, answers, 1)?;
+            let seal = combine(crate::registry::tests::byzantine(), &trusted, &state, answers)?;
             Some(seal.signatures.into_keys().map(|id| id.0).collect::<Vec<_>>())
         };
         let (honest, in_its_name) = (answer(1, 1, state), answer(1, 4, state));

@@ -8,24 +8,27 @@
 //! 2. Once they have it, all those who should vote take over at once. The others remain for a while, because the new ones
 //!    may still need something from them.
 //! 3. Once a quorum of those who vote has everything, the others leave.
+//!
+//! After each step, the configuration file gets the new trusted checkpoint. Before a step that lowers f, it gets the lower
+//! limit, so that the command and the file's other users can follow the cluster wherever the command is interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::catch_up::CatchUp;
 use super::change::ChangeProgress;
-use super::evidence_file::trusted_cluster;
 use super::faults::node_list;
+use super::proven::{Proven, proven_members};
+use super::status::vouched;
 use super::wanted::WantedMembers;
-use super::{Access, AnyCluster, ClusterStatus, Connector, Error, ObservedNode, Result, keys};
+use super::{AnyCluster, ClusterStatus, Connector, Error, ObservedNode, Result, keys};
 use crate::client::{Consistency, Error as ClientError, Options};
-use crate::config::ClusterConfig;
-use crate::consensus::{Change, Index, NodeId, PublicKey, Seat, SecretKey, Standing};
+use crate::config::{ClusterConfig, write_checkpoint};
+use crate::consensus::{Change, Index, NodeId, PublicKey, Seat, SecretKey, Standing, TrustedCheckpoint};
 use crate::kv::{RangeRequest, RangeResponse};
-use crate::telemetry::{ConfigurationReport, MemberReport};
+use crate::telemetry::{ConfigurationReport, MemberReport, is_alarm};
 
 /// How often to look how far a change is.
 const POLL: Duration = Duration::from_millis(50);
@@ -48,42 +51,30 @@ enum Step {
 }
 
 impl AnyCluster {
-    /// The newest members that any node can prove, once the leader knows them, too. What the operator signs must not depend on
-    /// the mere word of a node.
-    pub(super) async fn proven_members(&self, status: &ClusterStatus) -> Result<Option<ConfigurationReport>> {
-        let Some(of_leader) = &status.configuration else { return Ok(None) };
-        let (config, _) = self.config()?;
-        let (trusted, mut newest) = (trusted_cluster(&config), config.founding());
-        for node in &status.nodes {
-            if node.report.as_ref().is_some_and(|report| report.configuration.index > newest.index.0)
-                && let Ok(client) = self.access().control_client(&node.address)
-                && let Ok(proofs) = client.with_timeout(EFFECT).member_proofs().await
-                && let Some(proven) = (config.entry().proven_members)(&trusted, &proofs)
-                && proven.index > newest.index
-            {
-                newest = proven;
-            }
-        }
-        Ok((of_leader.index == newest.index.0).then(|| (&newest).into()))
-    }
-
-    /// Waits for [proven members](Self::proven_members) whose index is at least `from`.
-    pub(super) async fn await_proven(&mut self, from: Index) -> Result<ConfigurationReport> {
+    /// Waits for [proven members](super::proven) whose index is at least `from`.
+    pub(super) async fn await_proven(&mut self, from: Index) -> Result<Proven> {
         let limit = Instant::now() + EFFECT;
         loop {
             let status = self.status(false).await?;
-            if status.configuration.as_ref().is_some_and(|claimed| claimed.index >= from.0)
-                && let Some(proven) = self.proven_members(&status).await?
-            {
-                return Ok(proven);
-            }
+            let why = match proven_members(&self.config()?.0, self.access(), &status).await {
+                Ok(proven) if proven.checkpoint.index >= from => return Ok(proven),
+                Ok(_) => status.headline,
+                Err(why) => why,
+            };
             if Instant::now() >= limit {
-                let why = format!("no leader can prove who the members are: {}", status.headline);
-                return Err(Error::unreachable(why)
+                return Err(Error::unreachable(format!("no quorum can prove who the members are: {why}"))
                     .hint("start the nodes that are down, and give the same command again"));
             }
             tokio::time::sleep(POLL).await;
         }
+    }
+
+    /// Makes proven members the trusted checkpoint in the configuration file, unless it has these or later ones.
+    fn record(&self, Proven { members, checkpoint }: Proven) -> Result<ConfigurationReport> {
+        if checkpoint.index > self.config()?.0.trusted().index {
+            write_checkpoint(&self.required_file()?, Some(&checkpoint))?;
+        }
+        Ok(members)
     }
 
     /// Changes the members to the wanted ones, and waits until this is complete. All new nodes run already.
@@ -98,10 +89,13 @@ impl AnyCluster {
         let (mut expected, mut catch_up) = (if_index, CatchUp::default());
         loop {
             let status = self.status(false).await?;
-            let Some(now) = &self.proven_members(&status).await? else {
-                progress(ChangeProgress::Waits(format!("no leader: {}", status.why.join("; "))));
-                tokio::time::sleep(POLL).await;
-                continue;
+            let now = &match proven_members(&self.config()?.0, self.access(), &status).await {
+                Ok(proven) => self.record(proven)?,
+                Err(why) => {
+                    progress(ChangeProgress::Waits(why));
+                    tokio::time::sleep(POLL).await;
+                    continue;
+                }
             };
             if expected.take().is_some_and(|index| index.0 != now.index) {
                 let message = format!(
@@ -111,7 +105,7 @@ impl AnyCluster {
                 return Err(Error::failed(message));
             }
             let quorum = status.entry().quorum(voters.len() as u64) as usize;
-            match next_step(now, (&voters, quorum), &all, |id| has_everything(&status, id)) {
+            match next_step(now, (&voters, quorum), &all, |id| has_everything(&status, now, id)) {
                 Step::Done if wanted.moves_someone(now) => {
                     self.order(same_members(&self.config()?.0, now)?).await?;
                 }
@@ -138,7 +132,8 @@ impl AnyCluster {
     /// Has the cluster replace the key of a member, a client or the operator, unless it has done so already.
     pub(super) async fn order_key(&mut self, id: u64, key: Option<PublicKey>) -> Result<()> {
         loop {
-            let now = &self.await_proven(Index::ZERO).await?;
+            let proven = self.await_proven(Index::ZERO).await?;
+            let now = &self.record(proven)?;
             if now.keys.get(&id) == Some(&key.map(|key| key.to_string())) {
                 return Ok(());
             }
@@ -153,51 +148,55 @@ impl AnyCluster {
 
     /// Has the cluster order a read.
     pub(super) async fn read_something(&self) -> Option<RangeResponse> {
-        let (config, dir) = self.config().ok()?;
-        let client =
-            clients(&config, &dir, self.access()).ok()?.first()?.connect(Options::default()).await.ok()?;
+        let client = self.operator().ok()?.0.connect(Options::default()).await.ok()?;
         let any_key = RangeRequest { key: "leader".into(), count_only: true, ..RangeRequest::default() };
         client.get(any_key, Consistency::Linearizable).await.ok()
     }
 
     /// Signs a change, has the cluster execute it, and waits until there is a later configuration.
     async fn order(&mut self, change: Change) -> Result<()> {
-        let (config, dir) = self.config()?;
-        let change = change.sign(config.cluster_id, &operator_key(&config, &dir)?);
+        let (config, secret) = (self.config()?.0, self.operator()?.1);
+        let min_faults = config.entry().liars(change.members.values().filter(|seat| seat.votes).count());
+        if min_faults < config.trusted().min_faults {
+            write_checkpoint(
+                &self.required_file()?,
+                Some(&TrustedCheckpoint { min_faults, ..config.trusted() }),
+            )?;
+        }
+        let (change, connector) = (change.sign(config.cluster_id, &secret), self.operator()?.0);
         let mut refusal = String::new();
-        for connector in clients(&config, &dir, self.access())?.iter().cycle().take(ATTEMPTS) {
-            // There may be no answer, because the change can make the client's own key void.
-            let request =
-                async { connector.connect(Options::default()).await?.change_members(change.clone()).await };
+        for _ in 0..ATTEMPTS {
+            // There may be no answer, because the change can make the operator's own key void.
+            let request = async {
+                let sent = async {
+                    connector.connect(Options::default()).await?.change_members(change.clone()).await
+                };
+                if let Err(ClientError::Refused { message, .. }) = sent.await {
+                    refusal = format!(": {message}");
+                }
+                std::future::pending().await
+            };
             tokio::select! {
-                Err(ClientError::Refused { message, .. }) = request => refusal = format!(": {message}"),
+                () = request => {}
                 later = self.await_proven(change.base.next()) => if later.is_ok() { return Ok(()) },
             }
         }
         Err(Error::failed(format!("the replicas have not executed the change{refusal}"))
             .hint("check that a quorum of them runs, and that the keys in the configuration are the newest ones; then give the same command again"))
     }
-}
 
-/// The private key with which the operator signs changes. `dir` is the directory of the configuration.
-fn operator_key(config: &ClusterConfig, dir: &Path) -> Result<SecretKey> {
-    if config.operator_key.is_none() {
-        return Err(Error::failed("the configuration has no operator_key, so nobody can sign a change")
-            .hint("move the data to a new cluster with `backup save` and `backup restore`"));
+    /// The operator as a client, and the private key with which the operator signs changes. No other client's key delivers
+    /// them: its thief could prevent the very change that replaces it.
+    fn operator(&self) -> Result<(Connector, SecretKey)> {
+        let ((config, dir), id) = (self.config()?, NodeId::OPERATOR.0);
+        if config.operator_key.is_none() {
+            return Err(Error::failed("the configuration has no operator_key, so nobody can sign a change")
+                .hint("move the data to a new cluster with `backup save` and `backup restore`"));
+        }
+        let file = keys::file_of(&config, &dir, id);
+        let secret = keys::secret_of(&config, id, &file)?;
+        Ok((Connector::open(&config, id, &file, self.access().clone())?, secret))
     }
-    keys::secret_of(config, NodeId::OPERATOR.0, &keys::file_of(config, dir, NodeId::OPERATOR.0))
-}
-
-/// The clients whose private keys are on this machine. They only deliver a change, so any of them will do.
-fn clients(config: &ClusterConfig, dir: &Path, access: &Access) -> Result<Vec<Connector>> {
-    let open = |id| Connector::open(config, id, &keys::file_of(config, dir, id), access.clone()).ok();
-    let found: Vec<Connector> = config.clients.iter().filter_map(|client| open(client.id)).collect();
-    if found.is_empty() {
-        return Err(Error::failed(
-            "a change needs the private key of a client, but there is none on this machine",
-        ));
-    }
-    Ok(found)
 }
 
 /// The change to these members. Present ones keep their keys, whatever an old copy of the file says.
@@ -229,13 +228,15 @@ fn votes(member: &MemberReport) -> bool {
     member.standing == Standing::Voter.name()
 }
 
-/// Whether a node has all data, as far as it matters for its vote.
-fn has_everything(status: &ClusterStatus, id: u64) -> bool {
-    let most = status.nodes.iter().filter_map(ObservedNode::applied).max().unwrap_or_default();
-    status.node(id).is_some_and(|node| {
-        node.reachable
-            && node.why.is_empty()
-            && node.applied().is_some_and(|applied| applied + BEHIND >= most)
+/// Whether a node has all data, as far as it matters for its vote. Only the node's own word counts against it, and the progress
+/// that f + 1 voters report.
+fn has_everything(status: &ClusterStatus, now: &ConfigurationReport, id: u64) -> bool {
+    let applied = now.voters().filter_map(|id| status.node(id).and_then(ObservedNode::applied));
+    let goal = vouched(status.entry().liars(now.voters().count()), applied).unwrap_or_default();
+    status.node(id).and_then(|node| node.report.as_ref()).is_some_and(|report| {
+        report.configuration.index >= now.index
+            && report.replica.why.iter().all(|why| is_alarm(why))
+            && report.replica.applied.saturating_add(BEHIND) >= goal
     })
 }
 
@@ -285,6 +286,10 @@ fn describe(members: &BTreeMap<u64, bool>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::Partition;
+    use crate::cluster::status::tests as status;
+    use crate::registry::tests::byzantine;
+    use crate::telemetry::ALARM;
 
     fn report(voters: &[u64], learners: &[u64]) -> ConfigurationReport {
         let member = |id: &u64, standing: Standing| MemberReport {
@@ -324,6 +329,25 @@ mod tests {
         assert_eq!(steps(four(), &[1]), ["[1]/[2, 3, 4]", "[1]/[]"]);
         let interrupted = report(&[1, 2, 3, 4], &[5]);
         assert_eq!(steps(interrupted, &[1, 2, 3, 4]), ["[1, 2, 3, 4]/[]"]);
+    }
+
+    #[test]
+    fn neither_one_voter_nor_an_alarm_holds_up_a_new_member() {
+        let now = report(&[1, 2, 3, 4], &[5]);
+        let is_ready = |ahead: &[usize], why: &str| {
+            let mut nodes: Vec<_> = (1..=5).map(|id| status::node(id, Some(1))).collect();
+            for node in &mut nodes {
+                status::report(node).configuration = now.clone();
+            }
+            for id in ahead {
+                status::report(&mut nodes[id - 1]).replica.applied = u64::MAX;
+            }
+            status::report(&mut nodes[4]).replica.why = vec![why.to_owned()];
+            has_everything(&status::assessed(byzantine(), nodes, Partition::default()), &now, 5)
+        };
+        assert!(is_ready(&[], ALARM) && is_ready(&[1], ALARM) && is_ready(&[4], ALARM));
+        assert!(!is_ready(&[1, 4], ALARM), "one of two is honest");
+        assert!(!is_ready(&[], "fetches the state"));
     }
 
     #[test]

@@ -11,6 +11,9 @@
 //! honest nodes are, which is all that the protocol promises. It is not healthy while its leader is a node that
 //! provably lied.
 //!
+//! Outside a laboratory, nobody says who lies. So where nodes may lie, a claim that would make *other* nodes look bad, such as
+//! a higher index, a later view or other members, counts only as far as f + 1 nodes make it: see [`vouched`].
+//!
 //! The [headline](ClusterStatus::headline) summarizes this in one line, with the same words for the same situation: the
 //! leader, whether the cluster is healthy, the main causes if it is not, and nodes that are stopped or convicted.
 //! Details are in the status of each node.
@@ -30,7 +33,7 @@ use super::wire::entry_of;
 use super::{Access, DiskFault, NodeInfo, NodeState, Partition, Roster};
 use crate::client::{ControlClient, Error as ClientError};
 use crate::registry::Entry;
-use crate::telemetry::NodeStatus;
+use crate::telemetry::{ConfigurationReport, NodeStatus};
 use crate::text::counted;
 
 pub use condition::Condition;
@@ -115,21 +118,44 @@ type Answer = Result<NodeStatus, String>;
 /// The answers of the nodes that were asked.
 type Answers = BTreeMap<u64, Answer>;
 
-/// The committed index reported by the leader, or 0 without a leader. If the leader lies, the highest one reported by
-/// an honest node.
+/// The highest value that at least one honest node has reached, if `liars` of those who report may lie. With too few reports,
+/// the lowest one.
+pub(super) fn vouched<T: Ord>(liars: usize, reported: impl Iterator<Item = T>) -> Option<T> {
+    let mut values: Vec<T> = reported.collect();
+    values.sort_unstable_by(|a, b| b.cmp(a));
+    values.into_iter().take(liars + 1).next_back()
+}
+
+/// How many nodes may lie in addition to those that were told to.
+fn unknown_liars(info: &Roster) -> usize {
+    let known = info.nodes.iter().filter(|node| node.malicious.is_some()).count();
+    entry_of(&info.protocol).liars(info.nodes.len()).saturating_sub(known)
+}
+
+/// The committed index reported by the leader, or 0 without a leader. Where nodes may lie, the highest one that an honest node
+/// has reached.
 fn committed(info: &Roster, answers: &Answers) -> u64 {
     let lies = |id: u64| info.nodes.iter().any(|node| node.id == id && node.malicious.is_some());
     let reports = || answers.values().filter_map(|answer| answer.as_ref().ok());
     let leaders = reports().filter(|report| report.replica.leader == Some(report.id));
     match leaders.max_by_key(|report| report.replica.epoch) {
         None => 0,
-        Some(leader) if !lies(leader.id) => leader.replica.committed,
-        Some(_) => reports()
-            .filter(|report| !lies(report.id))
-            .map(|report| report.replica.committed)
-            .max()
-            .unwrap_or(0),
+        Some(leader) if !entry_of(&info.protocol).signs => leader.replica.committed,
+        Some(_) => {
+            let honest = reports().filter(|report| !lies(report.id));
+            vouched(unknown_liars(info), honest.map(|report| report.replica.committed)).unwrap_or(0)
+        }
     }
+}
+
+/// The newest members that an honest node knows. Of several with that index, those that most nodes report.
+fn newest_members<'a>(entry: &Entry, info: &Roster, answers: &'a Answers) -> Option<&'a ConfigurationReport> {
+    let all = || answers.values().filter_map(|answer| Some(&answer.as_ref().ok()?.configuration));
+    let index = vouched(entry.liars(info.nodes.len()), all().map(|members| members.index))?;
+    let votes = |members: &&ConfigurationReport| {
+        (!members.members.is_empty(), all().filter(|other| other == members).count())
+    };
+    all().filter(|members| members.index == index).max_by_key(votes)
 }
 
 /// The honest nodes that have not executed up to `goal`.
@@ -143,9 +169,9 @@ fn lagging(info: &Roster, answers: &Answers, goal: u64) -> Vec<u64> {
 fn assess(entry: &Entry, info: &Roster, answers: &Answers, goal: u64) -> ClusterStatus {
     let node = |node: &NodeInfo| of_node(node.clone(), answers.get(&node.id).cloned(), &info.partition);
     let mut nodes: Vec<ObservedNode> = info.nodes.iter().map(node).collect();
-    let highest = nodes.iter().filter(|node| node.is_honest()).filter_map(ObservedNode::applied).max();
-    let reports = answers.values().filter_map(|answer| answer.as_ref().ok());
-    let newest = reports.map(|report| &report.configuration).max_by_key(|configuration| configuration.index);
+    let applied = nodes.iter().filter(|node| node.is_honest()).filter_map(ObservedNode::applied);
+    let highest = vouched(unknown_liars(info), applied);
+    let newest = newest_members(entry, info, answers);
     if let Some(members) = newest.filter(|configuration| !configuration.members.is_empty()) {
         for node in &mut nodes {
             let standing = members.get(node.id).map_or(NOT_A_MEMBER, |member| &member.standing);
@@ -180,8 +206,12 @@ fn assess(entry: &Entry, info: &Roster, answers: &Answers, goal: u64) -> Cluster
         nodes,
     };
     if let Some(Ok(leader)) = status.leader.and_then(|id| answers.get(&id)) {
-        status.configuration = Some(leader.configuration.clone());
-        reasons::add_leader_reports(&mut status, leader);
+        if entry.signs {
+            status.configuration = newest.cloned();
+        } else {
+            status.configuration = Some(leader.configuration.clone());
+            reasons::add_leader_reports(&mut status, leader);
+        }
     }
     reasons::compare_nodes(entry, &mut status);
     let causes = reasons::causes(entry, &status);

@@ -83,7 +83,10 @@ impl WantedMembers {
         }
         let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), self.voters());
         let is_down = |id: &u64| status.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
-        let is_convicted = |id: &u64| status.convicted.iter().any(|liar| liar.id == *id);
+        // The evidence is not checked here, so a liar must not be its only witness. Honest replicas pass it on at once.
+        let liars = status.entry().liars(before.len());
+        let is_convicted =
+            |id: &u64| status.convicted.iter().any(|one| one.id == *id && one.held_by.len() > liars);
         let faulty: BTreeSet<u64> =
             before.iter().copied().filter(|id| is_down(id) || is_convicted(id)).collect();
         let spare = |voters: &BTreeSet<u64>| {
@@ -179,6 +182,10 @@ impl PendingChange {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::Partition;
+    use crate::cluster::status::tests as status;
+    use crate::consensus::Conviction;
+    use crate::registry::tests::byzantine;
 
     fn members(standings: &[(u64, &str)]) -> ConfigurationReport {
         let member = |(id, standing): &(u64, &str)| MemberReport {
@@ -206,6 +213,22 @@ mod tests {
         assert!(wanted.add(Some(1), None, true, &now).is_err());
         assert!(wanted.add(Some(5), None, false, &now).is_err(), "a learner");
         assert_eq!(wanted.add(Some(5), None, true, &now).unwrap(), 5, "which should vote now");
+    }
+
+    #[test]
+    fn a_liar_cannot_prevent_its_removal_by_accusing_the_others() {
+        let now = members(&[1, 2, 3, 4].map(|id| (id, "voter")));
+        let mut wanted = WantedMembers::from(&now);
+        wanted.remove(4).unwrap();
+        let is_allowed = |witnesses: &[usize]| {
+            let mut nodes: Vec<_> = (1..=4).map(|id| status::node(id, Some(1))).collect();
+            for id in witnesses {
+                let conviction = Conviction { id: 2, pieces: 1, newest: String::new() };
+                status::report(&mut nodes[id - 1]).replica.convicted.push(conviction);
+            }
+            wanted.check(&status::assessed(byzantine(), nodes, Partition::default()), &now, true).is_ok()
+        };
+        assert!(is_allowed(&[4]) && !is_allowed(&[3, 4]));
     }
 
     #[test]

@@ -7,13 +7,15 @@ use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, value};
 
 use super::keys::key_owner;
 use super::{ClusterConfig, ConfigError, Draft, MemberConfig};
+use crate::consensus::TrustedCheckpoint;
 use crate::wal::{RealDisk, replace_file};
 
 /// The id of a member or client, and the texts in its section.
 type Section = (u64, Vec<(&'static str, Option<String>)>);
 
 impl ClusterConfig {
-    /// Gives the file at `path` the members and keys of this configuration, unless it would then be invalid.
+    /// Gives the file at `path` the members and keys of this configuration, unless it would then be invalid. The file keeps
+    /// its checkpoint, which may have advanced since this configuration was read.
     pub fn update_file(&self, path: &Path) -> Result<(), ConfigError> {
         rewrite(path, |text| {
             let mut document: DocumentMut = text.parse().map_err(|error| unchanged(path, error))?;
@@ -46,6 +48,17 @@ impl ClusterConfig {
             document.entry("first_keys").or_insert(Item::Table(keys.collect()));
         }
     }
+}
+
+/// Replaces or removes the checkpoint in the file at `path`.
+pub fn write_checkpoint(path: &Path, checkpoint: Option<&TrustedCheckpoint>) -> Result<(), ConfigError> {
+    rewrite(path, |text| {
+        let mut document: DocumentMut = text.parse().map_err(|error| unchanged(path, error))?;
+        document.remove("checkpoint");
+        let section =
+            checkpoint.map(|checkpoint| format!("\n[checkpoint]\n{}", super::checkpoint::lines(checkpoint)));
+        Ok(format!("{document}{}", section.unwrap_or_default()))
+    })
 }
 
 /// Replaces the text of a configuration file, unless the new one is invalid. The file keeps its permissions, and a symbolic

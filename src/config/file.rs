@@ -10,6 +10,7 @@ use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, ValueDeserializer};
 
+use super::checkpoint::FileCheckpoint;
 use super::error::{ParseError, error_at, not_valid};
 use super::keys::{FileClient, KeyReader, check_members};
 use super::{
@@ -70,6 +71,7 @@ struct File {
     client: Vec<FileClient>,
     #[serde(default)]
     first_keys: BTreeMap<String, Spanned<String>>,
+    checkpoint: Option<FileCheckpoint>,
 }
 
 #[derive(Default, Deserialize)]
@@ -138,6 +140,9 @@ impl ClusterConfig {
         for (id, key) in &self.first_keys {
             let _ = writeln!(text, "{} = \"{key}\"", super::keys::key_owner(*id));
         }
+        if let Some(checkpoint) = &self.checkpoint {
+            let _ = write!(text, "\n[checkpoint]\n{}", super::checkpoint::lines(checkpoint));
+        }
         if !self.options.is_empty() {
             let _ = writeln!(text, "\n[{}]\n{}", self.protocol, self.options);
         }
@@ -184,6 +189,7 @@ pub(super) fn parse(
     // Most founders are still members, with the same keys.
     config.founders = listed(&file.founder, &mut KeyReader::new(entry))?;
     config.first_keys = KeyReader::new(entry).first_keys(&file.first_keys)?;
+    config.checkpoint = file.checkpoint.as_ref().map(FileCheckpoint::parse).transpose()?;
     config.client_tls = client_policy(&file.client_tls, &config.members)?;
     if let Some(timeout) = &file.request_timeout_ms {
         if *timeout.get_ref() < MIN_REQUEST_TIMEOUT_MS {

@@ -15,6 +15,7 @@
 //! If the protocol signs messages, each member and each `[[client]]` also has a `public_key`. The private keys are in
 //! [key files](key_file), which a member or client can name with `key_file`, relative to the configuration's directory.
 
+mod checkpoint;
 mod draft;
 mod edit;
 mod error;
@@ -27,14 +28,14 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::consensus::{Configuration, NodeId, PublicKey};
+use crate::consensus::{Configuration, NodeId, PublicKey, TrustedCheckpoint};
 use crate::engine::HistoryLimits;
 use crate::registry::{self, Entry};
 use crate::tls::ClientPolicy;
 use crate::wal::WalOptions;
 
 pub use draft::{Draft, with_cluster_id};
-pub use edit::rewrite;
+pub use edit::{rewrite, write_checkpoint};
 pub use error::ConfigError;
 pub use file::check_address;
 pub use keys::{MAKE_KEYS, parse_key_owner};
@@ -120,6 +121,9 @@ pub struct ClusterConfig {
     pub clients: Vec<ClientConfig>,
     /// The keys of the clients and of the operator that the cluster started with, if these are others.
     pub first_keys: BTreeMap<u64, PublicKey>,
+    /// The newest configuration that the operator has verified; `None` until the members or keys first change. See
+    /// [`trusted`](Self::trusted).
+    pub checkpoint: Option<TrustedCheckpoint>,
     /// Which clients the nodes accept.
     pub client_tls: ClientPolicy,
     /// How long a request may take before it is rejected.
@@ -152,6 +156,7 @@ impl ClusterConfig {
             operator_key: None,
             clients: Vec::new(),
             first_keys: BTreeMap::new(),
+            checkpoint: None,
             client_tls: ClientPolicy::default(),
             request_timeout: REQUEST_TIMEOUT,
             segment_bytes: WalOptions::default().segment_bytes,
@@ -176,6 +181,12 @@ impl ClusterConfig {
         Configuration::founding(founders.iter().map(|member| (NodeId(member.id), member.address.clone())))
     }
 
+    /// The trusted checkpoint: the one in the file, or else the founding members.
+    pub fn trusted(&self) -> TrustedCheckpoint {
+        let min_faults = self.entry().max_faults(self.founding().ids().count() as u64) as usize;
+        self.checkpoint.unwrap_or(TrustedCheckpoint { min_faults, ..TrustedCheckpoint::default() })
+    }
+
     /// Remembers the members that the cluster started with. Call this before changing them.
     pub fn keep_founders(&mut self) {
         if self.founders.is_empty() {
@@ -188,6 +199,7 @@ impl ClusterConfig {
     pub fn start_over(&mut self) {
         self.founders.clear();
         self.first_keys.clear();
+        self.checkpoint = None;
     }
 
     /// The member with this id.

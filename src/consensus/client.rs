@@ -11,6 +11,7 @@ use super::configuration::Configuration;
 use super::contract::{Proposal, Protocol, Rejection};
 use super::keys::Keys;
 use super::message::Checked;
+use super::trust::{Distrust, TrustedCheckpoint};
 use super::types::{NodeId, RequestId, Time};
 
 /// The client's part of a protocol with [`Answers::ByVote`](super::Answers::ByVote): a deterministic state machine
@@ -19,13 +20,31 @@ use super::types::{NodeId, RequestId, Time};
 ///
 /// The caller has the same duties as a replica's caller: pass a time that never goes backward, call
 /// [`on_timeout`](Self::on_timeout) when [`deadline`](Self::deadline) has passed, and pass only replies that have been
-/// checked. The client may forget everything at a restart, as long as the next run has a larger incarnation.
+/// checked. The client may forget everything but its [checkpoint](Self::checkpoint) at a restart,
+/// as long as the next run has a larger incarnation.
 pub trait VotingClient: Sized + Send + 'static {
     /// The protocol.
     type Protocol: Protocol;
 
     /// Creates the client.
     fn new(setup: ClientSetup) -> Self;
+
+    /// The client's next incarnation. It has no commands, but trusts exactly what this one trusts, and has the same checker.
+    #[must_use]
+    fn next_incarnation(&self, incarnation: u64) -> Self;
+
+    /// The newest configuration that the client has verified or was given.
+    fn checkpoint(&self) -> TrustedCheckpoint {
+        TrustedCheckpoint::default()
+    }
+
+    /// Takes the least f of a checkpoint from the operator, and its configuration unless the client knows a later one.
+    fn trust(&mut self, _now: Time, _given: TrustedCheckpoint, _out: &mut ClientOutput<Self::Protocol>) {}
+
+    /// Why the client has stopped accepting answers, if it has.
+    fn distrust(&self) -> Option<Distrust> {
+        None
+    }
 
     /// The checker for replies. It remains valid when the members change.
     fn checker(&self) -> <Self::Protocol as Protocol>::Checker;
@@ -70,7 +89,7 @@ pub struct ClientSetup {
     pub founding: Configuration,
     /// Where to ask for later members: replicas to which the client has links.
     pub contacts: Vec<NodeId>,
-    /// The client's secret key, and the public ones of the members that the cluster started with.
+    /// The client's secret key, the public ones of the members that the cluster started with, and its trusted checkpoint.
     pub keys: Keys,
     /// How long to wait for enough replies before a request is resent, to all replicas.
     pub retry: Duration,

@@ -43,6 +43,9 @@ use super::types::{DataId, Index, NodeId};
 pub struct Configuration {
     /// The position in the order where it begins to apply. Zero for the one that the cluster started with.
     pub index: Index,
+    /// The index of the configuration before it, if that one has signed it. Otherwise, a chain of configurations could leave
+    /// out one whose voters are the same as before. Zero in the backups of earlier versions.
+    pub previous: Index,
     members: BTreeMap<NodeId, Member>,
     /// The ids of all former members.
     removed: BTreeSet<NodeId>,
@@ -395,7 +398,7 @@ impl Configuration {
     fn with_members(&self, members: BTreeMap<NodeId, Member>) -> Self {
         let gone = self.ids().filter(|id| !members.contains_key(id));
         let removed = self.removed.iter().copied().chain(gone).collect();
-        Self { index: self.index, members, removed, keys: self.keys.clone() }
+        Self { members, removed, keys: self.keys.clone(), ..*self }
     }
 
     /// The configuration after an operator's request, with the new goals. No vote changes yet.
@@ -446,7 +449,12 @@ impl Configuration {
             (*id, Member { address, data: None, key: *key, goal, outgoing, incoming })
         };
         let keys = self.keys.iter().chain(&change.keys).map(|(id, key)| (*id, *key)).collect();
-        Self { index, keys, ..self.with_members(change.members.iter().map(member).collect()) }
+        Self {
+            index,
+            previous: self.index,
+            keys,
+            ..self.with_members(change.members.iter().map(member).collect())
+        }
     }
 
     /// The next step towards the goals; `None` if there is nothing to do, or not yet. The current configuration must be

@@ -12,7 +12,7 @@ use super::codec::{Decode, Encode};
 #[cfg(doc)]
 use super::configuration::Change;
 use super::configuration::{ChangeError, Configuration};
-use super::evidence::{Judgement, Proofs, TrustedCluster};
+use super::evidence::{Judgement, Proofs, ProvenMembers, TrustedCluster};
 use super::keys::Keys;
 use super::message::{Checked, Message, Refused};
 use super::misbehaviour::{Behaviour, Misbehaviour};
@@ -157,9 +157,10 @@ pub trait Protocol: Sized + Send + 'static {
         Proofs::default()
     }
 
-    /// The last configuration that the `members` of [`Proofs`] prove. `None` if they prove no change.
-    fn proven_members(_trusted: &TrustedCluster, _members: &Bytes) -> Option<Configuration> {
-        None
+    /// The last configuration that the `members` of [`Proofs`] prove. It may be older or weaker than the trusted checkpoint
+    /// [admits](super::TrustedCheckpoint::admits).
+    fn proven_members(_trusted: &TrustedCluster, _members: &Bytes) -> Result<ProvenMembers, String> {
+        Err(format!("{} does not prove its members", Self::NAME))
     }
 
     /// Returns what a piece of evidence proves, or why it proves nothing. `members` are those of [`Proofs`]. Depends only on

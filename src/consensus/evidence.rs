@@ -4,7 +4,7 @@ use std::fmt::{self, Write as _};
 
 use bytes::Bytes;
 
-use super::{Keys, NodeId};
+use super::{Configuration, Keys, NodeId, TrustedCheckpoint};
 
 /// Everything that a verifier of evidence trusts.
 #[derive(Clone, Debug)]
@@ -13,8 +13,17 @@ pub struct TrustedCluster {
     pub cluster_id: u64,
     /// The members that it started with, in ascending order of ids. They prove who the later ones are.
     pub members: Vec<NodeId>,
-    /// Their public keys, and those of clients.
+    /// Their public keys, those of clients, and the checkpoint that later members must agree with.
     pub keys: Keys,
+}
+
+/// The last configuration of a chain that was verified.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProvenMembers {
+    /// The configuration. The founding one has neither addresses nor keys.
+    pub configuration: Configuration,
+    /// The checkpoint that names it, and accepts no weaker one.
+    pub checkpoint: TrustedCheckpoint,
 }
 
 /// The evidence that a replica holds, in its protocol's encoding.

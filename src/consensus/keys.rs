@@ -18,6 +18,7 @@ use ed25519_dalek::VerifyingKey;
 use zeroize::Zeroizing;
 
 use super::codec::{Decode, DecodeError, Encode, Reader};
+use super::trust::TrustedCheckpoint;
 use super::types::NodeId;
 
 /// A signature scheme.
@@ -250,6 +251,7 @@ pub struct KeyUses {
 struct Ring {
     secret: Option<SecretKey>,
     public: BTreeMap<NodeId, PublicKey>,
+    checkpoint: TrustedCheckpoint,
     counts: Arc<Counts>,
 }
 
@@ -277,7 +279,25 @@ impl Keys {
         public.retain(|id, _| !changes.contains_key(id));
         public.extend(changes.iter().filter_map(|(id, key)| Some((*id, (*key)?))));
         let (secret, counts) = (self.0.secret.clone(), Arc::clone(&self.0.counts));
-        Self(Arc::new(Ring { secret, public, counts }))
+        Self(Arc::new(Ring { secret, public, checkpoint: self.0.checkpoint, counts }))
+    }
+
+    /// The same keys, which prove only later ones that agree with this checkpoint. It travels with them so that nobody can check
+    /// a chain of configurations without it.
+    #[must_use]
+    pub fn trusting(&self, checkpoint: TrustedCheckpoint) -> Self {
+        let Ring { secret, public, counts, .. } = &*self.0;
+        Self(Arc::new(Ring {
+            secret: secret.clone(),
+            public: public.clone(),
+            checkpoint,
+            counts: Arc::clone(counts),
+        }))
+    }
+
+    /// See [`trusting`](Self::trusting).
+    pub fn checkpoint(&self) -> TrustedCheckpoint {
+        self.0.checkpoint
     }
 
     /// The owner's secret key.

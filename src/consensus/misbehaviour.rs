@@ -44,6 +44,13 @@ pub struct Behaviour {
 }
 
 impl Behaviour {
+    /// A lie to the operator, which any protocol can list. The node tells it, because the replica knows only a part of the status.
+    pub const FALSE_STATUS: Self = Self::new(
+        "false-status",
+        Proof::Never,
+        "follows the protocol, but tells the operator that it is far ahead, leads a later view and has convicted the others",
+    );
+
     /// A behaviour that cannot be aimed.
     pub const fn new(name: &'static str, proof: Proof, summary: &'static str) -> Self {
         Self { name, proof, summary, aim: None }

@@ -43,6 +43,7 @@ mod snapshot;
 mod status;
 #[cfg(test)]
 pub(crate) mod toy;
+mod trust;
 mod types;
 
 pub use client::{ClientOutput, ClientSetup, VotingClient};
@@ -50,7 +51,9 @@ pub use codec::{Decode, DecodeError, Encode, Reader};
 pub(crate) use codec::{put_bytes, put_list};
 pub use configuration::{Change, ChangeError, Configuration, Goal, Member, Observed, Seat, Standing, Tally};
 pub use contract::*;
-pub use evidence::{FieldValue, JudgeEvidence, Judgement, Proofs, Statement, TrustedCluster, hex};
+pub use evidence::{
+    FieldValue, JudgeEvidence, Judgement, Proofs, ProvenMembers, Statement, TrustedCluster, hex,
+};
 pub use keys::{BadKey, KeyChanges, KeyUses, Keys, PublicKey, Scheme, SecretKey, Signature, unhex};
 pub use member_change::{MemberChange, UnsuitableChange, WantedMember};
 pub use message::*;
@@ -59,4 +62,5 @@ pub use pressure::{Pressure, Shortage};
 pub use salvage::{Incomplete, Remains};
 pub use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece};
 pub use status::{Conviction, LostCommit, PeerStatus, Receiving, Role, Status, Suspicion, TraceEvent};
+pub use trust::{Distrust, TrustedCheckpoint};
 pub use types::*;

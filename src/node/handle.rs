@@ -20,7 +20,7 @@ use crate::consensus::{
 };
 use crate::engine::{ExecutorWork, Seal, StoreStatus};
 use crate::kv::{self, KvError};
-use crate::telemetry::{EventKind, Happening, Histogram, NodeStatus, Position, Recorded, Recorder};
+use crate::telemetry::{ALARM, EventKind, Happening, Histogram, NodeStatus, Position, Recorded, Recorder};
 use crate::tls::Credentials;
 use crate::transport::{LinkFaults, Rule};
 use crate::wal::{DiskFault, DiskFaults, bytes_on_disk};
@@ -261,7 +261,8 @@ impl Handle {
             configuration: (&*store.configuration).into(),
             blocked: blocked.iter().map(|id| id.0).collect(),
             ..status
-        })
+        }
+        .reported())
     }
 
     /// The status of the store. A command that takes long does not delay it: the status then describes the store after
@@ -403,7 +404,7 @@ fn alarm_text(refusal: KvError) -> String {
         KvError::NoSpace => "the store has reached its quota",
         _ => "the nodes' states differ",
     };
-    format!("an alarm refuses writes: {why} (see `kv alarm list`)")
+    format!("{ALARM}: {why} (see `kv alarm list`)")
 }
 
 /// The error for a request that was not and will not be executed.

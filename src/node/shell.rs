@@ -405,9 +405,9 @@ fn start_links<P: Wire>(
     })
 }
 
-/// The clients: all ids that have a key, except those of members and the operator.
+/// The clients: all ids that have a key, except those of members. The operator delivers changes as a client.
 fn clients(config: &NodeConfig) -> BTreeSet<NodeId> {
     let is_member =
         |id: NodeId| config.founding.get(id).is_some() || config.members.iter().any(|member| member.id == id);
-    config.keys.ids().filter(|id| *id != NodeId::OPERATOR && !is_member(*id)).collect()
+    config.keys.ids().filter(|id| !is_member(*id)).collect()
 }

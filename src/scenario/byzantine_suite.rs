@@ -14,7 +14,8 @@ const SUITE: &str = "byzantine";
 
 /// The scenarios of the suite.
 pub(super) fn scenarios() -> Vec<Scenario> {
-    let mut seen = BTreeSet::new();
+    // These behaviours need an occasion, so they have scenarios of their own.
+    let mut seen = BTreeSet::from(ABOUT_MEMBERS.map(|scenario| scenario.name));
     let behaviours = PROTOCOLS.iter().flat_map(|entry| entry.behaviours);
     let mut scenarios: Vec<Scenario> =
         behaviours.clone().filter(|behaviour| seen.insert(behaviour.name)).map(for_behaviour).collect();
@@ -22,6 +23,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     if behaviours.clone().any(byzantine::can_target_keys) {
         scenarios.push(NEGLECTED_CLIENT);
     }
+    scenarios.extend(ABOUT_MEMBERS);
     scenarios.extend([COMES_AND_GOES, FAULTY_CLIENTS, TWO_LIARS]);
     scenarios
 }
@@ -46,6 +48,39 @@ fn for_behaviour(behaviour: &Behaviour) -> Scenario {
         script: |cluster| Box::pin(byzantine::one_behaviour(cluster)),
     }
 }
+
+const ABOUT_MEMBERS: [Scenario; 3] = [
+    Scenario {
+        suite: SUITE,
+        name: "forge-members",
+        shows: "a replica that once was the only voter cannot make up members for clients, new replicas or the operator",
+        faults: 1,
+        spare_nodes: 0,
+        settings: &[],
+        liars: Some(&[]),
+        script: |cluster| Box::pin(byzantine::false_members(cluster, "forge-members")),
+    },
+    Scenario {
+        suite: SUITE,
+        name: "stale-members",
+        shows: "a replica cannot lead clients back to a time when its answer alone was enough",
+        faults: 1,
+        spare_nodes: 0,
+        settings: &[],
+        liars: Some(&[]),
+        script: |cluster| Box::pin(byzantine::false_members(cluster, "stale-members")),
+    },
+    Scenario {
+        suite: SUITE,
+        name: Behaviour::FALSE_STATUS.name,
+        shows: "a primary that lies about its status cannot prevent its own replacement",
+        faults: 1,
+        spare_nodes: 0,
+        settings: &[],
+        liars: Some(&[]),
+        script: |cluster| Box::pin(byzantine::false_status(cluster)),
+    },
+];
 
 const NEGLECTED_CLIENT: Scenario = Scenario {
     suite: SUITE,

@@ -39,5 +39,5 @@ pub use export::{jsonl, mermaid, perfetto, read_jsonl, svg};
 pub use happening::{Happening, MessageRecord, Request, Terms};
 pub use histogram::Histogram;
 pub use recorder::{Position, Recorded, Recorder};
-pub use status::{ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Totals};
+pub use status::{ALARM, ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Totals, is_alarm};
 pub use version::{Version, WireVersions};

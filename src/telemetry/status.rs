@@ -8,7 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::version::Version;
-use crate::consensus::{Configuration, Member, Misbehaviour, NodeId, Standing, Status};
+use crate::consensus::{
+    Behaviour, Configuration, Conviction, Member, Misbehaviour, NodeId, Role, Standing, Status,
+};
+
+/// How a node's reason begins if it only repeats an alarm of the cluster.
+pub const ALARM: &str = "an alarm refuses writes";
+
+/// Whether a reason is an alarm. All nodes report the same ones, so they say nothing about how far a node is, and a repair that
+/// waited for their end could wait forever.
+pub fn is_alarm(why: &str) -> bool {
+    why.starts_with(ALARM)
+}
 
 /// How a node sees itself and the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +64,36 @@ pub struct NodeStatus {
     pub blocked: Vec<u64>,
     /// How it was told to lie; `None` if it is honest.
     pub misbehaviour: Option<Misbehaviour>,
+}
+
+impl NodeStatus {
+    /// The status that the node reports: this one, unless it was told to [falsify](Behaviour::FALSE_STATUS) it.
+    #[must_use]
+    pub fn reported(mut self) -> Self {
+        const FAR: u64 = 1_000_000_000;
+        let lies = |how: &Misbehaviour| {
+            how.behaviour == Behaviour::FALSE_STATUS.name && how.from_epoch <= self.replica.epoch
+        };
+        if !self.misbehaviour.as_ref().is_some_and(lies) {
+            return self;
+        }
+        let (replica, members) = (&mut self.replica, &mut self.configuration);
+        for number in [
+            &mut replica.last,
+            &mut replica.committed,
+            &mut replica.applied,
+            &mut replica.epoch,
+            &mut members.index,
+        ] {
+            *number = number.saturating_add(FAR);
+        }
+        (replica.role, replica.leader) = (Role::Leader, Some(self.id));
+        let others = members.members.extract_if(.., |member| member.id != self.id);
+        replica.convicted = others
+            .map(|other| Conviction { id: other.id, pieces: 1, newest: "made up".to_owned() })
+            .collect();
+        self
+    }
 }
 
 /// What a node has done since it started.

@@ -126,10 +126,9 @@ impl<P: Wire> Clients<P> {
         self.founding.is_empty()
     }
 
-    /// Whether `id` is a client that has a key.
+    /// Whether `id` is a client that has a key. The operator is one, too.
     pub(super) fn knows(&self, id: NodeId) -> bool {
-        id != NodeId::OPERATOR
-            && self.lock().key_changes.get(&id).map_or_else(|| self.founding.contains(&id), Option::is_some)
+        self.lock().key_changes.get(&id).map_or_else(|| self.founding.contains(&id), Option::is_some)
     }
 
     /// Sends a message on the streams that the client has open on the message's lane, or drops it if there is none.

@@ -61,15 +61,17 @@ impl ConnectArgs {
         if let Some(file) = &self.config {
             let config = ClusterConfig::load(file)?;
             let access = self.tls.access_to(&config, file)?;
-            return match &self.key {
-                Some(key) => with_key(&config, key, access),
-                None => with_named_key(&config, access),
+            let connector = match &self.key {
+                Some(key) => with_key(&config, key, access)?,
+                None => with_named_key(&config, access)?,
             };
+            return Ok(connector.following(file));
         }
         let cluster = context.cluster().await?;
         match &self.key {
             Some(key) => {
-                with_key(&ClusterConfig::load(&cluster.dir().config())?, key, cluster.access().clone())
+                let file = cluster.dir().config();
+                Ok(with_key(&ClusterConfig::load(&file)?, key, cluster.access().clone())?.following(&file))
             }
             None => Ok(Connector::to_local(cluster.dir())?),
         }

@@ -10,8 +10,8 @@ use super::life::{new_life, wall_time};
 use crate::client::Error;
 use crate::client::error::THIS_CLIENT;
 use crate::consensus::{
-    Checked, ClientOutput, Configuration, Encode, NodeId, Proposal, Protocol, Rejection, RequestId, Time,
-    VotingClient,
+    Checked, ClientOutput, Configuration, Distrust, Encode, NodeId, Proposal, Protocol, Rejection, RequestId,
+    Time, TrustedCheckpoint, VotingClient,
 };
 use crate::kv::{Command, Op, RangeRequest};
 use crate::text::counted;
@@ -75,8 +75,6 @@ struct Life<C> {
 /// executed.
 pub(super) struct Calls<C: VotingClient> {
     settings: CallSettings,
-    /// Creates the sans-I/O client of a life, which asks these replicas for later members.
-    create_client: Box<dyn Fn(u64, Vec<NodeId>) -> C + Send>,
     /// The members that the caller of [`changed_members`](Self::changed_members) knows.
     members: Arc<Configuration>,
     life: Life<C>,
@@ -100,18 +98,13 @@ impl<C> Life<C> {
 
 impl<C: VotingClient> Calls<C> {
     /// Starts the client's first life.
-    pub(super) fn new(
-        settings: CallSettings,
-        contacts: Vec<NodeId>,
-        create_client: impl Fn(u64, Vec<NodeId>) -> C + Send + 'static,
-    ) -> Self {
+    pub(super) fn new(settings: CallSettings, create_client: impl FnOnce(u64) -> C) -> Self {
         let incarnation = new_life(0);
-        let client = create_client(incarnation, contacts);
+        let client = create_client(incarnation);
         Self {
             settings,
             members: Arc::clone(client.configuration()),
             life: Life::new(incarnation, client),
-            create_client: Box::new(create_client),
             last_counter: 0,
             pending: BTreeMap::new(),
             deadlines: BTreeSet::new(),
@@ -130,6 +123,21 @@ impl<C: VotingClient> Calls<C> {
     /// Asks whether the members have changed.
     pub(super) fn look_for_members(&mut self, now: Time) {
         self.life.client.look_for_members(now, &mut self.out);
+    }
+
+    /// See [`VotingClient::checkpoint`].
+    pub(super) fn checkpoint(&self) -> TrustedCheckpoint {
+        self.life.client.checkpoint()
+    }
+
+    /// See [`VotingClient::trust`].
+    pub(super) fn trust(&mut self, now: Time, given: TrustedCheckpoint) {
+        self.life.client.trust(now, given, &mut self.out);
+    }
+
+    /// See [`VotingClient::distrust`].
+    pub(super) fn distrust(&self) -> Option<Distrust> {
+        self.life.client.distrust()
     }
 
     /// The members and how many of them must agree, if they have changed since the last call.
@@ -201,6 +209,9 @@ impl<C: VotingClient> Calls<C> {
         connected: usize,
     ) -> Vec<(NodeId, <C::Protocol as Protocol>::Message)> {
         self.process_output();
+        if let Some(why) = self.distrust() {
+            self.give_up(why);
+        }
         self.expire(now, connected, |proposed| proposed.is_none());
         if connected >= self.settings.votes {
             self.propose_waiting(now);
@@ -212,6 +223,19 @@ impl<C: VotingClient> Calls<C> {
         // Last, because the client may know more about a call than that its time is up.
         self.expire(now, connected, |_| true);
         std::mem::take(&mut self.out.messages)
+    }
+
+    /// Ends all calls, because no answer would count.
+    fn give_up(&mut self, why: Distrust) {
+        while let Some(&counter) = self.pending.keys().next() {
+            let message = why.to_string();
+            let error = if self.waiting.remove(&counter) {
+                Error::Refused { reason: None, message, endpoint: THIS_CLIENT.to_owned() }
+            } else {
+                Error::Unknown { message }
+            };
+            self.complete(counter, |_| Err(error));
+        }
     }
 
     /// Passes on the results of the sans-I/O client.
@@ -251,8 +275,7 @@ impl<C: VotingClient> Calls<C> {
             }
         }
         let incarnation = new_life(newest);
-        let contacts = self.life.client.configuration().ids().collect();
-        self.life = Life::new(incarnation, (self.create_client)(incarnation, contacts));
+        self.life = Life::new(incarnation, self.life.client.next_incarnation(incarnation));
         self.out = ClientOutput::default();
     }
 

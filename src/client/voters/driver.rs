@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until, timeout};
 
 use super::calls::{Call, CallResult, Calls};
+use super::checkpoints::CheckpointStore;
 use super::present::PresentMembers;
 use crate::consensus::{Configuration, NodeId, Protocol, Time, VotingClient};
 use crate::transport::{Inbox, Received};
@@ -68,6 +69,7 @@ pub(super) async fn drive<C, R>(
     mut replicas: R,
     mut inboxes: Inboxes<<C::Protocol as Protocol>::Message>,
     members: Arc<PresentMembers>,
+    checkpoints: Option<Arc<dyn CheckpointStore>>,
 ) where
     C: VotingClient,
     R: Replicas<C::Protocol>,
@@ -82,6 +84,7 @@ pub(super) async fn drive<C, R>(
             replicas.send(to, message);
         }
         let room = MAX_CALLS.saturating_sub(calls.pending());
+        let (was_stopped, mut ticked) = (calls.distrust().is_some(), false);
         let due = calls.deadline().map(|due| origin + due.since_origin());
         let running = tokio::select! {
             count = inboxes.replies.recv_many(&mut replies, MAX_REPLIES) => count > 0,
@@ -91,6 +94,7 @@ pub(super) async fn drive<C, R>(
             // Otherwise, a process that only watches would not notice that the members change.
             _ = members_due.tick() => {
                 calls.look_for_members(time(Instant::now()));
+                ticked = true;
                 true
             }
         };
@@ -105,7 +109,19 @@ pub(super) async fn drive<C, R>(
         for Received { from, message, .. } in replies.drain(..) {
             calls.on_message(now, from, message);
         }
+        if calls.distrust().is_some() && (ticked || !was_stopped) {
+            // The operator writes a lower least f before the cluster gets smaller, so this usually ends the distrust at once.
+            if let Some(given) = checkpoints.as_ref().and_then(|store| store.given()) {
+                calls.trust(now, given);
+            }
+            if let Some(why) = calls.distrust().filter(|_| !was_stopped) {
+                tracing::error!("this client accepts no more answers: {why}");
+            }
+        }
         if let Some((present, votes)) = calls.changed_members() {
+            if let Some(store) = &checkpoints {
+                store.save(calls.checkpoint());
+            }
             replicas.set_members(&present);
             members.follow(&present, votes);
         }

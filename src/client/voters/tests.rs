@@ -27,6 +27,7 @@ fn config() -> VoterConfig {
         founding: Configuration::without_addresses((1..=4).map(NodeId)),
         id: ME,
         keys: Keys::new(key(99), (1..=4).map(|id| (NodeId(id), key(id).public())).collect()),
+        checkpoints: None,
         votes: VOTES,
         retry: Duration::from_millis(100),
     }

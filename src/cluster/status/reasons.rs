@@ -14,8 +14,8 @@ fn needed(entry: &Entry, nodes: &[ObservedNode]) -> usize {
     (entry.quorum(voters().count() as u64) as usize).min(honest).max(1)
 }
 
-/// The node that claims to lead in the highest epoch, if a quorum of all nodes follows it. The claim of a liar counts
-/// only if a quorum follows it. A node that is cut off from the leader does not follow it, even if it says so: in PBFT,
+/// The node that claims to lead in the highest epoch, if a quorum of all nodes follows it. Where nodes may lie, a claim
+/// counts only if a quorum follows it. A node that is cut off from the leader does not follow it, even if it says so: in PBFT,
 /// nodes know the leader of an epoch in advance, without hearing from it.
 pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<u64> {
     let needed = needed(entry, nodes);
@@ -31,7 +31,7 @@ pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<u64> {
     };
     let claims =
         nodes.iter().filter(|node| node.leader() == Some(node.id) && node.role() == Some(Role::Leader));
-    let credible = claims.filter(|node| node.is_honest() || is_followed(node));
+    let credible = claims.filter(|node| !entry.signs || is_followed(node));
     credible.max_by_key(|node| node.epoch()).filter(|leader| is_followed(leader)).map(|leader| leader.id)
 }
 

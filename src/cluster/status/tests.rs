@@ -287,7 +287,28 @@ fn the_claim_of_a_liar_to_lead_is_ignored_without_a_quorum() {
         (report.replica.leader, report.replica.epoch, report.replica.role) = (Some(4), 9, Role::Leader);
     };
     assert_eq!(with_liars(1, &[4], claims).leader, Some(1));
-    assert_eq!(with_liars(1, &[], claims).leader, None, "an honest node that claims it is believed");
+    assert_eq!(with_liars(1, &[], claims).leader, Some(1), "even if nobody knows that it lies");
+}
+
+#[test]
+fn an_unknown_liar_cannot_make_the_others_look_bad() {
+    for liar in [1, 4] {
+        let status = with_liars(1, &[], |nodes| {
+            let report = report(&mut nodes[liar - 1]);
+            (report.replica.applied, report.replica.committed) = (u64::MAX, u64::MAX);
+            let alone =
+                crate::consensus::Configuration::without_addresses([crate::consensus::NodeId(liar as u64)]);
+            report.configuration = ConfigurationReport { index: 99, ..(&alone).into() };
+            report.replica.peers.push(PeerStatus {
+                id: 2,
+                why: Some("slander".into()),
+                ..PeerStatus::default()
+            });
+        });
+        assert_eq!((status.leader, &status.why), (Some(1), &Vec::new()));
+        assert!(status.nodes.iter().all(|node| node.votes() && node.behind == Some(0)), "{status:#?}");
+        assert_eq!(status.configuration.unwrap().index, 0);
+    }
 }
 
 #[test]

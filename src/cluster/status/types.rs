@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::cluster::{NodeState, Partition, wire};
 use crate::consensus::{Misbehaviour, Role, Standing, Status};
 use crate::registry::Entry;
-use crate::telemetry::{ConfigurationReport, NodeStatus};
+use crate::telemetry::{ConfigurationReport, NodeStatus, is_alarm};
 
 /// The status of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -36,7 +36,7 @@ pub struct ClusterStatus {
     pub convicted: Vec<ConvictedNode>,
     /// Nodes that honest nodes suspect without proof. Sorted by id.
     pub suspicions: Vec<SuspectedNode>,
-    /// Its members, as the leader knows them. They may be others than `nodes` while they are being changed.
+    /// Its members, as the leader knows them; where nodes may lie, as f + 1 nodes do. They may be others than `nodes` while they are being changed.
     pub configuration: Option<ConfigurationReport>,
     /// Its nodes, sorted by id.
     pub nodes: Vec<ObservedNode>,
@@ -61,7 +61,7 @@ pub struct ObservedNode {
     /// What it says about itself, if it answers.
     #[serde(flatten, serialize_with = "serialize_report")]
     pub report: Option<NodeStatus>,
-    /// How many indices it is behind the highest one applied by any honest node.
+    /// How many indices it is behind the highest one that an honest node has certainly applied.
     pub behind: Option<u64>,
     /// The peers from which a partition cuts it off.
     pub cut_off_from: Vec<u64>,
@@ -140,16 +140,33 @@ impl ClusterStatus {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// Whether there is a leader, and a quorum of the voters responds without this node.
+    /// Whether a quorum of the voters can decide without this node. Where nodes may lie, that does not depend on the leader,
+    /// which could deny that it leads.
     pub fn has_quorum_without(&self, id: u64) -> bool {
-        let Some(members) = self.configuration.as_ref().filter(|_| self.leader.is_some()) else {
-            return false;
+        let entry = self.entry();
+        let voters: Vec<u64> = match &self.configuration {
+            Some(members) => members.voters().collect(),
+            None if entry.signs => {
+                self.nodes.iter().filter(|node| node.votes()).map(|node| node.id).collect()
+            }
+            None => return false,
         };
-        let voters: Vec<u64> = members.voters().collect();
         let follows = |other: &&u64| {
-            **other != id && self.node(**other).is_some_and(|node| node.reachable && !node.needs_key())
+            let is_connected = |node: &ObservedNode| {
+                self.leader.is_some() || node.cut_off_from.iter().all(|peer| *peer == id)
+            };
+            **other != id
+                && self
+                    .node(**other)
+                    .is_some_and(|node| node.reachable && !node.needs_key() && is_connected(node))
         };
-        voters.iter().filter(follows).count() as u64 >= self.entry().quorum(voters.len() as u64)
+        voters.iter().filter(follows).count() as u64 >= entry.quorum(voters.len() as u64)
+    }
+
+    /// Whether a repair of this node is complete: it has no problem apart from a conviction and the cluster's alarms.
+    pub(in crate::cluster) fn is_ready(&self, node: &ObservedNode) -> bool {
+        let convicted = self.convicted.iter().any(|one| one.id == node.id);
+        node.why.iter().filter(|why| !is_alarm(why)).count() == usize::from(convicted)
     }
 
     /// Whether no problem of this node is reported, apart from a conviction.

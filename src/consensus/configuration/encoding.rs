@@ -22,6 +22,9 @@ const WITH_KEYS: u32 = 1 << 31;
 /// in earlier versions, whose signatures and backups thus stay valid.
 const REMOVED_FIRST: u32 = u32::MAX;
 
+/// Likewise, and before that, for the index of the previous configuration.
+const PREVIOUS_FIRST: u32 = u32::MAX - 1;
+
 impl Change {
     /// The tag of this kind of command in the store's encoding.
     pub const COMMAND: u8 = 11;
@@ -74,6 +77,10 @@ impl Decode for Change {
 impl Encode for Configuration {
     fn encode(&self, buf: &mut BytesMut) {
         self.index.encode(buf);
+        if self.previous != Index::ZERO {
+            buf.put_u32_le(PREVIOUS_FIRST);
+            self.previous.encode(buf);
+        }
         if !self.removed.is_empty() {
             buf.put_u32_le(REMOVED_FIRST);
             buf.put_u32_le(self.removed.len() as u32);
@@ -86,12 +93,19 @@ impl Encode for Configuration {
 impl Decode for Configuration {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let index = Index::decode(reader)?;
-        let (removed, count) = match reader.u32()? {
+        let (previous, count) = match reader.u32()? {
+            PREVIOUS_FIRST => match Index::decode(reader)? {
+                Index::ZERO => return Err(DecodeError::Invalid { what: "the previous index", value: 0 }),
+                previous => (previous, reader.u32()?),
+            },
+            count => (Index::ZERO, count),
+        };
+        let (removed, count) = match count {
             REMOVED_FIRST => (some_by_id(reader, |_| Ok(()))?, reader.u32()?),
             count => (BTreeMap::new(), count),
         };
         let (members, keys) = members(reader, count, Member::decode)?;
-        Ok(Self { index, members, removed: removed.into_keys().collect(), keys })
+        Ok(Self { index, previous, members, removed: removed.into_keys().collect(), keys })
     }
 }
 

@@ -9,7 +9,9 @@ use super::message::{Commit, Message, PrePrepare, Prepare, Sequence, Signed, Suc
 use super::options::Options;
 use super::proof::{Generation, Generations, Quorum, Signer, digest_of};
 use super::record::Record;
-use crate::consensus::{Configuration, Digest, Keys, Lsn, NodeId, Outgoing, Output, SecretKey, Setup, Time};
+use crate::consensus::{
+    Configuration, Digest, Keys, Lsn, NodeId, Outgoing, Output, SecretKey, Setup, Time, TrustedCheckpoint,
+};
 
 /// The actions that a replica requests.
 pub(super) type Out = Output<Pbft>;
@@ -120,6 +122,15 @@ impl Context {
             disk,
             votes: VecDeque::new(),
         }
+    }
+
+    /// Decides what a replica that starts takes from the checkpoint in its configuration file. One that joins must be led
+    /// through it. A member trusts its own log instead, and catches up one generation at a time, because the others may need
+    /// its vote to complete the last one. No replica has a least f: it follows whatever the operator has signed.
+    pub(super) fn choose_checkpoint(&self) {
+        let given =
+            if self.has_known_key { TrustedCheckpoint::default() } else { self.generations.trusted() };
+        self.generations.trust(TrustedCheckpoint { min_faults: 0, ..given });
     }
 
     /// Writes a record. Whatever depends on it must wait for the returned number.

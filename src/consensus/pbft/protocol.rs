@@ -10,13 +10,13 @@ use super::context::Context;
 use super::evidence::judge_bytes;
 use super::message::{Checkpoint, Message, Stable, View, largest_record};
 use super::options::Options;
-use super::proof::{Checker, Generations, Quorum, Signer, most_faulty};
+use super::proof::{Checker, Generations, Quorum, Signer, encode_chain, most_faulty};
 use super::record::Record;
 use super::replica::Replica;
 use crate::consensus::{
     Answers, Behaviour, Checked, Configuration, Digest, Encode, Founder, Input, InvalidOption, Judgement,
-    Misbehaviour, NodeId, Output, Proofs, Protocol, RecoverError, Recovered, Refused, Remains, Role,
-    Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster,
+    Misbehaviour, NodeId, Output, Proofs, Protocol, ProvenMembers, RecoverError, Recovered, Refused, Remains,
+    Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster,
 };
 
 /// A PBFT replica, which can be made to lie.
@@ -163,12 +163,18 @@ impl Protocol for Pbft {
 
     fn evidence(&self) -> Proofs {
         let pieces = self.replica.evidence().map(Encode::to_bytes).collect();
-        Proofs { pieces, members: self.replica.context().generations.to_bytes() }
+        let lie = self.adversary.as_ref().and_then(Adversary::history);
+        let members = lie
+            .map_or_else(|| self.replica.context().generations.to_bytes(), |history| encode_chain(&history));
+        Proofs { pieces, members }
     }
 
-    fn proven_members(trusted: &TrustedCluster, members: &Bytes) -> Option<Configuration> {
-        let generations = Generations::proven(trusted, members).ok().filter(|_| !members.is_empty())?;
-        Some(Configuration::clone(&generations.latest().configuration))
+    fn proven_members(trusted: &TrustedCluster, members: &Bytes) -> Result<ProvenMembers, String> {
+        let latest = Generations::proven(trusted, members)?.latest();
+        Ok(ProvenMembers {
+            configuration: Configuration::clone(&latest.configuration),
+            checkpoint: latest.checkpoint(),
+        })
     }
 
     fn judge_evidence(trusted: &TrustedCluster, members: &Bytes, piece: &Bytes) -> Result<Judgement, String> {
@@ -180,9 +186,10 @@ impl Protocol for Pbft {
     }
 
     fn misbehave(&mut self, misbehaviour: Option<Misbehaviour>) -> Result<(), String> {
-        let Context { signer, quorum, options, .. } = self.replica.context();
+        let Context { signer, quorum, options, generations, .. } = self.replica.context();
         let adversary = |misbehaviour: Misbehaviour| {
             Adversary::new(&misbehaviour, signer.clone(), quorum.clone(), options.clone())
+                .map(|adversary| adversary.knowing(generations.clone()))
         };
         self.adversary = misbehaviour.map(adversary).transpose()?;
         Ok(())

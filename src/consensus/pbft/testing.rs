@@ -93,14 +93,30 @@ impl Signers {
         Stable::of(&self.quorum, &checkpoints).unwrap()
     }
 
-    /// The members `next` take over after this slot, as three members prove.
-    pub(super) fn succession(&self, by: [u64; 3], next: &[u64], sequence: Sequence) -> Succession {
+    /// The members `next` take over after this slot, as the members `by` prove.
+    pub(super) fn succession<const N: usize>(
+        &self,
+        by: [u64; N],
+        next: &[u64],
+        sequence: Sequence,
+    ) -> Succession {
+        self.succession_of(&Configuration::default(), by, next, sequence)
+    }
+
+    /// The same, but it names the configuration before it.
+    pub(super) fn succession_of<const N: usize>(
+        &self,
+        previous: &Configuration,
+        by: [u64; N],
+        next: &[u64],
+        sequence: Sequence,
+    ) -> Succession {
         let seat = |id: u64| {
             let key = self.public.get(&NodeId(id)).copied();
             (NodeId(id), Seat { address: format!("host:{id}"), votes: true, key })
         };
         let change = Change::new(Index::ZERO, next.iter().copied().map(seat).collect());
-        let configuration = Configuration::default().after(&change, Index(sequence.0));
+        let configuration = previous.after(&change, Index(sequence.0));
         let checkpoint = |id| Checkpoint {
             sequence,
             digest: Digest([1; 32]),

@@ -191,6 +191,37 @@ pub(in crate::scenario) async fn comes_and_goes(cluster: &mut TestCluster) -> St
     Ok(())
 }
 
+/// Node 1 is the only voter for a while, and lies about the members once there are four again.
+pub(in crate::scenario) async fn false_members(cluster: &mut TestCluster, behaviour: &str) -> StepResult {
+    const WRITES: u64 = 5;
+    let size = cluster.nodes().len();
+    cluster.scale(1).await?;
+    cluster.scale(size).await?;
+    cluster.make_lie(&[1], Lie::always(Some(behaviour.to_owned()))).await?;
+    // New clients, which have not seen the changes.
+    let names = ["first", "second", "third", "fourth"];
+    for (name, version) in names.iter().zip(cluster.write_own_keys(&names, WRITES).await?) {
+        let once = format!("each of the {WRITES} writes of {name} is executed once");
+        cluster.expect(version == WRITES as i64, &once, format!("its key has version {version}"))?;
+    }
+    // The operator signs the keys of all members again, and the new replica has to find them.
+    cluster.scale(size + 1).await?;
+    cluster.wait_for_writes(20).await?;
+    let honest = cluster.honest();
+    cluster.wait_until_caught_up(&honest).await?;
+    cluster.make_all_honest().await
+}
+
+pub(in crate::scenario) async fn false_status(cluster: &mut TestCluster) -> StepResult {
+    cluster.wait_for_writes(20).await?;
+    let liar = cluster.wait_for_leader().await?;
+    cluster.make_lie(&[liar], Lie::always(Some(Behaviour::FALSE_STATUS.name.to_owned()))).await?;
+    cluster.replace(liar).await?;
+    cluster.make_all_honest().await?;
+    cluster.wait_for_writes(20).await?;
+    cluster.wait_until_healthy().await
+}
+
 /// All replicas are honest but some clients are not, so no replica may be convicted. Of two requests with the same id,
 /// the one sent to the primary wins. After the view change, that is the one sent to the other half of the replicas.
 pub(in crate::scenario) async fn faulty_clients(cluster: &mut TestCluster) -> StepResult {

@@ -29,14 +29,19 @@ impl TestCluster {
         self.refresh_nodes().await
     }
 
+    /// Replaces a node by a new one.
+    pub async fn replace(&mut self, old: u64) -> StepResult {
+        let what = self.record_action(&format!("replace node {old}"));
+        let replaced = timeout(STEP_TIMEOUT, replace(self.cluster.dir().clone(), old)).await;
+        done(&what, replaced.map_err(|_| step_failed(&what, &"it takes too long"))?)?;
+        self.refresh_nodes().await
+    }
+
     /// Replaces a node by a new one, and kills `leader` as soon as the change has begun.
     pub async fn replace_while_killing(&mut self, old: u64, leader: u64) -> StepResult {
         let index = self.status().await?.configuration.map_or(0, |members| members.index);
         let what = self.record_action(&format!("replace node {old}, and kill node {leader} in the meantime"));
-        let replaced = change(self.cluster.dir().clone(), |wanted, now| {
-            wanted.remove(old)?;
-            wanted.add(None, None, true, now).map(drop)
-        });
+        let replaced = replace(self.cluster.dir().clone(), old);
         let killed = async {
             let begun = self.wait_until("the change has begun", |status| {
                 let members = status.configuration.as_ref();
@@ -115,6 +120,14 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
         if entry.is_dir() { copy_dir(&entry, &to)? } else { fs::copy(&entry, &to).map(drop)? }
     }
     Ok(())
+}
+
+async fn replace(dir: ClusterDir, old: u64) -> Result<()> {
+    change(dir, |wanted, now| {
+        wanted.remove(old)?;
+        wanted.add(None, None, true, now).map(drop)
+    })
+    .await
 }
 
 /// Changes the members, and waits until this is complete.

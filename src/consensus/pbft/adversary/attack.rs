@@ -5,10 +5,10 @@ use std::fmt::Debug;
 use sha2::{Digest as _, Sha256};
 
 use super::super::message::{
-    Checkpoint, Commit, Message, PrePrepare, Prepare, Sequence, Signed, Statement, View,
+    Checkpoint, Commit, Message, PrePrepare, Prepare, Sequence, Signed, Statement, Succession, View,
 };
 use super::super::options::Options;
-use super::super::proof::{Quorum, Signer};
+use super::super::proof::{Generations, Quorum, Signer};
 use crate::consensus::{Digest, Lsn, NodeId, Outgoing, Time};
 
 /// A way to misbehave. It stands between an honest replica and the network, and never affects the replica's own state.
@@ -32,6 +32,11 @@ pub(super) trait Attack: Debug + Send {
         true
     }
 
+    /// The history of the members that it shows to the operator, if not the true one.
+    fn history(&self, _me: &FaultyReplica) -> Option<Vec<Succession>> {
+        None
+    }
+
     /// When it next wants to send messages on its own, if at all.
     fn deadline(&self) -> Option<Time> {
         None
@@ -49,6 +54,8 @@ pub(super) type Slot = (View, Sequence);
 pub(super) struct FaultyReplica {
     signer: Signer,
     pub(super) quorum: Quorum,
+    /// The members over time, as the honest replica knows them.
+    pub(super) generations: Option<Generations>,
     options: Options,
     seed: u64,
     /// The current time, as the honest replica knows it.
@@ -59,7 +66,7 @@ pub(super) struct FaultyReplica {
 
 impl FaultyReplica {
     pub(super) fn new(signer: Signer, quorum: Quorum, options: Options, seed: u64) -> Self {
-        Self { signer, quorum, options, seed, now: Time::ZERO, view: View::ZERO }
+        Self { signer, quorum, generations: None, options, seed, now: Time::ZERO, view: View::ZERO }
     }
 
     pub(super) fn options(&self) -> &Options {

@@ -8,6 +8,8 @@ use super::censor::Censor;
 use super::corrupt_signature::CorruptSignature;
 use super::delay::Delay;
 use super::equivocate::Equivocate;
+use super::false_members::FalseMembers;
+use super::false_status::FalseStatus;
 use super::flood::Flood;
 use super::lying_state::LyingState;
 use super::mutate::Mutate;
@@ -37,6 +39,9 @@ const CONSTRUCTORS: [Constructor; BEHAVIOURS.len()] = [
     |_| Ok(Box::new(Delay::default())),
     |aim| Ok(Box::new(Censor::new(aim)?)),
     |_| Ok(Box::new(Flood::default())),
+    |_| Ok(Box::new(FalseMembers::forged())),
+    |_| Ok(Box::new(FalseMembers::stale())),
+    |_| Ok(Box::new(FalseStatus)),
     |_| Ok(Box::new(Accomplice::default())),
 ];
 
@@ -131,6 +136,17 @@ pub(in super::super) const BEHAVIOURS: &[Behaviour] = &[
         "sends all replicas requests, votes, queries and garbage without end",
     ),
     Behaviour::new(
+        "forge-members",
+        Proof::Never,
+        "shows clients, new replicas and the operator made-up members of which it is the only voter, and answers alone",
+    ),
+    Behaviour::new(
+        "stale-members",
+        Proof::Never,
+        "shows the true members only up to the time when there were the fewest, and answers as one of those",
+    ),
+    Behaviour::FALSE_STATUS,
+    Behaviour::new(
         "accomplice",
         Proof::Possible,
         "agrees with every replica, even if they contradict each other; harmless on its own, but together with an \
@@ -139,7 +155,8 @@ pub(in super::super) const BEHAVIOURS: &[Behaviour] = &[
 ];
 
 /// The behaviours of which f replicas are tolerated. A run of the simulator uses one of them, and `any` switches
-/// between them. `accomplice` is tolerated, too, but does nothing without another liar.
+/// between them. `accomplice` is tolerated, too, but does nothing without another liar. So are the lies about the
+/// members and the status, whose victims the simulator does not run.
 pub(in super::super) const TOLERATED: &[&str] = &[
     "wrong-digest",
     "equivocate",

@@ -29,6 +29,8 @@ mod censor;
 mod corrupt_signature;
 mod delay;
 mod equivocate;
+mod false_members;
+mod false_status;
 mod flood;
 mod lying_state;
 mod mutate;
@@ -45,9 +47,9 @@ mod wrong_reply;
 use attack::{Attack, FaultyReplica};
 pub(super) use behaviours::{BEHAVIOURS, TOLERATED};
 
-use super::message::{Message, View};
+use super::message::{Message, Succession, View};
 use super::options::Options;
-use super::proof::{Quorum, Signer};
+use super::proof::{Generations, Quorum, Signer};
 use crate::consensus::{Input, Misbehaviour, NodeId, Outgoing, Time};
 
 /// Stands between an honest replica and the network, and alters its messages.
@@ -78,6 +80,17 @@ impl Adversary {
         let me = FaultyReplica::new(signer, quorum, options, misbehaviour.seed);
         let from_view = View(misbehaviour.from_epoch);
         Ok(Self { me, attack, per_mille: misbehaviour.per_mille, from_view })
+    }
+
+    /// Lets it see the members over time.
+    pub(super) fn knowing(mut self, generations: Generations) -> Self {
+        self.me.generations = Some(generations);
+        self
+    }
+
+    /// The history of the members that it shows to the operator, if not the true one.
+    pub(super) fn history(&self) -> Option<Vec<Succession>> {
+        self.attack.history(&self.me).filter(|_| self.me.view >= self.from_view)
     }
 
     /// Updates the time and the view of the replica.

@@ -11,6 +11,8 @@
 //!    each life of a client. So nothing is executed twice, and the answer to an outstanding command is never dropped.
 //! 3. A request that is sent again is identical, byte for byte.
 //! 4. Each command is answered or rejected exactly once.
+//! 5. Replies count only from the newest known generation, and only if the
+//!    [trusted checkpoint](crate::consensus::TrustedCheckpoint) admits it. All incarnations share the generations.
 //!
 //! # Deviations from the paper
 //!
@@ -26,6 +28,8 @@
 mod limits;
 mod queue;
 mod state;
+#[cfg(test)]
+mod trust_tests;
 mod votes;
 
 pub use limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};

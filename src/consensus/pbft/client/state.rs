@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use super::super::message::{FetchMembers, Message, Reply, Request, Signed, Succession, View};
 use super::super::options::Options;
-use super::super::proof::{Checker, Generation, Generations, Signer};
+use super::super::proof::{Checker, Generation, Generations, Signer, digest_of};
 use super::super::protocol::Pbft;
 use super::limits::REQUEST_SPAN;
 use super::queue::Queue;
 use super::votes::{Views, Votes};
 use crate::consensus::{
-    Checked, ClientOutput, ClientSetup, Configuration, NodeId, Outcome, Proposal, RejectReason, Rejection,
-    RequestId, Time, VotingClient,
+    Checked, ClientOutput, ClientSetup, Configuration, Distrust, NodeId, Outcome, Proposal, RejectReason,
+    Rejection, RequestId, Time, TrustedCheckpoint, VotingClient,
 };
 
 /// The interval at which a request is sent to all replicas, so that the backups see how long the primary takes to order
@@ -36,6 +36,9 @@ pub struct Client {
     incarnation: u64,
     /// The members that answer.
     members: Arc<Generation>,
+    /// Set once it has seen proof that it cannot follow the cluster.
+    stopped: Option<Distrust>,
+    options: Options,
     /// Whom it has asked for later members, at first: everyone that it can reach.
     contacts: Vec<NodeId>,
     /// When it last asked for later members.
@@ -91,6 +94,50 @@ impl VotingClient for Client {
         Self::with_options(setup, &Options::default())
     }
 
+    fn next_incarnation(&self, incarnation: u64) -> Self {
+        let timeouts = (self.retry, self.request_timeout);
+        let fresh =
+            Self::start(self.signer.clone(), incarnation, timeouts, &self.options, self.checker.clone());
+        Self {
+            contacts: self.contacts.clone(),
+            members: Arc::clone(&self.members),
+            stopped: self.stopped,
+            ..fresh
+        }
+    }
+
+    fn checkpoint(&self) -> TrustedCheckpoint {
+        let (given, verified) = (self.checker.generations().trusted(), self.members.checkpoint());
+        if verified.index > given.index {
+            TrustedCheckpoint { min_faults: given.min_faults, ..verified }
+        } else {
+            given
+        }
+    }
+
+    fn trust(&mut self, now: Time, given: TrustedCheckpoint, out: &mut Out) {
+        let (own, generations) = (self.checkpoint(), self.checker.generations());
+        let known = generations.beginning_after(given.index.into()).map(|known| known.checkpoint().digest);
+        if given.index <= self.members.configuration.index && known != Some(given.digest) {
+            self.stopped = Some(Distrust::Conflict { index: given.index });
+        }
+        let next = if given.index > own.index {
+            given
+        } else {
+            TrustedCheckpoint { min_faults: given.min_faults, ..own }
+        };
+        if next != own {
+            generations.trust(next);
+            self.stopped.take_if(|why| matches!(why, Distrust::TooWeak { .. }));
+            self.ask_for_members(now, out);
+            self.follow_members(now, out);
+        }
+    }
+
+    fn distrust(&self) -> Option<Distrust> {
+        self.stopped
+    }
+
     fn checker(&self) -> Checker {
         self.checker.clone()
     }
@@ -137,14 +184,28 @@ impl Client {
     /// A client that learns about the members from `generations`. A replica uses this for its own callers.
     pub(in super::super) fn within(setup: ClientSetup, options: &Options, generations: Generations) -> Self {
         let ClientSetup { id, incarnation, cluster_id, contacts, keys, retry, request_timeout, .. } = setup;
+        let (signer, checker) = (Signer::new(id, cluster_id, &keys), Checker::new(generations, options));
+        Self { contacts, ..Self::start(signer, incarnation, (retry, request_timeout), options, checker) }
+    }
+
+    /// An incarnation without commands.
+    fn start(
+        signer: Signer,
+        incarnation: u64,
+        (retry, request_timeout): (Duration, Duration),
+        options: &Options,
+        checker: Checker,
+    ) -> Self {
         Self {
-            id,
+            id: signer.id(),
             incarnation,
-            members: generations.latest(),
-            contacts,
+            members: checker.generations().latest(),
+            stopped: None,
+            options: options.clone(),
+            contacts: Vec::new(),
             asked_members: None,
-            signer: Signer::new(id, cluster_id, &keys),
-            checker: Checker::new(generations, options),
+            signer,
+            checker,
             retry,
             request_timeout,
             queue: Queue::new(options),
@@ -186,20 +247,54 @@ impl Client {
             }
             return;
         }
-        for next in successors {
-            let generations = self.checker.generations();
-            if next.configuration.index > generations.latest().configuration.index {
-                generations.add(next);
+        if let Some(conflict) = self.conflict_in(&successors) {
+            self.stopped = Some(conflict);
+        }
+        // Checked again, because the checkpoint or the newest generation may have changed since the message was checked.
+        let generations = self.checker.generations();
+        let (Ok(new), None) = (generations.check_chain(&successors), self.stopped) else { return };
+        let (trusted, known) = (generations.trusted(), generations.latest().configuration.index);
+        let unknown = successors.into_iter().filter(|next| next.configuration.index > known);
+        let is_weak = |members: &Generation| {
+            trusted.admits(&members.checkpoint()).err().filter(|why| matches!(why, Distrust::TooWeak { .. }))
+        };
+        let mut weak = is_weak(&generations.latest());
+        for (next, generation) in unknown.zip(new) {
+            // The checkpoint vouches for the generations that lead to it, however weak they are.
+            weak = weak.or(is_weak(&generation));
+            if weak.is_some() {
+                break;
             }
+            generations.add(next);
         }
         self.follow_members(now, out);
+        self.stopped = weak;
+    }
+
+    /// Looks for another successor of the generation before the present one. It is no cause for alarm if that generation was
+    /// weaker, or if the checkpoint has settled the matter.
+    fn conflict_in(&self, successors: &[Succession]) -> Option<Distrust> {
+        let generations = self.checker.generations();
+        let before = generations.of_slot(self.members.after());
+        let is_strong = before.quorum.f() >= self.members.quorum.f();
+        if self.members.configuration.index <= generations.trusted().index || !is_strong {
+            return None;
+        }
+        let next = successors.iter().find(|next| next.configuration.index > before.configuration.index)?;
+        let conflicts = digest_of(&next.configuration) != self.members.digest && before.proves(next).is_ok();
+        conflicts.then_some(Distrust::Conflict { index: next.configuration.index })
+    }
+
+    /// Whether the replies of this generation count (invariant 5).
+    fn trusts(&self, members: &Generation) -> bool {
+        self.stopped.is_none() && self.checker.generations().trusted().admits(&members.checkpoint()).is_ok()
     }
 
     /// The members may have changed. The new ones must answer everything that is outstanding: answers of former members and
     /// new ones do not count together, because more than f of these may lie.
     pub(in super::super) fn follow_members(&mut self, now: Time, out: &mut Out) {
         let latest = self.checker.generations().latest();
-        if latest.after() <= self.members.after() {
+        if latest.after() <= self.members.after() || !self.trusts(&latest) {
             return;
         }
         self.contacts = latest.quorum.members().to_vec();
@@ -294,6 +389,9 @@ impl Client {
         let reply = Arc::new(reply);
         let Reply { view, client, incarnation, ref results, replica } = reply.body;
         if (client, incarnation) != (self.id, self.incarnation) || view.generation() != self.members.after() {
+            return;
+        }
+        if !self.trusts(&self.members) {
             return;
         }
         self.views.insert(replica, view);

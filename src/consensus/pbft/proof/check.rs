@@ -12,7 +12,7 @@ use super::super::client::{MAX_COMMANDS, REQUEST_BYTES};
 use super::super::evidence::{Evidence, SignedStatement, UNKNOWN_MEMBERS};
 use super::super::message::{
     Batch, Checkpoint, Commit, Message, NUMBERS_END, PrePrepare, Prepare, Reply, Request, Sequence, Signed,
-    Stable, State, Statement, Status, Succession, View,
+    Stable, State, Statement, Status, View,
 };
 use super::super::options::Options;
 use super::certificate::{check_pre_prepare, check_slot, require};
@@ -177,7 +177,7 @@ impl Checker {
             },
             Message::FetchMembers(_) => {}
             Message::Members(successors) | Message::Successors(successors) => {
-                self.check_successors(successors)?;
+                self.generations.check_chain(successors)?;
             }
         }
         Ok(())
@@ -195,21 +195,6 @@ impl Checker {
             Err(_) if is_latest && checkpoint.configuration != members.digest => Err(Unaccepted::Later),
             verdict => Ok(verdict?),
         }
-    }
-
-    /// Checks that each generation in the list is proved by the one before it. Those that are known already are skipped.
-    fn check_successors(&self, successors: &[Succession]) -> Result<(), &'static str> {
-        let latest = self.generations.latest().after();
-        let mut new = successors.iter().filter(|next| Sequence::from(next.configuration.index) > latest);
-        let Some(first) = new.next() else { return Ok(()) };
-        self.generations.check(first)?;
-        let apart = self.generations.detached();
-        apart.add(first.clone());
-        for next in new {
-            apart.check(next)?;
-            apart.add(next.clone());
-        }
-        Ok(())
     }
 
     /// Checks that the evidence convicts a replica.

@@ -2,7 +2,8 @@
 //!
 //! A change of the members ends a *generation* and begins the next one: with other members, keys and views. The old
 //! members prove it. The CHECKPOINT of the last slot of a generation names the new configuration, and Q old members sign
-//! it. So whoever knows one generation can check all later ones, and need not trust whoever sends them.
+//! it. So whoever knows one generation can check all later ones, and need not trust whoever sends them. A
+//! [`TrustedCheckpoint`] limits the harm that a weak generation can do to this chain.
 //!
 //! A generation is identified by the sequence number after which it begins, 0 for the founding members. Each statement
 //! belongs to one generation, which follows from its view, or from its sequence number if it has no view. Only the keys of
@@ -18,11 +19,15 @@ use super::certificate::require;
 use super::quorum::Quorum;
 use super::signing::Verifier;
 use crate::consensus::{
-    Change, Configuration, Decode as _, Digest, Encode as _, Index, Keys, NodeId, Reader, TrustedCluster,
+    Change, Configuration, Decode as _, Digest, Distrust, Encode as _, Index, Keys, NodeId, Reader,
+    TrustedCheckpoint, TrustedCluster,
 };
 
 /// The prefix of the digest of a configuration.
 const CONFIGURATION_DOMAIN: &[u8] = b"consensusctl pbft configuration 1";
+
+/// The prefix of the digest of a chain of configurations.
+const HISTORY_DOMAIN: &[u8] = b"consensusctl pbft history 1";
 
 /// The members of a period, and what it takes to check their statements.
 #[derive(Debug)]
@@ -37,12 +42,39 @@ pub struct Generation {
     pub(in super::super) digest: Digest,
     /// The proof of the state with which it begins. `None` for the founding members.
     start: Option<Stable>,
+    /// See [`TrustedCheckpoint::digest`].
+    history: Digest,
 }
 
 impl Generation {
     /// The last slot of the generation before it.
     pub(in super::super) fn after(&self) -> Sequence {
         self.configuration.index.into()
+    }
+
+    /// The checkpoint that names this generation, and accepts no weaker one.
+    pub(in super::super) fn checkpoint(&self) -> TrustedCheckpoint {
+        TrustedCheckpoint {
+            index: self.configuration.index,
+            digest: self.history,
+            min_faults: self.quorum.f(),
+        }
+    }
+
+    /// Checks that this generation has named `next` as its successor.
+    pub(in super::super) fn proves(&self, next: &Succession) -> Result<(), &'static str> {
+        let Succession { configuration, stable } = next;
+        require(configuration.index > self.configuration.index, "the generation is known")?;
+        let follows = [Index::ZERO, self.configuration.index].contains(&configuration.previous);
+        require(follows, "a generation before it is missing")?;
+        require(configuration.members().any(|(_, member)| member.votes()), "nobody votes in the generation")?;
+        require(stable.sequence() == configuration.index.into(), "the proof is for another checkpoint")?;
+        require(
+            stable.configuration() == Some(digest_of(configuration)),
+            "the proof is for another configuration",
+        )?;
+        stable.check(&self.quorum)?;
+        require(stable.verify(&self.verifier), "a signature is invalid")
     }
 
     /// Checks the structure of a proof that a member of this generation presents: for one of its own checkpoints, or for
@@ -81,21 +113,47 @@ pub struct Generations {
     keys: Keys,
     /// Never empty. Locked only for a look-up, and to add one.
     known: Arc<RwLock<Vec<Arc<Generation>>>>,
+    /// The checkpoint that was given. The newest generation may be later.
+    trusted: Arc<RwLock<TrustedCheckpoint>>,
 }
 
 impl Generations {
-    /// Starts with the founding members.
+    /// Starts with the founding members, and with the checkpoint of their keys.
     pub fn new(cluster_id: u64, founding: Configuration, keys: Keys) -> Self {
         let verifier = Verifier::new(cluster_id, keys.clone());
-        let founding = Arc::new(Generation::new(founding, verifier, None));
-        Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![founding])) }
+        let founding = Arc::new(Generation::new(founding, verifier, None, Digest::default()));
+        let trusted = Arc::new(RwLock::new(keys.checkpoint()));
+        Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![founding])), trusted }
     }
 
-    /// The founding members of a cluster, and the encoded later ones if they are proved.
+    /// The founding members of a cluster, and the encoded later ones if they are proved: each by the trusted checkpoint, or by
+    /// a predecessor that is strong enough. They may end before the checkpoint, as those in an old backup do.
     pub fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
         let founding = Configuration::without_addresses(trusted.members.iter().copied());
         let generations = Self::new(trusted.cluster_id, founding, trusted.keys.clone());
-        generations.learn(later).map(|()| generations)
+        let TrustedCheckpoint { index: trusted_index, min_faults, .. } = generations.trusted();
+        let (mut reader, mut weak_link) = (Reader::new(later.clone()), None);
+        while reader.remaining() > 0 {
+            let next = Succession::decode(&mut reader).map_err(|error| error.to_string())?;
+            let before = generations.latest();
+            if before.quorum.f() < min_faults {
+                weak_link = weak_link.or(Some(before.configuration.index));
+            }
+            if generations.check_and_add(next)?.configuration.index == trusted_index {
+                weak_link = None;
+            }
+        }
+        weak_link.map_or(Ok(generations), |index| Err(Distrust::TooWeak { index, min_faults }.to_string()))
+    }
+
+    /// The checkpoint that was given.
+    pub fn trusted(&self) -> TrustedCheckpoint {
+        *self.trusted.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces it, for all clones.
+    pub fn trust(&self, checkpoint: TrustedCheckpoint) {
+        *self.trusted.write().unwrap_or_else(PoisonError::into_inner) = checkpoint;
     }
 
     fn find(&self, wanted: impl Fn(&Generation) -> bool) -> Option<Arc<Generation>> {
@@ -137,7 +195,8 @@ impl Generations {
     #[must_use]
     pub fn detached(&self) -> Self {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner).clone();
-        Self { known: Arc::new(RwLock::new(known)), keys: self.keys.clone(), ..*self }
+        let trusted = Arc::new(RwLock::new(self.trusted()));
+        Self { known: Arc::new(RwLock::new(known)), keys: self.keys.clone(), trusted, ..*self }
     }
 
     /// The generations that begin after a later slot than this one, with their proofs.
@@ -151,39 +210,35 @@ impl Generations {
         later.map(succession).collect()
     }
 
-    /// All generations but the first, with their proofs, for [`learn`](Self::learn). Empty if there are none.
+    /// All generations but the first, with their proofs, for [`proven`](Self::proven). Empty if there are none.
     pub fn to_bytes(&self) -> Bytes {
-        let later = self.later_than(Sequence::ZERO);
-        let mut buf = BytesMut::new();
-        for succession in later {
-            succession.encode(&mut buf);
-        }
-        buf.freeze()
+        encode_chain(&self.later_than(Sequence::ZERO))
     }
 
-    /// Checks and adds encoded generations.
-    pub fn learn(&self, bytes: &Bytes) -> Result<(), String> {
-        let mut reader = Reader::new(bytes.clone());
-        while reader.remaining() > 0 {
-            let next = Succession::decode(&mut reader).map_err(|error| error.to_string())?;
-            self.check(&next)?;
-            self.add(next);
-        }
-        Ok(())
+    /// Checks that each generation in the list is proved by the one before it, and that the list leads through the trusted
+    /// checkpoint. Returns those that are not known yet, without adding them.
+    pub fn check_chain(&self, chain: &[Succession]) -> Result<Vec<Arc<Generation>>, &'static str> {
+        let apart = self.detached();
+        let known = apart.latest().configuration.index;
+        let new = chain.iter().filter(|next| next.configuration.index > known);
+        let new: Vec<_> = new.map(|next| apart.check_and_add(next.clone())).collect::<Result<_, _>>()?;
+        let reaches = |last: &Arc<Generation>| last.configuration.index >= apart.trusted().index;
+        require(new.last().is_none_or(reaches), "the generations end before the trusted checkpoint")?;
+        Ok(new)
     }
 
-    /// Checks that the newest known members have proved the next generation.
-    pub fn check(&self, next: &Succession) -> Result<(), &'static str> {
-        let latest = self.latest();
-        let Succession { configuration, stable } = next;
-        require(configuration.index > latest.configuration.index, "the generation is known")?;
-        require(stable.sequence() == configuration.index.into(), "the proof is for another checkpoint")?;
+    /// Adds the next generation if the newest one proves it. After an error, these generations must not be used.
+    fn check_and_add(&self, next: Succession) -> Result<Arc<Generation>, &'static str> {
+        let (before, trusted) = (self.latest(), self.trusted());
+        before.proves(&next)?;
+        let added = self.add(next);
+        let arrives =
+            before.configuration.index < trusted.index && trusted.index <= added.configuration.index;
         require(
-            stable.configuration() == Some(digest_of(configuration)),
-            "the proof is for another configuration",
+            !arrives || added.history == trusted.digest,
+            "the generations contradict the trusted checkpoint",
         )?;
-        stable.check(&latest.quorum)?;
-        require(stable.verify(&latest.verifier), "a signature is invalid")
+        Ok(added)
     }
 
     /// Adds the next generation, which must have been checked.
@@ -194,7 +249,8 @@ impl Generations {
         let members = configuration.members().map(|(id, member)| (id, member.key));
         let changes = founding.chain(members).chain(configuration.keys.clone()).collect();
         let verifier = Verifier::new(self.cluster_id, self.keys.with(&changes));
-        let generation = Arc::new(Generation::new(configuration, verifier, Some(stable)));
+        let generation =
+            Arc::new(Generation::new(configuration, verifier, Some(stable), self.latest().history));
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let before = known.last().map_or(Sequence::ZERO, |latest| latest.after());
         assert!(before < generation.after(), "generations are added in order");
@@ -238,12 +294,27 @@ impl Generations {
     }
 }
 
+/// Encodes generations with their proofs, for [`Generations::proven`].
+pub(in super::super) fn encode_chain(chain: &[Succession]) -> Bytes {
+    let mut buf = BytesMut::new();
+    for succession in chain {
+        succession.encode(&mut buf);
+    }
+    buf.freeze()
+}
+
 impl Generation {
-    fn new(configuration: Configuration, verifier: Verifier, start: Option<Stable>) -> Self {
+    /// `earlier` is the history of the generation before it.
+    fn new(configuration: Configuration, verifier: Verifier, start: Option<Stable>, earlier: Digest) -> Self {
         let voters: Vec<_> =
             configuration.members().filter(|(_, member)| member.votes()).map(|(id, _)| id).collect();
         let digest = digest_of(&configuration);
-        Self { quorum: Quorum::new(&voters), configuration: Arc::new(configuration), verifier, digest, start }
+        // Without the signatures, of which each replica may hold another quorum.
+        let history = start.as_ref().and_then(Stable::digest).map_or(earlier, |state| {
+            Digest(Sha256::digest([HISTORY_DOMAIN, &earlier.0, &digest.0, &state.0].concat()).into())
+        });
+        let (quorum, configuration) = (Quorum::new(&voters), Arc::new(configuration));
+        Self { configuration, quorum, verifier, digest, start, history }
     }
 }
 

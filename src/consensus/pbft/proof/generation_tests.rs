@@ -19,20 +19,20 @@ fn only_a_quorum_of_the_latest_members_can_name_the_next_ones() {
     let generations = founded(&signers);
     let second = signers.succession([1, 2, 3], &SECOND, Sequence(8));
     assert!(
-        generations.check(&signers.succession([2, 3, 5], &SECOND, Sequence(8))).is_err(),
+        generations.latest().proves(&signers.succession([2, 3, 5], &SECOND, Sequence(8))).is_err(),
         "node 5 is no member yet"
     );
     let other = signers.succession([1, 2, 3], &THIRD, Sequence(8));
     let mixed = Succession { configuration: other.configuration, ..second.clone() };
-    assert!(generations.check(&mixed).is_err(), "the proof names other members");
-    generations.check(&second).unwrap();
+    assert!(generations.latest().proves(&mixed).is_err(), "the proof names other members");
+    generations.latest().proves(&second).unwrap();
     generations.add(second.clone());
-    assert!(generations.check(&second).is_err(), "it is known");
+    assert!(generations.latest().proves(&second).is_err(), "it is known");
     assert!(
-        generations.check(&signers.succession([1, 2, 3], &THIRD, Sequence(20))).is_err(),
+        generations.latest().proves(&signers.succession([1, 2, 3], &THIRD, Sequence(20))).is_err(),
         "node 1 has left"
     );
-    generations.check(&signers.succession([2, 3, 5], &THIRD, Sequence(20))).unwrap();
+    generations.latest().proves(&signers.succession([2, 3, 5], &THIRD, Sequence(20))).unwrap();
 }
 
 #[test]
@@ -56,13 +56,46 @@ fn all_changes_can_be_learnt_from_a_stranger_who_cannot_change_a_bit_of_them() {
     generations.add(signers.succession([1, 2, 3], &SECOND, Sequence(8)));
     generations.add(signers.succession([2, 3, 5], &THIRD, Sequence(20)));
     let bytes = generations.to_bytes();
-    let learnt = founded(&signers);
-    learnt.learn(&bytes).unwrap();
+    let trusted = trusting(&signers, TrustedCheckpoint::default());
+    let learnt = Generations::proven(&trusted, &bytes).unwrap();
     assert_eq!(learnt.to_bytes(), bytes);
     assert_eq!(learnt.latest().quorum.members(), THIRD.map(NodeId));
     for bit in 0..bytes.len() * 8 {
         let mut changed = bytes.to_vec();
         changed[bit / 8] ^= 1 << (bit % 8);
-        assert!(founded(&signers).learn(&changed.into()).is_err(), "bit {bit}");
+        assert!(Generations::proven(&trusted, &changed.into()).is_err(), "bit {bit}");
     }
+}
+
+fn trusting(signers: &Signers, checkpoint: TrustedCheckpoint) -> TrustedCluster {
+    let keys = Keys::public_only(signers.public.clone()).trusting(checkpoint);
+    TrustedCluster { cluster_id: CLUSTER, members: FIRST.map(NodeId).into(), keys }
+}
+
+#[test]
+fn a_replica_that_once_was_the_only_voter_proves_nothing_but_the_checkpoint() {
+    let signers = Signers::new(6);
+    let alone = signers.succession([1, 2, 3], &[1], Sequence(8));
+    let genuine = [alone.clone(), signers.succession([1], &SECOND, Sequence(20))];
+    let proven = |chain: &[Succession], checkpoint| {
+        Generations::proven(&trusting(&signers, checkpoint), &encode_chain(chain))
+    };
+    let checkpoint = proven(&genuine, TrustedCheckpoint::default()).unwrap().latest().checkpoint();
+    assert_eq!((checkpoint.index, checkpoint.min_faults), (Index(20), 1));
+    let joiner = signers.generations();
+    let joiner = Generations::new(
+        CLUSTER,
+        Configuration::without_addresses(FIRST.map(NodeId)),
+        joiner.keys.trusting(checkpoint),
+    );
+    assert!(proven(&genuine, checkpoint).is_ok() && joiner.check_chain(&genuine).is_ok());
+
+    let forged = |sequence| vec![alone.clone(), signers.succession([1], &THIRD, Sequence(sequence))];
+    let detour = vec![alone.clone(), signers.succession([1], &[1], Sequence(9)), genuine[1].clone()];
+    for chain in [forged(19), forged(20), forged(21), detour] {
+        assert!(proven(&chain, checkpoint).is_err() && joiner.check_chain(&chain).is_err(), "{chain:?}");
+    }
+    assert!(joiner.check_chain(&[alone]).is_err(), "it ends before the checkpoint");
+    let earlier = TrustedCheckpoint { min_faults: 1, ..TrustedCheckpoint::default() };
+    assert!(proven(&genuine, earlier).is_err(), "nothing tells it from a forgery");
 }

@@ -10,8 +10,8 @@ mod verified;
 
 pub(super) use certificate::{are_distinct_members, check_pre_prepare, require};
 pub use check::Checker;
-pub(super) use generation::digest_of;
 pub use generation::{Generation, Generations};
+pub(super) use generation::{digest_of, encode_chain};
 pub use quorum::Quorum;
 pub(super) use quorum::most_faulty;
 pub use signing::{Signer, Verifier};

@@ -166,6 +166,7 @@ impl Replica {
         let founding = Generations::new(setup.cluster_id, setup.configuration.clone(), setup.keys.clone());
         let (generations, began) = replay.members(founding);
         let mut ctx = Context::new(setup, generations, disk);
+        ctx.choose_checkpoint();
         // The saved state may have reached the disk before the record that the next members took over.
         let next = snapshot.as_ref().map(|meta| &meta.configuration);
         let next = next.filter(|next| next.index > ctx.configuration.index);

@@ -60,7 +60,7 @@ impl<'a> Logs<'a> {
         let mut successions: Vec<_> = all.iter().flat_map(|log| &log.replay.successions).collect();
         successions.sort_by_key(|(next, _)| next.configuration.index);
         for (next, _) in successions {
-            if proven.check(next).is_ok() {
+            if proven.latest().proves(next).is_ok() {
                 proven.add(next.clone());
             }
         }

@@ -1,0 +1,95 @@
+//! [`CheckpointFiles`]: the trusted checkpoint of a client, on disk.
+//!
+//! The operator's checkpoint is in the configuration file. A client that verifies a later configuration writes it next to its
+//! private key, and starts from there the next time. The least f always comes from the operator.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::files::replace;
+use crate::client::CheckpointStore;
+use crate::config::ClusterConfig;
+use crate::consensus::{Digest, Index, TrustedCheckpoint, unhex};
+
+/// The files with the checkpoints of one client.
+#[derive(Clone, Debug)]
+pub(super) struct CheckpointFiles {
+    cluster_id: u64,
+    /// The operator's checkpoint when the client started.
+    given: TrustedCheckpoint,
+    /// The client's own file.
+    own: PathBuf,
+    /// The configuration file, if it is known.
+    pub(super) config: Option<PathBuf>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    cluster_id: u64,
+    index: u64,
+    digest: String,
+}
+
+impl CheckpointFiles {
+    /// The files of the client whose private key is in `key_file`.
+    pub(super) fn new(config: &ClusterConfig, key_file: &Path) -> Self {
+        let own = key_file.with_added_extension("checkpoint");
+        Self { cluster_id: config.cluster_id, given: config.trusted(), own, config: None }
+    }
+
+    /// The later one of the operator's checkpoint and the client's own.
+    pub(super) fn newest(&self) -> TrustedCheckpoint {
+        self.saved().filter(|saved| saved.index > self.given.index).unwrap_or(self.given)
+    }
+
+    /// The client's own checkpoint. A key can outlive its cluster, so the file may be that of another one.
+    fn saved(&self) -> Option<TrustedCheckpoint> {
+        let Saved { cluster_id, index, digest } = serde_json::from_slice(&fs::read(&self.own).ok()?).ok()?;
+        let saved =
+            TrustedCheckpoint { index: Index(index), digest: Digest(unhex(&digest).ok()?), ..self.given };
+        (cluster_id == self.cluster_id).then_some(saved)
+    }
+}
+
+impl CheckpointStore for CheckpointFiles {
+    fn given(&self) -> Option<TrustedCheckpoint> {
+        let config = ClusterConfig::load(self.config.as_ref()?).ok()?;
+        (config.cluster_id == self.cluster_id).then(|| config.trusted())
+    }
+
+    fn save(&self, TrustedCheckpoint { index, digest, .. }: TrustedCheckpoint) {
+        let saved = Saved { cluster_id: self.cluster_id, index: index.0, digest: digest.to_string() };
+        if index > self.newest().index
+            && let Err(error) = replace(&self.own, &serde_json::to_string(&saved).unwrap_or_default())
+        {
+            tracing::warn!("cannot save the trusted checkpoint: {error}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::tests::byzantine;
+
+    #[test]
+    fn a_saved_checkpoint_never_goes_back_and_belongs_to_one_cluster() {
+        let temp = tempfile::tempdir().unwrap();
+        let (key, config) = (temp.path().join("client.key"), ClusterConfig::defaults(byzantine()));
+        let at = |index: u8, min_faults| TrustedCheckpoint {
+            index: Index(index.into()),
+            digest: Digest([index; 32]),
+            min_faults,
+        };
+        for index in [7, 5] {
+            CheckpointFiles::new(&config, &key).save(at(index, 0));
+        }
+        assert_eq!(CheckpointFiles::new(&config, &key).newest(), at(7, 1), "the least f is the operator's");
+        let newer = ClusterConfig { checkpoint: Some(at(9, 2)), ..config };
+        assert_eq!(CheckpointFiles::new(&newer, &key).newest(), at(9, 2));
+        let other = ClusterConfig::defaults(byzantine());
+        assert_eq!(CheckpointFiles::new(&other, &key).newest(), other.trusted());
+    }
+}

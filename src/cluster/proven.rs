@@ -1,0 +1,76 @@
+//! The members of a cluster whose nodes may lie, as the operator's commands find them.
+//!
+//! What the operator signs must not depend on the word of one node, and one node must not be able to hold it up. So the members
+//! are the newest ones that any node can prove from the trusted checkpoint, once a quorum of them has got that far. The leader
+//! has no say.
+
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+
+use super::evidence_file::trusted_cluster;
+use super::status::vouched;
+use super::{Access, ClusterStatus, ObservedNode};
+use crate::config::ClusterConfig;
+use crate::consensus::{Index, TrustedCheckpoint};
+use crate::telemetry::ConfigurationReport;
+
+/// How long a node may take to send its proofs.
+const ANSWER: Duration = Duration::from_secs(5);
+
+/// The present members, and the checkpoint that names them.
+#[derive(Clone, Debug)]
+pub(super) struct Proven {
+    pub(super) members: ConfigurationReport,
+    pub(super) checkpoint: TrustedCheckpoint,
+}
+
+/// The present members of the cluster in `config`, or why they are not known.
+pub(super) async fn proven_members(
+    config: &ClusterConfig,
+    access: &Access,
+    status: &ClusterStatus,
+) -> Result<Proven, String> {
+    let (entry, trusted, checkpoint) = (config.entry(), trusted_cluster(config), config.trusted());
+    let founding = Proven { members: (&config.founding()).into(), checkpoint };
+    let mut newest = (checkpoint.index == Index::ZERO).then_some(founding);
+    let claimed = |node: &ObservedNode| Some(node.report.as_ref()?.configuration.index);
+    let wanted = vouched(entry.liars(status.nodes.len()), status.nodes.iter().filter_map(claimed));
+    let ask = |address: String| async move {
+        access.control_client(&address)?.with_timeout(ANSWER).member_proofs().await
+    };
+    let asked = status.nodes.iter().filter(|node| claimed(node) > Some(0));
+    let mut answers: FuturesUnordered<_> = asked.map(|node| ask(node.address.clone())).collect();
+    let mut refusal = None;
+    // Nobody waits for a node whose claim to be further is the only one.
+    while !newest
+        .as_ref()
+        .is_some_and(|it| Some(it.members.index) >= wanted && has_quorum(status, &it.members))
+        && let Some(answer) = answers.next().await
+    {
+        let Ok(proofs) = answer else { continue };
+        let admitted = (entry.proven_members)(&trusted, &proofs).and_then(|proven| {
+            checkpoint.admits(&proven.checkpoint).map_err(|why| why.to_string())?;
+            Ok(Proven { members: (&proven.configuration).into(), checkpoint: proven.checkpoint })
+        });
+        match admitted {
+            Ok(proven) if newest.as_ref().is_none_or(|it| it.members.index < proven.members.index) => {
+                newest = Some(proven);
+            }
+            Ok(_) => {}
+            Err(why) => refusal = Some(why),
+        }
+    }
+    let present = newest.filter(|newest| has_quorum(status, &newest.members));
+    present.ok_or_else(|| match refusal {
+        Some(why) => format!("{}; a node's proof was refused: {why}", status.headline),
+        None => status.headline.clone(),
+    })
+}
+
+/// Whether a quorum of these voters says that it has executed the change to this configuration, and no later one.
+fn has_quorum(status: &ClusterStatus, members: &ConfigurationReport) -> bool {
+    let reports = members.voters().filter_map(|id| status.node(id)?.report.as_ref());
+    let there = reports.filter(|report| report.configuration.index == members.index).count();
+    there as u64 >= status.entry().quorum(members.voters().count() as u64)
+}
