@@ -115,10 +115,10 @@ impl Backend {
 
     /// Orders and executes a command. `bytes` is the size of the request.
     pub(super) async fn execute(&self, command: Command, bytes: usize) -> ExecuteResult {
-        let _permit = self.admit(&self.queue).await;
+        let permit = self.admit(&self.queue).await;
         let command = Command { op: self.in_name_of_caller(command.op), ..command };
         match &self.server {
-            Server::Node(node) => node_response(node, node.execute(&command).await),
+            Server::Node(node) => node_response(node, node.holding(permit).execute(&command).await),
             // In a box, because space for it would make every call to a node larger.
             Server::Gateway(gateway) => Box::pin(gateway.execute(command, bytes)).await,
         }
@@ -134,10 +134,10 @@ impl Backend {
 
     /// Reads linearizably. `op` must not write.
     pub(super) async fn read(&self, op: Op, bytes: usize) -> ExecuteResult {
-        let _permit = self.admit(&self.queue).await;
+        let permit = self.admit(&self.queue).await;
         let op = self.in_name_of_caller(op);
         match &self.server {
-            Server::Node(node) => node_response(node, node.read(op).await),
+            Server::Node(node) => node_response(node, node.holding(permit).read(op).await),
             Server::Gateway(gateway) => Box::pin(gateway.execute(Command { session: None, op }, bytes)).await,
         }
     }
@@ -147,8 +147,8 @@ impl Backend {
     pub(super) async fn read_serializable(&self, op: Op, bytes: usize) -> ExecuteResult {
         match &self.server {
             Server::Node(node) => {
-                let _permit = self.admit(&self.local_queue).await;
-                node_response(node, node.read_serializable(self.in_name_of_caller(op)).await)
+                let permit = self.admit(&self.local_queue).await;
+                node_response(node, node.holding(permit).read_serializable(self.in_name_of_caller(op)).await)
             }
             Server::Gateway(_) => self.read(op, bytes).await,
         }

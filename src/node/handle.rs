@@ -13,7 +13,7 @@ use super::clock::{Clock, wall_time};
 use super::config::{Member, NodeConfig, version};
 use super::counters::{Counters, Timings};
 use super::messages::{Call, RemainingTime, Request, ToStore};
-use super::reply::{Answer, NodeError, Reply, ReplyReceiver};
+use super::reply::{Answer, Held, NodeError, Reply, ReplyReceiver};
 use crate::consensus::{
     self, Answers, Configuration, Digest, Index, Keys, Misbehaviour, NodeId, Proofs, Proposal, ReadId,
     RejectReason, Rejection, RequestId, Time,
@@ -39,6 +39,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug)]
 pub struct Handle {
     shared: Arc<Shared>,
+    held: Option<Held>,
 }
 
 #[derive(Debug)]
@@ -93,6 +94,7 @@ impl Handle {
             (Batcher::start(parts.requests.clone()), Batcher::start(parts.store.clone()));
         Self {
             shared: Arc::new(Shared { about, parts, permits, calls, local_reads, next_command, next_read }),
+            held: None,
         }
     }
 
@@ -159,6 +161,13 @@ impl Handle {
         self.shared.about.laboratory
     }
 
+    /// A handle whose requests keep `permit` until they end. A request may continue after its caller has given up, so a caller
+    /// that kept the permit itself could escape the limit by cancelling its calls.
+    #[must_use]
+    pub fn holding(&self, permit: impl std::fmt::Debug + Send + Sync + 'static) -> Self {
+        Self { shared: Arc::clone(&self.shared), held: Some(Arc::new(permit)) }
+    }
+
     /// Proposes a command, and waits until this node has executed it or the protocol rejects it.
     pub async fn execute(&self, command: &kv::Command) -> Result<Answer, NodeError> {
         let (reply, answer) = self.admit()?;
@@ -217,8 +226,10 @@ impl Handle {
     }
 
     fn admit(&self) -> Result<(Reply, ReplyReceiver), NodeError> {
-        Reply::admit(&self.shared.permits, &self.shared.parts.counters)
-            .ok_or_else(|| rejected(RejectReason::TooManyRequests))
+        let (mut reply, answer) = Reply::admit(&self.shared.permits, &self.shared.parts.counters)
+            .ok_or_else(|| rejected(RejectReason::TooManyRequests))?;
+        reply.hold(self.held.clone());
+        Ok((reply, answer))
     }
 
     fn next_read(&self) -> ReadId {

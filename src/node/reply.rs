@@ -45,7 +45,11 @@ pub(super) struct Reply {
     /// Set if the request has a span.
     phases: Option<Phases>,
     _permit: OwnedSemaphorePermit,
+    held: Option<Held>,
 }
+
+/// Something of the caller's that is kept for as long as its request is in progress.
+pub(super) type Held = Arc<dyn std::fmt::Debug + Send + Sync>;
 
 /// The receiving end for the answer.
 pub(super) type ReplyReceiver = oneshot::Receiver<Result<Answer, NodeError>>;
@@ -57,7 +61,12 @@ impl Reply {
         let (channel, answer) = oneshot::channel();
         let (began, counters) = (Instant::now(), Arc::clone(counters));
         let phases = Phases::current().inspect(|phases| phases.end("queue"));
-        Some((Self { channel, record: None, began, counters, phases, _permit: permit }, answer))
+        Some((Self { channel, record: None, began, counters, phases, _permit: permit, held: None }, answer))
+    }
+
+    /// Keeps `held` until the request has been answered or skipped.
+    pub(super) fn hold(&mut self, held: Option<Held>) {
+        self.held = held;
     }
 
     /// Whether the caller has given up. Work that has not started, or changes nothing, can then be skipped.

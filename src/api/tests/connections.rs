@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::rig::{TIMEOUT, client, http, kv, put, start};
+use crate::api::fair_queue::{FairQueue, Flow};
+use crate::kv::{Command, Op};
 use crate::wire::pb::etcdserverpb::{PutRequest, RangeRequest};
 
 /// The types of some frames of HTTP/2.
@@ -104,6 +107,19 @@ async fn unused_connections_cost_the_clients_at_their_address_no_call() {
         tokio::try_join!(put, range)
     });
     futures_util::future::try_join_all(calls).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
+    let node = start(true).await;
+    let (queue, flow) = (FairQueue::new(1), Flow::default());
+    let handle = node.node.handle();
+    node.node.pause();
+    let command = Command { session: None, op: Op::Put(put("a", "1")) };
+    assert!(handle.holding(queue.acquire(&flow).await).execute(&command).now_or_never().is_none());
+    assert!(queue.acquire(&flow).now_or_never().is_none());
+    node.node.resume();
+    tokio::time::timeout(TIMEOUT, queue.acquire(&flow)).await.unwrap();
 }
 
 #[tokio::test]
