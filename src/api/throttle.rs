@@ -41,7 +41,7 @@ const DECOMPRESSION: Duration = Duration::from_millis(2);
 /// This many control frames are a flood, not counting one for each call, and a few for each write and each KiB written.
 const FLOOD: usize = 256;
 
-/// How many reads of keys a connection may have in progress until it has taken an answer. A few bytes can ask for megabytes.
+/// How many reads of keys a connection may have in progress until it is established. A few bytes can ask for megabytes.
 const FIRST_RANGES: usize = 2;
 
 /// The frames that a connection has sent.
@@ -103,7 +103,7 @@ pub(super) struct Throttle {
     budget: Arc<Budget>,
     flow: Flow,
     account: Mutex<Account>,
-    /// Closed by the first answer.
+    /// Closed when the connection is first established.
     first_ranges: Arc<Semaphore>,
 }
 
@@ -198,7 +198,6 @@ impl Throttle {
         if account.stage != Stage::Established {
             account.stage = Stage::Answered;
             self.budget.refund(std::mem::take(&mut account.paid));
-            self.first_ranges.close();
         }
     }
 
@@ -208,6 +207,7 @@ impl Throttle {
         if account.stage == Stage::Answered {
             self.budget.refund(account.paid);
             *account = Account { stage: Stage::Established, ..Account::default() };
+            self.first_ranges.close();
         }
     }
 }
