@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use consensusctl::consensus::{Configuration, DataId, Keys, NodeId};
-use consensusctl::kv::{Command, Op, PutRequest};
+use consensusctl::kv::{Command, Op, Payload, PutRequest};
 use consensusctl::node::{DEFAULT_REQUEST_TIMEOUT, Handle, Member, Node, NodeConfig, StoreLimits};
 use consensusctl::tls::{Authority, ClientPolicy, Credentials, Subject};
 use consensusctl::wal::{DiskFault, WalOptions};
@@ -108,10 +108,10 @@ impl Cluster {
     }
 }
 
-fn put(writer: usize, number: u64) -> Command {
+fn put(writer: usize, number: u64) -> Payload {
     let key = format!("key-{writer}-{}", number % 1000).into();
     let put = PutRequest { key, value: vec![b'v'; VALUE_BYTES].into(), ..PutRequest::default() };
-    Command { session: None, op: Op::Put(put) }
+    Command { session: None, op: Op::Put(put) }.into()
 }
 
 /// For microseconds, up to a minute.

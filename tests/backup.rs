@@ -181,3 +181,15 @@ fn the_signatures_of_a_backup_prove_it_to_whoever_knows_the_founding_members() {
     verify(&path("forged"))
         .fails(1, "error: the backup has 0 valid signatures, but needs 2: it may be forged");
 }
+
+/// The files were saved by a version with snapshot format 7. The replicas have signed the digest of the second.
+#[test]
+fn backups_of_the_previous_format_are_restored() {
+    for protocol in ["raft", "pbft"] {
+        let lab = Lab::new(1, Mode::InProcess);
+        let (file, port) = (format!("tests/backups/format-7-{protocol}.backup"), lab.ports[0].to_string());
+        let file = fs::canonicalize(file).unwrap_or_default().display().to_string();
+        lab.run(&["backup", "restore", &file, "--name", &lab.name, "--port", &port, "--nodes", "1"]).ok();
+        assert_eq!(lab.run(&["kv", "get", "colour", "--user", "root:secret"]).ok().stdout, "green\n");
+    }
+}

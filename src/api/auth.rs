@@ -2,43 +2,25 @@
 //!
 //! Passwords stay on this side: the store gets only a public key that is derived from them.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::attempts::{Account, Attempts};
-use super::author::now;
 use super::backend::Backend;
-use super::errors::{node_error, store_error};
-use super::kv::mismatch;
-use crate::client::{ask_for_salt, hash_password, sign_token};
-use crate::kv::{self, AuthOp, AuthResponse, AuthResult, KeyRange, KvError, Op, Password};
-use crate::node::NodeError;
-use crate::tls::Caller;
+use super::errors::{mismatch, store_error};
+use crate::client::User;
+use crate::kv::{self, AuthOp, AuthResponse, AuthResult, AuthStatus, KeyRange, KvError, Op, Password};
+use crate::wire::Bearer;
 use crate::wire::pb::etcdserverpb::{self as pb, auth_server::Auth};
-use crate::wire::{Reason, reason_of, token_to_text};
-
-/// How many passwords are worked on at the same time. Each takes 19 MiB of memory and a processor for a while.
-const MAX_PASSWORDS: usize = 2;
 
 /// Serves etcd's `Auth`.
 #[derive(Clone)]
 pub(super) struct AuthService {
     backend: Backend,
-    passwords: Arc<Semaphore>,
-    attempts: Arc<Mutex<Attempts>>,
 }
 
 impl AuthService {
     /// Serves requests with `backend`.
     pub(super) fn new(backend: Backend) -> Self {
-        Self { backend, passwords: Arc::new(Semaphore::new(MAX_PASSWORDS)), attempts: Arc::default() }
-    }
-
-    fn attempts(&self) -> MutexGuard<'_, Attempts> {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+        Self { backend }
     }
 
     /// Executes an operation for a caller, and returns the response's header and the result.
@@ -62,11 +44,19 @@ impl AuthService {
         }
     }
 
-    /// What the store keeps of a new password. Refuses callers who may not set one, because this is a lot of work.
-    async fn hash<T>(&self, request: &Request<T>, password: String) -> Result<Password, Status> {
-        self.backend.on_behalf_of(request).check(AuthOp::CheckRoot).await?;
-        let _permit = self.passwords.acquire().await;
-        Ok(hash_password(password).await)
+    /// What the store keeps of a new password. `hashed` is the bcrypt hash that etcd accepts instead.
+    async fn hash<T>(
+        &self,
+        request: &Request<T>,
+        password: String,
+        hashed: &str,
+    ) -> Result<Password, Status> {
+        if password.is_empty() && !hashed.is_empty() {
+            return Err(Status::invalid_argument(
+                "hashedPassword is not supported: send the password itself",
+            ));
+        }
+        self.backend.on_behalf_of(request).hash_password(password).await
     }
 }
 
@@ -98,7 +88,7 @@ impl Auth for AuthService {
     ) -> Result<Response<pb::AuthStatusResponse>, Status> {
         let (header, result) = self.execute(&request, AuthOp::Status).await?;
         let (enabled, auth_revision) = match result {
-            AuthResult::Status { enabled, revision } => (enabled, revision),
+            AuthResult::Status(AuthStatus { enabled, revision, .. }) => (enabled, revision),
             _ => (false, 0),
         };
         Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
@@ -108,45 +98,21 @@ impl Auth for AuthService {
         &self,
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
-        let peer = request.extensions().get::<Caller>().and_then(|caller| caller.addresses.remote_addr());
+        let backend = self.backend.on_behalf_of(&request);
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let user = Account::User(name.clone());
-        let accounts: Vec<Account> =
-            [user.clone()].into_iter().chain(peer.map(|peer| Account::Peer(peer.ip()))).collect();
-        // Kept until a failure has been counted, so that attempts at the same time are limited, too.
-        let _permit = self.passwords.acquire().await;
-        if let Some(wait) = self.attempts().wait(&accounts, Instant::now()) {
-            let seconds = wait.as_secs() + 1;
-            let text = format!("too many failed attempts to log in: try again in {seconds} s");
-            return Err(Status::resource_exhausted(text));
-        }
-        let header = self.backend.header().await?;
-        let (salt, _) = self.backend.read(ask_for_salt(&name), 0).await?;
-        let signed = sign_token((name, password), (self.backend.holder(), now()), salt).await;
-        let (token, check) = signed.ok_or_else(|| node_error(NodeError::Stopped))?;
-        match self.backend.read(check, 0).await {
-            Ok(_) => {
-                self.attempts().succeeded(&user);
-                let token = token_to_text(&token);
-                Ok(Response::new(pb::AuthenticateResponse { header: Some(header), token }))
-            }
-            Err(status) if reason_of(&status) == Some(Reason::Store(KvError::InvalidAuthToken)) => {
-                self.attempts().failed(accounts, Instant::now());
-                Err(store_error(KvError::AuthFailed))
-            }
-            Err(status) => Err(status),
-        }
+        let token = Bearer::Token(backend.log_in(User { name, password }).await?).to_text();
+        Ok(Response::new(pb::AuthenticateResponse { header: Some(backend.header().await?), token }))
     }
 
     async fn user_add(
         &self,
         request: Request<pb::AuthUserAddRequest>,
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
-        let pb::AuthUserAddRequest { name, password, options } = request.get_ref().clone();
+        let pb::AuthUserAddRequest { name, password, options, hashed_password } = request.get_ref().clone();
         let password = if options.is_some_and(|options| options.no_password) {
             None
         } else {
-            Some(self.hash(&request, password).await?)
+            Some(self.hash(&request, password, &hashed_password).await?)
         };
         let (header, _) = self.execute(&request, AuthOp::AddUser { name, password }).await?;
         Ok(Response::new(pb::AuthUserAddResponse { header }))
@@ -182,8 +148,8 @@ impl Auth for AuthService {
         &self,
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
-        let pb::AuthUserChangePasswordRequest { name, password } = request.get_ref().clone();
-        let password = self.hash(&request, password).await?;
+        let pb::AuthUserChangePasswordRequest { name, password, hashed_password } = request.get_ref().clone();
+        let password = self.hash(&request, password, &hashed_password).await?;
         let (header, _) = self.execute(&request, AuthOp::SetPassword { name, password }).await?;
         Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
     }

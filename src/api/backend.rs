@@ -1,24 +1,39 @@
-//! [`Backend`]: executes the requests of the services.
+//! [`Backend`]: executes the requests of the services, in the name of a caller.
+//!
+//! A request is authenticated, validated, waits for its turn, and is then passed on to the store, which authorizes it.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Status};
 
-use super::author::author_of;
+use super::authenticator::Authenticator;
 use super::connection::ConnectionInfo;
-use super::errors::{ExecuteResult, node_error, store_error};
+use super::errors::{ExecuteResult, deadline_exceeded, node_error, store_error, store_error_of};
 use super::fair_queue::{FairQueue, Flow, Permit};
-use super::gateway::Gateway;
+use super::identity::{Claim, Identity};
 use super::membership;
+use super::read_points::ReadPoint;
+use super::upstream::Server;
 use super::version::VERSION;
-use crate::consensus::{Answers, NodeId};
-use crate::kv::{AuthOp, Author, Command, Op, Renewal};
-use crate::node::{Answer, Handle, NodeError};
+use crate::client::{User, hash_password};
+use crate::consensus::Answers;
+use crate::kv::{
+    Action, AuthOp, AuthResponse, AuthResult, Command, KvError, Limits, Op, Password, RangeResponse, Renewal,
+    Response, SystemPrincipal, Token, validate,
+};
+use crate::node::Handle;
 use crate::telemetry::NodeStatus;
+use crate::tls::Subject;
 use crate::wire::Header;
 use crate::wire::pb::etcdserverpb as pb;
+
+/// How long a gateway waits for the cluster before its status reports that it does not respond: less than etcd's tools wait
+/// for a status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How many calls of clients are executed at the same time: enough to use the capacity of a cluster. A call whose turn has
 /// come waits for these, so more would only add latency.
@@ -32,8 +47,11 @@ const MAX_VOTED: usize = 256;
 #[derive(Clone)]
 pub(super) struct Backend {
     server: Server,
-    /// Who makes the requests; `None` if they have not said.
-    author: Option<Author>,
+    authenticator: Arc<Authenticator>,
+    /// Which user the caller claims to be.
+    claim: Claim,
+    /// The member or operator whose certificate the caller has.
+    subject: Option<Subject>,
     /// For what the whole cluster does, which may have to wait for it, and for what the server does alone.
     queue: FairQueue,
     local_queue: FairQueue,
@@ -41,24 +59,16 @@ pub(super) struct Backend {
     flow: Option<Flow>,
 }
 
-/// What serves a port: a node of the cluster, or a gateway, which is a client of the cluster.
-#[derive(Clone)]
-pub(super) enum Server {
-    /// The node that serves the port.
-    Node(Handle),
-    /// A gateway next to an application.
-    Gateway(Gateway),
-}
-
 impl Backend {
-    /// Executes requests with `server`, as nobody in particular.
+    /// Executes requests with `server`, for this process itself. Must be called within a tokio runtime.
     pub(super) fn new(server: Server) -> Self {
         let most = match &server {
             Server::Node(node) if node.answers() == Answers::ByVote => MAX_VOTED,
             _ => MAX_EXECUTING,
         };
         let (queue, local_queue) = (FairQueue::new(most), FairQueue::new(MAX_EXECUTING));
-        Self { server, author: None, queue, local_queue, flow: None }
+        let authenticator = Arc::new(Authenticator::new(server.clone()));
+        Self { server, authenticator, claim: Claim::Local, subject: None, queue, local_queue, flow: None }
     }
 
     /// What serves the port.
@@ -76,51 +86,10 @@ impl Backend {
         let vouches = matches!(&self.server, Server::Node(node) if node.answers() == Answers::ByNode);
         let connection = extensions.get::<ConnectionInfo>();
         Self {
-            author: author_of(metadata, connection.map(|connection| &connection.caller), vouches),
+            claim: Claim::of(metadata, connection.map(|connection| &connection.caller), vouches),
+            subject: connection.and_then(|connection| connection.caller.subject()),
             flow: connection.and_then(ConnectionInfo::client_flow),
             ..self.clone()
-        }
-    }
-
-    /// The origin of the requests, for which a token must be valid; 0 for any.
-    pub(super) fn holder(&self) -> NodeId {
-        match &self.server {
-            Server::Node(node) if node.answers() == Answers::ByVote => node.id(),
-            Server::Node(_) => NodeId::ZERO,
-            Server::Gateway(gateway) => gateway.id(),
-        }
-    }
-
-    /// The flow that the caller's streams count towards.
-    pub(super) fn flow(&self) -> Flow {
-        self.flow.clone().unwrap_or_default()
-    }
-
-    async fn admit(&self, queue: &FairQueue) -> Option<Permit> {
-        Some(queue.acquire(self.flow.as_ref()?).await)
-    }
-
-    /// The operation in the name of the caller.
-    fn in_name_of_caller(&self, op: Op) -> Op {
-        match (&self.author, op) {
-            (Some(author), op) if !matches!(op, Op::As(..)) => Op::As(author.clone(), Box::new(op)),
-            (_, op) => op,
-        }
-    }
-
-    /// Refuses a caller who may not do what `check` stands for.
-    pub(super) async fn check(&self, check: AuthOp) -> Result<(), Status> {
-        self.read_serializable(Op::Auth(check), 0).await.map(drop)
-    }
-
-    /// Orders and executes a command. `bytes` is the size of the request.
-    pub(super) async fn execute(&self, command: Command, bytes: usize) -> ExecuteResult {
-        let permit = self.admit(&self.queue).await;
-        let command = Command { op: self.in_name_of_caller(command.op), ..command };
-        match &self.server {
-            Server::Node(node) => node_response(node, node.holding(permit).execute(&command).await),
-            // In a box, because space for it would make every call to a node larger.
-            Server::Gateway(gateway) => Box::pin(gateway.execute(command, bytes)).await,
         }
     }
 
@@ -132,33 +101,165 @@ impl Backend {
         }
     }
 
+    /// The caller's identity. Refuses one without a login while auth is known to be enabled.
+    pub(super) async fn identify(&self) -> Result<Identity, Status> {
+        self.authenticator.identify(&self.claim, self.flow.as_ref()).await
+    }
+
+    /// Which user the caller claims to be.
+    pub(super) fn claim(&self) -> &Claim {
+        &self.claim
+    }
+
+    /// When the streams of the caller must end, in seconds since 1970. Read-only proofs are given to replicas, which must not
+    /// be able to keep watching for ever once they have been removed. Other clients cannot be expected to log in again.
+    pub(super) async fn end_of_streams(&self) -> Result<Option<u64>, Status> {
+        self.identify().await.map(|identity| identity.expires().filter(|_| identity.is_read_only))
+    }
+
+    /// Authenticates the caller, and returns the flow that their streams count towards.
+    pub(super) async fn flow(&self) -> Result<Flow, Status> {
+        Ok(self.flow_of(&self.identify().await?).unwrap_or_default())
+    }
+
+    fn flow_of(&self, identity: &Identity) -> Option<Flow> {
+        let flow = self.flow.as_ref()?;
+        // While auth is disabled, anyone can make up names.
+        let user = identity.user().filter(|_| self.authenticator.read_points.needs_login());
+        Some(user.map_or_else(|| flow.clone(), |user| flow.as_user(user)))
+    }
+
+    /// The same for a command that many calls share, which must not wait behind the other calls of one of them.
+    pub(super) fn without_flow(&self) -> Self {
+        Self { flow: None, ..self.clone() }
+    }
+
+    /// Authenticates the caller, validates their operation, and waits for its turn.
+    async fn admit(&self, op: &Op, queue: &FairQueue) -> Result<(Identity, Option<Permit>), Status> {
+        let identity = self.identify().await?;
+        validate(op, &Limits::default()).map_err(store_error)?;
+        let Some(flow) = self.flow_of(&identity) else { return Ok((identity, None)) };
+        let permit = Some(queue.acquire(&flow).await);
+        Ok((identity, permit))
+    }
+
+    /// Orders and executes a command. `bytes` is the size of the request.
+    pub(super) async fn execute(&self, command: Command, bytes: usize) -> ExecuteResult {
+        let (identity, mut permit) = self.admit(&command.op, &self.queue).await?;
+        if identity.is_read_only {
+            return Err(store_error(KvError::PermissionDenied));
+        }
+        self.server.holding(&mut permit).execute(identity, command, bytes).await
+    }
+
     /// Reads linearizably. `op` must not write.
     pub(super) async fn read(&self, op: Op, bytes: usize) -> ExecuteResult {
-        let permit = self.admit(&self.queue).await;
-        let op = self.in_name_of_caller(op);
-        match &self.server {
-            Server::Node(node) => node_response(node, node.holding(permit).read(op).await),
-            Server::Gateway(gateway) => Box::pin(gateway.execute(Command { session: None, op }, bytes)).await,
+        // In a box, because space for it would make every read larger.
+        if op.is_public()
+            && let Some(answer) = Box::pin(self.read_public(&op)).await?
+        {
+            return Ok(answer);
+        }
+        let (identity, mut permit) = self.admit(&op, &self.queue).await?;
+        if identity.is_read_only {
+            Box::pin(self.authenticator.read_points.catch_up()).await?;
+            Box::pin(self.server.holding(&mut permit).read_own(identity, op, bytes)).await
+        } else {
+            self.server.holding(&mut permit).read(identity, op, bytes).await
         }
     }
 
-    /// Reads state that may be old. A gateway has no state of its own, and its purpose is that callers need not trust a
-    /// single replica, so it reads linearizably, which is always correct.
+    /// Reads state that may be old, if this is a node.
     pub(super) async fn read_serializable(&self, op: Op, bytes: usize) -> ExecuteResult {
-        match &self.server {
-            Server::Node(node) => {
-                let permit = self.admit(&self.local_queue).await;
-                node_response(node, node.holding(permit).read_serializable(self.in_name_of_caller(op)).await)
-            }
-            Server::Gateway(_) => self.read(op, bytes).await,
+        if let Server::Gateway(_) = self.server {
+            return Box::pin(self.read(op, bytes)).await;
         }
+        self.authenticator.read_points.catch_up_once().await?;
+        let (identity, mut permit) = self.admit(&op, &self.local_queue).await?;
+        self.server.holding(&mut permit).read_own(identity, op, bytes).await
+    }
+
+    /// Answers what anyone may ask, without a read of the caller's own. Returns `None` if they may have one.
+    async fn read_public(&self, op: &Op) -> Result<Option<(Response, Header)>, Status> {
+        if matches!((op, &self.claim), (Op::Range(_), Claim::Local | Claim::Token(_) | Claim::Certificate(_)))
+        {
+            return Ok(None);
+        }
+        let ReadPoint { auth, revision, header } = self.read_point().await?;
+        let response = match op {
+            Op::Auth(AuthOp::Challenge(name)) => {
+                self.authenticator.challenge(name.clone(), self.flow.as_ref()).await?
+            }
+            Op::Auth(_) => Response::Auth(AuthResponse { revision, result: AuthResult::Status(auth) }),
+            _ if auth.enabled => Response::Range(RangeResponse { revision, ..RangeResponse::default() }),
+            _ => return Ok(None),
+        };
+        Ok(Some((response, header)))
+    }
+
+    /// The state of the cluster at some moment after this call, from the read that all callers share.
+    pub(super) async fn read_point(&self) -> Result<ReadPoint, Status> {
+        self.authenticator.read_points.next().await
+    }
+
+    /// Refuses a caller who may not do this, by the permissions at some moment after this call.
+    pub(super) async fn check(&self, action: Action) -> Result<(), Status> {
+        // A gateway asks the cluster in any case.
+        if matches!(self.server, Server::Node(_)) && !self.is_open(&action) {
+            self.authenticator.read_points.catch_up().await?;
+        }
+        self.check_own(action).await
+    }
+
+    /// The same by a node's own state, once it has caught up since its start. This needs no quorum.
+    pub(super) async fn check_own(&self, action: Action) -> Result<(), Status> {
+        if self.is_open(&action) {
+            return Ok(());
+        }
+        let identity = self.identify().await?;
+        if identity.is_read_only && !action.is_read_only() {
+            return Err(store_error(KvError::PermissionDenied));
+        }
+        let (op, read_points) = (Op::Auth(AuthOp::Check(action)), &self.authenticator.read_points);
+        read_points.catch_up_once().await?;
+        let checked = self.server.read_own(identity.clone(), op.clone(), 0).await;
+        if checked.is_ok() || matches!(self.server, Server::Gateway(_)) {
+            return checked.map(drop);
+        }
+        // The permission may be new.
+        read_points.catch_up().await?;
+        self.server.read_own(identity, op, 0).await.map(drop)
+    }
+
+    /// Whether the caller's certificate alone allows this.
+    fn is_open(&self, action: &Action) -> bool {
+        let Server::Node(node) = &self.server else { return false };
+        let is_trusted = |id| node.answers() == Answers::ByNode && node.configuration().get(id).is_some();
+        match self.subject {
+            Some(Subject::Operator) => action.is_open_to(SystemPrincipal::Operator),
+            Some(Subject::Node(id)) => is_trusted(id) && action.is_open_to(SystemPrincipal::Member),
+            None => false,
+        }
+    }
+
+    /// Checks a user's password, and returns a token.
+    pub(super) async fn log_in(&self, user: User) -> Result<Token, Status> {
+        self.authenticator.log_in(user, self.flow.as_ref()).await
+    }
+
+    /// What the store keeps of a new password. Refuses callers who may not set one, because this is a lot of work.
+    pub(super) async fn hash_password(&self, password: String) -> Result<Password, Status> {
+        self.check_own(Action::SetPassword).await?;
+        self.authenticator.in_turn(self.flow.as_ref(), hash_password(password), |_| None).await
     }
 
     /// The remaining time of a lease.
     pub(super) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Status> {
         match &self.server {
             Server::Node(node) => node.remaining_time(renewal).await.map_err(node_error),
-            Server::Gateway(gateway) => gateway.remaining_time(renewal).await,
+            Server::Gateway(gateway) => {
+                gateway.remaining_time(self.identify().await?.client.as_deref(), renewal).await
+            }
         }
     }
 
@@ -166,7 +267,7 @@ impl Backend {
     pub(super) async fn header(&self) -> Result<pb::ResponseHeader, Status> {
         match &self.server {
             Server::Node(node) => Ok(header_at(node, &node.status(false).await.map_err(node_error)?)),
-            Server::Gateway(gateway) => gateway.header().await,
+            Server::Gateway(_) => self.read_point().await.map(|point| point.header.at(point.revision)),
         }
     }
 
@@ -187,9 +288,9 @@ impl Backend {
             Server::Node(node) => {
                 node.status(false).await.is_ok_and(|status| status.replica.leader.is_some())
             }
-            Server::Gateway(gateway) => {
+            Server::Gateway(_) => {
                 // A gateway that is busy says nothing about the cluster.
-                gateway.header().await.map_or_else(|error| error.code() == Code::ResourceExhausted, |_| true)
+                self.header().await.map_or_else(|error| error.code() == Code::ResourceExhausted, |_| true)
             }
         }
     }
@@ -198,10 +299,24 @@ impl Backend {
     pub(super) async fn status(&self) -> Result<pb::StatusResponse, Status> {
         match &self.server {
             Server::Node(node) => {
+                self.check_own(Action::Inspect).await?;
                 let status = node.status(false).await.map_err(node_error)?;
                 Ok(status_of(node, status, node.bytes_on_disk().await))
             }
-            Server::Gateway(gateway) => Ok(gateway.status().await),
+            Server::Gateway(gateway) => {
+                let header = async {
+                    self.check_own(Action::Inspect).await?;
+                    self.header().await
+                };
+                match timeout(STATUS_TIMEOUT, header)
+                    .await
+                    .unwrap_or_else(|_| Err(deadline_exceeded(false, false)))
+                {
+                    Err(refusal) if store_error_of(&refusal).is_some() => Err(refusal),
+                    // Anyone may learn that the cluster does not respond.
+                    header => Ok(gateway.status(header)),
+                }
+            }
         }
     }
 
@@ -218,12 +333,6 @@ impl Backend {
             Server::Gateway(gateway) => Ok(gateway.members(local_addr)),
         }
     }
-}
-
-fn node_response(node: &Handle, answer: Result<Answer, NodeError>) -> ExecuteResult {
-    let Answer { reply, epoch } = answer.map_err(node_error)?;
-    let header = Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch };
-    Ok((reply.map_err(store_error)?, header))
 }
 
 fn header_at(node: &Handle, status: &NodeStatus) -> pb::ResponseHeader {

@@ -5,10 +5,11 @@ use std::pin::pin;
 use opentelemetry::KeyValue;
 use tonic::metadata::MetadataMap;
 
-use super::backend::{Backend, Server};
+use super::backend::Backend;
 use super::deadline::Deadline;
-use super::errors::{ExecuteResult, malformed, store_error, too_large};
-use crate::kv::{Command, Limits, Op, validate};
+use super::errors::{ExecuteResult, malformed, too_large};
+use super::upstream::Server;
+use crate::kv::{Command, Op};
 use crate::spans::RequestSpan;
 use crate::wire::session_of;
 
@@ -33,7 +34,6 @@ impl Backend {
         bytes: usize,
         metadata: &MetadataMap,
     ) -> ExecuteResult {
-        validate(&command.op, &Limits::default()).map_err(store_error)?;
         if bytes > MAX_REQUEST_BYTES {
             return Err(too_large());
         }
@@ -50,7 +50,6 @@ impl Backend {
         serializable: bool,
         metadata: &MetadataMap,
     ) -> ExecuteResult {
-        validate(&op, &Limits::default()).map_err(store_error)?;
         let span = self.span(&op, metadata);
         let answer = pin!(async {
             if serializable { self.read_serializable(op, bytes).await } else { self.read(op, bytes).await }
@@ -93,7 +92,6 @@ fn span_name(op: &Op) -> &'static str {
         Op::Lease(_) => "lease",
         Op::Alarm(_) => "alarm",
         Op::Auth(_) => "auth",
-        Op::As(_, op) => span_name(op),
         _ => "command",
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tonic::transport::Endpoint;
 
 use crate::consensus::{Answers, NodeId, Role};
-use crate::kv::{Alarm, AlarmKind, AlarmOp, Author, Command, Op, Store};
+use crate::kv::{Alarm, AlarmKind, Maintenance, Store};
 use crate::node::{Handle, Member, NodeError};
 use crate::tls::Credentials;
 use crate::wire::pb::etcdserverpb::{HashKvRequest, maintenance_client::MaintenanceClient};
@@ -144,8 +144,7 @@ impl Checker {
     }
 
     async fn raise(&self, alarm: Alarm) -> Result<(), NodeError> {
-        let op = Op::As(Author::Node, Box::new(Op::Alarm(AlarmOp::Raise(alarm))));
-        self.node.execute(&Command { session: None, op }).await.map(drop)
+        self.node.maintain(Maintenance::Raise(alarm)).await.map(drop)
     }
 
     /// The hashes of all nodes that respond within `limit`.

@@ -10,8 +10,9 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use super::backend::{Backend, Server};
+use super::backend::Backend;
 use super::errors::ExecuteResult;
+use super::upstream::Server;
 
 /// The header with the caller's timeout: see "Requests" in the specification of gRPC over HTTP/2.
 pub(super) const TIMEOUT: &str = "grpc-timeout";

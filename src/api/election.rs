@@ -77,7 +77,7 @@ impl Election for ElectionService {
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let backend = self.backend.on_behalf_of(&request);
-        let holder = Holder::new(backend.flow());
+        let holder = Holder::new(backend.flow().await?);
         let permit =
             self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("observer", MAX_STREAMS))?;
         let queue = Queue::new(&backend, &request.into_inner().name);

@@ -6,7 +6,7 @@ use crate::client;
 use crate::consensus::{ChangeError, RejectReason, Rejection};
 use crate::kv::{ErrorClass, KvError, Response};
 use crate::node::NodeError;
-use crate::wire::{Execution, Header, Malformed, Reason, set_leader, set_outcome, set_reason};
+use crate::wire::{Execution, Header, Malformed, Reason, reason_of, set_leader, set_outcome, set_reason};
 
 /// The store's response and its header, or the error for the caller.
 pub(super) type ExecuteResult = Result<(Response, Header), Status>;
@@ -40,6 +40,32 @@ pub(super) fn store_error(error: KvError) -> Status {
     );
     set_reason(&mut status, error);
     status
+}
+
+/// The error for a response of the wrong kind. This happens only if a session's number was used for two different
+/// commands: the second one got the response to the first.
+pub(super) fn mismatch(other: &Response) -> Status {
+    let kind = match other {
+        Response::Range(_) => "a read",
+        Response::Put(_) => "a put",
+        Response::DeleteRange(_) => "a deletion",
+        Response::Txn(_) => "a transaction",
+        Response::Compact(_) => "a compaction",
+        Response::OpenSession(_) => "the opening of a session",
+        Response::Lease(_) => "an operation on leases",
+        Response::Alarm(_) => "an operation on alarms",
+        Response::Auth(_) => "an operation on users",
+        Response::Freeze(_) => "a copy of the state",
+        Response::Change(_) => "a change of the members",
+    };
+    Status::failed_precondition(format!(
+        "this sequence number of the session was already used for {kind}: each command needs its own number"
+    ))
+}
+
+/// The store's error, if that is why a call has failed.
+pub(super) fn store_error_of(status: &Status) -> Option<KvError> {
+    if let Some(Reason::Store(error)) = reason_of(status) { Some(error) } else { None }
 }
 
 /// The status for a request that the node did not complete.
@@ -196,7 +222,7 @@ fn never_executed(code: Code, text: String) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{outcome_of, reason_of};
+    use crate::wire::outcome_of;
 
     #[test]
     fn a_refusal_by_the_cluster_has_the_same_status_as_on_a_node() {

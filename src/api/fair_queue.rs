@@ -37,10 +37,6 @@ impl Flow {
     }
 
     /// The same connection, used by this user. The name must be authenticated: each name gets a share of its own.
-    #[cfg_attr(
-        not(test),
-        expect(dead_code, reason = "calls are not yet authenticated before they are queued")
-    )]
     pub(super) fn as_user(&self, name: &str) -> Self {
         Self { principal: Principal::User(name.into()), connection: self.connection }
     }

@@ -4,7 +4,7 @@
 //! [`Client`] accepts, and runs only while someone watches. Changes that are no longer among the latest are requested
 //! from the cluster.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,13 +15,16 @@ use tonic::Status;
 use super::errors::deadline_exceeded;
 use crate::client::{Client, WatchEnd};
 use crate::engine::{NOTICE_BYTES, Recent, Update};
-use crate::kv::{Change, Changes, KeyRange};
+use crate::kv::{AuthOp, AuthResult, Change, Changes, KeyRange};
 
 /// How long a gateway waits to receive what the cluster has executed.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many reads of past changes may be in progress. Each takes a stream of every replica.
 const MAX_PAST_READS: usize = 16;
+
+/// How many reports of changes may wait for a read of the permissions. While there are more, the watch is not read.
+const MAX_UNCONFIRMED: usize = 256;
 
 /// How long to wait before the cluster is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -73,8 +76,10 @@ impl Feed {
 
     /// Publishes changes for as long as anyone follows them.
     async fn run(self) {
+        let mut permissions = 0;
         loop {
-            if let Err(why) = self.publish().await {
+            if let Err(why) = self.publish(&mut permissions).await {
+                self.client.check_login();
                 tracing::debug!(%why, "restarting the watch on the cluster");
                 sleep(RETRY_PAUSE).await;
             }
@@ -87,14 +92,36 @@ impl Feed {
         }
     }
 
-    async fn publish(&self) -> Result<(), WatchEnd> {
+    /// Callers watch with the rights of the gateway's own user, so the gateway has to notice when they lose theirs. It
+    /// publishes changes only after it has read the permissions again, once for all that have arrived in the meantime.
+    async fn publish(&self, permissions: &mut u64) -> Result<(), WatchEnd> {
         let revision = self.client.revision().await.map_err(WatchEnd::Refused)?;
         let mut watch = self.client.watch(&KeyRange::ALL, revision + 1);
-        self.push(Update::Jump(revision));
+        let mut unconfirmed = vec![Update::Jump(revision)];
         loop {
-            tokio::select! {
-                changes = watch.next() => self.push(Update::Changes(changes?)),
-                () = self.publisher.closed() => return Ok(()),
+            let confirming = std::mem::take(&mut unconfirmed);
+            let mut status = pin!(self.client.auth(AuthOp::Status));
+            let status = loop {
+                tokio::select! {
+                    status = &mut status, if !confirming.is_empty() => break Some(status),
+                    changes = watch.next(), if unconfirmed.len() < MAX_UNCONFIRMED => match changes? {
+                        // Mere progress reveals nothing.
+                        changes if changes.changes.is_empty() && confirming.is_empty() => self.push(Update::Changes(changes)),
+                        changes => unconfirmed.push(Update::Changes(changes)),
+                    },
+                    () = self.publisher.closed() => return Ok(()),
+                }
+                if confirming.is_empty() {
+                    break None;
+                }
+            };
+            if let Some(AuthResult::Status(status)) = status.transpose().map_err(WatchEnd::Refused)? {
+                if std::mem::replace(permissions, status.version()) != status.version() {
+                    self.push(Update::Permissions);
+                }
+                for update in confirming {
+                    self.push(update);
+                }
             }
         }
     }

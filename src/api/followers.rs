@@ -4,9 +4,10 @@ use std::pin::Pin;
 
 use tonic::Status;
 
-use super::backend::{Backend, Server};
+use super::backend::Backend;
 use super::errors::node_error;
 use super::feed::{GatewayFollower, PastChanges};
+use super::upstream::Server;
 use crate::engine::Recent;
 use crate::kv::KeyRange;
 use crate::node;

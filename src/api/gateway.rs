@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::errors::{ExecuteResult, client_error, store_error, too_many_requests};
@@ -22,7 +22,7 @@ use super::feed::Feed;
 use super::version::VERSION;
 use crate::client::Client;
 use crate::consensus::NodeId;
-use crate::kv::{Command, Op, RangeRequest, Renewal};
+use crate::kv::{AuthOp, Command, Op, Renewal, Token};
 use crate::node::Member;
 use crate::telemetry::Histogram;
 use crate::wire::Header;
@@ -36,10 +36,6 @@ const MAX_UNITS: usize = 4096;
 /// requests are in progress.
 const UNIT: usize = 16 * 1024;
 
-/// How long to wait for the cluster before the status reports that it does not respond: less than etcd's tools wait for
-/// a status.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-
 fn units_of(bytes: usize) -> u32 {
     1 + (bytes / UNIT) as u32
 }
@@ -47,7 +43,7 @@ fn units_of(bytes: usize) -> u32 {
 /// The settings of a gateway.
 #[derive(Clone, Debug)]
 pub struct GatewayConfig {
-    /// The client that passes on the requests of callers.
+    /// The client that passes on the requests of anonymous callers. Those of users take its connections.
     pub client: Client,
     /// The client that watches the cluster, which may have logged in.
     pub watcher: Client,
@@ -82,12 +78,26 @@ impl Gateway {
         }))
     }
 
-    /// Executes a command on the cluster.
-    pub(super) async fn execute(&self, command: Command, bytes: usize) -> ExecuteResult {
+    /// The client for a caller who has this token.
+    pub(super) fn client_for(&self, token: &Token) -> Client {
+        self.0.config.client.acting_for(Some(token))
+    }
+
+    /// Executes a command on the cluster, with the caller's client if they have one.
+    pub(super) async fn execute(
+        &self,
+        client: Option<&Client>,
+        command: Command,
+        bytes: usize,
+    ) -> ExecuteResult {
         let _permit = self.0.units.acquire_many(units_of(bytes)).await;
         let began = Instant::now();
-        let reply = self.0.config.client.execute(command).await.map_err(client_error)?;
-        self.0.requests.add(began.elapsed());
+        // Each scrape of the metrics causes a shared read, which must not count as a request.
+        let counts = command.op != Op::Auth(AuthOp::Status);
+        let reply = client.unwrap_or(&self.0.config.client).execute(command).await.map_err(client_error)?;
+        if counts {
+            self.0.requests.add(began.elapsed());
+        }
         Ok((reply.map_err(store_error)?, self.base_header()))
     }
 
@@ -97,9 +107,13 @@ impl Gateway {
     }
 
     /// The remaining time of a lease.
-    pub(super) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Status> {
+    pub(super) async fn remaining_time(
+        &self,
+        client: Option<&Client>,
+        renewal: Renewal,
+    ) -> Result<Duration, Status> {
         let _permit = self.admit(0)?;
-        self.0.config.client.remaining_time(renewal).await.map_err(client_error)
+        client.unwrap_or(&self.0.config.client).remaining_time(renewal).await.map_err(client_error)
     }
 
     /// The id of its client; 0 if clients have no id.
@@ -122,24 +136,11 @@ impl Gateway {
         Header { cluster_id, member_id: id, epoch: 0 }
     }
 
-    /// The header for a response about the current state of the store.
-    pub(super) async fn header(&self) -> Result<pb::ResponseHeader, Status> {
-        // Not through `execute`: each scrape of the metrics asks for a header, and must not count as a request.
-        let _permit = self.admit(0)?;
-        let command = Command { session: None, op: Op::Range(RangeRequest::only_revision()) };
-        let reply = self.0.config.client.execute(command).await.map_err(client_error)?;
-        Ok(self.base_header().at(reply.map_err(store_error)?.revision()))
-    }
-
-    /// The status: the revision if the cluster responds, and otherwise an error.
-    pub(super) async fn status(&self) -> pb::StatusResponse {
-        let (header, errors) = match timeout(STATUS_TIMEOUT, self.header()).await {
-            Ok(Ok(header)) => (header, Vec::new()),
-            Ok(Err(status)) => (self.base_header().at(0), vec![status.message().to_owned()]),
-            Err(_) => {
-                let error = format!("no response from the cluster within {STATUS_TIMEOUT:?}");
-                (self.base_header().at(0), vec![error])
-            }
+    /// The status, given the cluster's current header, or why there is none.
+    pub(super) fn status(&self, header: Result<pb::ResponseHeader, Status>) -> pb::StatusResponse {
+        let (header, errors) = match header {
+            Ok(header) => (header, Vec::new()),
+            Err(status) => (self.base_header().at(0), vec![status.message().to_owned()]),
         };
         // While the cluster responds, this gateway accepts writes, so it counts as the leader.
         let leader = if errors.is_empty() { self.0.config.id.0 } else { 0 };
@@ -193,6 +194,10 @@ mod tests {
         Gateway::new(GatewayConfig { client, watcher, cluster_id: 7, id: NodeId(1002), members })
     }
 
+    async fn read(gateway: &Gateway) -> Status {
+        gateway.execute(None, Command { session: None, op: Op::Auth(AuthOp::Status) }, 0).await.unwrap_err()
+    }
+
     fn outcome(status: &Status) -> &str {
         status.metadata().get(OUTCOME).unwrap().to_str().unwrap()
     }
@@ -203,10 +208,8 @@ mod tests {
         let large = gateway.admit(MAX_UNITS / 2 * UNIT).unwrap();
         let short: Vec<_> = std::iter::from_fn(|| gateway.admit(100).ok()).collect();
         assert_eq!(short.len(), MAX_UNITS / 2 - 1);
-        let read = Command { session: None, op: Op::Range(RangeRequest::only_revision()) };
-        let mut waiting = Box::pin(gateway.execute(read, 0));
-        assert!(futures_util::FutureExt::now_or_never(&mut waiting).is_none());
-        let refused = gateway.header().await.unwrap_err();
+        assert!(futures_util::FutureExt::now_or_never(read(&gateway)).is_none());
+        let refused = gateway.admit(0).unwrap_err();
         assert_eq!((refused.code(), outcome(&refused)), (Code::ResourceExhausted, "never-executed"));
         assert_eq!(refused.message(), "etcdserver: too many requests");
         drop(large);
@@ -216,9 +219,9 @@ mod tests {
     #[tokio::test]
     async fn without_a_cluster_calls_fail_and_the_status_says_why() {
         let gateway = gateway().await;
-        let error = gateway.header().await.unwrap_err();
+        let error = read(&gateway).await;
         assert_eq!((error.code(), outcome(&error)), (Code::Unavailable, "never-executed"));
-        let status = gateway.status().await;
+        let status = gateway.status(Err(error));
         assert_eq!(status.errors.len(), 1, "{status:?}");
         assert_eq!(status.header.unwrap().member_id, 1002);
     }

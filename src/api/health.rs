@@ -21,11 +21,11 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::backend::{Backend, Server};
+use super::backend::Backend;
 use super::exposition::Metrics;
 use super::metrics::{add_gateway, add_node};
+use super::upstream::Server;
 use super::version::VERSION;
-use crate::kv::{Op, RangeRequest};
 
 /// How long the read may take. This is less than health checkers usually wait.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,12 +69,7 @@ impl HealthService {
 
     /// Tries a linearizable read. The error says why it failed.
     async fn check_read(&self) -> Result<(), String> {
-        match tokio::time::timeout(
-            READ_TIMEOUT,
-            self.backend.read(Op::Range(RangeRequest::only_revision()), 0),
-        )
-        .await
-        {
+        match tokio::time::timeout(READ_TIMEOUT, self.backend.read_point()).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(status)) => Err(status.message().to_owned()),
             Err(_) => Err(format!("no successful read within {READ_TIMEOUT:?}")),

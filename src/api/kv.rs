@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 
 use super::backend::Backend;
 use super::deadline::Deadline;
-use super::errors::{ExecuteResult, deadline_exceeded, malformed};
+use super::errors::{ExecuteResult, deadline_exceeded, malformed, mismatch};
 use crate::kv::{self, Command, CompactionResponse, Op};
 use crate::wire::Header;
 use crate::wire::pb::etcdserverpb::{self as pb, kv_server::Kv, request_op};
@@ -124,7 +124,7 @@ impl Kv for KvService {
         let (physical, bytes) = (message.physical, message.encoded_len());
         let mut answer = backend.propose(Op::Compact(message.into()), bytes, &metadata).await?;
         if physical {
-            let complete = pin!(self.complete(answer));
+            let complete = pin!(complete(&backend, answer));
             answer = Deadline::of(&metadata).enforce(&self.backend, true, complete).await?;
         }
         match answer {
@@ -140,16 +140,16 @@ impl KvService {
         let (metadata, _, call) = request.into_parts();
         call.execute(&backend, &metadata).await.map(Response::new)
     }
+}
 
-    /// Continues a compaction until all old versions are gone, and returns its last answer.
-    async fn complete(&self, mut answer: (kv::Response, Header)) -> ExecuteResult {
-        while let (kv::Response::Compact(CompactionResponse { pending: true, .. }), _) = answer {
-            let next = Command { session: None, op: Op::ContinueCompaction };
-            // The compaction has already taken effect.
-            answer = self.backend.execute(next, 0).await.map_err(|_| deadline_exceeded(false, true))?;
-        }
-        Ok(answer)
+/// Continues a compaction until all old versions are gone, and returns its last answer.
+async fn complete(backend: &Backend, mut answer: (kv::Response, Header)) -> ExecuteResult {
+    while let (kv::Response::Compact(CompactionResponse { pending: true, .. }), _) = answer {
+        let next = Command { session: None, op: Op::ContinueCompaction };
+        // The compaction has already taken effect.
+        answer = backend.execute(next, 0).await.map_err(|_| deadline_exceeded(false, true))?;
     }
+    Ok(answer)
 }
 
 /// Whether a read-only transaction may be served from state that may be old. This is so if every read in it, including
@@ -162,25 +162,4 @@ fn is_serializable(txn: &pb::TxnRequest) -> bool {
             Some(request_op::Request::RequestTxn(nested)) => is_serializable(nested),
             _ => false,
         })
-}
-
-/// The error for a response of the wrong kind. This happens only if a session's number was used for two different
-/// commands: the second one got the response to the first.
-pub(super) fn mismatch(other: &kv::Response) -> Status {
-    let kind = match other {
-        kv::Response::Range(_) => "a read",
-        kv::Response::Put(_) => "a put",
-        kv::Response::DeleteRange(_) => "a deletion",
-        kv::Response::Txn(_) => "a transaction",
-        kv::Response::Compact(_) => "a compaction",
-        kv::Response::OpenSession(_) => "the opening of a session",
-        kv::Response::Lease(_) => "an operation on leases",
-        kv::Response::Alarm(_) => "an operation on alarms",
-        kv::Response::Auth(_) => "an operation on users",
-        kv::Response::Freeze(_) => "a copy of the state",
-        kv::Response::Change(_) => "a change of the members",
-    };
-    Status::failed_precondition(format!(
-        "this sequence number of the session was already used for {kind}: each command needs its own number"
-    ))
 }

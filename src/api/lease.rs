@@ -1,7 +1,9 @@
 //! etcd's `Lease` service.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
+use futures_util::future::join_all;
 use futures_util::stream::BoxStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -10,10 +12,9 @@ use tonic::{Request, Response, Status, Streaming};
 use super::backend::Backend;
 use super::connection::ConnectionInfo;
 use super::connection_slots::HeldMemory;
-use super::errors::{node_error, too_many_streams};
-use super::kv::mismatch;
+use super::errors::{mismatch, node_error, store_error_of, too_many_streams};
 use super::stream_limit::{Holder, StreamLimit};
-use crate::kv::{self, Command, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Op, Renewal};
+use crate::kv::{self, Command, KvError, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Op, Renewal};
 use crate::node::NodeError;
 use crate::wire::Header;
 use crate::wire::pb::etcdserverpb::{self as pb, lease_server::Lease};
@@ -38,8 +39,13 @@ pub(super) struct LeaseService {
     keep_alives: mpsc::Sender<KeepAlive>,
 }
 
-/// A request to keep a lease alive, and where its response goes.
-type KeepAlive = (i64, oneshot::Sender<KeptAlive>);
+/// A request to keep a lease alive.
+struct KeepAlive {
+    id: i64,
+    /// That of its caller.
+    backend: Arc<Backend>,
+    reply: oneshot::Sender<KeptAlive>,
+}
 
 /// The response to a keep-alive.
 type KeptAlive = Result<pb::LeaseKeepAliveResponse, Status>;
@@ -48,35 +54,65 @@ impl LeaseService {
     /// Serves requests with `backend`. Must be called within a tokio runtime.
     pub(super) fn new(backend: Backend) -> Self {
         let (keep_alives, waiting) = mpsc::channel(MAX_BATCH);
-        tokio::spawn(keep_alive(backend.clone(), waiting));
+        tokio::spawn(keep_alive(waiting));
         Self { backend, streams: StreamLimit::new(MAX_STREAMS), keep_alives }
     }
 }
 
-/// Proposes keep-alives. All that are waiting share a command.
-async fn keep_alive(backend: Backend, mut waiting: mpsc::Receiver<KeepAlive>) {
+/// Proposes keep-alives. All that are waiting share a command with those that have the same token or certificate.
+async fn keep_alive(mut waiting: mpsc::Receiver<KeepAlive>) {
     let mut batch = Vec::new();
     while waiting.recv_many(&mut batch, MAX_BATCH).await > 0 {
-        let ids: Vec<i64> = batch.iter().map(|(id, _)| *id).collect();
-        let bytes = ids.len() * size_of::<i64>();
-        let op = Op::Lease(LeaseOp::KeepAlive(ids));
-        let answer = match backend.execute(Command { session: None, op }, bytes).await.and_then(lease_answer)
-        {
-            Ok((LeaseResponse { revision, result: LeaseResult::KeptAlive(ttls) }, header)) => {
-                Ok((header.at(revision), ttls))
-            }
-            Ok((other, _)) => Err(unexpected(&other)),
-            Err(status) => Err(status),
-        };
-        for (number, (id, reply)) in batch.drain(..).enumerate() {
-            let response = answer.as_ref().map(|(header, ttls)| {
-                let ttl = ttls.get(number).copied().unwrap_or_default();
-                pb::LeaseKeepAliveResponse { header: Some(*header), id, ttl }
-            });
-            // The client may be gone.
-            let _ = reply.send(response.map_err(Clone::clone));
+        let mut groups: BTreeMap<_, Vec<KeepAlive>> = BTreeMap::new();
+        for request in batch.drain(..) {
+            groups.entry(request.backend.claim().clone()).or_default().push(request);
         }
+        join_all(groups.into_values().map(renew_together)).await;
     }
+}
+
+async fn renew_together(requests: Vec<KeepAlive>) {
+    let ids = requests.iter().map(|request| request.id).collect();
+    let answer = renew(&requests[0].backend.without_flow(), ids).await;
+    // A lease that the user may not renew must not end their other streams.
+    let is_denied = answer.as_ref().err().and_then(store_error_of) == Some(KvError::PermissionDenied);
+    for (number, KeepAlive { id, backend, mut reply }) in requests.into_iter().enumerate() {
+        if !is_denied {
+            // The client may be gone.
+            let _ = reply.send(kept_alive(&answer, number, id));
+            continue;
+        }
+        tokio::spawn(async move {
+            tokio::select! {
+                answer = renew(&backend, vec![id]) => drop(reply.send(kept_alive(&answer, 0, id))),
+                () = reply.closed() => {}
+            }
+        });
+    }
+}
+
+/// The header and the time to live of each lease.
+type Renewed = Result<(pb::ResponseHeader, Vec<i64>), Status>;
+
+async fn renew(backend: &Backend, ids: Vec<i64>) -> Renewed {
+    let bytes = ids.len() * size_of::<i64>();
+    let command = Command { session: None, op: Op::Lease(LeaseOp::KeepAlive(ids)) };
+    match lease_answer(backend.execute(command, bytes).await?)? {
+        (LeaseResponse { revision, result: LeaseResult::KeptAlive(ttls) }, header) => {
+            Ok((header.at(revision), ttls))
+        }
+        (other, _) => Err(unexpected(&other)),
+    }
+}
+
+/// The response to the keep-alive with this `number` in its command.
+fn kept_alive(answer: &Renewed, number: usize, id: i64) -> KeptAlive {
+    let (header, ttls) = answer.as_ref().map_err(Clone::clone)?;
+    Ok(pb::LeaseKeepAliveResponse {
+        header: Some(*header),
+        id,
+        ttl: ttls.get(number).copied().unwrap_or_default(),
+    })
 }
 
 #[tonic::async_trait]
@@ -115,14 +151,17 @@ impl Lease for LeaseService {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let holder = Holder::new(self.backend.on_behalf_of(&request).flow());
+        let backend = Arc::new(self.backend.on_behalf_of(&request));
+        let holder = Holder::new(backend.flow().await?);
         let permit =
             self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("keep-alive", MAX_STREAMS))?;
         let held = ConnectionInfo::hold_memory(request.extensions());
         let (responses, stream) = mpsc::channel(1);
         let keep_alives = self.keep_alives.clone();
         tokio::spawn(async move {
-            if let Err(status) = serve_stream(request.into_inner(), &keep_alives, &responses, held).await {
+            if let Err(status) =
+                serve_stream(request.into_inner(), backend, &keep_alives, &responses, held).await
+            {
                 // The client may be gone.
                 let _ = responses.send(Err(status)).await;
             }
@@ -149,7 +188,7 @@ impl Lease for LeaseService {
                 ..Default::default()
             }));
         };
-        let remaining = self.backend.remaining_time(Renewal { number: renewal, lease: id, ttl }).await?;
+        let remaining = backend.remaining_time(Renewal { number: renewal, lease: id, ttl }).await?;
         Ok(Response::new(pb::LeaseTimeToLiveResponse {
             header,
             id,
@@ -178,6 +217,7 @@ impl Lease for LeaseService {
 /// Responds to the keep-alives of a stream, in their order, until the client is gone.
 async fn serve_stream(
     mut requests: Streaming<pb::LeaseKeepAliveRequest>,
+    backend: Arc<Backend>,
     keep_alives: &mpsc::Sender<KeepAlive>,
     responses: &mpsc::Sender<KeptAlive>,
     mut held: Option<HeldMemory>,
@@ -189,21 +229,24 @@ async fn serve_stream(
             held.set(waiting.len() * WAITING_BYTES);
         }
         tokio::select! {
-            request = requests.message(), if !ended && waiting.len() < MAX_WAITING => match request? {
-                Some(request) => {
+                    request = requests.message(), if !ended && waiting.len() < MAX_WAITING => match request? {
+                        Some(request) => {
+                            // If this takes time, the stream waits for it, and not everyone's next command.
+                    backend.identify().await?;
                     let (reply, response) = oneshot::channel();
-                    keep_alives.send((request.id, reply)).await.map_err(|_| node_error(NodeError::Stopped))?;
-                    waiting.push_back(response);
+                            let request = KeepAlive { id: request.id, backend: Arc::clone(&backend), reply };
+        keep_alives.send(request).await.map_err(|_| node_error(NodeError::Stopped))?;
+                            waiting.push_back(response);
+                        }
+                        None => ended = true,
+                    },
+                    response = next_response(&mut waiting) => {
+                        if responses.send(Ok(response?)).await.is_err() {
+                            return Ok(());
+                        }
+                    }
+                    () = responses.closed() => return Ok(()),
                 }
-                None => ended = true,
-            },
-            response = next_response(&mut waiting) => {
-                if responses.send(Ok(response?)).await.is_err() {
-                    return Ok(());
-                }
-            }
-            () = responses.closed() => return Ok(()),
-        }
     }
     Ok(())
 }

@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
-use super::backend::{Backend, Server};
+use super::backend::Backend;
+use super::errors::mismatch;
 use super::gateway::{Gateway, GatewayConfig};
-use super::kv::mismatch;
 use super::queue::Queue;
+use super::upstream::Server;
 use crate::client::Client;
 use crate::consensus::NodeId;
 use crate::kv::{self, DeleteRangeRequest, Op};

@@ -6,14 +6,14 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
-use super::backend::{Backend, Server};
-use super::errors::{malformed, node_error, store_error, too_many_streams};
-use super::kv::mismatch;
+use super::backend::Backend;
+use super::errors::{malformed, mismatch, node_error, store_error, too_many_streams};
 use super::leadership::{TransferError, transfer};
 use super::membership;
 use super::snapshot;
+use super::upstream::Server;
 use crate::consensus::{Digest, NodeId, Role};
-use crate::kv::{self, Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthOp, KvError, Op, Store};
+use crate::kv::{self, Action, Alarm, AlarmKind, AlarmOp, AlarmResponse, KvError, Op, Store};
 use crate::node::{Handle, NodeError};
 use crate::tls::Caller;
 use crate::wire::pb::etcdserverpb::{
@@ -64,9 +64,9 @@ impl MaintenanceService {
         status.disk_full.then(|| Alarm { kind: AlarmKind::NoSpace, member: node.id() })
     }
 
-    /// Refuses a caller who needs the role `root` and does not have it.
-    async fn check_root<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.backend.on_behalf_of(request).check(AuthOp::CheckRoot).await
+    /// Refuses a caller who may not do this.
+    async fn check<T>(&self, request: &Request<T>, action: Action) -> Result<(), Status> {
+        self.backend.on_behalf_of(request).check(action).await
     }
 
     /// The node that is asked. A gateway has no data and no role, and which node to believe is up to the caller.
@@ -117,6 +117,7 @@ impl Maintenance for MaintenanceService {
             }
             // As in etcd, there is nothing to disarm.
             (AlarmAction::Deactivate, Err(_)) => {
+                backend.check(Action::Administer).await?;
                 let header = Some(self.backend.header().await?);
                 return Ok(Response::new(pb::AlarmResponse { header, alarms: Vec::new() }));
             }
@@ -139,21 +140,24 @@ impl Maintenance for MaintenanceService {
         }
     }
 
-    async fn status(&self, _: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
-        self.backend.status().await.map(Response::new)
+    async fn status(
+        &self,
+        request: Request<pb::StatusRequest>,
+    ) -> Result<Response<pb::StatusResponse>, Status> {
+        self.backend.on_behalf_of(&request).status().await.map(Response::new)
     }
 
     async fn defragment(
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        self.check_root(&request).await?;
+        self.check(&request, Action::Administer).await?;
         let header = self.backend.header().await?;
         Ok(Response::new(pb::DefragmentResponse { header: Some(header) }))
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        self.check_root(&request).await?;
+        self.check(&request, Action::Hash).await?;
         let (header, _, hash) = self.hash_copy(|store| Ok(store.digest())).await?;
         Ok(Response::new(pb::HashResponse { header: Some(header), hash }))
     }
@@ -162,7 +166,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
-        self.check_root(&request).await?;
+        self.check(&request, Action::Hash).await?;
         let revision = request.into_inner().revision;
         let (header, compact_revision, hash) = self.hash_copy(move |store| store.hash_kv(revision)).await?;
         Ok(Response::new(pb::HashKvResponse { header: Some(header), hash, compact_revision }))
@@ -174,7 +178,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.check_root(&request).await?;
+        self.check(&request, Action::Snapshot).await?;
         let permit = Arc::clone(&self.copies).try_acquire_owned();
         let permit = permit.map_err(|_| too_many_streams("snapshot", MAX_COPIES))?;
         let wanted = state_of(request.metadata()).map_err(malformed)?;
@@ -185,7 +189,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        self.check_root(&request).await?;
+        self.check(&request, Action::Administer).await?;
         let (node, to) = (self.node()?, NodeId(request.into_inner().target_id));
         let is_member = node.members().iter().any(|member| member.id == to);
         // The order of the checks is that of etcd.
@@ -217,6 +221,7 @@ impl Cluster for MaintenanceService {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
+        self.backend.on_behalf_of(&request).check_own(Action::Inspect).await?;
         let mut response = self.backend.members(request.local_addr()).await?;
         // A client that uses TLS should use it for the other members, too.
         if request.extensions().get::<Caller>().is_some_and(|caller| caller.is_encrypted) {
@@ -231,7 +236,7 @@ impl Cluster for MaintenanceService {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        self.check_root(&request).await?;
+        self.check(&request, Action::Administer).await?;
         let (node, request) = (self.node()?, request.into_inner());
         let id = membership::add(node, &request.peer_ur_ls, request.is_learner).await?;
         let (header, members) = self.members_now().await?;
@@ -243,7 +248,7 @@ impl Cluster for MaintenanceService {
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        self.check_root(&request).await?;
+        self.check(&request, Action::Administer).await?;
         membership::remove(self.node()?, NodeId(request.into_inner().id)).await?;
         let (header, members) = self.members_now().await?;
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
@@ -253,7 +258,7 @@ impl Cluster for MaintenanceService {
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        self.check_root(&request).await?;
+        self.check(&request, Action::Administer).await?;
         let request = request.get_ref();
         membership::update(self.node()?, NodeId(request.id), &request.peer_ur_ls).await?;
         let (header, members) = self.members_now().await?;
@@ -264,7 +269,7 @@ impl Cluster for MaintenanceService {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        self.check_root(&request).await?;
+        self.check(&request, Action::Administer).await?;
         membership::promote(self.node()?, NodeId(request.into_inner().id)).await?;
         let (header, members) = self.members_now().await?;
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))

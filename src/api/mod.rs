@@ -17,6 +17,8 @@
 //! 3. Every error says whether the command may have been executed.
 //! 4. A watch is served by the node that was asked, from its own store. A gateway returns what its client accepts.
 //! 5. Calls over plain HTTP become gRPC calls to the same services.
+//! 6. The store decides who may do what. A command is checked when it is executed, and everything else at a read point, or
+//!    at least against the state of a node that has caught up once since its start.
 //!
 //! # What a caller has to trust
 //!
@@ -39,9 +41,8 @@
 //! Changes of the members work on Raft. The leader completes them, and promotes new members by itself.
 
 mod aside;
-mod attempts;
 mod auth;
-mod author;
+mod authenticator;
 mod authority;
 mod backend;
 mod calls;
@@ -60,6 +61,7 @@ mod followers;
 mod front;
 mod gateway;
 mod health;
+mod identity;
 mod json;
 mod kv;
 mod leadership;
@@ -70,6 +72,7 @@ mod membership;
 mod memory;
 mod metrics;
 mod queue;
+mod read_points;
 mod reflection;
 mod server;
 mod session;
@@ -79,6 +82,7 @@ mod stream_limit;
 #[cfg(test)]
 pub(crate) mod tests;
 mod throttle;
+mod upstream;
 mod version;
 mod watch;
 

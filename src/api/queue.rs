@@ -11,9 +11,8 @@ use bytes::Bytes;
 use tonic::Status;
 
 use super::backend::Backend;
-use super::errors::store_error;
+use super::errors::{mismatch, store_error};
 use super::followers::Follower;
-use super::kv::mismatch;
 use crate::kv::{
     Command, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyRange, KeyValue, KvError, LeaseOp,
     LeaseResult, Op, PutRequest, PutResponse, RangeRequest, Response, SortOrder, SortTarget, TxnOp,

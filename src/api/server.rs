@@ -18,7 +18,7 @@ use tonic::transport::Server;
 
 use super::aside::ASIDE;
 use super::auth::AuthService;
-use super::backend::{self, Backend};
+use super::backend::Backend;
 use super::calls::MAX_MESSAGE_BYTES;
 use super::connection::Connection;
 use super::connection_slots::{ConnectionSlot, ConnectionSlots};
@@ -35,6 +35,7 @@ use super::lock::LockService;
 use super::maintenance::MaintenanceService;
 use super::reflection::with_reflection;
 use super::session::Sessions;
+use super::upstream;
 use super::watch::WatchService;
 use crate::node::{CLIENT_THREADS, Node};
 use crate::tls::{ClientPolicy, ServerStream, ServerTls};
@@ -105,7 +106,7 @@ where
 {
     let handle = node.handle();
     let port = Port { listener, acceptor: Some(node.acceptor()), clients, gate: node.gate() };
-    let backend = Backend::new(backend::Server::Node(handle.clone()));
+    let backend = Backend::new(upstream::Server::Node(handle.clone()));
     let data_check = DataCheck::start(&handle, handle.credentials().clone());
     let stop = watch::Sender::new(false);
     let routes = with_clients(node.peer_routes(), &backend, &stop)
@@ -122,7 +123,7 @@ pub async fn serve_gateway(
     shutdown: impl Future<Output = ()>,
     grace: Duration,
 ) -> Result<(), ServeError> {
-    let backend = Backend::new(backend::Server::Gateway(Gateway::new(config)));
+    let backend = Backend::new(upstream::Server::Gateway(Gateway::new(config)));
     let stop = watch::Sender::new(false);
     let routes = with_clients(Routes::default(), &backend, &stop);
     let (acceptor, clients) = (tls.map(Acceptor::new), ClientPolicy::default());

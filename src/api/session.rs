@@ -10,15 +10,15 @@ use tonic::{Request, Response, Status};
 use super::backend::Backend;
 use super::connection::ConnectionInfo;
 use super::deadline::Deadline;
-use super::errors::{malformed, store_error, too_large};
+use super::errors::{malformed, store_error, store_error_of, too_large};
 use super::memory::hold_for_batch;
 use crate::consensus::{Decode, Encode};
-use crate::kv::{self, Author, Command, KvError, Op, Reply};
+use crate::kv::{self, Command, KvError, Op, Reply};
 use crate::wire::pb::session::{
     BatchRequest, BatchResponse, BatchResult, ExecuteRequest, ExecuteResponse, OpenRequest, OpenResponse,
     session_service_server::SessionService,
 };
-use crate::wire::{Execution, MAX_BATCH_COMMANDS, Reason, outcome_of, reason_of, session_of};
+use crate::wire::{Execution, MAX_BATCH_COMMANDS, outcome_of, session_of};
 
 /// The replies to reads are left out if those of a batch would exceed this size. Otherwise, a small request for many ranges
 /// could take gigabytes.
@@ -41,7 +41,8 @@ impl Sessions {
 impl SessionService for Sessions {
     async fn open(&self, request: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {
         let command = Command { session: None, op: Op::OpenSession };
-        let answer = pin!(self.backend.execute(command, 0));
+        let backend = self.backend.on_behalf_of(&request);
+        let answer = pin!(backend.execute(command, 0));
         match Deadline::of(request.metadata()).enforce(&self.backend, true, answer).await? {
             (kv::Response::OpenSession(opened), _) => {
                 Ok(Response::new(OpenResponse { session: opened.session }))
@@ -94,14 +95,6 @@ async fn serve(
     bytes: usize,
     metadata: &MetadataMap,
 ) -> Result<kv::Response, Status> {
-    // Only nodes may speak for themselves, and for whoever has a certificate.
-    if matches!(command.op.by().0, Some(Author::Node | Author::Certificate(_))) {
-        return Err(store_error(KvError::InvalidAuthToken));
-    }
-    // The protocol acts on this command, so it may come only from the calls that check who makes them.
-    if matches!(command.op, Op::Change(_)) {
-        return Err(store_error(KvError::Malformed));
-    }
     let (response, _) = if command.op.is_read_only() {
         backend.query(command.op, bytes, false, metadata).await?
     } else {
@@ -117,7 +110,7 @@ async fn serve_in_batch(backend: &Backend, command: Bytes, metadata: &MetadataMa
         return (false, result_of(Err(store_error(KvError::Malformed))));
     };
     // There may be no room for its reply, which could then not be had again.
-    let op = command.op.by().1;
+    let op = &command.op;
     if op.may_write_and_return_much() || matches!(op, Op::Put(put) if put.prev_kv) {
         return (false, BatchResult { reply: Bytes::new(), never_executed: true });
     }
@@ -128,7 +121,7 @@ fn result_of(answer: Result<kv::Response, Status>) -> BatchResult {
     let reply = match answer {
         Ok(response) => Reply::Ok(response),
         Err(status) => {
-            let Some(Reason::Store(error)) = reason_of(&status) else {
+            let Some(error) = store_error_of(&status) else {
                 let never_executed = outcome_of(&status) == Some(Execution::NeverExecuted);
                 return BatchResult { reply: Bytes::new(), never_executed };
             };

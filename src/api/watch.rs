@@ -1,4 +1,8 @@
 //! etcd's `Watch` service.
+//!
+//! A stream begins at a read point. From then on, changes of permissions arrive in one order with the changes of keys, so
+//! a stream is checked again before it is sent anything that follows one. If it fails this check, it ends with an error
+//! after which clients open another stream, and create their watches again.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -9,24 +13,24 @@ use bytes::Bytes;
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, timeout};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::IntervalStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backend::Backend;
-use super::errors::{no_leader, node_error, too_many_streams};
+use super::errors::{no_leader, node_error, store_error_of, too_many_streams};
 use super::feed::PastChanges;
 use super::followers::Follower;
 use super::stream_limit::{Holder, Share, StreamLimit};
-use crate::client::WatchEnd;
+use crate::client::{WatchEnd, unix_seconds};
 use crate::engine::{Notice, NoticeKind, WatchError, WatchRequest, Watches};
-use crate::kv::{AuthOp, KeyRange, KvError};
+use crate::kv::{Action, KeyRange, KvError, TOKEN_LIFETIME};
 use crate::node::NodeError;
 use crate::wire::pb::etcdserverpb::{
     self as pb, watch_create_request::FilterType, watch_request::RequestUnion,
 };
-use crate::wire::{Header, REQUIRE_LEADER, Reason, reason_of};
+use crate::wire::{Header, REQUIRE_LEADER};
 
 /// The maximum number of streams on a port. For a client that does not read, up to one notice stays in memory, so this
 /// limits all notices to 512 MiB.
@@ -40,6 +44,9 @@ const MEMORY_UNIT: usize = 512;
 
 /// How often watches that requested progress get the revision if there are no changes; the same as in etcd.
 const PROGRESS_INTERVAL: Duration = Duration::from_mins(10);
+
+/// How long a caller without a login has to send the request that is then refused.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often to check whether there is a leader, while a stream requires one.
 const LEADER_INTERVAL: Duration = Duration::from_secs(1);
@@ -93,8 +100,6 @@ impl pb::watch_server::Watch for WatchService {
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let backend = self.backend.on_behalf_of(&request);
-        let holder = Holder::new(backend.flow());
-        let permit = self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("watch", MAX_STREAMS))?;
         let (metadata, _, requests) = request.into_parts();
         let leader = if metadata.get(REQUIRE_LEADER).is_some_and(|value| value == "true") {
             if !self.backend.has_leader().await {
@@ -105,15 +110,25 @@ impl pb::watch_server::Watch for WatchService {
         } else {
             None
         };
+        if let Err(status) = backend.check(Action::LogIn).await {
+            let why = store_error_of(&status).ok_or(status)?;
+            return Ok(Response::new(
+                once(refuse(requests, self.backend.stream_header().await?, why)).boxed(),
+            ));
+        }
+        let holder = Holder::new(backend.flow().await?);
+        let permit = self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("watch", MAX_STREAMS))?;
+        let mut follower = Follower::start(&self.backend).await?;
         let session = Session {
+            checked: follower.recent().permissions(),
             header: self.backend.stream_header().await?,
-            follower: Follower::start(&self.backend).await?,
+            follower,
             watches: Watches::default(),
             memory: self.memory.clone(),
             holder: holder.clone(),
             permits: BTreeMap::new(),
             requests: select_all([requests]),
-            signals: signals(leader, self.stopped.clone()),
+            signals: signals(leader, self.stopped.clone(), backend.end_of_streams().await?),
             past: JoinSet::new(),
             backend,
             waiting: None,
@@ -130,8 +145,19 @@ impl pb::watch_server::Watch for WatchService {
     }
 }
 
-/// Completes when a watch can be created, or with the reason why the client may not read its keys.
-type Admission = Pin<Box<dyn Future<Output = Result<Result<(), KvError>, Status>> + Send>>;
+/// Refuses the first watch of a caller without a login, in the way in which etcd does: its clients then log in again.
+async fn refuse(
+    mut requests: Streaming<pb::WatchRequest>,
+    header: Header,
+    why: KvError,
+) -> Result<pb::WatchResponse, Status> {
+    drop(timeout(REFUSAL_TIMEOUT, requests.message()).await);
+    Ok(response(header, Notice { id: -1, revision: 0, what: NoticeKind::Refused(WatchError::Denied(why)) }))
+}
+
+/// Completes when a watch can be created, or with the reason why the client may not read its keys. A success has the
+/// [count of changes to permissions](crate::engine::Recent::permissions) from before the check.
+type Admission = Pin<Box<dyn Future<Output = Result<Result<u64, KvError>, Status>> + Send>>;
 
 /// A stream of watches. It ends when it is dropped, because the client is gone.
 struct Session {
@@ -149,6 +175,8 @@ struct Session {
     past: JoinSet<<PastChanges as Future>::Output>,
     /// Asks the store what the client may read.
     backend: Backend,
+    /// All watches were checked after this many changes to permissions.
+    checked: u64,
     /// A request that is handled once it is known whether the client may read the keys, and once everything that the
     /// client may know about has arrived.
     waiting: Option<(RequestUnion, Admission)>,
@@ -176,6 +204,16 @@ impl Session {
                 // The client was sent wrong changes. It continues with the correct state on a new stream.
                 return Err(node_error(NodeError::Stopped));
             }
+            if recent.permissions() != self.checked {
+                let check = self.backend.check_own(Action::Watch(self.watches.keys().cloned().collect()));
+                Box::pin(check).await.map_err(|why| {
+                    Status::unavailable(format!(
+                        "permissions have changed, so watch again: {}",
+                        why.message()
+                    ))
+                })?;
+                self.checked = recent.permissions();
+            }
             self.is_settled = !self.watches.advance(&recent);
             if let Some(lacking) = self.watches.next_read() {
                 self.past.spawn(self.follower.past(lacking.keys, lacking.from));
@@ -190,30 +228,33 @@ impl Session {
     /// Waits for the next event, and handles it.
     async fn handle_event(&mut self) -> Result<(), Status> {
         tokio::select! {
-            // A client may end its requests and still listen.
-            Some(request) = self.requests.next(), if self.waiting.is_none() => {
-                // As in etcd, a request of an unknown kind has no effect.
-                if let Some(request) = request?.request_union {
-                    self.on_request(request);
-                }
-            }
-            admitted = admitted(&mut self.waiting) => match admitted? {
-                (request, Ok(())) => self.carry_out(request),
-                (_, Err(why)) => self.watches.refuse(WatchError::Denied(why), &self.follower.recent()),
-            },
-            changed = self.follower.changed() => changed?,
-            Some(read) = self.past.join_next() => {
-                match read.map_err(|error| Status::internal(error.to_string()))?? {
-                    Ok(changes) => self.watches.on_read(Ok(changes), &self.follower.recent()),
-                    Err(WatchEnd::Compacted(end)) => self.watches.on_read(Err(end), &self.follower.recent()),
-                    Err(end) => self.watches.on_failed_read(end.to_string()),
-                }
-            }
-            Some(signal) = self.signals.next() => match signal {
-                Signal::Progress => self.watches.notify_progress(),
-                Signal::End(why) => return Err(why),
-            },
+                    // A client may end its requests and still listen.
+                    Some(request) = self.requests.next(), if self.waiting.is_none() => {
+                        // As in etcd, a request of an unknown kind has no effect.
+                        if let Some(request) = request?.request_union {
+                            self.on_request(request);
+                        }
+                    }
+                    admitted = admitted(&mut self.waiting) => match admitted? {
+                        (request, Ok(checked)) => {
+        self.checked = self.checked.min(checked);
+        self.carry_out(request);
         }
+                        (_, Err(why)) => self.watches.refuse(WatchError::Denied(why), &self.follower.recent()),
+                    },
+                    changed = self.follower.changed() => changed?,
+                    Some(read) = self.past.join_next() => {
+                        match read.map_err(|error| Status::internal(error.to_string()))?? {
+                            Ok(changes) => self.watches.on_read(Ok(changes), &self.follower.recent()),
+                            Err(WatchEnd::Compacted(end)) => self.watches.on_read(Err(end), &self.follower.recent()),
+                            Err(end) => self.watches.on_failed_read(end.to_string()),
+                        }
+                    }
+                    Some(signal) = self.signals.next() => match signal {
+                        Signal::Progress => self.watches.notify_progress(),
+                        Signal::End(why) => return Err(why),
+                    },
+                }
         Ok(())
     }
 
@@ -221,19 +262,18 @@ impl Session {
         let RequestUnion::CreateRequest(create) = &request else { return self.carry_out(request) };
         // The client may already know about changes that have not arrived here. A watch from now on must not return
         // these, and no watch begins at an earlier revision than the client has seen.
-        let has_arrived = (1..=self.follower.recent().through()).contains(&create.start_revision);
+        let recent = self.follower.recent();
+        let checked = recent.permissions();
+        let has_arrived = (1..=recent.through()).contains(&create.start_revision);
         let synced = (!has_arrived).then(|| self.follower.sync());
         let (backend, keys) = (self.backend.clone(), watch_request(create).keys);
         let admission = async move {
             if let Some(synced) = synced {
                 synced.await?;
             }
-            match backend.check(AuthOp::CheckRead(keys)).await {
-                Ok(()) => Ok(Ok(())),
-                Err(status) => match reason_of(&status) {
-                    Some(Reason::Store(why)) => Ok(Err(why)),
-                    _ => Err(status),
-                },
+            match backend.check_own(Action::Watch(vec![keys])).await {
+                Ok(()) => Ok(Ok(checked)),
+                Err(status) => store_error_of(&status).map(Err).ok_or(status),
             }
         };
         self.waiting = Some((request, Box::pin(admission)));
@@ -265,7 +305,7 @@ impl Session {
 /// Waits until the waiting request can be handled, if there is one. Returns it, and whether the client may read the keys.
 async fn admitted(
     waiting: &mut Option<(RequestUnion, Admission)>,
-) -> Result<(RequestUnion, Result<(), KvError>), Status> {
+) -> Result<(RequestUnion, Result<u64, KvError>), Status> {
     let Some((_, admission)) = waiting else { return std::future::pending().await };
     let admitted = admission.await?;
     match waiting.take() {
@@ -282,10 +322,11 @@ enum Signal {
     End(Status),
 }
 
-/// The signals for a stream. `leader` is given if the client requires one.
+/// The signals for a stream. `leader` is given if the client requires one, and `expires` is in seconds since 1970.
 fn signals(
     leader: Option<watch::Receiver<bool>>,
     stopped: watch::Receiver<bool>,
+    expires: Option<u64>,
 ) -> SelectAll<BoxStream<'static, Signal>> {
     let end_when = |mut flag: watch::Receiver<bool>, value: bool, why: fn() -> Status| {
         let end = async move {
@@ -299,6 +340,10 @@ fn signals(
     let closed = end_when(stopped, true, || node_error(NodeError::Stopped));
     let mut signals = select_all([progress.map(|_| Signal::Progress).boxed(), closed]);
     signals.extend(leader.map(|has_leader| end_when(has_leader, false, no_leader)));
+    signals.extend(expires.map(|expires| {
+        let end = sleep(Duration::from_secs(expires.saturating_sub(unix_seconds()).min(TOKEN_LIFETIME)));
+        once(end).map(|()| Signal::End(Status::unavailable("the token has expired: watch again"))).boxed()
+    }));
     signals
 }
 

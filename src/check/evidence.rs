@@ -71,9 +71,7 @@ impl Footprint {
             | Op::Lease(_)
             | Op::Alarm(_)
             | Op::Auth(_)
-            | Op::Freeze
-            | Op::Change(_)
-            | Op::As(..) => {}
+            | Op::Freeze => {}
         }
         footprint
     }

@@ -176,7 +176,7 @@ fn op(op: &Op) -> String {
         Op::ContinueCompaction => "continue the compaction".to_owned(),
         Op::Lease(op) => format!("{op:?}"),
         Op::Alarm(op) => format!("{op:?}"),
-        op @ (Op::Auth(_) | Op::Freeze | Op::Change(_) | Op::As(..)) => format!("{op:?}"),
+        op @ (Op::Auth(_) | Op::Freeze) => format!("{op:?}"),
     }
 }
 

@@ -152,10 +152,6 @@ pub(super) enum OpForm {
     Auth(kv::AuthOp),
     #[serde(skip)]
     Freeze,
-    #[serde(skip)]
-    Change(crate::consensus::Change),
-    #[serde(skip)]
-    As(kv::Author, Box<kv::Op>),
 }
 
 #[derive(Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use super::password::new_password;
 use super::{CliResult, Context, Output};
 use crate::client::{Error, Options, hash_password};
 use crate::cluster::Connector;
-use crate::kv::{Access, AuthOp, AuthResult, KeyRange, KvError, Permission, ROOT};
+use crate::kv::{Access, AuthOp, AuthResult, AuthStatus, KeyRange, KvError, Permission, ROOT};
 use crate::text::one_line;
 use crate::wire::Reason;
 
@@ -256,13 +256,17 @@ async fn call(connector: &Connector, timeout: Duration, op: &AuthOp) -> Result<A
 
 fn print(out: &mut Output, result: AuthResult) -> CliResult {
     match result {
-        AuthResult::Done | AuthResult::Salt(_) if out.is_json() => out.document(&json!({})),
-        AuthResult::Done | AuthResult::Salt(_) => out.line("OK"),
-        AuthResult::Status { enabled, revision } if out.is_json() => {
+        AuthResult::Done | AuthResult::Challenge(_) if out.is_json() => out.document(&json!({})),
+        AuthResult::Done | AuthResult::Challenge(_) => out.line("OK"),
+        AuthResult::Status(AuthStatus { enabled, revision, .. }) if out.is_json() => {
             out.document(&json!({ "enabled": enabled, "revision": revision }))
         }
-        AuthResult::Status { enabled: true, .. } => out.line("enabled: everyone needs permissions"),
-        AuthResult::Status { enabled: false, .. } => out.line("disabled: everyone may do everything"),
+        AuthResult::Status(AuthStatus { enabled: true, .. }) => {
+            out.line("enabled: everyone needs permissions")
+        }
+        AuthResult::Status(AuthStatus { enabled: false, .. }) => {
+            out.line("disabled: everyone may do everything")
+        }
         AuthResult::Names(names) if out.is_json() => out.document(&names),
         AuthResult::Names(names) => names.iter().try_for_each(|name| out.line(&one_line(name))),
         AuthResult::Permissions(permissions) => {

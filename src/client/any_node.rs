@@ -11,15 +11,15 @@ use super::Error;
 use super::attempt::{Limits, MAX_TIMEOUT, Nodes, Retry};
 use super::download::Download;
 use super::endpoint::{Connection, Endpoint, MAX_ANSWER_BYTES};
-use super::login::{ask_for_salt, explain_login, sign_token};
-use super::options::{Consistency, Options, User};
+use super::login::Login;
+use super::options::{Consistency, Options};
 use super::session::{SequenceNumber, Session};
 use super::watch::{Watch, follow};
 use crate::consensus::{Decode, DecodeError, Encode, NodeId};
 use crate::kv::{
     Command, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyRange,
     KvError, Op, OpenSessionResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, Reply, Response,
-    SessionTag, Token, TxnRequest, TxnResponse,
+    SessionTag, TxnRequest, TxnResponse,
 };
 use crate::wire::pb::etcdserverpb::{self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient};
 use crate::wire::pb::session::{ExecuteRequest, OpenRequest, session_service_client::SessionServiceClient};
@@ -33,6 +33,7 @@ const LEADER_SEARCH: Duration = Duration::from_millis(300);
 pub(super) struct AnyNode {
     pub(super) nodes: Nodes,
     options: Options,
+    pub(super) login: Login,
     session: Mutex<Option<Session>>,
 }
 
@@ -42,36 +43,22 @@ impl AnyNode {
     /// # Errors
     /// If an address is invalid, or there are none.
     pub(super) fn new<S: AsRef<str>>(endpoints: &[S], options: Options) -> Result<Self, Error> {
+        let login = Login::default();
         let endpoint = |address: &S| {
             let endpoint = Endpoint::new(address.as_ref(), options.tls.as_ref())?;
-            Ok(endpoint.of_cluster(options.cluster_id))
+            Ok(endpoint.of_cluster(options.cluster_id).with_login(&login))
         };
         let endpoints = endpoints.iter().map(endpoint).collect::<Result<Vec<_>, Error>>()?;
         if endpoints.is_empty() {
             return Err(Error::Unreachable { message: "no endpoint was given".to_owned() });
         }
-        Ok(Self { nodes: Nodes::new(endpoints), options, session: Mutex::new(None) })
+        Ok(Self { nodes: Nodes::new(endpoints), options, login, session: Mutex::new(None) })
     }
 
-    /// The same client for a user who has logged in.
-    pub(super) fn with_token(self, token: &Token) -> Self {
-        let endpoints = self.nodes.endpoints().iter().cloned();
-        Self { nodes: Nodes::new(endpoints.map(|endpoint| endpoint.with_token(token)).collect()), ..self }
-    }
-
-    /// Logs in as the user in the options, if there is one.
-    pub(super) async fn log_in(self) -> Result<Self, Error> {
-        let Some(User { name, password }) = self.options.user.clone() else { return Ok(self) };
-        let salt = match self.raw(ask_for_salt(&name), None).await {
-            Ok(salt) => salt,
-            Err(error) => return explain_login(error).map(|()| self),
-        };
-        let signed = sign_token((name, password), (NodeId::ZERO, u64::MAX), salt).await;
-        let (token, check) = signed.ok_or_else(|| Error::refused("the cluster", KvError::Malformed))?;
-        match self.raw(check, None).await {
-            Ok(_) => Ok(self.with_token(&token)),
-            Err(error) => explain_login(error).map(|()| self),
-        }
+    /// A client with the same connections, this proof of who makes its calls, and a session of its own.
+    pub(super) fn with_login(&self, login: &Login) -> Self {
+        let (nodes, options) = (self.nodes.with_login(login), self.options.clone());
+        Self { nodes, options, login: login.clone(), session: Mutex::new(None) }
     }
 
     /// Executes an operation that etcd's API does not have.
@@ -115,11 +102,9 @@ impl AnyNode {
             }),
             Op::Lease(op) => self.lease(op, tag).await.map(Response::Lease),
             Op::Alarm(op) => self.alarm(op, tag).await.map(Response::Alarm),
-            op @ (Op::Auth(_) | Op::As(..)) => self.raw(op, tag).await,
-            // Nodes do this by themselves or for an operator, or return a copy without it.
-            Op::ContinueCompaction | Op::Freeze | Op::Change(_) => {
-                Err(Error::refused("this client", KvError::Malformed))
-            }
+            op @ Op::Auth(_) => self.raw(op, tag).await,
+            // Nodes do this by themselves, or return a copy without it.
+            Op::ContinueCompaction | Op::Freeze => Err(Error::refused("this client", KvError::Malformed)),
         };
         match answer {
             Ok(response) => Ok(Ok(response)),
@@ -146,7 +131,7 @@ impl AnyNode {
     /// The state of a node that has everything that was acknowledged before this call.
     pub(super) async fn download(&self) -> Result<Download, Error> {
         let send = |connection: Connection| async move {
-            let read = pb::RangeRequest { key: "0".into(), count_only: true, ..Default::default() };
+            let read = pb::RangeRequest::from(RangeRequest::only_revision());
             kv(connection.clone()).range(read).await?;
             let client = MaintenanceClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES);
             { client }.snapshot(pb::SnapshotRequest {}).await
@@ -251,7 +236,7 @@ impl AnyNode {
             send(connection, request)
         };
         if let Some(tag) = tag {
-            return self.nodes.call(Retry::Always, limits, |connection| tagged(tag, connection)).await;
+            return self.nodes.call(Retry::InSession, limits, |connection| tagged(tag, connection)).await;
         }
         if !self.options.sessions {
             let send = |connection| send(connection, Request::new(request.clone()));
@@ -260,7 +245,10 @@ impl AnyNode {
         loop {
             let session = self.session(limits).await?;
             let number = next_number(&session, limits).await?;
-            match self.nodes.call(Retry::Always, limits, |connection| tagged(number.tag(), connection)).await
+            match self
+                .nodes
+                .call(Retry::InSession, limits, |connection| tagged(number.tag(), connection))
+                .await
             {
                 // The write certainly had no effect: after an attempt that may have had one, the error is `Unknown`.
                 Err(Error::Refused { reason: Some(Reason::Store(KvError::SessionExpired)), .. }) => {

@@ -9,6 +9,7 @@ use tonic::{Code, Response, Status};
 
 use super::Error;
 use super::endpoint::{Connection, Endpoint, connection_failed, never_sent, text_of};
+use super::login::Login;
 use crate::consensus::{NodeId, RejectReason};
 use crate::wire::{Execution, Reason, leader_of, outcome_of, reason_of};
 
@@ -40,8 +41,10 @@ type AtomicId = std::sync::atomic::AtomicU64;
 /// When a call may be sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retry {
-    /// After any failure: the call changes nothing, or is executed once however often it is sent.
+    /// After any failure: the call changes nothing that matters.
     Always,
+    /// After any failure: the call is a write that is executed once however often it is sent.
+    InSession,
     /// Only while no earlier attempt can have been executed.
     IfNotExecuted,
 }
@@ -83,6 +86,13 @@ impl Nodes {
         Self { endpoints, ids, preferred: AtomicUsize::new(0) }
     }
 
+    /// The same nodes and connections, for calls with this proof of who makes them.
+    pub(super) fn with_login(&self, login: &Login) -> Self {
+        let nodes = Self::new(self.endpoints.iter().map(|endpoint| endpoint.with_login(login)).collect());
+        let ids = self.ids.iter().map(|id| AtomicId::new(id.load(Ordering::Relaxed))).collect();
+        Self { ids, preferred: AtomicUsize::new(self.preferred()), ..nodes }
+    }
+
     /// All endpoints.
     pub(super) fn endpoints(&self) -> &[Endpoint] {
         &self.endpoints
@@ -121,7 +131,7 @@ impl Nodes {
             let endpoint = &self.endpoints[at];
             // If no attempt can follow an unanswered one, it gets all the remaining time.
             let ends = match retry {
-                Retry::Always => limits.deadline.min(Instant::now() + attempt),
+                Retry::Always | Retry::InSession => limits.deadline.min(Instant::now() + attempt),
                 Retry::IfNotExecuted => limits.deadline,
             };
             let status = match timeout_at(ends, Box::pin(send(endpoint.connection()))).await {
@@ -131,7 +141,7 @@ impl Nodes {
             };
             let failure = status.as_ref().map_or(Failure::Unknown, classify);
             if let (Failure::Final, Some(status)) = (&failure, &status) {
-                return Err(failed.into_final_error(endpoint, status));
+                return Err(failed.into_final_error(retry, endpoint, status));
             }
             failed.record(&failure, endpoint, status.as_ref());
             at = self.move_on(at, status.as_ref().and_then(leader_of));
@@ -213,9 +223,13 @@ impl FailedAttempts {
     }
 
     /// The error after a final refusal. The refusal may leave open whether an earlier attempt was executed, because the
-    /// session has expired or the reply is no longer kept. If there was such an attempt, the outcome is unknown.
-    fn into_final_error(self, endpoint: &Endpoint, status: &Status) -> Error {
-        if outcome_of(status) == Some(Execution::Unknown) && self.maybe_executed.is_some() {
+    /// session has expired, the reply is no longer kept, or the caller has lost a permission since. If there was such an
+    /// attempt, the outcome is unknown.
+    fn into_final_error(self, retry: Retry, endpoint: &Endpoint, status: &Status) -> Error {
+        let is_denial = matches!(reason_of(status), Some(Reason::Store(error)) if error.is_denial());
+        let is_open =
+            outcome_of(status) == Some(Execution::Unknown) || (retry == Retry::InSession && is_denial);
+        if is_open && self.maybe_executed.is_some() {
             return Error::Unknown { message: format!("{}: {}", endpoint.name(), text_of(status)) };
         }
         endpoint.refusal(status)

@@ -110,7 +110,9 @@ impl AnyNode {
         }
         // A refusal of the second attempt says nothing about the first.
         match self.execute(command).await {
-            Ok(Err(error)) if !error.never_executed() => Err(unknown(format!("then: {error}"))),
+            Ok(Err(error)) if error.is_denial() || !error.never_executed() => {
+                Err(unknown(format!("then: {error}")))
+            }
             Err(error) if error.never_executed() => Err(unknown(format!("then: {error}"))),
             result => result,
         }

@@ -10,12 +10,12 @@ use tonic::transport::{Channel, Endpoint as Address};
 use tonic::{ConnectError, Request, Status};
 
 use super::Error;
-use crate::kv::Token;
+use super::login::Login;
 use crate::spans::propagate;
 use crate::text::one_line;
 use crate::tls::{self, ClientTls};
 use crate::transport::Connector;
-use crate::wire::{CLUSTER, TOKEN, reason_of, token_to_text};
+use crate::wire::{CLUSTER, TOKEN, reason_of};
 
 /// The size limit for answers. A range of the whole store can be large.
 pub(super) const MAX_ANSWER_BYTES: usize = 256 << 20;
@@ -44,14 +44,14 @@ pub(super) type Connection = InterceptedService<Channel, CallMetadata>;
 #[derive(Clone, Debug, Default)]
 pub(super) struct CallMetadata {
     cluster: Option<MetadataValue<Ascii>>,
-    token: Option<MetadataValue<Ascii>>,
+    login: Login,
 }
 
 impl Interceptor for CallMetadata {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        for (name, value) in [(CLUSTER, &self.cluster), (TOKEN, &self.token)] {
+        for (name, value) in [(CLUSTER, self.cluster.clone()), (TOKEN, self.login.metadata())] {
             if let Some(value) = value {
-                request.metadata_mut().insert(name, value.clone());
+                request.metadata_mut().insert(name, value);
             }
         }
         propagate(request.metadata_mut());
@@ -104,10 +104,10 @@ impl Endpoint {
         Self { metadata: CallMetadata { cluster, ..self.metadata }, ..self }
     }
 
-    /// The same endpoint for the user who has this token.
-    pub(super) fn with_token(self, token: &Token) -> Self {
-        let token = token_to_text(token).parse().ok();
-        Self { metadata: CallMetadata { token, ..self.metadata }, ..self }
+    /// The same endpoint and connection, for calls with this proof of who makes them.
+    pub(super) fn with_login(&self, login: &Login) -> Self {
+        let metadata = CallMetadata { cluster: self.metadata.cluster.clone(), login: login.clone() };
+        Self { metadata, ..self.clone() }
     }
 
     /// The address as `host:port`.

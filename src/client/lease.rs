@@ -10,7 +10,7 @@ use super::Error;
 use super::any_node::AnyNode;
 use super::attempt::Retry;
 use super::endpoint::{Connection, MAX_ANSWER_BYTES};
-use crate::kv::{KvError, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Renewal, SessionTag};
+use crate::kv::{LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Renewal, SessionTag};
 use crate::wire::pb::etcdserverpb::{self as pb, lease_client::LeaseClient};
 
 impl AnyNode {
@@ -52,8 +52,6 @@ impl AnyNode {
                 let ids = listed.leases.into_iter().map(|lease| lease.id).collect();
                 Ok(response(listed.header, LeaseResult::Listed(ids)))
             }
-            // Only replicas report this.
-            LeaseOp::Expire { .. } => Err(Error::refused("this client", KvError::Malformed)),
         }
     }
 

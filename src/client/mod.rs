@@ -63,7 +63,7 @@ pub use control::{ControlClient, Ping};
 pub use download::{Download, Sources};
 pub use error::Error;
 pub use login::hash_password;
-pub(crate) use login::{ask_for_salt, sign_token};
+pub(crate) use login::{sign_token, unix_seconds};
 pub use node::{NodeClient, NodeWatch};
 pub use options::{Consistency, Options, User};
 pub use store::Client;

@@ -1,32 +1,50 @@
 //! A client of the cluster's store.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use super::Error;
 use super::any_node::AnyNode;
 #[cfg(doc)]
 use super::download::Download;
 use super::download::Sources;
+use super::login::{Login, sign_token};
 use super::options::{Consistency, Options, User};
 use super::voters::{VoterConfig, Voters};
 use super::watch::Watch;
 use crate::consensus::{Change, VotingClient};
 use crate::kv::{
-    Alarm, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, ChangeResponse, Command,
+    Action, Alarm, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, ChangeResponse, Command,
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, FreezeResponse, KeyRange,
-    LeaseOp, LeaseResponse, LeaseResult, Op, PutRequest, PutResponse, RangeRequest, RangeResponse, Renewal,
-    Reply, Response, TxnRequest, TxnResponse,
+    KvError, LeaseOp, LeaseResponse, LeaseResult, Op, Payload, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, Renewal, Reply, Response, Token, TxnRequest, TxnResponse,
 };
 use crate::transport::Wire;
-use crate::wire::MAX_BATCH_COMMANDS;
+use crate::wire::{MAX_BATCH_COMMANDS, Reason};
+
+/// How often a client that has logged in gets a new token: long before the old one expires.
+const RELOGIN_INTERVAL: Duration = Duration::from_hours(1);
+
+/// The least time between two attempts to get a new token.
+const RELOGIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// A client of a cluster's store. Clones share the connections, and the session or the identity that signs requests.
 /// See the [module](super).
 #[derive(Clone, Debug)]
-pub struct Client(Arc<Backend>);
+pub struct Client(Arc<Backend>, Option<Arc<Relogin>>);
+
+/// Keeps a client logged in until this is dropped.
+#[derive(Debug)]
+struct Relogin {
+    /// Notified if the token may have become invalid.
+    doubt: Arc<Notify>,
+    _task: JoinSet<()>,
+}
 
 /// The two kinds of clients.
 #[derive(Debug)]
@@ -44,9 +62,13 @@ impl Client {
     /// # Errors
     /// Only if an address is invalid, or there are none.
     pub async fn connect<S: AsRef<str>>(endpoints: &[S], options: Options) -> Result<Self, Error> {
-        let nodes = AnyNode::new(endpoints, options)?.log_in().await?;
-        nodes.look_for_leader().await;
-        Ok(Self(Arc::new(Backend::AnyNode(Box::new(nodes)))))
+        let user = options.user.clone();
+        let client =
+            Self::of(Backend::AnyNode(Box::new(AnyNode::new(endpoints, options)?))).log_in(user).await?;
+        if let Backend::AnyNode(nodes) = &*client.0 {
+            nodes.look_for_leader().await;
+        }
+        Ok(client)
     }
 
     /// Creates a client that signs its requests, and trusts answers on which enough replicas agree. `C` is the client's
@@ -59,17 +81,62 @@ impl Client {
     where
         C: VotingClient<Protocol: Wire>,
     {
-        Voters::open::<C>(config, options).map(|voters| Self(Arc::new(Backend::Voters(voters))))
+        Voters::open::<C>(config, options).map(|voters| Self::of(Backend::Voters(voters)))
     }
 
-    /// Logs in as this user. Only for a client that was just created by [`connect_as`](Self::connect_as);
-    /// [`connect`](Self::connect) does it by itself.
-    pub(crate) async fn log_in(self, user: User) -> Result<Self, Error> {
-        match Arc::into_inner(self.0) {
-            Some(Backend::Voters(voters)) => Ok(Self(Arc::new(Backend::Voters(voters.log_in(user).await?)))),
-            Some(other) => Ok(Self(Arc::new(other))),
-            None => Err(Error::Unreachable { message: "the client is already in use".to_owned() }),
+    fn of(backend: Backend) -> Self {
+        Self(Arc::new(backend), None)
+    }
+
+    /// Logs in as this user, if there is one, and stays logged in. [`connect`](Self::connect) does it by itself.
+    pub(crate) async fn log_in(self, user: Option<User>) -> Result<Self, Error> {
+        let Some(user) = user else { return Ok(self) };
+        self.get_token(&user).await?;
+        let (doubt, mut task) = (Arc::new(Notify::new()), JoinSet::new());
+        task.spawn(stay_logged_in(Arc::downgrade(&self.0), user, Arc::clone(&doubt)));
+        Ok(Self(self.0, Some(Arc::new(Relogin { doubt, _task: task }))))
+    }
+
+    /// Logs in again soon, if this client has a user, and its token is no longer valid.
+    pub(crate) fn check_login(&self) {
+        if let Some(relogin) = &self.1 {
+            relogin.doubt.notify_one();
         }
+    }
+
+    /// Gets a new token, unless auth is disabled.
+    async fn get_token(&self, user: &User) -> Result<(), Error> {
+        let challenge = match self.auth(AuthOp::Challenge(user.name.clone())).await {
+            Ok(AuthResult::Challenge(challenge)) => challenge,
+            Ok(other) => return Err(Error::Unknown { message: format!("unexpected answer: {other:?}") }),
+            Err(Error::Refused { reason: Some(Reason::Store(KvError::AuthNotEnabled)), .. }) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        let token = sign_token(user.clone(), challenge).await;
+        match self.acting_for(Some(&token)).auth(AuthOp::Check(Action::LogIn)).await {
+            Err(Error::Refused {
+                reason: Some(Reason::Store(KvError::InvalidAuthToken)), endpoint, ..
+            }) => Err(Error::refused(&endpoint, KvError::AuthFailed)),
+            checked => checked.map(|_| self.use_token(Some(&token))),
+        }
+    }
+
+    fn use_token(&self, token: Option<&Token>) {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.login.set(token, None),
+            Backend::Voters(voters) => voters.login.set(token, Some(voters.id)),
+        }
+    }
+
+    /// A client with the same connections for the user of a token, or for an anonymous caller. It has none of this client's
+    /// rights, neither those of its user nor those of its certificate, and does not share its session.
+    pub(crate) fn acting_for(&self, token: Option<&Token>) -> Self {
+        let client = Self::of(match &*self.0 {
+            Backend::AnyNode(nodes) => Backend::AnyNode(Box::new(nodes.with_login(&Login::default()))),
+            Backend::Voters(voters) => Backend::Voters(voters.with_login(&Login::default())),
+        });
+        client.use_token(token);
+        client
     }
 
     /// Reads a key or a range of keys.
@@ -77,7 +144,7 @@ impl Client {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes.get(range, consistency).await,
             Backend::Voters(voters) if consistency == Consistency::Serializable => {
-                voters.one_replica().any_node.get(range, consistency).await
+                voters.one_replica().get(range, consistency).await
             }
             Backend::Voters(voters) => voters.execute(Op::Range(range)).await,
         }
@@ -91,7 +158,7 @@ impl Client {
             Backend::AnyNode(nodes) => Ok(Sources::trusted(nodes.download().await?)),
             Backend::Voters(voters) => {
                 let FreezeResponse { digest, .. } = voters.execute(Op::Freeze).await?;
-                Ok(Sources::agreed(voters.one_replica().any_node.endpoints(), digest))
+                Ok(Sources::agreed(voters.one_replica().endpoints(), digest))
             }
         }
     }
@@ -108,7 +175,7 @@ impl Client {
                     endpoint: "this client".to_owned(),
                 });
             }
-            Backend::Voters(voters) => voters.execute(Op::Change(change)).await?,
+            Backend::Voters(voters) => voters.order(&Payload::Change(change)).await?,
         };
         tracing::debug!(revision = done.revision, "a change of the members was ordered");
         Ok(())
@@ -215,7 +282,7 @@ impl Client {
     pub async fn execute(&self, command: Command) -> Result<Reply, Error> {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes.execute(command).await,
-            Backend::Voters(voters) => voters.reply_to(&command).await,
+            Backend::Voters(voters) => voters.reply_to(command).await,
         }
     }
 
@@ -233,8 +300,7 @@ impl Client {
                 Backend::AnyNode(nodes) => nodes.execute_batch(batch.collect()).await,
                 // This client always signs the commands that wait together.
                 Backend::Voters(voters) => {
-                    join_all(batch.map(|op| async { voters.reply_to(&Command { session: None, op }).await }))
-                        .await
+                    join_all(batch.map(|op| voters.reply_to(Command { session: None, op }))).await
                 }
             });
         }
@@ -247,5 +313,20 @@ impl Client {
             Backend::AnyNode(nodes) => nodes,
             Backend::Voters(_) => panic!("this client counts votes"),
         }
+    }
+}
+
+/// Replaces a client's token at regular intervals, and when it turns out to be invalid.
+async fn stay_logged_in(backend: Weak<Backend>, user: User, doubt: Arc<Notify>) {
+    loop {
+        let is_due = timeout(RELOGIN_INTERVAL, doubt.notified()).await.is_err();
+        let Some(client) = backend.upgrade().map(|backend| Client(backend, None)) else { return };
+        if (is_due || client.auth(AuthOp::Check(Action::LogIn)).await.is_err())
+            && let Err(error) = client.get_token(&user).await
+        {
+            tracing::warn!(user = user.name, %error, "cannot log in again");
+        }
+        drop(client);
+        sleep(RELOGIN_PAUSE).await;
     }
 }

@@ -45,17 +45,18 @@ use tokio::time::{Instant, timeout_at};
 
 use self::calls::{CallSettings, Calls};
 use self::driver::{Inboxes, MAX_CALLS, QueuedCall, Replicas, drive};
-use self::present::{Present, PresentMembers};
+use self::present::PresentMembers;
 use super::Error;
+use super::any_node::AnyNode;
 use super::attempt::MAX_TIMEOUT;
 use super::error::THIS_CLIENT;
-use super::login::{ask_for_salt, explain_login, sign_token};
-use super::options::{Options, User};
+use super::login::Login;
+use super::options::Options;
 use super::watch::Watch;
 use crate::consensus::{
     ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, VotingClient,
 };
-use crate::kv::{Author, Command, KeyRange, Limits, Op, Renewal, Reply, Response, validate};
+use crate::kv::{Command, KeyRange, Limits, Op, Payload, Renewal, Reply, validate};
 use crate::transport::{ClientLinkSetup, ClientLinks, Inbox, Wire, inbox};
 
 pub(super) use self::answer::Answer;
@@ -137,14 +138,14 @@ type Replies<P> = Inbox<<P as Protocol>::Message>;
 #[derive(Debug)]
 pub(super) struct Voters {
     queue: mpsc::Sender<QueuedCall>,
-    driver: JoinHandle<()>,
+    /// `None` if the driver belongs to another client.
+    driver: Option<JoinHandle<()>>,
     timeout: Duration,
     /// For calls that do not go through the protocol's client, such as serializable reads.
     members: Arc<PresentMembers>,
     /// The client's id.
-    id: NodeId,
-    /// Who makes this client's own calls, once they have logged in.
-    author: Option<Author>,
+    pub(super) id: NodeId,
+    pub(super) login: Login,
 }
 
 impl Voters {
@@ -177,73 +178,59 @@ impl Voters {
         replicas: impl Replicas<C::Protocol>,
         replies: Replies<C::Protocol>,
     ) -> Result<Self, Error> {
-        let addresses = config.members.iter().map(|(_, address)| address.clone()).collect();
+        let addresses: Vec<_> = config.members.iter().map(|(_, address)| address.clone()).collect();
         let timeout = timeout_of(&options);
-        let members = Arc::new(PresentMembers::new(addresses, config.votes, options)?);
+        let members = Arc::new(PresentMembers::new(&addresses, config.votes, options)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
         let inboxes = Inboxes { calls: queued, replies };
         let driver =
             tokio::spawn(drive(calls, replicas, inboxes, Arc::clone(&members), config.checkpoints.clone()));
-        Ok(Self { queue, driver, timeout, members, id: config.id, author: None })
+        Ok(Self { queue, driver: Some(driver), timeout, members, id: config.id, login: Login::default() })
     }
 
-    /// Logs in as this user. The commands of other callers, for whom a gateway uses [`reply_to`](Self::reply_to), are not
-    /// affected.
-    pub(super) async fn log_in(self, User { name, password }: User) -> Result<Self, Error> {
-        let salt = match self.ask(ask_for_salt(&name)).await {
-            Ok(salt) => salt,
-            Err(error) => return explain_login(error).map(|()| self),
-        };
-        let signed = sign_token((name, password), (self.id, u64::MAX), salt).await;
-        let (token, check) = signed.ok_or_else(|| unreadable("it is for another kind of request"))?;
-        match self.ask(check).await {
-            Ok(_) => {
-                self.members.log_in(token.clone());
-                Ok(Self { author: Some(Author::Token(token)), ..self })
-            }
-            Err(error) => explain_login(error).map(|()| self),
-        }
-    }
-
-    async fn ask(&self, op: Op) -> Result<Response, Error> {
-        let reply = self.reply_to(&Command { session: None, op }).await?;
-        reply.map_err(|error| Error::refused("the replicas", error))
+    /// A client with the same key and connections, and this proof of who makes its calls.
+    pub(super) fn with_login(&self, login: &Login) -> Self {
+        let (queue, members) = (self.queue.clone(), Arc::clone(&self.members));
+        Self { queue, driver: None, members, login: login.clone(), ..*self }
     }
 
     /// Closes the client. If a replica's answer differed from the accepted one, waits briefly until the other replicas
     /// have been told.
     pub(super) async fn close(self) {
         drop(self.queue);
-        if let Err(error) = self.driver.await {
+        if let Some(driver) = self.driver
+            && let Err(error) = driver.await
+        {
             tracing::error!(%error, "the client's driver failed");
         }
     }
 
     /// A client that trusts a single replica.
-    pub(super) fn one_replica(&self) -> Arc<Present> {
-        self.members.now()
+    pub(super) fn one_replica(&self) -> AnyNode {
+        self.members.now().any_node.with_login(&self.login)
     }
 
     /// Watches keys from revision `from` on, and returns the changes on which enough replicas agree.
     pub(super) fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
-        let (members, keys) = (Arc::clone(&self.members), keys.clone());
-        Watch::new(move |reports| members.watch(keys, from, reports))
+        let (members, login, keys) = (Arc::clone(&self.members), self.login.clone(), keys.clone());
+        Watch::new(move |reports| members.watch(login, keys, from, reports))
     }
 
     /// The remaining time of a lease, by the clocks of several replicas.
     pub(super) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Error> {
         let now = self.members.now();
-        now.any_node.remaining_time(renewal, now.votes).await
+        now.any_node.with_login(&self.login).remaining_time(renewal, now.votes).await
     }
 
     /// Executes an operation, and returns the answer on which enough replicas agree.
     pub(super) async fn execute<A: Answer>(&self, op: Op) -> Result<A, Error> {
         validate(&op, &Limits::default()).map_err(|error| Error::refused(THIS_CLIENT, error))?;
-        let op = match &self.author {
-            Some(author) => Op::As(author.clone(), Box::new(op)),
-            None => op,
-        };
-        match self.reply_to(&Command { session: None, op }).await? {
+        self.order(&Payload::Client(self.login.credential(), Command { session: None, op })).await
+    }
+
+    /// Has a payload ordered, and returns the answer on which enough replicas agree.
+    pub(super) async fn order<A: Answer>(&self, payload: &Payload) -> Result<A, Error> {
+        match self.send(payload).await? {
             Ok(response) => A::of(response).ok_or_else(|| unreadable("it is for another kind of request")),
             Err(error) if error.never_executed() => Err(Error::refused("the replicas", error)),
             Err(error) => Err(Error::Unknown { message: error.to_string() }),
@@ -251,9 +238,13 @@ impl Voters {
     }
 
     /// Executes a command, and returns the reply on which enough replicas agree. It may be an error of the store.
-    pub(super) async fn reply_to(&self, command: &Command) -> Result<Reply, Error> {
-        let reads = command.op.is_read_only();
-        let command = command.to_bytes();
+    pub(super) async fn reply_to(&self, command: Command) -> Result<Reply, Error> {
+        self.send(&Payload::Client(self.login.credential(), command)).await
+    }
+
+    async fn send(&self, payload: &Payload) -> Result<Reply, Error> {
+        let reads = matches!(payload, Payload::Client(_, command) if command.op.is_read_only());
+        let command = payload.to_bytes();
         if command.len() > MAX_COMMAND_BYTES {
             return Err(Error::refused(THIS_CLIENT, RejectReason::TooLarge));
         }

@@ -131,11 +131,6 @@ impl Connector {
         Self { user, ..self }
     }
 
-    /// Who logs in.
-    pub(super) fn user(&self) -> Option<&User> {
-        self.user.as_ref()
-    }
-
     /// Uses another kind of client. Has no effect if clients do not compare replies.
     #[must_use]
     pub fn with(mut self, kind: Connect) -> Self {
@@ -213,11 +208,7 @@ impl Connector {
                     voters.keys = voters.keys.trusting(files.newest());
                     voters.checkpoints = Some(Arc::new(files.clone()));
                 }
-                let client = connect(&voters, options)?;
-                match &self.user {
-                    Some(user) => client.log_in(user.clone()).await,
-                    None => Ok(client),
-                }
+                connect(&voters, options)?.log_in(self.user.clone()).await
             }
             None => Client::connect(&self.addresses, options).await,
         }

@@ -76,12 +76,9 @@ pub async fn serve_gateway(
 ) -> Result<()> {
     let grace = options.timeout;
     let unusable = |error: ClientError| Error::usage(error.to_string());
-    // Callers who do not log in must not get the rights of the gateway's own user.
-    let client = connector.clone().as_user(None).connect(options.clone()).await.map_err(unusable)?;
-    let watcher = match connector.user() {
-        Some(_) => connector.connect(options).await.map_err(unusable)?,
-        None => client.clone(),
-    };
+    let watcher = connector.connect(options).await.map_err(unusable)?;
+    // Callers who do not log in must not get the rights of the gateway's own user or certificate.
+    let client = watcher.acting_for(None);
     let known = connector.membership().cloned();
     let config = GatewayConfig {
         client,

@@ -57,7 +57,8 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
     }
     let (entry, founding) = (config.entry(), config.founding());
     let rules = (entry.rules)(&founding.ids().collect::<Vec<_>>(), MAX_SESSIONS, COMPACTION_STEP);
-    let mut backup = Backup { store: backup.store.for_new_cluster(rules, FIRST), ..backup };
+    let mut backup =
+        Backup { store: backup.store.for_new_cluster(config.cluster_id, rules, FIRST), ..backup };
     for RestoreTarget { id, data_dir, key_file } in targets {
         let keys =
             key_file.as_ref().map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, *id, file))?;

@@ -140,7 +140,7 @@ impl std::ops::Add<Duration> for Time {
 }
 
 /// Milliseconds since the Unix epoch, by the clock of the node that proposed an entry. Part of the replicated state;
-/// displayed, but never used for decisions.
+/// displayed, and mixed into ids, but never compared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct WallTime(pub u64);
 

@@ -19,7 +19,7 @@ const SLACK: u32 = 10;
 
 /// Knows when the latest revisions were reached.
 #[derive(Clone, Debug)]
-pub struct AutoCompaction {
+pub(super) struct AutoCompaction {
     limits: HistoryLimits,
     /// Times and the revisions that the store had reached by then, the oldest first.
     reached: VecDeque<(Time, i64)>,
@@ -27,12 +27,12 @@ pub struct AutoCompaction {
 
 impl AutoCompaction {
     /// Keeps the history within these limits.
-    pub fn new(limits: HistoryLimits) -> Self {
+    pub(super) fn new(limits: HistoryLimits) -> Self {
         Self { limits, reached: VecDeque::new() }
     }
 
     /// Returns the revision to compact at, if it is time to. Must be called regularly.
-    pub fn check(&mut self, now: Time, revision: i64, compacted: i64) -> Option<i64> {
+    pub(super) fn check(&mut self, now: Time, revision: i64, compacted: i64) -> Option<i64> {
         let by_number = self.limits.revisions.map(|kept| {
             let slack = (kept / u64::from(SLACK)).max(1) as i64;
             let oldest = revision.saturating_sub_unsigned(kept);

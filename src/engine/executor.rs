@@ -13,7 +13,7 @@ use crate::consensus::{
     Answers, Committed, Configuration, Digest, Epoch, Index, NodeId, Outcome, Proposal, ReadId, Recall,
     RequestId, SnapshotMeta,
 };
-use crate::kv::{Answered, Changes, Compacted, KeyRange, KvError, Op, Reply, Store};
+use crate::kv::{Answered, Changes, Compacted, KeyRange, KvError, Read, Reply, Store};
 
 /// How many changes of one command are reported to watches. If there are more, the watches read them from a copy of the
 /// store, so that other commands need not wait for it.
@@ -28,8 +28,8 @@ pub enum ExecutorWork {
     Read {
         /// Identifies the read.
         id: ReadId,
-        /// An operation that does not write.
-        op: Op,
+        /// What is read, and by whom.
+        read: Read,
         /// The read point.
         at: Index,
     },
@@ -85,14 +85,14 @@ pub struct Executed {
 pub struct Query {
     /// Identifies the read.
     pub id: ReadId,
-    op: Op,
+    read: Read,
     store: Store,
 }
 
 impl Query {
     /// Executes the read.
     pub fn answer(&self) -> Reply {
-        self.store.query(&self.op)
+        self.store.query(&self.read)
     }
 }
 
@@ -133,6 +133,8 @@ pub struct StoreStatus {
     pub bytes: u64,
     /// The error for writes that add data, if the store refuses them because of an alarm.
     pub refusal: Option<KvError>,
+    /// Whether auth is enabled.
+    pub needs_login: bool,
     /// The members as of that slot.
     pub configuration: Arc<Configuration>,
 }
@@ -156,7 +158,7 @@ pub struct Executor {
     /// The approximate size of a state's pieces.
     piece_bytes: usize,
     /// Reads that wait for their read point.
-    reads: BTreeMap<(Index, ReadId), Op>,
+    reads: BTreeMap<(Index, ReadId), Read>,
     /// Whether to report changes.
     is_watched: bool,
     /// The checkpoint whose digest is being computed.
@@ -219,9 +221,9 @@ impl Executor {
     pub fn handle(&mut self, work: ExecutorWork, done: &mut Executed) {
         match work {
             ExecutorWork::Commit(slots) => self.commit(&slots, done),
-            ExecutorWork::Read { id, op, at } if at <= self.store.applied() => self.read(id, op, done),
-            ExecutorWork::Read { id, op, at } => {
-                self.reads.insert((at, id), op);
+            ExecutorWork::Read { id, read, at } if at <= self.store.applied() => self.read(id, read, done),
+            ExecutorWork::Read { id, read, at } => {
+                self.reads.insert((at, id), read);
             }
             ExecutorWork::Checkpoint(index) => self.checkpoint(index, done),
             ExecutorWork::Continue => self.step(done),
@@ -262,7 +264,12 @@ impl Executor {
                     self.store.change_members(members, findings);
                     self.configuration = Arc::clone(configuration);
                 }
+                let mut permissions = self.store.auth_status().version();
                 self.store.apply_each(slot, |store, before| {
+                    let now = store.auth_status().version();
+                    if std::mem::replace(&mut permissions, now) != now && is_watched {
+                        done.updates.push(Update::Permissions);
+                    }
                     if is_watched && store.revision() > before {
                         report(store, before + 1, &mut done.updates);
                     }
@@ -300,18 +307,17 @@ impl Executor {
         let applied = self.store.applied();
         done.applied = Some(applied);
         let later = self.reads.split_off(&(applied.next(), ReadId::ZERO));
-        for ((_, id), op) in std::mem::replace(&mut self.reads, later) {
-            self.read(id, op, done);
+        for ((_, id), read) in std::mem::replace(&mut self.reads, later) {
+            self.read(id, read, done);
         }
     }
 
     /// Answers a read whose read point is reached. Hands it on as a [`Query`] if it may take a long time.
-    fn read(&mut self, id: ReadId, op: Op, done: &mut Executed) {
-        self.store.learn(&op);
-        if op.reads_one_key() {
-            done.answers.push((Ticket::Read(id), self.store.query(&op)));
+    fn read(&mut self, id: ReadId, read: Read, done: &mut Executed) {
+        if read.op.reads_one_key() {
+            done.answers.push((Ticket::Read(id), self.store.query(&read)));
         } else {
-            done.queries.push(Query { id, op, store: self.store.clone() });
+            done.queries.push(Query { id, read, store: self.store.clone() });
         }
     }
 
@@ -360,7 +366,7 @@ impl Executor {
             self.store.set_client_keys(&meta.configuration.keys);
             self.configuration = Arc::new(meta.configuration.clone());
             if self.is_watched {
-                done.updates.push(Update::Jump(self.store.revision()));
+                done.updates.extend([Update::Permissions, Update::Jump(self.store.revision())]);
             }
         }
         done.installed = Some(installed);
@@ -375,6 +381,7 @@ impl Executor {
             revision: self.store.revision(),
             bytes: self.store.bytes(),
             refusal: self.store.refusal(),
+            needs_login: self.store.auth_status().enabled,
             configuration: Arc::clone(&self.configuration),
         }
     }

@@ -64,10 +64,11 @@ mod recovery;
 mod salvage;
 mod seal;
 mod sequencer;
+mod upkeep;
 mod watches;
 
 pub use archive::{Archive, ArchiveWork, Archived, Kept};
-pub use auto_compaction::{AutoCompaction, HistoryLimits};
+pub use auto_compaction::HistoryLimits;
 pub use backup::{Backup, BackupError, BackupOrigin, backup_parts, write_backup, write_seal};
 pub use executor::{Executed, Executor, ExecutorWork, Installed, PastChanges, Query, StoreStatus};
 pub use expiry::Expiry;
@@ -78,6 +79,7 @@ pub use recovery::{EngineConfig, OpenError, Opened, Recovery, electorate, open, 
 pub use salvage::{Salvage, SalvageReport, Survivor, salvage};
 pub use seal::Seal;
 pub use sequencer::{Effects, Event, Sequencer};
+pub use upkeep::Upkeep;
 pub use watches::{NOTICE_BYTES, Watches};
 
 use crate::consensus::{ReadId, RequestId};

@@ -19,6 +19,8 @@ pub enum Update {
     Jump(i64),
     /// The next changes.
     Changes(Changes),
+    /// Permissions may have changed. No later change may be sent to a watch before it was checked again.
+    Permissions,
 }
 
 /// The latest changes of a store. Clones share them, and a clone costs next to nothing.
@@ -31,6 +33,7 @@ pub struct Recent {
     changes: Arc<Vector<Arc<Change>>>,
     bytes: usize,
     max_bytes: usize,
+    permissions: u64,
 }
 
 impl Default for Recent {
@@ -42,15 +45,17 @@ impl Default for Recent {
 impl Recent {
     /// Keeps about `max_bytes` of changes.
     pub fn new(max_bytes: usize) -> Self {
-        Self { after: 0, through: 0, changes: Arc::default(), bytes: 0, max_bytes }
+        Self { after: 0, through: 0, changes: Arc::default(), bytes: 0, max_bytes, permissions: 0 }
     }
 
     /// Adds what the store has reported. A jump drops everything before it.
     pub fn push(&mut self, update: Update) {
         let Changes { through, changes } = match update {
             Update::Changes(changes) => changes,
+            Update::Permissions => return self.permissions += 1,
             Update::Jump(revision) => {
-                *self = Self { after: revision, through: revision, ..Self::new(self.max_bytes) };
+                let permissions = self.permissions;
+                *self = Self { after: revision, through: revision, permissions, ..Self::new(self.max_bytes) };
                 return;
             }
         };
@@ -75,6 +80,11 @@ impl Recent {
     /// The store's revision when it last reported.
     pub fn through(&self) -> i64 {
         self.through
+    }
+
+    /// How often permissions may have changed so far.
+    pub fn permissions(&self) -> u64 {
+        self.permissions
     }
 
     /// Whether all changes from `revision` on are here.

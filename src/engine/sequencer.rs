@@ -33,7 +33,7 @@ pub enum Event<P: Protocol> {
     /// Clients propose commands: everything that was waiting.
     Propose(Vec<Proposal>),
     /// Clients request linearizable reads: everything that was waiting.
-    Read(Vec<(ReadId, kv::Op)>),
+    Read(Vec<(ReadId, kv::Read)>),
     /// The deadline may have passed.
     Timeout,
     /// The log is durable up to this record.
@@ -118,7 +118,7 @@ pub struct Sequencer<P: Protocol> {
     /// The last slot given to the executor.
     committed: Index,
     /// Linearizable reads without a read point yet.
-    reads: BTreeMap<ReadId, kv::Op>,
+    reads: BTreeMap<ReadId, kv::Read>,
     /// The state of the disk as reported by the logger.
     disk: Pressure,
     /// The pressure last reported to the protocol.
@@ -214,7 +214,7 @@ impl<P: Protocol> Sequencer<P> {
         self.update_pressure(effects);
     }
 
-    fn on_read(&mut self, reads: Vec<(ReadId, kv::Op)>) -> Input<P::Message> {
+    fn on_read(&mut self, reads: Vec<(ReadId, kv::Read)>) -> Input<P::Message> {
         let ids = reads.iter().map(|(id, _)| *id).collect();
         self.reads.extend(reads);
         Input::Read(ids)
@@ -312,9 +312,9 @@ impl<P: Protocol> Sequencer<P> {
 
     fn take_reads(&mut self, effects: &mut Effects<P>) {
         for (id, point) in self.out.reads.drain(..) {
-            let Some(op) = self.reads.remove(&id) else { continue };
+            let Some(read) = self.reads.remove(&id) else { continue };
             match point {
-                Ok(at) => effects.execute.push(ExecutorWork::Read { id, op, at }),
+                Ok(at) => effects.execute.push(ExecutorWork::Read { id, read, at }),
                 Err(rejection) => effects.rejected.push((Ticket::Read(id), rejection)),
             }
         }

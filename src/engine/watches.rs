@@ -111,6 +111,11 @@ impl Watches {
         Some(id)
     }
 
+    /// The keys of all watches.
+    pub fn keys(&self) -> impl Iterator<Item = &KeyRange> {
+        self.by_id.values().map(|watch| &watch.request.keys)
+    }
+
     /// Refuses to create a watch.
     pub fn refuse(&mut self, error: WatchError, recent: &Recent) {
         let what = NoticeKind::Refused(error);

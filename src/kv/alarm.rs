@@ -67,9 +67,7 @@ fn changes_data(op: &Op) -> bool {
         | Op::Lease(_)
         | Op::Alarm(_)
         | Op::Auth(_)
-        | Op::Freeze
-        | Op::Change(_)
-        | Op::As(..) => false,
+        | Op::Freeze => false,
     }
 }
 

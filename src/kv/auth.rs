@@ -1,4 +1,4 @@
-//! [`Auth`]: who may do what, as in etcd.
+//! [`Auth`]: users, roles and permissions, as in etcd.
 //!
 //! Users have roles, and roles have permissions for keys. While this is enabled, every command is checked when it is
 //! executed, so a right that was taken away ends at the same point of the order on every replica.
@@ -6,31 +6,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use imbl::OrdSet;
 
-use super::auth_codec::{put_text, text};
 use super::auth_request::{
-    Access, AuthOp, AuthResult, Author, MAX_AUTH_BYTES, Password, Permission, ROOT, Token,
+    Access, AuthOp, AuthResult, AuthStatus, MAX_AUTH_BYTES, Password, Permission, ROOT,
 };
-use super::codec::invalid;
+use super::codec::{invalid, put_text, text};
 use super::error::KvError;
 use super::hash::{Domain, Hasher};
-use super::interval::KeyRange;
-use crate::consensus::{Decode, DecodeError, Digest, Encode, NodeId, Reader, put_bytes};
-
-/// How many tokens are remembered as valid.
-const MAX_KNOWN_TOKENS: usize = 4096;
+use super::interval::{Interval, KeyRange, KeySet};
+use super::token::{Challenge, Validity};
+use crate::consensus::{Decode, DecodeError, Digest, Encode, Index, Reader, put_bytes};
 
 /// Users, roles and permissions.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Auth {
     pub(super) enabled: bool,
     /// The number of changes, including the one that created this; 1 at first, as in etcd.
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// Tokens whose signature was found to be valid. Not part of the state.
-    known: OrdSet<Token>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,151 +39,41 @@ type Role = BTreeMap<KeyRange, Access>;
 
 impl Default for Auth {
     fn default() -> Self {
-        Self {
-            enabled: false,
-            revision: 1,
-            users: BTreeMap::new(),
-            roles: BTreeMap::new(),
-            known: OrdSet::new(),
-        }
+        Self { enabled: false, revision: 1, users: BTreeMap::new(), roles: BTreeMap::new() }
     }
-}
-
-impl PartialEq for Auth {
-    fn eq(&self, other: &Self) -> bool {
-        let state = |auth: &Self| (auth.enabled, auth.revision);
-        state(self) == state(other) && self.users == other.users && self.roles == other.roles
-    }
-}
-
-impl Eq for Auth {}
-
-/// Who makes a request, as far as the store can tell.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Requester<'a> {
-    /// Nobody has said.
-    Unknown,
-    /// A node.
-    Node,
-    /// A user.
-    User(&'a str),
-}
-
-/// What the store knows about the way of a request.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Sender {
-    /// Where it comes from; `None` if it was not ordered, but is read by a node for itself.
-    pub(super) origin: Option<NodeId>,
-    /// Whether that is a member of the cluster.
-    pub(super) is_member: bool,
-    /// Whether members are trusted to tell who makes a request.
-    pub(super) is_trusted: bool,
 }
 
 impl Auth {
-    /// Finds out who makes a request. Fails if the author's proof is not valid.
-    pub(super) fn identify<'a>(
-        &self,
-        author: Option<&'a Author>,
-        sender: Sender,
-    ) -> Result<Requester<'a>, KvError> {
-        match author {
-            _ if !self.enabled => Ok(Requester::Unknown),
-            None => Ok(Requester::Unknown),
-            Some(Author::Node) if sender.is_member => Ok(Requester::Node),
-            Some(Author::Certificate(name)) if sender.is_member && sender.is_trusted => {
-                Ok(Requester::User(name))
-            }
-            Some(Author::Node | Author::Certificate(_)) => Err(KvError::InvalidAuthToken),
-            Some(Author::Token(token)) => {
-                let is_holder = sender.origin.is_none_or(|origin| origin == token.holder)
-                    || (sender.is_trusted && token.holder == NodeId::ZERO);
-                if is_holder && (self.known.contains(token) || self.is_valid(token)) {
-                    Ok(Requester::User(&token.user))
-                } else {
-                    Err(KvError::InvalidAuthToken)
-                }
-            }
-        }
+    /// The status, if this is the state after the slot `applied`.
+    pub(super) fn status(&self, applied: Index) -> AuthStatus {
+        AuthStatus { enabled: self.enabled, revision: self.revision, applied }
     }
 
-    fn is_valid(&self, token: &Token) -> bool {
-        let password = self.users.get(&token.user).and_then(|user| user.password);
-        password.and_then(|password| password.public_key()).is_some_and(|key| token.is_signed_by(&key))
+    /// The password of a user, if there is such a user, and they have one.
+    pub(super) fn password_of(&self, name: &str) -> Option<Password> {
+        self.users.get(name)?.password
     }
 
-    /// Remembers a token if it is valid, because checking its signature takes longer than most commands.
-    pub(super) fn learn(&mut self, author: &Author) {
-        let Author::Token(token) = author else { return };
-        if self.enabled && !self.known.contains(token) && self.is_valid(token) {
-            if self.known.len() >= MAX_KNOWN_TOKENS {
-                self.known.clear();
-            }
-            self.known.insert(token.clone());
-        }
+    /// The roles of a user, if there is such a user.
+    pub(super) fn roles_of(&self, name: &str) -> Option<&BTreeSet<String>> {
+        self.users.get(name).map(|user| &user.roles)
     }
 
-    /// Refuses a requester who has not said who they are.
-    pub(super) fn check_known(&self, requester: Requester<'_>) -> Result<(), KvError> {
-        if self.enabled && requester == Requester::Unknown { Err(KvError::UserEmpty) } else { Ok(()) }
+    /// The keys to which these roles together give an access.
+    pub(super) fn keys_of(&self, roles: &BTreeSet<String>, access: Access) -> KeySet<'_> {
+        let permissions = roles.iter().filter_map(|role| self.roles.get(role)).flatten();
+        let granted = permissions.filter(|(_, granted)| granted.includes(access));
+        granted.map(|(keys, _)| Interval::new(&keys.key, &keys.range_end)).collect()
     }
 
-    /// Refuses everyone but nodes and users with the role `root`.
-    pub(super) fn check_root(&self, requester: Requester<'_>) -> Result<(), KvError> {
-        match requester {
-            _ if !self.enabled => Ok(()),
-            Requester::Node => Ok(()),
-            Requester::Unknown => Err(KvError::UserEmpty),
-            Requester::User(name) => match self.users.get(name) {
-                None => Err(KvError::UserNotFound),
-                Some(user) if user.roles.contains(ROOT) => Ok(()),
-                Some(_) => Err(KvError::PermissionDenied),
-            },
-        }
+    /// Identifies a user as the owner of sessions. A new user with the name of a deleted one has another salt.
+    pub(super) fn owner(&self, name: &str) -> Digest {
+        let salt = self.password_of(name).map_or([0; 16], |password| password.salt);
+        Hasher::new(Domain::Owner).bytes(&salt).bytes(name.as_bytes()).finish()
     }
 
-    /// Refuses an access to some keys unless one or several permissions of the requester together cover all of them.
-    pub(super) fn check_keys(
-        &self,
-        requester: Requester<'_>,
-        (key, range_end): (&[u8], &[u8]),
-        access: Access,
-    ) -> Result<(), KvError> {
-        self.check_known(requester)?;
-        if self.check_root(requester).is_ok() {
-            return Ok(());
-        }
-        let Requester::User(name) = requester else { return Err(KvError::PermissionDenied) };
-        let roles = self.users.get(name).map(|user| &user.roles);
-        let permissions = roles.into_iter().flatten().filter_map(|role| self.roles.get(role)).flatten();
-        let mut granted: Vec<Span<'_>> = permissions
-            .filter(|(_, granted)| granted.includes(access))
-            .map(|(keys, _)| Span::of(&keys.key, &keys.range_end))
-            .collect();
-        granted.sort_unstable();
-        if Span::of(key, range_end).is_covered_by(&granted) { Ok(()) } else { Err(KvError::PermissionDenied) }
-    }
-
-    /// Refuses an operation on users, roles and permissions. Everyone may read what concerns themselves.
-    pub(super) fn check_op(&self, requester: Requester<'_>, op: &AuthOp) -> Result<(), KvError> {
-        let own = match requester {
-            Requester::User(name) => self.users.get_key_value(name),
-            _ => None,
-        };
-        match op {
-            AuthOp::Salt(_) => Ok(()),
-            AuthOp::CheckRead(keys) => self.check_keys(requester, (&keys.key, &keys.range_end), Access::Read),
-            AuthOp::ShowUser(name) if own.is_some_and(|(own, _)| own == name) => Ok(()),
-            AuthOp::ShowRole(role) if own.is_some_and(|(_, user)| user.roles.contains(role)) => Ok(()),
-            _ => self.check_root(requester),
-        }
-    }
-
-    /// Executes an operation that was [allowed](Self::check_op).
+    /// Executes an operation that may write.
     pub(super) fn execute(&mut self, op: &AuthOp) -> Result<AuthResult, KvError> {
-        if op.is_read_only() {
-            return self.read(op);
-        }
         let before = self.clone();
         if !self.change(op)? {
             return Ok(AuthResult::Done);
@@ -199,7 +83,6 @@ impl Auth {
             return Err(KvError::TooManyUsers);
         }
         self.revision += 1;
-        self.known.clear();
         Ok(AuthResult::Done)
     }
 
@@ -215,7 +98,6 @@ impl Auth {
                 }
                 // As in etcd, this is not a change of the users and roles.
                 self.enabled = true;
-                self.known.clear();
                 return Ok(false);
             }
             AuthOp::Disable => return Ok(std::mem::replace(&mut self.enabled, false)),
@@ -284,9 +166,8 @@ impl Auth {
             | AuthOp::ListUsers
             | AuthOp::ShowRole(_)
             | AuthOp::ListRoles
-            | AuthOp::Salt(_)
-            | AuthOp::CheckRead(_)
-            | AuthOp::CheckRoot => return Ok(false),
+            | AuthOp::Challenge(_)
+            | AuthOp::Check(_) => return Ok(false),
         }
         Ok(true)
     }
@@ -295,10 +176,16 @@ impl Auth {
         self.users.get_mut(name).ok_or(KvError::UserNotFound)
     }
 
-    fn read(&self, op: &AuthOp) -> Result<AuthResult, KvError> {
+    /// Answers an operation that does not write.
+    pub(super) fn read(
+        &self,
+        op: &AuthOp,
+        applied: Index,
+        validity: Validity,
+    ) -> Result<AuthResult, KvError> {
         let names = |names: Vec<&String>| AuthResult::Names(names.into_iter().cloned().collect());
         Ok(match op {
-            AuthOp::Status => AuthResult::Status { enabled: self.enabled, revision: self.revision },
+            AuthOp::Status => AuthResult::Status(self.status(applied)),
             AuthOp::ShowUser(name) => {
                 names(self.users.get(name).ok_or(KvError::UserNotFound)?.roles.iter().collect())
             }
@@ -315,10 +202,11 @@ impl Auth {
                     role.iter().map(of).collect()
                 })
             }
-            AuthOp::Salt(_) if !self.enabled => return Err(KvError::AuthNotEnabled),
-            AuthOp::Salt(name) => {
-                let password = self.users.get(name).and_then(|user| user.password);
-                AuthResult::Salt(password.map_or_else(|| self.invented_salt(name), |password| password.salt))
+            AuthOp::Challenge(_) if !self.enabled => return Err(KvError::AuthNotEnabled),
+            AuthOp::Challenge(name) => {
+                let salt =
+                    self.password_of(name).map_or_else(|| self.invented_salt(name), |known| known.salt);
+                AuthResult::Challenge(Challenge { salt, validity })
             }
             _ => AuthResult::Done,
         })
@@ -334,41 +222,6 @@ impl Auth {
     /// The digest of the users, roles and permissions.
     pub(super) fn digest(&self) -> Digest {
         Hasher::new(Domain::Auth).bytes(&self.to_bytes()).finish()
-    }
-}
-
-/// Some consecutive keys, from the first one (included) to the end (excluded); without an end, to the last key.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Span<'a> {
-    start: &'a [u8],
-    end: Option<Vec<u8>>,
-}
-
-impl<'a> Span<'a> {
-    fn of(key: &'a [u8], range_end: &[u8]) -> Self {
-        let end = match range_end {
-            // The next key after a single one.
-            [] => Some([key, b"\0"].concat()),
-            [0] => None,
-            end => Some(end.to_vec()),
-        };
-        Self { start: key, end }
-    }
-
-    /// Whether sorted spans together contain all keys of this one. They may overlap.
-    fn is_covered_by(&self, spans: &[Self]) -> bool {
-        let mut covered = self.start;
-        for span in spans {
-            if span.start > covered {
-                return false;
-            }
-            match (&span.end, &self.end) {
-                (None, _) => return true,
-                (Some(end), Some(wanted)) if end >= wanted => return true,
-                (Some(end), _) => covered = covered.max(end),
-            }
-        }
-        false
     }
 }
 
@@ -418,7 +271,7 @@ impl Decode for Auth {
             };
             Ok((name, ascending(reader, permission)?))
         })?;
-        Ok(Self { enabled, revision, users, roles, known: OrdSet::new() })
+        Ok(Self { enabled, revision, users, roles })
     }
 }
 

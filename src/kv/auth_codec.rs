@@ -2,22 +2,11 @@
 
 use bytes::{BufMut, BytesMut};
 
-use super::auth_request::{Access, AuthOp, AuthResult, Author, Password, Permission, Token};
-use super::codec::{invalid, tagged};
+use super::auth_request::{Access, Action, AuthOp, AuthResult, AuthStatus, Password, Permission};
+use super::codec::{invalid, put_tagged, put_text, tagged, text};
 use super::interval::KeyRange;
-use crate::consensus::{Decode, DecodeError, Encode, NodeId, Reader, Signature, put_bytes, put_list};
-
-/// Appends a text.
-pub(super) fn put_text(buf: &mut BytesMut, text: &str) {
-    put_bytes(buf, text.as_bytes());
-}
-
-/// Takes a text.
-pub(super) fn text(reader: &mut Reader) -> Result<String, DecodeError> {
-    let bytes = reader.bytes()?;
-    String::from_utf8(bytes.to_vec())
-        .map_err(|error| invalid("a text, which must be UTF-8", error.utf8_error().valid_up_to() as u64))
-}
+use super::token::{Challenge, Validity};
+use crate::consensus::{Decode, DecodeError, Encode, Index, Reader, put_bytes, put_list};
 
 tagged!(Access, "an access", 0 => Read, 1 => Write, 2 => ReadWrite);
 
@@ -56,50 +45,38 @@ impl Decode for Password {
     }
 }
 
-impl Encode for Token {
-    fn encode(&self, buf: &mut BytesMut) {
-        put_text(buf, &self.user);
-        buf.put_u64_le(self.holder.0);
-        buf.put_u64_le(self.issued);
-        self.signature.encode(buf);
-    }
-}
-
-impl Decode for Token {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            user: text(reader)?,
-            holder: NodeId(reader.u64()?),
-            issued: reader.u64()?,
-            signature: Signature::decode(reader)?,
-        })
-    }
-}
-
-impl Encode for Author {
+impl Encode for Action {
     fn encode(&self, buf: &mut BytesMut) {
         match self {
-            Self::Node => buf.put_u8(0),
-            Self::Token(token) => {
+            Self::LogIn => buf.put_u8(0),
+            Self::Watch(ranges) => {
                 buf.put_u8(1);
-                token.encode(buf);
+                buf.put_u32_le(ranges.len() as u32);
+                for keys in ranges {
+                    put_keys(buf, keys);
+                }
             }
-            Self::Certificate(name) => {
-                buf.put_u8(2);
-                put_text(buf, name);
-            }
+            Self::Inspect => buf.put_u8(2),
+            Self::Hash => buf.put_u8(3),
+            Self::Administer => buf.put_u8(4),
+            Self::SetPassword => buf.put_u8(5),
+            Self::Snapshot => buf.put_u8(6),
         }
     }
 }
 
-impl Decode for Author {
+impl Decode for Action {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        match reader.u8()? {
-            0 => Ok(Self::Node),
-            1 => Token::decode(reader).map(Self::Token),
-            2 => text(reader).map(Self::Certificate),
-            other => Err(invalid("the kind of an author", other)),
-        }
+        Ok(match reader.u8()? {
+            0 => Self::LogIn,
+            1 => Self::Watch((0..reader.u32()?).map(|_| keys(reader)).collect::<Result<_, _>>()?),
+            2 => Self::Inspect,
+            3 => Self::Hash,
+            4 => Self::Administer,
+            5 => Self::SetPassword,
+            6 => Self::Snapshot,
+            other => return Err(invalid("the kind of an action", other)),
+        })
     }
 }
 
@@ -141,12 +118,8 @@ impl Encode for AuthOp {
                 texts(16, &[role]);
                 put_keys(buf, keys);
             }
-            Self::Salt(name) => texts(17, &[name]),
-            Self::CheckRead(keys) => {
-                texts(18, &[]);
-                put_keys(buf, keys);
-            }
-            Self::CheckRoot => texts(19, &[]),
+            Self::Challenge(name) => texts(17, &[name]),
+            Self::Check(action) => put_tagged(buf, 18, action),
         }
     }
 }
@@ -171,9 +144,8 @@ impl Decode for AuthOp {
             14 => Self::ListRoles,
             15 => Self::GrantPermission { role: text(reader)?, permission: Permission::decode(reader)? },
             16 => Self::RevokePermission { role: text(reader)?, keys: keys(reader)? },
-            17 => Self::Salt(text(reader)?),
-            18 => Self::CheckRead(keys(reader)?),
-            19 => Self::CheckRoot,
+            17 => Self::Challenge(text(reader)?),
+            18 => Self::Check(Action::decode(reader)?),
             other => return Err(invalid("the kind of an operation on users", other)),
         })
     }
@@ -183,10 +155,11 @@ impl Encode for AuthResult {
     fn encode(&self, buf: &mut BytesMut) {
         match self {
             Self::Done => buf.put_u8(0),
-            Self::Status { enabled, revision } => {
+            Self::Status(AuthStatus { enabled, revision, applied }) => {
                 buf.put_u8(1);
                 buf.put_u8((*enabled).into());
                 buf.put_u64_le(*revision);
+                applied.encode(buf);
             }
             Self::Names(names) => {
                 buf.put_u8(2);
@@ -199,9 +172,10 @@ impl Encode for AuthResult {
                 buf.put_u8(3);
                 put_list(buf, permissions);
             }
-            Self::Salt(salt) => {
+            Self::Challenge(Challenge { salt, validity }) => {
                 buf.put_u8(4);
                 buf.put_slice(salt);
+                validity.encode(buf);
             }
         }
     }
@@ -211,10 +185,14 @@ impl Decode for AuthResult {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match reader.u8()? {
             0 => Self::Done,
-            1 => Self::Status { enabled: reader.bool()?, revision: reader.u64()? },
+            1 => Self::Status(AuthStatus {
+                enabled: reader.bool()?,
+                revision: reader.u64()?,
+                applied: Index::decode(reader)?,
+            }),
             2 => Self::Names((0..reader.u32()?).map(|_| text(reader)).collect::<Result<_, _>>()?),
             3 => Self::Permissions(reader.list()?),
-            4 => Self::Salt(reader.array()?),
+            4 => Self::Challenge(Challenge { salt: reader.array()?, validity: Validity::decode(reader)? }),
             other => return Err(invalid("the kind of an answer about users", other)),
         })
     }

@@ -1,66 +1,14 @@
-//! The requests and results of etcd's `Auth`, and how a request shows who makes it.
+//! The requests and results of etcd's `Auth`.
 
 use super::interval::KeyRange;
-use crate::consensus::{NodeId, PublicKey, SecretKey, Signature};
+use super::token::Challenge;
+use crate::consensus::{Index, SecretKey};
 
 /// The user and the role that may do everything; the same as in etcd.
 pub const ROOT: &str = "root";
 
 /// The maximum size of all users, roles and permissions together, in bytes. They are part of a snapshot's first piece.
 pub(super) const MAX_AUTH_BYTES: usize = 512 << 10;
-
-/// What precedes the signed content of a token, so that no other signature of the same key can be taken for one.
-const TOKEN_DOMAIN: &[u8] = b"consensusctl token\0";
-
-/// Who makes a request. A request without this comes from a caller who has not said who they are.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Author {
-    /// A node, for what clusters do by themselves, such as automatic compactions.
-    Node,
-    /// A user, who has proved it with their password.
-    Token(Token),
-    /// A user whose certificate was checked by the node that proposes the request. Accepted only where
-    /// [nodes are trusted](super::Rules::trusts_nodes).
-    Certificate(String),
-}
-
-/// A user's proof of who they are.
-///
-/// The user's password determines a key pair, whose public key is in the store. The token is signed with the private
-/// key, so every replica can check it, and none can make one. It is valid only for requests that its holder passes on:
-/// a replica that sees the token cannot use it for its own requests.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Token {
-    /// The user's name.
-    pub user: String,
-    /// The origin of the requests: a node, or a client with a key. 0 for any, where nodes are trusted.
-    pub holder: NodeId,
-    /// When the user logged in, in seconds since 1970. The store does not look at this.
-    pub issued: u64,
-    /// Signs everything above.
-    pub signature: Signature,
-}
-
-impl Token {
-    /// Signs a token with the user's private key.
-    pub fn new(user: String, holder: NodeId, issued: u64, key: &SecretKey) -> Self {
-        let signature = key.sign(&content(&user, holder, issued));
-        Self { user, holder, issued, signature }
-    }
-
-    /// A token that is never valid.
-    pub fn invalid() -> Self {
-        Self { user: String::new(), holder: NodeId::ZERO, issued: 0, signature: Signature([0; 64]) }
-    }
-
-    pub(super) fn is_signed_by(&self, key: &PublicKey) -> bool {
-        key.verify(&content(&self.user, self.holder, self.issued), &self.signature)
-    }
-}
-
-fn content(user: &str, holder: NodeId, issued: u64) -> Vec<u8> {
-    [TOKEN_DOMAIN, &holder.0.to_le_bytes(), &issued.to_le_bytes(), user.as_bytes()].concat()
-}
 
 /// What the store keeps of a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -76,10 +24,6 @@ impl Password {
     pub fn new(salt: [u8; 16], key: &SecretKey) -> Self {
         Self { salt, key: key.public().to_bytes() }
     }
-
-    pub(super) fn public_key(&self) -> Option<PublicKey> {
-        PublicKey::from_bytes(&self.key).ok()
-    }
 }
 
 /// What a command does with users, roles and permissions.
@@ -87,7 +31,7 @@ impl Password {
 pub enum AuthOp {
     /// From now on, everyone needs the permission for what they do. There must be a user `root` with the role `root`.
     Enable,
-    /// Everyone may do everything again.
+    /// Everyone may do everything again, and all tokens end.
     Disable,
     /// Reads whether permissions are needed.
     Status,
@@ -147,12 +91,39 @@ pub enum AuthOp {
         /// The keys, exactly as in the permission.
         keys: KeyRange,
     },
-    /// Reads the salt of a user's password. There is one for every name, so that this does not show who exists.
-    Salt(String),
-    /// Checks that the caller may read these keys.
-    CheckRead(KeyRange),
-    /// Checks that the caller has the role `root`.
-    CheckRoot,
+    /// Reads what a user needs to log in. There is an answer for every name, so that this does not show who exists.
+    Challenge(String),
+    /// Checks that the caller may do something that a server does by itself.
+    Check(Action),
+}
+
+/// What a server does for a caller without executing a command.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Action {
+    /// Accepts a credential.
+    LogIn,
+    /// Sends the changes of these keys.
+    Watch(Vec<KeyRange>),
+    /// Shows its status, or the members.
+    Inspect,
+    /// Hashes its data.
+    Hash,
+    /// Sends its whole state.
+    Snapshot,
+    /// Defragments, transfers leadership, or begins a membership change.
+    Administer,
+    /// Derives the key of a new password, which is a lot of work.
+    SetPassword,
+}
+
+impl Action {
+    /// Whether it changes nothing.
+    pub fn is_read_only(&self) -> bool {
+        match self {
+            Self::LogIn | Self::Watch(_) | Self::Inspect | Self::Hash | Self::Snapshot => true,
+            Self::Administer | Self::SetPassword => false,
+        }
+    }
 }
 
 impl AuthOp {
@@ -165,9 +136,8 @@ impl AuthOp {
                 | Self::ListUsers
                 | Self::ShowRole(_)
                 | Self::ListRoles
-                | Self::Salt(_)
-                | Self::CheckRead(_)
-                | Self::CheckRoot
+                | Self::Challenge(_)
+                | Self::Check(_)
         )
     }
 }
@@ -205,25 +175,38 @@ pub enum AuthResult {
     /// It is done, or the check has succeeded.
     Done,
     /// Whether permissions are needed.
-    Status {
-        /// Whether they are.
-        enabled: bool,
-        /// How often users, roles and permissions have changed.
-        revision: u64,
-    },
+    Status(AuthStatus),
     /// The names of users or roles, in order.
     Names(Vec<String>),
     /// The permissions of a role, in the order of keys.
     Permissions(Vec<Permission>),
-    /// The salt of a password.
-    Salt([u8; 16]),
+    /// What a login needs.
+    Challenge(Challenge),
+}
+
+/// Whether permissions are needed, as of a slot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct AuthStatus {
+    /// Whether they are.
+    pub enabled: bool,
+    /// How often users, roles and permissions have changed.
+    pub revision: u64,
+    /// The slot.
+    pub applied: Index,
+}
+
+impl AuthStatus {
+    /// A number that grows with each change of who may do what. As in etcd, enabling auth does not count as a revision.
+    pub fn version(&self) -> u64 {
+        2 * self.revision + u64::from(self.enabled)
+    }
 }
 
 impl AuthResult {
     /// The maximum size in any encoding, in bytes.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Done | Self::Status { .. } | Self::Salt(_) => 32,
+            Self::Done | Self::Status(_) | Self::Challenge(_) => 48,
             Self::Names(names) => names.iter().map(|name| 8 + name.len()).sum(),
             Self::Permissions(permissions) => {
                 let bytes = |keys: &KeyRange| 24 + keys.key.len() + keys.range_end.len();

@@ -2,13 +2,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::auth_request::{AuthOp, Author};
+use super::auth_request::AuthOp;
 use super::request::{
     Alarm, AlarmKind, AlarmOp, Command, CompactionRequest, Compare, CompareResult, CompareTarget,
     DeleteRangeRequest, Finding, LeaseOp, Op, PutRequest, RangeRequest, SessionTag, SortOrder, SortTarget,
     TxnOp, TxnRequest,
 };
-use crate::consensus::{Change, Decode, DecodeError, Encode, NodeId, Reader, put_bytes, put_list};
+use crate::consensus::{Decode, DecodeError, Encode, NodeId, Reader, put_bytes, put_list};
 
 /// How deep transactions may nest. Each level uses two of the hundred levels that protobuf decoders accept, and a
 /// gateway or proxy may wrap a transaction in further messages. With this limit, a transaction is accepted either by
@@ -22,6 +22,18 @@ pub(super) fn invalid(what: &'static str, value: impl Into<u64>) -> DecodeError 
 
 pub(super) fn i64(reader: &mut Reader) -> Result<i64, DecodeError> {
     reader.u64().map(|value| value as i64)
+}
+
+/// Appends a text.
+pub(super) fn put_text(buf: &mut BytesMut, text: &str) {
+    put_bytes(buf, text.as_bytes());
+}
+
+/// Takes a text.
+pub(super) fn text(reader: &mut Reader) -> Result<String, DecodeError> {
+    let bytes = reader.bytes()?;
+    String::from_utf8(bytes.to_vec())
+        .map_err(|error| invalid("a text, which must be UTF-8", error.utf8_error().valid_up_to() as u64))
 }
 
 /// Implements the codec of an enum without fields, with the listed tags.
@@ -66,13 +78,16 @@ impl Encode for Command {
 
 impl Decode for Command {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let session = if reader.bool()? {
-            Some(SessionTag { session: reader.u64()?, sequence: reader.u64()? })
-        } else {
-            None
-        };
-        Ok(Self { session, op: Op::decode(reader)? })
+        let has_session = reader.bool()?;
+        command(reader, has_session)
     }
+}
+
+/// Decodes a command after its first byte.
+pub(super) fn command(reader: &mut Reader, has_session: bool) -> Result<Command, DecodeError> {
+    let session =
+        if has_session { Some(SessionTag { session: reader.u64()?, sequence: reader.u64()? }) } else { None };
+    Ok(Command { session, op: Op::decode(reader)? })
 }
 
 impl Encode for Op {
@@ -92,11 +107,6 @@ impl Encode for Op {
             Self::ContinueCompaction => buf.put_u8(8),
             Self::Auth(op) => put_tagged(buf, 9, op),
             Self::Freeze => buf.put_u8(12),
-            Self::Change(change) => put_tagged(buf, Change::COMMAND, change),
-            Self::As(author, op) => {
-                put_tagged(buf, 10, author);
-                op.encode(buf);
-            }
         }
     }
 }
@@ -104,31 +114,19 @@ impl Encode for Op {
 impl Decode for Op {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         match reader.u8()? {
-            10 => {
-                let (author, kind) = (Author::decode(reader)?, reader.u8()?);
-                Ok(Self::As(author, Box::new(op(reader, kind)?)))
-            }
-            kind => op(reader, kind),
+            0 => RangeRequest::decode(reader).map(Self::Range),
+            1 => PutRequest::decode(reader).map(Self::Put),
+            2 => DeleteRangeRequest::decode(reader).map(Self::DeleteRange),
+            3 => txn(reader, MAX_TXN_DEPTH).map(Self::Txn),
+            4 => Ok(Self::Compact(CompactionRequest { revision: i64(reader)? })),
+            5 => Ok(Self::OpenSession),
+            6 => LeaseOp::decode(reader).map(Self::Lease),
+            7 => AlarmOp::decode(reader).map(Self::Alarm),
+            8 => Ok(Self::ContinueCompaction),
+            9 => AuthOp::decode(reader).map(Self::Auth),
+            12 => Ok(Self::Freeze),
+            other => Err(invalid("a command's kind", other)),
         }
-    }
-}
-
-/// Decodes an operation of this kind, without an author.
-fn op(reader: &mut Reader, kind: u8) -> Result<Op, DecodeError> {
-    match kind {
-        0 => RangeRequest::decode(reader).map(Op::Range),
-        1 => PutRequest::decode(reader).map(Op::Put),
-        2 => DeleteRangeRequest::decode(reader).map(Op::DeleteRange),
-        3 => txn(reader, MAX_TXN_DEPTH).map(Op::Txn),
-        4 => Ok(Op::Compact(CompactionRequest { revision: i64(reader)? })),
-        5 => Ok(Op::OpenSession),
-        6 => LeaseOp::decode(reader).map(Op::Lease),
-        7 => AlarmOp::decode(reader).map(Op::Alarm),
-        8 => Ok(Op::ContinueCompaction),
-        9 => AuthOp::decode(reader).map(Op::Auth),
-        12 => Ok(Op::Freeze),
-        Change::COMMAND => Change::decode(reader).map(Op::Change),
-        other => Err(invalid("a command's kind", other)),
     }
 }
 
@@ -305,10 +303,6 @@ impl Encode for LeaseOp {
                 buf.put_i64_le(*id);
             }
             Self::KeepAlive(ids) => put_numbers(buf, 2, ids),
-            Self::Expire { by, findings } => {
-                put_tagged(buf, 3, by);
-                put_list(buf, findings);
-            }
             Self::Show { id, keys } => {
                 buf.put_u8(4);
                 buf.put_i64_le(*id);
@@ -325,7 +319,6 @@ impl Decode for LeaseOp {
             0 => Self::Grant { id: i64(reader)?, ttl: i64(reader)? },
             1 => Self::Revoke(i64(reader)?),
             2 => Self::KeepAlive(numbers(reader)?),
-            3 => Self::Expire { by: NodeId::decode(reader)?, findings: reader.list()? },
             4 => Self::Show { id: i64(reader)?, keys: reader.bool()? },
             5 => Self::List,
             other => return Err(invalid("the kind of an operation on leases", other)),

@@ -64,7 +64,7 @@ pub enum KvError {
     /// The bytes cannot be decoded as a command.
     #[error("the command cannot be decoded: it comes from another version or was damaged in transit")]
     Malformed,
-    /// The session is unknown. It was never opened, or has expired because many others were used since.
+    /// The session is unknown. It was never opened, belongs to someone else, or has expired because others were opened.
     #[error(
         "the session has expired or was never opened, so this attempt was not executed; open a new session"
     )]
@@ -225,7 +225,14 @@ impl KvError {
         }
     }
 
-    /// Whether it is certain that the command was not executed, neither now nor earlier.
+    /// Whether the caller was refused because of who they are. This is checked before the reply cache, so it says nothing
+    /// about earlier attempts of a command.
+    pub fn is_denial(self) -> bool {
+        matches!(self, Self::UserEmpty | Self::InvalidAuthToken | Self::PermissionDenied)
+    }
+
+    /// Whether it is certain that the command was not executed, neither now nor, unless this is a
+    /// [denial](Self::is_denial), earlier.
     pub fn never_executed(self) -> bool {
         !matches!(self, Self::SessionExpired | Self::SessionReplyLost | Self::SessionSequenceTooOld)
     }

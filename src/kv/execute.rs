@@ -9,41 +9,58 @@ use super::error::KvError;
 use super::interval::Interval;
 use super::mvcc::{Mvcc, Writer};
 use super::request::{
-    CompactionRequest, CompareResult, DeleteRangeRequest, LeaseOp, PutRequest, RangeRequest, SortOrder,
-    SortTarget,
+    CompareResult, DeleteRangeRequest, Finding, LeaseOp, PutRequest, RangeRequest, SortOrder, SortTarget,
 };
 use super::response::{
-    CompactionResponse, DeleteRangeResponse, KeyValue, LeaseInfo, LeaseResponse, LeaseResult, PutResponse,
-    RangeResponse, Response,
+    Budget, CompactionResponse, DeleteRangeResponse, KeyValue, LeaseInfo, LeaseResponse, LeaseResult,
+    PutResponse, RangeResponse, Response,
 };
 use super::rules::Rules;
 
 /// Reads while the store is at revision `current`.
-pub(super) fn range(mvcc: &Mvcc, request: &RangeRequest, current: i64) -> Result<RangeResponse, KvError> {
+pub(super) fn range(
+    mvcc: &Mvcc,
+    request: &RangeRequest,
+    current: i64,
+    budget: &mut Budget,
+) -> Result<RangeResponse, KvError> {
     let revision = mvcc.read_revision(request.revision, current)?;
     let interval = Interval::new(&request.key, &request.range_end);
+    // No more is read than it takes to find out that the result is too large.
+    let limit = usize::try_from(request.limit).ok().filter(|&limit| limit > 0).unwrap_or(usize::MAX);
+    let limit = limit.min(budget.too_many());
     // The limit ends the scan early only if no filter or sort follows. One more key is read to find out whether there
     // are more.
-    let limit = usize::try_from(request.limit).ok().filter(|&limit| limit > 0);
     let wanted = if request.count_only {
         0
     } else if is_filtered(request) || request.sort_order != SortOrder::None {
         usize::MAX
     } else {
-        limit.map_or(usize::MAX, |limit| limit.saturating_add(1))
+        limit + 1
     };
-    let found = mvcc.scan(interval, revision).take(wanted).filter_map(|history| history.at(revision));
-    let mut kvs: Vec<KeyValue> = found.collect();
-    let count = if kvs.len() < wanted { kvs.len() } else { mvcc.count(interval, revision) } as i64;
-    kvs.retain(|kv| passes(request, kv));
-    sort(request, &mut kvs);
-    let more = limit.is_some_and(|limit| kvs.len() > limit);
-    kvs.truncate(limit.unwrap_or(usize::MAX));
-    if request.keys_only {
-        for kv in &mut kvs {
-            kv.value = Bytes::new();
+    // Unless a sort decides which keys are left out, the first ones that are found are all part of the result.
+    let is_sorted = request.sort_order == SortOrder::Descend || request.sort_target != SortTarget::Key;
+    let certain = if is_sorted && request.limit > 0 { 0 } else { limit };
+    let (mut kvs, mut scanned, mut left) = (Vec::new(), 0, *budget);
+    for kv in mvcc.scan(interval, revision).take(wanted).filter_map(|history| history.at(revision)) {
+        scanned += 1;
+        if !passes(request, &kv) {
+            continue;
+        }
+        if kvs.len() < certain {
+            left.count(&kv, !request.keys_only)?;
+        }
+        kvs.push(kv);
+        if kvs.len() > 2 * (limit + 1) {
+            sort(request, &mut kvs);
+            kvs.truncate(limit + 1);
         }
     }
+    let count = if scanned < wanted { scanned } else { mvcc.count(interval, revision) } as i64;
+    sort(request, &mut kvs);
+    let more = kvs.len() > limit;
+    let result = |kv| if request.keys_only { KeyValue { value: Bytes::new(), ..kv } } else { kv };
+    let kvs = kvs.into_iter().take(limit).map(|kv| budget.spend(result(kv))).collect::<Result<_, _>>()?;
     Ok(RangeResponse { revision: current, kvs, more, count })
 }
 
@@ -76,7 +93,11 @@ fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
     }
 }
 
-pub(super) fn put(writer: &mut Writer<'_>, request: &PutRequest) -> Result<PutResponse, KvError> {
+pub(super) fn put(
+    writer: &mut Writer<'_>,
+    request: &PutRequest,
+    budget: &mut Budget,
+) -> Result<PutResponse, KvError> {
     writer.mvcc().check_lease(request.lease)?;
     let keeps = request.ignore_value || request.ignore_lease;
     let previous =
@@ -87,23 +108,29 @@ pub(super) fn put(writer: &mut Writer<'_>, request: &PutRequest) -> Result<PutRe
         _ => &request.value,
     };
     let lease = previous.as_ref().filter(|_| request.ignore_lease).map_or(request.lease, |kv| kv.lease);
+    let prev_kv = previous.clone().filter(|_| request.prev_kv).map(|kv| budget.spend(kv)).transpose()?;
     writer.put(&request.key, value, lease);
-    Ok(PutResponse { revision: writer.current(), prev_kv: previous.filter(|_| request.prev_kv) })
+    Ok(PutResponse { revision: writer.current(), prev_kv })
 }
 
-pub(super) fn delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> DeleteRangeResponse {
+pub(super) fn delete_range(
+    writer: &mut Writer<'_>,
+    request: &DeleteRangeRequest,
+    budget: &mut Budget,
+) -> Result<DeleteRangeResponse, KvError> {
     let interval = Interval::new(&request.key, &request.range_end);
     let current = writer.current();
     let prev_kvs = if request.prev_kv {
-        writer.mvcc().scan(interval, current).filter_map(|history| history.at(current)).collect()
+        let found = writer.mvcc().scan(interval, current).filter_map(|history| history.at(current));
+        found.map(|kv| budget.spend(kv)).collect::<Result<_, _>>()?
     } else {
         Vec::new()
     };
     let deleted = writer.delete(interval);
-    DeleteRangeResponse { revision: writer.current(), deleted, prev_kvs }
+    Ok(DeleteRangeResponse { revision: writer.current(), deleted, prev_kvs })
 }
 
-pub(super) fn lease(mvcc: &mut Mvcc, rules: &Rules, op: &LeaseOp) -> Result<Response, KvError> {
+pub(super) fn lease(mvcc: &mut Mvcc, op: &LeaseOp) -> Result<Response, KvError> {
     let result = match op {
         LeaseOp::Grant { id, ttl } => LeaseResult::Granted { id: *id, ttl: mvcc.leases.grant(*id, *ttl)? },
         LeaseOp::Revoke(id) => {
@@ -117,19 +144,6 @@ pub(super) fn lease(mvcc: &mut Mvcc, rules: &Rules, op: &LeaseOp) -> Result<Resp
         LeaseOp::KeepAlive(ids) => {
             LeaseResult::KeptAlive(ids.iter().map(|id| mvcc.leases.renew(*id)).collect())
         }
-        LeaseOp::Expire { by, findings } => {
-            let place = rules.members.binary_search(by).map_err(|_| KvError::Malformed)?;
-            let mut expired = Vec::new();
-            for finding in findings {
-                // As in etcd, each lease ends at a revision of its own.
-                let mut writer = mvcc.write();
-                if writer.found(*finding, place) >= rules.findings && writer.revoke(finding.lease) {
-                    expired.push(finding.lease);
-                }
-                writer.finish();
-            }
-            LeaseResult::Expired(expired)
-        }
         LeaseOp::Show { id, keys } => LeaseResult::Shown(mvcc.leases.get(*id).map(|(renewal, attached)| {
             let keys = attached.keys().take_while(|_| *keys).map(|key| own(key)).collect();
             LeaseInfo { ttl: renewal.ttl, renewal: renewal.number, keys }
@@ -139,13 +153,18 @@ pub(super) fn lease(mvcc: &mut Mvcc, rules: &Rules, op: &LeaseOp) -> Result<Resp
     Ok(Response::Lease(LeaseResponse { revision: mvcc.revision, result }))
 }
 
-pub(super) fn compact(
-    mvcc: &mut Mvcc,
-    rules: &Rules,
-    request: CompactionRequest,
-) -> Result<Response, KvError> {
-    mvcc.compact(request.revision)?;
-    Ok(continue_compaction(mvcc, rules))
+/// Records the findings of the member at this position, and ends the leases that enough members have found expired.
+pub(super) fn expire(mvcc: &mut Mvcc, rules: &Rules, place: usize, findings: &[Finding]) -> Response {
+    let mut expired = Vec::new();
+    for finding in findings {
+        // As in etcd, each lease ends at a revision of its own.
+        let mut writer = mvcc.write();
+        if writer.found(*finding, place) >= rules.findings && writer.revoke(finding.lease) {
+            expired.push(finding.lease);
+        }
+        writer.finish();
+    }
+    Response::Lease(LeaseResponse { revision: mvcc.revision, result: LeaseResult::Expired(expired) })
 }
 
 pub(super) fn continue_compaction(mvcc: &mut Mvcc, rules: &Rules) -> Response {

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::alarm::Alarms;
 use super::error::KvError;
 use super::interval::Interval;
-use super::requests::Requests;
 use super::response::KeyValue;
 use super::rules::Rules;
 use super::store::Store;
@@ -13,20 +11,14 @@ use super::version::{Content, Moment};
 use crate::consensus::Index;
 
 impl Store {
-    /// The same data for a new cluster with these rules, as its state after the slot `index`. What concerned only the old
-    /// cluster is left out: the requests that it has executed, its alarms, and what its members have found about leases.
+    /// The same data for a new cluster with this id and these rules, as its state after the slot `index`. What concerned
+    /// only the old cluster is left out: the requests that it has executed, its sessions, tokens and alarms, and its members'
+    /// votes and findings.
     #[must_use]
-    pub fn for_new_cluster(mut self, rules: impl Into<Rules>, index: Index) -> Self {
-        let rules = rules.into();
+    pub fn for_new_cluster(mut self, cluster_id: u64, rules: impl Into<Rules>, index: Index) -> Self {
         self.mvcc.leases.change_members(&[], &[]);
-        Self {
-            applied: index,
-            requests: Requests::new(rules.retention),
-            alarms: Alarms::default(),
-            frozen: None,
-            rules,
-            ..self
-        }
+        let validity = self.validity.next_epoch(cluster_id);
+        Self { applied: index, mvcc: self.mvcc, auth: self.auth, validity, ..Self::under(rules) }
     }
 
     /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys are
@@ -47,7 +39,7 @@ impl Store {
             ..kv
         });
         let new = Self::with_keys(FIRST_WRITE, keys, []).expect("no key has a lease");
-        Self { auth: self.auth.clone(), ..new }.for_new_cluster(self.rules.clone(), self.applied)
+        Self { auth: self.auth.clone(), ..new }.for_new_cluster(0, self.rules.clone(), self.applied)
     }
 
     /// A store at `revision` with these keys, and leases with these ids and times to live in seconds. Earlier revisions

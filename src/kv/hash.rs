@@ -55,6 +55,16 @@ pub(super) enum Domain {
     Auth,
     /// A salt for a user who has no password.
     InventedSalt,
+    /// The votes of the members, and the validity of tokens.
+    Votes,
+    /// The next epoch of tokens.
+    TokenEpoch,
+    /// A delegation, with the key of its user.
+    Delegation,
+    /// The owner of a session.
+    Owner,
+    /// The id of a store's first session.
+    FirstSession,
 }
 
 /// Computes a hash. The caller must ensure that different contents never give the same bytes: fields have a fixed
@@ -77,6 +87,11 @@ impl Hasher {
 
     pub(super) fn digest(self, digest: &Digest) -> Self {
         self.bytes(&digest.0)
+    }
+
+    /// The first 64 bits of the digest.
+    pub(super) fn number(self) -> u64 {
+        self.finish().0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
     }
 
     pub(super) fn finish(self) -> Digest {

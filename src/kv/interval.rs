@@ -1,5 +1,7 @@
 //! The keys that a request selects.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -46,6 +48,72 @@ impl<'a> Interval<'a> {
     }
 }
 
+/// The first key after an interval.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum End<'a> {
+    Before(Cow<'a, [u8]>),
+    Never,
+}
+
+impl<'a> Interval<'a> {
+    fn ends(self) -> (&'a [u8], End<'a>) {
+        match self {
+            Self::One(key) => (key, End::Before([key, b"\0"].concat().into())),
+            Self::From(first) => (first, End::Never),
+            Self::Between(first, end) => (first, End::Before(end.into())),
+        }
+    }
+}
+
+/// A union of intervals, as disjoint ones by their first keys. Each operation takes amortized logarithmic time.
+#[derive(Debug, Default)]
+pub(super) struct KeySet<'a>(BTreeMap<&'a [u8], End<'a>>);
+
+impl<'a> KeySet<'a> {
+    /// Adds the keys of another set.
+    pub(super) fn merge(&mut self, other: Self) {
+        other.0.into_iter().for_each(|ends| self.insert(ends));
+    }
+
+    fn insert(&mut self, (mut first, mut end): (&'a [u8], End<'a>)) {
+        if end <= End::Before(first.into()) {
+            return;
+        }
+        if let Some((&earlier, reach)) = self.0.range(..=first).next_back()
+            && *reach >= End::Before(first.into())
+        {
+            first = earlier;
+        }
+        while let Some((&next, _)) = self.0.range(first..).next()
+            && End::Before(next.into()) <= end
+            && let Some(reach) = self.0.remove(next)
+        {
+            end = end.max(reach);
+        }
+        self.0.insert(first, end);
+    }
+
+    /// Whether it contains the first key of an interval, and all others.
+    pub(super) fn covers(&self, interval: Interval<'_>) -> bool {
+        let (Interval::One(first) | Interval::From(first) | Interval::Between(first, _)) = interval;
+        let mut earlier = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(first)));
+        match (earlier.next_back(), interval) {
+            (Some((_, End::Never)), _) => true,
+            (Some((_, End::Before(reach))), Interval::One(_)) => first < &**reach,
+            (Some((_, End::Before(reach))), Interval::Between(_, end)) => first < &**reach && end <= &**reach,
+            _ => false,
+        }
+    }
+}
+
+impl<'a> FromIterator<Interval<'a>> for KeySet<'a> {
+    fn from_iter<I: IntoIterator<Item = Interval<'a>>>(intervals: I) -> Self {
+        let mut set = Self::default();
+        intervals.into_iter().for_each(|interval| set.insert(interval.ends()));
+        set
+    }
+}
+
 /// A key or a range of keys, selected as in [`RangeRequest`](super::RangeRequest).
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyRange {
@@ -67,5 +135,31 @@ impl KeyRange {
     /// Whether there can be no key in the range, because it ends before it begins.
     pub fn is_empty(&self) -> bool {
         matches!(Interval::new(&self.key, &self.range_end), Interval::Between(first, end) if first >= end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn range() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
+        (vec(0..3_u8, 1..3), vec(0..3_u8, 0..3))
+    }
+
+    proptest! {
+        #[test]
+        fn a_set_covers_an_interval_if_it_has_each_of_its_keys(ranges in vec(range(), 0..6), (key, end) in range()) {
+            let intervals = || ranges.iter().map(|(key, end)| Interval::new(key, end));
+            let wanted = Interval::new(&key, &end);
+            // Each gap between the ends of such ranges contains one of these keys.
+            let bytes = |number: u8| [number / 16, number / 4 % 4, number % 4];
+            let keys = (0..64).flat_map(|number| (1..=3).map(move |length| bytes(number)[..length].to_vec()));
+            let mut needed = keys.filter(|some| wanted.contains(some) || *some == key);
+            let expected = needed.all(|key| intervals().any(|interval| interval.contains(&key)));
+            prop_assert_eq!(intervals().collect::<KeySet<'_>>().covers(wanted), expected);
+        }
     }
 }

@@ -19,12 +19,13 @@ use crate::consensus::{Digest, Encode, put_bytes};
 pub(super) mod kind {
     pub(in crate::kv) const ORIGIN: u8 = 0;
     pub(in crate::kv) const LIFE: u8 = 1;
-    pub(in crate::kv) const SESSIONS: u8 = 2;
+    pub(in crate::kv) const SESSIONS_WITHOUT_OWNERS: u8 = 2;
     pub(in crate::kv) const BLOCK: u8 = 3;
     pub(in crate::kv) const OUTLINE: u8 = 4;
     pub(in crate::kv) const FIRST_RUN: u8 = 5;
     pub(in crate::kv) const RUN: u8 = 6;
     pub(in crate::kv) const LEASES: u8 = 7;
+    pub(in crate::kv) const SESSIONS: u8 = 8;
 }
 
 /// A part of the state that is transferred and checked as a whole.

@@ -14,6 +14,7 @@
 //!
 //! ```text
 //! state digest ─┬─ applied index, revision, compacted, progress of the compaction, counters of sessions and leases, alarms
+//!               ├─ users, roles and permissions, the validity of tokens, the votes of the members
 //!               ├─ requests: a section for each origin ── its ids, or its lives ── replies
 //!               ├─ sections of 64 sessions ── session ── replies
 //!               ├─ 64 sections of leases
@@ -51,14 +52,20 @@
 //! session is gone, and the store refuses the command ([`KvError::SessionExpired`]). A client that opens a session
 //! twice because an answer was lost leaves an unused session behind, which eventually expires.
 //!
-//! Sessions expire in log order: if there are more than [`MAX_SESSIONS`], the least recently used one expires. If a
-//! reply is no longer kept (see [`SESSION_REPLY_BYTES`]), a retry gets [`KvError::SessionReplyLost`]: the command was
+//! Sessions expire in log order: if there are more than [`MAX_SESSIONS`], the user who has the most loses the least
+//! recently used one. If a reply is no longer kept (see [`SESSION_REPLY_BYTES`]), a retry gets [`KvError::SessionReplyLost`]: the command was
 //! executed, but its reply is gone.
 //!
 //! # Leases
 //!
-//! Time is not part of the state. The replicas measure it, and use commands to [report](LeaseOp::Expire) expired
+//! Time is not part of the state. The replicas measure it, and use commands to [report](Maintenance::ExpireLeases) expired
 //! leases. A lease ends when [enough](Rules::findings) of them agree; see [`Leases`].
+//!
+//! # Who may do what
+//!
+//! A proposal carries a [`Payload`]: the command of a client with its [`Credential`], or the [`Maintenance`] that a member
+//! asks for. The store authenticates and authorizes each command when it executes it, before it looks at its session.
+//! A session belongs to the user who opened it. See also [`Token`], and the table in `authorize.rs`.
 //!
 //! # Invariants
 //!
@@ -67,8 +74,8 @@
 //!    changes no key and no revision.
 //! 3. A revision identifies one state. All writes of a command share a revision. Anything that changes no key (reads,
 //!    no-ops, sessions, duplicates, refusals, compactions) does not change the revision.
-//! 4. A transaction that has passed its checks cannot fail halfway: no put follows a delete of its key, so a value that
-//!    a put should keep still exists when the put is executed.
+//! 4. A transaction that has passed its checks cannot fail halfway, unless its result is too large: no put follows a
+//!    delete of its key, so a value that a put should keep still exists when the put is executed.
 //! 5. Equal states have equal digests, whether they were reached by commands or from a snapshot, and no matter when
 //!    digests were computed. Different states have different digests, even if an attacker chooses the keys and values:
 //!    hashes are chained and listed, never summed.
@@ -87,11 +94,6 @@
 //!   order.
 //! - A command whose result exceeds [`MAX_RESULT_BYTES`] is refused, and changes nothing ([`KvError::ResultTooLarge`]).
 //!   etcd has no such limit.
-//!
-//! # Left out
-//!
-//! - Binding a session to the client that opened it: anyone who knows or guesses its id can use up its sequence
-//!   numbers.
 
 mod alarm;
 mod auth;
@@ -116,6 +118,7 @@ mod lease;
 mod lives;
 mod model;
 mod mvcc;
+mod payload;
 mod replies;
 mod reply_codec;
 mod request;
@@ -126,14 +129,17 @@ mod rules;
 mod session;
 mod snapshot;
 mod store;
+mod token;
 mod tree;
 mod txn;
 mod validate;
 mod version;
+mod votes;
 mod words;
 mod writes;
 
-pub use auth_request::{Access, AuthOp, AuthResult, Author, Password, Permission, ROOT, Token};
+pub use auth_request::{Access, Action, AuthOp, AuthResult, AuthStatus, Password, Permission, ROOT};
+pub use authorize::SystemPrincipal;
 pub use changes::{Change, Changes, Compacted};
 pub use codec::MAX_TXN_DEPTH;
 pub use error::{ErrorClass, KvError};
@@ -142,6 +148,7 @@ pub use interval::KeyRange;
 pub use lease::{Leases, MAX_LEASE_TTL, MIN_LEASE_TTL, Renewal};
 pub use lives::{LIFE_REPLY_BYTES, REPLY_LIVES, REPLY_WINDOW};
 pub use model::Model;
+pub use payload::{Credential, Maintenance, Payload, Read};
 pub use request::*;
 pub use requests::{Answered, Retention};
 pub use response::*;
@@ -150,7 +157,9 @@ pub use rules::{COMPACTION_STEP, Rules};
 pub use session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
 pub use snapshot::{FORMAT as SNAPSHOT_FORMAT, Frozen, MAX_PIECE_BYTES, PIECE_BYTES};
 pub use store::Store;
+pub use token::{Challenge, Delegation, TOKEN_LIFETIME, Token, Validity};
 pub use validate::{Limits, validate};
+pub use votes::Vote;
 
 #[cfg(test)]
 mod tests;

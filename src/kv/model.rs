@@ -20,9 +20,8 @@ use super::request::{
     Op, PutRequest, RangeRequest, SortOrder, SortTarget, TxnOp, TxnRequest,
 };
 use super::response::{
-    AlarmResponse, ChangeResponse, CompactionResponse, DeleteRangeResponse, KeyValue, LeaseInfo,
-    LeaseResponse, LeaseResult, OpenSessionResponse, PutResponse, RangeResponse, Reply, Response,
-    TxnOpResponse, TxnResponse,
+    AlarmResponse, CompactionResponse, DeleteRangeResponse, KeyValue, LeaseInfo, LeaseResponse, LeaseResult,
+    OpenSessionResponse, PutResponse, RangeResponse, Reply, Response, TxnOpResponse, TxnResponse,
 };
 use super::rules::Rules;
 use super::validate::check;
@@ -77,6 +76,11 @@ fn writes(txn: &TxnRequest) -> (bool, bool) {
         TxnOp::DeleteRange(_) => (puts, true),
         TxnOp::Txn(nested) => (puts | writes(nested).0, deletes | writes(nested).1),
     })
+}
+
+/// The keys that are attached to a lease.
+fn attached(work: &Work, id: i64) -> Vec<Bytes> {
+    work.state.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect()
 }
 
 fn select<'a>(state: &'a State, key: &Bytes, end: &Bytes) -> Vec<&'a KeyValue> {
@@ -202,9 +206,8 @@ impl Model {
                 Ok(Response::OpenSession(OpenSessionResponse { revision, session }))
             }
             Op::Lease(op) => self.lease(work, op),
-            Op::Change(_) => Ok(Response::Change(ChangeResponse { revision: self.revision() })),
             // The model knows no users and no digests.
-            Op::Auth(_) | Op::Freeze | Op::As(..) => Err(KvError::Malformed),
+            Op::Auth(_) | Op::Freeze => Err(KvError::Malformed),
             Op::Alarm(op) => {
                 let revision = self.revision();
                 let alarms = match *op {
@@ -224,6 +227,40 @@ impl Model {
                 Ok(Response::Alarm(AlarmResponse { revision, alarms }))
             }
         }
+    }
+
+    /// Numbers the sessions from `first` on, unless there already are some. The store derives this id from a proposal.
+    pub fn begin_sessions_at(&mut self, first: u64) {
+        if self.sessions == 0 {
+            self.sessions = first.saturating_sub(1);
+        }
+    }
+
+    /// Executes a member's report that leases have expired.
+    pub fn expire(&mut self, by: NodeId, findings: &[Finding]) -> Reply {
+        self.last_changes.clear();
+        if !self.rules.members.contains(&by) {
+            return Err(KvError::PermissionDenied);
+        }
+        let mut expired = Vec::new();
+        for Finding { lease: id, renewal } in findings {
+            let Some(lease) = self.leases.get_mut(id).filter(|lease| lease.renewal == *renewal) else {
+                continue;
+            };
+            lease.found_by.insert(by);
+            if lease.found_by.len() >= self.rules.findings {
+                self.leases.remove(id);
+                let mut work = self.begin();
+                let keys = attached(&work, *id);
+                Self::delete_keys(&mut work, keys);
+                self.end(work);
+                expired.push(*id);
+            }
+        }
+        Ok(Response::Lease(LeaseResponse {
+            revision: self.revision(),
+            result: LeaseResult::Expired(expired),
+        }))
     }
 
     /// The answer to a compaction. The model does not know how far the store has come with it.
@@ -247,9 +284,6 @@ impl Model {
     }
 
     fn lease(&mut self, mut work: Work, op: &LeaseOp) -> Reply {
-        let attached = |work: &Work, id: i64| -> Vec<Bytes> {
-            work.state.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect()
-        };
         let result = match op {
             LeaseOp::Grant { id, ttl } => {
                 if *id == 0 {
@@ -275,28 +309,6 @@ impl Model {
             }
             LeaseOp::KeepAlive(ids) => {
                 LeaseResult::KeptAlive(ids.iter().map(|id| self.keep_alive(*id)).collect())
-            }
-            LeaseOp::Expire { by, findings } => {
-                if !self.rules.members.contains(by) {
-                    return Err(KvError::Malformed);
-                }
-                let mut expired = Vec::new();
-                for Finding { lease: id, renewal } in findings {
-                    let Some(lease) = self.leases.get_mut(id).filter(|lease| lease.renewal == *renewal)
-                    else {
-                        continue;
-                    };
-                    lease.found_by.insert(*by);
-                    if lease.found_by.len() >= self.rules.findings {
-                        self.leases.remove(id);
-                        let keys = attached(&work, *id);
-                        Self::delete_keys(&mut work, keys);
-                        self.end(work);
-                        work = self.begin();
-                        expired.push(*id);
-                    }
-                }
-                LeaseResult::Expired(expired)
             }
             LeaseOp::Show { id, keys } => LeaseResult::Shown(self.leases.get(id).map(|lease| LeaseInfo {
                 ttl: lease.ttl,

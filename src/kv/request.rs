@@ -5,10 +5,10 @@
 
 use bytes::Bytes;
 
-use super::auth_request::{AuthOp, Author};
-use crate::consensus::{Change, NodeId};
+use super::auth_request::AuthOp;
+use crate::consensus::NodeId;
 
-/// A command for the store, as it is proposed, ordered and logged.
+/// The command of a client. It is ordered as part of a [`Payload`](super::Payload).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Command {
     /// Makes the command safe to retry; see [the module](super).
@@ -40,8 +40,8 @@ pub enum Op {
     Txn(TxnRequest),
     /// Removes the versions that are not needed to read at a revision or later.
     Compact(CompactionRequest),
-    /// Continues a compaction that is still [pending](super::CompactionResponse::pending). Every slot does this, so it is
-    /// needed only if there are no other commands.
+    /// Continues a compaction that is still [pending](super::CompactionResponse::pending), for a caller who waits until the
+    /// old versions are gone.
     ContinueCompaction,
     /// Opens a session and returns its id. Changes no key and no revision.
     OpenSession,
@@ -54,10 +54,6 @@ pub enum Op {
     /// Keeps the present state in memory for a while, so that it can be [downloaded](super::Store::frozen), and returns its
     /// digest. This is how clients who do not trust a single replica get a whole state.
     Freeze,
-    /// Changes the members of the cluster. The protocol has done this already: the store only answers.
-    Change(Change),
-    /// An operation of a caller who has said who they are.
-    As(Author, Box<Self>),
 }
 
 impl Op {
@@ -69,31 +65,20 @@ impl Op {
             Self::Lease(op) => op.is_read_only(),
             Self::Alarm(op) => *op == AlarmOp::List,
             Self::Auth(op) => op.is_read_only(),
-            Self::As(_, op) => op.is_read_only(),
             Self::Put(_)
             | Self::DeleteRange(_)
             | Self::Compact(_)
             | Self::ContinueCompaction
             | Self::Freeze
-            | Self::Change(_)
             | Self::OpenSession => false,
         }
     }
 
-    /// Whether the operation reads a single key, and is therefore fast in any state.
+    /// Whether the operation reads a single key or none, and is therefore fast in any state.
     pub(crate) fn reads_one_key(&self) -> bool {
         match self {
             Self::Range(range) => range.range_end.is_empty(),
-            Self::As(_, op) => op.reads_one_key(),
-            _ => false,
-        }
-    }
-
-    /// The operation itself, and who has asked for it.
-    pub(crate) fn by(&self) -> (Option<&Author>, &Self) {
-        match self {
-            Self::As(author, op) => (Some(author), op),
-            op => (None, op),
+            op => matches!(op, Self::Auth(AuthOp::Status | AuthOp::Challenge(_) | AuthOp::Check(_))),
         }
     }
 
@@ -155,13 +140,6 @@ pub enum LeaseOp {
     Revoke(i64),
     /// Renews these leases.
     KeepAlive(Vec<i64>),
-    /// Reports that some leases have expired. If enough replicas agree, these leases end like revoked ones.
-    Expire {
-        /// The replica that reports it. The report must be its own request.
-        by: NodeId,
-        /// The leases.
-        findings: Vec<Finding>,
-    },
     /// Reads a lease.
     Show {
         /// Its id.

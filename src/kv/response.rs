@@ -38,7 +38,7 @@ pub enum Response {
     Auth(AuthResponse),
     /// The answer to [`Op::Freeze`](super::Op::Freeze).
     Freeze(FreezeResponse),
-    /// The answer to [`Op::Change`](super::Op::Change).
+    /// The answer to [`Payload::Change`](super::Payload::Change).
     Change(ChangeResponse),
 }
 
@@ -82,13 +82,6 @@ impl Response {
     }
 }
 
-impl RangeResponse {
-    /// Whether the answer is small enough for a message.
-    pub(super) fn fits(&self) -> bool {
-        bytes_of(&self.kvs) <= MAX_RESULT_BYTES
-    }
-}
-
 impl TxnResponse {
     fn bytes(&self) -> usize {
         let responses = self.responses.iter().map(|response| match response {
@@ -105,7 +98,42 @@ impl TxnResponse {
 const FIXED_BYTES: usize = 64;
 
 fn bytes_of(kvs: &[KeyValue]) -> usize {
-    FIXED_BYTES + kvs.iter().map(|kv| FIXED_BYTES + kv.key.len() + kv.value.len()).sum::<usize>()
+    FIXED_BYTES + kvs.iter().map(KeyValue::bytes).sum::<usize>()
+}
+
+impl KeyValue {
+    fn bytes(&self) -> usize {
+        FIXED_BYTES + self.key.len() + self.value.len()
+    }
+}
+
+/// What is left of [`MAX_RESULT_BYTES`] while a result is built, so that one that is too large is never built.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Budget(usize);
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self(MAX_RESULT_BYTES)
+    }
+}
+
+impl Budget {
+    /// Counts a key-value pair that becomes part of the result.
+    pub(super) fn spend(&mut self, kv: KeyValue) -> Result<KeyValue, KvError> {
+        self.count(&kv, true).map(|()| kv)
+    }
+
+    /// Counts a key, with or without its value.
+    pub(super) fn count(&mut self, kv: &KeyValue, with_value: bool) -> Result<(), KvError> {
+        let bytes = kv.bytes() - if with_value { 0 } else { kv.value.len() };
+        self.0 = self.0.checked_sub(bytes).ok_or(KvError::ResultTooLarge)?;
+        Ok(())
+    }
+
+    /// The number of key-value pairs that can no longer fit, however small they are.
+    pub(super) fn too_many(self) -> usize {
+        self.0 / FIXED_BYTES + 1
+    }
 }
 
 /// A key with its value, revisions and version.

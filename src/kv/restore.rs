@@ -14,7 +14,7 @@ use super::lives::{Life, OriginHeader};
 use super::requests::{Requests, Retention};
 use super::rules::Rules;
 use super::session::{self, Sessions};
-use super::snapshot::{FORMAT, Manifest};
+use super::snapshot::{FORMAT, Manifest, PREVIOUS_FORMAT};
 use super::store::Store;
 use super::version::{Content, Version};
 use crate::consensus::{Decode, DecodeError, Digest, Index, NodeId, Reader};
@@ -184,7 +184,9 @@ impl Restore {
     }
 
     fn add_manifest(&mut self, piece: Bytes) -> Result<(), RestoreError> {
-        if let Some(found) = Reader::new(piece.clone()).u32().ok().filter(|found| *found != FORMAT) {
+        if let Some(found) =
+            Reader::new(piece.clone()).u32().ok().filter(|found| ![PREVIOUS_FORMAT, FORMAT].contains(found))
+        {
             return Err(RestoreError::OtherFormat { found });
         }
         let manifest =
@@ -203,6 +205,8 @@ impl Restore {
         self.store.mvcc.sweep = manifest.summary.sweep;
         self.store.alarms = manifest.summary.alarms;
         self.store.auth = manifest.summary.auth;
+        self.store.validity = manifest.summary.validity;
+        self.store.votes = manifest.summary.votes;
         self.store.sessions.opened = manifest.summary.sessions_opened;
         self.store.sessions.uses = manifest.summary.session_uses;
         self.store.mvcc.leases.renewals = manifest.summary.lease_renewals;
@@ -321,8 +325,8 @@ fn decode_part(retention: Retention, reader: &mut Reader) -> Result<(Part, Diges
             let (life, digest) = Life::decode_with_digest(reader)?;
             Ok((Part::Life(life), digest))
         }
-        (kind::SESSIONS, _) => {
-            let (section, digest) = Sessions::decode_section(reader)?;
+        (kind @ (kind::SESSIONS | kind::SESSIONS_WITHOUT_OWNERS), _) => {
+            let (section, digest) = Sessions::decode_section(reader, kind == kind::SESSIONS)?;
             Ok((Part::Sessions(section), digest))
         }
         (kind::LEASES, _) => {

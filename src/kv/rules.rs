@@ -14,14 +14,14 @@ pub const COMPACTION_STEP: usize = 10_000;
 pub struct Rules {
     /// What the store remembers about executed requests.
     pub retention: Retention,
-    /// The replicas, in ascending order: at most 64. Only they can report that a lease has expired.
+    /// The replicas, in ascending order: at most 64. Only they can ask for [maintenance](super::Maintenance).
     pub members: Arc<[NodeId]>,
-    /// How many of them must have reported this before the lease ends. This is one more than the number of replicas
+    /// How many of them must have reported that a lease has expired before it ends. This is one more than the number of replicas
     /// that may lie, so that at least one honest clock agrees.
     pub findings: usize,
     /// Whether replicas are trusted to say who makes a request.
     pub trusts_nodes: bool,
-    /// How many sessions are kept. If there is one more, the least recently used one expires.
+    /// How many sessions are kept. If there is one more, one of the user who has the most expires.
     pub max_sessions: usize,
     /// How much work a step of a compaction does, as the number of keys and versions that it examines. Large deletions and
     /// digests take steps of about the same length.
@@ -29,6 +29,11 @@ pub struct Rules {
 }
 
 impl Rules {
+    /// How many members must agree on a [vote](super::Maintenance): one more than may be faulty.
+    pub fn votes(&self) -> usize {
+        if self.trusts_nodes { self.members.len().div_ceil(2) } else { self.findings }
+    }
+
     /// How much work a compaction does after each slot. This is a small part of a step, because a caller may wait behind
     /// hundreds of slots. Whole steps are [commands](super::Op::ContinueCompaction), which take turns with the others.
     pub(super) fn compacted_after_slot(&self) -> usize {

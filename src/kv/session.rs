@@ -1,4 +1,7 @@
 //! Sessions: the executed commands of clients, with their replies.
+//!
+//! A session belongs to the principal that opened it. For everyone else it does not exist, so they can neither read its
+//! replies nor use up its sequence numbers. Whoever opens too many sessions evicts their own.
 
 use std::collections::BTreeMap;
 
@@ -33,21 +36,25 @@ const LIMITS: ReplyLimits = ReplyLimits {
 /// How many consecutive session ids share a section. A snapshot transfers a section as a whole.
 const SECTION: u64 = 64;
 
+/// The user who opened a session; `None` if auth was not enabled.
+pub(super) type Owner = Option<Digest>;
+
 /// All sessions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sessions {
-    /// The number of sessions opened so far, which is also the id of the newest.
+    /// The id of the newest session; 0 before the first.
     pub(super) opened: u64,
     /// The number of uses of any session, used as a clock to find the least recently used one.
     pub(super) uses: u64,
     table: OrdMap<u64, Session>,
-    /// The sessions by their last use, oldest first.
-    by_use: OrdMap<u64, u64>,
+    /// The sessions of each owner that has any, by their last use, oldest first.
+    by_use: OrdMap<Owner, OrdMap<u64, u64>>,
 }
 
 /// One session.
 #[derive(Clone, Debug)]
 struct Session {
+    owner: Owner,
     last_use: u64,
     replies: Replies,
     /// `None` if it must be recomputed.
@@ -63,21 +70,33 @@ pub(super) enum Admission {
 }
 
 impl Sessions {
-    /// Opens a session and returns its id. If there are then more than `most` sessions, the least recently used one
-    /// expires. The log determines the order of uses.
-    pub(super) fn open(&mut self, most: usize) -> u64 {
-        self.opened += 1;
+    /// Opens a session and returns its id. If there are then more than `most` sessions, the owner who had the most loses
+    /// the least recently used one. The log determines the order of uses.
+    ///
+    /// Ids count on from the `seed` of the first session, so that those of different clusters do not overlap: a client
+    /// may outlive a cluster, and meet another one at the same addresses.
+    pub(super) fn open(&mut self, owner: Owner, seed: u64, most: usize) -> u64 {
+        if self.table.len() >= most {
+            self.evict();
+        }
+        self.opened = 1 + if self.opened == 0 { seed >> 2 } else { self.opened };
         self.uses += 1;
-        let session = Session { last_use: self.uses, replies: Replies::default(), digest: None };
+        let session = Session { owner, last_use: self.uses, replies: Replies::default(), digest: None };
         self.table.insert(self.opened, session);
-        self.by_use.insert(self.uses, self.opened);
-        if self.table.len() > most
-            && let Some((last_use, id)) = self.by_use.get_min().copied()
-        {
-            self.by_use.remove(&last_use);
+        self.by_use.entry(owner).or_default().insert(self.uses, self.opened);
+        self.opened
+    }
+
+    fn evict(&mut self) {
+        let Some((&owner, _)) = self.by_use.iter().max_by_key(|(_, sessions)| sessions.len()) else { return };
+        let sessions = self.by_use.entry(owner).or_default();
+        if let Some((last_use, id)) = sessions.get_min().copied() {
+            sessions.remove(&last_use);
             self.table.remove(&id);
         }
-        self.opened
+        if sessions.is_empty() {
+            self.by_use.remove(&owner);
+        }
     }
 
     /// The number of sessions.
@@ -85,12 +104,14 @@ impl Sessions {
         self.table.len()
     }
 
-    /// Decides what to do with a command. It counts as a use of its session in any case.
-    pub(super) fn admit(&mut self, tag: SessionTag) -> Result<Admission, KvError> {
-        let session = self.table.get_mut(&tag.session).ok_or(KvError::SessionExpired)?;
+    /// Decides what to do with a command of `sender`. It counts as a use of their session in any case.
+    pub(super) fn admit(&mut self, tag: SessionTag, sender: Owner) -> Result<Admission, KvError> {
+        let session = self.table.get_mut(&tag.session).filter(|session| session.owner == sender);
+        let session = session.ok_or(KvError::SessionExpired)?;
         self.uses += 1;
-        self.by_use.remove(&session.last_use);
-        self.by_use.insert(self.uses, tag.session);
+        let by_use = self.by_use.entry(sender).or_default();
+        by_use.remove(&session.last_use);
+        by_use.insert(self.uses, tag.session);
         session.last_use = self.uses;
         session.digest = None;
         session.admit(tag.sequence)
@@ -129,16 +150,23 @@ impl Sessions {
         buf.put_u32_le(sessions().count() as u32);
         for (id, session) in sessions() {
             buf.put_u64_le(*id);
+            buf.put_u8(session.owner.is_some().into());
+            session.owner.iter().for_each(|owner| owner.encode(buf));
             session.encode(buf);
         }
     }
 
-    /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`].
-    pub(super) fn decode_section(reader: &mut Reader) -> Result<(Section, Digest), DecodeError> {
+    /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`]. Sessions
+    /// had no owners in the previous format.
+    pub(super) fn decode_section(
+        reader: &mut Reader,
+        has_owners: bool,
+    ) -> Result<(Section, Digest), DecodeError> {
         let (mut sessions, mut hasher) = (Vec::new(), Hasher::new(Domain::SessionSection));
         for _ in 0..reader.u32()? {
             let id = reader.u64()?;
-            let mut session = Session::decode(reader)?;
+            let owner = if has_owners && reader.bool()? { Some(Digest::decode(reader)?) } else { None };
+            let mut session = Session { owner, ..Session::decode(reader)? };
             let digest = session.compute_digest(id);
             session.digest = Some(digest);
             hasher = hasher.digest(&digest);
@@ -150,7 +178,7 @@ impl Sessions {
     /// Adds a section whose digest was verified.
     pub(super) fn restore_section(&mut self, section: Section) {
         for (id, session) in section.0 {
-            self.by_use.insert(session.last_use, id);
+            self.by_use.entry(session.owner).or_default().insert(session.last_use, id);
             self.table.insert(id, session);
         }
     }
@@ -159,7 +187,7 @@ impl Sessions {
     pub(super) fn weights(&self) -> BTreeMap<u64, usize> {
         let mut weights = BTreeMap::new();
         for (id, session) in &self.table {
-            *weights.entry(id / SECTION).or_default() += 32 + session.replies.weight();
+            *weights.entry(id / SECTION).or_default() += 64 + session.replies.weight();
         }
         weights
     }
@@ -185,7 +213,8 @@ impl Session {
     }
 
     fn compute_digest(&mut self, id: u64) -> Digest {
-        Hasher::new(Domain::Session).u64(id).u64(self.last_use).digest(&self.replies.digest()).finish()
+        let hasher = Hasher::new(Domain::Session).u64(id).u64(self.last_use).digest(&self.replies.digest());
+        self.owner.iter().fold(hasher, Hasher::digest).finish()
     }
 }
 
@@ -198,6 +227,6 @@ impl Encode for Session {
 
 impl Decode for Session {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { last_use: reader.u64()?, replies: Replies::decode(reader)?, digest: None })
+        Ok(Self { owner: None, last_use: reader.u64()?, replies: Replies::decode(reader)?, digest: None })
     }
 }

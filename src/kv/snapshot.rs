@@ -10,20 +10,23 @@
 //! ```text
 //! piece 0    u32 format | u64 applied | i64 revision | i64 compacted
 //!            | compaction: u32 next bucket | u32 buckets left
-//!            | alarms: list of (u8 kind, u64 member) | users, roles and permissions | u64 sessions opened | u64 session uses
-//!            | u64 lease renewals | sections of requests: list of (u32 number, digest)
+//!            | alarms: list of (u8 kind, u64 member) | users, roles and permissions | u64 newest session | u64 session uses
+//!            | u64 lease renewals | u64 epoch of tokens | u64 clock
+//!            | votes: list of (u64 member, i64 compact, u8 no space, u64 time)
+//!            | sections of requests: list of (u32 number, digest)
 //!            | sections of sessions: list of (u64 number, digest) | sections of leases: the same
 //!            | buckets: list of (u32 number, digest)
 //! piece n    u32 number of nodes | (u8 kind | content) for each
 //!
 //! kind 0     an origin, whole or with the digest of each of its lives
 //!      1     the next life of that origin
-//!      2     a section of sessions
+//!      2     a section of sessions without owners, in format 7
 //!      3     a block of a bucket: digest of the blocks before | list of histories
 //!      4     the same, if it is split: digest of the blocks before | list of chains
 //!      5     the oldest versions of a key in such a block: key | list of versions
 //!      6     later versions of such a key: chain of the versions before | list of versions
 //!      7     a section of leases
+//!      8     a section of sessions
 //! ```
 
 use std::collections::BTreeMap;
@@ -39,11 +42,17 @@ use super::layout::Layout;
 use super::mvcc::Sweep;
 use super::request::Alarm;
 use super::store::{Store, Summary};
+use super::token::Validity;
 use super::tree::{BUCKETS, digest_from_buckets};
+use super::votes::Votes;
 use crate::consensus::{Decode, DecodeError, Digest, Encode, Index, Reader};
 
 /// The version of the piece format.
-pub const FORMAT: u32 = 7;
+pub const FORMAT: u32 = 8;
+
+/// The previous version, which is still read, because backups have it. It lacks the validity of tokens, the votes, and the
+/// owners of sessions. A state without these has the same digest in both.
+pub(super) const PREVIOUS_FORMAT: u32 = 7;
 
 /// The approximate size of a piece: large enough to transfer a store in few round trips, and small enough for a
 /// message.
@@ -144,6 +153,8 @@ impl Encode for Manifest {
         buf.put_u64_le(summary.sessions_opened);
         buf.put_u64_le(summary.session_uses);
         buf.put_u64_le(summary.lease_renewals);
+        summary.validity.encode(buf);
+        summary.votes.encode(buf);
         buf.put_u32_le(summary.requests.len() as u32);
         for (number, digest) in &summary.requests {
             buf.put_u32_le(*number);
@@ -167,7 +178,7 @@ impl Encode for Manifest {
 impl Decode for Manifest {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let format = reader.u32()?;
-        if format != FORMAT {
+        if format != FORMAT && format != PREVIOUS_FORMAT {
             return Err(invalid("the format of a snapshot", format));
         }
         let summary = Summary {
@@ -180,6 +191,8 @@ impl Decode for Manifest {
             sessions_opened: reader.u64()?,
             session_uses: reader.u64()?,
             lease_renewals: reader.u64()?,
+            validity: if format == FORMAT { Validity::decode(reader)? } else { Validity::default() },
+            votes: if format == FORMAT { Votes::decode(reader)? } else { Votes::default() },
             requests: numbered(reader, |reader| Ok((reader.u32()?, Digest::decode(reader)?)))?,
             sessions: numbered(reader, |reader| Ok((reader.u64()?, Digest::decode(reader)?)))?,
             leases: numbered(reader, |reader| Ok((reader.u64()?, Digest::decode(reader)?)))?,

@@ -3,32 +3,35 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::alarm::Alarms;
-use super::auth::{Auth, Sender};
+use super::auth::Auth;
+use super::auth_request::{AuthOp, AuthResult, AuthStatus};
 use super::authorize::authorize;
 use super::changes::{Changes, Compacted};
 use super::error::KvError;
 use super::execute;
 use super::hash::{Domain, Hasher, digest_of_sections};
 use super::history::Size;
-use super::interval::Interval;
-use super::interval::KeyRange;
+use super::interval::{Interval, KeyRange};
 use super::lease::Leases;
 use super::mvcc::{Mvcc, Sweep};
-use super::request::{Alarm, Command, LeaseOp, Op, RangeRequest};
+use super::payload::{Credential, Maintenance, Payload, Read};
+use super::request::{Alarm, AlarmKind, AlarmOp, Command, Op, RangeRequest};
 use super::requests::{Answered, Requests};
 use super::response::{
-    AlarmResponse, AuthResponse, ChangeResponse, FreezeResponse, KeyValue, OpenSessionResponse,
+    AlarmResponse, AuthResponse, Budget, ChangeResponse, FreezeResponse, KeyValue, OpenSessionResponse,
     RangeResponse, Reply, Response,
 };
 use super::rules::Rules;
 use super::session::{Admission, Sessions};
 use super::snapshot::{Frozen, PIECE_BYTES};
+use super::token::{Validity, Verifier};
 use super::txn;
 use super::validate::check;
-use crate::consensus::{Committed, Decode, Digest, Index, KeyChanges, NodeId, Proposal, Recall, RequestId};
+use super::votes::{Vote, Votes};
+use crate::consensus::{
+    Committed, Decode, Digest, Encode, Index, KeyChanges, NodeId, Proposal, Recall, RequestId,
+};
 
 /// How many slots later a kept state is dropped, if it has not been replaced. A large state takes minutes to download, and
 /// everything that is overwritten in the meantime stays in memory.
@@ -49,7 +52,10 @@ pub struct Store {
     pub(super) requests: Requests,
     pub(super) alarms: Alarms,
     pub(super) auth: Arc<Auth>,
+    pub(super) validity: Validity,
+    pub(super) votes: Votes,
     pub(super) rules: Rules,
+    pub(super) verifier: Verifier,
     /// The state that the last [`Op::Freeze`] kept. Not part of the state itself.
     pub(super) frozen: Option<Arc<Frozen>>,
 }
@@ -76,6 +82,9 @@ impl Store {
             requests: Requests::new(rules.retention),
             alarms: Alarms::default(),
             auth: Arc::default(),
+            validity: Validity::default(),
+            votes: Votes::default(),
+            verifier: Verifier::default(),
             rules,
             frozen: None,
         }
@@ -109,6 +118,21 @@ impl Store {
     /// The error for writes that add data, if the store refuses them because of an alarm.
     pub fn refusal(&self) -> Option<KvError> {
         self.alarms.refusal()
+    }
+
+    /// Whether permissions are needed.
+    pub fn auth_status(&self) -> AuthStatus {
+        self.auth.status(self.applied)
+    }
+
+    /// The latest votes of a member.
+    pub fn vote_of(&self, member: NodeId) -> Vote {
+        self.votes.0.get(&member).copied().unwrap_or_default()
+    }
+
+    /// Whether this member's requests for maintenance count.
+    pub fn has_member(&self, member: NodeId) -> bool {
+        self.rules.members.contains(&member)
     }
 
     /// Whether a compaction still has to drop old versions.
@@ -185,7 +209,7 @@ impl Store {
         if let Some(answered) = self.requests.answer(proposal.id) {
             return answered;
         }
-        let reply = self.apply_command(proposal.id.origin, &proposal.command);
+        let reply = self.apply_payload(proposal);
         self.requests.executed(proposal.id, reply)
     }
 
@@ -199,26 +223,123 @@ impl Store {
         self.requests.recall(id)
     }
 
-    fn apply_command(&mut self, origin: NodeId, command: &Bytes) -> Reply {
-        let command = Command::from_bytes(command.clone()).map_err(|_| KvError::Malformed)?;
-        if matches!(command.op.by().1, Op::Lease(LeaseOp::Expire { by, .. }) if *by != origin) {
-            return Err(KvError::Malformed);
+    fn apply_payload(&mut self, proposal: &Proposal) -> Reply {
+        match Payload::from_bytes(proposal.command.clone()).map_err(|_| KvError::Malformed)? {
+            Payload::Client(credential, command) => self.apply_command(proposal, &credential, &command),
+            Payload::Maintenance(maintenance) => self.maintain(proposal.id.origin, &maintenance),
+            // The protocol decides about the change. Under BFT, it accepts only what the operator has signed.
+            Payload::Change(change) if self.rules.trusts_nodes || change.signature.is_some() => {
+                Ok(Response::Change(ChangeResponse { revision: self.mvcc.revision }))
+            }
+            Payload::Change(_) => Err(KvError::Malformed),
         }
-        let Some(tag) = command.session else { return self.execute_from(Some(origin), &command.op) };
-        match self.sessions.admit(tag)? {
-            Admission::Duplicate(reply) => reply,
-            Admission::Execute => {
-                let reply = self.execute_from(Some(origin), &command.op);
-                self.sessions.executed(tag, &reply);
-                reply
+    }
+
+    /// The order is: authentication, authorization, reply cache, validation, execution. Nothing expensive and nothing
+    /// revealing comes before authorization.
+    fn apply_command(&mut self, proposal: &Proposal, credential: &Credential, command: &Command) -> Reply {
+        let owner =
+            self.admit(credential, Some(proposal.id.origin), &command.op)?.map(|user| self.auth.owner(user));
+        if let Some(tag) = command.session
+            && let Admission::Duplicate(reply) = self.sessions.admit(tag, owner)?
+        {
+            return reply;
+        }
+        let reply = match &command.op {
+            Op::OpenSession => Ok(self.open_session(owner, session_seed(proposal))),
+            op => self.execute_admitted(op),
+        };
+        if let Some(tag) = command.session {
+            self.sessions.executed(tag, &reply);
+        }
+        reply
+    }
+
+    /// Authenticates and authorizes the sender of an operation. Returns their user, if auth is enabled and they have one.
+    /// `origin` has proposed the operation; `None` if a node reads its own state.
+    fn admit<'a>(
+        &self,
+        credential: &'a Credential,
+        origin: Option<NodeId>,
+        op: &Op,
+    ) -> Result<Option<&'a str>, KvError> {
+        let is_vouched = || origin.is_none_or(|origin| self.rules.trusts_nodes && self.has_member(origin));
+        let user = match credential {
+            _ if !self.auth.enabled || op.is_public() => None,
+            Credential::Anonymous => None,
+            Credential::Certificate(name) if is_vouched() => Some(name.as_str()),
+            Credential::Delegation(delegation)
+                if delegation.applies(origin, self.validity)
+                    && let Some(password) = self.auth.password_of(delegation.user())
+                    && self.verifier.verify(delegation, &password.key) =>
+            {
+                Some(delegation.user())
+            }
+            Credential::Certificate(_) | Credential::Delegation(_) => return Err(KvError::InvalidAuthToken),
+        };
+        authorize(&self.auth, &self.mvcc.leases, user, op).map(|()| user)
+    }
+
+    fn open_session(&mut self, owner: Option<Digest>, seed: u64) -> Response {
+        let session = self.sessions.open(owner, seed, self.rules.max_sessions);
+        Response::OpenSession(OpenSessionResponse { revision: self.mvcc.revision, session })
+    }
+
+    /// Executes what a member asks for.
+    pub fn maintain(&mut self, member: NodeId, maintenance: &Maintenance) -> Reply {
+        let place = self.rules.members.binary_search(&member).map_err(|_| KvError::PermissionDenied)?;
+        let (needed, revision) = (self.rules.votes(), self.mvcc.revision);
+        match *maintenance {
+            Maintenance::ExpireLeases(ref findings) => {
+                let was_settled = self.is_settled();
+                let response = execute::expire(&mut self.mvcc, &self.rules, place, findings);
+                self.settle_own_deletions(was_settled);
+                Ok(response)
+            }
+            Maintenance::Compact(_) if self.refusal() == Some(KvError::Corrupt) => Err(KvError::Corrupt),
+            Maintenance::Compact(before) => {
+                let agreed = self.votes.cast(member, |vote| &mut vote.compact, before.min(revision), needed);
+                if agreed > self.mvcc.compacted.max(0) {
+                    self.compact(agreed)?;
+                }
+                Ok(execute::continue_compaction(&mut self.mvcc, &self.rules))
+            }
+            Maintenance::ContinueCompaction => Ok(execute::continue_compaction(&mut self.mvcc, &self.rules)),
+            Maintenance::NoSpace => {
+                if !self.votes.cast(member, |vote| &mut vote.no_space, true, needed) {
+                    return Ok(Response::Alarm(AlarmResponse { revision, alarms: Vec::new() }));
+                }
+                self.votes.withdraw(|vote| &mut vote.no_space);
+                self.alarm(AlarmOp::Raise(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO }))
+            }
+            Maintenance::Raise(alarm) if self.rules.trusts_nodes => self.alarm(AlarmOp::Raise(alarm)),
+            Maintenance::Raise(_) => Err(KvError::PermissionDenied),
+            Maintenance::Time(now) => {
+                // The clock never goes back, so that no token becomes valid again.
+                let agreed = self.votes.cast(member, |vote| &mut vote.time, now, needed);
+                self.validity.clock = self.validity.clock.max(agreed);
+                Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }))
             }
         }
+    }
+
+    fn compact(&mut self, revision: i64) -> Result<(), KvError> {
+        self.mvcc.compact(revision)?;
+        // There may be space now.
+        self.votes.withdraw(|vote| &mut vote.no_space);
+        Ok(())
+    }
+
+    fn alarm(&mut self, op: AlarmOp) -> Reply {
+        let alarms = self.alarms.execute(&self.rules, op)?;
+        Ok(Response::Alarm(AlarmResponse { revision: self.mvcc.revision, alarms }))
     }
 
     /// The members of the cluster change: these, in ascending order, can find that a lease has expired, and so many of them
     /// must.
     pub fn change_members(&mut self, members: Vec<NodeId>, findings: usize) {
         self.mvcc.leases.change_members(&self.rules.members, &members);
+        self.votes.0.retain(|member, _| members.contains(member));
         self.set_members(members, findings);
     }
 
@@ -234,80 +355,73 @@ impl Store {
         }
     }
 
-    /// Executes one operation outside the order, for models and tests. [`Self::applied`] does not change.
+    /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does not
+    /// change.
     pub fn execute(&mut self, op: &Op) -> Reply {
-        self.execute_from(None, op)
+        self.admit(&Credential::Anonymous, None, op)?;
+        self.execute_admitted(op)
     }
 
-    /// Remembers the author of an operation, if they have proved who they are, so that this is checked only once.
-    pub fn learn(&mut self, op: &Op) {
-        if let (Some(author), _) = op.by()
-            && self.auth.enabled
-        {
-            Arc::make_mut(&mut self.auth).learn(author);
-        }
-    }
-
-    fn execute_from(&mut self, origin: Option<NodeId>, op: &Op) -> Reply {
+    fn execute_admitted(&mut self, op: &Op) -> Reply {
         check(op)?;
-        self.learn(op);
-        let (author, op) = op.by();
-        let is_member = origin.is_none_or(|origin| self.rules.members.contains(&origin));
-        let is_trusted = origin.is_none() || self.rules.trusts_nodes;
-        let requester = self.auth.identify(author, Sender { origin, is_member, is_trusted })?;
-        authorize(&self.auth, &self.mvcc.leases, requester, op)?;
         self.alarms.check(op)?;
         // A refused command must change nothing, so a write whose result is too large is undone.
         let before = op.may_write_and_return_much().then(|| self.mvcc.clone());
         let was_settled = self.is_settled();
-        let response = self.execute_checked(op)?;
-        // A command does not pay for the deletions of others.
+        let fitting =
+            |response: Response| if response.fits() { Ok(response) } else { Err(KvError::ResultTooLarge) };
+        let reply = self.execute_checked(op).and_then(fitting);
+        match (&reply, before) {
+            (Ok(_), _) => self.settle_own_deletions(was_settled),
+            (Err(_), Some(before)) => self.mvcc = before,
+            (Err(_), None) => {}
+        }
+        reply
+    }
+
+    /// Completes some of a command's deletions, unless others were still pending: it does not pay for those.
+    fn settle_own_deletions(&mut self, was_settled: bool) {
         if was_settled {
             self.mvcc.settle(self.rules.settled_at_once());
         }
-        if response.fits() {
-            return Ok(response);
-        }
-        if let Some(before) = before {
-            self.mvcc = before;
-        }
-        Err(KvError::ResultTooLarge)
     }
 
     fn execute_checked(&mut self, op: &Op) -> Reply {
         match op {
-            Op::Range(request) => {
-                execute::range(&self.mvcc, request, self.mvcc.revision).map(Response::Range)
-            }
+            Op::Range(request) => self.range(request).map(Response::Range),
             Op::Put(request) => {
                 let mut writer = self.mvcc.write();
-                let response = execute::put(&mut writer, request)?;
+                let response = execute::put(&mut writer, request, &mut Budget::default())?;
                 writer.finish();
                 Ok(Response::Put(response))
             }
             Op::DeleteRange(request) => {
                 let mut writer = self.mvcc.write();
-                let response = execute::delete_range(&mut writer, request);
+                let response = execute::delete_range(&mut writer, request, &mut Budget::default())?;
                 writer.finish();
                 Ok(Response::DeleteRange(response))
             }
             Op::Txn(request) => txn::txn(&mut self.mvcc, request),
-            Op::Compact(request) => execute::compact(&mut self.mvcc, &self.rules, *request),
+            Op::Compact(request) => {
+                self.compact(request.revision)?;
+                Ok(execute::continue_compaction(&mut self.mvcc, &self.rules))
+            }
             Op::ContinueCompaction => Ok(execute::continue_compaction(&mut self.mvcc, &self.rules)),
-            Op::OpenSession => {
-                let session = self.sessions.open(self.rules.max_sessions);
-                Ok(Response::OpenSession(OpenSessionResponse { revision: self.mvcc.revision, session }))
-            }
-            Op::Lease(op) => execute::lease(&mut self.mvcc, &self.rules, op),
-            Op::Alarm(op) => {
-                let (revision, alarms) = (self.mvcc.revision, self.alarms.execute(&self.rules, *op)?);
-                Ok(Response::Alarm(AlarmResponse { revision, alarms }))
-            }
+            Op::OpenSession => Ok(self.open_session(None, 0)),
+            Op::Lease(op) => execute::lease(&mut self.mvcc, op),
+            Op::Alarm(op) => self.alarm(*op),
             Op::Auth(op) => {
-                let result = Arc::make_mut(&mut self.auth).execute(op)?;
+                if *op == AuthOp::Disable && self.auth.enabled {
+                    self.validity = self.validity.next_epoch(0);
+                    self.votes.withdraw(|vote| &mut vote.time);
+                }
+                let result = if op.is_read_only() {
+                    self.auth.read(op, self.applied, self.validity)?
+                } else {
+                    Arc::make_mut(&mut self.auth).execute(op)?
+                };
                 Ok(Response::Auth(AuthResponse { revision: self.mvcc.revision, result }))
             }
-            // The protocol decides about the change. Where nodes lie, it accepts only what the operator has signed.
             Op::Freeze => {
                 // Otherwise, each state would keep the one before it.
                 self.frozen = None;
@@ -316,10 +430,6 @@ impl Store {
                 self.frozen = Some(Arc::new(frozen));
                 Ok(Response::Freeze(response))
             }
-            Op::Change(change) if self.rules.trusts_nodes || change.signature.is_some() => {
-                Ok(Response::Change(ChangeResponse { revision: self.mvcc.revision }))
-            }
-            Op::Change(_) | Op::As(..) => Err(KvError::Malformed),
         }
     }
 
@@ -333,15 +443,15 @@ impl Store {
         if request.key.is_empty() {
             return Err(KvError::EmptyKey);
         }
-        let range = execute::range(&self.mvcc, request, self.mvcc.revision)?;
-        if range.fits() { Ok(range) } else { Err(KvError::ResultTooLarge) }
+        execute::range(&self.mvcc, request, self.mvcc.revision, &mut Budget::default())
     }
 
     /// Answers an operation that does not write from the current state.
-    pub fn query(&self, op: &Op) -> Reply {
+    pub fn query(&self, Read { credential, op }: &Read) -> Reply {
+        self.admit(credential, None, op)?;
         match op {
-            Op::Range(range) if !self.auth.enabled => self.range(range).map(Response::Range),
-            op if op.is_read_only() => self.peek(op),
+            Op::Range(range) => self.range(range).map(Response::Range),
+            op if op.is_read_only() => self.clone().execute_admitted(op),
             _ => Err(KvError::Malformed),
         }
     }
@@ -406,6 +516,8 @@ impl Store {
             sweep: self.mvcc.sweep,
             alarms: self.alarms.clone(),
             auth: Arc::clone(&self.auth),
+            validity: self.validity,
+            votes: self.votes.clone(),
             sessions_opened: self.sessions.opened,
             session_uses: self.sessions.uses,
             lease_renewals: self.mvcc.leases.renewals,
@@ -428,6 +540,12 @@ impl Store {
     }
 }
 
+/// A number that differs between clusters, from the proposal that opens a session.
+fn session_seed(Proposal { id, time, .. }: &Proposal) -> u64 {
+    let numbers = [id.origin.0, id.incarnation, id.counter, time.0];
+    numbers.into_iter().fold(Hasher::new(Domain::FirstSession), Hasher::u64).number()
+}
+
 /// The part of the state that is in a snapshot's manifest: counters, and the digests of larger parts, except for the
 /// buckets.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -438,6 +556,8 @@ pub(super) struct Summary {
     pub(super) sweep: Sweep,
     pub(super) alarms: Alarms,
     pub(super) auth: Arc<Auth>,
+    pub(super) validity: Validity,
+    pub(super) votes: Votes,
     pub(super) sessions_opened: u64,
     pub(super) session_uses: u64,
     pub(super) lease_renewals: u64,
@@ -452,7 +572,7 @@ impl Summary {
         let alarms = self.alarms.0.iter().fold(Hasher::new(Domain::Alarms), |hasher, alarm| {
             hasher.u64(alarm.kind as u64).u64(alarm.member.0)
         });
-        Hasher::new(Domain::State)
+        let hasher = Hasher::new(Domain::State)
             .u64(self.applied.0)
             .u64(self.revision as u64)
             .u64(self.compacted as u64)
@@ -466,7 +586,12 @@ impl Summary {
             .digest(&digest_of_sections(Domain::RequestSections, &self.requests))
             .digest(&digest_of_sections(Domain::Sessions, &self.sessions))
             .digest(&digest_of_sections(Domain::Leases, &self.leases))
-            .digest(tree)
-            .finish()
+            .digest(tree);
+        // States of the previous format, which lacks these, keep their digests: replicas have signed them in backups.
+        if self.validity == Validity::default() && self.votes.0.is_empty() {
+            return hasher.finish();
+        }
+        let votes = Hasher::new(Domain::Votes).bytes(&self.validity.to_bytes()).bytes(&self.votes.to_bytes());
+        hasher.digest(&votes.finish()).finish()
     }
 }

@@ -8,7 +8,7 @@ use super::mvcc::{Mvcc, Writer};
 use super::request::{
     Compare, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, TxnOp, TxnRequest,
 };
-use super::response::{KeyValue, Response, TxnOpResponse, TxnResponse};
+use super::response::{Budget, KeyValue, Response, TxnOpResponse, TxnResponse};
 
 /// The branch that a transaction takes. It is selected before anything is written.
 struct Branch<'a> {
@@ -24,15 +24,19 @@ enum Step<'a> {
     Txn(Branch<'a>),
 }
 
-/// Executes a transaction that [`check`](super::validate::check) accepted.
+/// Executes a transaction that [`check`](super::validate::check) accepted. After [`KvError::ResultTooLarge`], the
+/// caller must undo its writes.
 pub(super) fn txn(mvcc: &mut Mvcc, request: &TxnRequest) -> Result<Response, KvError> {
     let branch = decide(mvcc, request);
     branch.check_puts(mvcc)?;
     branch.check_ranges(mvcc)?;
     let mut writer = mvcc.write();
-    let responses = branch
-        .run(&mut writer)
-        .expect("invariant 4: no operation of a checked transaction fails, because no put follows a delete of its key");
+    let responses = branch.run(&mut writer, &mut Budget::default());
+    assert!(
+        matches!(responses, Ok(_) | Err(KvError::ResultTooLarge)),
+        "invariant 4: no operation of a checked transaction fails, because no put follows a delete of its key"
+    );
+    let responses = responses?;
     let revision = writer.finish();
     Ok(Response::Txn(TxnResponse { revision, succeeded: branch.succeeded, responses }))
 }
@@ -97,16 +101,18 @@ impl Branch<'_> {
         })
     }
 
-    fn run(&self, writer: &mut Writer<'_>) -> Result<Vec<TxnOpResponse>, KvError> {
+    fn run(&self, writer: &mut Writer<'_>, budget: &mut Budget) -> Result<Vec<TxnOpResponse>, KvError> {
         let run_step = |step: &Step<'_>| {
             Ok(match step {
                 Step::Range(request) => {
-                    TxnOpResponse::Range(range(writer.mvcc(), request, writer.current())?)
+                    TxnOpResponse::Range(range(writer.mvcc(), request, writer.current(), budget)?)
                 }
-                Step::Put(request) => TxnOpResponse::Put(put(writer, request)?),
-                Step::DeleteRange(request) => TxnOpResponse::DeleteRange(delete_range(writer, request)),
+                Step::Put(request) => TxnOpResponse::Put(put(writer, request, budget)?),
+                Step::DeleteRange(request) => {
+                    TxnOpResponse::DeleteRange(delete_range(writer, request, budget)?)
+                }
                 Step::Txn(nested) => {
-                    let (succeeded, responses) = (nested.succeeded, nested.run(writer)?);
+                    let (succeeded, responses) = (nested.succeeded, nested.run(writer, budget)?);
                     // In etcd, only the outermost transaction has a revision.
                     TxnOpResponse::Txn(TxnResponse { revision: 0, succeeded, responses })
                 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::codec::MAX_TXN_DEPTH;
 use super::error::KvError;
-use super::interval::Interval;
+use super::interval::{Interval, KeySet};
 use super::request::{Op, PutRequest, TxnOp, TxnRequest};
 
 /// The limits for requests to a node. Only the API applies them, before it proposes anything, so nodes can have
@@ -51,9 +51,7 @@ fn check_within(op: &Op, ops: usize, depth: usize) -> Result<(), KvError> {
         | Op::Lease(_)
         | Op::Alarm(_)
         | Op::Auth(_)
-        | Op::Freeze
-        | Op::Change(_) => Ok(()),
-        Op::As(_, op) => check_within(op, ops, depth),
+        | Op::Freeze => Ok(()),
     }
 }
 
@@ -88,7 +86,7 @@ fn check_txn(txn: &TxnRequest, ops: usize, depth: usize) -> Result<(), KvError> 
 /// The keys that a list of operations may write.
 struct Writes<'a> {
     puts: BTreeSet<&'a [u8]>,
-    deletes: Vec<Interval<'a>>,
+    deletes: KeySet<'a>,
 }
 
 impl<'a> Writes<'a> {
@@ -97,7 +95,7 @@ impl<'a> Writes<'a> {
     fn add_puts(&mut self, puts: &BTreeSet<&'a [u8]>, exclusive: &BTreeSet<&'a [u8]>) -> Result<(), KvError> {
         for key in puts {
             let taken = self.puts.contains(key) && !exclusive.contains(key);
-            if taken || self.deletes.iter().any(|delete| delete.contains(key)) {
+            if taken || self.deletes.covers(Interval::One(key)) {
                 return Err(KvError::DuplicateKey);
             }
             self.puts.insert(key);
@@ -108,6 +106,8 @@ impl<'a> Writes<'a> {
 
 /// Refuses a list in which two operations may put the same key, or one may put a key that another deletes. Deletes may
 /// overlap. As in etcd, a put in a nested transaction does not conflict with deletes in later nested transactions.
+///
+/// Takes O(n log n) time for each level of nesting, of which there are at most [`MAX_TXN_DEPTH`].
 fn check_overlaps(ops: &[TxnOp]) -> Result<Writes<'_>, KvError> {
     let deletes = ops.iter().filter_map(|op| match op {
         TxnOp::DeleteRange(delete) => Some(Interval::new(&delete.key, &delete.range_end)),
@@ -119,8 +119,8 @@ fn check_overlaps(ops: &[TxnOp]) -> Result<Writes<'_>, KvError> {
         let (success, failure) = (check_overlaps(&nested.success)?, check_overlaps(&nested.failure)?);
         writes.add_puts(&success.puts, &BTreeSet::new())?;
         writes.add_puts(&failure.puts, &success.puts)?;
-        writes.deletes.extend(success.deletes);
-        writes.deletes.extend(failure.deletes);
+        writes.deletes.merge(success.deletes);
+        writes.deletes.merge(failure.deletes);
     }
     for op in ops {
         if let TxnOp::Put(put) = op {

@@ -28,8 +28,6 @@ impl fmt::Display for Op {
             Self::Alarm(op) => write!(f, "{op:?}")?,
             Self::Auth(_) => f.write_str("a request about users or roles")?,
             Self::Freeze => f.write_str("keep this state for a download")?,
-            Self::Change(_) => f.write_str("change the members")?,
-            Self::As(_, op) => write!(f, "{op}")?,
         }
         match self {
             Self::Range(range) if range.revision > 0 => write!(f, " at revision {}", range.revision),

@@ -222,14 +222,14 @@ impl<P: Wire> Core<P> {
                     self.waiting.insert(Ticket::Command(proposal.id), reply);
                     proposals.push(proposal);
                 }
-                Call::Read(id, op, mut reply) => {
+                Call::Read(id, read, mut reply) => {
                     if recorded < MAX_RECORDED {
                         recorded += 1;
-                        self.recorder.record(|| Happening::Read(id, op.to_string().into()));
+                        self.recorder.record(|| Happening::Read(id, read.op.to_string().into()));
                         reply.record(&self.recorder, telemetry::Request::Read(id));
                     }
                     self.waiting.insert(Ticket::Read(id), reply);
-                    reads.push((id, op));
+                    reads.push((id, read));
                 }
             }
         }

@@ -169,25 +169,48 @@ impl Handle {
     }
 
     /// Proposes a command, and waits until this node has executed it or the protocol rejects it.
-    pub async fn execute(&self, command: &kv::Command) -> Result<Answer, NodeError> {
+    pub async fn execute(&self, payload: &kv::Payload) -> Result<Answer, NodeError> {
         let (reply, answer) = self.admit()?;
         let counter = self.shared.next_command.fetch_add(1, Ordering::Relaxed) + 1;
         let id =
             RequestId { origin: self.shared.about.id, incarnation: self.shared.about.incarnation, counter };
         let proposal =
-            Proposal { id, time: wall_time(), command: crate::consensus::Encode::to_bytes(command) };
+            Proposal { id, time: wall_time(), command: crate::consensus::Encode::to_bytes(payload) };
         self.shared.calls.send(Call::Propose(proposal, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
-    /// Reads linearizably: the read sees every write that any node acknowledged before the call. `op` must not write.
+    /// Asks for maintenance in the name of this node.
+    pub async fn maintain(&self, maintenance: kv::Maintenance) -> Result<Answer, NodeError> {
+        self.execute(&kv::Payload::Maintenance(maintenance)).await
+    }
+
+    /// Whether auth is enabled, as of the last slot that this node has executed.
+    pub fn needs_login(&self) -> bool {
+        self.shared.parts.store_status.borrow().needs_login
+    }
+
+    /// Waits until this node has executed a slot, but no longer than a request may take.
+    pub async fn wait_until_applied(&self, index: Index) -> Result<(), NodeError> {
+        if self.shared.parts.store_status.borrow().applied >= index {
+            return Ok(());
+        }
+        let mut status = self.shared.parts.store_status.clone();
+        let applied = async { status.wait_for(|status| status.applied >= index).await.map(drop) };
+        // In a box, because space for it would make every serializable read larger.
+        let applied = Box::pin(tokio::time::timeout(self.request_timeout(), applied)).await;
+        applied.map_err(|_| rejected(RejectReason::TimedOut))?.map_err(|_| NodeError::Stopped)
+    }
+
+    /// Reads linearizably: the read sees every write that any node acknowledged before the call.
     /// Where clients count votes, the read is ordered like a command, but changes nothing.
-    pub async fn read(&self, op: kv::Op) -> Result<Answer, NodeError> {
+    pub async fn read(&self, read: kv::Read) -> Result<Answer, NodeError> {
         if self.shared.about.answers == Answers::ByVote {
-            return self.execute(&kv::Command { session: None, op }).await;
+            let command = kv::Command { session: None, op: read.op };
+            return self.execute(&kv::Payload::Client(read.credential, command)).await;
         }
         let (reply, answer) = self.admit()?;
-        self.shared.calls.send(Call::Read(self.next_read(), op, reply), self.pending() == 1)?;
+        self.shared.calls.send(Call::Read(self.next_read(), read, reply), self.pending() == 1)?;
         // The protocol rejects a read that gets no read point. A read that has one waits for the store, which may take
         // forever if the node was cut off in the meantime.
         let timeout = self.shared.about.request_timeout + READ_GRACE;
@@ -197,10 +220,10 @@ impl Handle {
         }
     }
 
-    /// Reads this node's current store, which may be behind. `op` must not write.
-    pub async fn read_serializable(&self, op: kv::Op) -> Result<Answer, NodeError> {
+    /// Reads this node's current store, which may be behind.
+    pub async fn read_serializable(&self, read: kv::Read) -> Result<Answer, NodeError> {
         let (reply, answer) = self.admit()?;
-        let work = ExecutorWork::Read { id: self.next_read(), op, at: Index::ZERO };
+        let work = ExecutorWork::Read { id: self.next_read(), read, at: Index::ZERO };
         self.shared.local_reads.send((work, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }

@@ -15,7 +15,7 @@ use super::messages::RemainingTime;
 use super::reply::NodeError;
 use crate::consensus::Answers;
 use crate::engine::Expiry;
-use crate::kv::{Command, Finding, LeaseOp, Op};
+use crate::kv::{Finding, Maintenance};
 
 /// How often to look for expired leases: the same as in etcd.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -105,8 +105,7 @@ enum Reported {
 
 /// Proposes the findings.
 async fn report(node: Handle, findings: Vec<Finding>) -> Reported {
-    let op = Op::Lease(LeaseOp::Expire { by: node.id(), findings });
-    match node.execute(&Command { session: None, op }).await {
+    match node.maintain(Maintenance::ExpireLeases(findings)).await {
         Ok(_) => Reported::Ordered,
         Err(error) => {
             tracing::debug!(%error, "cannot report leases whose time is over");

@@ -10,7 +10,7 @@ use super::reply::NodeError;
 use crate::consensus::{
     ChangeError, Configuration, Goal, MemberChange, RejectReason, Rejection, UnsuitableChange, WantedMember,
 };
-use crate::kv::{Command, Op};
+use crate::kv::Payload;
 
 /// How long to wait before a change is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -44,8 +44,9 @@ impl Handle {
         let limit = Instant::now() + self.request_timeout();
         loop {
             let change = wanted.from(&self.configuration())?;
-            let command = Command { session: None, op: Op::Change(change) };
-            let Err(refused) = self.execute(&command).await else { return Ok(self.configuration()) };
+            let Err(refused) = self.execute(&Payload::Change(change)).await else {
+                return Ok(self.configuration());
+            };
             if !is_temporary(&refused) || Instant::now() >= limit {
                 return Err(refused.into());
             }

@@ -17,7 +17,7 @@ use crate::wal::{Preparation, Prepared};
 #[derive(Debug)]
 pub(super) enum Call {
     Propose(Proposal, Reply),
-    Read(ReadId, kv::Op, Reply),
+    Read(ReadId, kv::Read, Reply),
 }
 
 /// Requests from the handle to the core.

@@ -5,7 +5,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::consensus::toy::SingleNode;
 use crate::consensus::{Configuration, DataId, Keys, Misbehaviour, NodeId, RejectReason, Rejection};
-use crate::kv::{Command, Op, PutRequest, RangeRequest, Response};
+use crate::kv::{Command, Op, Payload, PutRequest, RangeRequest, Read, Response};
 use crate::telemetry::{Event, EventKind, Position};
 use crate::tls::{Authority, ClientPolicy, Credentials, Subject};
 use crate::wal::{DiskFault, WalOptions};
@@ -41,13 +41,13 @@ fn misbehaviour(behaviour: &str) -> Misbehaviour {
     Misbehaviour::new(behaviour, 1)
 }
 
-fn put() -> Command {
+fn put() -> Payload {
     let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-    Command { session: None, op: Op::Put(put) }
+    Command { session: None, op: Op::Put(put) }.into()
 }
 
-fn get() -> Op {
-    Op::Range(RangeRequest { key: "k".into(), ..Default::default() })
+fn get() -> Read {
+    Op::Range(RangeRequest { key: "k".into(), ..Default::default() }).into()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,7 +10,7 @@ use super::watchers::Expected;
 use crate::check::{History, Witness};
 use crate::consensus::{Committed, Decode, Digest, Encode as _, Epoch, Index, NodeId, Proposal};
 use crate::engine::electorate;
-use crate::kv::{Answered, Command, Op, Rules, Store};
+use crate::kv::{Answered, Command, Op, Payload, Rules, Store};
 
 /// What all nodes have agreed on so far, as reported by the first node.
 #[derive(Debug, Default)]
@@ -81,18 +81,26 @@ impl Agreement {
             }
             let executed = store.apply(slot);
             for (proposal, (_, answered)) in slot.proposals.iter().zip(executed) {
-                if let (Answered::Now { reply, .. }, Ok(command)) =
-                    (answered, Command::from_bytes(proposal.command.clone()))
-                {
-                    answers.executed(&command, &reply)?;
-                    match (command.op, reply) {
-                        (Op::Lease(_), _) => answers
-                            .ended_leases()
-                            .for_each(|(revision, lease)| witness.lease_ended(revision, lease)),
-                        (op, Ok(response)) => witness.executed(op, &response),
-                        _ => {}
+                let Answered::Now { reply, .. } = answered else { continue };
+                match Payload::from_bytes(proposal.command.clone()) {
+                    // The model knows no users, and auth is never enabled.
+                    Ok(Payload::Client(_, Command { op: Op::Auth(_), .. }) | Payload::Change(_)) | Err(_) => {
+                        continue;
+                    }
+                    Ok(Payload::Maintenance(maintenance)) => {
+                        answers.maintained(proposal.id.origin, &maintenance, &reply)?;
+                    }
+                    Ok(Payload::Client(_, command)) => {
+                        answers.executed(&command, &reply)?;
+                        if !matches!(command.op, Op::Lease(_)) {
+                            if let Ok(response) = &reply {
+                                witness.executed(command.op, response);
+                            }
+                            continue;
+                        }
                     }
                 }
+                answers.ended_leases().for_each(|(revision, lease)| witness.lease_ended(revision, lease));
             }
         }
         Ok((witness, answers.finish()?))

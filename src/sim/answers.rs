@@ -11,7 +11,10 @@ use super::simulated::{Checked, Violation};
 use super::watchers::Expected;
 use crate::check::{CallOutcome, History};
 use crate::consensus::NodeId;
-use crate::kv::{Command, KvError, Model, Op, Reply, Response, Rules, SessionTag};
+use crate::kv::{
+    Command, KvError, LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Reply, Response, Rules,
+    SessionTag,
+};
 
 /// Follows the agreed order.
 #[derive(Debug)]
@@ -78,6 +81,9 @@ impl<'a> Answers<'a> {
         if earlier.is_some() && *reply == Err(KvError::SessionReplyLost) {
             return Ok(());
         }
+        if let Ok(Response::OpenSession(opened)) = reply {
+            self.model.begin_sessions_at(opened.session);
+        }
         let before = (self.model.revision(), self.model.compacted());
         let expected = earlier.cloned().unwrap_or_else(|| self.model.execute(&command.op));
         if self.model.revision() > before.0 {
@@ -89,8 +95,8 @@ impl<'a> Answers<'a> {
         if expected != *reply {
             return Err(wrong(&command.op, reply, &expected));
         }
-        if let (Op::Lease(op), Ok(Response::Lease(lease))) = (&command.op, reply) {
-            self.findings.executed(op, &lease.result)?;
+        if let (Op::Lease(LeaseOp::KeepAlive(ids)), Ok(_)) = (&command.op, reply) {
+            self.findings.renewed(ids);
         }
         if let Ok(Response::OpenSession(opened)) = &expected {
             self.kept.push(opened.session);
@@ -102,6 +108,24 @@ impl<'a> Answers<'a> {
             self.sessions.insert(tag, expected);
         }
         Ok(())
+    }
+
+    /// The store has executed the next request of a member. Honest members only report leases and continue compactions,
+    /// so the model ignores all votes: if those of liars had any effect, later answers would be wrong.
+    pub(super) fn maintained(&mut self, by: NodeId, maintenance: &Maintenance, reply: &Reply) -> Checked {
+        self.judge_reads()?;
+        let findings =
+            if let Maintenance::ExpireLeases(findings) = maintenance { &findings[..] } else { &[] };
+        let expected = self.model.expire(by, findings);
+        self.expected.changes.extend_from_slice(self.model.last_changes());
+        match reply {
+            _ if findings.is_empty() => Ok(()),
+            _ if *reply != expected => Err(wrong(maintenance, reply, &expected)),
+            Ok(Response::Lease(LeaseResponse { result: LeaseResult::Expired(expired), .. })) => {
+                self.findings.reported(by, findings, expired)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The leases whose keys the last command has deleted, with the revisions of the deletions.
@@ -128,7 +152,7 @@ impl<'a> Answers<'a> {
     }
 }
 
-fn wrong(op: &Op, found: &Reply, expected: &Reply) -> Violation {
+fn wrong(op: &impl std::fmt::Debug, found: &Reply, expected: &Reply) -> Violation {
     let detail = format!("{op:?} is answered with {found:?}, but the right answer is {expected:?}");
     Violation::new("answers-are-right", detail)
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::dice::Dice;
 use crate::consensus::{Committed, Decode as _, Index};
 use crate::kv::{
-    Command, Op, RangeRequest, Reply, Response, Store, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
+    Op, Payload, RangeRequest, Reply, Response, Store, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
 };
 
 /// How expensive the store's work is in a run. All times are in microseconds.
@@ -82,8 +82,11 @@ impl Costs {
         }
         let mut cost = 1;
         for proposal in &slot.proposals {
-            let keys =
-                Command::from_bytes(proposal.command.clone()).map_or(0, |command| keys(&command.op, store));
+            let keys = match Payload::from_bytes(proposal.command.clone()) {
+                Ok(Payload::Client(_, command)) => keys(&command.op, store),
+                Ok(Payload::Maintenance(_) | Payload::Change(_)) => 1,
+                Err(_) => 0,
+            };
             cost += self.of_command(keys);
         }
         self.slots.insert(slot.index, cost);
@@ -126,9 +129,7 @@ fn keys(op: &Op, store: &Store) -> u64 {
         | Op::Lease(_)
         | Op::Alarm(_)
         | Op::Auth(_)
-        | Op::Freeze
-        | Op::Change(_)
-        | Op::As(..) => 1,
+        | Op::Freeze => 1,
     }
 }
 

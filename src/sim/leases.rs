@@ -10,8 +10,8 @@ use super::simulated::{Checked, Violation};
 use crate::consensus::{NodeId, Time};
 use crate::engine::Expiry;
 use crate::kv::{
-    Compare, CompareResult, CompareTarget, Finding, LeaseOp, LeaseResult, Leases, Op, PutRequest, Renewal,
-    TxnOp, TxnRequest,
+    Compare, CompareResult, CompareTarget, Finding, LeaseOp, Leases, Op, PutRequest, Renewal, TxnOp,
+    TxnRequest,
 };
 
 /// The keys that the programs attach to their leases. No other client uses them.
@@ -130,26 +130,20 @@ impl Findings {
         Self { liars, honest: BTreeSet::new() }
     }
 
-    /// Liars alone cannot end a lease.
-    pub(super) fn executed(&mut self, op: &LeaseOp, result: &LeaseResult) -> Checked {
-        match (op, result) {
-            (LeaseOp::KeepAlive(ids), _) => {
-                for id in ids {
-                    self.honest.remove(id);
-                }
-            }
-            (LeaseOp::Expire { by, findings }, LeaseResult::Expired(expired)) => {
-                if !self.liars.contains(by) {
-                    self.honest.extend(findings.iter().map(|finding| finding.lease));
-                }
-                if let Some(id) = expired.iter().find(|id| !self.honest.contains(id)) {
-                    let detail =
-                        format!("lease {id} has ended, but only liars have found its time to be over");
-                    return Err(Violation::new("leases-last", detail));
-                }
-            }
-            _ => {}
+    /// These leases were renewed.
+    pub(super) fn renewed(&mut self, ids: &[i64]) {
+        for id in ids {
+            self.honest.remove(id);
         }
-        Ok(())
+    }
+
+    /// Liars alone cannot end a lease.
+    pub(super) fn reported(&mut self, by: NodeId, findings: &[Finding], expired: &[i64]) -> Checked {
+        if !self.liars.contains(&by) {
+            self.honest.extend(findings.iter().map(|finding| finding.lease));
+        }
+        let Some(id) = expired.iter().find(|id| !self.honest.contains(id)) else { return Ok(()) };
+        let detail = format!("lease {id} has ended, but only liars have found its time to be over");
+        Err(Violation::new("leases-last", detail))
     }
 }

@@ -8,7 +8,7 @@ use super::simulated::{Checked, Simulated, Violation, Watch as _};
 use super::stages::encoded;
 use super::world::{CLUSTER_ID, World};
 use crate::consensus::{Answers, Change, Configuration, DataId, Index, NodeId, Scheme, Seat, SecretKey};
-use crate::kv::{Command, Op};
+use crate::kv::Payload;
 use crate::wal::FaultyDisk;
 
 /// The client for whom someone requests a key, with a key of the operator that is void.
@@ -207,7 +207,7 @@ impl<P: Simulated> World<P> {
     }
 
     fn request_change(&mut self, n: usize, change: Change, key: &SecretKey) {
-        let command = Command { session: None, op: Op::Change(change.sign(CLUSTER_ID, key)) };
+        let command = Payload::Change(change.sign(CLUSTER_ID, key));
         self.request(n, Caller::Nobody, ClientRequest::Command(encoded(&command)));
     }
 

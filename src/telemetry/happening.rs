@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::event::{Event, EventKind, MessageId};
 use crate::consensus::{Decode as _, Index, Lsn, NodeId, Outline, ReadId, RequestId, Scope, TraceEvent};
-use crate::kv::Command;
+use crate::kv::Payload;
 
 /// Something that happened at a node, as it is recorded: mostly numbers.
 #[derive(Clone, Debug)]
@@ -163,8 +163,8 @@ impl Terms {
                 ..event(EventKind::Protocol, (self.describe)(&decided))
             },
             Happening::Proposed { id, command } => {
-                let text = match Command::from_bytes(command) {
-                    Ok(command) => format!("accepts command {id}: {}", command.op),
+                let text = match Payload::from_bytes(command) {
+                    Ok(payload) => format!("accepts command {id}: {payload}"),
                     Err(_) => format!("accepts command {id}, which is long"),
                 };
                 Event { commands: vec![id.to_string()], ..event(EventKind::Request, text) }

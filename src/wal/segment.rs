@@ -16,7 +16,7 @@ pub(super) const BATCH_HEADER_BYTES: u64 = 40;
 pub(super) const RECORD_HEADER_BYTES: u64 = 4;
 /// The format of segments, snapshots and data directories that this version writes and reads. It also changes if the same
 /// log would lead to another state.
-pub const FORMAT: u32 = 6;
+pub const FORMAT: u32 = 7;
 
 /// Refuses a file with another format.
 pub(super) fn check_format(path: &Path, found: u32) -> Result<(), WalError> {

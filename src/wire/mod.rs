@@ -40,13 +40,13 @@ pub use metadata::Execution;
 pub(crate) use metadata::{
     leader_of, outcome_of, session_of, set_leader, set_outcome, set_session, set_state, state_of,
 };
-pub use names::{CLUSTER, LEADER, OUTCOME, REASON, REQUIRE_LEADER, SESSION, STATE, TOKEN};
+pub use names::{ANONYMOUS, CLUSTER, LEADER, OUTCOME, REASON, REQUIRE_LEADER, SESSION, STATE, TOKEN};
 pub use reason::Reason;
 pub(crate) use reason::{reason_of, set_reason};
 pub use requests::Malformed;
 pub(crate) use responses::Header;
 pub use responses::UnexpectedResponse;
-pub(crate) use users::{key_of_password, token_from_text, token_to_text};
+pub(crate) use users::{Bearer, MAX_NAME_BYTES, key_of_password};
 
 /// How many commands a batch may contain: see `protos/session.proto`.
 pub const MAX_BATCH_COMMANDS: usize = 128;

@@ -23,3 +23,7 @@ pub const REASON: &str = "consensusctl-reason";
 
 /// On calls: the token of a user. etcd's name.
 pub const TOKEN: &str = "token";
+
+/// As the value of [`TOKEN`]: the call is anonymous, even if its connection has a client certificate. Gateways send this
+/// for their anonymous callers.
+pub const ANONYMOUS: &str = "anonymous";

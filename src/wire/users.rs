@@ -4,11 +4,12 @@
 use argon2::Argon2;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
 use zeroize::Zeroizing;
 
 use super::pb::authpb::{self as pb, permission::Type};
 use crate::consensus::{Decode as _, Encode as _, Scheme, SecretKey};
-use crate::kv::{Access, KeyRange, Permission, Token};
+use crate::kv::{Access, Delegation, KeyRange, Permission, Token};
 
 /// The private key that belongs to a password and a salt. Computing it takes tens of milliseconds and 19 MiB of memory
 /// (Argon2id with its recommended parameters), which makes guessing passwords expensive.
@@ -20,14 +21,39 @@ pub(crate) fn key_of_password(password: String, salt: &[u8; 16]) -> SecretKey {
     SecretKey::from_seed(Scheme::Ed25519, *seed)
 }
 
-/// A token as clients see it.
-pub(crate) fn token_to_text(token: &Token) -> String {
-    URL_SAFE_NO_PAD.encode(token.to_bytes())
+/// The length limit for the name of a user who logs in, in bytes.
+pub(crate) const MAX_NAME_BYTES: usize = 512;
+
+/// The length limit for the text of a token, which has room for such a name.
+const MAX_TOKEN_BYTES: usize = 1024;
+
+/// A secret that a caller sends as its token.
+#[derive(Clone, Debug)]
+pub(crate) enum Bearer {
+    /// It lets the server act for the user.
+    Token(Token),
+    /// It lets the server read for the user; see [`Token::read_only`].
+    ReadOnly(Delegation),
 }
 
-/// Reads a token from a client.
-pub(crate) fn token_from_text(text: &str) -> Option<Token> {
-    Token::from_bytes(URL_SAFE_NO_PAD.decode(text).ok()?.into()).ok()
+impl Bearer {
+    /// The text that clients see.
+    pub(crate) fn to_text(&self) -> String {
+        URL_SAFE_NO_PAD.encode(match self {
+            Self::Token(token) => token.to_bytes(),
+            Self::ReadOnly(delegation) => delegation.to_bytes(),
+        })
+    }
+
+    /// Reads what a client has sent. The delegations in a log are no secrets, so they are not accepted.
+    pub(crate) fn from_text(text: &[u8]) -> Option<Self> {
+        if text.len() > MAX_TOKEN_BYTES {
+            return None;
+        }
+        let bytes = Bytes::from(URL_SAFE_NO_PAD.decode(text).ok()?);
+        let read_only = || Delegation::from_bytes(bytes.clone()).ok().filter(Delegation::is_read_only);
+        Token::from_bytes(bytes.clone()).ok().map(Self::Token).or_else(|| read_only().map(Self::ReadOnly))
+    }
 }
 
 impl From<Permission> for pb::Permission {

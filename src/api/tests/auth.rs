@@ -1,35 +1,148 @@
-//! Users who log in.
+//! Logins, and what callers without one can cost. `tests/access.rs` tests who may do what.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tonic::Request;
+use tonic::transport::Channel;
 
-use super::rig::{channel, start};
+use super::rig::{Served, channel, http, kv, put, start};
+use crate::client::{Client, Options, User, sign_token};
+use crate::consensus::NodeId;
+use crate::kv::{AuthOp, AuthResult, KvError, Token};
 use crate::wire::pb::etcdserverpb::{self as pb, auth_client::AuthClient};
+use crate::wire::{Bearer, TOKEN, key_of_password};
 
-/// Otherwise, the limit would not stop anyone who guesses many passwords at the same time.
-#[tokio::test]
-async fn attempts_to_log_in_at_the_same_time_are_limited() {
-    const ATTEMPTS: usize = 40;
+fn root(password: &str) -> User {
+    User { name: "root".to_owned(), password: password.to_owned() }
+}
+
+/// A node at which `root` has the password `secret`, and auth is enabled.
+async fn protected() -> (Served, AuthClient<Channel>) {
     let node = start(false).await;
     let mut auth = AuthClient::new(channel(&node.address).await);
-    let (name, password) = ("root".to_owned(), "secret".to_owned());
-    let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
-    auth.user_add(add).await.unwrap();
-    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() })
+    let User { name, password } = root("secret");
+    auth.user_add(pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() })
         .await
         .unwrap();
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: name.clone(), role: name }).await.unwrap();
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
-    let mut attempts = JoinSet::new();
-    for guess in 0..ATTEMPTS {
-        let (mut auth, name) = (auth.clone(), name.clone());
-        attempts.spawn(async move {
-            let request = pb::AuthenticateRequest { name, password: guess.to_string() };
-            auth.authenticate(request).await.unwrap_err().message().to_owned()
-        });
+    (node, auth)
+}
+
+async fn log_in(mut auth: AuthClient<Channel>, User { name, password }: User) -> Result<String, String> {
+    let response = auth.authenticate(pb::AuthenticateRequest { name, password }).await;
+    response.map(|response| response.into_inner().token).map_err(|status| status.message().to_owned())
+}
+
+fn with_token<T>(token: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(TOKEN, token.parse().unwrap());
+    request
+}
+
+async fn put_with(node: &Served, token: &str) -> Result<(), String> {
+    let request = with_token(token, pb::PutRequest::from(put("a", "1")));
+    kv(node).await.put(request).await.map(drop).map_err(|status| status.message().to_owned())
+}
+
+async fn challenge(node: &Served) -> crate::kv::Challenge {
+    let client = Client::connect(&[&node.address], Options::default()).await.unwrap();
+    match client.auth(AuthOp::Challenge("root".to_owned())).await.unwrap() {
+        AuthResult::Challenge(challenge) => challenge,
+        other => panic!("{other:?}"),
     }
-    let answers = attempts.join_all().await;
-    let tried = answers.iter().filter(|answer| answer.contains("authentication failed")).count();
-    // On a busy machine, the first waiting times may be over before the last attempt.
-    assert!((1..=ATTEMPTS / 4).contains(&tried), "{tried} passwords were tried: {answers:#?}");
-    let refused = answers.iter().filter(|answer| answer.contains("too many failed attempts")).count();
-    assert_eq!(tried + refused, ATTEMPTS, "{answers:#?}");
+}
+
+#[tokio::test]
+async fn wrong_passwords_lock_nobody_out() {
+    let (node, auth) = protected().await;
+    let mut guesses = JoinSet::new();
+    for guess in 0..1000 {
+        guesses.spawn(log_in(auth.clone(), root(&guess.to_string())));
+    }
+    for _ in 0..8 {
+        assert_eq!(guesses.join_next().await.unwrap().unwrap(), Err(KvError::AuthFailed.to_string()));
+    }
+    let token = log_in(AuthClient::new(channel(&node.address).await), root("secret")).await.unwrap();
+    assert_eq!(put_with(&node, &token).await, Ok(()));
+    while guesses.try_join_next().is_some() {}
+    assert!(guesses.len() > 500, "the login has waited for {} guesses", 1000 - guesses.len());
+}
+
+/// Clients derive the key of a password themselves, so each token that they make up is a guess.
+#[tokio::test]
+async fn guesses_by_token_are_slow_however_many_come_at_once() {
+    let (node, _) = protected().await;
+    let validity = challenge(&node).await.validity;
+    let key = key_of_password("wrong".to_owned(), &[0; 16]);
+    let forged =
+        |seed| Bearer::Token(Token::new("root".to_owned(), &key, validity, u64::MAX, [seed; 32])).to_text();
+    let (tokens, began) = ((0..10).map(forged).collect::<Vec<_>>(), Instant::now());
+    for refused in join_all(tokens.iter().map(|token| put_with(&node, token))).await {
+        assert_eq!(refused, Err(KvError::InvalidAuthToken.to_string()));
+    }
+    assert!(began.elapsed() >= Duration::from_secs(1), "ten guesses took {:?}", began.elapsed());
+}
+
+#[tokio::test]
+async fn old_tokens_and_delegations_from_the_log_are_refused() {
+    let (node, _) = protected().await;
+    let challenge = challenge(&node).await;
+    let token = sign_token(root("secret"), challenge).await;
+    assert_eq!(put_with(&node, &Bearer::Token(token.clone()).to_text()).await, Ok(()));
+    let key = key_of_password("secret".to_owned(), &challenge.salt);
+    let old = Token::new(
+        "root".to_owned(),
+        &key,
+        crate::kv::Validity { clock: 0, ..challenge.validity },
+        1,
+        [1; 32],
+    );
+    for (bearer, error) in [
+        (Bearer::Token(old), KvError::InvalidAuthToken),
+        (Bearer::ReadOnly(token.delegate_to(NodeId(1))), KvError::InvalidAuthToken),
+        (Bearer::ReadOnly(token.read_only()), KvError::PermissionDenied),
+    ] {
+        assert_eq!(put_with(&node, &bearer.to_text()).await, Err(error.to_string()), "{bearer:?}");
+    }
+    // Otherwise, a replica that lies could change the primary at will.
+    let request =
+        with_token(&Bearer::ReadOnly(token.read_only()).to_text(), pb::MoveLeaderRequest { target_id: 1 });
+    let refused = pb::maintenance_client::MaintenanceClient::new(channel(&node.address).await)
+        .move_leader(request)
+        .await;
+    assert_eq!(refused.unwrap_err().message(), KvError::PermissionDenied.to_string());
+}
+
+#[tokio::test]
+async fn callers_without_a_login_get_nothing_ordered() {
+    let (node, _) = protected().await;
+    let last = async || node.node.handle().status(false).await.unwrap().replica.last;
+    let (before, client) = (last().await, kv(&node).await);
+    let anonymous = (0..100).map(|_| async { client.clone().put(pb::PutRequest::from(put("a", "1"))).await });
+    for refused in join_all(anonymous).await {
+        assert_eq!(refused.unwrap_err().message(), KvError::UserEmpty.to_string());
+    }
+    assert_eq!(put_with(&node, "nonsense").await, Err(KvError::InvalidAuthToken.to_string()));
+    assert!(last().await <= before + 1, "only the node's vote on the time");
+}
+
+#[tokio::test]
+async fn nobody_gets_the_empty_password() {
+    let (node, mut auth) = protected().await;
+    let token = log_in(auth.clone(), root("secret")).await.unwrap();
+    let call = format!("POST /v3/auth/user/changepw\nAuthorization: {token}\r\n");
+    let (status, body) = http(&node.address, &call, r#"{"name":"root","hashedPassword":"JDJh"}"#).await;
+    assert!(status == 400 && body.contains("hashedPassword is not supported"), "{status} {body}");
+    let empty = pb::AuthUserChangePasswordRequest { name: "root".to_owned(), ..Default::default() };
+    auth.user_change_password(with_token(&token, empty)).await.unwrap();
+    assert_eq!(log_in(auth, root("")).await, Err(KvError::AuthFailed.to_string()));
+    let own = sign_token(root(""), challenge(&node).await).await;
+    assert_eq!(
+        put_with(&node, &Bearer::Token(own).to_text()).await,
+        Err(KvError::InvalidAuthToken.to_string())
+    );
 }

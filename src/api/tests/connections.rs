@@ -115,7 +115,7 @@ async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     let (queue, flow) = (FairQueue::new(1), Flow::default());
     let handle = node.node.handle();
     node.node.pause();
-    let command = Command { session: None, op: Op::Put(put("a", "1")) };
+    let command = Command { session: None, op: Op::Put(put("a", "1")) }.into();
     assert!(handle.holding(queue.acquire(&flow).await).execute(&command).now_or_never().is_none());
     assert!(queue.acquire(&flow).now_or_never().is_none());
     node.node.resume();

@@ -4,7 +4,7 @@ use tonic::{Code, Request};
 
 use super::rig::{client, kv, put, range, start};
 use crate::consensus::{Change, Decode as _, Encode as _, Index, NodeId, Seat};
-use crate::kv::{Author, Command, KvError, Op, PutRequest, Reply, Response, SessionTag};
+use crate::kv::{Command, KvError, Maintenance, Op, Payload, PutRequest, Reply, Response, SessionTag};
 use crate::wire::pb::etcdserverpb as pb;
 use crate::wire::pb::session::{
     BatchRequest, ExecuteRequest, OpenRequest, session_service_client::SessionServiceClient,
@@ -59,7 +59,7 @@ async fn clients_cannot_change_the_members() {
     let node = start(true).await;
     let mut sessions = SessionServiceClient::connect(format!("http://{}", node.address)).await.unwrap();
     let members = [(NodeId(9), Seat::new("localhost:9".to_owned(), true))].into();
-    let command = Op::Change(Change::new(Index::ZERO, members)).to_bytes();
+    let command = Payload::Change(Change::new(Index::ZERO, members)).to_bytes();
     let refused = sessions.execute(ExecuteRequest { command }).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
 }
@@ -75,8 +75,8 @@ async fn each_command_of_a_batch_is_checked_and_answered_by_itself() {
         write.to_bytes(),
         "nonsense".into(),
         without_session(Op::Put(put("", "1"))),
-        without_session(Op::As(Author::Node, Box::new(Op::Put(put("b", "1"))))),
-        without_session(Op::Change(Change::new(Index::ZERO, [].into()))),
+        Payload::Maintenance(Maintenance::ExpireLeases(Vec::new())).to_bytes(),
+        Payload::Change(Change::new(Index::ZERO, [].into())).to_bytes(),
         write.to_bytes(),
     ];
     let results = sessions.batch(BatchRequest { commands }).await.unwrap().into_inner().results;
@@ -84,8 +84,8 @@ async fn each_command_of_a_batch_is_checked_and_answered_by_itself() {
         .into_iter()
         .map(|result| Reply::from_bytes(result.reply).unwrap().map(|response| response.revision()))
         .collect();
-    let (malformed, forged) = (Err(KvError::Malformed), Err(KvError::InvalidAuthToken));
-    assert_eq!(revisions, [Ok(2), malformed, Err(KvError::EmptyKey), forged, malformed, Ok(2)]);
+    let malformed = Err(KvError::Malformed);
+    assert_eq!(revisions, [Ok(2), malformed, Err(KvError::EmptyKey), malformed, malformed, Ok(2)]);
 
     let commands = vec![without_session(Op::Put(put("c", "1"))); MAX_BATCH_COMMANDS + 1];
     assert_eq!(sessions.batch(BatchRequest { commands }).await.unwrap_err().code(), Code::InvalidArgument);

@@ -148,5 +148,9 @@ async fn a_stream_that_requires_a_leader_is_refused_without_one() {
     let node = start_among(&[(2, "127.0.0.1:1"), (3, "127.0.0.1:2")], false).await;
     let error = Stream::open(&node.address, true).await.err().unwrap();
     assert_eq!((error.code(), error.message()), (Code::Unavailable, "etcdserver: no leader"));
-    assert!(Stream::open(&node.address, false).await.is_ok());
+    // Other streams wait for a read point, because the node cannot tell whether auth is enabled.
+    assert_eq!(
+        Stream::open(&node.address, false).await.err().map(|status| status.code()),
+        Some(Code::Unavailable)
+    );
 }

@@ -1,42 +1,40 @@
 //! [`PresentMembers`]: the nodes that a client may ask one by one, as the members change.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 
 use super::watching::agree;
 use crate::client::Error;
 use crate::client::any_node::AnyNode;
+use crate::client::login::Login;
 use crate::client::options::Options;
 use crate::client::watch::{Report, Watch, follow};
 use crate::consensus::Configuration;
-use crate::kv::{KeyRange, Token};
+use crate::kv::KeyRange;
 
 /// The present members. The driver updates them, and calls and watches that ask single replicas use them.
 #[derive(Debug)]
 pub(super) struct PresentMembers {
     options: Options,
-    /// Proves who makes the calls, once they have logged in.
-    token: OnceLock<Token>,
     now: watch::Sender<Arc<Present>>,
 }
 
 /// The members of one generation.
 #[derive(Debug)]
-pub(in crate::client) struct Present {
-    addresses: Vec<String>,
+pub(super) struct Present {
     /// A client that trusts whichever replica answers.
-    pub(in crate::client) any_node: AnyNode,
+    pub(super) any_node: AnyNode,
     /// How many replicas must agree.
     pub(super) votes: usize,
 }
 
 impl PresentMembers {
     /// Starts with the replicas at these addresses.
-    pub(super) fn new(addresses: Vec<String>, votes: usize, options: Options) -> Result<Self, Error> {
-        let any_node = AnyNode::new(&addresses, options.clone())?;
-        let (now, _) = watch::channel(Arc::new(Present { addresses, any_node, votes }));
-        Ok(Self { options, token: OnceLock::new(), now })
+    pub(super) fn new(addresses: &[String], votes: usize, options: Options) -> Result<Self, Error> {
+        let any_node = AnyNode::new(addresses, options.clone())?;
+        let (now, _) = watch::channel(Arc::new(Present { any_node, votes }));
+        Ok(Self { options, now })
     }
 
     pub(super) fn now(&self) -> Arc<Present> {
@@ -46,37 +44,26 @@ impl PresentMembers {
     /// The members have changed.
     pub(super) fn follow(&self, configuration: &Configuration, votes: usize) {
         let members = configuration.members().filter(|(_, member)| member.votes());
-        self.replace(members.map(|(_, member)| member.address.clone()).collect(), votes);
-    }
-
-    /// All later calls prove by this token who makes them.
-    pub(super) fn log_in(&self, token: Token) {
-        // A client logs in once.
-        let _ = self.token.set(token);
-        let now = self.now();
-        self.replace(now.addresses.clone(), now.votes);
-    }
-
-    fn replace(&self, addresses: Vec<String>, votes: usize) {
+        let addresses: Vec<_> = members.map(|(_, member)| &member.address).collect();
         match AnyNode::new(&addresses, self.options.clone()) {
-            Ok(any_node) => {
-                let any_node = match self.token.get() {
-                    Some(token) => any_node.with_token(token),
-                    None => any_node,
-                };
-                self.now.send_replace(Arc::new(Present { addresses, any_node, votes }));
-            }
+            Ok(any_node) => drop(self.now.send_replace(Arc::new(Present { any_node, votes }))),
             Err(error) => tracing::warn!("cannot use the addresses of the new members: {error}"),
         }
     }
 
     /// Sends the changes of `keys` from revision `from` on, as enough of the members report them. When these change, it
     /// continues with the new ones where it was.
-    pub(super) async fn watch(self: Arc<Self>, keys: KeyRange, mut from: i64, reports: mpsc::Sender<Report>) {
+    pub(super) async fn watch(
+        self: Arc<Self>,
+        login: Login,
+        keys: KeyRange,
+        mut from: i64,
+        reports: mpsc::Sender<Report>,
+    ) {
         let mut latest = self.now.subscribe();
         loop {
             let present = Arc::clone(&latest.borrow_and_update());
-            let endpoints = present.any_node.endpoints().to_vec();
+            let endpoints = present.any_node.with_login(&login).endpoints().to_vec();
             let (replicas, votes, keys) = (endpoints.len(), present.votes, keys.clone());
             let start = move |replica: usize, from| {
                 let (endpoint, keys) = (vec![endpoints[replica].clone()], keys.clone());

@@ -12,8 +12,8 @@ use crate::consensus::types::{DataId, Index, NodeId};
 /// Separates the operator's signatures of changes from all others.
 const SIGNED: &[u8] = b"consensusctl members 1";
 
-/// The bytes with which the store's encoding of a [`Change`] begins: a command without a session, of this kind.
-pub(super) const CHANGE_COMMAND: [u8; 2] = [0, Change::COMMAND];
+/// The bytes with which the store's encoding of a [`Change`] begins.
+pub(super) const CHANGE_COMMAND: [u8; 1] = [Change::COMMAND];
 
 /// Set in the number of members if keys follow them.
 const WITH_KEYS: u32 = 1 << 31;

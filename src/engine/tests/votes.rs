@@ -338,7 +338,7 @@ fn the_protocols_answers_reach_the_clients_and_an_invalid_reply_means_an_unknown
 /// A read of the keys from `a` to `range_end` at read point `at`. An empty `range_end` reads one key.
 fn read(id: u64, at: u64, range_end: &'static str) -> ExecutorWork {
     let op = Op::Range(RangeRequest { key: "a".into(), range_end: range_end.into(), ..Default::default() });
-    ExecutorWork::Read { id: ReadId(id), op, at: Index(at) }
+    ExecutorWork::Read { id: ReadId(id), read: op.into(), at: Index(at) }
 }
 
 #[test]

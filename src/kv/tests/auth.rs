@@ -1,9 +1,12 @@
 //! Users, roles and permissions.
 
 use crate::consensus::{
-    Committed, Decode, Encode, Epoch, NodeId, Proposal, RequestId, Scheme, SecretKey, Signature, WallTime,
+    Committed, Decode, Encode, Epoch, Index, NodeId, Proposal, RequestId, Scheme, SecretKey, WallTime,
 };
 use crate::kv::*;
+
+/// When the tokens are made, in seconds since 1970.
+const NOW: u64 = 1_000_000;
 
 fn secret(password: u8) -> SecretKey {
     SecretKey::from_seed(Scheme::Ed25519, [password; 32])
@@ -13,12 +16,41 @@ fn password(password: u8) -> Password {
     Password::new([password; 16], &secret(password))
 }
 
-fn token(user: &str, holder: u64, password: u8) -> Author {
-    Author::Token(Token::new(user.to_owned(), NodeId(holder), 7, &secret(password)))
+fn token(store: &Store, user: &str, password: u8) -> Token {
+    Token::new(user.to_owned(), &secret(password), store.validity, NOW, [9; 32])
 }
 
-fn by(author: Author, op: Op) -> Op {
-    Op::As(author, Box::new(op))
+fn at(origin: u64, token: &Token) -> Credential {
+    Credential::Delegation(token.delegate_to(NodeId(origin)).into())
+}
+
+/// The credential of a user who has logged in at node 1.
+fn login(store: &Store, user: &str, password: u8) -> Credential {
+    at(1, &token(store, user, password))
+}
+
+fn propose(store: &mut Store, origin: u64, payload: &Payload) -> Reply {
+    let index = store.applied().next();
+    let id = RequestId { origin: NodeId(origin), incarnation: 1, counter: index.0 };
+    let proposal = Proposal { id, time: WallTime::default(), command: payload.to_bytes() };
+    match store.apply(&Committed::new(index, Epoch(1), vec![proposal])).remove(0).1 {
+        Answered::Now { reply, .. } => reply,
+        before @ Answered::Before(_) => panic!("{before:?}"),
+    }
+}
+
+fn from(store: &mut Store, origin: u64, credential: &Credential, op: Op) -> Result<(), KvError> {
+    propose(store, origin, &Payload::Client(credential.clone(), Command { session: None, op })).map(drop)
+}
+
+/// Executes an operation that node 1 proposes.
+fn by(store: &mut Store, credential: &Credential, op: Op) -> Result<(), KvError> {
+    from(store, 1, credential, op)
+}
+
+/// The rules of four replicas, of which one may lie.
+fn bft() -> Rules {
+    Rules { members: [1, 2, 3, 4].map(NodeId).into(), trusts_nodes: false, findings: 2, ..Rules::default() }
 }
 
 fn add_user(name: &str, of: u8) -> Op {
@@ -66,7 +98,8 @@ fn protected(rules: Rules) -> Store {
 #[test]
 fn permissions_of_a_role_are_combined() {
     let mut store = protected(Rules::default());
-    let mut as_alice = |op| store.execute(&by(token("alice", 0, 1), op)).map(drop);
+    let (alice, root) = (login(&store, "alice", 1), login(&store, ROOT, 0));
+    let mut as_alice = |op| by(&mut store, &alice, op);
     for allowed in [read("a", "e"), read("a", ""), read("b", "c"), write("d"), write("x")] {
         assert_eq!(as_alice(allowed.clone()), Ok(()), "{allowed:?}");
     }
@@ -89,92 +122,163 @@ fn permissions_of_a_role_are_combined() {
     assert_eq!(as_alice(Op::Auth(AuthOp::ShowRole("shop".to_owned()))), Ok(()), "her role");
 
     assert_eq!(store.execute(&read("a", "")), Err(KvError::UserEmpty), "nobody has said who they are");
-    assert_eq!(store.query(&read("a", "")), Err(KvError::UserEmpty));
-    assert!(store.query(&Op::Range(RangeRequest::only_revision())).is_ok(), "the cluster responds");
-    assert!(store.execute(&by(token(ROOT, 0, 0), write("z"))).is_ok());
+    assert_eq!(store.query(&read("a", "").into()), Err(KvError::UserEmpty));
+    assert!(store.query(&Op::Range(RangeRequest::only_revision()).into()).is_ok(), "the cluster responds");
+    assert_eq!(by(&mut store, &root, write("z")), Ok(()));
 }
 
 #[test]
 fn a_token_ends_with_the_password_the_user_or_the_role() {
-    let mut store = protected(Rules::default());
-    let alice = || by(token("alice", 0, 1), write("b"));
-    assert!(store.execute(&alice()).is_ok());
-    assert_eq!(store.execute(&by(token("alice", 0, 2), write("b"))), Err(KvError::InvalidAuthToken));
-    assert_eq!(
-        store.execute(&by(Author::Token(Token::invalid()), write("b"))),
-        Err(KvError::InvalidAuthToken)
-    );
-    let root = |op| by(token(ROOT, 0, 0), Op::Auth(op));
+    let store = &mut protected(Rules::default());
+    let (alice, renewed, root) = (login(store, "alice", 1), login(store, "alice", 2), login(store, ROOT, 0));
+    assert_eq!(by(store, &alice, write("b")), Ok(()));
+    assert_eq!(by(store, &renewed, write("b")), Err(KvError::InvalidAuthToken));
     let name = || "alice".to_owned();
-    store.execute(&root(AuthOp::SetPassword { name: name(), password: password(2) })).unwrap();
-    assert_eq!(store.execute(&alice()), Err(KvError::InvalidAuthToken));
-    assert!(store.execute(&by(token("alice", 0, 2), write("b"))).is_ok());
-    store.execute(&root(AuthOp::DeleteRole("shop".to_owned()))).unwrap();
-    assert_eq!(store.execute(&by(token("alice", 0, 2), write("b"))), Err(KvError::PermissionDenied));
-    store.execute(&root(AuthOp::DeleteUser(name()))).unwrap();
-    assert_eq!(store.execute(&by(token("alice", 0, 2), write("b"))), Err(KvError::InvalidAuthToken));
+    by(store, &root, Op::Auth(AuthOp::SetPassword { name: name(), password: password(2) })).unwrap();
+    assert_eq!(by(store, &alice, write("b")), Err(KvError::InvalidAuthToken));
+    assert_eq!(by(store, &renewed, write("b")), Ok(()));
+    by(store, &root, Op::Auth(AuthOp::DeleteRole("shop".to_owned()))).unwrap();
+    assert_eq!(by(store, &renewed, write("b")), Err(KvError::PermissionDenied));
+    by(store, &root, Op::Auth(AuthOp::DeleteUser(name()))).unwrap();
+    assert_eq!(by(store, &renewed, write("b")), Err(KvError::InvalidAuthToken));
     for protected in [
         AuthOp::DeleteUser(ROOT.to_owned()),
         AuthOp::RevokeRole { user: ROOT.to_owned(), role: ROOT.to_owned() },
     ] {
-        assert_eq!(store.execute(&root(protected)), Err(KvError::InvalidAuthMgmt));
-    }
-    store.execute(&root(AuthOp::Disable)).unwrap();
-    assert!(store.execute(&alice()).is_ok(), "nobody needs to log in");
-}
-
-/// Executes one operation that comes from this origin.
-fn from(store: &mut Store, origin: u64, op: Op) -> Result<(), KvError> {
-    let index = store.applied().next();
-    let id = RequestId { origin: NodeId(origin), incarnation: 1, counter: index.0 };
-    let command = Command { session: None, op }.to_bytes();
-    let slot = Committed::new(index, Epoch(1), vec![Proposal { id, time: WallTime::default(), command }]);
-    match store.apply(&slot).remove(0).1 {
-        Answered::Now { reply, .. } => reply.map(drop),
-        before @ Answered::Before(_) => panic!("{before:?}"),
+        assert_eq!(by(store, &root, Op::Auth(protected)), Err(KvError::InvalidAuthMgmt));
     }
 }
 
 #[test]
-fn a_replica_that_lies_cannot_use_the_token_of_another_origin() {
-    let members = [1, 2, 3, 4].map(NodeId).into();
-    let rules = Rules { members, trusts_nodes: false, findings: 2, ..Rules::default() };
-    let mut store = protected(rules.clone());
-    let by_gateway = || by(token("alice", 1002, 1), write("b"));
-    assert_eq!(from(&mut store, 1002, by_gateway()), Ok(()));
-    assert_eq!(from(&mut store, 3, by_gateway()), Err(KvError::InvalidAuthToken));
-    assert_eq!(from(&mut store, 3, by(token("alice", 0, 1), write("b"))), Err(KvError::InvalidAuthToken));
-    assert_eq!(from(&mut store, 3, by(token("alice", 3, 1), write("b"))), Ok(()), "she has logged in there");
-    let certificate = || by(Author::Certificate("alice".to_owned()), write("b"));
-    assert_eq!(from(&mut store, 3, certificate()), Err(KvError::InvalidAuthToken), "only its word");
-    // What clusters do by themselves needs a member.
-    let revision = store.revision();
-    let compact = || by(Author::Node, Op::Compact(CompactionRequest { revision }));
-    assert_eq!(from(&mut store, 1002, compact()), Err(KvError::InvalidAuthToken));
-    assert_eq!(from(&mut store, 3, compact()), Ok(()));
-    assert_eq!(from(&mut store, 3, by(Author::Node, by(Author::Node, write("b")))), Err(KvError::Malformed));
-
-    let mut trusting = protected(Rules { trusts_nodes: true, ..rules });
-    assert_eq!(from(&mut trusting, 3, certificate()), Ok(()));
-    assert_eq!(from(&mut trusting, 1002, certificate()), Err(KvError::InvalidAuthToken), "not a node");
-    assert_eq!(from(&mut trusting, 3, by(token("alice", 0, 1), write("b"))), Ok(()));
+fn a_token_ends_when_auth_is_disabled_and_does_not_reach_a_restored_cluster() {
+    let store = &mut protected(Rules::default());
+    let root = login(store, ROOT, 0);
+    let restored = &mut store.clone().for_new_cluster(7, Rules::default(), Index(1));
+    assert_eq!(by(restored, &root, write("b")), Err(KvError::InvalidAuthToken));
+    by(store, &root, Op::Auth(AuthOp::Disable)).unwrap();
+    assert_eq!(by(store, &root, write("b")), Ok(()), "nobody needs to log in");
+    store.execute(&Op::Auth(AuthOp::Enable)).unwrap();
+    assert_eq!(by(store, &root, write("b")), Err(KvError::InvalidAuthToken));
+    for store in [store, restored] {
+        let root = login(store, ROOT, 0);
+        assert_eq!(by(store, &root, write("b")), Ok(()));
+    }
 }
 
 #[test]
-fn users_are_part_of_snapshots() {
+fn a_token_expires_by_the_clocks_of_f_plus_one_members_and_stays_expired() {
+    let store = &mut protected(bft());
+    let alice = login(store, "alice", 1);
+    let mut write_after = |member, time| {
+        propose(store, member, &Payload::Maintenance(Maintenance::Time(time))).unwrap();
+        by(store, &alice, write("b"))
+    };
+    assert_eq!(write_after(4, u64::MAX), Ok(()));
+    assert_eq!(write_after(2, NOW + TOKEN_LIFETIME - 1), Ok(()));
+    assert_eq!(write_after(2, NOW + TOKEN_LIFETIME), Err(KvError::InvalidAuthToken));
+    assert_eq!(write_after(4, 0), Err(KvError::InvalidAuthToken));
+    let again = login(store, "alice", 1);
+    assert_eq!(by(store, &again, write("b")), Ok(()), "although her clock is behind");
+}
+
+#[test]
+fn a_replica_cannot_use_what_it_finds_in_its_log_or_is_sent_for_reads() {
+    let store = &mut protected(bft());
+    let alice = token(store, "alice", 1);
+    for origin in [1, 2, 1002] {
+        assert_eq!(from(store, origin, &at(origin, &alice), write("b")), Ok(()), "her token works anywhere");
+    }
+    // The origin is next to last, before the signature.
+    let mut edited = alice.delegate_to(NodeId(1002)).to_bytes().to_vec();
+    let origin = edited.len() - 72;
+    edited[origin..][..8].copy_from_slice(&3_u64.to_le_bytes());
+    let edited = Credential::Delegation(Delegation::from_bytes(edited.into()).unwrap().into());
+    let read_only = Credential::Delegation(alice.read_only().into());
+    for stolen in [at(1002, &alice), edited, read_only, Credential::Certificate("alice".to_owned())] {
+        assert_eq!(from(store, 3, &stolen, write("b")), Err(KvError::InvalidAuthToken), "{stolen:?}");
+    }
+    let trusting = &mut protected(Rules { trusts_nodes: true, ..bft() });
+    let certificate = Credential::Certificate("alice".to_owned());
+    assert_eq!(from(trusting, 3, &certificate, write("b")), Ok(()));
+    assert_eq!(from(trusting, 1002, &certificate, write("b")), Err(KvError::InvalidAuthToken), "not a node");
+}
+
+#[test]
+fn one_replica_changes_nothing_by_maintenance_and_clients_may_ask_for_none() {
+    let store = &mut protected(bft());
+    let root = login(store, ROOT, 0);
+    for op in [write("a"), write("a"), Op::Lease(LeaseOp::Grant { id: 7, ttl: 9 })] {
+        by(store, &root, op).unwrap();
+    }
+    for maintenance in [
+        Maintenance::ExpireLeases(vec![Finding { lease: 7, renewal: 1 }]),
+        Maintenance::Compact(i64::MAX),
+        Maintenance::NoSpace,
+        Maintenance::Raise(Alarm { kind: AlarmKind::Corrupt, member: NodeId::ZERO }),
+        Maintenance::Time(u64::MAX),
+    ] {
+        let payload = Payload::Maintenance(maintenance);
+        assert_eq!(Payload::from_bytes(payload.to_bytes()), Ok(payload.clone()));
+        assert!(Command::from_bytes(payload.to_bytes()).is_err());
+        assert_eq!(propose(store, 1001, &payload), Err(KvError::PermissionDenied));
+        for _ in 0..2 {
+            propose(store, 4, &payload).ok();
+        }
+    }
+    // The votes of a former member no longer count.
+    store.change_members([1, 2, 3, 5].map(NodeId).into(), 2);
+    propose(store, 5, &Payload::Maintenance(Maintenance::Compact(3))).unwrap();
+    assert_eq!((store.compacted(), store.alarms().count(), store.leases().len()), (-1, 0, 1));
+    assert_eq!(by(store, &root, write("a")), Ok(()));
+}
+
+fn open(store: &mut Store, credential: &Credential) -> Result<u64, KvError> {
+    let payload = Payload::Client(credential.clone(), Command { session: None, op: Op::OpenSession });
+    match propose(store, 1, &payload)? {
+        Response::OpenSession(opened) => Ok(opened.session),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_session_belongs_to_the_user_who_opened_it() {
+    let store = &mut protected(Rules { max_sessions: 4, ..Rules::default() });
+    let (alice, root) = (login(store, "alice", 1), login(store, ROOT, 0));
+    let session = open(store, &root).unwrap();
+    let call = |store: &mut Store, credential: &Credential, sequence, op| {
+        let command = Command { session: Some(SessionTag { session, sequence }), op };
+        propose(store, 1, &Payload::Client(credential.clone(), command))
+    };
+    let first = call(store, &root, 1, write("z"));
+    for sequence in [1, 2, 1 << 62] {
+        assert_eq!(call(store, &alice, sequence, write("b")), Err(KvError::SessionExpired));
+        assert_eq!(call(store, &Credential::Anonymous, sequence, write("b")), Err(KvError::UserEmpty));
+    }
+    assert_eq!(open(store, &Credential::Anonymous), Err(KvError::UserEmpty));
+    for _ in 0..10 {
+        open(store, &alice).unwrap();
+    }
+    assert_eq!(store.sessions(), 4);
+    assert_eq!(call(store, &root, 1, write("z")), first, "she has evicted only her own");
+    assert_eq!(call(store, &root, 2, write("z")).map(|put| put.revision()), Ok(3));
+}
+
+#[test]
+fn users_votes_and_the_owners_of_sessions_are_part_of_snapshots() {
     let mut store = protected(Rules::default());
-    // What is remembered about tokens is not part of the state.
+    let alice = login(&store, "alice", 1);
+    open(&mut store, &alice).unwrap();
     let digest = store.digest();
-    store.learn(&by(token("alice", 0, 1), write("b")));
-    assert_eq!(store.digest(), digest);
+    store.maintain(NodeId(1), &Maintenance::Time(NOW)).unwrap();
+    assert_ne!(store.digest(), digest);
     let frozen = store.freeze();
     let mut restore = Restore::new(Rules::default(), frozen.index(), frozen.digest());
     for number in 0..frozen.pieces() {
         restore.add(number, frozen.piece(number).unwrap()).unwrap();
     }
     let mut restored = restore.finish().unwrap();
-    assert_eq!(restored.digest(), digest);
-    assert!(restored.execute(&by(token("alice", 0, 1), write("b"))).is_ok());
+    assert_eq!(restored.digest(), store.digest());
+    assert_eq!(by(&mut restored, &alice, write("b")), Ok(()));
     assert_eq!(restored.execute(&write("b")), Err(KvError::UserEmpty));
 }
 
@@ -201,29 +305,36 @@ fn everything_about_users_survives_its_encoding() {
         AuthOp::ListRoles,
         AuthOp::GrantPermission { role: name(), permission: permission() },
         AuthOp::RevokePermission { role: name(), keys: keys() },
-        AuthOp::Salt(name()),
-        AuthOp::CheckRead(keys()),
-        AuthOp::CheckRoot,
+        AuthOp::Challenge(name()),
     ];
-    for op in ops {
-        for author in [Author::Node, token("alice", 5, 1), Author::Certificate(name())] {
-            let op = by(author, Op::Auth(op.clone()));
-            assert_eq!(Op::from_bytes(op.to_bytes()), Ok(op));
+    let actions = [
+        Action::LogIn,
+        Action::Watch(vec![keys()]),
+        Action::Inspect,
+        Action::Hash,
+        Action::Snapshot,
+        Action::Administer,
+        Action::SetPassword,
+    ];
+    let token = token(&Store::new(), "alice", 1);
+    for op in ops.into_iter().chain(actions.map(AuthOp::Check)) {
+        for credential in [Credential::Anonymous, at(5, &token), Credential::Certificate(name())] {
+            let payload = Payload::Client(credential, Command { session: None, op: Op::Auth(op.clone()) });
+            assert_eq!(Payload::from_bytes(payload.to_bytes()), Ok(payload));
         }
     }
     let results = [
         AuthResult::Done,
-        AuthResult::Status { enabled: true, revision: 9 },
+        AuthResult::Status(AuthStatus { enabled: true, revision: 9, applied: Index(4) }),
         AuthResult::Names(vec![name()]),
         AuthResult::Permissions(vec![permission()]),
-        AuthResult::Salt([7; 16]),
+        AuthResult::Challenge(Challenge { salt: [7; 16], validity: Validity { epoch: 1, clock: 2 } }),
     ];
     for result in results {
         let reply = Reply::Ok(Response::Auth(AuthResponse { revision: 3, result }));
         assert_eq!(Reply::from_bytes(reply.to_bytes()), Ok(reply));
     }
-    let unsigned = Token { signature: Signature([0; 64]), ..Token::new(name(), NodeId(1), 2, &secret(1)) };
-    assert_eq!(Token::from_bytes(unsigned.to_bytes()), Ok(unsigned));
+    assert_eq!(Token::from_bytes(token.to_bytes()), Ok(token));
 }
 
 #[test]

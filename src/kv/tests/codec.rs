@@ -64,7 +64,7 @@ fn protocols_recognise_a_change_of_the_members_and_nothing_else() {
     let members = [(NodeId(4), Seat::new("localhost:4000".to_owned(), true))].into();
     let change = Change::new(Index(7), members);
     let command = |op| Command { session: None, op }.to_bytes();
-    assert_eq!(Change::in_command(&command(Op::Change(change.clone()))), Some(change));
+    assert_eq!(Change::in_command(&Payload::Change(change.clone()).to_bytes()), Some(change));
     assert_eq!(Change::in_command(&command(Op::Put(put("a", "1")))), None);
 }
 

@@ -355,3 +355,29 @@ fn a_result_above_the_limit_is_refused_and_changes_nothing() {
     let quiet = DeleteRangeRequest { prev_kv: false, ..delete };
     store.execute(&Op::DeleteRange(quiet)).unwrap();
 }
+
+/// Comparing each put with each deletion would take 10^10 steps.
+#[test]
+fn the_check_for_overlaps_is_not_quadratic() {
+    const COUNT: usize = 100_000;
+    let deletes = (0..COUNT).map(|n| TxnOp::DeleteRange(delete(&format!("{n}a"), &format!("{n}b"))));
+    let puts = (0..COUNT).map(|n| TxnOp::Put(put(&format!("{n}b"), "")));
+    let mut ops: Vec<_> = deletes.chain(puts).collect();
+    ops.push(TxnOp::Put(put("7a", "")));
+    let op = Op::Txn(TxnRequest { success: ops, ..TxnRequest::default() });
+    assert_eq!(validate(&op, &Limits { max_txn_ops: usize::MAX }), Err(KvError::DuplicateKey));
+}
+
+/// The whole result would have 10^9 key-value pairs.
+#[test]
+fn a_result_is_refused_before_it_is_built() {
+    let mut store = Store::new();
+    for number in 0..10_000 {
+        store.execute(&Op::Put(put(&format!("k{number}"), &"v".repeat(1000)))).unwrap();
+    }
+    let all = RangeRequest { key: bytes("k"), range_end: bytes("l"), ..RangeRequest::default() };
+    let ops = [vec![TxnOp::Put(put("other", "1"))], vec![TxnOp::Range(all); 100_000]].concat();
+    let digest = store.digest();
+    let refused = store.execute(&Op::Txn(TxnRequest { success: ops, ..TxnRequest::default() }));
+    assert_eq!((refused, store.digest()), (Err(KvError::ResultTooLarge), digest));
+}

@@ -71,16 +71,19 @@ fn lease() -> impl Strategy<Value = i64> {
 
 fn lease_op() -> impl Strategy<Value = LeaseOp> {
     let ttl = prop_oneof![4 => 0..20_i64, 1 => Just(MAX_LEASE_TTL + 1)];
-    let finding = (-1..3_i64, 0..12_u64).prop_map(|(lease, renewal)| Finding { lease, renewal });
     prop_oneof![
         6 => (-1..3_i64, ttl).prop_map(|(id, ttl)| LeaseOp::Grant { id, ttl }),
         1 => lease().prop_map(LeaseOp::Revoke),
         2 => vec(lease(), 0..3).prop_map(LeaseOp::KeepAlive),
-        4 => (1..6_u64, vec(finding, 0..9))
-            .prop_map(|(by, findings)| LeaseOp::Expire { by: NodeId(by), findings }),
         1 => (lease(), any::<bool>()).prop_map(|(id, keys)| LeaseOp::Show { id, keys }),
         1 => Just(LeaseOp::List),
     ]
+}
+
+/// The findings of a replica, which may be no member.
+pub(super) fn report() -> impl Strategy<Value = (NodeId, Vec<Finding>)> {
+    let finding = (-1..3_i64, 0..12_u64).prop_map(|(lease, renewal)| Finding { lease, renewal });
+    ((1..6_u64).prop_map(NodeId), vec(finding, 0..9))
 }
 
 fn alarm_op() -> impl Strategy<Value = AlarmOp> {

@@ -1,7 +1,7 @@
 //! Leases: the rules that the model cannot show, because it knows no origins and no limits.
 
 use super::{bytes, get, put};
-use crate::consensus::{Committed, Encode, Epoch, NodeId, Proposal, RequestId, WallTime};
+use crate::consensus::NodeId;
 use crate::kv::*;
 
 fn execute(store: &mut Store, op: LeaseOp) -> Result<LeaseResult, KvError> {
@@ -18,8 +18,11 @@ fn renewal(store: &mut Store, id: i64) -> u64 {
     }
 }
 
-fn expire(by: u64, lease: i64, renewal: u64) -> LeaseOp {
-    LeaseOp::Expire { by: NodeId(by), findings: vec![Finding { lease, renewal }] }
+fn expire(store: &mut Store, by: u64, lease: i64, renewal: u64) -> Result<LeaseResult, KvError> {
+    match store.maintain(NodeId(by), &Maintenance::ExpireLeases(vec![Finding { lease, renewal }]))? {
+        Response::Lease(lease) => Ok(lease.result),
+        other => panic!("an unexpected answer: {other:?}"),
+    }
 }
 
 /// A store of four replicas, of which one may lie.
@@ -36,10 +39,10 @@ fn a_lease_ends_when_enough_replicas_agree_and_not_when_one_repeats_itself() {
     let mut store = store();
     let latest = renewal(&mut store, 7);
     for by in [1, 1, 1] {
-        assert_eq!(execute(&mut store, expire(by, 7, latest)), Ok(LeaseResult::Expired(vec![])));
+        assert_eq!(expire(&mut store, by, 7, latest), Ok(LeaseResult::Expired(vec![])));
     }
-    assert_eq!(execute(&mut store, expire(5, 7, latest)), Err(KvError::Malformed), "not a member");
-    assert_eq!(execute(&mut store, expire(2, 7, latest)), Ok(LeaseResult::Expired(vec![7])));
+    assert_eq!(expire(&mut store, 5, 7, latest), Err(KvError::PermissionDenied), "not a member");
+    assert_eq!(expire(&mut store, 2, 7, latest), Ok(LeaseResult::Expired(vec![7])));
     assert_eq!(store.range(&get("a")).unwrap().kvs, []);
 }
 
@@ -47,35 +50,15 @@ fn a_lease_ends_when_enough_replicas_agree_and_not_when_one_repeats_itself() {
 fn a_keep_alive_makes_earlier_findings_void() {
     let mut store = store();
     let latest = renewal(&mut store, 7);
-    execute(&mut store, expire(1, 7, latest)).unwrap();
+    expire(&mut store, 1, 7, latest).unwrap();
     assert_eq!(execute(&mut store, LeaseOp::KeepAlive(vec![7, 8])), Ok(LeaseResult::KeptAlive(vec![10, 0])));
     for by in [2, 3, 4] {
-        assert_eq!(execute(&mut store, expire(by, 7, latest)), Ok(LeaseResult::Expired(vec![])));
+        assert_eq!(expire(&mut store, by, 7, latest), Ok(LeaseResult::Expired(vec![])));
     }
     assert_eq!(store.range(&get("a")).unwrap().kvs[0].lease, 7);
     let latest = renewal(&mut store, 7);
-    assert_eq!(execute(&mut store, expire(2, 7, latest)), Ok(LeaseResult::Expired(vec![])));
-    assert_eq!(execute(&mut store, expire(3, 7, latest)), Ok(LeaseResult::Expired(vec![7])));
-}
-
-#[test]
-fn only_the_replica_itself_can_report_its_findings() {
-    let mut store = store();
-    let latest = renewal(&mut store, 7);
-    let mut commit = |origin: u64, counter, by| {
-        let command = Command { session: None, op: Op::Lease(expire(by, 7, latest)) };
-        let id = RequestId { origin: NodeId(origin), incarnation: 1, counter };
-        let proposal = Proposal { id, time: WallTime::default(), command: command.to_bytes() };
-        let index = store.applied().next();
-        let slot = Committed::new(index, Epoch(1), vec![proposal]);
-        match store.apply(&slot).remove(0).1 {
-            Answered::Now { reply, .. } => reply.map(|_| ()),
-            Answered::Before(_) => panic!("it is a new request"),
-        }
-    };
-    assert_eq!(commit(1, 1, 2), Err(KvError::Malformed));
-    assert_eq!(commit(1000, 1, 2), Err(KvError::Malformed));
-    assert_eq!(commit(2, 1, 2), Ok(()));
+    assert_eq!(expire(&mut store, 2, 7, latest), Ok(LeaseResult::Expired(vec![])));
+    assert_eq!(expire(&mut store, 3, 7, latest), Ok(LeaseResult::Expired(vec![7])));
 }
 
 #[test]

@@ -16,11 +16,22 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn the_store_gives_the_same_answers_as_the_model(ops in generate::ops(40), rules in generate::rules()) {
+    fn the_store_gives_the_same_answers_as_the_model(
+        ops in generate::ops(40),
+        reports in proptest::collection::vec(proptest::option::weighted(0.2, generate::report()), 40),
+        rules in generate::rules(),
+    ) {
         let (mut store, mut model) = (Store::under(rules.clone()), Model::under(rules));
-        for op in &ops {
+        let steps = ops.iter().zip(&reports).flat_map(|(op, report)| [Some(Ok(op)), report.as_ref().map(Err)]);
+        for op in steps.flatten() {
             let before = store.revision();
-            prop_assert_eq!(store.execute(op), model.execute(op), "{:?}", op);
+            let (reply, expected) = match op {
+                Ok(op) => (store.execute(op), model.execute(op)),
+                Err((by, findings)) => {
+                    (store.maintain(*by, &Maintenance::ExpireLeases(findings.clone())), model.expire(*by, findings))
+                }
+            };
+            prop_assert_eq!(reply, expected, "{:?}", op);
             prop_assert_eq!(store.revision(), model.revision());
             if store.revision() > before {
                 let new = store.changes(&KeyRange::ALL, before + 1, usize::MAX).unwrap();
@@ -59,8 +70,8 @@ proptest! {
                 (Op::Compact(_) | Op::OpenSession | Op::Lease(LeaseOp::Grant { .. } | LeaseOp::Revoke(_)), _) => true,
                 _ => often.revision() != revision,
             };
-            // A finding may change only how many replicas agree, and an alarm may already be there. No answer shows this.
-            if asked && !matches!(op, Op::Lease(LeaseOp::Expire { .. }) | Op::Alarm(_)) {
+            // An alarm may already be there, which no answer shows.
+            if asked && !matches!(op, Op::Alarm(_)) {
                 prop_assert_eq!(often.digest() != before, changes, "{:?}", op);
             }
         }

@@ -173,6 +173,19 @@ fn the_least_recently_used_session_expires_and_is_not_taken_for_a_new_one() {
     assert_eq!(client.store.revision(), 4);
 }
 
+/// A client may outlive a cluster, and meet the one that was restored from its backup.
+#[test]
+fn the_sessions_of_another_cluster_do_not_exist() {
+    let mut old = Client::new();
+    let backup = old.store.clone();
+    let session = old.open();
+    let store = backup.for_new_cluster(9, Rules::default(), crate::consensus::Index(1));
+    let mut new = Client { store, counter: 100 };
+    let own = new.open();
+    new.put(own, 1, "new").unwrap();
+    assert_eq!(new.put(session, 1, "old"), Err(KvError::SessionExpired));
+}
+
 #[test]
 fn sessions_duplicates_and_no_ops_do_not_change_the_revision() {
     let mut store = store_with(&[("a", "1")]);

@@ -16,7 +16,10 @@ fn slow(retention: Retention) -> Rules {
 fn populated_store(retention: Retention, ops: &[Op]) -> Store {
     let mut store = Store::under(slow(retention));
     for (number, op) in (1..).zip(ops) {
-        let session = (number % 3 == 0).then_some(SessionTag { session: 1 + number % 2, sequence: number });
+        let session = (number % 3 == 0).then_some(SessionTag {
+            session: store.sessions.opened.saturating_sub(number % 2),
+            sequence: number,
+        });
         let command = Command { session, op: if number < 3 { Op::OpenSession } else { op.clone() } };
         let id = RequestId {
             origin: NodeId(number % 4),
@@ -178,9 +181,9 @@ fn the_requests_and_sessions_of_a_client_at_its_limits_are_split() {
             }
         }
         let mut counter = 1_000;
-        for session in 1..=200 {
+        for _ in 0..200 {
             commit(&mut store, id(99, counter), &Command { session: None, op: Op::OpenSession });
-            let session = Some(SessionTag { session, sequence: 1 });
+            let session = Some(SessionTag { session: store.sessions.opened, sequence: 1 });
             commit(&mut store, id(99, counter + 1), &Command { session, op: read.clone() });
             counter += 2;
         }

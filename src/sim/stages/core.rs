@@ -138,13 +138,13 @@ impl<P: Simulated> World<P> {
                     let id = ReadId(replica.core.reads);
                     replica.core.waiting.insert(Ticket::Read(id), caller);
                     replica.core.asked_at.insert(id, committed);
-                    reads.push((id, op));
+                    reads.push((id, op.into()));
                 }
                 ClientRequest::Serializable(op) => {
                     replica.core.reads += 1;
                     let id = ReadId(replica.core.reads);
                     replica.core.waiting.insert(Ticket::Read(id), caller);
-                    work.push(ExecutorWork::Read { id, op, at: consensus::Index::ZERO });
+                    work.push(ExecutorWork::Read { id, read: op.into(), at: consensus::Index::ZERO });
                 }
             }
         }
@@ -408,6 +408,6 @@ pub(in crate::sim) const RECORD_OVERHEAD: usize = 64;
 pub(in crate::sim) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Encodes a command.
-pub(in crate::sim) fn encoded(command: &crate::kv::Command) -> Bytes {
+pub(in crate::sim) fn encoded(command: &impl crate::consensus::Encode) -> Bytes {
     crate::consensus::Encode::to_bytes(command)
 }

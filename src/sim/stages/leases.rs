@@ -2,7 +2,7 @@
 
 use crate::check::{Call, Consistency};
 use crate::consensus::Answers;
-use crate::kv::{Command, LeaseOp, Op};
+use crate::kv::{Command, Maintenance, Op, Payload};
 use crate::sim::event::{Answer, Step};
 use crate::sim::leases::finding;
 use crate::sim::node::{Caller, ClientRequest};
@@ -50,8 +50,8 @@ impl<P: Simulated> World<P> {
         } else {
             times.check(clock, &findings, &leases)?;
         }
-        let found =
-            (reports && !findings.is_empty()).then_some(Op::Lease(LeaseOp::Expire { by: node.id, findings }));
+        let found = (reports && !findings.is_empty())
+            .then_some(Payload::Maintenance(Maintenance::ExpireLeases(findings)));
         let held = if quiet || node.lies { None } else { node.programs.holder.next(now, &leases) };
         if let Some(op) = held.clone().filter(|op| !matches!(op, Op::Lease(_))) {
             let client = HOLDERS + n as u64;
@@ -59,13 +59,14 @@ impl<P: Simulated> World<P> {
             // The program does not wait for the answer.
             let _ = self.observed.recorder.invoke(now, call);
         }
-        let compacts = (leads && is_compacting).then_some(Op::ContinueCompaction);
+        let compacts =
+            (leads && is_compacting).then_some(Payload::Maintenance(Maintenance::ContinueCompaction));
         if compacts.is_some() {
             self.progress.compacting = now;
         }
-        for op in [found, held, compacts].into_iter().flatten() {
-            let command = encoded(&Command { session: None, op });
-            self.request(n, Caller::Nobody, ClientRequest::Command(command));
+        let held = held.map(|op| Command { session: None, op }.into());
+        for payload in [found, held, compacts].into_iter().flatten() {
+            self.request(n, Caller::Nobody, ClientRequest::Command(encoded(&payload)));
         }
         if self.plan.leased_keys && !quiet && !self.nodes[n].lies {
             self.take_lock(n);

@@ -26,8 +26,8 @@ impl<P: Simulated> World<P> {
     pub(super) fn give_store(&mut self, n: usize, work: ExecutorWork) {
         let now = self.now;
         let replica = self.replica(n);
-        if let ExecutorWork::Read { id, op, .. } = &work
-            && !op.reads_one_key()
+        if let ExecutorWork::Read { id, read, .. } = &work
+            && !read.op.reads_one_key()
         {
             replica.store.listings.insert(*id);
         }

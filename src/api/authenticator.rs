@@ -1,0 +1,255 @@
+//! [`Authenticator`]: finds out who a caller is, before anything is ordered for them.
+//!
+//! The store decides who may do what, when it executes a request. This is only the door in front of it, and may let in
+//! someone whom the store then refuses. It exists to bound what callers without a login can cost:
+//!
+//! 1. While auth is known to be enabled, they get nothing but the port's [shared read](ReadPoints).
+//! 2. Whatever tests a secret, a password or a token that the port has not seen, waits in one [`FairQueue`]. A failure keeps
+//!    its permit for a while, so guessing is slow, however many callers guess and whether or not they wait for the answer.
+//!    Nobody is locked out: between two logins of a user, each other address gets one turn. On a node, no holder of a
+//!    permit waits for the cluster.
+//! 3. A token that has become invalid is let in for about [`RECHECK`] longer, whatever its calls do.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::errors::{mismatch, node_error, store_error, store_error_of};
+use super::fair_queue::{FairQueue, Flow};
+use super::identity::{Claim, Identity};
+use super::read_points::{RECHECK, ReadPoints};
+use super::upstream::Server;
+use crate::client::{User, sign_token, unix_seconds};
+use crate::kv::{Action, AuthOp, AuthResponse, AuthResult, Credential, KvError, Op, Response, Token};
+use crate::node::NodeError;
+use crate::wire::{Bearer, MAX_NAME_BYTES};
+
+/// How many secrets are worked on at the same time. A password takes 19 MiB of memory and a processor for a while.
+const MAX_LOGINS: usize = 2;
+
+/// How long a failure keeps its permit. With [`MAX_LOGINS`], this allows a port ten guesses a second.
+const PENALTY: Duration = Duration::from_millis(200);
+
+/// How long a challenge keeps its permit. A gateway has to ask the cluster for each.
+const CHALLENGE_PAUSE: Duration = Duration::from_millis(20);
+
+/// How many valid tokens a port remembers, and how many invalid ones.
+const MAX_TOKENS: usize = 16_384;
+
+/// The text of a token.
+type Text = Arc<[u8]>;
+
+/// The authenticator of a port.
+pub(super) struct Authenticator {
+    server: Server,
+    pub(super) read_points: ReadPoints,
+    logins: FairQueue,
+    tokens: Mutex<Tokens>,
+}
+
+/// The tokens that were checked. Invalid ones are kept apart, so that they cannot displace the others.
+#[derive(Default)]
+struct Tokens {
+    /// Each with the time at which its last check began.
+    valid: BTreeMap<Text, (Identity, Instant)>,
+    /// To repeat one of these is no new guess.
+    invalid: BTreeSet<Text>,
+}
+
+/// What is known about a token.
+enum Verdict {
+    Valid(Identity),
+    /// It was invalid before, or is no token at all.
+    Invalid,
+    /// It was found to be invalid just now.
+    Refuted,
+}
+
+impl Tokens {
+    fn record(&mut self, text: Text, verdict: &Verdict) {
+        if let Verdict::Valid(identity) = verdict {
+            if self.valid.len() >= MAX_TOKENS {
+                // Those that are in use were checked a moment ago.
+                self.valid.retain(|_, (_, checked)| checked.elapsed() < 2 * RECHECK);
+            }
+            if self.valid.len() >= MAX_TOKENS {
+                self.valid.pop_first();
+            }
+            self.valid.insert(text, (identity.clone(), Instant::now()));
+        } else {
+            if self.invalid.len() >= MAX_TOKENS {
+                self.invalid.clear();
+            }
+            self.valid.remove(&text);
+            self.invalid.insert(text);
+        }
+    }
+}
+
+impl Authenticator {
+    /// Must be called within a tokio runtime.
+    pub(super) fn new(server: Server) -> Self {
+        let read_points = ReadPoints::start(server.clone());
+        Self { server, read_points, logins: FairQueue::new(MAX_LOGINS), tokens: Mutex::default() }
+    }
+
+    /// The identity of a caller. Refuses one without a valid login while auth is enabled.
+    pub(super) async fn identify(
+        self: &Arc<Self>,
+        claim: &Claim,
+        flow: Option<&Flow>,
+    ) -> Result<Identity, Status> {
+        let refusal = match claim {
+            Claim::Local => return Ok(Identity::default()),
+            Claim::Certificate(name) => return Ok(Credential::Certificate(name.clone()).into()),
+            Claim::Anonymous => KvError::UserEmpty,
+            Claim::Token(text) => {
+                let verdict = match self.known(text.as_bytes()) {
+                    Some(known) => known,
+                    // In a box, because space for it would make every call larger.
+                    None => Box::pin(self.check_new(text.as_bytes().into(), flow)).await?,
+                };
+                match verdict {
+                    // The cluster's clock lags, and stands still without a quorum.
+                    Verdict::Valid(identity) if identity.expires().is_none_or(|end| unix_seconds() < end) => {
+                        return Ok(identity);
+                    }
+                    _ => KvError::InvalidAuthToken,
+                }
+            }
+        };
+        // Auth may have been disabled a moment ago.
+        if self.read_points.needs_login() && Box::pin(self.read_points.next()).await?.auth.enabled {
+            return Err(store_error(refusal));
+        }
+        Ok(Identity::default())
+    }
+
+    /// What was found out about a token earlier. If that was a while ago, checks it again in the background.
+    fn known(self: &Arc<Self>, text: &[u8]) -> Option<Verdict> {
+        let mut tokens = self.tokens();
+        let Some((identity, checked)) = tokens.valid.get_mut(text) else {
+            return tokens.invalid.contains(text).then_some(Verdict::Invalid);
+        };
+        if checked.elapsed() >= RECHECK {
+            *checked = Instant::now();
+            let (this, text, identity) = (Arc::clone(self), Text::from(text), identity.clone());
+            tokio::spawn(async move {
+                if let Ok(Verdict::Refuted) = this.verify(identity).await {
+                    this.tokens().valid.remove(&text);
+                }
+            });
+        }
+        Some(Verdict::Valid(identity.clone()))
+    }
+
+    /// Checks a token that is not known. A node needs no quorum to accept one, but catches up before it refuses one: the
+    /// user may be new.
+    async fn check_new(self: &Arc<Self>, text: Text, flow: Option<&Flow>) -> Result<Verdict, Status> {
+        let Some(bearer) = Bearer::from_text(&text) else { return Ok(Verdict::Invalid) };
+        if let Server::Node(_) = self.server {
+            self.read_points.catch_up_once().await?;
+            match self.attempt(Arc::clone(&text), bearer.clone(), flow, false).await? {
+                Verdict::Refuted => self.read_points.catch_up().await?,
+                verdict => return Ok(verdict),
+            }
+        }
+        self.attempt(text, bearer, flow, true).await
+    }
+
+    /// Checks a token when it is the caller's turn. A failure is remembered only if the attempt `is_last`.
+    async fn attempt(
+        self: &Arc<Self>,
+        text: Text,
+        bearer: Bearer,
+        flow: Option<&Flow>,
+        is_last: bool,
+    ) -> Result<Verdict, Status> {
+        let this = Arc::clone(self);
+        let check = async move {
+            // Many calls with one token may have been waiting.
+            if let Some(known) = this.known(&text) {
+                return Ok(known);
+            }
+            let Some(identity) = this.server.identity(bearer) else { return Ok(Verdict::Invalid) };
+            let verdict = this.verify(identity).await?;
+            if is_last || matches!(verdict, Verdict::Valid(_)) {
+                this.tokens().record(text, &verdict);
+            }
+            Ok::<_, Status>(verdict)
+        };
+        self.in_turn(flow, check, |verdict| matches!(verdict, Ok(Verdict::Refuted)).then_some(PENALTY))
+            .await?
+    }
+
+    /// Asks the store whether it accepts an identity.
+    async fn verify(&self, identity: Identity) -> Result<Verdict, Status> {
+        match self.server.read_own(identity.clone(), Op::Auth(AuthOp::Check(Action::LogIn)), 0).await {
+            Ok(_) => Ok(Verdict::Valid(identity)),
+            Err(status) if store_error_of(&status).is_some_and(KvError::is_denial) => Ok(Verdict::Refuted),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Checks a password, and returns a token.
+    pub(super) async fn log_in(self: &Arc<Self>, user: User, flow: Option<&Flow>) -> Result<Token, Status> {
+        let challenge = match self.challenge(user.name.clone(), flow).await? {
+            Response::Auth(AuthResponse { result: AuthResult::Challenge(challenge), .. }) => challenge,
+            other => return Err(mismatch(&other)),
+        };
+        // Earlier versions could set the empty password.
+        if user.password.is_empty() {
+            return Err(store_error(KvError::AuthFailed));
+        }
+        let this = Arc::clone(self);
+        let check = async move {
+            let token = sign_token(user, challenge).await;
+            let identity = this.server.identity(Bearer::Token(token.clone())).unwrap_or_default();
+            Ok::<_, Status>(matches!(this.verify(identity).await?, Verdict::Valid(_)).then_some(token))
+        };
+        let token = self.in_turn(flow, check, |token| matches!(token, Ok(None)).then_some(PENALTY)).await??;
+        token.ok_or_else(|| store_error(KvError::AuthFailed))
+    }
+
+    /// Answers the question with which a login begins.
+    pub(super) async fn challenge(&self, name: String, flow: Option<&Flow>) -> Result<Response, Status> {
+        if name.len() > MAX_NAME_BYTES {
+            return Err(store_error(KvError::AuthFailed));
+        }
+        self.read_points.catch_up().await?;
+        let (server, op) = (self.server.clone(), Op::Auth(AuthOp::Challenge(name)));
+        let read = async move { server.read_own(Identity::default(), op, 0).await };
+        let answer = match self.server {
+            Server::Node(_) => read.await,
+            Server::Gateway(_) => self.in_turn(flow, read, |_| Some(CHALLENGE_PAUSE)).await?,
+        };
+        Ok(answer?.0)
+    }
+
+    /// Does work on a secret when it is the caller's turn. Once begun, it keeps its permit even if the caller gives up, and
+    /// then for as long as `pause` says about its result.
+    pub(super) async fn in_turn<T: Send + 'static>(
+        &self,
+        flow: Option<&Flow>,
+        work: impl Future<Output = T> + Send + 'static,
+        pause: fn(&T) -> Option<Duration>,
+    ) -> Result<T, Status> {
+        let permit = self.logins.acquire(flow.unwrap_or(&Flow::default())).await;
+        let work = tokio::spawn(async move {
+            let result = work.await;
+            if let Some(pause) = pause(&result) {
+                sleep(pause).await;
+            }
+            drop(permit);
+            result
+        });
+        work.await.map_err(|_| node_error(NodeError::Stopped))
+    }
+
+    fn tokens(&self) -> MutexGuard<'_, Tokens> {
+        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,82 @@
+//! [`Upkeep`]: decides which [`Maintenance`] a member asks for, apart from the expiry of leases.
+
+use super::auto_compaction::{AutoCompaction, HistoryLimits};
+use crate::consensus::{NodeId, Time, WallTime};
+use crate::kv::{KvError, Maintenance, Store};
+
+/// How often a member votes on the time while auth is enabled, in seconds. The cluster's clock lags by up to this.
+const TIME_STEP: u64 = 10 * 60;
+
+/// A member's settings for the store. What it has voted for is in the store, so a vote that was lost is repeated.
+#[derive(Clone, Debug)]
+pub struct Upkeep {
+    member: NodeId,
+    compaction: AutoCompaction,
+    /// In bytes.
+    quota: u64,
+}
+
+impl Upkeep {
+    /// The upkeep of a member that keeps this much history, and allows the store `quota` bytes.
+    pub fn new(member: NodeId, history: HistoryLimits, quota: u64) -> Self {
+        Self { member, compaction: AutoCompaction::new(history), quota }
+    }
+
+    /// What to ask for now. Must be called regularly. `continues` is whether this member drives compactions to their end.
+    pub fn next(&mut self, store: &Store, now: Time, wall: WallTime, continues: bool) -> Option<Maintenance> {
+        let due = self.compaction.check(now, store.revision(), store.compacted());
+        let (vote, seconds) = (store.vote_of(self.member), wall.0 / 1000);
+        if !store.has_member(self.member) {
+            None
+        } else if store.auth_status().enabled && seconds.abs_diff(vote.time) >= TIME_STEP {
+            Some(Maintenance::Time(seconds))
+        } else if let Some(due) =
+            due.filter(|due| *due > vote.compact && store.refusal() != Some(KvError::Corrupt))
+        {
+            Some(Maintenance::Compact(due))
+        } else if store.is_compacting() {
+            // There may be space afterwards.
+            continues.then_some(Maintenance::ContinueCompaction)
+        } else {
+            let is_full = store.memory() > self.quota && store.refusal().is_none();
+            (is_full && !vote.no_space).then_some(Maintenance::NoSpace)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::{Op, PutRequest, Rules};
+
+    /// A store at revision 21 after members with these numbers of revisions to keep and these quotas have done their upkeep.
+    fn after_upkeep(trusts_nodes: bool, settings: &[(Option<u64>, u64)]) -> Store {
+        let members = (1..=settings.len() as u64).map(NodeId).collect();
+        let mut store = Store::under(Rules { members, trusts_nodes, findings: 2, ..Rules::default() });
+        for _ in 0..20 {
+            store.execute(&Op::Put(PutRequest { key: "k".into(), ..PutRequest::default() })).unwrap();
+        }
+        for (member, (revisions, quota)) in (1..).map(NodeId).zip(settings.iter().copied()) {
+            let mut upkeep = Upkeep::new(member, HistoryLimits { revisions, time: None }, quota);
+            while let Some(maintenance) = upkeep.next(&store, Time::ZERO, WallTime(0), true) {
+                store.maintain(member, &maintenance).unwrap();
+            }
+        }
+        store
+    }
+
+    #[test]
+    fn the_settings_of_one_member_decide_nothing_and_those_of_f_plus_one_do() {
+        let (usual, odd, other) = ((None, u64::MAX), (Some(1), 0), (Some(5), u64::MAX));
+        for (trusts_nodes, size) in [(true, 3), (false, 4)] {
+            let outcome = |settings: &[_]| {
+                let all: Vec<_> = settings.iter().copied().chain([usual; 4]).take(size).collect();
+                let store = after_upkeep(trusts_nodes, &all);
+                (store.compacted(), store.refusal())
+            };
+            assert_eq!(outcome(&[odd]), (-1, None));
+            assert_eq!(outcome(&[odd, other]), (16, None), "the longer history is kept");
+            assert_eq!(outcome(&[(None, 0), (None, 0)]), (-1, Some(KvError::NoSpace)));
+        }
+    }
+}
