@@ -15,7 +15,7 @@ const SUITE: &str = "byzantine";
 /// The scenarios of the suite.
 pub(super) fn scenarios() -> Vec<Scenario> {
     // These behaviours need an occasion, so they have scenarios of their own.
-    let mut seen = BTreeSet::from(ABOUT_MEMBERS.map(|scenario| scenario.name));
+    let mut seen = BTreeSet::from(WITH_OCCASION.map(|scenario| scenario.name));
     let behaviours = PROTOCOLS.iter().flat_map(|entry| entry.behaviours);
     let mut scenarios: Vec<Scenario> =
         behaviours.clone().filter(|behaviour| seen.insert(behaviour.name)).map(for_behaviour).collect();
@@ -23,7 +23,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     if behaviours.clone().any(byzantine::can_target_keys) {
         scenarios.push(NEGLECTED_CLIENT);
     }
-    scenarios.extend(ABOUT_MEMBERS);
+    scenarios.extend(WITH_OCCASION);
     scenarios.extend([COMES_AND_GOES, FAULTY_CLIENTS, TWO_LIARS]);
     scenarios
 }
@@ -49,7 +49,7 @@ fn for_behaviour(behaviour: &Behaviour) -> Scenario {
     }
 }
 
-const ABOUT_MEMBERS: [Scenario; 3] = [
+const WITH_OCCASION: [Scenario; 4] = [
     Scenario {
         suite: SUITE,
         name: "forge-members",
@@ -79,6 +79,16 @@ const ABOUT_MEMBERS: [Scenario; 3] = [
         settings: &[],
         liars: Some(&[]),
         script: |cluster| Box::pin(byzantine::false_status(cluster)),
+    },
+    Scenario {
+        suite: SUITE,
+        name: "usurp",
+        shows: "a replica is not root: alone, it cannot disable auth, compact the history, raise alarms or end tokens",
+        faults: 1,
+        spare_nodes: 0,
+        settings: &[],
+        liars: Some(&[(2, "usurp")]),
+        script: |cluster| Box::pin(byzantine::usurp(cluster)),
     },
 ];
 

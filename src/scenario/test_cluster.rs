@@ -4,6 +4,7 @@ mod faults;
 mod faulty_clients;
 mod gateway;
 mod members;
+mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

@@ -222,6 +222,12 @@ pub(in crate::scenario) async fn false_status(cluster: &mut TestCluster) -> Step
     cluster.wait_until_healthy().await
 }
 
+pub(in crate::scenario) async fn usurp(cluster: &mut TestCluster) -> StepResult {
+    cluster.wait_for_writes(60).await?;
+    cluster.expect_root_unchallenged().await?;
+    cluster.make_all_honest().await
+}
+
 /// All replicas are honest but some clients are not, so no replica may be convicted. Of two requests with the same id,
 /// the one sent to the primary wins. After the view change, that is the one sent to the other half of the replicas.
 pub(in crate::scenario) async fn faulty_clients(cluster: &mut TestCluster) -> StepResult {

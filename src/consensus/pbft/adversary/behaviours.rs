@@ -17,6 +17,7 @@ use super::recombine::Recombine;
 use super::replay::Replay;
 use super::silent::Silent;
 use super::skip_ahead::SkipAhead;
+use super::usurp::Usurp;
 use super::wrong_digest::WrongDigest;
 use super::wrong_reply::WrongReply;
 use crate::consensus::{Behaviour, Misbehaviour, Proof};
@@ -42,6 +43,7 @@ const CONSTRUCTORS: [Constructor; BEHAVIOURS.len()] = [
     |_| Ok(Box::new(FalseMembers::forged())),
     |_| Ok(Box::new(FalseMembers::stale())),
     |_| Ok(Box::new(FalseStatus)),
+    |_| Ok(Box::new(Usurp::default())),
     |_| Ok(Box::new(Accomplice::default())),
 ];
 
@@ -147,6 +149,11 @@ pub(in super::super) const BEHAVIOURS: &[Behaviour] = &[
     ),
     Behaviour::FALSE_STATUS,
     Behaviour::new(
+        "usurp",
+        Proof::Never,
+        "claims to be the user root and disables auth; asks to compact the history, raise alarms and expire all tokens",
+    ),
+    Behaviour::new(
         "accomplice",
         Proof::Possible,
         "agrees with every replica, even if they contradict each other; harmless on its own, but together with an \
@@ -156,7 +163,7 @@ pub(in super::super) const BEHAVIOURS: &[Behaviour] = &[
 
 /// The behaviours of which f replicas are tolerated. A run of the simulator uses one of them, and `any` switches
 /// between them. `accomplice` is tolerated, too, but does nothing without another liar. So are the lies about the
-/// members and the status, whose victims the simulator does not run.
+/// members and the status, and `usurp`, whose victims the simulator does not run.
 pub(in super::super) const TOLERATED: &[&str] = &[
     "wrong-digest",
     "equivocate",

@@ -41,6 +41,7 @@ mod silent;
 mod skip_ahead;
 #[cfg(test)]
 mod tests;
+mod usurp;
 mod wrong_digest;
 mod wrong_reply;
 
