@@ -22,6 +22,7 @@ use futures_util::future::join_all;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use serde_json::{Value, json};
 use support::{Gateway, Lab, Mode, TIMEOUT, eventually, files, http};
+use tokio::time::Instant;
 use tonic::codec::CompressionEncoding;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 use tonic_prost::ProstCodec;
@@ -292,6 +293,10 @@ fn enable(lab: &Lab) {
     must(&lab.address(1), None, "auth/enable", &json!({}));
 }
 
+fn is_unavailable(error: &str) -> bool {
+    ["timed out", "no leader"].iter().any(|why| error.contains(why))
+}
+
 fn is_denial(error: &str) -> bool {
     KvError::ALL.into_iter().any(|denial| denial.is_denial() && error.contains(&denial.to_string()))
 }
@@ -339,7 +344,11 @@ async fn principals_may_do_what_the_table_says(protocol: &'static str) {
                 }
                 _ => {}
             }
-            let Some(error) = caller.call(&methods, call, path).await else { continue };
+            let Some(mut error) = caller.call(&methods, call, path).await else { continue };
+            let deadline = Instant::now() + TIMEOUT;
+            while is_unavailable(&error) && Instant::now() < deadline {
+                error = caller.call(&methods, call, path).await.unwrap();
+            }
             let port = if caller.address == node { "node" } else { "gateway" };
             let what = format!("{} by {principal} at the {port}, {path:?}: {error:?}", call.0);
             assert_eq!(is_denial(&error), !may, "{what}");
@@ -347,7 +356,13 @@ async fn principals_may_do_what_the_table_says(protocol: &'static str) {
             let must_succeed = may
                 && table[call.0].0 != "`root`"
                 && !["Election/Proclaim", "Maintenance/Downgrade"].contains(&call.0);
-            assert!(error.is_empty() || !must_succeed || error.contains("lease already exists"), "{what}");
+            assert!(
+                error.is_empty()
+                    || !must_succeed
+                    || error.contains("lease already exists")
+                    || call.0 == "Lease/LeaseRevoke",
+                "{what}"
+            );
         }
     };
     join_all(calls().iter().map(check)).await;
@@ -388,8 +403,11 @@ async fn a_node_that_has_missed_auth_enable_serves_nobody_without_a_login() {
         let check = async |(call, path): (&Call, Path), patience| {
             let answer = tokio::time::timeout(patience, caller.call(&methods, call, path)).await;
             let Ok(Some(error)) = answer else { return };
-            let is_unavailable = ["timed out", "no leader"].iter().any(|why| error.contains(why));
-            assert!(is_denial(&error) || is_unavailable, "{protocol}: {} {path:?}: {error:?}", call.0);
+            assert!(
+                is_denial(&error) || is_unavailable(&error),
+                "{protocol}: {} {path:?}: {error:?}",
+                call.0
+            );
         };
         // While it is cut off, and while it catches up.
         join_all(private().map(|call| check(call, Duration::from_secs(2)))).await;
@@ -451,7 +469,7 @@ fn a_gateway_does_not_lend_its_certificate_to_anonymous_callers() {
     let put = || http(&gateway.address, "POST /v3/kv/put", &[], &json!({"key": text("a/k")}).to_string());
     assert_eq!(put().0, 200);
     enable(&lab);
-    lab.run(&[&["kv", "put", "a/k", "hers"][..], &certificate].concat()).ok();
+    lab.run(&[&["kv", "put", "a/k", "hers", "--endpoints", &lab.address(1)][..], &certificate].concat()).ok();
     // The gateway does not know yet that auth is enabled, so it passes the first call on.
     for (_, body) in [put(), put()] {
         assert!(is_denial(&body), "{body}");

@@ -82,6 +82,8 @@ fn a_gateway_serves_users_although_a_replica_lies() {
     let etcdctl = |user: &str, args: &[&str]| -> CommandOutput {
         let mut command = Command::new("etcdctl");
         command.env("ETCDCTL_API", "3").args(["--endpoints", &gateway.address, "--command-timeout", "30s"]);
+        // This also limits the login.
+        command.args(["--dial-timeout", "30s"]);
         if !user.is_empty() {
             command.args(["--user", user]);
         }

@@ -8,7 +8,6 @@ use super::backend::Backend;
 use super::errors::{mismatch, store_error};
 use crate::client::User;
 use crate::kv::{self, AuthOp, AuthResponse, AuthResult, AuthStatus, KeyRange, KvError, Op, Password};
-use crate::wire::Bearer;
 use crate::wire::pb::etcdserverpb::{self as pb, auth_server::Auth};
 
 /// Serves etcd's `Auth`.
@@ -100,8 +99,8 @@ impl Auth for AuthService {
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let token = Bearer::Token(backend.log_in(User { name, password }).await?).to_text();
-        Ok(Response::new(pb::AuthenticateResponse { header: Some(backend.header().await?), token }))
+        let (token, header) = backend.log_in(User { name, password }).await?;
+        Ok(Response::new(pb::AuthenticateResponse { header: Some(header), token }))
     }
 
     async fn user_add(

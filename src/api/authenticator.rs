@@ -17,14 +17,15 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::errors::{mismatch, node_error, store_error, store_error_of};
+use super::errors::{ExecuteResult, mismatch, node_error, store_error, store_error_of};
 use super::fair_queue::{FairQueue, Flow};
 use super::identity::{Claim, Identity};
 use super::read_points::{RECHECK, ReadPoints};
 use super::upstream::Server;
 use crate::client::{User, sign_token, unix_seconds};
-use crate::kv::{Action, AuthOp, AuthResponse, AuthResult, Credential, KvError, Op, Response, Token};
+use crate::kv::{Action, AuthOp, AuthResponse, AuthResult, Credential, KvError, Op, Response};
 use crate::node::NodeError;
+use crate::wire::pb::etcdserverpb::ResponseHeader;
 use crate::wire::{Bearer, MAX_NAME_BYTES};
 
 /// How many secrets are worked on at the same time. A password takes 19 MiB of memory and a processor for a while.
@@ -194,11 +195,17 @@ impl Authenticator {
         }
     }
 
-    /// Checks a password, and returns a token.
-    pub(super) async fn log_in(self: &Arc<Self>, user: User, flow: Option<&Flow>) -> Result<Token, Status> {
-        let challenge = match self.challenge(user.name.clone(), flow).await? {
-            Response::Auth(AuthResponse { result: AuthResult::Challenge(challenge), .. }) => challenge,
-            other => return Err(mismatch(&other)),
+    /// Checks a password, and returns the text of a token with the header for the response.
+    pub(super) async fn log_in(
+        self: &Arc<Self>,
+        user: User,
+        flow: Option<&Flow>,
+    ) -> Result<(String, ResponseHeader), Status> {
+        let (challenge, header) = match self.challenge(user.name.clone(), flow).await? {
+            (Response::Auth(AuthResponse { revision, result: AuthResult::Challenge(challenge) }), header) => {
+                (challenge, header.at(revision))
+            }
+            (other, _) => return Err(mismatch(&other)),
         };
         // Earlier versions could set the empty password.
         if user.password.is_empty() {
@@ -206,27 +213,29 @@ impl Authenticator {
         }
         let this = Arc::clone(self);
         let check = async move {
-            let token = sign_token(user, challenge).await;
-            let identity = this.server.identity(Bearer::Token(token.clone())).unwrap_or_default();
-            Ok::<_, Status>(matches!(this.verify(identity).await?, Verdict::Valid(_)).then_some(token))
+            let bearer = Bearer::Token(sign_token(user, challenge).await);
+            let text = bearer.to_text();
+            let verdict = this.verify(this.server.identity(bearer).unwrap_or_default()).await?;
+            let Verdict::Valid(_) = verdict else { return Ok(None) };
+            this.tokens().record(text.as_bytes().into(), &verdict);
+            Ok::<_, Status>(Some(text))
         };
         let token = self.in_turn(flow, check, |token| matches!(token, Ok(None)).then_some(PENALTY)).await??;
-        token.ok_or_else(|| store_error(KvError::AuthFailed))
+        Ok((token.ok_or_else(|| store_error(KvError::AuthFailed))?, header))
     }
 
     /// Answers the question with which a login begins.
-    pub(super) async fn challenge(&self, name: String, flow: Option<&Flow>) -> Result<Response, Status> {
+    pub(super) async fn challenge(&self, name: String, flow: Option<&Flow>) -> ExecuteResult {
         if name.len() > MAX_NAME_BYTES {
             return Err(store_error(KvError::AuthFailed));
         }
-        self.read_points.catch_up().await?;
         let (server, op) = (self.server.clone(), Op::Auth(AuthOp::Challenge(name)));
         let read = async move { server.read_own(Identity::default(), op, 0).await };
-        let answer = match self.server {
-            Server::Node(_) => read.await,
-            Server::Gateway(_) => self.in_turn(flow, read, |_| Some(CHALLENGE_PAUSE)).await?,
-        };
-        Ok(answer?.0)
+        if let Server::Gateway(_) = self.server {
+            return self.in_turn(flow, read, |_| Some(CHALLENGE_PAUSE)).await?;
+        }
+        self.read_points.catch_up().await?;
+        read.await
     }
 
     /// Does work on a secret when it is the caller's turn. Once begun, it keeps its permit even if the caller gives up, and

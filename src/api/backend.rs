@@ -23,7 +23,7 @@ use crate::client::{User, hash_password};
 use crate::consensus::Answers;
 use crate::kv::{
     Action, AuthOp, AuthResponse, AuthResult, Command, KvError, Limits, Op, Password, RangeResponse, Renewal,
-    Response, SystemPrincipal, Token, validate,
+    Response, SystemPrincipal, validate,
 };
 use crate::node::Handle;
 use crate::telemetry::NodeStatus;
@@ -181,15 +181,15 @@ impl Backend {
 
     /// Answers what anyone may ask, without a read of the caller's own. Returns `None` if they may have one.
     async fn read_public(&self, op: &Op) -> Result<Option<(Response, Header)>, Status> {
-        if matches!((op, &self.claim), (Op::Range(_), Claim::Local | Claim::Token(_) | Claim::Certificate(_)))
-        {
-            return Ok(None);
+        match (op, &self.claim) {
+            (Op::Auth(AuthOp::Challenge(name)), _) => {
+                return self.authenticator.challenge(name.clone(), self.flow.as_ref()).await.map(Some);
+            }
+            (Op::Range(_), Claim::Local | Claim::Token(_) | Claim::Certificate(_)) => return Ok(None),
+            _ => {}
         }
         let ReadPoint { auth, revision, header } = self.read_point().await?;
         let response = match op {
-            Op::Auth(AuthOp::Challenge(name)) => {
-                self.authenticator.challenge(name.clone(), self.flow.as_ref()).await?
-            }
             Op::Auth(_) => Response::Auth(AuthResponse { revision, result: AuthResult::Status(auth) }),
             _ if auth.enabled => Response::Range(RangeResponse { revision, ..RangeResponse::default() }),
             _ => return Ok(None),
@@ -242,8 +242,8 @@ impl Backend {
         }
     }
 
-    /// Checks a user's password, and returns a token.
-    pub(super) async fn log_in(&self, user: User) -> Result<Token, Status> {
+    /// Checks a user's password, and returns the text of a token with the header for the response.
+    pub(super) async fn log_in(&self, user: User) -> Result<(String, pb::ResponseHeader), Status> {
         self.authenticator.log_in(user, self.flow.as_ref()).await
     }
 

@@ -26,9 +26,16 @@ impl Upkeep {
     pub fn next(&mut self, store: &Store, now: Time, wall: WallTime, continues: bool) -> Option<Maintenance> {
         let due = self.compaction.check(now, store.revision(), store.compacted());
         let (vote, seconds) = (store.vote_of(self.member), wall.0 / 1000);
+        let is_full = store.memory() > self.quota;
+        // Votes from a time when it had other settings, or a wrong clock, must not add up with those of the next odd member.
+        let is_outdated = vote.compact > due.unwrap_or(0).max(store.compacted())
+            || (vote.no_space && !is_full)
+            || vote.time >= seconds + TIME_STEP;
         if !store.has_member(self.member) {
             None
-        } else if store.auth_status().enabled && seconds.abs_diff(vote.time) >= TIME_STEP {
+        } else if is_outdated {
+            Some(Maintenance::Withdraw)
+        } else if store.auth_status().enabled && seconds >= vote.time + TIME_STEP {
             Some(Maintenance::Time(seconds))
         } else if let Some(due) =
             due.filter(|due| *due > vote.compact && store.refusal() != Some(KvError::Corrupt))
@@ -38,8 +45,7 @@ impl Upkeep {
             // There may be space afterwards.
             continues.then_some(Maintenance::ContinueCompaction)
         } else {
-            let is_full = store.memory() > self.quota && store.refusal().is_none();
-            (is_full && !vote.no_space).then_some(Maintenance::NoSpace)
+            (is_full && store.refusal().is_none() && !vote.no_space).then_some(Maintenance::NoSpace)
         }
     }
 }
@@ -47,7 +53,7 @@ impl Upkeep {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::{Op, PutRequest, Rules};
+    use crate::kv::{Op, PutRequest, Rules, Vote};
 
     /// A store at revision 21 after members with these numbers of revisions to keep and these quotas have done their upkeep.
     fn after_upkeep(trusts_nodes: bool, settings: &[(Option<u64>, u64)]) -> Store {
@@ -63,6 +69,18 @@ mod tests {
             }
         }
         store
+    }
+
+    #[test]
+    fn a_member_withdraws_the_votes_of_its_former_settings() {
+        for odd in [(Some(1), u64::MAX), (None, 0)] {
+            let mut store = after_upkeep(true, &[odd, (None, u64::MAX), (None, u64::MAX)]);
+            assert_ne!(store.vote_of(NodeId(1)), Vote::default());
+            let mut corrected = Upkeep::new(NodeId(1), HistoryLimits::default(), u64::MAX);
+            let next = corrected.next(&store, Time::ZERO, WallTime(0), true).unwrap();
+            store.maintain(NodeId(1), &next).unwrap();
+            assert_eq!(store.vote_of(NodeId(1)), Vote::default());
+        }
     }
 
     #[test]

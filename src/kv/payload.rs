@@ -70,6 +70,8 @@ pub enum Maintenance {
     Raise(Alarm),
     /// Votes that it is at least this late, in seconds since 1970. Tokens expire by the resulting clock.
     Time(u64),
+    /// Withdraws all of the member's votes.
+    Withdraw,
 }
 
 impl From<Command> for Payload {
@@ -147,6 +149,7 @@ impl Encode for Maintenance {
                 buf.put_u8(5);
                 buf.put_u64_le(*seconds);
             }
+            Self::Withdraw => buf.put_u8(6),
         }
     }
 }
@@ -160,6 +163,7 @@ impl Decode for Maintenance {
             3 => Self::NoSpace,
             4 => Self::Raise(Alarm::decode(reader)?),
             5 => Self::Time(reader.u64()?),
+            6 => Self::Withdraw,
             other => return Err(invalid("the kind of maintenance", other)),
         })
     }

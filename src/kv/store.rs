@@ -314,6 +314,10 @@ impl Store {
             }
             Maintenance::Raise(alarm) if self.rules.trusts_nodes => self.alarm(AlarmOp::Raise(alarm)),
             Maintenance::Raise(_) => Err(KvError::PermissionDenied),
+            Maintenance::Withdraw => {
+                self.votes.0.remove(&member);
+                Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }))
+            }
             Maintenance::Time(now) => {
                 // The clock never goes back, so that no token becomes valid again.
                 let agreed = self.votes.cast(member, |vote| &mut vote.time, now, needed);
