@@ -57,9 +57,6 @@ pub enum Command {
     /// Run a node for a supervisor, which starts it
     #[command(hide = true)]
     SupervisedNode(supervisor::SupervisedNodeArgs),
-    /// Kill the program of `kv lock` if that command dies; it starts this one
-    #[command(hide = true)]
-    LockGuard,
     /// Create, renew, replace and revoke certificates and keys
     #[command(subcommand)]
     Keys(keys::KeysCommand),

@@ -8,7 +8,7 @@
 mod alarm;
 pub(super) mod connect;
 pub(in crate::cli) mod failure;
-pub(super) mod job;
+mod job;
 mod lease;
 mod lock;
 pub(super) mod pages;

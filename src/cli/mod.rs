@@ -158,10 +158,6 @@ async fn dispatch(cli: Cli, output: &mut Output) -> CliResult {
         Command::Node(args) => node::run(&mut context, args).await,
         Command::Supervisor(args) => supervisor::run(args).await,
         Command::SupervisedNode(args) => supervisor::run_node(&mut context, args).await,
-        Command::LockGuard => {
-            kv::job::run_guard();
-            Ok(())
-        }
         Command::Keys(command) => keys::run(&mut context, &command).await,
         Command::Version => upgrade::version(&mut context),
         Command::User(args) => users::user(&mut context, args).await,

@@ -11,7 +11,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{self, Child, Command, Stdio};
@@ -25,7 +25,6 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::cli::{CliError, CliResult, Exit};
-use crate::cluster::this_program;
 
 /// How often to poll for what no signal announces: the end of a process group, and a change of the terminal's foreground.
 const POLL: Duration = Duration::from_millis(20);
@@ -33,14 +32,18 @@ const POLL: Duration = Duration::from_millis(20);
 /// How long to wait for killed processes. One that no parent reaps stays in its group for ever, but does nothing.
 const KILLED: Duration = Duration::from_secs(1);
 
-/// A process that kills a job when this process ends.
+/// Reads the id of a process group from standard input, and kills the group when the input ends.
+const GUARD: &str =
+    r#"trap '' HUP INT QUIT TERM; read -r group && { read -r _; kill -s KILL -- "-$group"; }"#;
+
+/// A process that kills a job when this process ends. It is a shell, so that `killall consensusctl` spares it.
 pub(super) struct Guard(Child);
 
 impl Guard {
     pub(super) fn start() -> CliResult<Self> {
-        let mut command = Command::new(this_program()?);
+        let mut command = Command::new("/bin/sh");
         // In a group of its own, so that what kills this process's group spares it.
-        command.arg("lock-guard").process_group(0).current_dir("/");
+        command.args(["-c", GUARD]).process_group(0).current_dir("/");
         let started = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         started
             .map(Self)
@@ -53,18 +56,6 @@ impl Drop for Guard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
-    }
-}
-
-/// Runs the guard: reads the id of a process group from standard input, and kills the group when the input ends.
-pub(in crate::cli) fn run_guard() {
-    for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM] {
-        ignore(signal);
-    }
-    let mut id = [0; 4];
-    if io::stdin().read_exact(&mut id).is_ok() && i32::from_ne_bytes(id) > 1 {
-        let _ = io::copy(&mut io::stdin(), &mut io::sink());
-        let _ = killpg(Pid::from_raw(i32::from_ne_bytes(id)), Signal::SIGKILL);
     }
 }
 
@@ -113,7 +104,7 @@ impl Job {
         let mut command = Command::new(&program[0]);
         command.args(&program[1..]).envs(variables.iter().cloned()).process_group(0);
         // SAFETY: the closure calls only `getpid` and `write`, which are async-signal-safe, and does not allocate.
-        unsafe { command.pre_exec(move || pipe.write_all(&process::id().to_ne_bytes())) };
+        unsafe { command.pre_exec(move || writeln!(pipe, "{}", process::id())) };
         let group = Pid::from_raw(command.spawn().map_err(cannot)?.id().cast_signed());
         // Only now, or the program would ignore them, too.
         for signal in [Signal::SIGTSTP, Signal::SIGTTIN, Signal::SIGTTOU] {
