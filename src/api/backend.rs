@@ -43,6 +43,9 @@ const MAX_EXECUTING: usize = 1024;
 /// their primary is withholding them.
 const MAX_VOTED: usize = 256;
 
+/// How many tasks may continue after their callers have given up. Each may hold a large request.
+const MAX_DETACHED: usize = 64;
+
 /// Executes the requests of the services, in the name of a caller.
 #[derive(Clone)]
 pub(super) struct Backend {
@@ -55,6 +58,7 @@ pub(super) struct Backend {
     /// For what the whole cluster does, which may have to wait for it, and for what the server does alone.
     queue: FairQueue,
     local_queue: FairQueue,
+    detached: FairQueue,
     /// The caller's flow; `None` for members and this process, whose requests do not wait for others.
     flow: Option<Flow>,
 }
@@ -68,7 +72,16 @@ impl Backend {
         };
         let (queue, local_queue) = (FairQueue::new(most), FairQueue::new(MAX_EXECUTING));
         let authenticator = Arc::new(Authenticator::new(server.clone()));
-        Self { server, authenticator, claim: Claim::Local, subject: None, queue, local_queue, flow: None }
+        Self {
+            server,
+            authenticator,
+            claim: Claim::Local,
+            subject: None,
+            queue,
+            local_queue,
+            detached: FairQueue::new(MAX_DETACHED),
+            flow: None,
+        }
     }
 
     /// What serves the port.
@@ -120,6 +133,11 @@ impl Backend {
     /// Authenticates the caller, and returns the flow that their streams count towards.
     pub(super) async fn flow(&self) -> Result<Flow, Status> {
         Ok(self.flow_of(&self.identify().await?).unwrap_or_default())
+    }
+
+    /// Waits for the permit of a task that continues even if the caller gives up.
+    pub(super) async fn detach(&self) -> Result<Permit, Status> {
+        Ok(self.detached.acquire(&self.flow().await?).await)
     }
 
     fn flow_of(&self, identity: &Identity) -> Option<Flow> {

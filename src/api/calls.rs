@@ -14,7 +14,7 @@ use crate::spans::RequestSpan;
 use crate::wire::session_of;
 
 /// The largest request: the same as etcd's default.
-const MAX_REQUEST_BYTES: usize = 3 << 19;
+pub(super) const MAX_REQUEST_BYTES: usize = 3 << 19;
 
 /// The largest message that is decoded. As in etcd, this is slightly more than the largest request, so that a request
 /// just above the limit gets a proper error.

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use tonic::Status;
 
 use super::backend::Backend;
-use super::errors::{mismatch, store_error};
+use super::calls::MAX_REQUEST_BYTES;
+use super::errors::{mismatch, store_error, too_large};
 use super::followers::Follower;
 use crate::kv::{
     Command, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyRange, KeyValue, KvError, LeaseOp,
@@ -82,9 +83,17 @@ impl Queue {
 
     /// Creates the caller's key, or gives it this value if it exists.
     pub(super) async fn enter(&self, lease: i64, value: Bytes) -> Result<Place, Status> {
+        // The transaction has the key three times.
+        if 3 * self.keys.key.len() + value.len() > MAX_REQUEST_BYTES {
+            return Err(too_large());
+        }
+        let permit = self.backend.detach().await?;
         // If the caller gives up in the meantime, its place is dropped with the result of the task.
         let queue = self.clone();
-        let entered = tokio::spawn(async move { queue.write_key(lease, value).await });
+        let entered = tokio::spawn(async move {
+            let _permit = permit;
+            queue.write_key(lease, value).await
+        });
         entered.await.map_err(|error| Status::internal(error.to_string()))?
     }
 
