@@ -36,7 +36,8 @@ const MAX_CONNECTIONS: u64 = 65_536;
 /// How much memory calls and their messages may take: enough for 256 of the largest requests.
 const MAX_HELD_BYTES: usize = 512 << 20;
 
-/// While all connections together hold more than the first number, those that hold more than the second are read slowly.
+/// While all connections together hold more than the first number, those that hold more than the second, and more than an
+/// equal share, are read slowly.
 const SCARCE_BYTES: usize = MAX_HELD_BYTES / 4 * 3;
 const MUCH_BYTES: usize = 1 << 20;
 
@@ -221,8 +222,9 @@ impl ConnectionSlot {
 
     /// Whether the connection holds much memory while little is left.
     pub(super) fn holds_scarce_memory(&self) -> bool {
-        self.state.held.load(Ordering::Relaxed) > MUCH_BYTES
-            && self.slots.0.held.load(Ordering::Relaxed) > SCARCE_BYTES
+        self.slots.0.held.load(Ordering::Relaxed) > SCARCE_BYTES
+            && self.state.held.load(Ordering::Relaxed)
+                > MUCH_BYTES.max(SCARCE_BYTES / self.slots.lock().slots.len().max(1))
     }
 
     /// The connection's memory.

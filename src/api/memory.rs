@@ -4,6 +4,7 @@
 //! client could take all memory by beginning requests that it never ends, or, with a few bytes for each, by asking for
 //! large values that it never reads.
 
+use std::io::{self, Write};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -11,6 +12,7 @@ use std::task::{Context, Poll};
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::HeaderMap;
+use flate2::write::GzDecoder;
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt as _;
 
@@ -31,8 +33,8 @@ const CALL: usize = 3 << 10;
 /// What a call takes in addition if it goes through the gRPC library, which has buffers for both directions.
 const BUFFERS: usize = 12 << 10;
 
-/// gzip makes a message at most this many times smaller.
-const MAX_COMPRESSION: usize = 1032;
+/// What it takes to measure a compressed message while it arrives.
+const INFLATER: usize = 80 << 10;
 
 /// The memory that a request takes until its response has been sent, apart from its messages.
 pub(super) fn hold_for_call(headers: &HeaderMap, memory: ConnectionMemory) -> HeldMemory {
@@ -145,9 +147,27 @@ struct ArrivingMessages {
     arrived: usize,
     /// Its length without the prefix, as far as that has arrived.
     length: usize,
-    is_compressed: bool,
+    /// Measures it, if it is compressed. The size in its trailer could be a lie.
+    inflater: Option<GzDecoder<Counter>>,
     /// The most memory that one of them can have taken.
     largest: usize,
+}
+
+/// Counts bytes, and refuses them once there are more than a message may have.
+struct Counter(usize);
+
+impl Write for Counter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0 > MAX_MESSAGE_BYTES {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl ArrivingMessages {
@@ -163,7 +183,7 @@ impl ArrivingMessages {
         while let Some((first, rest)) = data.split_first() {
             if self.arrived < PREFIX {
                 if self.arrived == 0 {
-                    self.is_compressed = *first != 0;
+                    self.inflater = (*first != 0).then(|| GzDecoder::new(Counter(0)));
                 } else {
                     self.length = (self.length << 8) | usize::from(*first);
                 }
@@ -172,11 +192,18 @@ impl ArrivingMessages {
             } else {
                 let more = data.len().min(PREFIX + self.length - self.arrived);
                 self.arrived += more;
+                if let Some(inflater) = &mut self.inflater {
+                    // The gRPC library reports what is wrong with the message.
+                    let _ = inflater.write_all(&data[..more]);
+                }
                 data = &data[more..];
             }
-            self.largest = self.largest.max(self.arrived);
+            self.largest = self.largest.max(self.arrived + self.inflater.as_ref().map_or(0, |_| INFLATER));
             if self.arrived == PREFIX + self.length {
-                let inflated = if self.is_compressed { self.length * MAX_COMPRESSION } else { 0 };
+                let inflated = self.inflater.as_mut().map_or(0, |inflater| {
+                    let _ = inflater.try_finish();
+                    inflater.get_ref().0
+                });
                 let largest = self.largest.max(self.arrived + inflated.min(MAX_MESSAGE_BYTES));
                 *self = Self { largest, ..Self::default() };
             }
@@ -189,18 +216,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_message_counts_with_what_it_may_inflate_to() {
-        // A message of three bytes, an empty one, and a compressed one of two bytes.
-        let body = [&[0, 0, 0, 0, 3, 1, 2, 3][..], &[0; 5], &[1, 0, 0, 0, 2, 7, 7]].concat();
-        let largest = |is_grpc, bytes, piece| {
+    fn the_largest_message_counts_with_what_it_inflates_to() {
+        let compressed = |bytes: usize| {
+            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+            encoder.write_all(&vec![0; bytes]).unwrap();
+            // What follows the trailer looks like the size of a small message.
+            let message = [encoder.finish().unwrap(), vec![1, 0, 0, 0]].concat();
+            [&[1][..], &(message.len() as u32).to_be_bytes(), &message].concat()
+        };
+        let largest = |is_grpc, body: &[u8], piece| {
             let mut messages = ArrivingMessages::new(is_grpc);
-            body[..bytes].chunks(piece).for_each(|piece| messages.advance(piece));
+            body.chunks(piece).for_each(|piece| messages.advance(piece));
             messages.largest
         };
+        // A message of three bytes, and an empty one.
+        let plain = [0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0, 0, 0];
         for piece in [1, 100] {
-            let counted = [7, 8, 19, 20].map(|bytes| largest(true, bytes, piece));
-            assert_eq!(counted, [7, 8, 8, 7 + 2 * MAX_COMPRESSION]);
-            assert_eq!(largest(false, 20, piece), PREFIX + 20);
+            assert_eq!([7, 8, 13].map(|bytes| largest(true, &plain[..bytes], piece)), [7, 8, 8]);
+            assert_eq!(largest(false, &plain, piece), PREFIX + 13);
+            for (size, counted) in [(10_000, INFLATER), (1 << 20, 1 << 20), (3 << 20, MAX_MESSAGE_BYTES)] {
+                let body = compressed(size);
+                assert_eq!(largest(true, &body, piece), body.len() + counted);
+            }
         }
     }
 }
