@@ -333,7 +333,9 @@ fn an_old_copy_that_nobody_notices_in_time_raises_an_alarm() {
         hosts.put_back(id, "old");
     }
     eventually("a later term", || {
-        [2, 3].into_iter().for_each(|id| hosts.start(id, &[]));
+        for id in [2, 3] {
+            hosts.start(id, &[]);
+        }
         hosts.put("2");
         (hosts.number(2, "epoch") > epoch).then_some(())
     });

@@ -174,7 +174,7 @@ impl AnyCluster {
                 if let Err(ClientError::Refused { message, .. }) = sent.await {
                     refusal = format!(": {message}");
                 }
-                std::future::pending().await
+                std::future::pending::<()>().await;
             };
             tokio::select! {
                 () = request => {}

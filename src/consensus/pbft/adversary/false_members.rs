@@ -88,7 +88,7 @@ impl Attack for FalseMembers {
         match &outgoing.message {
             Message::Members(_) => {}
             Message::Successors(_) => {
-                out.push(Outgoing { message: Message::Successors((self.history)(me)), ..outgoing })
+                out.push(Outgoing { message: Message::Successors((self.history)(me)), ..outgoing });
             }
             Message::Reply(reply) if outgoing.to >= NodeId::FIRST_CLIENT => {
                 if let Some(answer) = reply.body.results.iter().find_map(|(_, result)| result.answer()) {
