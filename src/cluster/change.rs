@@ -260,6 +260,7 @@ impl AnyCluster {
             // The node has forgotten what it signed, so the supervisor has given it a new key.
             let key = self.config()?.0.member(id).and_then(|member| member.public_key);
             self.order_key(id, key).await?;
+            return self.await_everything(id, progress).await;
         }
         let mut catch_up = CatchUp::default();
         loop {
@@ -267,7 +268,7 @@ impl AnyCluster {
             let counts =
                 status.node(id).is_some_and(|node| node.reachable && node.votes() && status.is_ready(node));
             let is_settled = status.configuration.as_ref().is_some_and(ConfigurationReport::is_settled);
-            if counts && (is_settled || info.entry().signs) {
+            if counts && is_settled {
                 return Ok(());
             }
             progress(ChangeProgress::Waits(waits_for(&status, &mut catch_up)));

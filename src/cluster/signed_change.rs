@@ -28,7 +28,7 @@ use crate::client::{Consistency, Error as ClientError, Options};
 use crate::config::{ClusterConfig, write_checkpoint};
 use crate::consensus::{Change, Index, NodeId, PublicKey, Seat, SecretKey, Standing, TrustedCheckpoint};
 use crate::kv::{RangeRequest, RangeResponse};
-use crate::telemetry::{ConfigurationReport, MemberReport, is_alarm};
+use crate::telemetry::{ConfigurationReport, MemberReport};
 
 /// How often to look how far a change is.
 const POLL: Duration = Duration::from_millis(50);
@@ -111,12 +111,7 @@ impl AnyCluster {
                 }
                 Step::Done => return Ok(()),
                 Step::Wait(lacking) => {
-                    let each = lacking.iter().map(|id| {
-                        let lag = status
-                            .node(*id)
-                            .and_then(|node| catch_up.of(node).or_else(|| node.why.first().cloned()));
-                        format!("node {id}: {}", lag.as_deref().unwrap_or("gets the data"))
-                    });
+                    let each = lacking.iter().map(|id| lag_of(&status, &mut catch_up, *id));
                     progress(ChangeProgress::Waits(each.collect::<Vec<_>>().join("; ")));
                     tokio::time::sleep(POLL).await;
                 }
@@ -143,6 +138,23 @@ impl AnyCluster {
                 None => change.keys.extend([(NodeId(id), key)]),
             }
             self.order(change).await?;
+        }
+    }
+
+    /// Waits until a member has all data.
+    pub(super) async fn await_everything(
+        &mut self,
+        id: u64,
+        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+    ) -> Result<()> {
+        let (now, mut catch_up) = (self.await_proven(Index::ZERO).await?.members, CatchUp::default());
+        loop {
+            let status = self.status(false).await?;
+            if has_everything(&status, &now, id) {
+                return Ok(());
+            }
+            progress(ChangeProgress::Waits(lag_of(&status, &mut catch_up, id)));
+            tokio::time::sleep(POLL).await;
         }
     }
 
@@ -228,16 +240,23 @@ fn votes(member: &MemberReport) -> bool {
     member.standing == Standing::Voter.name()
 }
 
-/// Whether a node has all data, as far as it matters for its vote. Only the node's own word counts against it, and the progress
-/// that f + 1 voters report.
+/// Whether a node has all data, as far as it matters for its vote: its own progress is compared with what f + 1 voters report.
+/// Its reasons for not being healthy do not count, because they include the cluster's alarms and its links to a liar.
 fn has_everything(status: &ClusterStatus, now: &ConfigurationReport, id: u64) -> bool {
     let applied = now.voters().filter_map(|id| status.node(id).and_then(ObservedNode::applied));
     let goal = vouched(status.entry().liars(now.voters().count()), applied).unwrap_or_default();
     status.node(id).and_then(|node| node.report.as_ref()).is_some_and(|report| {
         report.configuration.index >= now.index
-            && report.replica.why.iter().all(|why| is_alarm(why))
+            && !report.replica.needs_key
+            && !report.disk_full
             && report.replica.applied.saturating_add(BEHIND) >= goal
     })
+}
+
+/// What a node still lacks, in words.
+fn lag_of(status: &ClusterStatus, catch_up: &mut CatchUp, id: u64) -> String {
+    let lag = status.node(id).and_then(|node| catch_up.of(node).or_else(|| node.why.first().cloned()));
+    format!("node {id}: {}", lag.as_deref().unwrap_or("gets the data"))
 }
 
 /// What leads from the present members to those that should vote, and to `all` members. `quorum` is how many of the former
@@ -334,7 +353,7 @@ mod tests {
     #[test]
     fn neither_one_voter_nor_an_alarm_holds_up_a_new_member() {
         let now = report(&[1, 2, 3, 4], &[5]);
-        let is_ready = |ahead: &[usize], why: &str| {
+        let is_ready = |ahead: &[usize], index| {
             let mut nodes: Vec<_> = (1..=5).map(|id| status::node(id, Some(1))).collect();
             for node in &mut nodes {
                 status::report(node).configuration = now.clone();
@@ -342,12 +361,14 @@ mod tests {
             for id in ahead {
                 status::report(&mut nodes[id - 1]).replica.applied = u64::MAX;
             }
-            status::report(&mut nodes[4]).replica.why = vec![why.to_owned()];
+            let new = status::report(&mut nodes[4]);
+            new.configuration.index = index;
+            new.replica.why = vec![ALARM.to_owned(), "the node at d:1 is not trusted".to_owned()];
             has_everything(&status::assessed(byzantine(), nodes, Partition::default()), &now, 5)
         };
-        assert!(is_ready(&[], ALARM) && is_ready(&[1], ALARM) && is_ready(&[4], ALARM));
-        assert!(!is_ready(&[1, 4], ALARM), "one of two is honest");
-        assert!(!is_ready(&[], "fetches the state"));
+        assert!(is_ready(&[], 7) && is_ready(&[1], 7) && is_ready(&[4], 7));
+        assert!(!is_ready(&[1, 4], 7), "one of two is honest");
+        assert!(!is_ready(&[], 0), "it has not executed the change that added it");
     }
 
     #[test]
