@@ -335,7 +335,8 @@ mod tests {
         for (held, sixteenths) in held.iter_mut().zip([7, 0, 2, 4]) {
             held.set(MAX_HELD_BYTES / 16 * sixteenths);
         }
-        assert_eq!([&one, &two].map(ConnectionSlot::holds_scarce_memory), [false, true]);
+        let slowed = [&one, &two, &other].map(ConnectionSlot::holds_scarce_memory);
+        assert_eq!(slowed, [false, false, true], "only the last has more than an equal share");
         assert_eq!(slots.lock().closing, None, "there is enough memory");
         held[1].set(MAX_HELD_BYTES / 16 * 3 + 1);
         assert_eq!(

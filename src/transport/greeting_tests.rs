@@ -121,6 +121,7 @@ fn nodes_need_a_common_version() {
         let greeting = Greeting { oldest_version: version, newest_version: version, ..Greeting::default() };
         witness(None, now).judge(NODE, "a", &greeting, now)
     };
-    assert_eq!(judge(1), Ok(()));
+    assert_eq!(judge(crate::telemetry::WireVersions::OURS.oldest), Ok(()));
+    assert!(judge(2).is_err(), "it would execute commands differently");
     assert!(judge(99).unwrap_err().starts_with("node 1 speaks wire version 99, but this replica speaks "));
 }

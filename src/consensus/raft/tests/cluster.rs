@@ -350,7 +350,7 @@ impl Cluster {
         let raft = self.raft(id);
         let base = raft.configuration_at(raft.commit_index()).index;
         let members = voters.iter().map(|id| (NodeId(*id), Seat::new(format!("n{id}"), true))).collect();
-        let mut command = BytesMut::from([0, Change::COMMAND].as_slice());
+        let mut command = BytesMut::from([Change::COMMAND].as_slice());
         Change::new(base, members).encode(&mut command);
         let proposal = Proposal { command: command.freeze(), ..self.proposal(id, "") };
         self.handle(id, Input::Propose(vec![proposal]));
