@@ -112,6 +112,9 @@ fn what_may_be_missing(config: &ClusterConfig, found: &Salvage) -> String {
              take {needed} of {voters} to be sure",
             counted(agree as u64, "node", "nodes")
         ),
+        Some(Incomplete::UnprovenMembers) => {
+            "; writes may be missing: no log proves members that agree with the trusted checkpoint".to_owned()
+        }
         Some(Incomplete::After(index)) => format!(
             "; writes may be missing: the cluster got beyond {} {index}, but no usable data has what follows",
             entry.words.index

@@ -28,4 +28,6 @@ pub enum Incomplete {
     NoQuorum(Tally),
     /// There is proof that the cluster got beyond this slot, but what follows it is missing.
     After(Index),
+    /// No log proves last members that the trusted checkpoint admits, so it is not known what a quorum is.
+    UnprovenMembers,
 }

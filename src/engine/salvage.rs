@@ -84,6 +84,7 @@ pub fn salvage<P: Protocol>(
             Err(error) => report(node.id, Err(error)),
         }
     }
+    let liars = (P::ANSWERS == Answers::ByVote).then(|| trusted.keys.checkpoint().min_faults);
     // One for each different state.
     let mut states: Vec<Salvage> = Vec::new();
     for (base, salvaged) in bases.into_iter().zip(P::salvage(trusted, remains)) {
@@ -92,7 +93,7 @@ pub fn salvage<P: Protocol>(
         match salvaged.and_then(|salvaged| execute::<P>(base, salvaged, trusted, rules)) {
             Ok(state) => {
                 report(*id, Ok(&state));
-                keep::<P>(&mut states, state);
+                keep(&mut states, state, liars);
             }
             Err(error) => report(*id, Err(error)),
         }
@@ -168,13 +169,16 @@ fn execute<P: Protocol>(
     })
 }
 
-/// Adds a state to the others, and puts the best one first: a complete one, or else the one with the most slots. All complete
-/// states have every acknowledged write unless they come from a liar, so among them the number of nodes decides.
-fn keep<P: Protocol>(states: &mut Vec<Salvage>, mut new: Salvage) {
-    let may_lie = P::ANSWERS == Answers::ByVote;
+/// How far a state is trusted to which the data of `agree` nodes leads. `liars` is f, if nodes may lie. A liar can make its own
+/// state look complete, so it counts most that an honest node has the state. Among complete ones, the number of nodes decides.
+fn support(agree: usize, is_complete: bool, liars: Option<usize>) -> (bool, Option<usize>) {
+    (liars.is_none_or(|liars| agree > liars), is_complete.then_some(liars.map_or(0, |_| agree)))
+}
+
+/// Adds a state to the others, and puts the best one first: that with the most [`support`], and then with the most slots.
+fn keep(states: &mut Vec<Salvage>, mut new: Salvage, liars: Option<usize>) {
     let rank = |state: &Salvage| {
-        let support = state.incomplete.is_none().then_some(if may_lie { state.agree } else { 0 });
-        (support, state.last, state.committed)
+        (support(state.agree, state.incomplete.is_none(), liars), state.last, state.committed)
     };
     match states.iter_mut().find(|known| (known.digest, known.last) == (new.digest, new.last)) {
         Some(known) => {
@@ -187,7 +191,19 @@ fn keep<P: Protocol>(states: &mut Vec<Salvage>, mut new: Salvage) {
         None => states.push(new),
     }
     states.sort_by_key(|state| std::cmp::Reverse(rank(state)));
-    if !may_lie {
+    if liars.is_none() {
         states.truncate(1); // The others cannot become the best, and may be large.
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::support;
+
+    #[test]
+    fn a_state_that_an_honest_node_has_beats_one_that_only_looks_complete() {
+        assert!(support(2, false, Some(1)) > support(1, true, Some(1)));
+        assert!(support(2, true, Some(1)) > support(3, false, Some(1)));
+        assert!(support(1, true, None) > support(2, false, None), "where nobody lies, one node is enough");
     }
 }

@@ -151,6 +151,11 @@ impl Generations {
         *self.trusted.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether that checkpoint lets these members speak for the cluster.
+    pub(in super::super) fn admits(&self, members: &Generation) -> bool {
+        self.trusted().admits(&members.checkpoint()).is_ok()
+    }
+
     /// Replaces it, for all clones.
     pub fn trust(&self, checkpoint: TrustedCheckpoint) {
         *self.trusted.write().unwrap_or_else(PoisonError::into_inner) = checkpoint;

@@ -10,13 +10,16 @@
 //!    results use only what has valid signatures.
 //! 2. The members change by the same rule as in a running replica, and what former members have ordered is void.
 //! 3. A result is complete only if every slot that it takes from a certificate, and the slot after its last one, was looked
-//!    up in the intact logs of a quorum of that slot's members.
+//!    up in the intact logs of a quorum of that slot's members. If these are not proved, it also takes a quorum of the
+//!    last ones that are.
+//! 4. The members are those of one log's chain, which leads through the trusted checkpoint. No certificate counts from
+//!    members that the checkpoint does not admit: a single liar may have been a quorum of them.
 
 use std::cmp::Reverse;
 
 use super::super::message::{Batch, Prepared, Sequence, Stable, Succession};
 use super::super::ordering::{Slot, committed};
-use super::super::proof::{Generation, Generations};
+use super::super::proof::{Generation, Generations, encode_chain};
 use super::super::record::Record;
 use super::recover::LogReplay;
 use crate::consensus::{
@@ -29,10 +32,20 @@ struct Log {
     replay: LogReplay,
 }
 
+impl Log {
+    /// Its changes of the members, in order. Each may have been written several times.
+    fn chain(&self) -> Vec<Succession> {
+        let mut chain: Vec<_> = self.replay.successions.iter().map(|(next, _)| next.clone()).collect();
+        chain.sort_by_key(|next| next.configuration.index);
+        chain.dedup_by_key(|next| next.configuration.index);
+        chain
+    }
+}
+
 /// All logs that do not contradict themselves.
 struct Logs<'a> {
     all: Vec<&'a Log>,
-    /// The members over time, as far as any log proves them.
+    /// The members over time, as far as any log proves them. Only the founders if no log leads to the trusted checkpoint.
     proven: Generations,
 }
 
@@ -55,15 +68,13 @@ pub(in super::super) fn salvage(
 
 impl<'a> Logs<'a> {
     fn new(trusted: &TrustedCluster, all: Vec<&'a Log>) -> Self {
-        let founding = Configuration::without_addresses(trusted.members.iter().copied());
-        let proven = Generations::new(trusted.cluster_id, founding, trusted.keys.clone());
-        let mut successions: Vec<_> = all.iter().flat_map(|log| &log.replay.successions).collect();
-        successions.sort_by_key(|(next, _)| next.configuration.index);
-        for (next, _) in successions {
-            if proven.latest().proves(next).is_ok() {
-                proven.add(next.clone());
-            }
-        }
+        let chains =
+            all.iter().filter_map(|log| Generations::proven(trusted, &encode_chain(&log.chain())).ok());
+        let admitted = chains.filter(|chain| chain.admits(&chain.latest()));
+        let proven = admitted.max_by_key(|chain| chain.latest().after()).unwrap_or_else(|| {
+            let founding = Configuration::without_addresses(trusted.members.iter().copied());
+            Generations::new(trusted.cluster_id, founding, trusted.keys.clone())
+        });
         Self { all, proven }
     }
 
@@ -81,12 +92,23 @@ impl<'a> Logs<'a> {
             follow(&meta.configuration);
         }
         let mut last = snapshot.map_or(Sequence::ZERO, |meta| meta.index.into());
-        let (mut slots, mut decided, mut incomplete) = (Vec::new(), last, None);
+        let (mut slots, mut decided) = (Vec::new(), last);
+        let newest = self.proven.latest();
+        let mut incomplete = (!self.proven.admits(&newest)).then_some(Incomplete::UnprovenMembers);
         while let Some(sequence) = last.0.checked_add(1).map(Sequence) {
             let members = generations.of_slot(sequence);
             let decision = own.replay.slots.get(&sequence).and_then(|slot| slot.decided);
             if decision.is_none() {
-                incomplete = incomplete.or_else(|| self.lacks_quorum(&members));
+                if !self.proven.admits(&members) {
+                    let is_former = members.after() < newest.after();
+                    let why =
+                        if is_former { Incomplete::After(last.into()) } else { Incomplete::UnprovenMembers };
+                    incomplete = incomplete.or(Some(why));
+                    break;
+                }
+                let proven = self.proven.of_slot(sequence);
+                incomplete =
+                    incomplete.or_else(|| self.lacks_quorum(&proven)).or_else(|| self.lacks_quorum(&members));
             }
             let Some(digest) = decision.or_else(|| self.prepared(sequence, &members)) else { break };
             let Some(batch) = self.batch(sequence, &digest) else {

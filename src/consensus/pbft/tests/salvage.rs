@@ -4,8 +4,8 @@ use super::cluster::{sequence, view};
 use crate::consensus::pbft::testing::{CLUSTER, Signers};
 use crate::consensus::pbft::{Batch, Pbft, Record, View};
 use crate::consensus::{
-    DataId, Digest, Incomplete, Index, Keys, Lsn, NodeId, Protocol as _, Remains, Salvaged, Tally,
-    TrustedCluster,
+    DataId, Digest, Epoch, Incomplete, Index, Keys, Lsn, NodeId, Protocol as _, Remains, Salvaged,
+    SnapshotMeta, Tally, TrustedCheckpoint, TrustedCluster,
 };
 
 fn batch(counter: u64) -> Batch {
@@ -104,4 +104,48 @@ fn the_members_change_with_their_slot_and_what_former_members_ordered_above_it_i
     ]);
     assert_eq!((counters(&salvaged), salvaged.incomplete), (vec![1, 2], None));
     assert_eq!(salvaged.slots[0].configuration.as_ref().map(|next| next.index), Some(Index(1)));
+}
+
+/// Node 1 founds the cluster alone, and three others join it after slot 2.
+#[test]
+fn a_founder_that_once_was_alone_forges_neither_members_nor_slots() {
+    let (alone, all) = (Signers::new(1), Signers::new(4));
+    let grown = all.succession([1], &[1, 2, 3, 4], sequence(2));
+    let checkpoint = alone.generations().add(grown.clone()).checkpoint();
+    let salvage = |checkpoint: TrustedCheckpoint, logs| {
+        let keys = Keys::public_only(alone.public.clone()).trusting(checkpoint);
+        let trusted = TrustedCluster { cluster_id: CLUSTER, members: vec![NodeId(1)], keys };
+        let salvaged = Pbft::salvage(&trusted, logs).remove(0).unwrap();
+        (counters(&salvaged), salvaged.incomplete)
+    };
+    let forged = |view, slot| {
+        let prepared = alone.prepared(view, sequence(slot), batch(9).digest());
+        vec![
+            Record::PrePrepare { pre_prepare: prepared.pre_prepare, batch: Some(batch(9)) },
+            Record::Prepared(prepared),
+        ]
+    };
+    let members = vec![Record::Members(all.succession([1], &[1], sequence(1)))];
+    let liar = log(1, &[members, forged(view(0), 2), forged(View::first_after(sequence(1)), 3)]);
+    let honest = [decided(1, batch(1)), vec![Record::Members(grown)], decided(2, batch(2))];
+
+    let logs = vec![log(2, &honest), log(3, &honest), liar.clone()];
+    assert_eq!(salvage(checkpoint, logs), (vec![1, 2], None));
+    let behind = vec![log(2, &honest[..2]), log(3, &honest), liar.clone()];
+    assert_eq!(salvage(checkpoint, behind), (vec![1], Some(Incomplete::After(Index(1)))));
+    assert_eq!(salvage(checkpoint, vec![liar]), (vec![], Some(Incomplete::UnprovenMembers)));
+}
+
+#[test]
+fn the_members_in_a_snapshot_do_not_make_it_complete() {
+    let configuration = Signers::new(4).succession([1], &[1], sequence(8)).configuration;
+    let meta = SnapshotMeta {
+        index: Index(8),
+        epoch: Epoch::ZERO,
+        configuration,
+        digest: Digest([1; 32]),
+        pieces: 1,
+    };
+    let salvaged = salvage(vec![Remains { snapshot: Some(meta), ..log(1, &[]) }]);
+    assert_eq!(salvaged.incomplete, Some(Incomplete::NoQuorum(Tally { agree: 1, needed: 3, voters: 4 })));
 }
