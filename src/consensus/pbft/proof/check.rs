@@ -88,6 +88,12 @@ impl Checker {
     fn check_sender(&self, from: NodeId, message: &Message) -> Result<(), Unaccepted> {
         // Changes of the members prove themselves. Whoever lacks many of them may know nobody who has them.
         let proves_itself = matches!(message, Message::Members(_) | Message::Successors(_));
+        // One liar may have been a quorum of the members before the trusted checkpoint, so nothing is checked against them. This
+        // cannot be left to the replica, which may know later members by the time it gets the message. Clients judge replies.
+        let is_behind = || self.generations.latest().configuration.index < self.generations.trusted().index;
+        if !proves_itself && !matches!(message, Message::Reply(_)) && is_behind() {
+            return Err(Unaccepted::Later);
+        }
         if proves_itself || self.generations.has_member(from) {
             return Ok(());
         }

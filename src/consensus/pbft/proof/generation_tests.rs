@@ -1,6 +1,7 @@
 //! Who proves later members, and whose keys count when.
 
 use super::super::super::testing::{CLUSTER, Signers};
+use super::super::super::{Checker, Message, Options};
 use super::*;
 
 /// The members over time: node 5 takes the place of node 1, and then node 6 that of node 2.
@@ -98,4 +99,24 @@ fn a_replica_that_once_was_the_only_voter_proves_nothing_but_the_checkpoint() {
     assert!(joiner.check_chain(&[alone]).is_err(), "it ends before the checkpoint");
     let earlier = TrustedCheckpoint { min_faults: 1, ..TrustedCheckpoint::default() };
     assert!(proven(&genuine, earlier).is_err(), "nothing tells it from a forgery");
+}
+
+#[test]
+fn a_replica_that_joins_takes_nothing_but_the_chain_from_members_before_its_checkpoint() {
+    let alone = Signers::new(1);
+    let grown = Signers::new(4).succession([1], &FIRST, Sequence(8));
+    let joiner = alone.generations();
+    joiner.trust(alone.generations().add(grown.clone()).checkpoint());
+    let checker = Checker::new(joiner.clone(), &Options::default());
+    let check = |message| checker.check(NodeId(1), message).unwrap().into_inner();
+
+    let far_ahead = Message::Stable(alone.stable(Sequence(1 << 30), Digest([1; 32])));
+    assert!(
+        matches!(check(far_ahead), Message::Successors(chain) if chain.is_empty()),
+        "it asks for the chain"
+    );
+    assert!(matches!(check(Message::Members(vec![grown.clone()])), Message::Members(_)));
+    joiner.add(grown);
+    let genuine = Message::Stable(Signers::new(4).stable(Sequence(16), Digest([1; 32])));
+    assert!(matches!(check(genuine), Message::Stable(_)));
 }
