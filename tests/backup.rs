@@ -174,6 +174,13 @@ fn the_signatures_of_a_backup_prove_it_to_whoever_knows_the_founding_members() {
     assert!(lab.run(&["backup", "verify", &first]).ok().stderr.contains("its signatures were not checked"));
 
     let read = |file: &str| read_backup(file.as_ref(), |input| input).unwrap();
+    // Learners are in the file, but do not raise the number of signatures that it takes.
+    let mut learning = consensusctl::config::ClusterConfig::load(founding.as_ref()).unwrap();
+    learning.checkpoint = Some(learning.trusted());
+    learning.keep_founders();
+    learning.members.extend((5..=7).map(|id| consensusctl::config::MemberConfig::new(id, "learner:1")));
+    consensusctl::cluster::check_seal(&learning, &read(&first)).unwrap();
+
     let (mut state, mut forged) = (read(&first), fs::File::create(path("forged")).unwrap());
     write_backup(&state.origin, &state.store.freeze(), &mut forged).unwrap();
     verify(&path("forged")).fails(1, "error: the backup is not signed");

@@ -72,6 +72,8 @@ pub fn check_seal(config: &ClusterConfig, backup: &Backup) -> Result<BTreeSet<u6
     if signers.len() > liars {
         return Ok(ids(signers));
     }
+    // Some of the file's members may be learners. The checkpoint has the f of the voters, and only these count from here on.
+    let liars = config.checkpoint.map_or(liars, |checkpoint| checkpoint.min_faults);
     // Otherwise, a single liar could pretend that the backup is from a time when it was the only member.
     let checkpoint = TrustedCheckpoint { min_faults: liars, ..config.trusted() };
     let trusted = TrustedCluster { keys: trusted.keys.trusting(checkpoint), ..trusted };
