@@ -12,7 +12,7 @@
 //! 3. A configuration that tolerates fewer faults than [`min_faults`](TrustedCheckpoint::min_faults) is not followed, and proves
 //!    neither an answer nor a successor. Only the operator can lower the limit.
 //! 4. Valid certificates for two different successors of one configuration mean that more than f of its members have lied.
-//!    A client that sees both stops.
+//!    A client stops if it sees this of the configuration just before its present one.
 
 use super::types::{Digest, Index};
 
