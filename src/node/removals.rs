@@ -2,7 +2,8 @@
 //!
 //! A node knows that a member was removed from a decided configuration. About itself, it may never get that one, because the
 //! others no longer send it anything. They tell it when they refuse its links. Where nodes may lie, it believes only f + 1 voters,
-//! so that no liar can make it exit.
+//! so that no liar can make it exit. A new replica knows only the founding configuration, whose f may be lower than today's, and whose
+//! voters may have left. So the voters must also be in the node's cluster file, and be f + 1 of its members.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,13 +20,20 @@ pub(super) struct Removals {
     me: NodeId,
     /// How many of this many voters may lie; `None` if no node lies.
     most_liars: Option<fn(usize) -> usize>,
+    /// The members according to the cluster file.
+    listed: BTreeSet<NodeId>,
     noticed: BTreeSet<NodeId>,
     next_look: Time,
 }
 
 impl Removals {
-    pub(super) fn new(me: NodeId, most_liars: Option<fn(usize) -> usize>, decided: &Configuration) -> Self {
-        Self { me, most_liars, noticed: decided.removed().clone(), next_look: Time::ZERO }
+    pub(super) fn new(
+        me: NodeId,
+        most_liars: Option<fn(usize) -> usize>,
+        listed: BTreeSet<NodeId>,
+        decided: &Configuration,
+    ) -> Self {
+        Self { me, most_liars, listed, noticed: decided.removed().clone(), next_look: Time::ZERO }
     }
 
     /// The nodes whose removal takes effect, which may include this one; `None` if it is too early to look again. `reporting` returns
@@ -52,7 +60,8 @@ impl Removals {
     fn is_credible(&self, decided: &Configuration, peers: &BTreeSet<NodeId>) -> bool {
         let Some(most_liars) = self.most_liars else { return !peers.is_empty() };
         let voters = decided.ids().filter(|id| decided.is_voter(*id)).count();
-        peers.iter().filter(|id| decided.is_voter(**id)).count() > most_liars(voters)
+        let witnesses = peers.intersection(&self.listed).filter(|id| decided.is_voter(**id)).count();
+        witnesses > most_liars(voters.max(self.listed.len()))
     }
 }
 
@@ -75,7 +84,7 @@ mod tests {
     #[test]
     fn a_liar_cannot_make_a_node_exit() {
         let exits = |most_liars, peers: &[u64]| {
-            let mut removals = Removals::new(ME, most_liars, &members());
+            let mut removals = Removals::new(ME, most_liars, members().ids().collect(), &members());
             let mut look =
                 |now| removals.look(now, &members(), || peers.iter().copied().map(NodeId).collect());
             look(Time::ZERO);
@@ -89,8 +98,19 @@ mod tests {
     }
 
     #[test]
+    fn a_new_replica_does_not_rely_on_the_founding_configuration() {
+        let founding = Configuration::without_addresses((1..=3).map(NodeId));
+        let removals = Removals::new(NodeId(5), BYZANTINE, (2..=5).map(NodeId).collect(), &founding);
+        let believes =
+            |peers: &[u64]| removals.is_credible(&founding, &peers.iter().copied().map(NodeId).collect());
+        assert!(!believes(&[2]));
+        assert!(!believes(&[1, 2]), "node 1 has left");
+        assert!(believes(&[2, 3]));
+    }
+
+    #[test]
     fn a_removal_takes_effect_after_a_pause() {
-        let mut removals = Removals::new(ME, BYZANTINE, &Configuration::default());
+        let mut removals = Removals::new(ME, BYZANTINE, BTreeSet::new(), &Configuration::default());
         let mut look = |after| removals.look(Time::ZERO + after, &members(), BTreeSet::new);
         assert_eq!(look(Duration::ZERO), Some(BTreeSet::new()));
         assert_eq!(look(INTERVAL / 2), None);

@@ -116,7 +116,7 @@ impl Node {
         let mut links = start_links(&config, (checker, greeter.clone()), &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
         follow(&mut links, &configuration)?;
-        let removals = removals(config.id, sequencer.protocol(), &mut links);
+        let removals = removals(&config, sequencer.protocol(), &mut links);
         let (routes, acceptor) = (links.routes(), links.acceptor());
         let epoch = Arc::new(AtomicU64::new(sequencer.status().epoch));
         let address = config.member().map(|member| member.address.clone());
@@ -276,10 +276,11 @@ impl Drop for Node {
 }
 
 /// Cuts off the former members that the node knows of at its start.
-fn removals<P: Wire>(id: NodeId, protocol: &P, links: &mut Links<P>) -> Removals {
+fn removals<P: Wire>(config: &NodeConfig, protocol: &P, links: &mut Links<P>) -> Removals {
     let decided = protocol.decided_configuration();
     links.cut_off(decided.removed());
-    Removals::new(id, (P::ANSWERS == Answers::ByVote).then_some(P::most_liars as fn(usize) -> usize), decided)
+    let most_liars = (P::ANSWERS == Answers::ByVote).then_some(P::most_liars as fn(usize) -> usize);
+    Removals::new(config.id, most_liars, config.members.iter().map(|member| member.id).collect(), decided)
 }
 
 fn about<P: Wire>(config: NodeConfig, incarnation: u64) -> About {

@@ -134,6 +134,8 @@ impl<P: Wire> Dialer<P> {
         let prober = Prober::greet(channel.clone(), host, self.identity.introduce(peer), greeter).await;
         // With TLS 1.3, a caller learns only now that its certificate was refused.
         let prober = prober.map_err(|why| tls::problem(&why).map_or(why, Status::unauthenticated))?;
+        // Otherwise, the lies of different peers at different times would add up.
+        self.peer.reports_removal.store(false, Ordering::Relaxed);
         Ok(tokio::select! {
             biased;
             () = distrusted => Status::unavailable("the peer's certificate must be checked again"),
