@@ -39,6 +39,13 @@ impl Configurations {
         later.chain(self.history.front()).next().expect("there is always one")
     }
 
+    /// The newest one that is known to be committed. A leader appends one only when the one before it is, so this holds for the
+    /// second newest even after a restart, when `commit_index` is that of the snapshot.
+    pub(super) fn decided(&self, commit_index: Index) -> &Arc<Configuration> {
+        let second_newest = self.history.iter().rev().nth(1).map_or(Index::ZERO, |one| one.index);
+        self.at(commit_index.max(second_newest))
+    }
+
     /// The newest one up to `index`, and all later ones.
     fn since(&self, index: Index) -> impl Iterator<Item = &Arc<Configuration>> {
         let first = self.at(index).index;
@@ -233,5 +240,22 @@ impl Raft {
     /// Answers a request for a vote from a server that was removed and does not know it.
     pub(super) fn tell_removed(&self, to: NodeId, index: Index, out: &mut Output<Self>) {
         self.server.send(to, Body::Removed(index), Lsn::ZERO, out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_configuration_with_a_successor_is_decided() {
+        let at = |index| {
+            let mut configuration = Configuration::default();
+            configuration.index = Index(index);
+            Arc::new(configuration)
+        };
+        let configurations = Configurations { history: [0, 4, 7].map(at).into() };
+        assert_eq!(configurations.decided(Index::ZERO).index, Index(4));
+        assert_eq!(configurations.decided(Index(7)).index, Index(7));
     }
 }

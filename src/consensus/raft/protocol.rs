@@ -140,7 +140,7 @@ impl Protocol for Raft {
     }
 
     fn decided_configuration(&self) -> &Arc<Configuration> {
-        self.server.configurations.at(self.server.commit_index)
+        self.server.configurations.decided(self.server.commit_index)
     }
 
     fn status(&self) -> Status {
