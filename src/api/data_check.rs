@@ -125,6 +125,7 @@ impl Checker {
             tracing::error!(index = lost.index, "the cluster has lost writes that were committed");
             self.raise(Alarm { kind: AlarmKind::Corrupt, member: NodeId::ZERO }).await?;
             self.has_reported_loss = true;
+            self.node.note_loss_reported()?;
         }
         if replica.role != Role::Leader {
             self.due = None;

@@ -35,6 +35,8 @@ pub struct EngineConfig<P: Protocol> {
     /// How far the node was, as known outside the directory, and the id that the directory gets if it turns out to be an
     /// older copy.
     pub known: Option<(Anchor, DataId)>,
+    /// The id of a directory whose log must be set aside.
+    pub set_aside: Option<DataId>,
     /// What an earlier run knew to be committed.
     pub committed: Option<CommitPoint>,
     /// The wall-clock time at startup, or later: above all incarnations of the node that are known outside the directory.
@@ -148,9 +150,9 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
         return Err(OpenError::PartlyRestored(path));
     }
     let mut data_dir = DataDir::open(disk, &path, identity, config.wal, config.create, config.started)?;
-    // A copy that a peer has exposed was running until then. It may have decided slots that differ from those of the others
-    // although their epoch is the same, and no protocol could tell.
-    if config.known.is_some_and(|(anchor, _)| anchor == Anchor::beyond(data_dir.data_id())) {
+    // A copy that ran as the only voter may have decided slots that differ from those of the others although their epoch is
+    // the same, and no protocol could tell. Other copies keep their logs, which `cluster recover` may need.
+    if config.set_aside == Some(data_dir.data_id()) {
         data_dir.set_aside()?;
     }
     let snapshots = data_dir.open_snapshots()?;

@@ -17,7 +17,7 @@ use super::config::NodeConfig;
 use super::counters::Counters;
 use super::failure::NodeFailure;
 use super::handle::Handle;
-use crate::consensus::{CommitPoint, DataId, Index, Lsn, NodeId};
+use crate::consensus::{CommitPoint, Configuration, DataId, Index, Lsn, NodeId};
 use crate::transport::{Greeter, GreeterSetup};
 use crate::wal::{Anchor, PeerAnchors, RealDisk, Run, WalError};
 
@@ -38,12 +38,40 @@ pub(super) enum ToAnchors {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Commits {
     pub(super) point: Option<CommitPoint>,
-    /// The last command of this run's clients that was committed, as long as no other node votes.
-    pub(super) alone: Option<Index>,
+    /// Whether the node was the only voter at any time in this run.
+    pub(super) was_alone: bool,
+    /// As in [`PeerAnchors::alone`], as long as no other node votes.
+    pub(super) alone: Option<(u64, Index)>,
+    /// As in [`PeerAnchors::lost`].
+    pub(super) lost: Option<Index>,
+}
+
+impl Commits {
+    /// The file `peers`, given what the greeter of the run `incarnation` knows.
+    fn add_to(self, known: PeerAnchors, incarnation: u64) -> PeerAnchors {
+        let anchors = PeerAnchors { committed: self.point, alone: self.alone, lost: self.lost, ..known };
+        if anchors.old_copy.is_none() {
+            return anchors;
+        }
+        // Commands of the run that the peer remembers, and of earlier ones, were in the directory when it was copied.
+        let ran_on_copy = |run: u64| run == incarnation || Some(run) > anchors.floor;
+        let lost = self.alone.filter(|(run, _)| ran_on_copy(*run)).map(|(_, index)| index);
+        PeerAnchors {
+            set_aside: self.was_alone || lost.is_some(),
+            alone: None,
+            lost: lost.or(self.lost),
+            ..anchors
+        }
+    }
+}
+
+/// Whether a node can decide without any other.
+pub(super) fn is_only_voter(me: NodeId, configuration: &Configuration) -> bool {
+    configuration.is_voter(me) && configuration.members().all(|(id, member)| id == me || !member.votes())
 }
 
 /// [`Commits`], shared by the core and the thread that writes the anchors.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct SharedCommits(Arc<Mutex<Commits>>);
 
 impl SharedCommits {
@@ -99,9 +127,15 @@ impl Anchors {
         self.of_peers.committed
     }
 
-    /// The last command that the last run has acknowledged although it had an older copy.
-    pub(super) fn lost(&self) -> Option<Index> {
-        self.of_peers.lost
+    /// The id of the directory, if it is an older copy that may have decided alone.
+    pub(super) fn set_aside(&self) -> Option<DataId> {
+        self.of_peers.old_copy.filter(|_| self.of_peers.set_aside)
+    }
+
+    /// What a run starts with.
+    pub(super) fn commits(&self, point: Option<CommitPoint>, is_alone: bool) -> SharedCommits {
+        let PeerAnchors { alone, lost, .. } = self.of_peers;
+        SharedCommits(Arc::new(Mutex::new(Commits { point, was_alone: is_alone, alone, lost })))
     }
 
     /// The greeter for a run, and the channel to the thread. `survives_old_copy` is whether the protocol deals with older copies
@@ -138,10 +172,14 @@ impl Anchors {
     pub(super) fn run(
         mut self,
         greeter: &Greeter,
+        incarnation: u64,
         commits: &SharedCommits,
         end: &Receiver<ToAnchors>,
     ) -> Result<(), NodeFailure> {
-        let now = || PeerAnchors { committed: commits.lock().point, ..greeter.remembered() };
+        let now = || {
+            let known = greeter.remembered();
+            commits.lock().add_to(known, incarnation)
+        };
         let mut has_failed = false;
         let (failure, last) = loop {
             let written = self.write_own(greeter.anchor()).and(self.write_peers(now()));
@@ -157,12 +195,7 @@ impl Anchors {
                 }
                 Ok(ToAnchors::Outdated(witness)) => match now() {
                     last if last.old_copy.is_none() => break (NodeFailure::Superseded, last),
-                    last => {
-                        break (
-                            NodeFailure::OldCopy(witness),
-                            PeerAnchors { lost: commits.lock().alone, ..last },
-                        );
-                    }
+                    last => break (NodeFailure::OldCopy(witness), last),
                 },
             }
         };
@@ -184,5 +217,39 @@ impl Anchors {
             self.of_peers = anchors;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What run 9 writes when a peer that remembers run 5 has exposed it.
+    fn exposed(commits: Commits) -> (bool, Option<Index>) {
+        let known =
+            PeerAnchors { old_copy: Some(DataId::FOUNDING), floor: Some(5), ..PeerAnchors::default() };
+        let written = commits.add_to(known, 9);
+        (written.set_aside, written.lost)
+    }
+
+    #[test]
+    fn only_a_copy_that_was_the_only_voter_sets_its_log_aside() {
+        assert_eq!(exposed(Commits::default()), (false, None));
+        assert_eq!(exposed(Commits { was_alone: true, ..Commits::default() }), (true, None));
+    }
+
+    #[test]
+    fn writes_are_lost_if_any_run_of_the_copy_has_committed_them() {
+        let lost = |run| exposed(Commits { alone: Some((run, Index(3))), ..Commits::default() }).1;
+        assert_eq!([5, 8, 9].map(lost), [None, Some(Index(3)), Some(Index(3))]);
+    }
+
+    #[test]
+    fn the_next_run_keeps_what_is_not_reported_yet() {
+        let of_peers =
+            PeerAnchors { alone: Some((8, Index(4))), lost: Some(Index(3)), ..PeerAnchors::default() };
+        let anchors = Anchors { own_file: None, data_dir: PathBuf::new(), own: None, of_peers };
+        let commits = *anchors.commits(None, false).lock();
+        assert_eq!(commits.add_to(PeerAnchors::default(), 9), anchors.of_peers);
     }
 }

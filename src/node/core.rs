@@ -9,7 +9,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::anchor::SharedCommits;
+use super::anchor::{SharedCommits, is_only_voter};
 use super::batches::answer_all;
 use super::clock::Clock;
 use super::counters::Counters;
@@ -63,7 +63,7 @@ pub(super) struct Core<P: Wire> {
     pub(super) configuration: Arc<Configuration>,
     pub(super) removals: Removals,
     pub(super) commits: SharedCommits,
-    /// The last command that the run before this one has acknowledged although it had an older copy.
+    /// The last command that an earlier run has acknowledged although it had an older copy.
     pub(super) lost: Option<Index>,
     /// Ends the node.
     pub(super) failed: watch::Sender<Option<NodeFailure>>,
@@ -197,6 +197,7 @@ impl<P: Wire> Core<P> {
                 Request::Evidence(reply) => {
                     let _ = reply.send(self.sequencer.protocol().evidence());
                 }
+                Request::LossReported => self.commits.lock().lost = None,
                 Request::TransferLeadership(to) => self.handle(Event::TransferLeadership(to)),
                 Request::Misbehave(how, reply) => {
                     let _ = reply.send(self.misbehave(how));
@@ -331,12 +332,12 @@ impl<P: Wire> Core<P> {
         let is_own = |slot: &&Committed| {
             slot.proposals.iter().any(|proposal| (proposal.id.origin, proposal.id.incarnation) == self.origin)
         };
-        let is_alone =
-            self.configuration.members().all(|(id, member)| id == self.origin.0 || !member.votes());
+        let is_alone = is_only_voter(self.origin.0, &self.configuration);
         let mut commits = self.commits.lock();
         commits.point = self.sequencer.protocol().commit_point();
-        commits.alone =
-            if is_alone { slots.iter().rfind(is_own).map(|slot| slot.index).or(commits.alone) } else { None };
+        commits.was_alone |= is_alone;
+        let last_own = || slots.iter().rfind(is_own).map(|slot| (self.origin.1, slot.index));
+        commits.alone = if is_alone { last_own().or(commits.alone) } else { None };
     }
 
     /// Takes the reply channels for these slots. Where clients count votes, the channels stay here, because the protocol

@@ -185,6 +185,11 @@ impl Handle {
         self.execute(&kv::Payload::Maintenance(maintenance)).await
     }
 
+    /// Notes that the alarm for [lost writes](consensus::Status::lost) is committed, so that the next run need not raise it.
+    pub fn note_loss_reported(&self) -> Result<(), NodeError> {
+        self.shared.parts.requests.send(Request::LossReported).map_err(|_| NodeError::Stopped)
+    }
+
     /// Whether auth is enabled, as of the last slot that this node has executed.
     pub fn needs_login(&self) -> bool {
         self.shared.parts.store_status.borrow().needs_login

@@ -28,6 +28,8 @@ pub(super) enum Request {
     Status(oneshot::Sender<NodeStatus>),
     RoundTrips(oneshot::Sender<Vec<(NodeId, Arc<Histogram>)>>),
     Evidence(oneshot::Sender<Proofs>),
+    /// The alarm for lost writes is committed.
+    LossReported,
     TransferLeadership(Option<NodeId>),
     Misbehave(Option<Misbehaviour>, oneshot::Sender<Result<(), String>>),
 }

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use tokio::sync::{mpsc as async_mpsc, watch};
 use tokio::task::AbortHandle;
 
-use super::anchor::{Anchors, SharedCommits, ToAnchors, watch_incarnation};
+use super::anchor::{Anchors, ToAnchors, is_only_voter, watch_incarnation};
 use super::changes::Publisher;
 use super::clock::{Clock, both_clocks, wall_time};
 use super::config::{NodeConfig, new_data_id};
@@ -110,7 +110,7 @@ impl Node {
         let faults = LinkFaults::new(rand::random());
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
         let run = Run::new(&data_dir, recovery.last_lsn);
-        let (survives_old_copy, lost) = (sequencer.protocol().survives_old_copy(), anchors.lost());
+        let survives_old_copy = sequencer.protocol().survives_old_copy();
         let (greeter, to_anchors, for_anchors) =
             anchors.greeter(&config, (run, recovery.key_is_spent), counters.clone(), survives_old_copy);
         let mut links = start_links(&config, (checker, greeter.clone()), &faults, (&gate, &recorder), &inbox);
@@ -126,10 +126,11 @@ impl Node {
         let (store_status, of_store) = watch::channel(stages.executor.status(false));
         let outputs = (publisher.clone(), store_status);
         let (mut threads, work) = start_threads(config.id, &context, stages, &epoch, outputs, &failed)?;
-        let commits = SharedCommits::default();
-        commits.lock().point = sequencer.protocol().commit_point();
+        let commits =
+            anchors.commits(sequencer.protocol().commit_point(), is_only_voter(config.id, &configuration));
+        let lost = commits.lock().lost;
         let shared = commits.clone();
-        let write_anchors = move || anchors.run(&greeter, &shared, &for_anchors);
+        let write_anchors = move || anchors.run(&greeter, run.incarnation, &shared, &for_anchors);
         threads.push(spawn(format!("anchors-{}", config.id), failed.clone(), write_anchors)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
@@ -328,6 +329,7 @@ fn open<P: Wire>(
             data_dir: config.data_dir.clone(),
             create: config.create.map(|id| if id == DataId::FOUNDING { id } else { id.above(floor) }),
             known: anchors.known().map(|anchor| (anchor, new_data_id().above(floor))),
+            set_aside: anchors.set_aside(),
             committed: anchors.committed(),
             started: wall_time().max(WallTime(floor + 1)),
             seed: rand::random(),

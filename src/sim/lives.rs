@@ -38,6 +38,7 @@ impl<P: Simulated> World<P> {
             data_dir: DATA_DIR.into(),
             create: (!node.storage.initialised).then_some(node.storage.data),
             known: known.map(|anchor| (anchor, node.storage.data)),
+            set_aside: None,
             committed: node.storage.committed,
             started: self.wall_time(),
             seed: salt.0,

@@ -32,7 +32,12 @@ pub struct PeerAnchors {
     pub floor: Option<u64>,
     /// How far the node knew the order to be committed. Its log does not say that.
     pub committed: Option<CommitPoint>,
-    /// The last command that the older copy has committed as the only voter, and that the cluster therefore lacks.
+    /// Whether the older copy was the only voter, so that its log must be set aside.
+    pub set_aside: bool,
+    /// The last command of its own clients that the node has committed as the only voter: its incarnation then, and the index.
+    pub alone: Option<(u64, Index)>,
+    /// The last command that an older copy has committed as the only voter, and that the cluster therefore lacks. It stays until
+    /// the alarm is committed.
     pub lost: Option<Index>,
 }
 
@@ -48,6 +53,8 @@ impl PeerAnchors {
             floor: file.get("floor").ok(),
             committed: committed
                 .map(|(epoch, index)| CommitPoint { epoch: Epoch(epoch), index: Index(index) }),
+            set_aside: file.get::<u64>("set_aside").is_ok(),
+            alone: file.get("alone_incarnation").ok().zip(file.get("alone_index").ok().map(Index)),
             lost: file.get("lost").ok().map(Index),
         })
     }
@@ -64,6 +71,9 @@ impl PeerAnchors {
             ("floor", self.floor),
             ("committed_epoch", self.committed.map(|point| point.epoch.0)),
             ("committed_index", self.committed.map(|point| point.index.0)),
+            ("set_aside", self.set_aside.then_some(1)),
+            ("alone_incarnation", self.alone.map(|(incarnation, _)| incarnation)),
+            ("alone_index", self.alone.map(|(_, index)| index.0)),
             ("lost", self.lost.map(|index| index.0)),
         ];
         let own = own.into_iter().filter_map(|(key, number)| Some((key, number?.to_string())));

@@ -36,6 +36,7 @@ impl Replica {
             data_dir: PathBuf::from("/node"),
             create: Some(DataId::FOUNDING),
             known: None,
+            set_aside: None,
             committed: None,
             started: WallTime::default(),
             seed: 1,

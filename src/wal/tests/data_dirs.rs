@@ -254,7 +254,15 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
         [(NodeId(2), signed(None)), (NodeId(3), signed(Some(crate::consensus::Signature([7; 64]))))].into();
     let committed =
         Some(crate::consensus::CommitPoint { epoch: crate::consensus::Epoch(2), index: Index(3) });
-    let peers = PeerAnchors { of, old_copy: Some(new_id), floor: Some(4), committed, lost: Some(Index(5)) };
+    let peers = PeerAnchors {
+        of,
+        old_copy: Some(new_id),
+        floor: Some(4),
+        committed,
+        set_aside: true,
+        alone: Some((3, Index(6))),
+        lost: Some(Index(5)),
+    };
     peers.write(&disk, Path::new(HOME)).unwrap();
     assert_eq!(PeerAnchors::read(&disk, Path::new(HOME)), Ok(peers));
 }
