@@ -12,6 +12,7 @@ use tonic::{Code, Extensions, Request, Status};
 
 use super::authenticator::Authenticator;
 use super::connection::ConnectionInfo;
+use super::connection_slots::{ConnectionMemory, HeldMemory};
 use super::errors::{ExecuteResult, deadline_exceeded, node_error, store_error, store_error_of};
 use super::fair_queue::{FairQueue, Flow, Permit};
 use super::identity::{Claim, Identity};
@@ -61,6 +62,8 @@ pub(super) struct Backend {
     detached: FairQueue,
     /// The caller's flow; `None` for members and this process, whose requests do not wait for others.
     flow: Option<Flow>,
+    /// What the requests of the caller's connection take.
+    memory: Option<ConnectionMemory>,
 }
 
 impl Backend {
@@ -81,6 +84,7 @@ impl Backend {
             local_queue,
             detached: FairQueue::new(MAX_DETACHED),
             flow: None,
+            memory: None,
         }
     }
 
@@ -101,6 +105,7 @@ impl Backend {
         Self {
             claim: Claim::of(metadata, connection.map(|connection| &connection.caller), vouches),
             subject: connection.and_then(|connection| connection.caller.subject()),
+            memory: connection.map(|connection| connection.memory.clone()),
             flow: connection.and_then(ConnectionInfo::client_flow),
             ..self.clone()
         }
@@ -152,6 +157,14 @@ impl Backend {
         Self { flow: None, ..self.clone() }
     }
 
+    /// Counts what a request was decoded to, before it waits for anything. Its bytes are counted already.
+    fn hold(&self, op: &Op) -> Option<HeldMemory> {
+        let bytes = Some(op.list_bytes()).filter(|bytes| *bytes > 0)?;
+        let mut held = HeldMemory::new(self.memory.clone()?);
+        held.set(bytes);
+        Some(held)
+    }
+
     /// Authenticates the caller, validates their operation, and waits for its turn.
     async fn admit(&self, op: &Op, queue: &FairQueue) -> Result<(Identity, Option<Permit>), Status> {
         let identity = self.identify().await?;
@@ -163,6 +176,7 @@ impl Backend {
 
     /// Orders and executes a command. `bytes` is the size of the request.
     pub(super) async fn execute(&self, command: Command, bytes: usize) -> ExecuteResult {
+        let _held = self.hold(&command.op);
         let (identity, mut permit) = self.admit(&command.op, &self.queue).await?;
         if identity.is_read_only {
             return Err(store_error(KvError::PermissionDenied));
@@ -178,6 +192,7 @@ impl Backend {
         {
             return Ok(answer);
         }
+        let _held = self.hold(&op);
         let (identity, mut permit) = self.admit(&op, &self.queue).await?;
         if identity.is_read_only {
             Box::pin(self.authenticator.read_points.catch_up()).await?;
@@ -192,6 +207,7 @@ impl Backend {
         if let Server::Gateway(_) = self.server {
             return Box::pin(self.read(op, bytes)).await;
         }
+        let _held = self.hold(&op);
         self.authenticator.read_points.catch_up_once().await?;
         let (identity, mut permit) = self.admit(&op, &self.local_queue).await?;
         self.server.holding(&mut permit).read_own(identity, op, bytes).await

@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 
-use super::auth_request::AuthOp;
+use super::auth_request::{Action, AuthOp};
+use super::interval::KeyRange;
 use crate::consensus::NodeId;
 
 /// The command of a client. It is ordered as part of a [`Payload`](super::Payload).
@@ -79,6 +80,15 @@ impl Op {
         match self {
             Self::Range(range) => range.range_end.is_empty(),
             op => matches!(op, Self::Auth(AuthOp::Status | AuthOp::Challenge(_) | AuthOp::Check(_))),
+        }
+    }
+
+    /// The memory that its lists take, in bytes. This can be thirty times the size of its encoding.
+    pub fn list_bytes(&self) -> usize {
+        match self {
+            Self::Txn(txn) => txn.list_bytes(),
+            Self::Auth(AuthOp::Check(Action::Watch(ranges))) => ranges.capacity() * size_of::<KeyRange>(),
+            _ => 0,
         }
     }
 
@@ -273,6 +283,14 @@ pub struct TxnRequest {
 }
 
 impl TxnRequest {
+    fn list_bytes(&self) -> usize {
+        let ops = self.success.iter().chain(&self.failure);
+        let nested: usize =
+            ops.map(|op| if let TxnOp::Txn(nested) = op { nested.list_bytes() } else { 0 }).sum();
+        let own = (self.success.capacity() + self.failure.capacity()) * size_of::<TxnOp>();
+        nested + own + self.compare.capacity() * size_of::<Compare>()
+    }
+
     /// Whether it may return more data than the request contains.
     fn may_return_much(&self) -> bool {
         self.success.iter().chain(&self.failure).any(|op| match op {
