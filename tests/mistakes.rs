@@ -278,8 +278,10 @@ fn a_new_cluster_starts_with_all_of_its_nodes_or_not_at_all() {
     let lab = Lab::new(3, Mode::InProcess);
     std::fs::create_dir_all(lab.node_dir(2).parent().unwrap()).unwrap();
     std::fs::write(lab.node_dir(2), "in the way").unwrap();
-    let why =
-        format!("cannot lock {}: Not a directory (os error 20)", lab.node_dir(2).join("lock").display());
+    let why = format!(
+        "cannot access {}: Not a directory (os error 20)",
+        lab.node_dir(2).join("restoring").display()
+    );
     lab.start().fails(1, &lab.failed_to_start(2, &why));
     std::fs::remove_file(lab.node_dir(2)).unwrap();
     lab.start().ok();

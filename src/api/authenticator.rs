@@ -122,8 +122,12 @@ impl Authenticator {
                 }
             }
         };
-        // Auth may have been disabled a moment ago.
-        if self.read_points.needs_login() && Box::pin(self.read_points.next()).await?.auth.enabled {
+        // Auth may have been disabled a moment ago, or enabled without a gateway's knowledge. In that case, the store would
+        // refuse a bad token too, but with the error for a missing one.
+        let is_unsure = refusal == KvError::InvalidAuthToken && matches!(self.server, Server::Gateway(_));
+        if (is_unsure || self.read_points.needs_login())
+            && Box::pin(self.read_points.next()).await?.auth.enabled
+        {
             return Err(store_error(refusal));
         }
         Ok(Identity::default())

@@ -7,9 +7,9 @@ use tonic::metadata::MetadataMap;
 
 use super::backend::Backend;
 use super::deadline::Deadline;
-use super::errors::{ExecuteResult, malformed, too_large};
+use super::errors::{ExecuteResult, malformed, store_error, too_large};
 use super::upstream::Server;
-use crate::kv::{Command, Op};
+use crate::kv::{Command, Limits, Op, validate};
 use crate::spans::RequestSpan;
 use crate::wire::session_of;
 
@@ -35,6 +35,8 @@ impl Backend {
         metadata: &MetadataMap,
     ) -> ExecuteResult {
         if bytes > MAX_REQUEST_BYTES {
+            // etcd reports any other mistake first.
+            validate(&command.op, &Limits::default()).map_err(store_error)?;
             return Err(too_large());
         }
         let span = self.span(&command.op, metadata);

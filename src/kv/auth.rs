@@ -8,13 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::auth_request::{
-    Access, AuthOp, AuthResult, AuthStatus, MAX_AUTH_BYTES, Password, Permission, ROOT,
+    Access, AuthOp, AuthResult, AuthStatus, Challenge, MAX_AUTH_BYTES, Password, Permission, ROOT, Validity,
 };
 use super::codec::{invalid, put_text, text};
 use super::error::KvError;
 use super::hash::{Domain, Hasher};
 use super::interval::{Interval, KeyRange, KeySet};
-use super::token::{Challenge, Validity};
 use crate::consensus::{Decode, DecodeError, Digest, Encode, Index, Reader, put_bytes};
 
 /// Users, roles and permissions.

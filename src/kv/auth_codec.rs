@@ -2,10 +2,11 @@
 
 use bytes::{BufMut, BytesMut};
 
-use super::auth_request::{Access, Action, AuthOp, AuthResult, AuthStatus, Password, Permission};
+use super::auth_request::{
+    Access, Action, AuthOp, AuthResult, AuthStatus, Challenge, Password, Permission, Validity,
+};
 use super::codec::{invalid, put_tagged, put_text, tagged, text};
 use super::interval::KeyRange;
-use super::token::{Challenge, Validity};
 use crate::consensus::{Decode, DecodeError, Encode, Index, Reader, put_bytes, put_list};
 
 tagged!(Access, "an access", 0 => Read, 1 => Write, 2 => ReadWrite);

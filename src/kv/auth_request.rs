@@ -1,7 +1,7 @@
 //! The requests and results of etcd's `Auth`.
 
+use super::hash::{Domain, Hasher};
 use super::interval::KeyRange;
-use super::token::Challenge;
 use crate::consensus::{Index, SecretKey};
 
 /// The user and the role that may do everything; the same as in etcd.
@@ -9,6 +9,31 @@ pub const ROOT: &str = "root";
 
 /// The maximum size of all users, roles and permissions together, in bytes. They are part of a snapshot's first piece.
 pub(super) const MAX_AUTH_BYTES: usize = 512 << 10;
+
+/// The replicated state that decides which tokens are valid.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Validity {
+    /// Only tokens of this epoch are valid. It changes with `auth disable`, and when a backup is restored.
+    pub epoch: u64,
+    /// The cluster's clock, in seconds since 1970. It advances in steps, and only while auth is enabled.
+    pub clock: u64,
+}
+
+impl Validity {
+    /// Ends all tokens. Clusters that have the same history but different `salt`s get different epochs.
+    pub(super) fn next_epoch(self, salt: u64) -> Self {
+        Self { epoch: Hasher::new(Domain::TokenEpoch).u64(self.epoch).u64(salt).number(), clock: 0 }
+    }
+}
+
+/// What a user needs to know in order to make a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Challenge {
+    /// The salt of their password.
+    pub salt: [u8; 16],
+    /// Which tokens are valid.
+    pub validity: Validity,
+}
 
 /// What the store keeps of a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

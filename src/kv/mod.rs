@@ -138,7 +138,9 @@ mod votes;
 mod words;
 mod writes;
 
-pub use auth_request::{Access, Action, AuthOp, AuthResult, AuthStatus, Password, Permission, ROOT};
+pub use auth_request::{
+    Access, Action, AuthOp, AuthResult, AuthStatus, Challenge, Password, Permission, ROOT, Validity,
+};
 pub use authorize::SystemPrincipal;
 pub use changes::{Change, Changes, Compacted};
 pub use codec::MAX_TXN_DEPTH;
@@ -157,7 +159,7 @@ pub use rules::{COMPACTION_STEP, Rules};
 pub use session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
 pub use snapshot::{FORMAT as SNAPSHOT_FORMAT, Frozen, MAX_PIECE_BYTES, PIECE_BYTES};
 pub use store::Store;
-pub use token::{Challenge, Delegation, TOKEN_LIFETIME, Token, Validity};
+pub use token::{Delegation, TOKEN_LIFETIME, Token};
 pub use validate::{Limits, validate};
 pub use votes::Vote;
 

@@ -168,3 +168,32 @@ impl Decode for Maintenance {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::{AlarmKind, AuthOp, Op};
+
+    /// That adversary cannot use this module, and would be harmless if its commands could not be decoded.
+    #[test]
+    fn the_commands_of_the_adversary_usurp_keep_their_encoding() {
+        let disable = Command { session: None, op: Op::Auth(AuthOp::Disable) };
+        let corrupt = Alarm { kind: AlarmKind::Corrupt, member: crate::consensus::NodeId::ZERO };
+        let commands: [(Payload, &[u8]); 5] = [
+            (
+                Payload::Client(Credential::Certificate("root".to_owned()), disable),
+                b"\x03\x04\0\0\0root\0\x09\x01",
+            ),
+            (
+                Payload::Maintenance(Maintenance::Compact(i64::MAX)),
+                b"\x04\x01\xff\xff\xff\xff\xff\xff\xff\x7f",
+            ),
+            (Payload::Maintenance(Maintenance::NoSpace), b"\x04\x03"),
+            (Payload::Maintenance(Maintenance::Raise(corrupt)), b"\x04\x04\x01\0\0\0\0\0\0\0\0"),
+            (Payload::Maintenance(Maintenance::Time(u64::MAX)), b"\x04\x05\xff\xff\xff\xff\xff\xff\xff\xff"),
+        ];
+        for (payload, bytes) in commands {
+            assert_eq!(payload.to_bytes(), bytes);
+        }
+    }
+}

@@ -36,13 +36,13 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::alarm::Alarms;
 use super::auth::Auth;
+use super::auth_request::Validity;
 use super::codec::{i64, invalid};
 use super::hash::EMPTY;
 use super::layout::Layout;
 use super::mvcc::Sweep;
 use super::request::Alarm;
 use super::store::{Store, Summary};
-use super::token::Validity;
 use super::tree::{BUCKETS, digest_from_buckets};
 use super::votes::Votes;
 use crate::consensus::{Decode, DecodeError, Digest, Encode, Index, Reader};

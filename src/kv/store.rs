@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::alarm::Alarms;
 use super::auth::Auth;
-use super::auth_request::{AuthOp, AuthResult, AuthStatus};
+use super::auth_request::{AuthOp, AuthResult, AuthStatus, Validity};
 use super::authorize::authorize;
 use super::changes::{Changes, Compacted};
 use super::error::KvError;
@@ -25,7 +25,7 @@ use super::response::{
 use super::rules::Rules;
 use super::session::{Admission, Sessions};
 use super::snapshot::{Frozen, PIECE_BYTES};
-use super::token::{Validity, Verifier};
+use super::token::Verifier;
 use super::txn;
 use super::validate::check;
 use super::votes::{Vote, Votes};

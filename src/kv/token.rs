@@ -25,6 +25,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{BufMut, BytesMut};
 
+use super::auth_request::Validity;
 use super::codec::{put_text, text};
 use super::hash::{Domain, Hasher};
 use crate::consensus::{
@@ -40,31 +41,6 @@ const DELEGATION_DOMAIN: &[u8] = b"consensusctl delegation\0";
 
 /// How many verified delegations are remembered, with 32 bytes each.
 const MAX_VERIFIED: usize = 65_536;
-
-/// The replicated state that decides which tokens are valid.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Validity {
-    /// Only tokens of this epoch are valid. It changes with `auth disable`, and when a backup is restored.
-    pub epoch: u64,
-    /// The cluster's clock, in seconds since 1970. It advances in steps, and only while auth is enabled.
-    pub clock: u64,
-}
-
-impl Validity {
-    /// Ends all tokens. Clusters that have the same history but different `salt`s get different epochs.
-    pub(super) fn next_epoch(self, salt: u64) -> Self {
-        Self { epoch: Hasher::new(Domain::TokenEpoch).u64(self.epoch).u64(salt).number(), clock: 0 }
-    }
-}
-
-/// What a user needs to know in order to make a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Challenge {
-    /// The salt of their password.
-    pub salt: [u8; 16],
-    /// Which tokens are valid.
-    pub validity: Validity,
-}
 
 /// A user's statement that the holder of a key may act for them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -9,7 +9,7 @@ use crate::consensus::{Outgoing, Time, WallTime};
 /// The incarnation in which it signs requests, different from those of its replica's own client and of `flood`.
 const INCARNATION: u64 = (1 << 40) + 1;
 
-/// Its commands, in the store's encoding, which a protocol does not know otherwise.
+/// Its commands, in the store's encoding, which a protocol does not know otherwise. A test in `kv/payload.rs` pins them.
 const COMMANDS: [&[u8]; 5] = [
     b"\x03\x04\0\0\0root\0\x09\x01",
     b"\x04\x01\xff\xff\xff\xff\xff\xff\xff\x7f",
@@ -41,28 +41,5 @@ impl Attack for Usurp {
         let request = Request { client: me.id(), incarnation: INCARNATION, time: WallTime(0), commands };
         let message = Message::Request(me.sign(request));
         out.extend(me.peers().map(|peer| immediate(peer, message.clone())));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::consensus::{Encode as _, NodeId};
-    use crate::kv::{Alarm, AlarmKind, AuthOp, Command, Credential, Maintenance, Op, Payload};
-
-    #[test]
-    fn the_commands_are_those_of_the_store() {
-        let disable = Command { session: None, op: Op::Auth(AuthOp::Disable) };
-        let payloads = [
-            Payload::Client(Credential::Certificate("root".to_owned()), disable),
-            Payload::Maintenance(Maintenance::Compact(i64::MAX)),
-            Payload::Maintenance(Maintenance::NoSpace),
-            Payload::Maintenance(Maintenance::Raise(Alarm {
-                kind: AlarmKind::Corrupt,
-                member: NodeId::ZERO,
-            })),
-            Payload::Maintenance(Maintenance::Time(u64::MAX)),
-        ];
-        assert_eq!(payloads.map(|payload| payload.to_bytes()), COMMANDS);
     }
 }
