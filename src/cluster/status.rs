@@ -12,7 +12,7 @@
 //! provably lied.
 //!
 //! Outside a laboratory, nobody says who lies. So where nodes may lie, a claim that would make *other* nodes look bad, such as
-//! a higher index, a later view or other members, counts only as far as f + 1 nodes make it: see [`vouched`].
+//! a higher index, a later view or other members, counts only as far as f + 1 nodes make it: see `vouched`.
 //!
 //! The [headline](ClusterStatus::headline) summarizes this in one line, with the same words for the same situation: the
 //! leader, whether the cluster is healthy, the main causes if it is not, and nodes that are stopped or convicted.

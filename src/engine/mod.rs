@@ -38,7 +38,7 @@
 //! The executor also reports the changes of each slot if anyone watches the store. [`Recent`] keeps the latest of them
 //! for all streams of a node, and each stream's [`Watches`] turn them into notices for its client.
 //!
-//! [`Expiry`] measures the time since leases were renewed, and finds those that have expired. [`AutoCompaction`] decides
+//! [`Expiry`] measures the time since leases were renewed, and finds those that have expired. `AutoCompaction` decides
 //! when old revisions may be compacted.
 //!
 //! # Invariants
