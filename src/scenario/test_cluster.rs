@@ -291,6 +291,12 @@ impl TestCluster {
         Ok(versions)
     }
 
+    /// Ends the clients and watchers that have run since the start, before a step that they are not meant to outlast.
+    pub async fn dismiss_clients(&mut self) {
+        self.progress("waiting for the last answers");
+        self.load.dismiss().await;
+    }
+
     /// Starts clients that each watch all keys from the first revision on. At the end, each must have got every change.
     pub async fn add_watchers(&mut self, count: usize) -> StepResult {
         self.progress(&format!("{count} more clients watch all keys"));

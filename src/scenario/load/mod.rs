@@ -123,6 +123,12 @@ impl Load {
         while self.clients.join_next().await.is_some() {}
     }
 
+    /// The same, and ends the watches too.
+    pub async fn dismiss(&mut self) {
+        self.stop().await;
+        self.watchers.clear();
+    }
+
     /// Aborts all clients immediately.
     pub async fn abort(&mut self) {
         self.clients.shutdown().await;

@@ -193,23 +193,30 @@ pub(in crate::scenario) async fn comes_and_goes(cluster: &mut TestCluster) -> St
 
 /// Node 1 is the only voter for a while, and lies about the members once there are four again.
 pub(in crate::scenario) async fn false_members(cluster: &mut TestCluster, behaviour: &str) -> StepResult {
-    const WRITES: u64 = 5;
     let size = cluster.nodes().len();
+    cluster.wait_for_writes(20).await?;
+    // A client that has followed the cluster down to one voter has to believe that voter until it learns of the others.
+    cluster.dismiss_clients().await;
     cluster.scale(1).await?;
     cluster.scale(size).await?;
     cluster.make_lie(&[1], Lie::always(Some(behaviour.to_owned()))).await?;
-    // New clients, which have not seen the changes.
-    let names = ["first", "second", "third", "fourth"];
-    for (name, version) in names.iter().zip(cluster.write_own_keys(&names, WRITES).await?) {
-        let once = format!("each of the {WRITES} writes of {name} is executed once");
-        cluster.expect(version == WRITES as i64, &once, format!("its key has version {version}"))?;
-    }
+    write_as_new_clients(cluster, &["first", "second", "third", "fourth"]).await?;
     // The operator signs the keys of all members again, and the new replica has to find them.
     cluster.scale(size + 1).await?;
-    cluster.wait_for_writes(20).await?;
+    write_as_new_clients(cluster, &["fifth", "sixth"]).await?;
     let honest = cluster.honest();
     cluster.wait_until_caught_up(&honest).await?;
     cluster.make_all_honest().await
+}
+
+/// Writes with clients that have not seen the membership changes.
+async fn write_as_new_clients(cluster: &mut TestCluster, names: &[&'static str]) -> StepResult {
+    const WRITES: u64 = 5;
+    for (name, version) in names.iter().zip(cluster.write_own_keys(names, WRITES).await?) {
+        let once = format!("each of the {WRITES} writes of {name} is executed once");
+        cluster.expect(version == WRITES as i64, &once, format!("its key has version {version}"))?;
+    }
+    Ok(())
 }
 
 pub(in crate::scenario) async fn false_status(cluster: &mut TestCluster) -> StepResult {
