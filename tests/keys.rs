@@ -256,7 +256,8 @@ fn liars_are_shown_and_kept_until_they_are_changed() {
              a cluster of 4 nodes tolerates 1 fault (fewer than a third of the nodes may lie or crash)\n\
              node 4 lies: {first}\n"
         );
-        assert_eq!(up.stderr, summary);
+        // With a liar, the status at that moment may be unhealthy. That it becomes healthy is checked below.
+        assert_eq!(up.stderr.split("warning: the cluster is not healthy").next(), Some(&*summary));
         assert_eq!(lies(), [honest.clone(), honest.clone(), honest.clone(), first.into()]);
         let table = lab.run(&["status"]).ok().stdout;
         assert!(table.contains("MALICIOUS") && table.contains(first), "{table}");

@@ -86,6 +86,10 @@ fn up_and_down_clean_up_after_a_killed_supervisor() {
         let supervisor = lab.processes().into_iter().find(|pid| !nodes.contains(pid)).unwrap();
         signal(supervisor, "KILL");
         eventually("the supervisor is gone", || (!lab.processes().contains(&supervisor)).then_some(()));
+        // The kernel closes its socket a little later.
+        eventually("its socket is closed", || {
+            (!lab.run(&["status"]).stderr.contains("exited before it answered")).then_some(())
+        });
         let lost = format!(
             "error: the cluster lab has lost its supervisor\n\
              hint: start it again with: consensusctl cluster up {}",

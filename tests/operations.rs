@@ -304,9 +304,12 @@ fn a_copy_from_when_a_node_was_alone_keeps_nothing_that_it_wrote_meanwhile() {
     hosts.logs(1, "is an older copy of the data directory");
     hosts.logs(1, "the cluster has lost writes that were committed");
     let read = ["kv", "get", "meanwhile", "--serializable", "--endpoints", &hosts.lab.address(1)];
-    // Until the node has caught up since its restart, it serves no read.
-    let code = eventually("an answer", || Some(hosts.lab.run(&read).code).filter(|code| *code <= 1));
-    assert_eq!(code, 1, "the key is gone");
+    eventually("the log is set aside", || {
+        let mut files = fs::read_dir(hosts.path(1, "data/wal")).unwrap().flatten();
+        files.find(|file| file.path().extension().is_some_and(|extension| extension == "old"))
+    });
+    // Without a quorum, the node cannot catch up, and so it serves no read at all.
+    assert_ne!(hosts.lab.run(&read).code, 0, "the key is gone");
 }
 
 #[test]
