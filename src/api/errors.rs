@@ -56,7 +56,7 @@ pub(super) fn mismatch(other: &Response) -> Status {
         Response::Alarm(_) => "an operation on alarms",
         Response::Auth(_) => "an operation on users",
         Response::Freeze(_) => "a copy of the state",
-        Response::Change(_) => "a change of the members",
+        Response::Change(_) => "a membership change",
     };
     Status::failed_precondition(format!(
         "this sequence number of the session was already used for {kind}: each command needs its own number"

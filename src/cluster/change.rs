@@ -38,7 +38,7 @@ pub enum ChangeProgress {
 }
 
 impl AnyCluster {
-    /// Waits a few seconds for a leader. Where nodes may lie, they replace a leader only if it ignores a request, so this sends one.
+    /// Waits a few seconds for a leader. Under BFT, they replace a leader only if it ignores a request, so this sends one.
     pub async fn await_leader(&mut self) -> Result<ClusterStatus> {
         let status = self.status(false).await?;
         if status.leader.is_some() {
@@ -51,7 +51,7 @@ impl AnyCluster {
         self.wait(&[Condition::Leader], LEADER).await
     }
 
-    /// The members, as the leader knows them. Where nodes may lie, as they can be proved with the
+    /// The members, as the leader knows them. Under BFT, as they can be proved with the
     /// configuration file.
     pub async fn members(&mut self) -> Result<ConfigurationReport> {
         let entry = entry_of(&self.roster().await?.protocol);

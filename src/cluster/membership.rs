@@ -151,7 +151,7 @@ impl Supervisor {
         Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)))
     }
 
-    /// The members, as the leader knows them, or as they can be proved where nodes may lie.
+    /// The members, as the leader knows them, or as they can be proved under BFT.
     async fn members_now(&self) -> Result<ConfigurationReport> {
         let status = self.collector().collect(&self.info().into(), false).await;
         if status.entry().signs {

@@ -11,7 +11,7 @@
 //! honest nodes are, which is all that the protocol promises. It is not healthy while its leader is a node that
 //! provably lied.
 //!
-//! Outside a laboratory, nobody says who lies. So where nodes may lie, a claim that would make *other* nodes look bad, such as
+//! Outside a laboratory, nobody says who lies. So under BFT, a claim that would make *other* nodes look bad, such as
 //! a higher index, a later view or other members, counts only as far as f + 1 nodes make it: see `vouched`.
 //!
 //! The [headline](ClusterStatus::headline) summarizes this in one line, with the same words for the same situation: the
@@ -132,7 +132,7 @@ fn unknown_liars(info: &Roster) -> usize {
     entry_of(&info.protocol).liars(info.nodes.len()).saturating_sub(known)
 }
 
-/// The committed index reported by the leader, or 0 without a leader. Where nodes may lie, the highest one that an honest node
+/// The committed index reported by the leader, or 0 without a leader. Under BFT, the highest one that an honest node
 /// has reached.
 fn committed(info: &Roster, answers: &Answers) -> u64 {
     let lies = |id: u64| info.nodes.iter().any(|node| node.id == id && node.malicious.is_some());

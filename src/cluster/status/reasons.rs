@@ -14,7 +14,7 @@ fn needed(entry: &Entry, nodes: &[ObservedNode]) -> usize {
     (entry.quorum(voters().count() as u64) as usize).min(honest).max(1)
 }
 
-/// The node that claims to lead in the highest epoch, if a quorum of all nodes follows it. Where nodes may lie, a claim
+/// The node that claims to lead in the highest epoch, if a quorum of all nodes follows it. Under BFT, a claim
 /// counts only if a quorum follows it. A node that is cut off from the leader does not follow it, even if it says so: in PBFT,
 /// nodes know the leader of an epoch in advance, without hearing from it.
 pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<u64> {

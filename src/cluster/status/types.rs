@@ -36,7 +36,7 @@ pub struct ClusterStatus {
     pub convicted: Vec<ConvictedNode>,
     /// Nodes that honest nodes suspect without proof. Sorted by id.
     pub suspicions: Vec<SuspectedNode>,
-    /// Its members, as the leader knows them; where nodes may lie, as f + 1 nodes do. They may be others than `nodes` while they are being changed.
+    /// Its members, as the leader knows them; under BFT, as f + 1 nodes do. They may be others than `nodes` while they are being changed.
     pub configuration: Option<ConfigurationReport>,
     /// Its nodes, sorted by id.
     pub nodes: Vec<ObservedNode>,
@@ -140,7 +140,7 @@ impl ClusterStatus {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// Whether a quorum of the voters can decide without this node. Where nodes may lie, that does not depend on the leader,
+    /// Whether a quorum of the voters can decide without this node. Under BFT, that does not depend on the leader,
     /// which could deny that it leads.
     pub fn has_quorum_without(&self, id: u64) -> bool {
         let entry = self.entry();
