@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use consensusctl::cluster::host_folder;
+use consensusctl::cluster::{free_ports, host_folder};
 use consensusctl::wal::{Anchor, PeerAnchors, RealDisk};
 use support::{CommandOutput, Lab, Mode, Node, eventually};
 
@@ -35,15 +35,19 @@ impl Hosts {
     }
 
     fn with(protocol: &'static str, count: u64, how: &str) -> Self {
+        let mut hosts = Self::configured(protocol, count);
+        (1..=count).for_each(|id| hosts.install(id, how));
+        hosts
+    }
+
+    fn configured(protocol: &'static str, count: u64) -> Self {
         let lab = Lab::of(protocol, count as usize + 1, Mode::Processes);
         let config = lab.dir.path().join("operator/cluster.toml");
         fs::create_dir(config.parent().unwrap()).unwrap();
         let members = (1..=count).map(|id| lab.address(id)).collect::<Vec<_>>().join(",");
         lab.run(&["cluster", "new", config.to_str().unwrap(), "--protocol", protocol, "--member", &members])
             .ok();
-        let mut hosts = Self { nodes: BTreeMap::new(), lab, config };
-        (1..=count).for_each(|id| hosts.install(id, how));
-        hosts
+        Self { nodes: BTreeMap::new(), lab, config }
     }
 
     fn path(&self, id: u64, name: &str) -> PathBuf {
@@ -246,6 +250,23 @@ fn a_backup_is_restored_to_several_hosts() {
 }
 
 #[test]
+fn a_host_that_did_not_get_the_backup_is_refused_until_it_has() {
+    let old = Hosts::new("raft", 1);
+    let restore = format!("--restore={}", old.lab.dir.path().join("backup").display());
+    old.run(&["backup", "save", &restore["--restore=".len()..]]).ok();
+    let mut hosts = Hosts::configured("raft", 3);
+    for (id, how) in [(1, &*restore), (2, &restore), (3, "--create")] {
+        hosts.install(id, how);
+    }
+    hosts.reports("node 3 started without a backup, but this replica with the backup of state ");
+    hosts.nodes.remove(&3);
+    fs::remove_dir_all(hosts.path(3, "data")).unwrap();
+    hosts.start(3, &[&restore]);
+    hosts.wait_until_healthy();
+    assert_eq!(hosts.get(), "1");
+}
+
+#[test]
 fn a_raft_node_learns_from_a_peer_that_its_data_is_old() {
     let mut hosts = Hosts::new("raft", 3);
     hosts.roll_back();
@@ -300,6 +321,10 @@ fn a_copy_from_when_a_node_was_alone_keeps_nothing_that_it_wrote_meanwhile() {
     hosts.put_back(1, "alone");
     hosts.start(1, &[]);
     hosts.put_at(1, "meanwhile");
+    // The copy gets a longer log than the original had, and a later run.
+    (0..30).for_each(|round| hosts.put_at(1, &format!("more {round}")));
+    hosts.start(1, &[]);
+    hosts.put_at(1, "after a restart");
     hosts.start(2, &[]);
     hosts.logs(1, "is an older copy of the data directory");
     hosts.logs(1, "the cluster has lost writes that were committed");
@@ -429,4 +454,34 @@ fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
         .fails(6, "error: node 3 has not got its certificate: …\nhint: repeat the command, or copy …");
     fs::copy(&issued, &installed).unwrap();
     hosts.wait_until_healthy();
+}
+
+/// The entries of the copy have the same indices and terms as others of the cluster, so Raft does not replace them.
+#[test]
+fn a_copy_from_when_a_node_was_alone_ends_up_with_the_data_of_the_others() {
+    let mut hosts = Hosts::new("raft", 1);
+    hosts.nodes.clear();
+    copy(&hosts.path(1, "data"), &hosts.path(1, "alone"));
+    hosts.start(1, &[]);
+    let third = free_ports(1).unwrap();
+    for (id, address) in [(2, hosts.lab.address(2)), (3, format!("127.0.0.1:{}", third.first()))] {
+        hosts.run(&["member", "add", "--learner", &format!("{id}={address}"), "--timeout", "60s"]).ok();
+        hosts.install(id, "--join");
+        hosts.run(&["member", "promote", &id.to_string(), "--timeout", "60s"]).ok();
+        hosts.remembers(id, 1);
+    }
+    hosts.put("2");
+    hosts.wait_until_healthy();
+    hosts.nodes.clear();
+    hosts.put_back(1, "alone");
+    hosts.start(1, &[]);
+    hosts.put_at(1, "meanwhile");
+    for id in [2, 3] {
+        hosts.start(id, &[]);
+    }
+    hosts.logs(1, "is an older copy of the data directory");
+    let get =
+        |key| hosts.lab.run(&["kv", "get", key, "--serializable", "--endpoints", &hosts.lab.address(1)]);
+    eventually("node 1 has caught up", || (get("a").stdout == "2\n").then_some(()));
+    get("meanwhile").fails(1, "error: key not found: \"meanwhile\"");
 }

@@ -2,12 +2,12 @@
 //!
 //! Where replicas may lie, they compare their states with every checkpoint, and replace a wrong one. Elsewhere, a node
 //! that has executed something wrongly, because of a memory error for example, would not be noticed. So the leader asks
-//! all nodes for a hash of their keys at the same revision: once after it was elected, and then every hour. A node that
+//! all nodes for a hash of their keys at the same revision: after it was elected, after a node has returned, and every hour. A node that
 //! differs from a majority gets the alarm `CORRUPT`, and no longer serves clients. If there is no majority, nobody can
 //! tell which data is right, and the whole cluster refuses writes. So it does if a node reports that committed writes
 //! [were lost](crate::consensus::Status::lost).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -26,6 +26,9 @@ use crate::wire::pb::etcdserverpb::{HashKvRequest, maintenance_client::Maintenan
 const FIRST_CHECK: Duration = Duration::from_secs(10);
 /// How often it does so again. A check reads all keys on each node.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
+/// The least time between two checks, however often nodes come and go. A returning node may have entries from another leader of
+/// the same term, if a third one has forgotten its vote; Raft itself cannot tell.
+const MIN_INTERVAL: Duration = Duration::from_mins(1);
 /// How often a node looks whether it has an alarm.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the hash of a node, which may have to catch up first.
@@ -60,8 +63,16 @@ impl DataCheck {
         if node.answers() == Answers::ByNode {
             let is_wrong = Arc::clone(&check.is_wrong);
             check.task.spawn(
-                Checker { node: node.clone(), credentials, is_wrong, due: None, has_reported_loss: false }
-                    .run(),
+                Checker {
+                    node: node.clone(),
+                    credentials,
+                    is_wrong,
+                    due: None,
+                    not_before: Instant::now(),
+                    absent: BTreeSet::new(),
+                    has_reported_loss: false,
+                }
+                .run(),
             );
         }
         check
@@ -91,6 +102,9 @@ struct Checker {
     is_wrong: Arc<AtomicBool>,
     /// When to compare the data, if this node leads.
     due: Option<Instant>,
+    not_before: Instant,
+    /// The peers that it did not hear at the last look.
+    absent: BTreeSet<u64>,
     has_reported_loss: bool,
 }
 
@@ -132,10 +146,15 @@ impl Checker {
             return Ok(());
         }
         let now = Instant::now();
-        if now < *self.due.get_or_insert(now + FIRST_CHECK) {
+        let due = self.due.get_or_insert(now + FIRST_CHECK);
+        if replica.peers.iter().any(|peer| peer.active && self.absent.contains(&peer.id)) {
+            *due = self.not_before.max(now + FIRST_CHECK).min(*due);
+        }
+        self.absent = replica.peers.iter().filter(|peer| !peer.active).map(|peer| peer.id).collect();
+        if now < *due {
             return Ok(());
         }
-        self.due = Some(now + CHECK_INTERVAL);
+        (*due, self.not_before) = (now + CHECK_INTERVAL, now + MIN_INTERVAL);
         let members = self.node.members();
         for alarm in alarms(&self.hashes(revision, limit).await, members.len()) {
             tracing::error!(node = alarm.member.0, revision, "the nodes' data differs");

@@ -64,7 +64,7 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
             key_file.as_ref().map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, *id, file))?;
         let founder = Founder { id: NodeId(*id), cluster_id: config.cluster_id, keys };
         let options = WalOptions::with_segment_bytes(config.segment_bytes);
-        restore_into(&RealDisk, data_dir, || {
+        restore_into(&RealDisk, data_dir, backup.digest, || {
             (entry.found)(&mut backup, data_dir, (&founder, &founding), options)
         })?;
     }

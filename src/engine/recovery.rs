@@ -150,7 +150,7 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
         return Err(OpenError::PartlyRestored(path));
     }
     let mut data_dir = DataDir::open(disk, &path, identity, config.wal, config.create, config.started)?;
-    // A copy that ran as the only voter may have decided slots that differ from those of the others although their epoch is
+    // A copy that has taken part in decisions may have slots that differ from those of the others although their epoch is
     // the same, and no protocol could tell. Other copies keep their logs, which `cluster recover` may need.
     if config.set_aside == Some(data_dir.data_id()) {
         data_dir.set_aside()?;

@@ -333,9 +333,11 @@ fn after_a_full_disk_no_segment_is_prepared_before_the_retry() {
 #[test]
 fn a_replica_does_not_start_from_an_interrupted_restore() {
     let (disk, dir) = (FaultyDisk::new(), PathBuf::from("/node"));
-    let interrupted = crate::wal::restore_into(&disk, &dir, || Err(crate::wal::WalError::Unprepared));
+    let interrupted = crate::wal::restore_into(&disk, &dir, crate::consensus::Digest::default(), || {
+        Err(crate::wal::WalError::Unprepared)
+    });
     assert!(interrupted.is_err());
     assert!(matches!(Replica::open(&disk), Err(OpenError::PartlyRestored(_))));
-    crate::wal::restore_into(&disk, &dir, || Ok(())).unwrap();
+    crate::wal::restore_into(&disk, &dir, crate::consensus::Digest::default(), || Ok(())).unwrap();
     assert!(Replica::open(&disk).is_ok());
 }

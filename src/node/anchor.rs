@@ -9,7 +9,7 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use super::failure::NodeFailure;
 use super::handle::Handle;
 use crate::consensus::{CommitPoint, Configuration, DataId, Index, Lsn, NodeId};
 use crate::transport::{Greeter, GreeterSetup};
-use crate::wal::{Anchor, PeerAnchors, RealDisk, Run, WalError};
+use crate::wal::{Anchor, PeerAnchors, RealDisk, Run, WalError, restored_from};
 
 /// How often to write the anchors. An older copy is noticed if it lacks records from before the last time.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -38,10 +38,11 @@ pub(super) enum ToAnchors {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Commits {
     pub(super) point: Option<CommitPoint>,
-    /// Whether the node was the only voter at any time in this run.
+    /// Whether the node has taken part in a decision in this run, and whether it was the only voter in one.
+    pub(super) has_decided: bool,
     pub(super) was_alone: bool,
-    /// As in [`PeerAnchors::alone`], as long as no other node votes.
-    pub(super) alone: Option<(u64, Index)>,
+    /// As in [`PeerAnchors::answered`].
+    pub(super) answered: Option<(u64, Index)>,
     /// As in [`PeerAnchors::lost`].
     pub(super) lost: Option<Index>,
 }
@@ -49,16 +50,18 @@ pub(super) struct Commits {
 impl Commits {
     /// The file `peers`, given what the greeter of the run `incarnation` knows.
     fn add_to(self, known: PeerAnchors, incarnation: u64) -> PeerAnchors {
-        let anchors = PeerAnchors { committed: self.point, alone: self.alone, lost: self.lost, ..known };
+        let anchors =
+            PeerAnchors { committed: self.point, answered: self.answered, lost: self.lost, ..known };
         if anchors.old_copy.is_none() {
             return anchors;
         }
-        // Commands of the run that the peer remembers, and of earlier ones, were in the directory when it was copied.
-        let ran_on_copy = |run: u64| run == incarnation || Some(run) > anchors.floor;
-        let lost = self.alone.filter(|(run, _)| ran_on_copy(*run)).map(|(_, index)| index);
+        // Commands of the run that the peer remembers, and of earlier ones, were in the directory when it was copied, or are those
+        // of an original that a younger process has displaced. Only a wrong clock gives a copy such a number.
+        let ran_on_copy = |run: u64| Some(run) > anchors.floor || (run == incarnation && self.was_alone);
+        let lost = self.answered.filter(|(run, _)| ran_on_copy(*run)).map(|(_, index)| index);
         PeerAnchors {
-            set_aside: self.was_alone || lost.is_some(),
-            alone: None,
+            set_aside: self.has_decided || lost.is_some(),
+            answered: None,
             lost: lost.or(self.lost),
             ..anchors
         }
@@ -127,28 +130,30 @@ impl Anchors {
         self.of_peers.committed
     }
 
-    /// The id of the directory, if it is an older copy that may have decided alone.
+    /// The id of the directory, if it is an older copy that may have decided something else than the others.
     pub(super) fn set_aside(&self) -> Option<DataId> {
         self.of_peers.old_copy.filter(|_| self.of_peers.set_aside)
     }
 
     /// What a run starts with.
-    pub(super) fn commits(&self, point: Option<CommitPoint>, is_alone: bool) -> SharedCommits {
-        let PeerAnchors { alone, lost, .. } = self.of_peers;
-        SharedCommits(Arc::new(Mutex::new(Commits { point, was_alone: is_alone, alone, lost })))
+    pub(super) fn commits(&self, point: Option<CommitPoint>) -> SharedCommits {
+        let PeerAnchors { answered, lost, .. } = self.of_peers;
+        SharedCommits(Arc::new(Mutex::new(Commits { point, answered, lost, ..Commits::default() })))
     }
 
-    /// The greeter for a run, and the channel to the thread. `survives_old_copy` is whether the protocol deals with older copies
-    /// by itself.
-    pub(super) fn greeter(
-        &self,
+    /// Writes down that a run begins. Returns its greeter, which tells the thread through `alarm` if the run must end.
+    /// `survives_old_copy` is whether the protocol deals with older copies by itself.
+    pub(super) fn begin(
+        &mut self,
         config: &NodeConfig,
         (run, key_is_spent): (Run, bool),
         counters: Arc<Counters>,
         survives_old_copy: bool,
-    ) -> (Arc<Greeter>, Sender<ToAnchors>, Receiver<ToAnchors>) {
-        let (sender, receiver) = mpsc::channel();
-        let alarm = sender.clone();
+        alarm: Sender<ToAnchors>,
+    ) -> Result<Arc<Greeter>, WalError> {
+        self.of_peers.runs.begin(&run);
+        self.of_peers.write(&RealDisk, &self.data_dir)?;
+        let is_founder = run.found.data_id == DataId::FOUNDING;
         let on_outdated = move |witness| {
             // An error means that the node is stopping already.
             let _ = alarm.send(ToAnchors::Outdated(witness));
@@ -158,12 +163,13 @@ impl Anchors {
             key: config.keys.secret().cloned(),
             run,
             key_is_spent,
+            first_state: restored_from(&RealDisk, &self.data_dir)?.or(is_founder.then(String::new)),
             durable: Box::new(move || Lsn(counters.durable.load(Ordering::Relaxed))),
             address: config.member().map(|member| member.address.clone()).unwrap_or_default(),
             survives_old_copy,
             on_outdated: Box::new(on_outdated),
         };
-        (Arc::new(Greeter::new(setup, self.of_peers.of.clone())), sender, receiver)
+        Ok(Arc::new(Greeter::new(setup, self.of_peers.clone())))
     }
 
     /// Writes the anchors until the node ends.
@@ -233,23 +239,23 @@ mod tests {
     }
 
     #[test]
-    fn only_a_copy_that_was_the_only_voter_sets_its_log_aside() {
+    fn only_a_copy_that_has_decided_something_sets_its_log_aside() {
         assert_eq!(exposed(Commits::default()), (false, None));
-        assert_eq!(exposed(Commits { was_alone: true, ..Commits::default() }), (true, None));
+        assert_eq!(exposed(Commits { has_decided: true, ..Commits::default() }), (true, None));
     }
 
     #[test]
     fn writes_are_lost_if_any_run_of_the_copy_has_committed_them() {
-        let lost = |run| exposed(Commits { alone: Some((run, Index(3))), ..Commits::default() }).1;
+        let lost = |run| exposed(Commits { answered: Some((run, Index(3))), ..Commits::default() }).1;
         assert_eq!([5, 8, 9].map(lost), [None, Some(Index(3)), Some(Index(3))]);
     }
 
     #[test]
     fn the_next_run_keeps_what_is_not_reported_yet() {
         let of_peers =
-            PeerAnchors { alone: Some((8, Index(4))), lost: Some(Index(3)), ..PeerAnchors::default() };
+            PeerAnchors { answered: Some((8, Index(4))), lost: Some(Index(3)), ..PeerAnchors::default() };
         let anchors = Anchors { own_file: None, data_dir: PathBuf::new(), own: None, of_peers };
-        let commits = *anchors.commits(None, false).lock();
+        let commits = *anchors.commits(None).lock();
         assert_eq!(commits.add_to(PeerAnchors::default(), 9), anchors.of_peers);
     }
 }

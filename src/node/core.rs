@@ -334,10 +334,14 @@ impl<P: Wire> Core<P> {
         };
         let is_alone = is_only_voter(self.origin.0, &self.configuration);
         let mut commits = self.commits.lock();
-        commits.point = self.sequencer.protocol().commit_point();
-        commits.was_alone |= is_alone;
-        let last_own = || slots.iter().rfind(is_own).map(|slot| (self.origin.1, slot.index));
-        commits.alone = if is_alone { last_own().or(commits.alone) } else { None };
+        let point = self.sequencer.protocol().commit_point();
+        // Where nodes may lie, there is no commit point, and a copy among several voters is one of the tolerated faults.
+        if std::mem::replace(&mut commits.point, point) != point || is_alone {
+            commits.has_decided = true;
+            commits.was_alone |= is_alone;
+            let last_own = slots.iter().rfind(is_own).map(|slot| (self.origin.1, slot.index));
+            commits.answered = last_own.or(commits.answered);
+        }
     }
 
     /// Takes the reply channels for these slots. Where clients count votes, the channels stay here, because the protocol

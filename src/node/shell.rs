@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use tokio::sync::{mpsc as async_mpsc, watch};
 use tokio::task::AbortHandle;
 
-use super::anchor::{Anchors, ToAnchors, is_only_voter, watch_incarnation};
+use super::anchor::{Anchors, ToAnchors, watch_incarnation};
 use super::changes::Publisher;
 use super::clock::{Clock, both_clocks, wall_time};
 use super::config::{NodeConfig, new_data_id};
@@ -87,7 +87,8 @@ impl Node {
         let clock = Clock::start();
         let disk = DiskFaults::new();
         disk.set(config.disk_fault);
-        let (options, anchors) = (options::<P>(&config)?, Anchors::read(&config).map_err(OpenError::from)?);
+        let (options, mut anchors) =
+            (options::<P>(&config)?, Anchors::read(&config).map_err(OpenError::from)?);
         let opened = open::<P>(&config, options, &anchors, &disk, &clock)?;
         let gate = Gate::new();
         let killed = Arc::new(AtomicBool::new(false));
@@ -111,8 +112,16 @@ impl Node {
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
         let run = Run::new(&data_dir, recovery.last_lsn);
         let survives_old_copy = sequencer.protocol().survives_old_copy();
-        let (greeter, to_anchors, for_anchors) =
-            anchors.greeter(&config, (run, recovery.key_is_spent), counters.clone(), survives_old_copy);
+        let (to_anchors, for_anchors) = mpsc::channel();
+        let greeter = anchors
+            .begin(
+                &config,
+                (run, recovery.key_is_spent),
+                counters.clone(),
+                survives_old_copy,
+                to_anchors.clone(),
+            )
+            .map_err(OpenError::from)?;
         let mut links = start_links(&config, (checker, greeter.clone()), &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
         follow(&mut links, &configuration)?;
@@ -126,8 +135,7 @@ impl Node {
         let (store_status, of_store) = watch::channel(stages.executor.status(false));
         let outputs = (publisher.clone(), store_status);
         let (mut threads, work) = start_threads(config.id, &context, stages, &epoch, outputs, &failed)?;
-        let commits =
-            anchors.commits(sequencer.protocol().commit_point(), is_only_voter(config.id, &configuration));
+        let commits = anchors.commits(sequencer.protocol().commit_point());
         let lost = commits.lock().lost;
         let shared = commits.clone();
         let write_anchors = move || anchors.run(&greeter, run.incarnation, &shared, &for_anchors);

@@ -5,13 +5,15 @@
 //!
 //! 1. **Versions.** The nodes must have a wire version in common.
 //! 2. **Older copies.** Each node says how far it is, and its peers remember this on disk. A greeting returns what the sender
-//!    remembers about the receiver. If this is more than the receiver found in its data directory, the directory is an older
-//!    copy, and the receiver refuses all links. Where nodes may lie, it believes only what it has signed itself.
+//!    remembers about the receiver. If no run of the receiver's data directory got that far, the directory is an older
+//!    copy, and the receiver refuses all links. Where nodes may lie, it believes only what it has signed itself. A node says
+//!    how far it is only after it has passed this check, so a lost answer never makes a peer forget the evidence.
 //! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the other
 //!    does not know of. The one that was started earlier is refused for as long as the other one is heard. After that, it is an
 //!    older copy.
 //! 4. **Wrong clocks.** Incarnations and the ids of directories follow the clock, but must grow even if it is wrong. A node that is
 //!    not above what a peer remembers of an earlier run refuses all links, and starts again above it.
+//! 5. **One first state.** Founding members must all have started empty, or all with the same backup.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -66,6 +68,8 @@ pub struct GreeterSetup {
     pub key_is_spent: bool,
     /// What the node found when it started.
     pub run: Run,
+    /// For a founding member: the digest of the backup that it started with, or an empty string.
+    pub first_state: Option<String>,
     /// Returns the last durable record of its log.
     pub durable: Box<dyn Fn() -> Lsn + Send + Sync>,
     /// The node's address.
@@ -104,12 +108,10 @@ impl Known {
 }
 
 impl Greeter {
-    /// Starts with what earlier runs have remembered about the peers.
-    pub fn new(setup: GreeterSetup, remembered: BTreeMap<NodeId, SignedAnchor>) -> Self {
-        let known = Known {
-            anchors: PeerAnchors { of: remembered, ..PeerAnchors::default() },
-            processes: BTreeMap::new(),
-        };
+    /// Starts with what earlier runs have remembered about the peers, and with the lineage that ends with this run.
+    pub fn new(setup: GreeterSetup, PeerAnchors { of, runs, .. }: PeerAnchors) -> Self {
+        let known =
+            Known { anchors: PeerAnchors { of, runs, ..PeerAnchors::default() }, processes: BTreeMap::new() };
         Self { setup, instance: rand::random(), known: Mutex::new(known) }
     }
 
@@ -140,13 +142,17 @@ impl Greeter {
             newest_version: WireVersions::OURS.newest,
             instance: self.instance,
             process_id: std::process::id(),
-            found: Some(pack(&SignedAnchor { anchor: self.setup.run.found, signature: None })),
             reached: reached.as_ref().map(pack),
             remembered: known.anchors.of.get(&peer).map(pack),
             is_recent: known.running(peer, now).is_some(),
-            survives_old_copy: self.setup.survives_old_copy,
             address: self.setup.address.clone(),
+            first_state: self.setup.first_state.clone(),
         }
+    }
+
+    /// The greeting that only asks what a peer remembers.
+    pub(super) fn first_greeting(&self, peer: NodeId, now: Instant) -> Greeting {
+        Greeting { reached: None, ..self.greeting(peer, now) }
     }
 
     /// Judges the greeting of a peer on `host`, and remembers how far the peer is.
@@ -166,55 +172,53 @@ impl Greeter {
                 "node {peer} speaks {theirs}, but this replica speaks {ours}: upgrade one release at a time"
             ));
         }
+        if let Some((ours, theirs)) = self.setup.first_state.as_ref().zip(greeting.first_state.as_ref())
+            && ours != theirs
+        {
+            return Err(format!(
+                "node {peer} started {}, but this replica {}: empty the data directory that is wrong, and start that node as \
+                 the others were started",
+                first_state(theirs),
+                first_state(ours)
+            ));
+        }
         if !self.setup.key_is_spent {
             self.judge_own_data(peer, greeting)?;
         }
-        let (Some(found), Some(reached)) = (&greeting.found, &greeting.reached) else { return Ok(()) };
-        let run = Run { incarnation: reached.incarnation, found: unpack(found).anchor };
+        let Some(reached) = greeting.reached.as_ref().map(unpack) else { return Ok(()) };
+        let incarnation = reached.anchor.incarnation;
         let name = format!("pid {} on {host}", greeting.process_id);
         let mut known = self.lock();
         if let Some(other) = known.running(peer, now)
             && other.instance != greeting.instance
-            && other.incarnation >= run.incarnation
+            && other.incarnation >= incarnation
         {
             return Err(format!(
                 "two processes are running as node {peer}: {} is younger and stays; stop {name}",
                 other.name
             ));
         }
-        // The peer must still find out that it is outdated if an answer is lost.
-        let claim = Claim {
-            run,
-            durable: Lsn(reached.record),
-            signs: !reached.signature.is_empty(),
-            survives_old_copy: greeting.survives_old_copy,
-        };
-        if known.anchors.of.get(&peer).is_none_or(|last| claim.outdated_by(&last.anchor).is_none()) {
-            known.anchors.of.insert(peer, unpack(reached));
-            known.processes.insert(
-                peer,
-                Process { instance: greeting.instance, incarnation: run.incarnation, name, heard: now },
-            );
-        }
+        known.anchors.of.insert(peer, reached);
+        known.processes.insert(peer, Process { instance: greeting.instance, incarnation, name, heard: now });
         Ok(())
     }
 
     /// Compares this node's data with what a peer remembers.
     fn judge_own_data(&self, peer: NodeId, greeting: &Greeting) -> Result<(), String> {
-        let GreeterSetup { key, run, survives_old_copy, on_outdated, .. } = &self.setup;
+        let GreeterSetup { key, run, on_outdated, .. } = &self.setup;
         let is_credible = |SignedAnchor { anchor, signature }: &SignedAnchor| {
             key.as_ref().is_none_or(|key| {
                 signature.is_some_and(|signature| key.public().verify(&self.signed(anchor), &signature))
             })
         };
-        let claim = Claim {
-            run: *run,
-            durable: run.anchor((self.setup.durable)()).last_lsn,
-            signs: key.is_some(),
-            survives_old_copy: *survives_old_copy,
+        // With a clock that is behind, a copy repeats the incarnations of the original.
+        let own = run.anchor((self.setup.durable)());
+        let is_of_this_run = |last: &Anchor| {
+            (last.data_id, last.incarnation) == (own.data_id, own.incarnation)
+                && last.last_lsn <= own.last_lsn
         };
         let of_other_run =
-            greeting.remembered.as_ref().map(unpack).filter(|last| !claim.is_from(&last.anchor));
+            greeting.remembered.as_ref().map(unpack).filter(|last| !is_of_this_run(&last.anchor));
         if let Some(SignedAnchor { anchor, .. }) = of_other_run.filter(is_credible) {
             // A directory that was replaced must not displace its successor, for example when an old host is switched on.
             if greeting.is_recent
@@ -222,10 +226,7 @@ impl Greeter {
             {
                 return Err("a younger process runs as this replica".to_owned());
             }
-            // A key belongs to one directory, because only that knows what was signed with it.
-            let reuses_key = key.is_some() && anchor.data_id != run.found.data_id;
-            if let Some(why) = reuses_key.then_some(Outdated::OldCopy).or_else(|| claim.outdated_by(&anchor))
-            {
+            if let Some(why) = self.outdated_by(&anchor) {
                 let anchors = &mut self.lock().anchors;
                 anchors.floor = anchors.floor.max(Some(anchor.incarnation));
                 if why == Outdated::OldCopy {
@@ -241,20 +242,26 @@ impl Greeter {
         }
     }
 
+    /// Compares this run with an anchor of another run of the node.
+    fn outdated_by(&self, last: &Anchor) -> Option<Outdated> {
+        let GreeterSetup { key, run, survives_old_copy, .. } = &self.setup;
+        let is_old_copy = if last.data_id == run.found.data_id {
+            !survives_old_copy && (run.lacks(last) || !self.lock().anchors.runs.includes(last))
+        } else {
+            // A key belongs to one directory, because only that knows what was signed with it.
+            key.is_some() || run.lacks(last)
+        };
+        if is_old_copy {
+            return Some(Outdated::OldCopy);
+        }
+        (last.incarnation >= run.incarnation).then_some(Outdated::Superseded)
+    }
+
     /// The bytes that a signature of an anchor covers.
     fn signed(&self, anchor: &Anchor) -> Vec<u8> {
         let numbers = [self.setup.cluster_id, anchor.data_id.0, anchor.incarnation, anchor.last_lsn.0];
         DOMAIN.iter().copied().chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
     }
-}
-
-/// What a run says about itself. The node and its peers judge it in the same way.
-struct Claim {
-    run: Run,
-    /// The last durable record of its log.
-    durable: Lsn,
-    signs: bool,
-    survives_old_copy: bool,
 }
 
 /// Why a run must not continue.
@@ -266,25 +273,11 @@ enum Outdated {
     Superseded,
 }
 
-impl Claim {
-    /// Whether this run can have written an anchor. With a clock that is behind, a copy repeats the incarnations of the original.
-    fn is_from(&self, anchor: &Anchor) -> bool {
-        (anchor.data_id, anchor.incarnation) == (self.run.found.data_id, self.run.incarnation)
-            && anchor.last_lsn <= self.durable
-    }
-
-    /// Compares the run with what a peer remembers about its node.
-    fn outdated_by(&self, last: &Anchor) -> Option<Outdated> {
-        let Self { run, signs, survives_old_copy, .. } = *self;
-        // A node with a new key cannot check what was signed with the old one. The members know it by its key.
-        let joins = run.is_first() && ![DataId::FOUNDING, last.data_id].contains(&run.found.data_id);
-        if self.is_from(last) || (signs && joins) {
-            return None;
-        }
-        if run.lacks(last) && !(survives_old_copy && last.data_id == run.found.data_id) {
-            return Some(Outdated::OldCopy);
-        }
-        (!signs && last.incarnation >= run.incarnation).then_some(Outdated::Superseded)
+/// How a founding member has started, in words. The digest may come from a liar.
+fn first_state(digest: &str) -> String {
+    match digest.chars().filter(char::is_ascii_hexdigit).take(16).collect::<String>() {
+        short if short.is_empty() => "without a backup".to_owned(),
+        short => format!("with the backup of state {short}"),
     }
 }
 

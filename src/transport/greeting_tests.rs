@@ -9,6 +9,7 @@ fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnati
     let setup = GreeterSetup {
         key_is_spent: false,
         cluster_id: 7,
+        first_state: None,
         key: key.map(|seed| SecretKey::from_seed(Scheme::Ed25519, [seed; 32])),
         run: Run { incarnation, found: Anchor { data_id, incarnation: previous, last_lsn: Lsn(last) } },
         durable: Box::new(|| Lsn(50)),
@@ -16,14 +17,23 @@ fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnati
         survives_old_copy: false,
         on_outdated: Box::new(drop),
     };
-    Greeter::new(setup, BTreeMap::new())
+    let mut known = PeerAnchors::default();
+    known.runs.begin(&setup.run);
+    Greeter::new(setup, known)
+}
+
+/// The node calls the witness, whose answer is lost.
+fn greet_in_vain(node: &Greeter, witness: &Greeter, now: Instant) {
+    witness.judge(NODE, "a", &node.first_greeting(WITNESS, now), now).unwrap();
 }
 
 /// The node calls the witness.
 fn greet(node: &Greeter, witness: &Greeter, now: Instant) -> Result<(), String> {
-    let answer = witness.greeting(NODE, now);
-    witness.judge(NODE, "a", &node.greeting(WITNESS, now), now)?;
-    node.judge(WITNESS, "b", &answer, now)
+    [Greeter::first_greeting, Greeter::greeting].iter().try_for_each(|greeting| {
+        let answer = witness.greeting(NODE, now);
+        witness.judge(NODE, "a", &greeting(node, WITNESS, now), now)?;
+        node.judge(WITNESS, "b", &answer, now)
+    })
 }
 
 /// A peer that has seen run 20 of the node.
@@ -41,12 +51,51 @@ fn a_node_that_comes_back_with_less_finds_out() {
             [((20, 50), false), ((25, 60), false), ((20, 49), true), ((10, 50), true), ((0, 0), true)]
         {
             let (node, witness) = (run(key, DataId::FOUNDING, found, 30), witness(key, now));
-            // The answer to the first greeting is lost.
-            witness.judge(NODE, "a", &node.greeting(WITNESS, now), now).unwrap();
+            greet_in_vain(&node, &witness, now);
             assert_eq!(greet(&node, &witness, now).is_err(), is_old, "{found:?}");
             assert_eq!(node.remembered().old_copy.is_some(), is_old, "{found:?}");
         }
     }
+}
+
+#[test]
+fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts() {
+    let now = Instant::now();
+    // The incarnation of each run, and the last record that it found.
+    for (runs, is_old) in [
+        ([(10, 0), (20, 40), (30, 50), (40, 90)], false),
+        ([(25, 50), (30, 60), (35, 70), (40, 90)], false),
+        ([(10, 0), (25, 40), (30, 80), (40, 90)], true),
+        ([(10, 0), (20, 40), (30, 49), (40, 90)], true),
+    ] {
+        let (mut known, setup) = (PeerAnchors::default(), run(None, DataId::FOUNDING, (30, 90), 40).setup);
+        for (incarnation, last) in runs {
+            known
+                .runs
+                .begin(&Run { incarnation, found: Anchor { last_lsn: Lsn(last), ..Anchor::default() } });
+        }
+        let (node, witness) = (Greeter::new(setup, known), witness(None, now));
+        greet_in_vain(&node, &witness, now);
+        assert_eq!(greet(&node, &witness, now).err().as_deref(), is_old.then_some(OLD_COPY), "{runs:?}");
+    }
+}
+
+#[test]
+fn founding_members_need_the_same_first_state() {
+    let greet = |ours: Option<&str>, theirs: Option<&str>| {
+        let [node, witness] = [theirs, ours].map(|state| {
+            let mut greeter = run(None, DataId::FOUNDING, (0, 0), 10);
+            greeter.setup.first_state = state.map(str::to_owned);
+            greeter
+        });
+        greet(&node, &witness, Instant::now())
+    };
+    assert_eq!(greet(Some("ab"), Some("ab")).and(greet(Some("ab"), None)), Ok(()));
+    assert!(greet(Some("ab"), Some("cd")).is_err());
+    let refusal = greet(Some("ab"), Some("")).unwrap_err();
+    assert!(
+        refusal.starts_with("node 1 started without a backup, but this replica with the backup of state ab:")
+    );
 }
 
 #[test]
@@ -64,8 +113,7 @@ fn a_new_directory_needs_a_new_key() {
 fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
     let later = Instant::now() + RECENT;
     let told = |node: Greeter, witness: Greeter| {
-        // The answer to the first greeting is lost.
-        witness.judge(NODE, "a", &node.greeting(WITNESS, later), later).unwrap();
+        greet_in_vain(&node, &witness, later);
         assert!(greet(&node, &witness, later).is_err());
         (node.remembered().floor, node.remembered().old_copy.is_some())
     };
@@ -91,7 +139,7 @@ fn only_a_node_that_asks_others_may_have_an_older_copy() {
     for survives_old_copy in [false, true] {
         let (mut node, mut witness) = (run(None, DataId::FOUNDING, (0, 0), 30), witness(None, now));
         (node.setup.survives_old_copy, witness.setup.survives_old_copy) = (survives_old_copy, true);
-        witness.judge(NODE, "a", &node.greeting(WITNESS, now), now).unwrap();
+        greet_in_vain(&node, &witness, now);
         assert_eq!(greet(&node, &witness, now).is_ok(), survives_old_copy);
     }
 }
@@ -108,7 +156,8 @@ fn a_liar_cannot_stop_a_node() {
 fn of_two_processes_the_younger_stays() {
     let now = Instant::now();
     let (older, witness) = (run(None, DataId::FOUNDING, (5, 30), 10), witness(None, now));
-    assert!(greet(&older, &witness, now).unwrap_err().starts_with("two processes are running as node 1"));
+    let refusal = witness.judge(NODE, "a", &older.greeting(WITNESS, now), now).unwrap_err();
+    assert!(refusal.starts_with("two processes are running as node 1"));
     assert!(older.judge(WITNESS, "b", &witness.greeting(NODE, now), now).is_err());
     assert_eq!(older.remembered().old_copy, None, "it would start again, and be the younger one");
     assert_eq!(greet(&older, &witness, now + RECENT).unwrap_err(), OLD_COPY);

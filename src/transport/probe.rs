@@ -53,11 +53,15 @@ impl<'a> Prober<'a> {
     ) -> Result<Self, Status> {
         let client = LinkServiceClient::new(channel).max_decoding_message_size(MAX_BYTES);
         let mut prober = Self { client, introduction, greeter, host };
-        let answer = match prober.client.greet(prober.request()).await {
-            Err(status) if status.code() == Code::Unimplemented => Err(Status::unauthenticated(UNVERSIONED)),
-            answer => answer,
-        };
-        prober.judge(answer?)?;
+        for greeting in [Greeter::first_greeting, Greeter::greeting] {
+            let answer = match prober.client.greet(prober.request(greeting)).await {
+                Err(status) if status.code() == Code::Unimplemented => {
+                    Err(Status::unauthenticated(UNVERSIONED))
+                }
+                answer => answer,
+            };
+            prober.judge(answer?)?;
+        }
         Ok(prober)
     }
 
@@ -69,7 +73,7 @@ impl<'a> Prober<'a> {
             let began = Instant::now();
             let probe = async {
                 apply_faults(link, Direction::Out).await?;
-                let answer = self.client.probe(self.request()).await?;
+                let answer = self.client.probe(self.request(Greeter::greeting)).await?;
                 apply_faults(link, Direction::In).await.map(|()| answer)
             };
             let answer = match timeout(TIMEOUT, probe).await {
@@ -84,8 +88,8 @@ impl<'a> Prober<'a> {
         }
     }
 
-    fn request(&self) -> Request<Greeting> {
-        let mut request = Request::new(self.greeter.greeting(self.introduction.callee, Instant::now()));
+    fn request(&self, greeting: fn(&Greeter, NodeId, Instant) -> Greeting) -> Request<Greeting> {
+        let mut request = Request::new(greeting(self.greeter, self.introduction.callee, Instant::now()));
         introduce(&self.introduction, request.metadata_mut());
         request
     }

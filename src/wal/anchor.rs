@@ -49,6 +49,31 @@ impl Anchor {
     }
 }
 
+/// The runs that have written a directory's log, oldest first: the incarnation of each, and the last record that it found.
+///
+/// The length of a log does not show that it has a given record: a copy can have written other records with the same numbers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lineage(pub(super) Vec<(u64, Lsn)>);
+
+impl Lineage {
+    /// How many runs are remembered. Of earlier ones, only the length of the log is known.
+    const MAX_RUNS: usize = 1024;
+
+    /// Adds a run. This must be durable before the run greets a peer.
+    pub fn begin(&mut self, run: &Run) {
+        self.0.drain(..(self.0.len() + 1).saturating_sub(Self::MAX_RUNS));
+        self.0.push((run.incarnation, run.found.last_lsn));
+    }
+
+    /// Whether an earlier run of this directory got as far as `anchor`.
+    pub fn includes(&self, anchor: &Anchor) -> bool {
+        let next = self.0.partition_point(|(incarnation, _)| *incarnation <= anchor.incarnation);
+        let is_known =
+            self.0[..next].last().is_none_or(|(incarnation, _)| *incarnation == anchor.incarnation);
+        is_known && self.0.get(next).is_some_and(|(_, found)| anchor.last_lsn <= *found)
+    }
+}
+
 /// What a run of a node found in its data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Run {

@@ -23,6 +23,7 @@ pub(super) const BOOTS: &str = "boots";
 pub(super) const PEERS: &str = "peers";
 pub(super) const SPENT_KEY: &str = "spent-key";
 pub(super) const RESTORING: &str = "restoring";
+pub(super) const RESTORED: &str = "restored";
 pub(super) const LOG: &str = "wal";
 pub(super) const SNAPSHOTS: &str = "snapshots";
 
@@ -264,7 +265,7 @@ fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
 pub(super) fn is_known(name: &str) -> bool {
     let small_file = name.strip_suffix(UNFINISHED).unwrap_or(name);
     [LOCK, LOG, SNAPSHOTS].contains(&name)
-        || [IDENTITY, BOOTS, PEERS, SPENT_KEY, RESTORING].contains(&small_file)
+        || [IDENTITY, BOOTS, PEERS, SPENT_KEY, RESTORING, RESTORED].contains(&small_file)
 }
 
 pub(super) fn write_boots(disk: &dyn Disk, dir: &Path, boots: u64, data_id: DataId) -> Result<(), WalError> {

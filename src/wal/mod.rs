@@ -58,7 +58,7 @@ mod snapshot;
 mod spent_key;
 mod verify;
 
-pub use anchor::{Anchor, Run};
+pub use anchor::{Anchor, Lineage, Run};
 pub use clean::{DataDirContents, DataDirFile, clean, in_use, list_data_dir};
 pub use data_dir::{DataDir, bytes_on_disk};
 pub use disk::{
@@ -73,7 +73,7 @@ pub use peer_anchors::{PeerAnchors, SignedAnchor};
 pub use prepare::{Preparation, Prepared};
 pub use recovery::{Opened, TornTail};
 pub use repair::{Cut, Damage, Readable, cut_off, read_as_far_as_possible};
-pub use restoring::{is_partly_restored, restore_into};
+pub use restoring::{is_partly_restored, restore_into, restored_from};
 pub use segment::FORMAT;
 pub use small_file::{final_name, replace_file};
 pub use snapshot::{SnapshotReader, SnapshotWriter, Snapshots};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
-use super::anchor::Anchor;
+use super::anchor::{Anchor, Lineage};
 use super::data_dir::PEERS;
 use super::disk::Disk;
 use super::error::WalError;
@@ -26,17 +26,19 @@ pub struct SignedAnchor {
 pub struct PeerAnchors {
     /// The last anchor of each peer.
     pub of: BTreeMap<NodeId, SignedAnchor>,
+    /// The runs of this directory, against which the node checks what its peers remember.
+    pub runs: Lineage,
     /// The id of this directory, if a peer has shown that it is an older copy.
     pub old_copy: Option<DataId>,
     /// An incarnation of this node that the cluster knows, and that the next one must exceed.
     pub floor: Option<u64>,
     /// How far the node knew the order to be committed. Its log does not say that.
     pub committed: Option<CommitPoint>,
-    /// Whether the older copy was the only voter, so that its log must be set aside.
+    /// Whether the older copy has taken part in a decision, so that its log must be set aside.
     pub set_aside: bool,
-    /// The last command of its own clients that the node has committed as the only voter: its incarnation then, and the index.
-    pub alone: Option<(u64, Index)>,
-    /// The last command that an older copy has committed as the only voter, and that the cluster therefore lacks. It stays until
+    /// The last command of its own clients that the node has committed: its incarnation then, and the index.
+    pub answered: Option<(u64, Index)>,
+    /// The last such command of an older copy, which the cluster probably lacks. It stays until
     /// the alarm is committed.
     pub lost: Option<Index>,
 }
@@ -49,12 +51,13 @@ impl PeerAnchors {
         let committed = file.get("committed_epoch").ok().zip(file.get("committed_index").ok());
         Ok(Self {
             of: file.all("peer").filter_map(parse).collect(),
+            runs: Lineage(file.all("run").filter_map(parse_run).collect()),
             old_copy: file.get("old_copy").ok().map(DataId),
             floor: file.get("floor").ok(),
             committed: committed
                 .map(|(epoch, index)| CommitPoint { epoch: Epoch(epoch), index: Index(index) }),
             set_aside: file.get::<u64>("set_aside").is_ok(),
-            alone: file.get("alone_incarnation").ok().zip(file.get("alone_index").ok().map(Index)),
+            answered: file.get("answered_incarnation").ok().zip(file.get("answered_index").ok().map(Index)),
             lost: file.get("lost").ok().map(Index),
         })
     }
@@ -72,14 +75,20 @@ impl PeerAnchors {
             ("committed_epoch", self.committed.map(|point| point.epoch.0)),
             ("committed_index", self.committed.map(|point| point.index.0)),
             ("set_aside", self.set_aside.then_some(1)),
-            ("alone_incarnation", self.alone.map(|(incarnation, _)| incarnation)),
-            ("alone_index", self.alone.map(|(_, index)| index.0)),
+            ("answered_incarnation", self.answered.map(|(incarnation, _)| incarnation)),
+            ("answered_index", self.answered.map(|(_, index)| index.0)),
             ("lost", self.lost.map(|index| index.0)),
         ];
         let own = own.into_iter().filter_map(|(key, number)| Some((key, number?.to_string())));
-        let lines: Vec<_> = peers.chain(own).collect();
+        let runs = self.runs.0.iter().map(|(incarnation, found)| ("run", format!("{incarnation} {found}")));
+        let lines: Vec<_> = peers.chain(runs).chain(own).collect();
         replace_checksummed(disk, &dir.join(PEERS), &lines)
     }
+}
+
+fn parse_run(line: &str) -> Option<(u64, Lsn)> {
+    let (incarnation, found) = line.split_once(' ')?;
+    Some((incarnation.parse().ok()?, Lsn(found.parse().ok()?)))
 }
 
 fn parse(line: &str) -> Option<(NodeId, SignedAnchor)> {

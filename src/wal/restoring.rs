@@ -1,20 +1,24 @@
 //! Marks a data directory while a backup is written to it.
 //!
 //! Without its snapshot, such a directory looks like that of a new cluster, and a node would serve an empty store from it. So the
-//! mark is durable before anything else is written, and is removed last.
+//! mark is durable before anything else is written, and is renamed last. It goes on naming the backup, because founding members
+//! with different states would agree on every command and still give different answers.
 
 use std::path::Path;
 
 use super::clean::clean;
-use super::data_dir::{RESTORING, create_with_parents};
+use super::data_dir::{RESTORED, RESTORING, create_with_parents};
 use super::disk::Disk;
 use super::error::{WalError, cannot};
-use super::small_file::replace_checksummed;
+use super::small_file::{ChecksummedFile, replace_checksummed};
+use crate::consensus::Digest;
 
-/// Runs `fill`, which creates a data directory in `dir`. What an [interrupted](is_partly_restored) call has left is removed first.
+/// Runs `fill`, which creates a data directory in `dir` from the backup of the state with this digest. What an
+/// [interrupted](is_partly_restored) call has left is removed first.
 pub fn restore_into(
     disk: &dyn Disk,
     dir: &Path,
+    state: Digest,
     fill: impl FnOnce() -> Result<(), WalError>,
 ) -> Result<(), WalError> {
     if is_partly_restored(disk, dir)? {
@@ -22,10 +26,15 @@ pub fn restore_into(
     }
     create_with_parents(disk, dir)?;
     let mark = dir.join(RESTORING);
-    replace_checksummed(disk, &mark, &[])?;
+    replace_checksummed(disk, &mark, &[("state", state.to_string())])?;
     fill()?;
-    disk.remove(&mark).map_err(cannot("remove", &mark))?;
+    disk.rename(&mark, &dir.join(RESTORED)).map_err(cannot("rename", &mark))?;
     disk.sync_dir(dir).map_err(cannot("sync", dir))
+}
+
+/// The digest of the state that was restored to this directory, in hexadecimal.
+pub fn restored_from(disk: &dyn Disk, dir: &Path) -> Result<Option<String>, WalError> {
+    ChecksummedFile::read(disk, &dir.join(RESTORED))?.map(|file| file.get("state")).transpose()
 }
 
 /// Whether a restore into this directory was interrupted.

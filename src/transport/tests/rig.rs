@@ -235,13 +235,14 @@ fn greeter_at(address: String) -> Arc<Greeter> {
         key_is_spent: false,
         cluster_id: 7,
         key: None,
+        first_state: None,
         run,
         durable: Box::new(|| Lsn::ZERO),
         address,
         survives_old_copy: true,
         on_outdated: Box::new(drop),
     };
-    Arc::new(Greeter::new(setup, BTreeMap::new()))
+    Arc::new(Greeter::new(setup, crate::wal::PeerAnchors::default()))
 }
 
 /// For links whose messages are not recorded.

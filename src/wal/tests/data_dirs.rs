@@ -256,11 +256,12 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
         Some(crate::consensus::CommitPoint { epoch: crate::consensus::Epoch(2), index: Index(3) });
     let peers = PeerAnchors {
         of,
+        runs: crate::wal::Lineage(vec![(3, Lsn(0)), (9, Lsn(4))]),
         old_copy: Some(new_id),
         floor: Some(4),
         committed,
         set_aside: true,
-        alone: Some((3, Index(6))),
+        answered: Some((3, Index(6))),
         lost: Some(Index(5)),
     };
     peers.write(&disk, Path::new(HOME)).unwrap();
