@@ -167,6 +167,7 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
     }
     if !dir.served().exists() && !plan::has_data(dir)? {
         config.start_over(); // `wal clean` has left only the configuration.
+        keys::forget_checkpoints(dir)?;
     }
     if config.entry().signs {
         keys::complete(&mut config, dir)?;

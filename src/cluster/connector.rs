@@ -116,7 +116,7 @@ impl Connector {
         })
     }
 
-    /// Names the configuration file. A client that cannot follow the cluster looks there for a newer checkpoint.
+    /// Names the configuration file. Clients take each newer checkpoint from there.
     #[must_use]
     pub fn following(mut self, config: &Path) -> Self {
         if let Some(files) = &mut self.checkpoints {

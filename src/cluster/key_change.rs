@@ -9,15 +9,23 @@ use std::path::PathBuf;
 use super::files::remove_if_there;
 use super::{AnyCluster, Error, Result, keys};
 use crate::config::{ClusterConfig, FIRST_CLIENT};
-use crate::consensus::NodeId;
+use crate::consensus::{Index, NodeId};
 
 impl AnyCluster {
     /// Adds a client, and returns the file of its key.
     pub async fn add_key(&mut self, id: u64) -> Result<PathBuf> {
-        let (config, _) = self.signing_config()?;
+        let (config, dir) = self.signing_config()?;
+        let taken = Error::usage(format!("{} already has a key", keys::owner(id)));
         if has_key(&config, id) {
-            return Err(Error::usage(format!("{} already has a key", keys::owner(id)))
-                .hint(format!("{}; choose another id, or use `keys replace`", clients(&config))));
+            return Err(taken.hint(format!("{}; choose another id, or use `keys replace`", clients(&config))));
+        }
+        let was_interrupted = keys::successor_of(&keys::file_of(&config, &dir, id)).exists();
+        if !was_interrupted
+            && matches!(self.await_proven(Index::ZERO).await?.members.keys.get(&id), Some(Some(_)))
+        {
+            return Err(
+                taken.hint("the configuration file does not list it: use the newest copy of the file")
+            );
         }
         self.issue_key(id).await
     }

@@ -189,6 +189,15 @@ pub(super) fn successor_of(file: &Path) -> PathBuf {
 
 /// Removes the keys that [`complete`] has generated, and the certificates. Other files in their directory are kept.
 pub(super) fn wipe(dir: &ClusterDir) -> Result<()> {
+    remove(dir, |name| is_key(name) || is_certificate(name))
+}
+
+/// Removes the checkpoints that clients have saved, for a cluster that starts over.
+pub(super) fn forget_checkpoints(dir: &ClusterDir) -> Result<()> {
+    remove(dir, |name| is_key(name) && name.ends_with(".checkpoint"))
+}
+
+fn remove(dir: &ClusterDir, selected: fn(&str) -> bool) -> Result<()> {
     let path = dir.keys();
     let failed = |error: io::Error| Error::io(format!("cannot remove {}", path.display()), &error);
     let entries = match fs::read_dir(&path) {
@@ -198,7 +207,7 @@ pub(super) fn wipe(dir: &ClusterDir) -> Result<()> {
     };
     for entry in entries {
         let entry = entry.map_err(failed)?;
-        if entry.file_name().to_str().is_some_and(|name| is_key(name) || is_certificate(name)) {
+        if entry.file_name().to_str().is_some_and(selected) {
             fs::remove_file(entry.path()).map_err(failed)?;
         }
     }

@@ -4,6 +4,7 @@
 //! are the newest ones that any node can prove from the trusted checkpoint, once a quorum of them has got that far. The leader
 //! has no say.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -23,6 +24,8 @@ const ANSWER: Duration = Duration::from_secs(5);
 pub(super) struct Proven {
     pub(super) members: ConfigurationReport,
     pub(super) checkpoint: TrustedCheckpoint,
+    /// The voters that do not report them.
+    pub(super) behind: BTreeSet<u64>,
 }
 
 /// The present members of the cluster in `config`, or why they are not known.
@@ -32,7 +35,7 @@ pub(super) async fn proven_members(
     status: &ClusterStatus,
 ) -> Result<Proven, String> {
     let (entry, trusted, checkpoint) = (config.entry(), trusted_cluster(config), config.trusted());
-    let founding = Proven { members: (&config.founding()).into(), checkpoint };
+    let founding = Proven::new(status, (&config.founding()).into(), checkpoint);
     let mut newest = (checkpoint.index == Index::ZERO).then_some(founding);
     let claimed = |node: &ObservedNode| Some(node.report.as_ref()?.configuration.index);
     let wanted = vouched(entry.liars(status.nodes.len()), status.nodes.iter().filter_map(claimed));
@@ -43,15 +46,13 @@ pub(super) async fn proven_members(
     let mut answers: FuturesUnordered<_> = asked.map(|node| ask(node.address.clone())).collect();
     let mut refusal = None;
     // Nobody waits for a node whose claim to be further is the only one.
-    while !newest
-        .as_ref()
-        .is_some_and(|it| Some(it.members.index) >= wanted && has_quorum(status, &it.members))
+    while !newest.as_ref().is_some_and(|it| Some(it.members.index) >= wanted && it.has_quorum(status))
         && let Some(answer) = answers.next().await
     {
         let Ok(proofs) = answer else { continue };
         let admitted = (entry.proven_members)(&trusted, &proofs).and_then(|proven| {
             checkpoint.admits(&proven.checkpoint).map_err(|why| why.to_string())?;
-            Ok(Proven { members: (&proven.configuration).into(), checkpoint: proven.checkpoint })
+            Ok(Proven::new(status, (&proven.configuration).into(), proven.checkpoint))
         });
         match admitted {
             Ok(proven) if newest.as_ref().is_none_or(|it| it.members.index < proven.members.index) => {
@@ -61,16 +62,23 @@ pub(super) async fn proven_members(
             Err(why) => refusal = Some(why),
         }
     }
-    let present = newest.filter(|newest| has_quorum(status, &newest.members));
+    let present = newest.filter(|newest| newest.has_quorum(status));
     present.ok_or_else(|| match refusal {
         Some(why) => format!("{}; a node's proof was refused: {why}", status.headline),
         None => status.headline.clone(),
     })
 }
 
-/// Whether a quorum of these voters says that it has executed the change to this configuration, and no later one.
-fn has_quorum(status: &ClusterStatus, members: &ConfigurationReport) -> bool {
-    let reports = members.voters().filter_map(|id| status.node(id)?.report.as_ref());
-    let there = reports.filter(|report| report.configuration.index == members.index).count();
-    there as u64 >= status.entry().quorum(members.voters().count() as u64)
+impl Proven {
+    fn new(status: &ClusterStatus, members: ConfigurationReport, checkpoint: TrustedCheckpoint) -> Self {
+        let reported = |id| Some(status.node(id)?.report.as_ref()?.configuration.index);
+        let behind = members.voters().filter(|id| reported(*id) != Some(members.index)).collect();
+        Self { members, checkpoint, behind }
+    }
+
+    /// Whether a quorum of the voters says that it has executed the change to this configuration, and no later one.
+    fn has_quorum(&self, status: &ClusterStatus) -> bool {
+        let voters = self.members.voters().count();
+        (voters - self.behind.len()) as u64 >= status.entry().quorum(voters as u64)
+    }
 }

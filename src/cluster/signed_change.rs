@@ -11,6 +11,9 @@
 //!
 //! After each step, the configuration file gets the new trusted checkpoint. Before a step that lowers f, it gets the lower
 //! limit, so that the command and the file's other users can follow the cluster wherever the command is interrupted.
+//!
+//! A change that raises f is complete, and the file gets the higher limit, only once *every* voter has the new configuration. Until
+//! then, a voter believes the weaker one before it, so that fewer liars than f could deceive it, and it would then lie with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -69,12 +72,20 @@ impl AnyCluster {
         }
     }
 
-    /// Makes proven members the trusted checkpoint in the configuration file, unless it has these or later ones.
-    fn record(&self, Proven { members, checkpoint }: Proven) -> Result<ConfigurationReport> {
-        if checkpoint.index > self.config()?.0.trusted().index {
+    /// Makes proven members the trusted checkpoint in the configuration file, unless it has later ones. Also returns the voters
+    /// that must get them before the file may demand their f.
+    fn record(&self, proven: Proven) -> Result<(ConfigurationReport, BTreeSet<u64>)> {
+        let Proven { members, mut checkpoint, mut behind } = proven;
+        let trusted = self.config()?.0.trusted();
+        if checkpoint.min_faults <= trusted.min_faults {
+            behind.clear();
+        } else if !behind.is_empty() {
+            checkpoint.min_faults = trusted.min_faults;
+        }
+        if checkpoint.index >= trusted.index && checkpoint != trusted {
             write_checkpoint(&self.required_file()?, Some(&checkpoint))?;
         }
-        Ok(members)
+        Ok((members, behind))
     }
 
     /// Changes the members to the wanted ones, and waits until this is complete. All new nodes run already.
@@ -89,7 +100,7 @@ impl AnyCluster {
         let (mut expected, mut catch_up) = (if_index, CatchUp::default());
         loop {
             let status = self.status(false).await?;
-            let now = &match proven_members(&self.config()?.0, self.access(), &status).await {
+            let (now, behind) = &match proven_members(&self.config()?.0, self.access(), &status).await {
                 Ok(proven) => self.record(proven)?,
                 Err(why) => {
                     progress(ChangeProgress::Waits(why));
@@ -107,7 +118,14 @@ impl AnyCluster {
             let quorum = status.entry().quorum(voters.len() as u64) as usize;
             match next_step(now, (&voters, quorum), &all, |id| has_everything(&status, now, id)) {
                 Step::Done if wanted.moves_someone(now) => {
-                    self.order(same_members(&self.config()?.0, now)?).await?;
+                    self.order(change_to(&self.config()?.0, now, &standings(now), wanted)?).await?;
+                }
+                Step::Done if !behind.is_empty() => {
+                    let nodes = node_list(behind);
+                    progress(ChangeProgress::Waits(format!(
+                        "the cluster tolerates more faults only once the new configuration has reached {nodes}"
+                    )));
+                    tokio::time::sleep(POLL).await;
                 }
                 Step::Done => return Ok(()),
                 Step::Wait(lacking) => {
@@ -116,7 +134,7 @@ impl AnyCluster {
                     tokio::time::sleep(POLL).await;
                 }
                 Step::Take(members) => {
-                    let change = change_to(&self.config()?.0, now, &members)?;
+                    let change = change_to(&self.config()?.0, now, &members, wanted)?;
                     self.order(change).await?;
                     progress(ChangeProgress::Done(describe(&members)));
                 }
@@ -128,11 +146,11 @@ impl AnyCluster {
     pub(super) async fn order_key(&mut self, id: u64, key: Option<PublicKey>) -> Result<()> {
         loop {
             let proven = self.await_proven(Index::ZERO).await?;
-            let now = &self.record(proven)?;
+            let (now, _) = &self.record(proven)?;
             if now.keys.get(&id) == Some(&key.map(|key| key.to_string())) {
                 return Ok(());
             }
-            let mut change = same_members(&self.config()?.0, now)?;
+            let mut change = change_to(&self.config()?.0, now, &standings(now), &WantedMembers::from(now))?;
             match change.members.get_mut(&NodeId(id)) {
                 Some(seat) => seat.key = key,
                 None => change.keys.extend([(NodeId(id), key)]),
@@ -211,11 +229,12 @@ impl AnyCluster {
     }
 }
 
-/// The change to these members. Present ones keep their keys, whatever an old copy of the file says.
+/// The change to these members. Present ones keep their keys, and their addresses unless `wanted` has others, whatever an old copy of the file says.
 fn change_to(
     config: &ClusterConfig,
     now: &ConfigurationReport,
     members: &BTreeMap<u64, bool>,
+    wanted: &WantedMembers,
 ) -> Result<Change> {
     let seat = |(id, votes): (&u64, &bool)| {
         let known = config.member(*id).ok_or_else(|| {
@@ -223,17 +242,24 @@ fn change_to(
                 .hint("use the newest copy of the file")
         })?;
         let present = now.keys.get(id).and_then(|key| PublicKey::from_hex(key.as_ref()?).ok());
+        let moved = wanted.members.get(id).and_then(|(address, _)| address.as_ref());
+        let address =
+            moved.or(now.members.iter().find(|member| member.id == *id).map(|member| &member.address));
         Ok((
             NodeId(*id),
-            Seat { address: known.address.clone(), votes: *votes, key: present.or(known.public_key) },
+            Seat {
+                address: address.unwrap_or(&known.address).clone(),
+                votes: *votes,
+                key: present.or(known.public_key),
+            },
         ))
     };
     Ok(Change::new(Index(now.index), members.iter().map(seat).collect::<Result<_>>()?))
 }
 
-/// A change after which the same members vote.
-fn same_members(config: &ClusterConfig, now: &ConfigurationReport) -> Result<Change> {
-    change_to(config, now, &now.members.iter().map(|member| (member.id, votes(member))).collect())
+/// The members, and whether each votes.
+fn standings(now: &ConfigurationReport) -> BTreeMap<u64, bool> {
+    now.members.iter().map(|member| (member.id, votes(member))).collect()
 }
 
 fn votes(member: &MemberReport) -> bool {
@@ -267,7 +293,7 @@ fn next_step(
     all: &BTreeSet<u64>,
     has_everything: impl Fn(u64) -> bool,
 ) -> Step {
-    let present: BTreeMap<u64, bool> = now.members.iter().map(|member| (member.id, votes(member))).collect();
+    let present = standings(now);
     let new: Vec<u64> = all.iter().copied().filter(|id| !present.contains_key(id)).collect();
     if !new.is_empty() {
         return Step::Take(present.into_iter().chain(new.into_iter().map(|id| (id, false))).collect());

@@ -39,7 +39,15 @@ pub trait VotingClient: Sized + Send + 'static {
     }
 
     /// Takes the least f of a checkpoint from the operator, and its configuration unless the client knows a later one.
-    fn trust(&mut self, _now: Time, _given: TrustedCheckpoint, _out: &mut ClientOutput<Self::Protocol>) {}
+    /// It asks `contacts` for the proof of that configuration.
+    fn trust(
+        &mut self,
+        _now: Time,
+        _given: TrustedCheckpoint,
+        _contacts: Vec<NodeId>,
+        _out: &mut ClientOutput<Self::Protocol>,
+    ) {
+    }
 
     /// Why the client has stopped accepting answers, if it has.
     fn distrust(&self) -> Option<Distrust> {

@@ -18,7 +18,7 @@ use super::{Failure, STEP_TIMEOUT, Scenario, StepResult};
 use crate::client::{Consistency, Error as ClientError};
 use crate::cluster::{Cluster, ClusterStatus, Condition, Connector, NodeState, ObservedNode};
 use crate::consensus::{Proof, Role};
-use crate::kv::{PutRequest, RangeRequest};
+use crate::kv::{PutRequest, REPLY_LIVES, RangeRequest};
 use crate::registry::Entry;
 
 /// How often the status is polled while a script waits: often enough to see most leaders, but no load of its own.
@@ -291,6 +291,23 @@ impl TestCluster {
         Ok(versions)
     }
 
+    /// A client that had to begin a new incarnation, because so many others have used its key that the replicas dropped the first.
+    pub async fn client_in_new_incarnation(&mut self) -> Result<Caller, Failure> {
+        self.record_action("so many clients come and go that an idle one must begin a new incarnation");
+        let read = async |caller: &Caller| {
+            let range = RangeRequest { key: "incarnation".into(), ..RangeRequest::default() };
+            let found = caller.get(range, Consistency::Linearizable).await;
+            found.map(drop).map_err(|error| Failure::new("a new client reads", error.to_string()))
+        };
+        let idle = self.new_caller().await?;
+        read(&idle).await?;
+        for _ in 0..REPLY_LIVES {
+            read(&self.new_caller().await?).await?;
+        }
+        read(&idle).await?;
+        Ok(idle)
+    }
+
     /// Ends the clients and watchers that have run since the start, before a step that they are not meant to outlast.
     pub async fn dismiss_clients(&mut self) {
         self.progress("waiting for the last answers");
@@ -475,7 +492,7 @@ impl TestCluster {
 }
 
 /// Writes a key `times` times, and then reads how many times it was written.
-async fn write_times(caller: Caller, key: &'static str, times: u64) -> Result<i64, ClientError> {
+pub(super) async fn write_times(caller: Caller, key: &'static str, times: u64) -> Result<i64, ClientError> {
     for time in 0..times {
         let value = format!("{key} {time}").into();
         caller.put(PutRequest { key: key.into(), value, ..PutRequest::default() }).await?;

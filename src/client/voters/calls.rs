@@ -131,8 +131,8 @@ impl<C: VotingClient> Calls<C> {
     }
 
     /// See [`VotingClient::trust`].
-    pub(super) fn trust(&mut self, now: Time, given: TrustedCheckpoint) {
-        self.life.client.trust(now, given, &mut self.out);
+    pub(super) fn trust(&mut self, now: Time, given: TrustedCheckpoint, contacts: Vec<NodeId>) {
+        self.life.client.trust(now, given, contacts, &mut self.out);
     }
 
     /// See [`VotingClient::distrust`].

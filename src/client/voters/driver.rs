@@ -77,6 +77,7 @@ pub(super) async fn drive<C, R>(
     let origin = Instant::now();
     let time = |instant: Instant| Time::from_origin(instant.saturating_duration_since(origin));
     let (mut queued, mut replies) = (Vec::new(), Vec::new());
+    let mut version = None;
     let mut members_due = interval_at(origin + MEMBERS_INTERVAL, MEMBERS_INTERVAL);
     members_due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -84,7 +85,7 @@ pub(super) async fn drive<C, R>(
             replicas.send(to, message);
         }
         let room = MAX_CALLS.saturating_sub(calls.pending());
-        let (was_stopped, mut ticked) = (calls.distrust().is_some(), false);
+        let was_stopped = calls.distrust().is_some();
         let due = calls.deadline().map(|due| origin + due.since_origin());
         let running = tokio::select! {
             count = inboxes.replies.recv_many(&mut replies, MAX_REPLIES) => count > 0,
@@ -94,7 +95,6 @@ pub(super) async fn drive<C, R>(
             // Otherwise, a process that only watches would not notice that the members change.
             _ = members_due.tick() => {
                 calls.look_for_members(time(Instant::now()));
-                ticked = true;
                 true
             }
         };
@@ -106,17 +106,23 @@ pub(super) async fn drive<C, R>(
             return;
         }
         let now = time(Instant::now());
+        // Before any reply counts: the members that the client knows may be hiding their successors.
+        if let Some(store) = &checkpoints
+            && let present = store.version()
+            && std::mem::replace(&mut version, present) != present
+            && let Some((given, listed)) = store.given()
+        {
+            if given.index > calls.checkpoint().index {
+                replicas.set_members(&listed);
+                members.follow(&listed, <C::Protocol>::most_liars(listed.ids().count()) + 1);
+            }
+            calls.trust(now, given, listed.ids().collect());
+        }
         for Received { from, message, .. } in replies.drain(..) {
             calls.on_message(now, from, message);
         }
-        if calls.distrust().is_some() && (ticked || !was_stopped) {
-            // The operator writes a lower least f before the cluster gets smaller, so this usually ends the distrust at once.
-            if let Some(given) = checkpoints.as_ref().and_then(|store| store.given()) {
-                calls.trust(now, given);
-            }
-            if let Some(why) = calls.distrust().filter(|_| !was_stopped) {
-                tracing::error!("this client accepts no more answers: {why}");
-            }
+        if let Some(why) = calls.distrust().filter(|_| !was_stopped) {
+            tracing::error!("this client accepts no more answers: {why}");
         }
         if let Some((present, votes)) = calls.changed_members() {
             if let Some(store) = &checkpoints {

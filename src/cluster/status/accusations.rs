@@ -20,7 +20,10 @@ pub(super) fn convicted(nodes: &[ObservedNode]) -> Vec<ConvictedNode> {
             held_by: Vec::new(),
         });
         entry.pieces = entry.pieces.max(*pieces);
-        entry.held_by.push(holder);
+        // A liar must not count as several witnesses.
+        if entry.held_by.last() != Some(&holder) {
+            entry.held_by.push(holder);
+        }
     }
     all.into_values().collect()
 }

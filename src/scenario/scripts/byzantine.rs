@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::cluster::{DiskFault, Lie};
 use crate::consensus::{Behaviour, Role};
+use crate::scenario::test_cluster::write_times;
 use crate::scenario::{StepResult, TestCluster};
 
 pub(in crate::scenario) async fn normal_operation(cluster: &mut TestCluster) -> StepResult {
@@ -195,15 +196,19 @@ pub(in crate::scenario) async fn comes_and_goes(cluster: &mut TestCluster) -> St
 pub(in crate::scenario) async fn false_members(cluster: &mut TestCluster, behaviour: &str) -> StepResult {
     let size = cluster.nodes().len();
     cluster.wait_for_writes(20).await?;
-    // A client that has followed the cluster down to one voter has to believe that voter until it learns of the others.
-    cluster.dismiss_clients().await;
     cluster.scale(1).await?;
     cluster.scale(size).await?;
     cluster.make_lie(&[1], Lie::always(Some(behaviour.to_owned()))).await?;
     write_as_new_clients(cluster, &["first", "second", "third", "fourth"]).await?;
+    let renewed = cluster.client_in_new_incarnation().await?;
     // The operator signs the keys of all members again, and the new replica has to find them.
     cluster.scale(size + 1).await?;
     write_as_new_clients(cluster, &["fifth", "sixth"]).await?;
+    let written = write_times(renewed, "renewed", 5).await;
+    let once = "each of 5 writes of a client in a new incarnation is executed once";
+    cluster.expect(matches!(written, Ok(5)), once, format!("its key's version: {written:?}"))?;
+    // The first clients have followed the cluster down to the one voter that now lies.
+    cluster.wait_for_writes(20).await?;
     let honest = cluster.honest();
     cluster.wait_until_caught_up(&honest).await?;
     cluster.make_all_honest().await

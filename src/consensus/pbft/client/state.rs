@@ -115,13 +115,14 @@ impl VotingClient for Client {
         }
     }
 
-    fn trust(&mut self, now: Time, given: TrustedCheckpoint, out: &mut Out) {
+    fn trust(&mut self, now: Time, given: TrustedCheckpoint, contacts: Vec<NodeId>, out: &mut Out) {
         let (own, generations) = (self.checkpoint(), self.checker.generations());
         let known = generations.beginning_after(given.index.into()).map(|known| known.checkpoint().digest);
         if given.index <= self.members.configuration.index && known != Some(given.digest) {
             self.stopped = Some(Distrust::Conflict { index: given.index });
         }
         let next = if given.index > own.index {
+            self.contacts = contacts;
             given
         } else {
             TrustedCheckpoint { min_faults: given.min_faults, ..own }

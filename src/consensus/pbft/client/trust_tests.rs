@@ -106,11 +106,22 @@ fn a_weaker_configuration_is_not_followed_until_the_operator_gives_a_newer_check
     process.show(&chain);
     assert_eq!(process.client.distrust(), Some(Distrust::TooWeak { index: Index(8), min_faults: 1 }));
     assert!(!process.believes(&[3], 8) && !process.believes(&[3, 5], 20));
-    process.client.trust(Time::ZERO, ONE_FAULT, &mut ClientOutput::default());
+    process.client.trust(Time::ZERO, ONE_FAULT, Vec::new(), &mut ClientOutput::default());
     assert!(process.client.distrust().is_some(), "that is nothing new");
-    process.client.trust(Time::ZERO, checkpoint_after(&chain), &mut ClientOutput::default());
+    process.client.trust(Time::ZERO, checkpoint_after(&chain), Vec::new(), &mut ClientOutput::default());
     process.show(&chain);
     assert!(process.believes(&[3, 5], 20));
+}
+
+#[test]
+fn a_client_that_followed_to_a_weak_configuration_leaves_it_for_a_newer_checkpoint() {
+    let (chain, mut out) = (shrunk_and_grown(), ClientOutput::default());
+    let mut process = Process::new(TrustedCheckpoint::default());
+    process.show(&chain[..1]);
+    assert!(process.believes(&[3], 8));
+    process.client.trust(Time::ZERO, checkpoint_after(&chain), vec![NodeId(3), NodeId(5)], &mut out);
+    assert!(!process.believes(&[3], 8));
+    assert!(out.messages.iter().any(|(to, _)| *to == NodeId(5)), "it asks a member that node 3 hides");
 }
 
 #[test]
