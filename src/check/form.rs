@@ -420,6 +420,7 @@ pub(super) enum KvErrorForm {
     #[serde(skip)]
     MemberNotFound,
     ResultTooLarge,
+    SlotResultsTooLarge,
     Malformed,
     SessionExpired,
     SessionReplyLost,

@@ -65,7 +65,7 @@ impl Auth {
         granted.map(|(keys, _)| Interval::new(&keys.key, &keys.range_end)).collect()
     }
 
-    /// Identifies a user as the owner of sessions. A new user with the name of a deleted one has another salt.
+    /// Identifies a user as the owner of sessions. It changes with their password.
     pub(super) fn owner(&self, name: &str) -> Digest {
         let salt = self.password_of(name).map_or([0; 16], |password| password.salt);
         Hasher::new(Domain::Owner).bytes(&salt).bytes(name.as_bytes()).finish()
@@ -203,19 +203,12 @@ impl Auth {
             }
             AuthOp::Challenge(_) if !self.enabled => return Err(KvError::AuthNotEnabled),
             AuthOp::Challenge(name) => {
-                let salt =
-                    self.password_of(name).map_or_else(|| self.invented_salt(name), |known| known.salt);
+                // Anyone may ask, so nothing in the answer may depend on a password: it would let them test guesses offline.
+                let salt = self.password_of(name).map_or([0; 16], |known| known.salt);
                 AuthResult::Challenge(Challenge { salt, validity })
             }
             _ => AuthResult::Done,
         })
-    }
-
-    /// A salt for a name without a password. Only someone who knows the state can tell it from a real one.
-    fn invented_salt(&self, name: &str) -> [u8; 16] {
-        let secret = self.users.get(ROOT).and_then(|root| root.password).map_or([0; 32], |root| root.key);
-        let digest = Hasher::new(Domain::InventedSalt).bytes(&secret).bytes(name.as_bytes()).finish();
-        digest.0.first_chunk().copied().unwrap_or_default()
     }
 
     /// The digest of the users, roles and permissions.

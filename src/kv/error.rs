@@ -61,6 +61,9 @@ pub enum KvError {
         MIB = MAX_RESULT_BYTES >> 20
     )]
     ResultTooLarge,
+    /// Under BFT: the result exceeds what earlier commands of its slot have left of the size limit.
+    #[error("too many large results at the same time, so nothing was changed; try again")]
+    SlotResultsTooLarge,
     /// The bytes cannot be decoded as a command.
     #[error("the command cannot be decoded: it comes from another version or was damaged in transit")]
     Malformed,
@@ -148,7 +151,7 @@ pub enum ErrorClass {
 
 impl KvError {
     /// All errors.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 37] = [
         Self::EmptyKey,
         Self::KeyNotFound,
         Self::ValueProvided,
@@ -165,6 +168,7 @@ impl KvError {
         Self::Corrupt,
         Self::MemberNotFound,
         Self::ResultTooLarge,
+        Self::SlotResultsTooLarge,
         Self::Malformed,
         Self::SessionExpired,
         Self::SessionReplyLost,
@@ -203,9 +207,11 @@ impl KvError {
             | Self::InvalidAuthMgmt => ErrorClass::InvalidArgument,
             Self::LeaseNotFound | Self::MemberNotFound => ErrorClass::NotFound,
             Self::Compacted | Self::FutureRevision | Self::LeaseTtlTooLarge => ErrorClass::OutOfRange,
-            Self::NoSpace | Self::ResultTooLarge | Self::TooManyLeases | Self::TooManyUsers => {
-                ErrorClass::ResourceExhausted
-            }
+            Self::NoSpace
+            | Self::ResultTooLarge
+            | Self::SlotResultsTooLarge
+            | Self::TooManyLeases
+            | Self::TooManyUsers => ErrorClass::ResourceExhausted,
             Self::PermissionDenied => ErrorClass::PermissionDenied,
             Self::InvalidAuthToken => ErrorClass::Unauthenticated,
             Self::Corrupt => ErrorClass::DataLoss,

@@ -56,6 +56,7 @@ pub(super) fn range(
             kvs.truncate(limit + 1);
         }
     }
+    budget.examine(scanned)?;
     let count = if scanned < wanted { scanned } else { mvcc.count(interval, revision) } as i64;
     sort(request, &mut kvs);
     let more = kvs.len() > limit;

@@ -53,10 +53,8 @@ pub(super) enum Domain {
     Alarms,
     /// Users, roles and permissions.
     Auth,
-    /// A salt for a user who has no password.
-    InventedSalt,
     /// The votes of the members, and the validity of tokens.
-    Votes,
+    Votes = 22,
     /// The next epoch of tokens.
     TokenEpoch,
     /// A delegation, with the key of its user.

@@ -75,22 +75,28 @@ impl<'a> KeySet<'a> {
         other.0.into_iter().for_each(|ends| self.insert(ends));
     }
 
-    fn insert(&mut self, (mut first, mut end): (&'a [u8], End<'a>)) {
-        if end <= End::Before(first.into()) {
+    /// Two stored keys are compared only if one of them is then dropped. Otherwise, each of many short intervals could cost as
+    /// much as the longest key.
+    fn insert(&mut self, (first, given): (&'a [u8], End<'a>)) {
+        if given <= End::Before(first.into()) {
             return;
         }
-        if let Some((&earlier, reach)) = self.0.range(..=first).next_back()
-            && *reach >= End::Before(first.into())
+        let mut absorbed = None;
+        while let Some((&next, _)) =
+            self.0.range::<[u8], _>((Bound::Excluded(first), Bound::Unbounded)).next()
+            && End::Before(next.into()) <= given
         {
-            first = earlier;
+            absorbed = self.0.remove(next);
         }
-        while let Some((&next, _)) = self.0.range(first..).next()
-            && End::Before(next.into()) <= end
-            && let Some(reach) = self.0.remove(next)
-        {
-            end = end.max(reach);
+        let end = absorbed.into_iter().fold(given, End::max);
+        match self.0.range_mut::<[u8], _>((Bound::Unbounded, Bound::Included(first))).next_back() {
+            Some((_, reach)) if *reach >= End::Before(first.into()) => {
+                if *reach < end {
+                    *reach = end;
+                }
+            }
+            _ => drop(self.0.insert(first, end)),
         }
-        self.0.insert(first, end);
     }
 
     /// Whether it contains the first key of an interval, and all others.

@@ -19,7 +19,7 @@ tagged!(KvError, "an error code",
     16 => TooManyLeases, 17 => NoSpace, 18 => Corrupt, 19 => MemberNotFound, 20 => RootUserMissing, 21 => RootRoleMissing, 22 => UserExists,
     23 => UserEmpty, 24 => UserNotFound, 25 => RoleExists, 26 => RoleEmpty, 27 => RoleNotFound, 28 => AuthFailed,
     29 => PermissionDenied, 30 => RoleNotGranted, 31 => PermissionNotGranted, 32 => AuthNotEnabled,
-    33 => InvalidAuthToken, 34 => InvalidAuthMgmt, 35 => TooManyUsers);
+    33 => InvalidAuthToken, 34 => InvalidAuthMgmt, 35 => TooManyUsers, 36 => SlotResultsTooLarge);
 
 impl Encode for Reply {
     fn encode(&self, buf: &mut BytesMut) {

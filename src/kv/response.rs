@@ -62,13 +62,8 @@ impl Response {
 }
 
 impl Response {
-    /// Whether the answer is small enough for a message.
-    pub(super) fn fits(&self) -> bool {
-        self.bytes() <= MAX_RESULT_BYTES
-    }
-
     /// The maximum size of the answer in any encoding, in bytes.
-    fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Range(range) => bytes_of(&range.kvs),
             Self::Put(put) => bytes_of(put.prev_kv.as_slice()),
@@ -107,17 +102,33 @@ impl KeyValue {
     }
 }
 
-/// What is left of [`MAX_RESULT_BYTES`] while a result is built, so that one that is too large is never built.
+/// How many keys a transaction may examine, apart from those of its largest range. About as many fit into the largest result.
+const MAX_EXAMINED: usize = 1_000_000;
+
+/// What a command may still cost, so that a result that is too large is never built, and no command scans the store many times.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Budget(usize);
+pub(super) struct Budget {
+    /// What is left of [`MAX_RESULT_BYTES`].
+    bytes: usize,
+    /// The keys of the largest range so far, and those of all others.
+    largest: usize,
+    examined: usize,
+}
 
 impl Default for Budget {
     fn default() -> Self {
-        Self(MAX_RESULT_BYTES)
+        Self { bytes: MAX_RESULT_BYTES, largest: 0, examined: 0 }
     }
 }
 
 impl Budget {
+    /// Counts the keys that a range or a comparison has examined.
+    pub(super) fn examine(&mut self, keys: usize) -> Result<(), KvError> {
+        self.examined += keys.min(self.largest);
+        self.largest = keys.max(self.largest);
+        if self.examined > MAX_EXAMINED { Err(KvError::TooManyOps) } else { Ok(()) }
+    }
+
     /// Counts a key-value pair that becomes part of the result.
     pub(super) fn spend(&mut self, kv: KeyValue) -> Result<KeyValue, KvError> {
         self.count(&kv, true).map(|()| kv)
@@ -126,13 +137,13 @@ impl Budget {
     /// Counts a key, with or without its value.
     pub(super) fn count(&mut self, kv: &KeyValue, with_value: bool) -> Result<(), KvError> {
         let bytes = kv.bytes() - if with_value { 0 } else { kv.value.len() };
-        self.0 = self.0.checked_sub(bytes).ok_or(KvError::ResultTooLarge)?;
+        self.bytes = self.bytes.checked_sub(bytes).ok_or(KvError::ResultTooLarge)?;
         Ok(())
     }
 
     /// The number of key-value pairs that can no longer fit, however small they are.
     pub(super) fn too_many(self) -> usize {
-        self.0 / FIXED_BYTES + 1
+        self.bytes / FIXED_BYTES + 1
     }
 }
 

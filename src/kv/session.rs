@@ -99,6 +99,13 @@ impl Sessions {
         }
     }
 
+    /// Closes all sessions of an owner.
+    pub(super) fn close_all(&mut self, owner: Owner) {
+        for id in self.by_use.remove(&owner).unwrap_or_default().values() {
+            self.table.remove(id);
+        }
+    }
+
     /// The number of sessions.
     pub(super) fn len(&self) -> usize {
         self.table.len()

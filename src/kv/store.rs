@@ -19,8 +19,8 @@ use super::payload::{Credential, Maintenance, Payload, Read};
 use super::request::{Alarm, AlarmKind, AlarmOp, Command, Op, RangeRequest};
 use super::requests::{Answered, Requests};
 use super::response::{
-    AlarmResponse, AuthResponse, Budget, ChangeResponse, FreezeResponse, KeyValue, OpenSessionResponse,
-    RangeResponse, Reply, Response,
+    AlarmResponse, AuthResponse, Budget, ChangeResponse, FreezeResponse, KeyValue, MAX_RESULT_BYTES,
+    OpenSessionResponse, RangeResponse, Reply, Response,
 };
 use super::rules::Rules;
 use super::session::{Admission, Sessions};
@@ -40,6 +40,9 @@ const FROZEN_SLOTS: u64 = 1_000_000;
 /// What a value takes in addition to its content, in bytes.
 const VALUE_MEMORY: u64 = 256;
 
+/// Results up to this size are possible however large the others of their slot are.
+const SMALL_RESULT_BYTES: usize = 64 << 10;
+
 /// The state that the cluster replicates; see [the module](super).
 ///
 /// A clone shares all its data with the original and takes a few microseconds. After that, a write to either of them
@@ -58,6 +61,8 @@ pub struct Store {
     pub(super) verifier: Verifier,
     /// The state that the last [`Op::Freeze`] kept. Not part of the state itself.
     pub(super) frozen: Option<Arc<Frozen>>,
+    /// The size of the encoded replies in the slot that is being executed; otherwise zero. Under BFT, every replica holds them all.
+    pub(super) slot_bytes: usize,
 }
 
 impl Default for Store {
@@ -87,6 +92,7 @@ impl Store {
             verifier: Verifier::default(),
             rules,
             frozen: None,
+            slot_bytes: 0,
         }
     }
 
@@ -182,10 +188,14 @@ impl Store {
         let apply = |proposal: &Proposal| {
             let before = self.mvcc.revision;
             let answered = self.apply_request(proposal);
+            if let Answered::Now { encoded: Some(reply), .. } = &answered {
+                self.slot_bytes += reply.len();
+            }
             executed(self, before);
             (proposal.id, answered)
         };
         let answered = committed.proposals.iter().map(apply).collect();
+        self.slot_bytes = 0;
         // Only now, because the slot that replaces a key can still contain requests with the old one.
         if let (Some(next), Requests::Replies(lives)) = (&committed.configuration, &mut self.requests) {
             lives.change_keys(&next.keys);
@@ -372,8 +382,13 @@ impl Store {
         // A refused command must change nothing, so a write whose result is too large is undone.
         let before = op.may_write_and_return_much().then(|| self.mvcc.clone());
         let was_settled = self.is_settled();
-        let fitting =
-            |response: Response| if response.fits() { Ok(response) } else { Err(KvError::ResultTooLarge) };
+        let can_be_refused = before.is_some() || op.is_read_only();
+        let room = MAX_RESULT_BYTES.saturating_sub(self.slot_bytes).max(SMALL_RESULT_BYTES);
+        let fitting = |response: Response| match response.bytes() {
+            bytes if bytes > MAX_RESULT_BYTES => Err(KvError::ResultTooLarge),
+            bytes if bytes > room && can_be_refused => Err(KvError::SlotResultsTooLarge),
+            _ => Ok(response),
+        };
         let reply = self.execute_checked(op).and_then(fitting);
         match (&reply, before) {
             (Ok(_), _) => self.settle_own_deletions(was_settled),
@@ -424,6 +439,10 @@ impl Store {
                 } else {
                     Arc::make_mut(&mut self.auth).execute(op)?
                 };
+                if let AuthOp::AddUser { name, .. } = op {
+                    // Those of an earlier user with this name, if neither has a password.
+                    self.sessions.close_all(Some(self.auth.owner(name)));
+                }
                 Ok(Response::Auth(AuthResponse { revision: self.mvcc.revision, result }))
             }
             Op::Freeze => {

@@ -24,16 +24,17 @@ enum Step<'a> {
     Txn(Branch<'a>),
 }
 
-/// Executes a transaction that [`check`](super::validate::check) accepted. After [`KvError::ResultTooLarge`], the
+/// Executes a transaction that [`check`](super::validate::check) accepted. If it exceeds its [`Budget`], the
 /// caller must undo its writes.
 pub(super) fn txn(mvcc: &mut Mvcc, request: &TxnRequest) -> Result<Response, KvError> {
-    let branch = decide(mvcc, request);
+    let mut budget = Budget::default();
+    let branch = decide(mvcc, request, &mut budget)?;
     branch.check_puts(mvcc)?;
     branch.check_ranges(mvcc)?;
     let mut writer = mvcc.write();
-    let responses = branch.run(&mut writer, &mut Budget::default());
+    let responses = branch.run(&mut writer, &mut budget);
     assert!(
-        matches!(responses, Ok(_) | Err(KvError::ResultTooLarge)),
+        matches!(responses, Ok(_) | Err(KvError::ResultTooLarge | KvError::TooManyOps)),
         "invariant 4: no operation of a checked transaction fails, because no put follows a delete of its key"
     );
     let responses = responses?;
@@ -41,27 +42,32 @@ pub(super) fn txn(mvcc: &mut Mvcc, request: &TxnRequest) -> Result<Response, KvE
     Ok(Response::Txn(TxnResponse { revision, succeeded: branch.succeeded, responses }))
 }
 
-fn decide<'a>(mvcc: &Mvcc, request: &'a TxnRequest) -> Branch<'a> {
-    let succeeded = request.compare.iter().all(|compare| compares(mvcc, compare));
+fn decide<'a>(mvcc: &Mvcc, request: &'a TxnRequest, budget: &mut Budget) -> Result<Branch<'a>, KvError> {
+    let mut succeeded = true;
+    for compare in &request.compare {
+        succeeded = succeeded && compares(mvcc, compare, budget)?;
+    }
     let ops = if succeeded { &request.success } else { &request.failure };
     let steps = ops.iter().map(|op| match op {
-        TxnOp::Range(range) => Step::Range(range),
-        TxnOp::Put(put) => Step::Put(put),
-        TxnOp::DeleteRange(delete) => Step::DeleteRange(delete),
-        TxnOp::Txn(nested) => Step::Txn(decide(mvcc, nested)),
+        TxnOp::Range(range) => Ok(Step::Range(range)),
+        TxnOp::Put(put) => Ok(Step::Put(put)),
+        TxnOp::DeleteRange(delete) => Ok(Step::DeleteRange(delete)),
+        TxnOp::Txn(nested) => decide(mvcc, nested, budget).map(Step::Txn),
     });
-    Branch { succeeded, steps: steps.collect() }
+    Ok(Branch { succeeded, steps: steps.collect::<Result<_, _>>()? })
 }
 
-fn compares(mvcc: &Mvcc, compare: &Compare) -> bool {
+fn compares(mvcc: &Mvcc, compare: &Compare, budget: &mut Budget) -> Result<bool, KvError> {
     let interval = Interval::new(&compare.key, &compare.range_end);
-    let mut found =
-        mvcc.scan(interval, mvcc.revision).filter_map(|history| history.at(mvcc.revision)).peekable();
-    if found.peek().is_some() {
-        return found.all(|kv| compares_key(compare, &kv));
+    let mut examined = 0;
+    let found = mvcc.scan(interval, mvcc.revision).filter_map(|history| history.at(mvcc.revision));
+    let holds = found.inspect(|_| examined += 1).all(|kv| compares_key(compare, &kv));
+    budget.examine(examined)?;
+    if examined > 0 {
+        return Ok(holds);
     }
     // A missing key has no value, which is different from an empty value.
-    !matches!(compare.target, CompareTarget::Value(_)) && compares_key(compare, &KeyValue::default())
+    Ok(!matches!(compare.target, CompareTarget::Value(_)) && compares_key(compare, &KeyValue::default()))
 }
 
 fn compares_key(compare: &Compare, kv: &KeyValue) -> bool {

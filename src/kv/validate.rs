@@ -7,6 +7,10 @@ use super::error::KvError;
 use super::interval::{Interval, KeySet};
 use super::request::{Op, PutRequest, TxnOp, TxnRequest};
 
+/// How many comparisons and operations of a transaction may examine a range of keys, at all levels together: as many as one
+/// without nesting can have in etcd. Each can take time in proportion to the store.
+const MAX_SCANS: usize = 3 * 128;
+
 /// The limits for requests to a node. Only the API applies them, before it proposes anything, so nodes can have
 /// different limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +46,9 @@ fn check_within(op: &Op, ops: usize, depth: usize) -> Result<(), KvError> {
         Op::DeleteRange(delete) => check_key(&delete.key),
         Op::Txn(txn) => {
             check_txn(txn, ops, depth)?;
+            if scans(txn) > MAX_SCANS {
+                return Err(KvError::TooManyOps);
+            }
             check_overlaps(&txn.success)?;
             check_overlaps(&txn.failure).map(|_| ())
         }
@@ -81,6 +88,16 @@ fn check_txn(txn: &TxnRequest, ops: usize, depth: usize) -> Result<(), KvError> 
         TxnOp::DeleteRange(delete) => check_key(&delete.key),
         TxnOp::Txn(nested) => check_txn(nested, ops - count, depth - 1),
     })
+}
+
+fn scans(txn: &TxnRequest) -> usize {
+    let of_ops = txn.success.iter().chain(&txn.failure).map(|op| match op {
+        TxnOp::Range(range) => usize::from(!range.range_end.is_empty()),
+        TxnOp::DeleteRange(delete) => usize::from(delete.prev_kv && !delete.range_end.is_empty()),
+        TxnOp::Put(_) => 0,
+        TxnOp::Txn(nested) => scans(nested),
+    });
+    txn.compare.iter().filter(|compare| !compare.range_end.is_empty()).count() + of_ops.sum::<usize>()
 }
 
 /// The keys that a list of operations may write.

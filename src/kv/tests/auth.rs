@@ -348,3 +348,59 @@ fn the_users_cannot_outgrow_a_snapshots_first_piece() {
     assert_eq!(store.execute(&add_user(&format!("6{long}"), 0)), Err(KvError::TooManyUsers));
     assert_eq!(store.digest(), digest);
 }
+
+#[test]
+fn a_challenge_reveals_nothing_about_any_password() {
+    let challenges = |of: u8| {
+        let (mut store, password) = (Store::new(), Some(Password::new([1; 16], &secret(of))));
+        let grant = AuthOp::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() };
+        for op in [AuthOp::AddUser { name: ROOT.to_owned(), password }, grant, AuthOp::Enable] {
+            store.execute(&Op::Auth(op)).unwrap();
+        }
+        [ROOT, "nobody"].map(|name| store.execute(&Op::Auth(AuthOp::Challenge(name.to_owned()))).unwrap())
+    };
+    assert_eq!(challenges(1), challenges(2));
+}
+
+#[test]
+fn a_new_user_does_not_get_the_sessions_of_a_deleted_one() {
+    let (mut store, [root, bob]) =
+        (Store::new(), [ROOT, "bob"].map(|name| Credential::Certificate(name.to_owned())));
+    store.set_members(vec![NodeId(1)], 1);
+    let add = |name: &str| AuthOp::AddUser { name: name.to_owned(), password: None };
+    let grant = AuthOp::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() };
+    for op in [add(ROOT), grant, add("bob"), AuthOp::Enable] {
+        by(&mut store, &root, Op::Auth(op)).unwrap();
+    }
+    by(&mut store, &bob, Op::OpenSession).unwrap();
+    for op in [AuthOp::DeleteUser("bob".to_owned()), add("bob")] {
+        by(&mut store, &root, Op::Auth(op)).unwrap();
+    }
+    assert_eq!(store.sessions(), 0);
+}
+
+#[test]
+fn under_bft_the_commands_of_a_slot_share_the_limit_for_results() {
+    let mut store = Store::under(Rules { retention: Retention::Replies, ..bft() });
+    for (key, bytes) in [("large", MAX_RESULT_BYTES / 3), ("small", 1)] {
+        store.execute(&Op::Put(super::put(key, &"v".repeat(bytes)))).unwrap();
+    }
+    for index in [1, 2] {
+        let read = |(counter, key)| {
+            let command = Command { session: None, op: Op::Range(super::get(key)) };
+            let id = RequestId { origin: NodeId(1), incarnation: index, counter };
+            Proposal {
+                id,
+                time: WallTime::default(),
+                command: Payload::Client(Credential::Anonymous, command).to_bytes(),
+            }
+        };
+        let reads = (1..).zip(["large", "large", "large", "small"]).map(read).collect();
+        let answers = store.apply(&Committed::new(Index(index), Epoch(1), reads));
+        let errors = answers.into_iter().map(|(_, answered)| match answered {
+            Answered::Now { reply, .. } => reply.err(),
+            Answered::Before(_) => panic!("not executed"),
+        });
+        assert_eq!(errors.collect::<Vec<_>>(), [None, None, Some(KvError::SlotResultsTooLarge), None]);
+    }
+}

@@ -356,6 +356,13 @@ fn a_result_above_the_limit_is_refused_and_changes_nothing() {
     store.execute(&Op::DeleteRange(quiet)).unwrap();
 }
 
+/// Validates without a limit on the number of operations. A quadratic check would not end in time.
+fn validate_many(op: Op) -> Result<(), KvError> {
+    let (done, result) = std::sync::mpsc::channel();
+    std::thread::spawn(move || done.send(validate(&op, &Limits { max_txn_ops: usize::MAX })));
+    result.recv_timeout(std::time::Duration::from_secs(30)).expect("the check ends")
+}
+
 /// Comparing each put with each deletion would take 10^10 steps.
 #[test]
 fn the_check_for_overlaps_is_not_quadratic() {
@@ -365,10 +372,40 @@ fn the_check_for_overlaps_is_not_quadratic() {
     let mut ops: Vec<_> = deletes.chain(puts).collect();
     ops.push(TxnOp::Put(put("7a", "")));
     let op = Op::Txn(TxnRequest { success: ops, ..TxnRequest::default() });
-    assert_eq!(validate(&op, &Limits { max_txn_ops: usize::MAX }), Err(KvError::DuplicateKey));
+    assert_eq!(validate_many(op), Err(KvError::DuplicateKey));
 }
 
-/// The whole result would have 10^9 key-value pairs.
+/// Comparing the long key with itself for each deletion would take 10^12 steps.
+#[test]
+fn the_check_for_overlaps_does_not_pay_for_a_long_key_again_and_again() {
+    let long = TxnOp::DeleteRange(delete(&"a".repeat(10_000_000), "c"));
+    let short = (0..100_000).map(|n| TxnOp::DeleteRange(delete(&format!("b{n}"), "")));
+    let op = Op::Txn(txn([long].into_iter().chain(short).collect()));
+    assert_eq!(validate_many(op), Ok(()));
+}
+
+#[test]
+fn a_transaction_cannot_scan_the_store_again_and_again() {
+    let mut store = Store::new();
+    for number in 0..10_000 {
+        store.execute(&Op::Put(put(&format!("k{number}"), ""))).unwrap();
+    }
+    let digest = store.digest();
+    let sorted = TxnOp::Range(RangeRequest { limit: 1, sort_order: SortOrder::Descend, ..range("k", "l") });
+    let (key, range_end, target) = (bytes("k"), bytes("l"), CompareTarget::Version(1));
+    let compare = vec![Compare { key, range_end, target, result: CompareResult::Equal }];
+    let comparing = TxnOp::Txn(TxnRequest { compare, ..TxnRequest::default() });
+    for (op, count) in [(sorted, 102), (comparing, 102), (TxnOp::Range(range("x", "y")), 385)] {
+        let execute = |store: &mut Store, count| {
+            let ops = [vec![TxnOp::Put(put("other", "1"))], vec![op.clone(); count]].concat();
+            store.execute(&Op::Txn(txn(ops))).map(drop)
+        };
+        assert_eq!((execute(&mut store, count), store.digest()), (Err(KvError::TooManyOps), digest));
+        assert_eq!(execute(&mut store.clone(), count - 1), Ok(()));
+    }
+}
+
+/// The whole result would have 3 GB.
 #[test]
 fn a_result_is_refused_before_it_is_built() {
     let mut store = Store::new();
@@ -376,7 +413,7 @@ fn a_result_is_refused_before_it_is_built() {
         store.execute(&Op::Put(put(&format!("k{number}"), &"v".repeat(1000)))).unwrap();
     }
     let all = RangeRequest { key: bytes("k"), range_end: bytes("l"), ..RangeRequest::default() };
-    let ops = [vec![TxnOp::Put(put("other", "1"))], vec![TxnOp::Range(all); 100_000]].concat();
+    let ops = [vec![TxnOp::Put(put("other", "1"))], vec![TxnOp::Range(all); 300]].concat();
     let digest = store.digest();
     let refused = store.execute(&Op::Txn(TxnRequest { success: ops, ..TxnRequest::default() }));
     assert_eq!((refused, store.digest()), (Err(KvError::ResultTooLarge), digest));
