@@ -475,3 +475,17 @@ fn a_gateway_does_not_lend_its_certificate_to_anonymous_callers() {
         assert!(is_denial(&body), "{body}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_certificate_of_a_removed_member_allows_nothing() {
+    let lab = prepared("raft");
+    let former = Caller::new(&lab, &lab.address(1), "node-3", None);
+    assert!(former.has_certificate);
+    lab.run(&["member", "remove", "3", "--force", "--timeout", "60s"]).ok();
+    enable(&lab);
+    let (table, methods) = (table(), methods());
+    for call in calls().iter().filter(|call| table[call.0].0 != "anyone") {
+        let error = former.call(&methods, call, Path::Fast).await.unwrap();
+        assert!(is_denial(&error), "{}: {error:?}", call.0);
+    }
+}

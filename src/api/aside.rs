@@ -1,6 +1,6 @@
 //! Work that is cheap to ask for and takes a lot of processor time: TLS handshakes, and messages that are compressed.
 //!
-//! It has one thread, so that everyone else need not wait for it.
+//! Each kind has one thread, so that everyone else need not wait for it.
 
 use std::sync::LazyLock;
 
@@ -14,18 +14,21 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::errors::node_error;
 use crate::node::NodeError;
 
-/// The thread, which all ports of this process share.
-pub(super) static ASIDE: LazyLock<Runtime> = LazyLock::new(|| {
-    let runtime =
-        runtime::Builder::new_multi_thread().worker_threads(1).thread_name("aside").enable_all().build();
-    runtime.expect("the system can start a thread")
-});
+/// The threads, which all ports of this process share. Members need the first one, too.
+pub(super) static HANDSHAKES: LazyLock<Runtime> = LazyLock::new(|| thread("handshakes"));
+static COMPRESSION: LazyLock<Runtime> = LazyLock::new(|| thread("compression"));
 
-/// Serves a request on that thread, which then also decodes its messages and encodes the response. This stops when the
+fn thread(name: &str) -> Runtime {
+    let runtime =
+        runtime::Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build();
+    runtime.expect("the system can start a thread")
+}
+
+/// Serves a compressed request on its thread, which then also decodes its messages and encodes the response. This stops when the
 /// result is dropped.
 pub(super) async fn serve_aside(serving: impl Future<Output = Response> + Send + 'static) -> Response {
     let (mut responded, response) = oneshot::channel();
-    ASIDE.spawn(async move {
+    COMPRESSION.spawn(async move {
         let response = tokio::select! {
             response = serving => response,
             () = responded.closed() => return,

@@ -6,11 +6,11 @@
 //! 1. While auth is known to be enabled, they get nothing but the port's [shared read](ReadPoints).
 //! 2. Whatever tests a secret, a password or a token that the port has not seen, waits in one [`FairQueue`]. A failure keeps
 //!    its permit for a while, so guessing is slow, however many callers guess and whether or not they wait for the answer.
-//!    Nobody is locked out: between two logins of a user, each other address gets one turn. On a node, no holder of a
-//!    permit waits for the cluster.
+//!    Addresses that have failed lately share one turn, and so do connections, so they delay nobody else for long. On a node,
+//!    no holder of a permit waits for the cluster.
 //! 3. A token that has become invalid is let in for about [`RECHECK`] longer, whatever its calls do.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::errors::{ExecuteResult, mismatch, node_error, store_error, store_error_of};
-use super::fair_queue::{FairQueue, Flow};
+use super::fair_queue::{FairQueue, Flow, Permit};
 use super::identity::{Claim, Identity};
 use super::read_points::{RECHECK, ReadPoints};
 use super::upstream::Server;
@@ -34,6 +34,9 @@ const MAX_LOGINS: usize = 2;
 /// How long a failure keeps its permit. With [`MAX_LOGINS`], this allows a port ten guesses a second.
 const PENALTY: Duration = Duration::from_millis(200);
 
+/// How many failures are remembered: a minute's worth, if there are as many as possible.
+const MAX_FAILURES: usize = 600;
+
 /// How long a challenge keeps its permit. A gateway has to ask the cluster for each.
 const CHALLENGE_PAUSE: Duration = Duration::from_millis(20);
 
@@ -48,6 +51,10 @@ pub(super) struct Authenticator {
     server: Server,
     pub(super) read_points: ReadPoints,
     logins: FairQueue,
+    /// Who has failed lately.
+    failures: Arc<Mutex<VecDeque<Flow>>>,
+    /// Where these wait first: other connections of their addresses, and the connections themselves.
+    demoted: [FairQueue; 2],
     tokens: Mutex<Tokens>,
 }
 
@@ -94,7 +101,14 @@ impl Authenticator {
     /// Must be called within a tokio runtime.
     pub(super) fn new(server: Server) -> Self {
         let read_points = ReadPoints::start(server.clone());
-        Self { server, read_points, logins: FairQueue::new(MAX_LOGINS), tokens: Mutex::default() }
+        Self {
+            server,
+            read_points,
+            logins: FairQueue::new(MAX_LOGINS),
+            failures: Arc::default(),
+            demoted: [1, 1].map(FairQueue::new),
+            tokens: Mutex::default(),
+        }
     }
 
     /// The identity of a caller. Refuses one without a valid login while auth is enabled.
@@ -250,16 +264,41 @@ impl Authenticator {
         work: impl Future<Output = T> + Send + 'static,
         pause: fn(&T) -> Option<Duration>,
     ) -> Result<T, Status> {
-        let permit = self.logins.acquire(flow.unwrap_or(&Flow::default())).await;
+        let (flow, failures) = (flow.cloned().unwrap_or_default(), Arc::clone(&self.failures));
+        let permit = self.wait_for_turn(&flow).await;
         let work = tokio::spawn(async move {
             let result = work.await;
-            if let Some(pause) = pause(&result) {
+            let pause = pause(&result);
+            if pause == Some(PENALTY) {
+                let mut failures = failures.lock().unwrap_or_else(PoisonError::into_inner);
+                failures.truncate(MAX_FAILURES - 1);
+                failures.push_front(flow);
+            }
+            if let Some(pause) = pause {
                 sleep(pause).await;
             }
             drop(permit);
             result
         });
         work.await.map_err(|_| node_error(NodeError::Stopped))
+    }
+
+    /// Waits for a permit. A caller whose address or connection fails in the meantime waits again, with the others like it.
+    async fn wait_for_turn(&self, flow: &Flow) -> (Permit, Option<Permit>) {
+        let (mut queue, shared) = (None::<usize>, Flow::default());
+        loop {
+            let first = match queue {
+                Some(queue) => Some(self.demoted[queue].acquire(flow).await),
+                None => None,
+            };
+            let permit = self.logins.acquire(if first.is_some() { &shared } else { flow }).await;
+            let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+            let related = failures.iter().filter(|failed| failed.principal == flow.principal);
+            let now = related.map(|failed| usize::from(failed == flow)).max();
+            if now <= std::mem::replace(&mut queue, now) {
+                return (permit, first);
+            }
+        }
     }
 
     fn tokens(&self) -> MutexGuard<'_, Tokens> {

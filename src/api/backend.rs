@@ -60,7 +60,7 @@ pub(super) struct Backend {
     queue: FairQueue,
     local_queue: FairQueue,
     detached: FairQueue,
-    /// The caller's flow; `None` for members and this process, whose requests do not wait for others.
+    /// The caller's flow; `None` for the operator and this process, whose requests do not wait for others.
     flow: Option<Flow>,
     /// What the requests of the caller's connection take.
     memory: Option<ConnectionMemory>,

@@ -35,6 +35,7 @@ impl Backend {
         metadata: &MetadataMap,
     ) -> ExecuteResult {
         if bytes > MAX_REQUEST_BYTES {
+            self.identify().await?;
             // etcd reports any other mistake first.
             validate(&command.op, &Limits::default()).map_err(store_error)?;
             return Err(too_large());

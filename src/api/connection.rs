@@ -15,7 +15,7 @@ use super::authority::AuthorityRewriter;
 use super::connection_slots::{ConnectionMemory, ConnectionSlot, HeldMemory};
 use super::fair_queue::Flow;
 use super::throttle::Throttle;
-use crate::tls::{Caller, ServerStream};
+use crate::tls::{Caller, ServerStream, Subject};
 use crate::transport::{Gate, Gathered};
 
 /// How long a connection may be idle before it becomes HTTP/2. After that, HTTP/2's own pings find out whether the
@@ -287,9 +287,9 @@ pub(super) struct ConnectionInfo {
 }
 
 impl ConnectionInfo {
-    /// The flow, unless the caller is a member or the operator.
+    /// The flow, unless the caller is the operator. A member that uses the services for clients is a client.
     pub(super) fn client_flow(&self) -> Option<Flow> {
-        self.caller.subject().is_none().then(|| self.flow.clone())
+        (self.caller.subject() != Some(Subject::Operator)).then(|| self.flow.clone())
     }
 
     /// A count of memory for the connection of a request, if it has one.

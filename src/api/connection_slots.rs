@@ -11,6 +11,7 @@
 //!
 //! Connections also share a limit on the memory for their calls. When little is left, those that hold much are read slowly.
 //! When the limit is exceeded, a connection is closed: of the address that holds the most, the one that holds the most.
+//! Links between members hold none of it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -74,7 +75,7 @@ struct State {
     last_active: AtomicU64,
     /// How much memory the connection holds.
     held: AtomicUsize,
-    /// Whether the connection is that of a member, which is never closed for others.
+    /// Whether the connection is that of a member, which is never closed to free its slot.
     is_kept: AtomicBool,
     flow: Flow,
     evicted: Notify,
@@ -156,13 +157,13 @@ impl ConnectionSlots {
 }
 
 impl OpenConnections {
-    /// Tells a client's connection to close, unless another is already closing: of the address whose connections have the
-    /// most `weight` together, the one with the lowest `key`. Returns whether it did.
+    /// Tells a connection to close, unless another is already closing: of the address whose connections have the most `weight`
+    /// together, the one with the lowest `key`. One without weight stays. Returns whether it did.
     fn evict<K: Ord>(&mut self, weight: impl Fn(&State) -> usize, key: impl Fn(&State) -> K) -> bool {
         if self.closing.is_some() {
             return false;
         }
-        let clients = self.slots.iter().filter(|(_, slot)| !slot.is_kept.load(Ordering::Acquire));
+        let clients = self.slots.iter().filter(|(_, slot)| weight(slot) > 0);
         let mut weights = BTreeMap::<&Principal, usize>::new();
         for (_, slot) in clients.clone() {
             *weights.entry(&slot.flow.principal).or_default() += weight(slot);
@@ -188,8 +189,10 @@ impl OpenConnections {
     }
 
     fn evict_longest_idle(&mut self, capacity: usize) {
-        if self.evict(|_| 1, |slot| slot.last_active.load(Ordering::Acquire))
-            && let Some(evicted) = self.warning.record(Instant::now())
+        if self.evict(
+            |slot| (!slot.is_kept.load(Ordering::Acquire)).into(),
+            |slot| slot.last_active.load(Ordering::Acquire),
+        ) && let Some(evicted) = self.warning.record(Instant::now())
         {
             tracing::warn!(
                 "all {capacity} connection slots are in use: closed {evicted} that had been idle the longest (raise the \
@@ -205,7 +208,7 @@ impl ConnectionSlot {
         self.state.last_active.store(self.slots.now(), Ordering::Release);
     }
 
-    /// Makes sure that the connection is not closed for others.
+    /// Makes sure that the connection is not closed to free its slot.
     pub(super) fn keep(&self) {
         self.state.is_kept.store(true, Ordering::Release);
         self.throttle.on_answer();

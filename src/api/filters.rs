@@ -7,14 +7,17 @@ use axum::http::header::{CONTENT_TYPE, HOST, HeaderMap, ORIGIN};
 use axum::http::uri::Authority;
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::aside::serve_aside;
+use super::backend::Backend;
 use super::connection::ConnectionInfo;
 use super::data_check::DataVerdict;
 use super::errors::{invalid_message, other_cluster, wrong_data};
+use super::json::{is_json, metadata_of};
 use super::memory::{count_request, count_response};
-use crate::tls::ClientPolicy;
+use crate::tls::{ClientPolicy, Subject};
 use crate::wire::CLUSTER;
 
 /// The compression of a request's messages, and the ones that its sender accepts for responses.
@@ -54,8 +57,13 @@ impl Admission {
     }
 }
 
-/// Counts the memory that a request and its response take, and tells the service which connection it came from.
-pub(super) async fn serve_admitted<F>(mut request: Request, serve: impl FnOnce(Request) -> F) -> Response
+/// Counts the memory that a request and its response take, and tells the service which connection it came from. The path says
+/// how the body will be read; the caller's content type does not.
+pub(super) async fn serve_admitted<F>(
+    backend: Backend,
+    mut request: Request,
+    serve: impl FnOnce(Request) -> F,
+) -> Response
 where
     F: Future<Output = Response> + Send + 'static,
 {
@@ -64,10 +72,18 @@ where
         // The library looks for this type when it is asked for the caller's address.
         request.extensions_mut().insert(connection.caller.addresses.clone());
         request.extensions_mut().insert(connection.caller.clone());
-        if connection.caller.subject().is_none() {
-            let is_grpc = is_grpc(request.headers());
+        let path = request.uri().path();
+        let (is_json, is_for_peers) = (is_json(path), is_for_peers(path));
+        if connection.caller.subject().is_none_or(|subject| subject != Subject::Operator && !is_for_peers) {
+            let headers = request.headers();
+            let metadata =
+                if is_json { metadata_of(headers) } else { MetadataMap::from_headers(headers.clone()) };
+            let backend = backend.for_caller(&metadata, request.extensions());
+            // A PBFT client proves its key before its stream is read.
+            let authenticated =
+                async move { if is_for_peers { Ok(()) } else { backend.identify().await.map(drop) } };
             let call;
-            (request, call) = count_request(request, is_grpc, connection.memory.clone());
+            (request, call) = count_request(request, !is_json, connection.memory.clone(), authenticated);
             if is_compressed(&request) {
                 connection.throttle.on_compressed_call();
             }
@@ -81,6 +97,12 @@ where
         connection.throttle.on_answer();
     }
     response.map(|body| count_response(body, call, &connection))
+}
+
+/// Whether a path is that of a service of the transport, which has its own checks and limits.
+fn is_for_peers(path: &str) -> bool {
+    let service = path.strip_prefix("/consensusctl.");
+    service.is_some_and(|service| !service.starts_with("session.") && !service.starts_with("control."))
 }
 
 /// Whether a response answers a well-formed call, if only with an error. The messages of a gRPC call that succeeds count only

@@ -54,7 +54,7 @@ impl Front {
     fn route(&self, request: Request<RequestBody>) -> Responding {
         let mut router = self.0.router.clone();
         let serve = move |request: Request<Body>| router.call(request).map(|Ok(response)| response);
-        Box::pin(serve_admitted(request.map(Body::new), serve).map(Ok))
+        Box::pin(serve_admitted(self.0.backend.clone(), request.map(Body::new), serve).map(Ok))
     }
 
     /// Takes the [shortcut](super::shortcut) if the call allows it.

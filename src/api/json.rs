@@ -63,6 +63,9 @@ const LARGE: usize = 64 << 10;
 /// The prefix of headers that are passed on as metadata.
 const METADATA: &str = "grpc-metadata-";
 
+/// What the paths begin with. etcd 3.4 also accepts those of 3.3.
+const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
+
 /// etcd's path for each method.
 const METHODS: &[(&str, &str, &str)] = &[
     ("kv/range", "etcdserverpb.KV", "Range"),
@@ -128,14 +131,18 @@ pub(super) fn with_json(services: &Router) -> Router {
         let descriptor = method.expect("so is the method");
         let method = Method { descriptor, services: services.clone(), translations: translations.clone() };
         let method = Arc::new(method);
-        // etcd 3.4 also accepts the paths of 3.3.
-        for version in ["v3", "v3beta"] {
+        for prefix in PREFIXES {
             let method = Arc::clone(&method);
             let call = post(async move |request| method.respond(request).await).fallback(not_a_post);
-            router = router.route(&format!("/{version}/{path}"), call);
+            router = router.route(&format!("{prefix}{path}"), call);
         }
     }
     router
+}
+
+/// Whether the body of a request to this path is read as JSON.
+pub(super) fn is_json(path: &str) -> bool {
+    PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
 async fn not_a_post() -> Response {
@@ -168,7 +175,8 @@ impl Method {
         let (request::Parts { headers, extensions, .. }, body) = request.into_parts();
         let body = timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY_BYTES)).await;
         let body = body.map_err(|_| Status::deadline_exceeded("the request did not arrive in time"))?;
-        let body = body.map_err(|_| too_large())?;
+        let body =
+            body.map_err(|error| Status::try_from_error(error.into()).unwrap_or_else(|_| too_large()))?;
         // From now on, the connection stays open even if nothing is sent for a long time.
         let connection = extensions.get::<ConnectionInfo>().cloned();
         let kept_open = connection.as_ref().and_then(ConnectionInfo::keep_open);
@@ -276,7 +284,7 @@ fn to_json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
 }
 
 /// The metadata of a call: the timeout, the trace, and headers with a prefix.
-fn metadata_of(headers: &HeaderMap) -> MetadataMap {
+pub(super) fn metadata_of(headers: &HeaderMap) -> MetadataMap {
     let passed = headers.iter().filter_map(|(name, value)| {
         let name = match name.as_str() {
             name @ (TIMEOUT | "traceparent" | "tracestate") => name,

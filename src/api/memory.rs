@@ -3,6 +3,9 @@
 //! A message can be many megabytes long, and a connection can have thousands of them on their way. Without a limit, a
 //! client could take all memory by beginning requests that it never ends, or, with a few bytes for each, by asking for
 //! large values that it never reads.
+//!
+//! A message takes up to a hundred times its size once it is decoded. So a large one is passed on only after its caller has been
+//! authenticated.
 
 use std::io::{self, Write};
 use std::pin::Pin;
@@ -13,8 +16,10 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use flate2::write::GzDecoder;
+use futures_util::stream::{self, StreamExt as _};
 use http_body::{Frame, SizeHint};
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyExt as _, StreamBody};
+use tonic::Status;
 
 use super::calls::MAX_MESSAGE_BYTES;
 use super::connection::ConnectionInfo;
@@ -23,6 +28,9 @@ use super::throttle::Throttle;
 
 /// The length of the prefix of a gRPC message: a flag and the length of the rest.
 pub(super) const PREFIX: usize = 5;
+
+/// The largest message of a caller who has not been authenticated, after decompression. It is also the largest frame of HTTP/2.
+pub(super) const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
 
 /// Smaller parts of responses do not count, because that would cost more than they do.
 const SMALL: usize = 1024;
@@ -52,11 +60,13 @@ pub(super) fn hold_for_batch(commands: &[Bytes], memory: ConnectionMemory) -> He
 }
 
 /// Counts a request until it and the result have been dropped. Its largest message counts for all this time: it may wait for
-/// its turn, and the buffer of a stream never shrinks. Without gRPC, the whole body is one message.
+/// its turn, and the buffer of a stream never shrinks. Without gRPC, the whole body is one message. A large message waits
+/// for `authenticated`, whose error ends the request.
 pub(super) fn count_request(
     request: Request,
     is_grpc: bool,
     memory: ConnectionMemory,
+    authenticated: impl Future<Output = Result<(), Status>> + Send + 'static,
 ) -> (Request, Arc<Mutex<HeldMemory>>) {
     let mut held = hold_for_call(request.headers(), memory);
     held.add(BUFFERS);
@@ -64,15 +74,24 @@ pub(super) fn count_request(
     if request.body().is_end_stream() {
         return (request, held);
     }
-    let (mut messages, shared) = (ArrivingMessages::new(is_grpc), Arc::clone(&held));
-    let count = move |frame: Frame<Bytes>| {
-        if let Some(data) = frame.data_ref() {
-            messages.advance(data);
-            shared.lock().expect("no panic while the lock is held").set(fixed + messages.largest);
-        }
-        frame
-    };
-    (request.map(|body| Body::new(body.map_frame(count))), held)
+    let (parts, body) = request.into_parts();
+    let state = (body, ArrivingMessages::new(is_grpc), Arc::clone(&held), Some(authenticated));
+    let frames =
+        stream::try_unfold(state, move |(mut body, mut messages, held, mut authenticated)| async move {
+            let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
+            if let Some(data) = frame.data_ref() {
+                messages.advance(data);
+                held.lock().expect("no panic while the lock is held").set(fixed + messages.largest);
+            }
+            if let Some(authenticated) =
+                authenticated.take_if(|_| messages.longest > MAX_UNAUTHENTICATED_BYTES)
+            {
+                // In a box, because space for it would make every call larger.
+                Box::pin(authenticated).await?;
+            }
+            Ok(Some((frame, (body, messages, held, authenticated))))
+        });
+    (Request::from_parts(parts, Body::new(StreamBody::new(frames.fuse()))), held)
 }
 
 /// Passes on the body of a response. Its parts count until they have been sent, and `call` is kept until the body has ended.
@@ -151,6 +170,8 @@ struct ArrivingMessages {
     inflater: Option<GzDecoder<Counter>>,
     /// The most memory that one of them can have taken.
     largest: usize,
+    /// The greatest length of one of them, as far as it has arrived or was inflated.
+    longest: usize,
 }
 
 /// Counts bytes, and refuses them once there are more than a message may have.
@@ -199,13 +220,14 @@ impl ArrivingMessages {
                 data = &data[more..];
             }
             self.largest = self.largest.max(self.arrived + self.inflater.as_ref().map_or(0, |_| INFLATER));
+            self.longest = self.longest.max(self.arrived);
             if self.arrived == PREFIX + self.length {
                 let inflated = self.inflater.as_mut().map_or(0, |inflater| {
                     let _ = inflater.try_finish();
                     inflater.get_ref().0
                 });
                 let largest = self.largest.max(self.arrived + inflated.min(MAX_MESSAGE_BYTES));
-                *self = Self { largest, ..Self::default() };
+                *self = Self { largest, longest: self.longest.max(inflated), ..Self::default() };
             }
         }
     }

@@ -16,7 +16,7 @@ use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use super::aside::ASIDE;
+use super::aside::HANDSHAKES;
 use super::auth::AuthService;
 use super::backend::Backend;
 use super::calls::MAX_MESSAGE_BYTES;
@@ -260,7 +260,7 @@ impl Port {
                     let slot = slots.take(caller.ip()).await;
                     let (acceptor, gate) = (self.acceptor.clone(), self.gate.clone());
                     let opened = open(stream, slot, acceptor, gate, accepted.clone());
-                    opening.spawn_on(opened, ASIDE.handle());
+                    opening.spawn_on(opened, HANDSHAKES.handle());
                 }
                 Err(error) => {
                     if warning.record(Instant::now()).is_some() {

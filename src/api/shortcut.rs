@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::connection::ConnectionInfo;
 use super::connection_slots::HeldMemory;
-use super::memory::{PREFIX, count_response};
+use super::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response};
 
 /// The body of a request, as the gRPC library passes it on.
 pub(super) type RequestBody = tonic::body::Body;
@@ -35,7 +35,9 @@ pub(super) async fn read_message<M: Message + Default>(
     {
         match frame.as_ref().ok().and_then(Frame::data_ref) {
             Some(data) if data.is_empty() => {}
-            Some(data) if read.is_none() && is_one_message(data) => {
+            Some(data)
+                if read.is_none() && data.len() <= MAX_UNAUTHENTICATED_BYTES && is_one_message(data) =>
+            {
                 held.add(data.len());
                 // A slice would keep the connection's whole buffer in memory.
                 read = Some(Bytes::copy_from_slice(data));

@@ -2,18 +2,23 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::Request;
+use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
 
-use super::rig::{Served, channel, http, kv, put, start};
+use super::rig::{Served, TIMEOUT, channel, http, kv, put, start};
+use crate::api::authenticator::Authenticator;
+use crate::api::upstream::Server;
 use crate::client::{Client, Options, User, sign_token};
 use crate::consensus::NodeId;
 use crate::kv::{AuthOp, AuthResult, KvError, Token};
 use crate::wire::pb::etcdserverpb::{self as pb, auth_client::AuthClient};
-use crate::wire::{Bearer, TOKEN, key_of_password};
+use crate::wire::{ANONYMOUS, Bearer, TOKEN, key_of_password};
 
 fn root(password: &str) -> User {
     User { name: "root".to_owned(), password: password.to_owned() }
@@ -70,6 +75,51 @@ async fn wrong_passwords_lock_nobody_out() {
     assert_eq!(put_with(&node, &token).await, Ok(()));
     while guesses.try_join_next().is_some() {}
     assert!(guesses.len() > 500, "the login has waited for {} guesses", 1000 - guesses.len());
+}
+
+#[tokio::test]
+async fn connections_that_have_failed_share_one_turn() {
+    const CONNECTIONS: usize = 16;
+    let (node, _) = protected().await;
+    let mut guesses = JoinSet::new();
+    for _ in 0..CONNECTIONS {
+        let auth = AuthClient::new(channel(&node.address).await);
+        (0..20).for_each(|_| drop(guesses.spawn(log_in(auth.clone(), root("wrong")))));
+    }
+    for _ in 0..=CONNECTIONS {
+        guesses.join_next().await.unwrap().unwrap().unwrap_err();
+    }
+    let auth = AuthClient::new(channel(&node.address).await);
+    while guesses.try_join_next().is_some() {}
+    log_in(auth, root("secret")).await.unwrap();
+    let ahead = std::iter::from_fn(|| guesses.try_join_next()).count();
+    assert!(ahead < CONNECTIONS / 2, "the login has waited for {ahead} guesses");
+}
+
+/// The messages are not valid, so the error shows that they were not decoded.
+#[tokio::test]
+async fn a_large_message_is_not_read_before_its_caller_has_logged_in() {
+    let (node, auth) = protected().await;
+    let token = log_in(auth, root("secret")).await.unwrap();
+    for compression in [None, Some(CompressionEncoding::Gzip)] {
+        let call = async |token: &str| {
+            let mut grpc = tonic::client::Grpc::new(channel(&node.address).await);
+            if let Some(compression) = compression {
+                grpc = grpc.send_compressed(compression);
+            }
+            grpc.ready().await.unwrap();
+            let message = pb::PutRequest { key: vec![0xff; 100_000].into(), ..Default::default() };
+            let (path, codec) = ("/etcdserverpb.KV/Txn".parse().unwrap(), tonic_prost::ProstCodec::default());
+            let answer: Result<tonic::Response<pb::TxnResponse>, _> =
+                grpc.unary(with_token(token, message), path, codec).await;
+            answer.unwrap_err().message().to_owned()
+        };
+        assert_eq!(call(ANONYMOUS).await, KvError::UserEmpty.to_string());
+        assert_eq!(call("forged").await, KvError::InvalidAuthToken.to_string());
+        assert!(call(&token).await.contains("decode"));
+    }
+    let (_, error) = http(&node.address, "POST /v3/kv/range", &"[".repeat(20_000)).await;
+    assert!(error.contains(&KvError::UserEmpty.to_string()), "{error}");
 }
 
 /// Clients derive the key of a password themselves, so each token that they make up is a guess.
@@ -145,4 +195,36 @@ async fn nobody_gets_the_empty_password() {
         put_with(&node, &Bearer::Token(own).to_text()).await,
         Err(KvError::InvalidAuthToken.to_string())
     );
+}
+
+fn authenticator(node: &Served) -> Authenticator {
+    Authenticator::new(Server::Node(node.node.handle()))
+}
+
+/// On PBFT, each of these reads is ordered.
+#[tokio::test]
+async fn callers_without_a_login_share_reads_whose_rate_is_bounded() {
+    let node = start(false).await;
+    let (authenticator, began) = (authenticator(&node), Instant::now());
+    for _ in 0..11 {
+        let reads = join_all((0..1000).map(|_| authenticator.read_points.next()));
+        assert!(timeout(TIMEOUT, reads).await.unwrap().iter().all(Result::is_ok));
+    }
+    assert!(began.elapsed() >= Duration::from_millis(100), "eleven reads took {:?}", began.elapsed());
+}
+
+/// Argon2 cannot be cancelled, so it keeps its memory.
+#[tokio::test]
+async fn an_abandoned_login_counts_until_its_work_has_ended() {
+    let node = start(false).await;
+    let authenticator = authenticator(&node);
+    let abandoned = [(); 2].map(|()| {
+        let (end, ended) = oneshot::channel::<()>();
+        assert!(authenticator.in_turn(None, ended, |_| None).now_or_never().is_none());
+        end
+    });
+    let third = || authenticator.in_turn(None, async {}, |()| None);
+    assert!(timeout(Duration::from_millis(100), third()).await.is_err(), "there was a third permit");
+    drop(abandoned);
+    timeout(TIMEOUT, third()).await.unwrap().unwrap();
 }

@@ -158,3 +158,14 @@ async fn an_election_has_one_leader_and_observers_see_each() {
     let refused = elections.proclaim(proclaim).await.unwrap_err();
     assert_eq!((refused.code(), refused.message()), (Code::Unknown, "election: not leader"));
 }
+
+#[tokio::test]
+async fn one_connection_cannot_take_all_keep_alive_streams() {
+    let node = start(false).await;
+    let open =
+        async |mut client: LeaseClient<Channel>| client.lease_keep_alive(tokio_stream::pending()).await;
+    let greedy = leases(&node).await;
+    let _streams =
+        futures_util::future::try_join_all((0..16_384).map(|_| open(greedy.clone()))).await.unwrap();
+    open(leases(&node).await).await.unwrap();
+}
