@@ -336,9 +336,9 @@ impl<P: Wire> Core<P> {
         let mut commits = self.commits.lock();
         let point = self.sequencer.protocol().commit_point();
         // Where nodes may lie, there is no commit point, and a copy among several voters is one of the tolerated faults.
-        if std::mem::replace(&mut commits.point, point) != point || is_alone {
-            commits.has_decided = true;
-            commits.was_alone |= is_alone;
+        commits.has_decided |= std::mem::replace(&mut commits.point, point) != point || is_alone;
+        commits.was_alone |= is_alone;
+        if commits.has_decided {
             let last_own = slots.iter().rfind(is_own).map(|slot| (self.origin.1, slot.index));
             commits.answered = last_own.or(commits.answered);
         }

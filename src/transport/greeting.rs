@@ -6,8 +6,8 @@
 //! 1. **Versions.** The nodes must have a wire version in common.
 //! 2. **Older copies.** Each node says how far it is, and its peers remember this on disk. A greeting returns what the sender
 //!    remembers about the receiver. If no run of the receiver's data directory got that far, the directory is an older
-//!    copy, and the receiver refuses all links. Where nodes may lie, it believes only what it has signed itself. A node says
-//!    how far it is only after it has passed this check, so a lost answer never makes a peer forget the evidence.
+//!    copy, and the receiver refuses all links. Where nodes may lie, it believes only what it has signed itself. A peer takes
+//!    note of a run only after it has passed this check, so a lost answer never makes the peer forget the evidence.
 //! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the other
 //!    does not know of. The one that was started earlier is refused for as long as the other one is heard. After that, it is an
 //!    older copy.
@@ -147,12 +147,13 @@ impl Greeter {
             is_recent: known.running(peer, now).is_some(),
             address: self.setup.address.clone(),
             first_state: self.setup.first_state.clone(),
+            is_first: false,
         }
     }
 
-    /// The greeting that only asks what a peer remembers.
+    /// The greeting that asks what a peer remembers, and does not replace it.
     pub(super) fn first_greeting(&self, peer: NodeId, now: Instant) -> Greeting {
-        Greeting { reached: None, ..self.greeting(peer, now) }
+        Greeting { is_first: true, ..self.greeting(peer, now) }
     }
 
     /// Judges the greeting of a peer on `host`, and remembers how far the peer is.
@@ -198,8 +199,12 @@ impl Greeter {
                 other.name
             ));
         }
-        known.anchors.of.insert(peer, reached);
-        known.processes.insert(peer, Process { instance: greeting.instance, incarnation, name, heard: now });
+        if !greeting.is_first {
+            known.anchors.of.insert(peer, reached);
+            known
+                .processes
+                .insert(peer, Process { instance: greeting.instance, incarnation, name, heard: now });
+        }
         Ok(())
     }
 

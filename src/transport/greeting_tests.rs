@@ -156,8 +156,7 @@ fn a_liar_cannot_stop_a_node() {
 fn of_two_processes_the_younger_stays() {
     let now = Instant::now();
     let (older, witness) = (run(None, DataId::FOUNDING, (5, 30), 10), witness(None, now));
-    let refusal = witness.judge(NODE, "a", &older.greeting(WITNESS, now), now).unwrap_err();
-    assert!(refusal.starts_with("two processes are running as node 1"));
+    assert!(greet(&older, &witness, now).unwrap_err().starts_with("two processes are running as node 1"));
     assert!(older.judge(WITNESS, "b", &witness.greeting(NODE, now), now).is_err());
     assert_eq!(older.remembered().old_copy, None, "it would start again, and be the younger one");
     assert_eq!(greet(&older, &witness, now + RECENT).unwrap_err(), OLD_COPY);
