@@ -7,12 +7,14 @@ mod support;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use consensusctl::cluster::{free_ports, host_folder};
+use consensusctl::config::ClusterConfig;
 use consensusctl::wal::{Anchor, PeerAnchors, RealDisk};
-use support::{CommandOutput, Lab, Mode, Node, eventually};
+use support::{CommandOutput, Lab, Mode, Node, Running, eventually};
 
 struct Hosts {
     nodes: BTreeMap<u64, Node>,
@@ -229,6 +231,33 @@ fn a_removed_node_exits_and_its_id_stays_taken() {
         let added = hosts.run(&["member", "add", "--learner", &address, "--timeout", "60s"]).ok();
         assert!(added.stderr.contains(&format!("node --id {next} ")), "{added:#?}");
     }
+}
+
+#[test]
+fn a_pbft_cluster_tolerates_more_faults_only_once_every_member_knows_it() {
+    let mut hosts = Hosts::new("pbft", 3);
+    let old = hosts.config.with_file_name("old.toml");
+    hosts.run(&["member", "add", "--learner", &hosts.lab.address(4), "--timeout", "60s"]).ok();
+    hosts.install(4, "--join");
+    hosts.wait_until_healthy();
+    hosts.nodes.remove(&3);
+    let promote = ["member", "promote", "4", "--timeout", "60s", "--config", hosts.config.to_str().unwrap()];
+    let mut promote = Running(hosts.lab.command(&promote).stderr(Stdio::piped()).spawn().unwrap());
+    let mut notes = BufReader::new(promote.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(notes.any(|note| note.contains("only once the new configuration has reached node 3")));
+    let min_faults = |hosts: &Hosts| ClusterConfig::load(&hosts.config).unwrap().trusted().min_faults;
+    assert_eq!(min_faults(&hosts), 0);
+    hosts.start(3, &[]);
+    assert!(promote.0.wait().unwrap().success());
+    assert_eq!(min_faults(&hosts), 1);
+
+    // A file that does not list a client must not be used to replace its key.
+    fs::copy(&hosts.config, &old).unwrap();
+    hosts.run(&["keys", "add", "1050"]).ok();
+    hosts.lab.run(&["keys", "add", "1050", "--config", old.to_str().unwrap()]).fails(
+        2,
+        "error: client 1050 already has a key\nhint: the configuration file does not list it: use the newest copy of the file",
+    );
 }
 
 #[test]

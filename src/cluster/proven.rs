@@ -24,7 +24,7 @@ const ANSWER: Duration = Duration::from_secs(5);
 pub(super) struct Proven {
     pub(super) members: ConfigurationReport,
     pub(super) checkpoint: TrustedCheckpoint,
-    /// The voters that do not report them.
+    /// Those who do not report them, including learners.
     pub(super) behind: BTreeSet<u64>,
 }
 
@@ -72,13 +72,18 @@ pub(super) async fn proven_members(
 impl Proven {
     fn new(status: &ClusterStatus, members: ConfigurationReport, checkpoint: TrustedCheckpoint) -> Self {
         let reported = |id| Some(status.node(id)?.report.as_ref()?.configuration.index);
-        let behind = members.voters().filter(|id| reported(*id) != Some(members.index)).collect();
+        let behind = members
+            .members
+            .iter()
+            .map(|member| member.id)
+            .filter(|id| reported(*id) != Some(members.index))
+            .collect();
         Self { members, checkpoint, behind }
     }
 
     /// Whether a quorum of the voters says that it has executed the change to this configuration, and no later one.
     fn has_quorum(&self, status: &ClusterStatus) -> bool {
-        let voters = self.members.voters().count();
-        (voters - self.behind.len()) as u64 >= status.entry().quorum(voters as u64)
+        let there = self.members.voters().filter(|id| !self.behind.contains(id)).count();
+        there as u64 >= status.entry().quorum(self.members.voters().count() as u64)
     }
 }

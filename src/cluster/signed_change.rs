@@ -12,8 +12,8 @@
 //! After each step, the configuration file gets the new trusted checkpoint. Before a step that lowers f, it gets the lower
 //! limit, so that the command and the file's other users can follow the cluster wherever the command is interrupted.
 //!
-//! A change that raises f is complete, and the file gets the higher limit, only once *every* voter has the new configuration. Until
-//! then, a voter believes the weaker one before it, so that fewer liars than f could deceive it, and it would then lie with them.
+//! A change that raises f is complete, and the file gets the higher limit, only once *every* member has the new configuration. Until
+//! then, a member believes the weaker one before it, so that f liars could deceive it, and it would then pass on their lies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -72,7 +72,7 @@ impl AnyCluster {
         }
     }
 
-    /// Makes proven members the trusted checkpoint in the configuration file, unless it has later ones. Also returns the voters
+    /// Makes proven members the trusted checkpoint in the configuration file, unless it has later ones. Also returns the members
     /// that must get them before the file may demand their f.
     fn record(&self, proven: Proven) -> Result<(ConfigurationReport, BTreeSet<u64>)> {
         let Proven { members, mut checkpoint, mut behind } = proven;
@@ -97,7 +97,7 @@ impl AnyCluster {
     ) -> Result<()> {
         let voters = wanted.voters();
         let all: BTreeSet<u64> = wanted.members.keys().copied().collect();
-        let (mut expected, mut catch_up) = (if_index, CatchUp::default());
+        let (mut expected, mut catch_up, mut waiting_since) = (if_index, CatchUp::default(), None);
         loop {
             let status = self.status(false).await?;
             let (now, behind) = &match proven_members(&self.config()?.0, self.access(), &status).await {
@@ -121,10 +121,17 @@ impl AnyCluster {
                     self.order(change_to(&self.config()?.0, now, &standings(now), wanted)?).await?;
                 }
                 Step::Done if !behind.is_empty() => {
-                    let nodes = node_list(behind);
-                    progress(ChangeProgress::Waits(format!(
-                        "the cluster tolerates more faults only once the new configuration has reached {nodes}"
-                    )));
+                    let why = format!(
+                        "the cluster tolerates more faults only once the new configuration has reached {}",
+                        node_list(behind)
+                    );
+                    let since = waiting_since.get_or_insert(Some(Instant::now()));
+                    progress(match since.take_if(|since| since.elapsed() > EFFECT) {
+                        Some(_) => ChangeProgress::Instruction(format!(
+                            "{why}: start, replace or remove what is down"
+                        )),
+                        None => ChangeProgress::Waits(why),
+                    });
                     tokio::time::sleep(POLL).await;
                 }
                 Step::Done => return Ok(()),

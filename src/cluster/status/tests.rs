@@ -367,7 +367,8 @@ fn accusations_of_honest_nodes_are_combined_and_those_of_liars_ignored() {
             let Some(Ok(report)) = answer else { continue };
             let (accused, what) = if report.id == 4 { (2, "a lie") } else { (4, "two PREPAREs") };
             let conviction = Conviction { id: accused, pieces: report.id, newest: what.to_owned() };
-            report.replica.convicted.push(conviction);
+            // Each holder counts once.
+            report.replica.convicted.extend([conviction.clone(), conviction]);
             let (why, times) = ("it sends nothing".to_owned(), report.id);
             for why in [why, "it was not heard from".to_owned()] {
                 report.replica.suspicions.push(Suspicion { id: accused, what: "silent".into(), why, times });

@@ -116,8 +116,15 @@ fn outcome() -> impl Strategy<Value = Outcome> {
 }
 
 pub(super) fn reply() -> impl Strategy<Value = Reply> {
-    (view(), node(), any::<u64>(), vec((any::<u64>(), outcome()), 0..4), node()).prop_map(
-        |(view, client, incarnation, results, replica)| Reply { view, client, incarnation, results, replica },
+    (view(), node(), any::<u64>(), vec((any::<u64>(), outcome()), 0..4), node(), digest()).prop_map(
+        |(view, client, incarnation, results, replica, history)| Reply {
+            view,
+            client,
+            incarnation,
+            results,
+            replica,
+            history,
+        },
     )
 }
 

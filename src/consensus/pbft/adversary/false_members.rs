@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::super::message::{Checkpoint, Message, Reply, Request, Sequence, Stable, Succession, View};
-use super::super::proof::{Generations, digest_of};
+use super::super::proof::{Generations, digest_of, extend_history};
 use super::attack::{Attack, FaultyReplica, immediate};
 use crate::consensus::{Change, Digest, NodeId, Outcome, Outgoing, Seat};
 
@@ -37,6 +37,9 @@ impl FalseMembers {
             incarnation,
             results: results.collect(),
             replica: me.id(),
+            history: history.iter().fold(Digest::default(), |earlier, next| {
+                extend_history(earlier, &next.configuration, &next.stable)
+            }),
         }))
     }
 }

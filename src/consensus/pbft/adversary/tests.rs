@@ -314,6 +314,7 @@ fn a_censored_client_is_neither_heard_nor_answered() {
                 incarnation,
                 results,
                 replica,
+                history: Digest::default(),
             })),
         )
     };

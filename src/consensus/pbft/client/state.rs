@@ -388,7 +388,7 @@ impl Client {
 
     fn on_reply(&mut self, now: Time, reply: Signed<Reply>, out: &mut Out) {
         let reply = Arc::new(reply);
-        let Reply { view, client, incarnation, ref results, replica } = reply.body;
+        let Reply { view, client, incarnation, ref results, replica, .. } = reply.body;
         if (client, incarnation) != (self.id, self.incarnation) || view.generation() != self.members.after() {
             return;
         }

@@ -114,6 +114,7 @@ impl Harness {
             incarnation: 1,
             results,
             replica: NodeId(replica),
+            history: crate::consensus::Digest::default(),
         };
         let message = Message::Reply(self.signers.signer(replica).sign(body));
         let checked = self.client.checker.check(NodeId(replica), message).unwrap();
@@ -235,6 +236,7 @@ fn replies_to_another_life_do_not_count() {
             incarnation: 2,
             results,
             replica: NodeId(replica),
+            history: crate::consensus::Digest::default(),
         };
         let reply = harness.signers.signer(replica).sign(reply);
         harness.step(|client, now, out| client.on_reply(now, reply, out));
@@ -374,7 +376,14 @@ fn large_results_are_counted_but_not_kept() {
     let mut vote = |replica, result: Outcome| {
         let results = vec![(1, result.clone())];
         let (view, client, replica) = (View::ZERO, NodeId(CLIENT), NodeId(replica));
-        let body = Reply { view, client, incarnation: 1, results, replica };
+        let body = Reply {
+            view,
+            client,
+            incarnation: 1,
+            results,
+            replica,
+            history: crate::consensus::Digest::default(),
+        };
         let reply = Arc::new(Signed { body, signature: Signature([0; 64]) });
         (votes.insert(&reply, &result), Arc::strong_count(&reply))
     };

@@ -7,13 +7,13 @@ use super::super::proof::Checker;
 use super::super::testing::{CLIENT, CLUSTER, Signers};
 use super::Client;
 use crate::consensus::{
-    ClientOutput, ClientSetup, Configuration, Distrust, Index, NodeId, Outcome, Proposal, RequestId, Time,
-    TrustedCheckpoint, VotingClient as _, WallTime,
+    ClientOutput, ClientSetup, Configuration, Digest, Distrust, Index, NodeId, Outcome, Proposal, RequestId,
+    Time, TrustedCheckpoint, VotingClient as _, WallTime,
 };
 
 const FOUNDERS: [u64; 4] = [1, 2, 3, 4];
 const ONE_FAULT: TrustedCheckpoint =
-    TrustedCheckpoint { index: Index::ZERO, digest: crate::consensus::Digest([0; 32]), min_faults: 1 };
+    TrustedCheckpoint { index: Index::ZERO, digest: Digest([0; 32]), min_faults: 1 };
 
 /// A client, and the checker that its links got when it started.
 struct Process {
@@ -55,6 +55,15 @@ impl Process {
 
     /// Whether it accepts the answer that these replicas give to a new command, as members of the generation `after`.
     fn believes(&mut self, replicas: &[u64], after: u64) -> bool {
+        let known = self.links.generations().beginning_after(Sequence(after));
+        self.believes_in(
+            replicas,
+            after,
+            known.map(|members| members.checkpoint().digest).unwrap_or_default(),
+        )
+    }
+
+    fn believes_in(&mut self, replicas: &[u64], after: u64, history: Digest) -> bool {
         self.id.counter += 1;
         let proposal = Proposal { id: self.id, time: WallTime(1), command: "get".into() };
         self.client.propose(Time::ZERO, vec![proposal], &mut ClientOutput::default());
@@ -68,6 +77,7 @@ impl Process {
                 incarnation,
                 results,
                 replica: NodeId(*id),
+                history,
             });
             self.receive(*id, Message::Reply(reply))
         })
@@ -98,6 +108,15 @@ fn no_answer_counts_from_before_the_checkpoint() {
     assert!(!process.believes(&[1, 2, 3], 8));
     process.show(&chain);
     assert!(!process.believes(&[3], 20) && process.believes(&[3, 5], 20));
+}
+
+#[test]
+fn a_replica_that_was_shown_a_forged_configuration_does_not_count() {
+    let chain = shrunk_and_grown();
+    let mut process = Process::new(checkpoint_after(&chain));
+    process.show(&chain);
+    assert!(!process.believes_in(&[3, 5], 20, Digest([1; 32])));
+    assert!(process.believes(&[3, 5], 20));
 }
 
 #[test]

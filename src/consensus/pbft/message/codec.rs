@@ -83,7 +83,7 @@ fields! {
     Stable { checkpoints: list }
     ViewChange { view: View, stable: Stable, prepared: list, replica: NodeId }
     NewView { view: View, view_changes: list, pre_prepares: list, replica: NodeId }
-    Reply { view: View, client: NodeId, incarnation: u64, results: list, replica: NodeId }
+    Reply { view: View, client: NodeId, incarnation: u64, results: list, replica: NodeId, history: Digest }
     Status {
         view: View, active: bool, view_changes: u64, stable: Sequence, committed: Sequence, fetching: Sequence,
         replica: NodeId

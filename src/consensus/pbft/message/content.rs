@@ -179,6 +179,8 @@ pub struct Reply {
     pub results: Vec<(u64, Outcome)>,
     /// i.
     pub replica: NodeId,
+    /// The digest of the generations up to that of v. An honest replica that was shown a forged one does not count.
+    pub history: Digest,
 }
 
 /// A replica's progress, so that others can resend what it lacks (TOCS §5.2).

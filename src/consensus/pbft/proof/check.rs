@@ -287,6 +287,10 @@ fn check_checkpoint(checkpoint: &Signed<Checkpoint>, members: &Generation) -> Re
 fn check_reply(reply: &Signed<Reply>, members: &Generation) -> Result<(), &'static str> {
     let Reply { results, replica, .. } = &reply.body;
     check_member(*replica, members)?;
+    require(
+        reply.body.history == members.checkpoint().digest,
+        "a REPLY is from another history of the members",
+    )?;
     require(!results.is_empty(), "a REPLY has no results")?;
     require(results.len() <= MAX_RESULTS, "a REPLY has too many results")?;
     require(results.is_sorted_by(|(a, _), (b, _)| a < b), "a REPLY's counters are not in ascending order")?;

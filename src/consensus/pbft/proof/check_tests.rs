@@ -51,7 +51,14 @@ fn a_client_disputes_only_replies_to_itself() {
     let reply = |client| {
         let results = vec![(1, Outcome::Answered(Bytes::from_static(b"a")))];
         let (view, client, replica) = (View(0), NodeId(client), NodeId(3));
-        signers.signer(3).sign(Reply { view, client, incarnation: 1, results, replica })
+        signers.signer(3).sign(Reply {
+            view,
+            client,
+            incarnation: 1,
+            results,
+            replica,
+            history: Digest::default(),
+        })
     };
     assert_eq!(verdict(CLIENT, Message::Disputed(reply(CLIENT))), Ok(()));
     assert_eq!(verdict(2, Message::Disputed(reply(2))), Ok(()), "a replica, for its callers");
@@ -182,7 +189,7 @@ fn replies_statuses_and_fetches() {
     let reply = |results: &[u64]| {
         let results = results.iter().map(|counter| (*counter, Outcome::Answered(Bytes::new()))).collect();
         let (view, client, replica) = (View(0), NodeId(CLIENT), NodeId(2));
-        let body = Reply { view, client, incarnation: 1, results, replica };
+        let body = Reply { view, client, incarnation: 1, results, replica, history: Digest::default() };
         verdict(2, Message::Reply(signers.signer(2).sign(body)))
     };
     assert_eq!(reply(&[1, 2]), Ok(()));

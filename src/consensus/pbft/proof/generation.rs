@@ -308,16 +308,28 @@ pub(in super::super) fn encode_chain(chain: &[Succession]) -> Bytes {
     buf.freeze()
 }
 
+/// The digest of the generations up to one that follows `earlier`, without the signatures, of which each replica may hold another
+/// quorum.
+pub(in super::super) fn extend_history(
+    earlier: Digest,
+    configuration: &Configuration,
+    start: &Stable,
+) -> Digest {
+    start.digest().map_or(earlier, |state| {
+        Digest(
+            Sha256::digest([HISTORY_DOMAIN, &earlier.0, &digest_of(configuration).0, &state.0].concat())
+                .into(),
+        )
+    })
+}
+
 impl Generation {
     /// `earlier` is the history of the generation before it.
     fn new(configuration: Configuration, verifier: Verifier, start: Option<Stable>, earlier: Digest) -> Self {
         let voters: Vec<_> =
             configuration.members().filter(|(_, member)| member.votes()).map(|(id, _)| id).collect();
         let digest = digest_of(&configuration);
-        // Without the signatures, of which each replica may hold another quorum.
-        let history = start.as_ref().and_then(Stable::digest).map_or(earlier, |state| {
-            Digest(Sha256::digest([HISTORY_DOMAIN, &earlier.0, &digest.0, &state.0].concat()).into())
-        });
+        let history = start.as_ref().map_or(earlier, |start| extend_history(earlier, &configuration, start));
         let (quorum, configuration) = (Quorum::new(&voters), Arc::new(configuration));
         Self { configuration, quorum, verifier, digest, start, history }
     }

@@ -11,7 +11,7 @@ mod verified;
 pub(super) use certificate::{are_distinct_members, check_pre_prepare, require};
 pub use check::Checker;
 pub use generation::{Generation, Generations};
-pub(super) use generation::{digest_of, encode_chain};
+pub(super) use generation::{digest_of, encode_chain, extend_history};
 pub use quorum::Quorum;
 pub(super) use quorum::most_faulty;
 pub use signing::{Signer, Verifier};

@@ -200,9 +200,11 @@ impl Replica {
         if results.is_empty() || !is_known || !self.ctx.is_voter() {
             return;
         }
+        let view = self.views.installed_view();
+        let Some(members) = self.ctx.generations.of_view(view) else { return };
         for results in pieces(results) {
-            let view = self.views.installed_view();
-            let body = Reply { view, client, incarnation, results, replica: self.ctx.id };
+            let (replica, history) = (self.ctx.id, members.checkpoint().digest);
+            let body = Reply { view, client, incarnation, results, replica, history };
             let reply = Message::Reply(self.ctx.signer.sign(body));
             if client == self.ctx.id {
                 self.on_reply(self.ctx.id, Checked::vouch(reply), out);

@@ -133,7 +133,14 @@ fn a_disputed_reply_is_compared_with_the_stores_answer() {
     let right = Outcome::Answered(cluster.replies[&id][&3].clone());
     let mut dispute = |to, counter, result| {
         let (view, client, replica) = (View::ZERO, NodeId(CLIENT), NodeId(4));
-        let body = Reply { view, client, incarnation: 1, results: vec![(counter, result)], replica };
+        let body = Reply {
+            view,
+            client,
+            incarnation: 1,
+            results: vec![(counter, result)],
+            replica,
+            history: crate::consensus::Digest::default(),
+        };
         let reply = cluster.signers.signer(4).sign(body);
         cluster.inject(CLIENT, to, Message::Disputed(reply));
         cluster.settle();

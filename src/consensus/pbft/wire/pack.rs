@@ -84,6 +84,7 @@ pub(super) fn reply(signed: Signed<Reply>) -> pb::SignedReply {
         client: body.client.0,
         incarnation: body.incarnation,
         results: body.results.into_iter().map(result).collect(),
+        history: digest(&body.history),
         replica: body.replica.0,
         signature: signature(&by),
     }

@@ -95,6 +95,7 @@ pub(super) fn reply(message: pb::SignedReply) -> Result<Signed<Reply>, Malformed
         client: NodeId(message.client),
         incarnation: message.incarnation,
         results: message.results.into_iter().map(result).collect(),
+        history: digest(&message.history)?,
         replica: NodeId(message.replica),
     };
     signed(body, &message.signature)

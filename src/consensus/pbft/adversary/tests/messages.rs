@@ -9,7 +9,14 @@ use crate::consensus::{Message as _, Outcome, Time};
 fn reply(counter: u64) -> Message {
     let answered = |answer| Outcome::Answered(Bytes::from_static(answer));
     let results = vec![(counter, answered(b"one")), (counter + 1, answered(b"two"))];
-    let body = Reply { view: View(1), client: NodeId(1001), incarnation: 1, results, replica: NodeId(1) };
+    let body = Reply {
+        view: View(1),
+        client: NodeId(1001),
+        incarnation: 1,
+        results,
+        replica: NodeId(1),
+        history: crate::consensus::Digest::default(),
+    };
     Message::Reply(signer(1).sign(body))
 }
 
