@@ -132,5 +132,6 @@ fn a_node_with_wrong_data_is_found_and_serves_no_clients() {
         (lab.run(&["kv", "alarm", "list"]).stdout == "CORRUPT: the state of node 3 is wrong\n").then_some(())
     });
     eventually("the node refuses to serve", || (read().code != 0).then_some(()));
+    assert_eq!(support::http(&lab.address(3), "GET /health", &[], "").0, 503);
     assert_eq!(lab.get("a"), "right");
 }

@@ -4,7 +4,7 @@
 
 use std::sync::LazyLock;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use axum::response::Response;
 use http_body_util::{BodyExt as _, StreamBody};
 use tokio::runtime::{self, Runtime};
@@ -33,6 +33,10 @@ pub(super) async fn serve_aside(serving: impl Future<Output = Response> + Send +
             response = serving => response,
             () = responded.closed() => return,
         };
+        if response.body().is_end_stream() {
+            // An error, whose status is in the headers. Clients look for it there only if nothing follows.
+            return drop(responded.send(response));
+        }
         let (parts, mut body) = response.into_parts();
         let (frames, sent) = mpsc::channel(1);
         let passed = Body::new(StreamBody::new(ReceiverStream::new(sent)));

@@ -34,8 +34,8 @@ const MAX_LOGINS: usize = 2;
 /// How long a failure keeps its permit. With [`MAX_LOGINS`], this allows a port ten guesses a second.
 const PENALTY: Duration = Duration::from_millis(200);
 
-/// How many failures are remembered: a minute's worth, if there are as many as possible.
-const MAX_FAILURES: usize = 600;
+/// How long a failure is remembered. There can be 600 in this time.
+const FAILURE_MEMORY: Duration = Duration::from_mins(1);
 
 /// How long a challenge keeps its permit. A gateway has to ask the cluster for each.
 const CHALLENGE_PAUSE: Duration = Duration::from_millis(20);
@@ -51,8 +51,8 @@ pub(super) struct Authenticator {
     server: Server,
     pub(super) read_points: ReadPoints,
     logins: FairQueue,
-    /// Who has failed lately.
-    failures: Arc<Mutex<VecDeque<Flow>>>,
+    /// Who has failed lately, oldest first.
+    failures: Arc<Mutex<VecDeque<(Instant, Flow)>>>,
     /// Where these wait first: other connections of their addresses, and the connections themselves.
     demoted: [FairQueue; 2],
     tokens: Mutex<Tokens>,
@@ -270,9 +270,7 @@ impl Authenticator {
             let result = work.await;
             let pause = pause(&result);
             if pause == Some(PENALTY) {
-                let mut failures = failures.lock().unwrap_or_else(PoisonError::into_inner);
-                failures.truncate(MAX_FAILURES - 1);
-                failures.push_front(flow);
+                failures.lock().unwrap_or_else(PoisonError::into_inner).push_back((Instant::now(), flow));
             }
             if let Some(pause) = pause {
                 sleep(pause).await;
@@ -292,9 +290,10 @@ impl Authenticator {
                 None => None,
             };
             let permit = self.logins.acquire(if first.is_some() { &shared } else { flow }).await;
-            let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
-            let related = failures.iter().filter(|failed| failed.principal == flow.principal);
-            let now = related.map(|failed| usize::from(failed == flow)).max();
+            let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+            failures.retain(|(at, _)| at.elapsed() < FAILURE_MEMORY);
+            let related = failures.iter().filter(|(_, failed)| failed.principal == flow.principal);
+            let now = related.map(|(_, failed)| usize::from(failed == flow)).max();
             if now <= std::mem::replace(&mut queue, now) {
                 return (permit, first);
             }

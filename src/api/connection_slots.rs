@@ -330,12 +330,13 @@ mod tests {
     #[tokio::test]
     async fn the_address_that_holds_the_most_memory_is_slowed_down_and_then_loses_a_connection() {
         let slots = ConnectionSlots::new(4);
-        let [member, one, two] =
-            [slots.take(CALLER).await, slots.take(CALLER).await, slots.take(CALLER).await];
-        let other = slots.take([127, 0, 0, 2].into()).await;
-        member.keep();
-        let mut held = [&member, &one, &two, &other].map(|slot| HeldMemory::new(slot.memory()));
-        for (held, sixteenths) in held.iter_mut().zip([7, 0, 2, 4]) {
+        let [one, two] = [slots.take(CALLER).await, slots.take(CALLER).await];
+        let [third, other] =
+            [slots.take([127, 0, 0, 3].into()).await, slots.take([127, 0, 0, 2].into()).await];
+        // A member gets no more memory than others.
+        one.keep();
+        let mut held = [&third, &one, &two, &other].map(|slot| HeldMemory::new(slot.memory()));
+        for (held, sixteenths) in held.iter_mut().zip([5, 0, 3, 5]) {
             held.set(MAX_HELD_BYTES / 16 * sixteenths);
         }
         let slowed = [&one, &two, &other].map(ConnectionSlot::holds_scarce_memory);

@@ -89,9 +89,13 @@ impl DataCheck {
 pub(super) struct DataVerdict(Arc<AtomicBool>);
 
 impl DataVerdict {
+    pub(super) fn is_wrong(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
     /// Whether to refuse a call to this path, because it needs data that is wrong.
     pub(super) fn forbids(&self, path: &str) -> bool {
-        self.0.load(Ordering::Relaxed) && CLIENT_SERVICES.iter().any(|service| path.starts_with(service))
+        self.is_wrong() && CLIENT_SERVICES.iter().any(|service| path.starts_with(service))
     }
 }
 

@@ -22,6 +22,8 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::backend::Backend;
+use super::data_check::DataVerdict;
+use super::errors::wrong_data;
 use super::exposition::Metrics;
 use super::metrics::{add_gateway, add_node};
 use super::upstream::Server;
@@ -36,11 +38,12 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(super) struct HealthService {
     backend: Backend,
+    data: DataVerdict,
 }
 
 impl HealthService {
-    pub(super) fn new(backend: Backend) -> Self {
-        Self { backend }
+    pub(super) fn new(backend: Backend, data: DataVerdict) -> Self {
+        Self { backend, data }
     }
 
     /// gRPC's standard health service.
@@ -69,6 +72,9 @@ impl HealthService {
 
     /// Tries a linearizable read. The error says why it failed.
     async fn check_read(&self) -> Result<(), String> {
+        if self.data.is_wrong() {
+            return Err(wrong_data().message().to_owned());
+        }
         match tokio::time::timeout(READ_TIMEOUT, self.backend.read_point()).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(status)) => Err(status.message().to_owned()),

@@ -236,6 +236,7 @@ impl Cluster for MaintenanceService {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
+        check_urls(&request.get_ref().peer_ur_ls)?;
         self.check(&request, Action::Administer).await?;
         let (node, request) = (self.node()?, request.into_inner());
         let id = membership::add(node, &request.peer_ur_ls, request.is_learner).await?;
@@ -258,6 +259,7 @@ impl Cluster for MaintenanceService {
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
+        check_urls(&request.get_ref().peer_ur_ls)?;
         self.check(&request, Action::Administer).await?;
         let request = request.get_ref();
         membership::update(self.node()?, NodeId(request.id), &request.peer_ur_ls).await?;
@@ -274,6 +276,12 @@ impl Cluster for MaintenanceService {
         let (header, members) = self.members_now().await?;
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
+}
+
+/// Refuses a long list before its call waits for anything. It takes many times the memory that was counted for its message.
+fn check_urls(urls: &[String]) -> Result<(), Status> {
+    const MAX_URLS: usize = 16;
+    if urls.len() > MAX_URLS { Err(super::errors::too_large()) } else { Ok(()) }
 }
 
 impl MaintenanceService {

@@ -19,6 +19,7 @@ use flate2::write::GzDecoder;
 use futures_util::stream::{self, StreamExt as _};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt as _, StreamBody};
+use tokio::task::JoinSet;
 use tonic::Status;
 
 use super::calls::MAX_MESSAGE_BYTES;
@@ -86,8 +87,10 @@ pub(super) fn count_request(
             if let Some(authenticated) =
                 authenticated.take_if(|_| messages.longest > MAX_UNAUTHENTICATED_BYTES)
             {
-                // In a box, because space for it would make every call larger.
-                Box::pin(authenticated).await?;
+                // In a task, because a stream that is blocked on sending would keep its turn among the logins for ever.
+                let mut task = JoinSet::new();
+                task.spawn(authenticated);
+                task.join_next().await.transpose()?.transpose()?;
             }
             Ok(Some((frame, (body, messages, held, authenticated))))
         });

@@ -109,7 +109,7 @@ where
     let backend = Backend::new(upstream::Server::Node(handle.clone()));
     let data_check = DataCheck::start(&handle, handle.credentials().clone());
     let stop = watch::Sender::new(false);
-    let routes = with_clients(node.peer_routes(), &backend, &stop)
+    let routes = with_clients(node.peer_routes(), &backend, &data_check, &stop)
         .add_service(ControlServiceServer::new(Control::new(handle)));
     serve_routes(routes, backend, data_check, port, stop, shutdown, GRACE)
 }
@@ -125,10 +125,11 @@ pub async fn serve_gateway(
 ) -> Result<(), ServeError> {
     let backend = Backend::new(upstream::Server::Gateway(Gateway::new(config)));
     let stop = watch::Sender::new(false);
-    let routes = with_clients(Routes::default(), &backend, &stop);
+    let data_check = DataCheck::default();
+    let routes = with_clients(Routes::default(), &backend, &data_check, &stop);
     let (acceptor, clients) = (tls.map(Acceptor::new), ClientPolicy::default());
     let port = Port { listener, acceptor, clients, gate: Gate::new() };
-    serve_routes(routes, backend, DataCheck::default(), port, stop, shutdown, grace).await
+    serve_routes(routes, backend, data_check, port, stop, shutdown, grace).await
 }
 
 /// Adds services with etcd's limit for requests, and with gzip for clients that use it.
@@ -144,7 +145,12 @@ macro_rules! with_services {
 }
 
 /// Adds the services for clients. Streams of watches end when `stop` turns true.
-fn with_clients(routes: Routes, backend: &Backend, stop: &watch::Sender<bool>) -> Routes {
+fn with_clients(
+    routes: Routes,
+    backend: &Backend,
+    data_check: &DataCheck,
+    stop: &watch::Sender<bool>,
+) -> Routes {
     let maintenance = MaintenanceService::new(backend.clone());
     let routes = with_services!(
         routes,
@@ -158,7 +164,7 @@ fn with_clients(routes: Routes, backend: &Backend, stop: &watch::Sender<bool>) -
         MaintenanceServer(maintenance.clone()),
         ClusterServer(maintenance),
     );
-    with_reflection(routes.add_service(HealthService::new(backend.clone()).service()))
+    with_reflection(routes.add_service(HealthService::new(backend.clone(), data_check.verdict()).service()))
 }
 
 async fn serve_routes(

@@ -82,13 +82,15 @@ async fn connections_that_have_failed_share_one_turn() {
     const CONNECTIONS: usize = 16;
     let (node, _) = protected().await;
     let mut guesses = JoinSet::new();
-    for _ in 0..CONNECTIONS {
+    let connect = async |_| {
         let auth = AuthClient::new(channel(&node.address).await);
+        log_in(auth.clone(), root("wrong")).await.unwrap_err();
+        auth
+    };
+    for auth in join_all((0..CONNECTIONS).map(connect)).await {
         (0..20).for_each(|_| drop(guesses.spawn(log_in(auth.clone(), root("wrong")))));
     }
-    for _ in 0..=CONNECTIONS {
-        guesses.join_next().await.unwrap().unwrap().unwrap_err();
-    }
+    guesses.join_next().await.unwrap().unwrap().unwrap_err();
     let auth = AuthClient::new(channel(&node.address).await);
     while guesses.try_join_next().is_some() {}
     log_in(auth, root("secret")).await.unwrap();
@@ -118,6 +120,9 @@ async fn a_large_message_is_not_read_before_its_caller_has_logged_in() {
         assert_eq!(call("forged").await, KvError::InvalidAuthToken.to_string());
         assert!(call(&token).await.contains("decode"));
     }
+    let urls = format!(r#"{{"peerURLs": [{}""]}}"#, r#""","#.repeat(1000));
+    let (_, error) = http(&node.address, "POST /v3/cluster/member/add", &urls).await;
+    assert!(error.contains("request is too large"), "{error}");
     let (_, error) = http(&node.address, "POST /v3/kv/range", &"[".repeat(20_000)).await;
     assert!(error.contains(&KvError::UserEmpty.to_string()), "{error}");
 }
