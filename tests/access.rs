@@ -413,7 +413,12 @@ async fn a_node_that_has_missed_auth_enable_serves_nobody_without_a_login() {
         join_all(private().map(|call| check(call, Duration::from_secs(2)))).await;
         let operator = Caller::new(&lab, &lab.address(3), "operator", None);
         let snapshot = calls.iter().find(|call| call.0 == "Maintenance/Snapshot").unwrap();
-        assert_eq!(operator.call(&methods, snapshot, Path::Fast).await.unwrap(), "", "it needs no quorum");
+        let error = operator.call(&methods, snapshot, Path::Fast).await.unwrap();
+        // It needs no quorum to be allowed, but a Raft node needs one to execute its log.
+        assert!(
+            if protocol == "raft" { error.contains("only in its log") } else { error.is_empty() },
+            "{error}"
+        );
         let mut heal =
             lab.command(&["partition", "heal"]).stdout(std::process::Stdio::null()).spawn().unwrap();
         join_all(private().map(|call| check(call, TIMEOUT))).await;

@@ -265,6 +265,18 @@ impl Backend {
         self.server.read_own(identity, op, 0).await.map(drop)
     }
 
+    /// Waits until a node has executed its own log. Where a leader says what is committed, that takes a quorum after each start.
+    pub(super) async fn await_own_data(&self) -> Result<(), Status> {
+        if !matches!(&self.server, Server::Node(node) if node.answers() == Answers::ByNode) {
+            return Ok(());
+        }
+        self.authenticator.read_points.catch_up_once().await.map_err(|why| {
+            let what =
+                "this node has reached no quorum since its start, so its store lacks what is only in its log";
+            Status::unavailable(format!("{}; {what}", why.message()))
+        })
+    }
+
     /// Whether the caller's certificate alone allows this.
     fn is_open(&self, action: &Action) -> bool {
         let Server::Node(node) = &self.server else { return false };

@@ -179,6 +179,7 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         self.check(&request, Action::Snapshot).await?;
+        self.backend.await_own_data().await?;
         let permit = Arc::clone(&self.copies).try_acquire_owned();
         let permit = permit.map_err(|_| too_many_streams("snapshot", MAX_COPIES))?;
         let wanted = state_of(request.metadata()).map_err(malformed)?;

@@ -23,6 +23,9 @@ use crate::engine::{Backup, Seal, write_seal};
 use crate::kv::RangeRequest;
 use crate::text::counted;
 
+/// How many states a save tries to download from nodes that may lie.
+const ATTEMPTS: usize = 5;
+
 const EXAMPLES: &str = "\
 Examples:
   consensusctl backup save monday.backup
@@ -114,8 +117,18 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
     let part = tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(dir);
     let part = part.map_err(|error| cannot_write(file, &error))?;
     let bar = context.out.byte_progress(0, "saving");
+    let attempts = async {
+        // Where nodes may lie, they keep one state for downloads, and another save may replace it before this one has begun.
+        for _ in 1..if connector.counts_votes() { ATTEMPTS } else { 1 } {
+            match download(connector, timeout, &part, &bar).await? {
+                Ok(backup) => return Ok(backup),
+                Err(_) => tokio::time::sleep(Duration::from_millis(rand::random_range(0..500))).await,
+            }
+        }
+        download(connector, timeout, &part, &bar).await?
+    };
     let saved = tokio::select! {
-        saved = download(connector, timeout, &part, &bar) => saved,
+        saved = attempts => saved,
         () = interrupted => Err(CliError::failed("interrupted; nothing was saved").into()),
     };
     bar.finish_and_clear();
@@ -138,12 +151,13 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
 }
 
 /// Downloads the state from the first node that has the right one.
+/// The inner error is that of the last node, if none has sent the state.
 async fn download(
     connector: &Connector,
     timeout: Duration,
     part: &NamedTempFile,
     bar: &ProgressBar,
-) -> Result<Backup, Failure> {
+) -> Result<Result<Backup, Failure>, Failure> {
     let client = connector.connect(Options { timeout, ..Options::default() }).await?;
     let mut sources = client.download().await?;
     let seal = match sources.agreed_digest() {
@@ -163,12 +177,12 @@ async fn download(
             }
             Ok(backup) => {
                 client.close().await;
-                return Ok(backup);
+                return Ok(Ok(backup));
             }
             Err(error) => failure = error,
         }
     }
-    Err(failure)
+    Ok(Err(failure))
 }
 
 /// Downloads a state, and checks it.
