@@ -216,9 +216,12 @@ fn on_raft_a_gateway_finds_the_leader_and_executes_each_write_once() {
 #[test]
 fn a_stopped_gateway_finishes_calls_in_progress_first() {
     let lab = four(&[]);
-    lab.put("a", "1");
-    lab.run(&["kill", "3", "4"]).ok();
     let gateway = Gateway::start(&lab, &["--timeout", "60s"]);
+    // From now on, neither the gateway nor a replica that has just started has a read of its own waiting.
+    for address in (1..=4).map(|id| lab.address(id)).chain([gateway.address.clone()]) {
+        lab.run(&["kv", "put", "a", "1", "--endpoints", &address]).ok();
+    }
+    lab.run(&["kill", "3", "4"]).ok();
     let last = || lab.status()["nodes"][0]["last"].as_u64();
     let before = last();
     runtime().block_on(async {
