@@ -305,7 +305,7 @@ fn damage(lab: &Lab, id: u64) -> String {
     format!(
         "the log is damaged: {} at offset {FIRST_BATCH}, batch 1: it cannot be read, but the later batch 2 can. This \
          is not a torn write: acknowledged records may be lost, so the node does not start. Nothing was changed. \
-         Examine the log with `consensusctl wal inspect {}`. To let the node catch up from the others, use `wal repair` (Raft) \
+         Examine the log with `consensusctl wal inspect {}`. To let the node catch up from the others, use `wal repair` \
          or `member recover`",
         first_segment(lab, id).display(),
         lab.node_dir(id).join("wal").display()

@@ -174,7 +174,9 @@ impl Checker {
     /// The hashes of all nodes that respond within `limit`.
     async fn hashes(&self, revision: i64, limit: Duration) -> BTreeMap<NodeId, u32> {
         let mut asked = JoinSet::new();
-        for member in self.node.members().iter().cloned() {
+        // An absent one may be refused for good reasons, and is compared when it returns.
+        for member in self.node.members().iter().filter(|member| !self.absent.contains(&member.id.0)).cloned()
+        {
             let (id, credentials) = (member.id, self.credentials.clone());
             asked.spawn(async move {
                 Some((id, timeout(limit, hash(member, credentials, revision)).await.ok()?))

@@ -104,7 +104,7 @@ fn unavailable(message: String, reason: Option<Reason>) -> Status {
 
 /// The status for a request to a node whose data is known to be wrong.
 pub(super) fn wrong_data() -> Status {
-    let message = "the data of this node differs from that of the others: use another node".to_owned();
+    let message = "the data of this node differs from that of the others: use another node. Once it is repaired, run `kv alarm disarm`".to_owned();
     unavailable(message, None)
 }
 

@@ -113,7 +113,7 @@ impl pb::watch_server::Watch for WatchService {
         if let Err(status) = backend.check(Action::LogIn).await {
             let why = store_error_of(&status).ok_or(status)?;
             return Ok(Response::new(
-                once(refuse(requests, self.backend.stream_header().await?, why)).boxed(),
+                once(refuse(requests, self.backend.stream_header().await?, why)).chain(linger()).boxed(),
             ));
         }
         let holder = Holder::new(backend.flow().await?);
@@ -143,6 +143,11 @@ impl pb::watch_server::Watch for WatchService {
             Some((response, session))
         }))))
     }
+}
+
+/// Keeps a stream open for a moment after its refusal. If both end at once, etcd's client may miss the refusal, and wait for ever.
+fn linger<T>() -> impl Stream<Item = T> {
+    once(tokio::time::sleep(Duration::from_millis(500))).flat_map(|()| futures_util::stream::empty())
 }
 
 /// Refuses the first watch of a caller without a login, in the way in which etcd does: its clients then log in again.

@@ -22,7 +22,7 @@ A quick tour:
                                             four PBFT replicas; one lies, harmlessly
 
 Exit codes: 0 done, 1 failed, 2 wrong usage, 3 a check found a violation, 4 outcome or verdict unknown, 5 cluster \
-not reachable, 6 partly done: some nodes could not be started.";
+not reachable, 6 partly done: some nodes could not be started, 7 this node was removed from its cluster.";
 
 /// Run Raft and PBFT clusters of a replicated key-value store, break them on purpose, and see why they behave as they
 /// do.

@@ -66,7 +66,7 @@ pub enum WalError {
     #[error(
         "the log is damaged: {file} at offset {offset}, batch {batch}: {why}. This is not a torn write: acknowledged \
          records may be lost, so the node does not start. Nothing was changed. Examine the log with `consensusctl wal \
-         inspect {}`. To let the node catch up from the others, use `wal repair` (Raft) or `member recover`",
+         inspect {}`. To let the node catch up from the others, use `wal repair` or `member recover`",
         shell_path(dir)
     )]
     Rot {

@@ -199,7 +199,8 @@ async fn require_quorum_without(cluster: &mut AnyCluster, id: u64) -> CliResult 
         "the other nodes are no quorum without node {id}, so its log may be the only copy of some writes; nothing was \
          changed"
     ))
-    .hint("start the others first; if a quorum is lost for good, use `cluster recover`"))
+    .hint("start the others first; if they run, name the operator's certificate with --cert, so that they answer; if a quorum \
+         is lost for good, use `cluster recover`"))
 }
 
 /// Where the changed files are kept: next to the data directory, like what `member recover` moves away. Older copies stay.
