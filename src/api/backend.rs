@@ -273,7 +273,7 @@ impl Backend {
         self.authenticator.read_points.catch_up_once().await.map_err(|why| {
             let what =
                 "this node has reached no quorum since its start, so its store lacks what is only in its log";
-            Status::unavailable(format!("{}; {what}", why.message()))
+            Status::failed_precondition(format!("{}; {what}", why.message()))
         })
     }
 

@@ -27,7 +27,7 @@ pub struct WireVersions {
 
 impl WireVersions {
     /// Those of this program.
-    pub const OURS: Self = Self { oldest: 3, newest: 3 };
+    pub const OURS: Self = Self { oldest: 4, newest: 4 };
 
     /// The newest version that both speak, if there is one.
     pub fn agree(self, other: Self) -> Option<u32> {
