@@ -23,7 +23,7 @@ use crate::engine::{Backup, Seal, write_seal};
 use crate::kv::RangeRequest;
 use crate::text::counted;
 
-/// How many states a save tries to download from nodes that may lie.
+/// How many states a save tries to download under BFT.
 const ATTEMPTS: usize = 5;
 
 const EXAMPLES: &str = "\
@@ -118,7 +118,7 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
     let part = part.map_err(|error| cannot_write(file, &error))?;
     let bar = context.out.byte_progress(0, "saving");
     let attempts = async {
-        // Where nodes may lie, they keep one state for downloads, and another save may replace it before this one has begun.
+        // Under BFT, replicas keep one state for downloads, and another save may replace it before this one has begun.
         for _ in 1..if connector.counts_votes() { ATTEMPTS } else { 1 } {
             match download(connector, timeout, &part, &bar).await? {
                 Ok(backup) => return Ok(backup),

@@ -18,7 +18,7 @@ use crate::wire::set_state;
 /// How long to wait for the next bytes. A node makes them from its memory, but may be busy.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The least rate of a node that may lie, in bytes per second. Without one, it could keep a download going for ever.
+/// The least rate of a download under BFT, in bytes per second. Without one, it could keep a download going for ever.
 const MIN_RATE: u32 = 16 << 10;
 
 /// The nodes from which a state can be downloaded.

@@ -335,7 +335,7 @@ impl<P: Wire> Core<P> {
         let is_alone = is_only_voter(self.origin.0, &self.configuration);
         let mut commits = self.commits.lock();
         let point = self.sequencer.protocol().commit_point();
-        // Where nodes may lie, there is no commit point, and a copy among several voters is one of the tolerated faults.
+        // Under BFT, there is no commit point, and a copy among several voters is one of the tolerated faults.
         commits.has_decided |= std::mem::replace(&mut commits.point, point) != point || is_alone;
         commits.was_alone |= is_alone;
         if commits.has_decided {

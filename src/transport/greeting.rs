@@ -6,7 +6,7 @@
 //! 1. **Versions.** The nodes must have a wire version in common.
 //! 2. **Older copies.** Each node says how far it is, and its peers remember this on disk. A greeting returns what the sender
 //!    remembers about the receiver. If no run of the receiver's data directory got that far, the directory is an older
-//!    copy, and the receiver refuses all links. Where nodes may lie, it believes only what it has signed itself. A peer takes
+//!    copy, and the receiver refuses all links. Under BFT, it believes only what it has signed itself. A peer takes
 //!    note of a run only after it has passed this check, so a lost answer never makes the peer forget the evidence.
 //! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the other
 //!    does not know of. The one that was started earlier is refused for as long as the other one is heard. After that, it is an
