@@ -23,7 +23,7 @@ use consensusctl::client::Client;
 use consensusctl::cluster::{Condition, Target};
 use consensusctl::config::ClusterConfig;
 use consensusctl::kv::PutRequest;
-use consensusctl::registry;
+use consensusctl::protocols::pbft;
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
@@ -86,7 +86,7 @@ async fn run_round(lab: &mut Lab, client: &Client) -> Result<Duration, Failure> 
 }
 
 async fn run(rounds: usize) -> Result<bool, Failure> {
-    let mut lab = Lab::start(ClusterConfig::defaults(registry::named("pbft")?), NODES).await?;
+    let mut lab = Lab::start(ClusterConfig::defaults(pbft()), NODES).await?;
     let (client, mut times) = (lab.client().await?, Vec::new());
     for _ in 0..rounds {
         times.push(run_round(&mut lab, &client).await?);

@@ -23,7 +23,7 @@ use consensusctl::client::{Client, Consistency};
 use consensusctl::cluster::{Condition, Target};
 use consensusctl::config::ClusterConfig;
 use consensusctl::kv::{PutRequest, RangeRequest};
-use consensusctl::registry::default_protocol;
+use consensusctl::protocols::raft;
 
 use self::lab::{Failure, Lab, TIMEOUT};
 
@@ -73,7 +73,7 @@ async fn count_lost(lab: &mut Lab, written: usize) -> Result<usize, Failure> {
 }
 
 async fn run(count: usize) -> Result<bool, Failure> {
-    let mut lab = Lab::start(ClusterConfig::defaults(default_protocol()), NODES).await?;
+    let mut lab = Lab::start(ClusterConfig::defaults(raft()), NODES).await?;
     let (mut gaps, written) = run_rounds(&mut lab, count).await?;
     gaps.sort();
     let (median, worst) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);

@@ -24,7 +24,7 @@ use consensusctl::config::ClusterConfig;
 use consensusctl::kv::{
     CompactionRequest, DeleteRangeRequest, LeaseOp, PutRequest, RangeRequest, TxnOp, TxnRequest,
 };
-use consensusctl::registry::default_protocol;
+use consensusctl::protocols::raft;
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
@@ -59,7 +59,7 @@ struct Bench {
 
 impl Bench {
     async fn start(keys: usize, nodes: usize) -> Result<Self, Failure> {
-        let mut config = ClusterConfig::defaults(default_protocol());
+        let mut config = ClusterConfig::defaults(raft());
         for name in ["snapshot_log_bytes", "max_log_bytes"] {
             let bytes = config.options[name].as_integer().ok_or("a limit is not a number")?;
             config.options[name] = (bytes * keys.div_ceil(MILLION) as i64).into();

@@ -14,12 +14,13 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use consensusctl::api;
 use consensusctl::consensus::{Configuration, DataId, Keys, NodeId};
 use consensusctl::kv::{Command, Op, Payload, PutRequest};
 use consensusctl::node::{DEFAULT_REQUEST_TIMEOUT, Handle, Member, Node, NodeConfig, StoreLimits};
+use consensusctl::protocols::raft;
 use consensusctl::tls::{Authority, ClientPolicy, Credentials, Subject};
 use consensusctl::wal::{DiskFault, WalOptions};
-use consensusctl::{api, registry};
 use hdrhistogram::Histogram;
 use tokio::net::TcpListener;
 
@@ -51,7 +52,7 @@ impl Cluster {
         let authority = Authority::generate().expect("a new key");
         for (member, listener) in members.iter().zip(listeners) {
             let credentials = authority.issue_to_node(member.id, ["127.0.0.1"]).expect("a valid name");
-            let node = (registry::default_protocol().start)(NodeConfig {
+            let node = (raft().start)(NodeConfig {
                 id: member.id,
                 cluster_name: "bench".to_owned(),
                 cluster_id: 1,

@@ -68,6 +68,7 @@ pub mod engine;
 pub mod kv;
 pub mod lessons;
 pub mod node;
+pub mod protocols;
 pub mod registry;
 pub mod scenario;
 pub mod sim;

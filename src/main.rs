@@ -31,5 +31,6 @@ fn return_free_memory() {
 fn main() -> ExitCode {
     // Without this thread, the program only takes more memory.
     let _ = thread::Builder::new().name("allocator".to_owned()).spawn(return_free_memory);
-    consensusctl::cli::main()
+    let (protocols, commit) = (&consensusctl::protocols::BUILT_IN, option_env!("CONSENSUSCTL_COMMIT"));
+    consensusctl::cli::run(consensusctl::cli::Program { protocols, commit })
 }

@@ -1,18 +1,15 @@
-//! The table of protocols. Outside the protocols' own folders, only this module refers to their types. Other modules
-//! name protocols only in texts: in examples and hints, and in the names of test suites.
+//! The protocols that a program offers, for code that chooses one by name at run time.
 //!
 //! An [`Entry`] holds everything that differs between protocols: how to start a node, which options its section of the
 //! configuration has, how to print its log records, which terms it uses, which faults it tolerates, and the defaults
 //! for the command line.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use crate::client::{self, Client, EquivocatingClient, VoterConfig};
-use crate::consensus::pbft::{self, Pbft};
-use crate::consensus::raft::Raft;
+use crate::client::{self, Client, VoterConfig};
 use crate::consensus::{
     Answers, Behaviour, Configuration, Decode, Founder, InvalidOption, JudgeEvidence, Message, Misbehaviour,
     NodeId, Protocol, ProvenMembers, Role, TrustedCluster,
@@ -20,7 +17,6 @@ use crate::consensus::{
 use crate::engine::{self, Backup, Salvage, SalvageReport, Survivor};
 use crate::kv::Rules;
 use crate::node::{Node, NodeConfig, StartError};
-use crate::sim::{self, Chances, Failure, Report, RunOptions, Shrunk, Simulated, Sweep, SweepReport};
 use crate::text::counted;
 use crate::transport::Wire;
 use crate::wal::{RealDisk, WalError, WalOptions};
@@ -56,7 +52,7 @@ pub struct Entry {
     pub check_misbehaviour: fn(&Misbehaviour) -> Result<(), String>,
     /// Creates a client that signs its requests and counts votes. `None` if clients trust a single node.
     pub connect: Option<Connect>,
-    /// Creates a client that sends two different requests with the same id, for scenarios. See [`EquivocatingClient`].
+    /// Creates a client that sends two different requests with the same id, for scenarios. See [`client::EquivocatingClient`].
     pub connect_equivocating: Option<Connect>,
     /// The rules for its nodes' stores. See [`engine::rules`].
     pub rules: fn(&[NodeId], usize, usize) -> Rules,
@@ -76,8 +72,6 @@ pub struct Entry {
     pub judge_evidence: JudgeEvidence,
     /// Checks the proofs of changes of the members, and returns the last configuration.
     pub proven_members: fn(&TrustedCluster, &Bytes) -> Result<ProvenMembers, String>,
-    /// Runs it in the simulator.
-    pub simulation: Simulation,
 }
 
 /// Creates a client that counts votes. Must be called within a tokio runtime.
@@ -85,24 +79,6 @@ pub type Connect = fn(&VoterConfig, client::Options) -> Result<Client, client::E
 
 /// Writes the data directory of one of the founding members of a new cluster.
 pub type Found = fn(&mut Backup, &Path, (&Founder, &Configuration), WalOptions) -> Result<(), WalError>;
-
-/// Checks a choice of lying nodes and their behaviours. The number of nodes is given if it is known.
-pub type CheckLiars = fn(&[(NodeId, String)], Option<usize>) -> Result<(), String>;
-
-/// The simulator's functions for one protocol.
-#[derive(Clone, Copy, Debug)]
-pub struct Simulation {
-    /// Runs one seed.
-    pub run: fn(&RunOptions) -> Report,
-    /// Runs many seeds.
-    pub sweep: fn(&Sweep, &(dyn Fn(u64) + Sync)) -> SweepReport,
-    /// Checks a choice of lying nodes. See [`sim::check_liars`].
-    pub check_liars: CheckLiars,
-    /// Finds the smallest set of faults that still causes a failure.
-    pub shrink: fn(&RunOptions, &Report) -> Shrunk,
-    /// Finds out when a failure became inevitable. See [`sim::when`](sim::when()).
-    pub when: fn(&RunOptions, &Report, &Failure, &(dyn Fn() + Sync)) -> Chances,
-}
 
 /// A protocol's own terms for what the crate's shared code has neutral terms for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,58 +112,34 @@ impl Vocabulary {
     }
 }
 
-/// The parts of an [`Entry`] that the protocol's own type does not define.
-#[derive(Clone, Copy)]
-struct Profile {
-    tolerates: &'static str,
-    nodes_per_fault: u64,
-    default_nodes: u64,
-    default_port: u16,
-    words: Vocabulary,
-    connect: Option<Connect>,
-    connect_equivocating: Option<Connect>,
+/// The parts of an [`Entry`] that the protocol's own type does not define. The fields are those of the entry.
+#[derive(Clone, Copy, Debug)]
+#[expect(missing_docs, reason = "documented in `Entry`")]
+pub struct Profile {
+    pub tolerates: &'static str,
+    pub nodes_per_fault: u64,
+    pub default_nodes: u64,
+    pub default_port: u16,
+    pub words: Vocabulary,
+    pub connect: Option<Connect>,
+    pub connect_equivocating: Option<Connect>,
 }
 
-/// All protocols.
-pub static PROTOCOLS: &[Entry] = &[
-    entry::<Raft>(Profile {
-        tolerates: "a minority of the nodes may crash",
-        nodes_per_fault: 2,
-        default_nodes: 5,
-        default_port: 5001,
-        words: Vocabulary {
-            leader: "leader",
-            follower: "follower",
-            candidate: "candidate",
-            epoch: Raft::EPOCH,
-            index: Raft::INDEX,
-            details: &[],
-        },
-        connect: None,
-        connect_equivocating: None,
-    }),
-    entry::<Pbft>(Profile {
-        tolerates: "fewer than a third of the nodes may lie or crash",
-        nodes_per_fault: 3,
-        default_nodes: 4,
-        default_port: 6001,
-        words: Vocabulary {
-            leader: "primary",
-            follower: "backup",
-            candidate: "changing view",
-            epoch: Pbft::EPOCH,
-            index: Pbft::INDEX,
-            details: &[
-                ("low_water_mark", "low mark"),
-                ("high_water_mark", "high mark"),
-                ("stable_checkpoint", "stable"),
-                ("waiting_requests", "waiting"),
-            ],
-        },
-        connect: Some(Client::connect_as::<pbft::Client>),
-        connect_equivocating: Some(Client::connect_as::<EquivocatingClient<pbft::Client>>),
-    }),
-];
+/// The protocols of this process.
+static REGISTERED: OnceLock<Vec<&'static Entry>> = OnceLock::new();
+
+/// Sets the protocols that this process knows. The first is the default. Only the first call has an effect.
+///
+/// The list belongs to the process, not to a handle, because protocols are looked up by name wherever a configuration file, a
+/// backup or a supervisor's reply is read, and in shell completions.
+pub fn register(protocols: impl IntoIterator<Item = &'static Entry>) {
+    REGISTERED.get_or_init(|| protocols.into_iter().collect());
+}
+
+/// All protocols. Panics if none were [registered](register).
+pub fn protocols() -> impl Iterator<Item = &'static Entry> + Clone {
+    REGISTERED.get().expect("a program registers its protocols first").iter().copied()
+}
 
 impl Entry {
     /// The behaviour of this name, or the default without a name.
@@ -229,26 +181,27 @@ impl Entry {
 
 /// The default protocol.
 pub fn default_protocol() -> &'static Entry {
-    &PROTOCOLS[0]
+    protocols().next().expect("a program has at least one protocol")
 }
 
 /// Finds a protocol by its name.
 pub fn find(name: &str) -> Option<&'static Entry> {
-    PROTOCOLS.iter().find(|entry| entry.name == name)
+    protocols().find(|entry| entry.name == name)
 }
 
 /// Finds a protocol by its name. The error message lists the known ones.
 pub fn named(name: &str) -> Result<&'static Entry, String> {
-    let known = || PROTOCOLS.iter().map(|entry| entry.name).collect::<Vec<_>>().join(", ");
+    let known = || protocols().map(|entry| entry.name).collect::<Vec<_>>().join(", ");
     find(name).ok_or_else(|| format!("unknown protocol {name}; known protocols: {}", known()))
 }
 
 /// The names of the protocols whose nodes can be made to lie.
 pub fn byzantine_protocols() -> Vec<&'static str> {
-    PROTOCOLS.iter().filter(|entry| !entry.behaviours.is_empty()).map(|entry| entry.name).collect()
+    protocols().filter(|entry| !entry.behaviours.is_empty()).map(|entry| entry.name).collect()
 }
 
-const fn entry<P: Wire + Simulated>(profile: Profile) -> Entry {
+/// The entry of `P`.
+pub const fn entry<P: Wire>(profile: Profile) -> Entry {
     Entry {
         name: P::NAME,
         tolerates: profile.tolerates,
@@ -275,13 +228,6 @@ const fn entry<P: Wire + Simulated>(profile: Profile) -> Entry {
         render_record: render_record::<P>,
         judge_evidence: P::judge_evidence,
         proven_members: P::proven_members,
-        simulation: Simulation {
-            run: sim::run::<P>,
-            sweep: sim::sweep::<P>,
-            check_liars: sim::check_liars::<P>,
-            shrink: sim::shrink::<P>,
-            when: sim::when::<P>,
-        },
     }
 }
 
@@ -327,44 +273,5 @@ fn render_record<P: Protocol>(bytes: &[u8]) -> String {
     match P::Record::from_bytes(Bytes::copy_from_slice(bytes)) {
         Ok(record) => format!("{record:?}"),
         Err(error) => format!("not a {} record: {error}", P::NAME),
-    }
-}
-
-#[cfg(test)]
-pub(crate) mod tests {
-    use super::*;
-
-    /// A protocol whose nodes sign messages and can be made to lie, for tests of shared code.
-    pub(crate) fn byzantine() -> &'static Entry {
-        let byzantine = |entry: &&Entry| entry.signs && !entry.behaviours.is_empty();
-        PROTOCOLS.iter().find(byzantine).unwrap()
-    }
-
-    #[test]
-    fn two_quorums_share_an_honest_node_and_faults_leave_a_quorum() {
-        let raft = default_protocol();
-        let table =
-            |entry: &Entry| (1..=7).map(|n| (entry.max_faults(n), entry.quorum(n))).collect::<Vec<_>>();
-        assert_eq!(table(raft), [(0, 1), (0, 2), (1, 2), (1, 3), (2, 3), (2, 4), (3, 4)]);
-        assert_eq!(table(byzantine()), [(0, 1), (0, 2), (0, 2), (1, 3), (1, 4), (1, 4), (2, 5)]);
-    }
-
-    #[test]
-    fn the_tolerance_of_a_cluster_is_a_sentence() {
-        assert_eq!(byzantine().tolerance(5), "a cluster of 5 nodes tolerates 1 fault");
-        assert_eq!(
-            byzantine().tolerance(3),
-            "a cluster of 3 nodes tolerates no faults; it takes 4 nodes to tolerate one"
-        );
-        assert_eq!(default_protocol().tolerance(5), "a cluster of 5 nodes tolerates 2 faults");
-    }
-
-    #[test]
-    fn roles_are_translated_to_the_protocols_terms() {
-        let words = byzantine().words;
-        assert_eq!(
-            [words.role("leader"), words.role("candidate"), words.role("other")],
-            ["primary", "changing view", "other"]
-        );
     }
 }

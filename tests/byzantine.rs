@@ -4,13 +4,14 @@
 
 mod support;
 
-use consensusctl::registry::{Entry, PROTOCOLS};
+use consensusctl::protocols::pbft;
+use consensusctl::registry::Entry;
 use serde_json::Value;
 use support::{Lab, Mode, ONLY_CRASHES, eventually, unknown_behaviour};
 
 /// The protocol whose nodes can be made to lie.
 fn lying() -> &'static Entry {
-    PROTOCOLS.iter().find(|entry| !entry.behaviours.is_empty()).unwrap()
+    pbft()
 }
 
 fn lab(mode: Mode) -> Lab {

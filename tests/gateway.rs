@@ -7,7 +7,6 @@ mod support;
 use bytes::Bytes;
 use consensusctl::client::{Client, Consistency, Options};
 use consensusctl::kv::{PutRequest, RangeRequest};
-use consensusctl::registry::PROTOCOLS;
 use serde_json::Value;
 
 use support::{CommandOutput, Gateway, Lab, Mode, TIMEOUT, eventually, signal};
@@ -60,7 +59,7 @@ async fn write_concurrently(gateway: &Gateway, callers: usize, each: usize) -> i
 /// tests all behaviours.
 #[test]
 fn a_caller_gets_correct_answers_whichever_replica_lies() {
-    let known = PROTOCOLS.iter().flat_map(|entry| entry.behaviours).map(|behaviour| behaviour.name);
+    let known = consensusctl::protocols::pbft().behaviours.iter().map(|behaviour| behaviour.name);
     let known: Vec<&str> = known.collect();
     for liar in ["1=equivocate", "1=silent", "4=wrong-digest", "2=wrong-reply"] {
         if !known.contains(&liar.split_once('=').unwrap().1) {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use consensusctl::client::ControlClient;
 use consensusctl::config::{ClusterConfig, Draft};
-use consensusctl::registry::{Entry, PROTOCOLS};
+use consensusctl::registry::Entry;
 use consensusctl::telemetry::NodeStatus;
 use consensusctl::tls::ClientTls;
 use support::{Lab, Mode, Node, eventually};
@@ -111,7 +111,7 @@ fn a_node_refuses_a_configuration_without_an_id_and_names_the_command_that_adds_
 #[test]
 fn a_new_configuration_is_complete_and_nothing_is_overwritten() {
     let lab = Lab::new(1, Mode::Processes);
-    for entry in PROTOCOLS {
+    for entry in [consensusctl::protocols::raft(), consensusctl::protocols::pbft()] {
         let dir = lab.dir.path().join(entry.name);
         fs::create_dir(&dir).unwrap();
         let path = dir.join("cluster.toml");
@@ -194,13 +194,13 @@ fn a_wrong_address_does_not_connect_two_clusters_and_both_sides_report_it() {
 }
 
 fn signing() -> &'static Entry {
-    PROTOCOLS.iter().find(|entry| entry.signs).unwrap()
+    consensusctl::protocols::pbft()
 }
 
 /// If a host still has data of a deleted cluster, that data must not get into the cluster that replaces it.
 #[test]
 fn a_recreated_cluster_takes_no_data_of_the_old_one() {
-    for entry in PROTOCOLS {
+    for entry in [consensusctl::protocols::raft(), consensusctl::protocols::pbft()] {
         let mut hosts = Hosts::new(Lab::of(entry.name, 4, Mode::Processes));
         let path = hosts.lab.dir.path().join("cluster.toml");
         let members: Vec<_> = hosts.lab.ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();

@@ -8,7 +8,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use consensusctl::registry::{Entry, PROTOCOLS};
+use consensusctl::registry::Entry;
 use serde_json::Value;
 use support::{Lab, Mode, ONLY_CRASHES, files, unknown_behaviour};
 
@@ -81,7 +81,7 @@ fn a_protocol_without_signatures_refuses_keys_and_liars() {
 
 /// The protocol that signs messages.
 fn signing() -> &'static Entry {
-    PROTOCOLS.iter().find(|entry| entry.signs).unwrap()
+    consensusctl::protocols::pbft()
 }
 
 fn lab(nodes: usize, mode: Mode) -> Lab {

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use consensusctl::cluster::ErrorKind;
-use consensusctl::registry;
 use consensusctl::scenario::{self, Failure, RunError, Scenario, TestResult, TestSetup};
 use support::{CommandOutput, Running, eventually, signal};
 use tokio::sync::watch;
@@ -130,9 +129,10 @@ fn setup(program: &str) -> TestSetup {
 async fn a_failed_scenario_keeps_its_logs_and_history() {
     let (_interrupt, interrupted) = watch::channel(false);
     let setup = setup(env!("CARGO_BIN_EXE_consensusctl"));
-    let report = Box::pin(scenario::run(&RIGGED, registry::default_protocol(), &setup, interrupted, |_| {}))
-        .await
-        .unwrap();
+    let report =
+        Box::pin(scenario::run(&RIGGED, consensusctl::protocols::raft(), &setup, interrupted, |_| {}))
+            .await
+            .unwrap();
     assert_eq!(report.outcome(), TestResult::Failed);
     let (trouble, kept) = (report.failure_details(), report.directory.clone().unwrap());
     for words in
@@ -151,7 +151,7 @@ async fn a_cluster_that_does_not_start_gives_no_verdict() {
     let (_interrupt, interrupted) = watch::channel(false);
     let ended = Box::pin(scenario::run(
         &RIGGED,
-        registry::default_protocol(),
+        consensusctl::protocols::raft(),
         &setup("/there/is/no/such/program"),
         interrupted,
         |_| {},

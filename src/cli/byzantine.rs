@@ -8,7 +8,7 @@ use super::{CliError, CliResult, Context, candidates, status};
 use crate::cluster::lie::per_mille;
 use crate::cluster::{Lie, ObservedNode, Target};
 use crate::consensus::Proof;
-use crate::registry::{self, Entry, PROTOCOLS};
+use crate::registry::{self, Entry, protocols};
 
 const SET_EXAMPLES: &str = "\
 Examples:
@@ -93,7 +93,7 @@ struct BehaviourRow {
 fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
     let entries = match protocol {
         Some(name) => vec![byzantine_protocol(name)?],
-        None => PROTOCOLS.iter().collect(),
+        None => protocols().collect(),
     };
     let rows_of = |entry: &'static Entry| {
         entry.behaviours.iter().enumerate().map(|(position, behaviour)| BehaviourRow {

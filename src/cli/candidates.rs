@@ -6,7 +6,7 @@ use clap_complete::{ArgValueCompleter, CompletionCandidate};
 
 use crate::cluster::{ClusterDir, Lock, StateDir};
 use crate::config::ClusterConfig;
-use crate::registry::PROTOCOLS;
+use crate::registry::protocols;
 
 /// Completes the name of a cluster.
 pub(super) fn cluster() -> ArgValueCompleter {
@@ -33,7 +33,7 @@ pub(super) fn target() -> ArgValueCompleter {
 /// Completes a way to lie.
 pub(super) fn behaviour() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
-        let all = PROTOCOLS.iter().flat_map(|entry| entry.behaviours);
+        let all = protocols().flat_map(|entry| entry.behaviours);
         matching(current, all.map(|one| (one.name.to_owned(), Some(one.summary.to_owned()))))
     })
 }

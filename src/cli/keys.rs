@@ -14,7 +14,7 @@ use crate::cluster::keys::{file_name, owner};
 use crate::config::key_file::{self, KeyFileError};
 use crate::config::{Draft, FIRST_CLIENT, MAX_NODES, new_cluster_id};
 use crate::consensus::NodeId;
-use crate::registry::{Entry, PROTOCOLS};
+use crate::registry::{Entry, protocols};
 use crate::text::counted;
 
 /// Far more clients than any configuration written by hand has.
@@ -210,7 +210,7 @@ pub(super) fn placeholder_addresses(nodes: u64, entry: &Entry) -> CliResult<Addr
 
 /// The ids and addresses of the members that get keys, and the cluster's id if the configuration has one.
 fn members(args: &GenerateArgs) -> CliResult<(Addresses, Option<u64>)> {
-    let signing = PROTOCOLS.iter().find(|entry| entry.signs);
+    let signing = protocols().find(|entry| entry.signs);
     let Some(path) = &args.config else {
         let entry = signing.ok_or_else(|| CliError::usage("none of the protocols uses keys"))?;
         return Ok((placeholder_addresses(args.nodes.unwrap_or_default(), entry)?, None));
@@ -268,14 +268,14 @@ impl From<KeyFileError> for CliError {
 mod tests {
     use super::*;
     use crate::cluster::keys::ring;
-    use crate::registry::tests::byzantine;
+    use crate::protocols::pbft;
 
     #[test]
     fn the_printed_sections_are_a_valid_configuration_with_matching_keys() {
         let temp = tempfile::tempdir().unwrap();
         let members = vec![(1, "a:1".to_owned()), (2, "b:1".to_owned())];
         let text = KeyPairs::generate(temp.path(), members, 1).unwrap().sections(Path::new(""));
-        let config = Draft::parse(&text, Path::new("cluster.toml"), Some(byzantine())).unwrap().into_new();
+        let config = Draft::parse(&text, Path::new("cluster.toml"), Some(pbft())).unwrap().into_new();
         assert_eq!(config.members[1].address, "b:1");
         for member in &config.members {
             ring(&config, member.id, member.key_file.as_ref().unwrap()).unwrap();

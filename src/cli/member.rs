@@ -341,6 +341,7 @@ async fn list(context: &mut Context<'_>, cluster: &mut AnyCluster) -> CliResult 
 mod tests {
     use super::*;
     use crate::consensus::Standing;
+    use crate::protocols::{pbft, raft};
 
     #[test]
     fn new_members_are_given_by_id_or_address() {
@@ -359,12 +360,12 @@ mod tests {
         let now = ConfigurationReport { index: 7, members, ..ConfigurationReport::default() };
         let five = BTreeSet::from([1, 2, 3, 4, 5]);
         assert_eq!(
-            quorums(crate::registry::default_protocol(), &now, &five),
+            quorums(raft(), &now, &five),
             "a quorum is 2 of 3 (1 fault tolerated) now, and will be 3 of 5 (2 faults tolerated); for a moment in \
              between, both are needed"
         );
         assert_eq!(
-            quorums(crate::registry::tests::byzantine(), &now, &five),
+            quorums(pbft(), &now, &five),
             "a quorum is 2 of 3 (0 faults tolerated) now, and will be 4 of 5 (1 fault tolerated)"
         );
     }

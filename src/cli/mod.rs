@@ -61,6 +61,8 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::node::worker_threads;
+use crate::registry::{self, Entry};
+use crate::sim::Simulator;
 
 pub use args::{Cli, Command};
 pub use context::{Context, Interrupt, interrupted};
@@ -68,8 +70,18 @@ pub use error::{CliError, CliResult};
 pub use exit::Exit;
 pub use output::{Format, Output, Page, Span, Tone};
 
+/// What distinguishes one binary with this command line from another.
+#[derive(Clone, Copy, Debug)]
+pub struct Program {
+    /// Its protocols, each with its simulator if it has one. The first is the default.
+    pub protocols: &'static [(&'static Entry, Option<Simulator>)],
+    /// The commit that it was built from, for the reports of failed simulations.
+    pub commit: Option<&'static str>,
+}
+
 /// Runs the command line of this process.
-pub fn main() -> ExitCode {
+pub fn run(program: Program) -> ExitCode {
+    registry::register(program.protocols.iter().map(|(entry, _)| *entry));
     complete::answer_shell(Cli::command);
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
@@ -86,7 +98,7 @@ pub fn main() -> ExitCode {
         }
     };
     let mut output = Output::new(cli.global.output);
-    let result = run(cli, &mut output);
+    let result = execute(cli, program, &mut output);
     finish(result, &mut output).into()
 }
 
@@ -101,7 +113,7 @@ fn finish(result: CliResult, output: &mut Output) -> Exit {
     }
 }
 
-fn run(cli: Cli, output: &mut Output) -> CliResult {
+fn execute(cli: Cli, program: Program, output: &mut Output) -> CliResult {
     let runtime = match cli.command {
         // Clients are served by threads of their own.
         Command::Node(_) | Command::SupervisedNode(_) => {
@@ -121,7 +133,7 @@ fn run(cli: Cli, output: &mut Output) -> CliResult {
         _ => Builder::new_current_thread().enable_all().build(),
     };
     let runtime = runtime.map_err(|error| CliError::failed(format!("cannot start a runtime: {error}")))?;
-    let result = runtime.block_on(dispatch(cli, output));
+    let result = runtime.block_on(dispatch(cli, program, output));
     // Do not wait for what is still running, such as a name lookup or a read of standard input.
     runtime.shutdown_background();
     result
@@ -143,7 +155,7 @@ fn forbid_core_dumps() {
     let _ = setrlimit(Resource::RLIMIT_CORE, 0, 0);
 }
 
-async fn dispatch(cli: Cli, output: &mut Output) -> CliResult {
+async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult {
     // A limit on file sizes (`ulimit -f`) should act like a full disk, not kill the process: once this signal is
     // caught, the write fails instead. The handler stays installed after the drop.
     let _ = signal(SignalKind::from_raw(Signal::SIGXFSZ as i32));
@@ -190,7 +202,7 @@ async fn dispatch(cli: Cli, output: &mut Output) -> CliResult {
         Command::Wal(command) => wal::run(&mut context, command).await,
         Command::Check(args) => check::run(&args, context.out),
         Command::Test(args) => test::run(&mut context, args).await,
-        Command::Sim(args) => sim::run(&args, context.out),
+        Command::Sim(args) => sim::run(&args, program, context.out),
         Command::Bench(args) => bench::run(&mut context, args).await,
     }
 }

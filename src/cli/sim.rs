@@ -12,9 +12,11 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
+use super::Program;
 use super::{CliError, CliResult, Exit, Output, parse};
 use crate::consensus::{NodeId, Scheme};
 use crate::registry;
+use crate::sim::Simulator;
 use crate::sim::{
     Failure, FaultMix, Participants, Report, RunOptions, Shrunk, Stats, Sweep, SweepReport, Tracing,
     parse_liar,
@@ -183,42 +185,44 @@ struct FailureReport {
 
 /// Runs the seeds and prints the result.
 #[expect(clippy::disallowed_methods, reason = "the duration is only printed")]
-pub(super) fn run(args: &SimArgs, out: &mut Output) -> CliResult {
-    let entry = registry::find(&args.protocol).ok_or_else(|| {
-        let names: Vec<_> = registry::PROTOCOLS.iter().map(|entry| entry.name).collect();
-        CliError::usage(format!("unknown protocol {}", args.protocol))
-            .hint(format!("the protocols are {}", names.join(", ")))
-    })?;
+pub(super) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResult {
+    let simulated = program.protocols.iter().filter_map(|(entry, simulator)| Some((*entry, (*simulator)?)));
+    let (entry, simulator) =
+        simulated.clone().find(|(entry, _)| entry.name == args.protocol).ok_or_else(|| {
+            let names: Vec<_> = simulated.map(|(entry, _)| entry.name).collect();
+            CliError::usage(format!("unknown protocol {}", args.protocol))
+                .hint(format!("the protocols are {}", names.join(", ")))
+        })?;
     let options = options(args);
     let liars = options.malicious.as_deref().unwrap_or_default();
-    (entry.simulation.check_liars)(liars, options.nodes)
+    (simulator.check_liars)(liars, options.nodes)
         .map_err(|why| CliError::usage(format!("--malicious: {why}")))?;
     if args.when {
-        return when::run(&options, entry, out);
+        return when::run(&options, simulator, out);
     }
     let is_single = args.seed.is_some() && args.seeds.is_none();
     if args.trace || args.history.is_some() || (args.html.is_some() && is_single) {
-        return run_one(args, &options, entry, out);
+        return run_one(args, &options, (entry, simulator), out);
     }
     let jobs = args.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     let seeds = if is_single { 1 } else { args.seeds.unwrap_or(DEFAULT_SEEDS) };
     let sweep = Sweep { options, seeds, jobs, guided: args.guided };
     let progress = out.progress(seeds, "simulating");
     let begun = Instant::now();
-    let outcome = (entry.simulation.sweep)(&sweep, &|_| progress.inc(1));
+    let outcome = (simulator.sweep)(&sweep, &|_| progress.inc(1));
     let took = begun.elapsed().as_secs_f64();
     progress.finish_and_clear();
 
     let shrunk = outcome.failure.as_ref().map(|failing| {
         out.note(&format!("seed {} fails: looking for the faults that cause it", failing.seed));
         let _spinner = out.spinner("repeating the run with fewer faults");
-        (entry.simulation.shrink)(&sweep.options.of(failing), failing)
+        (simulator.shrink)(&sweep.options.of(failing), failing)
     });
     if let (Some(file), Some(shrunk)) = (&args.html, &shrunk) {
         let options = RunOptions { tracing: picture::TRACING, ..shrunk.options.clone() };
-        picture::write(file, entry.name, &shrunk.options, &(entry.simulation.run)(&options), out)?;
+        picture::write(file, entry.name, &shrunk.options, &(simulator.run)(&options), out)?;
     }
-    let failure = shrunk.as_ref().map(|shrunk| report_failure(entry.name, shrunk));
+    let failure = shrunk.as_ref().map(|shrunk| report_failure(program, entry.name, shrunk));
     let simulated = outcome.stats.simulated_us as f64 / 1e6;
     let summary = Summary {
         protocol: entry.name,
@@ -288,11 +292,16 @@ fn options(args: &SimArgs) -> RunOptions {
 }
 
 /// Runs one seed, and prints its trace or writes its history.
-fn run_one(args: &SimArgs, options: &RunOptions, entry: &registry::Entry, out: &mut Output) -> CliResult {
+fn run_one(
+    args: &SimArgs,
+    options: &RunOptions,
+    (entry, simulator): (&registry::Entry, Simulator),
+    out: &mut Output,
+) -> CliResult {
     let tracing = if args.trace { Tracing::All } else { picture::TRACING };
     let tracing = if args.trace || args.html.is_some() { tracing } else { Tracing::Off };
     let spinner = out.spinner("simulating");
-    let report = (entry.simulation.run)(&RunOptions { tracing, ..options.clone() });
+    let report = (simulator.run)(&RunOptions { tracing, ..options.clone() });
     spinner.finish_and_clear();
     for line in report.trace.iter().filter(|line| args.trace && is_selected(args, line)) {
         if out.is_json() { out.object(line)? } else { out.line(&line.to_string())? }
@@ -374,7 +383,7 @@ fn failure_message(failure: &Failure, participants: &Participants) -> String {
     format!("at {:.6} s: {}{outside}: {}", failure.at as f64 / 1e6, failure.invariant, failure.detail)
 }
 
-fn report_failure(protocol: &str, shrunk: &Shrunk) -> FailureReport {
+fn report_failure(program: Program, protocol: &str, shrunk: &Shrunk) -> FailureReport {
     let Report { seed, participants, schedule, trace, failure, .. } = &shrunk.report;
     let failure = failure.clone().unwrap_or_else(|| Failure {
         invariant: "not-repeatable",
@@ -385,7 +394,7 @@ fn report_failure(protocol: &str, shrunk: &Shrunk) -> FailureReport {
         seed: *seed,
         cast: participants.to_string(),
         outside_the_fault_model: participants.outside_the_fault_model,
-        commit: option_env!("CONSENSUSCTL_COMMIT").unwrap_or("unknown"),
+        commit: program.commit.unwrap_or("unknown"),
         invariant: failure.invariant,
         detail: failure.detail,
         at_us: failure.at,

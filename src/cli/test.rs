@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::{CliError, CliResult, Context, Exit, Interrupt};
 use crate::cluster::this_program;
-use crate::registry::{self, Entry, PROTOCOLS};
+use crate::registry::{self, Entry};
 use crate::scenario::{self, Report, RunError, SCENARIOS, Scenario, TestResult, TestSetup, select, suites};
 use crate::text::counted;
 
@@ -96,7 +96,7 @@ pub(super) async fn run(context: &mut Context<'_>, args: TestArgs) -> CliResult 
 
 /// The protocol with this name, or all of them.
 fn protocols(name: Option<&str>) -> CliResult<Vec<&'static Entry>> {
-    let Some(name) = name else { return Ok(PROTOCOLS.iter().collect()) };
+    let Some(name) = name else { return Ok(registry::protocols().collect()) };
     registry::named(name).map(|entry| vec![entry]).map_err(CliError::usage)
 }
 

@@ -91,12 +91,12 @@ impl CheckpointStore for CheckpointFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::tests::byzantine;
+    use crate::protocols::pbft;
 
     #[test]
     fn a_saved_checkpoint_never_goes_back_and_belongs_to_one_cluster() {
         let temp = tempfile::tempdir().unwrap();
-        let (key, config) = (temp.path().join("client.key"), ClusterConfig::defaults(byzantine()));
+        let (key, config) = (temp.path().join("client.key"), ClusterConfig::defaults(pbft()));
         let at = |index: u8, min_faults| TrustedCheckpoint {
             index: Index(index.into()),
             digest: Digest([index; 32]),
@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(CheckpointFiles::new(&newer, &key).newest(), at(9, 2), "it need not follow from 9");
         CheckpointFiles::new(&newer, &key).save(at(11, 0));
         assert_eq!(CheckpointFiles::new(&config, &key).newest(), at(11, 1));
-        let other = ClusterConfig::defaults(byzantine());
+        let other = ClusterConfig::defaults(pbft());
         assert_eq!(CheckpointFiles::new(&other, &key).newest(), other.trusted());
     }
 }

@@ -225,7 +225,7 @@ fn retry_of(config: &ClusterConfig) -> Duration {
 mod tests {
     use super::*;
     use crate::cluster::StateDir;
-    use crate::registry;
+    use crate::protocols::raft;
 
     fn dir(state: &Path) -> ClusterDir {
         let dir = StateDir::new(Some(state.to_owned())).unwrap().cluster("here").unwrap();
@@ -237,7 +237,7 @@ mod tests {
     fn clients_that_trust_single_nodes_need_no_key() {
         let temp = tempfile::tempdir().unwrap();
         let dir = dir(temp.path());
-        let config = ClusterConfig::defaults(registry::default_protocol());
+        let config = ClusterConfig::defaults(raft());
         std::fs::write(dir.config(), config.to_toml()).unwrap();
         let connector = Connector::to_local(&dir).unwrap();
         assert!(!connector.counts_votes());
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn the_retry_interval_of_clients_is_an_option_of_the_protocol() {
-        let mut config = ClusterConfig::defaults(registry::default_protocol());
+        let mut config = ClusterConfig::defaults(raft());
         assert_eq!(retry_of(&config), DEFAULT_RETRY);
         config.options.insert(RETRY_OPTION.to_owned(), toml::Value::Integer(70));
         assert_eq!(retry_of(&config), Duration::from_millis(70));

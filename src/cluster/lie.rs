@@ -85,15 +85,15 @@ pub fn per_mille(text: &str) -> std::result::Result<u16, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::{default_protocol, tests::byzantine};
 
     #[test]
     fn each_node_has_its_own_seed_which_never_changes() {
-        let seed = |cluster, id| Lie::always(None).for_node(byzantine(), cluster, id).unwrap().seed;
+        let seed =
+            |cluster, id| Lie::always(None).for_node(crate::protocols::pbft(), cluster, id).unwrap().seed;
         assert_eq!(seed(7, 4), seed(7, 4));
         assert!(seed(7, 4) != seed(7, 3) && seed(7, 4) != seed(8, 4));
         let lie = Lie { seed: Some(5), ..Lie::always(None) };
-        assert_eq!(lie.for_node(byzantine(), 7, 4).unwrap().seed, 5);
+        assert_eq!(lie.for_node(crate::protocols::pbft(), 7, 4).unwrap().seed, 5);
     }
 
     #[test]
@@ -106,10 +106,10 @@ mod tests {
 
     #[test]
     fn an_unsupported_behaviour_is_refused_with_a_list_of_alternatives() {
-        let rude = Lie::always(Some("rude".to_owned())).for_node(byzantine(), 1, 1).unwrap_err();
-        assert!(rude.hint.unwrap().contains(byzantine().behaviours[1].summary));
-        let raft = Lie::always(None).for_node(default_protocol(), 1, 1).unwrap_err();
+        let rude = Lie::always(Some("rude".to_owned())).for_node(crate::protocols::pbft(), 1, 1).unwrap_err();
+        assert!(rude.hint.unwrap().contains(crate::protocols::pbft().behaviours[1].summary));
+        let raft = Lie::always(None).for_node(crate::protocols::raft(), 1, 1).unwrap_err();
         assert!(raft.message.contains("tolerates crashes only"), "{raft}");
-        assert!(raft.hint.unwrap().contains(byzantine().name));
+        assert!(raft.hint.unwrap().contains(crate::protocols::pbft().name));
     }
 }

@@ -165,7 +165,7 @@ impl fmt::Display for LinkEffect {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::PROTOCOLS;
+    use crate::protocols::{pbft, raft};
 
     fn fault(from: &[u64], to: &[u64], kinds: &[&str], effect: LinkEffect) -> LinkFault {
         let ids = |ids: &[u64]| ids.iter().copied().collect();
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn unknown_links_and_message_types_are_refused() {
         let members = BTreeSet::from([1, 2, 3]);
-        for entry in PROTOCOLS {
+        for entry in [raft(), pbft()] {
             let kind = entry.message_kinds[0];
             let check = |from: &[u64], to: &[u64], kinds: &[&str]| {
                 fault(from, to, kinds, LinkEffect::CUT).check(entry, &members).map_err(|error| error.message)

@@ -159,19 +159,18 @@ pub fn outside_fault_model(entry: &Entry, nodes: usize, liars: usize) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::{default_protocol, tests::byzantine};
 
     fn choose(words: &str) -> Result<MaliciousNodes> {
         let wanted: Vec<MaliciousChoice> = words.split(',').map(|word| word.parse().unwrap()).collect();
-        let mut config = ClusterConfig::defaults(byzantine());
+        let mut config = ClusterConfig::defaults(crate::protocols::pbft());
         config.set_local_members(6001, 4);
-        MaliciousNodes::choose(&wanted, byzantine(), &config)
+        MaliciousNodes::choose(&wanted, crate::protocols::pbft(), &config)
     }
 
     #[test]
     fn liars_are_named_with_or_without_a_behaviour() {
         let liars = choose("4,1=silent").unwrap();
-        let first = byzantine().behaviours[0].name;
+        let first = crate::protocols::pbft().behaviours[0].name;
         assert_eq!(liars.behaviours(), [(1, "silent".to_owned()), (4, first.to_owned())].into());
         let behaviour = |id| liars.misbehaviour(id).map(|how| how.behaviour.as_str());
         assert_eq!((behaviour(1), behaviour(2)), (Some("silent"), None));
@@ -189,7 +188,7 @@ mod tests {
         assert!(choose("4=silent,4").unwrap_err().message.contains("one behaviour at a time"));
         assert!(choose("none,4").unwrap_err().message.contains("cannot be combined"));
         assert!("x=silent".parse::<MaliciousChoice>().unwrap_err().contains("ID=BEHAVIOUR"));
-        let raft = default_protocol();
+        let raft = crate::protocols::raft();
         let error = MaliciousNodes::choose(&["4".parse().unwrap()], raft, &ClusterConfig::defaults(raft))
             .unwrap_err();
         assert!(error.message.contains("raft tolerates crashes only"), "{error}");
@@ -211,11 +210,13 @@ mod tests {
 
     #[test]
     fn more_liars_than_are_tolerated_are_outside_the_model() {
-        assert_eq!(outside_fault_model(byzantine(), 4, 1), None);
+        assert_eq!(outside_fault_model(crate::protocols::pbft(), 4, 1), None);
         assert_eq!(
-            outside_fault_model(byzantine(), 4, 2).unwrap(),
+            outside_fault_model(crate::protocols::pbft(), 4, 2).unwrap(),
             "2 of 4 replicas lie: outside the fault model, which tolerates 1"
         );
-        assert!(outside_fault_model(byzantine(), 3, 1).unwrap().starts_with("1 of 3 replicas lies"));
+        assert!(
+            outside_fault_model(crate::protocols::pbft(), 3, 1).unwrap().starts_with("1 of 3 replicas lies")
+        );
     }
 }

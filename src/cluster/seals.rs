@@ -122,6 +122,7 @@ fn voters(trusted: &TrustedCluster, proven: &ProvenMembers) -> BTreeMap<NodeId, 
 mod tests {
     use super::*;
     use crate::consensus::{Keys, Scheme, SecretKey};
+    use crate::protocols::pbft;
 
     #[test]
     fn a_liar_can_neither_seal_a_state_nor_spoil_a_seal() {
@@ -134,7 +135,7 @@ mod tests {
             signatures: [(NodeId(id), key(signer).sign(&Seal::statement(7, &state)))].into(),
         };
         let signers = |answers: &[Seal]| {
-            let seal = combine(crate::registry::tests::byzantine(), &trusted, &state, answers)?;
+            let seal = combine(pbft(), &trusted, &state, answers)?;
             Some(seal.signatures.into_keys().map(|id| id.0).collect::<Vec<_>>())
         };
         let (honest, in_its_name) = (answer(1, 1, state), answer(1, 4, state));

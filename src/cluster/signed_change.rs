@@ -340,7 +340,7 @@ mod tests {
     use super::*;
     use crate::cluster::Partition;
     use crate::cluster::status::tests as status;
-    use crate::registry::tests::byzantine;
+    use crate::protocols::pbft;
     use crate::telemetry::ALARM;
 
     fn report(voters: &[u64], learners: &[u64]) -> ConfigurationReport {
@@ -397,7 +397,7 @@ mod tests {
             let new = status::report(&mut nodes[4]);
             new.configuration.index = index;
             new.replica.why = vec![ALARM.to_owned(), "the node at d:1 is not trusted".to_owned()];
-            has_everything(&status::assessed(byzantine(), nodes, Partition::default()), &now, 5)
+            has_everything(&status::assessed(pbft(), nodes, Partition::default()), &now, 5)
         };
         assert!(is_ready(&[], 7) && is_ready(&[1], 7) && is_ready(&[4], 7));
         assert!(!is_ready(&[1, 4], 7), "one of two is honest");

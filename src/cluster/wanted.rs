@@ -185,7 +185,7 @@ mod tests {
     use crate::cluster::Partition;
     use crate::cluster::status::tests as status;
     use crate::consensus::Conviction;
-    use crate::registry::tests::byzantine;
+    use crate::protocols::pbft;
 
     fn members(standings: &[(u64, &str)]) -> ConfigurationReport {
         let member = |(id, standing): &(u64, &str)| MemberReport {
@@ -226,7 +226,7 @@ mod tests {
                 let conviction = Conviction { id: 2, pieces: 1, newest: String::new() };
                 status::report(&mut nodes[id - 1]).replica.convicted.push(conviction);
             }
-            wanted.check(&status::assessed(byzantine(), nodes, Partition::default()), &now, true).is_ok()
+            wanted.check(&status::assessed(pbft(), nodes, Partition::default()), &now, true).is_ok()
         };
         assert!(is_allowed(&[4]) && !is_allowed(&[3, 4]));
     }

@@ -18,7 +18,7 @@ use super::{
     MemberConfig,
 };
 use crate::consensus::InvalidOption;
-use crate::registry::{self, Entry, PROTOCOLS};
+use crate::registry::{self, Entry, protocols};
 use crate::text::counted;
 use crate::tls::ClientPolicy;
 
@@ -283,7 +283,7 @@ fn take_sections(
     document: &mut Spanned<DeTable<'_>>,
 ) -> Result<BTreeMap<&'static str, toml::Table>, ParseError> {
     let mut sections = BTreeMap::new();
-    for entry in PROTOCOLS {
+    for entry in protocols() {
         let Some(section) = document.get_mut().remove(entry.name) else { continue };
         let table = toml::Table::deserialize(ValueDeserializer::from(section.clone()))
             .map_err(|error| not_valid(text, &error))?;

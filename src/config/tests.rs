@@ -2,11 +2,9 @@ use std::path::Path;
 
 use super::*;
 use crate::consensus::{Scheme, SecretKey};
-use crate::registry::PROTOCOLS;
-use crate::registry::tests::byzantine;
 
 fn signing(text: &str) -> Result<ClusterConfig, ConfigError> {
-    Draft::parse(text, Path::new("cluster.toml"), Some(byzantine())).map(Draft::into_new)
+    Draft::parse(text, Path::new("cluster.toml"), Some(crate::protocols::pbft())).map(Draft::into_new)
 }
 
 /// The text of a public key derived from `number`.
@@ -27,7 +25,7 @@ fn parse(text: &str) -> Result<ClusterConfig, ConfigError> {
 }
 
 fn defaults(cluster_id: u64) -> ClusterConfig {
-    ClusterConfig { cluster_id, ..ClusterConfig::defaults(&PROTOCOLS[0]) }
+    ClusterConfig { cluster_id, ..ClusterConfig::defaults(crate::protocols::raft()) }
 }
 
 fn refused(text: &str) -> String {
@@ -49,7 +47,7 @@ fn the_documented_example_equals_the_defaults() {
     let config = parse(text).unwrap();
     assert_eq!(config, defaults(config.cluster_id));
     // The example shows every option of every protocol.
-    for entry in PROTOCOLS {
+    for entry in [crate::protocols::raft(), crate::protocols::pbft()] {
         let shown = text.parse::<toml::Table>().unwrap()[entry.name].as_table().unwrap().clone();
         assert_eq!(shown, (entry.default_options)());
     }
@@ -203,13 +201,15 @@ fn written_keys_are_read_back_unchanged() {
 #[test]
 fn paths_of_key_files_are_relative_to_the_configuration() {
     let text = member(1, &format!("public_key = \"{}\"\nkey_file = \"keys/1\"", key(1)));
-    let config =
-        Draft::parse(&text, Path::new("/etc/lab/cluster.toml"), Some(byzantine())).unwrap().into_new();
-    assert_eq!(config.members[0].key_file.as_deref(), Some(Path::new("/etc/lab/keys/1")));
-    // An absolute path stays the same wherever the configuration is written.
-    let again = Draft::parse(&config.to_toml(), Path::new("/var/x/cluster.toml"), Some(byzantine()))
+    let config = Draft::parse(&text, Path::new("/etc/lab/cluster.toml"), Some(crate::protocols::pbft()))
         .unwrap()
         .into_new();
+    assert_eq!(config.members[0].key_file.as_deref(), Some(Path::new("/etc/lab/keys/1")));
+    // An absolute path stays the same wherever the configuration is written.
+    let again =
+        Draft::parse(&config.to_toml(), Path::new("/var/x/cluster.toml"), Some(crate::protocols::pbft()))
+            .unwrap()
+            .into_new();
     assert_eq!(again.members, config.members);
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::Scenario;
 use super::scripts::byzantine;
 use crate::consensus::{Behaviour, Proof};
-use crate::registry::PROTOCOLS;
+use crate::registry::protocols;
 
 /// The suite's name.
 const SUITE: &str = "byzantine";
@@ -16,7 +16,7 @@ const SUITE: &str = "byzantine";
 pub(super) fn scenarios() -> Vec<Scenario> {
     // These behaviours need an occasion, so they have scenarios of their own.
     let mut seen = BTreeSet::from(WITH_OCCASION.map(|scenario| scenario.name));
-    let behaviours = PROTOCOLS.iter().flat_map(|entry| entry.behaviours);
+    let behaviours = protocols().flat_map(|entry| entry.behaviours);
     let mut scenarios: Vec<Scenario> =
         behaviours.clone().filter(|behaviour| seen.insert(behaviour.name)).map(for_behaviour).collect();
     // This scenario needs a behaviour that can be aimed at the writes of one client.

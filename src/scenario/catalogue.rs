@@ -415,7 +415,7 @@ mod tests {
 
     use super::*;
     use crate::config::is_valid_name;
-    use crate::registry::PROTOCOLS;
+    use crate::protocols::{pbft, raft};
 
     #[test]
     fn every_scenario_has_a_unique_path_and_a_name_that_is_valid_for_a_cluster() {
@@ -432,7 +432,7 @@ mod tests {
 
     #[test]
     fn every_protocol_accepts_the_settings_of_the_scenarios_that_apply_to_it() {
-        for protocol in PROTOCOLS {
+        for protocol in [raft(), pbft()] {
             for scenario in SCENARIOS.iter().filter(|scenario| scenario.applies_to(protocol)) {
                 let mut options = (protocol.default_options)();
                 options.extend(

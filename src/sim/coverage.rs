@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::agreement::Fingerprint;
+use super::fingerprint::Fingerprint;
 use crate::consensus::{Message as _, Protocol, TraceEvent};
 use crate::engine::Event;
 

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::agreement::Fingerprint;
 use super::event::{Answer, SimEvent, Step};
+use super::fingerprint::Fingerprint;
 use super::node::{Availability, Caller, NodeCrash, Replica};
 use super::simulated::{Checked, Simulated, Violation, Watch as _};
 use super::stages::REQUEST_TIMEOUT;
@@ -23,7 +23,7 @@ impl<P: Simulated> World<P> {
         if node.availability != Availability::InService {
             return Ok(());
         }
-        let mut salt = Fingerprint(self.plan.options.seed);
+        let mut salt = Fingerprint::seeded(self.plan.options.seed);
         salt.mix(node.id.0);
         salt.mix(node.life.into());
         if n >= self.plan.participants.nodes {
@@ -41,10 +41,10 @@ impl<P: Simulated> World<P> {
             set_aside: None,
             committed: node.storage.committed,
             started: self.wall_time(),
-            seed: salt.0,
+            seed: salt.value(),
             now: node.clock.at(self.now),
             request_timeout: REQUEST_TIMEOUT,
-            wal: WalOptions { salt: salt.0, ..self.plan.wal },
+            wal: WalOptions { salt: salt.value(), ..self.plan.wal },
             piece_bytes: self.plan.piece_bytes,
             max_sessions: self.plan.max_sessions,
             compaction_step: self.plan.compaction_step,

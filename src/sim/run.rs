@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
-use super::agreement::Fingerprint;
 use super::coverage::Coverage;
 use super::faults::FaultMix;
+use super::fingerprint::Fingerprint;
 use super::participants::Participants;
 use super::schedule::Injection;
 use super::simulated::{Checked, Simulated, Violation};
@@ -205,7 +205,7 @@ pub fn run<P: Simulated>(options: &RunOptions) -> Report {
         seed: options.seed,
         variant: options.variant,
         participants: plan.participants,
-        digest: digest.0,
+        digest: digest.value(),
         stats,
         failure,
         unknown: None,

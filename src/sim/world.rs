@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::agreement::{Agreement, Fingerprint};
+use super::agreement::Agreement;
 use super::client::Client;
 use super::costs::Costs;
 use super::coverage::Coverage;
@@ -10,6 +10,7 @@ use super::dice::Dice;
 use super::effort::{Effort, Overload};
 use super::event::{Answer, Phase, Queue, Sent, SimEvent};
 use super::faults::Fault;
+use super::fingerprint::Fingerprint;
 use super::leases::Holder;
 use super::lockers::Locker;
 use super::members::Members;

@@ -16,6 +16,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::credentials::Distrust;
+use super::credentials::certifies;
 use super::{ServerTls, Subject};
 use crate::consensus::NodeId;
 
@@ -81,7 +82,7 @@ impl Certified {
         });
         let id = name.as_deref().and_then(|name| name.strip_prefix("node-")?.parse().ok());
         let subject = id.map_or(Subject::Operator, |id| Subject::Node(NodeId(id)));
-        Self { subject: subject.has(certificate).then_some(subject), name }
+        Self { subject: certifies(certificate, subject).then_some(subject), name }
     }
 }
 

@@ -10,7 +10,7 @@ use rcgen::{
 };
 use time::OffsetDateTime;
 
-use super::subject::{DOMAIN, Subject};
+use super::subject::{SUBJECT_DOMAIN, Subject};
 use crate::consensus::NodeId;
 
 /// For how long certificates are valid by default: five years. That of the authority does not expire.
@@ -147,5 +147,5 @@ impl Authority {
 
 /// Whether a host is called like a member or the operator. It must not get their rights.
 fn is_subject(host: &str) -> bool {
-    host.to_ascii_lowercase().trim_end_matches('.').ends_with(DOMAIN)
+    host.to_ascii_lowercase().trim_end_matches('.').ends_with(SUBJECT_DOMAIN)
 }

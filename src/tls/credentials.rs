@@ -5,9 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustls::client::verify_server_name;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::pki_types::ServerName;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::version::TLS13;
@@ -19,7 +22,7 @@ use super::{Issued, Subject};
 use crate::consensus::NodeId;
 
 /// The protocols above TLS that a port serves, in order of preference.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+const protocols: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// How long the other end may take for a handshake. A busy machine needs a few milliseconds.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -178,7 +181,7 @@ impl Credentials {
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes())?;
         let (own, authority) = split(text)?;
         let (chain, mut roots) = (certificates(own)?, RootCertStore::empty());
-        if !chain.first().is_some_and(|certificate| subject.has(certificate)) {
+        if !chain.first().is_some_and(|certificate| certifies(certificate, subject)) {
             return Err(InvalidCredentials::OtherSubject(subject));
         }
         for certificate in certificates(authority)? {
@@ -231,6 +234,12 @@ fn server(
     };
     let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
     let mut config = builder.with_client_cert_verifier(Arc::clone(&verifier)).with_single_cert(chain, key)?;
-    config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+    config.alpn_protocols = protocols.map(<[u8]>::to_vec).to_vec();
     Ok(Accepting { config: Arc::new(config), verifier })
+}
+
+/// Whether a certificate names this subject. It does not check who has issued the certificate.
+pub(super) fn certifies(certificate: &CertificateDer<'_>, subject: Subject) -> bool {
+    let Ok(certificate) = ParsedCertificate::try_from(certificate) else { return false };
+    ServerName::try_from(subject.name()).is_ok_and(|name| verify_server_name(&certificate, &name).is_ok())
 }

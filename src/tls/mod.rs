@@ -32,7 +32,7 @@ pub use client::{ClientPolicy, ClientTls};
 pub use credentials::{Credentials, InvalidCredentials, ServerTls};
 pub use issued::Issued;
 pub use problem::problem;
-pub use subject::Subject;
+pub use subject::{SUBJECT_DOMAIN, Subject};
 
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,7 @@ use std::io;
 
 use rustls::{AlertDescription, CertificateError};
 
-use super::subject::DOMAIN;
+use super::subject::SUBJECT_DOMAIN;
 
 const RENEW: &str = "check the clocks, or issue a new one with `consensusctl keys certify`";
 
@@ -31,7 +31,8 @@ fn describe(error: &rustls::Error) -> String {
         ) => "its certificate is from the authority of another cluster".to_owned(),
         rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }) => {
             // The names are quoted, with their types.
-            let mut names = presented.iter().filter_map(|name| name.split('"').nth(1)?.strip_suffix(DOMAIN));
+            let mut names =
+                presented.iter().filter_map(|name| name.split('"').nth(1)?.strip_suffix(SUBJECT_DOMAIN));
             let subject = names.next_back().unwrap_or("someone else");
             format!("its certificate is that of {subject}: check the members' addresses")
         }

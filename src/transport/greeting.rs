@@ -22,11 +22,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-use super::identity::Introduction;
+use super::identity::write_introduction;
+use super::introduction::Introduction;
+use super::pb::{self, Greeting};
 use crate::consensus::{DataId, Lsn, NodeId, SecretKey, Signature};
 use crate::telemetry::WireVersions;
 use crate::wal::{Anchor, PeerAnchors, Run, SignedAnchor};
-use crate::wire::pb::link::{self as pb, Greeting};
 
 /// A process that has not greeted for this long, a few probes, has probably ended.
 const RECENT: Duration = Duration::from_secs(3);
@@ -49,7 +50,7 @@ pub(super) const UNVERSIONED: &str = "it runs a program from before wire version
 
 /// Writes the metadata of a call.
 pub(super) fn introduce(introduction: &Introduction, metadata: &mut MetadataMap) {
-    introduction.write(metadata);
+    write_introduction(introduction, metadata);
     metadata.insert(VERSION, AsciiMetadataValue::from(WireVersions::OURS.newest));
 }
 

@@ -16,14 +16,15 @@ use tonic::{Code, Request, Response, Status};
 use super::faults::{Direction, FaultState, MessageInfo};
 use super::filter::LinkContext;
 use super::greeting::{Greeter, UNVERSIONED, introduce};
-use super::identity::{Introduction, refusal};
+use super::identity::refusal;
+use super::introduction::Introduction;
+use super::pb::Greeting;
+use super::pb::link_service_client::LinkServiceClient;
+use super::pb::link_service_server::{LinkService, LinkServiceServer};
 use super::server::{Shared, host_of};
 use super::wire::Wire;
 use crate::consensus::NodeId;
 use crate::telemetry::Histogram;
-use crate::wire::pb::link::Greeting;
-use crate::wire::pb::link::link_service_client::LinkServiceClient;
-use crate::wire::pb::link::link_service_server::{LinkService, LinkServiceServer};
 
 /// The pause before each probe: a minute has enough of them for a percentile.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -20,7 +20,8 @@ use super::clients::{ClientProcess, Clients};
 use super::codec::LaneCodec;
 use super::endpoint::MAX_MESSAGE_BYTES;
 use super::greeting::{Greeter, UNVERSIONED, greets};
-use super::identity::{Identity, Introduction, read_stream_number, refusal, removal};
+use super::identity::{read_introduction, read_stream_number, refusal, removal};
+use super::introduction::{Identity, Introduction};
 use super::peer::{Outgoing, Peer};
 use super::peers::Peers;
 use super::wire::{Lane, Wire};
@@ -46,7 +47,7 @@ impl<P: Wire> Shared<P> {
 
     /// Identifies who makes a call.
     fn caller<T>(&self, request: &Request<T>) -> Result<Caller<P>, Status> {
-        let caller = Introduction::read(request.metadata()).and_then(|said| self.admit(request, &said));
+        let caller = read_introduction(request.metadata()).and_then(|said| self.admit(request, &said));
         caller.inspect_err(|status| {
             self.peers.counters.refused();
             tracing::debug!(from = host_of(request), reason = status.message(), "refused a stream");

@@ -20,7 +20,7 @@ use super::respond::respond;
 use super::{actions, assets, guard, lessons};
 use crate::cluster::{Cluster, ClusterDir, Error, Lock, Result, StateDir};
 use crate::config::ClusterConfig;
-use crate::registry::{Entry, PROTOCOLS};
+use crate::registry::{Entry, protocols};
 
 /// Serves the page until the runtime ends, on behalf of this cluster but for all in its state directory. Port 0 picks a free
 /// one. Returns the address to open, which contains the token.
@@ -107,7 +107,7 @@ async fn clusters(State(state): State<StateDir>) -> Response {
             .map_or_else(|_| String::new(), |config| config.protocol.to_owned()),
         running: Lock::holder(&dir.lock()).is_ok_and(|holder| holder.is_some()),
     };
-    let protocols: Vec<ProtocolRow> = PROTOCOLS.iter().map(Into::into).collect();
+    let protocols: Vec<ProtocolRow> = protocols().map(Into::into).collect();
     let clusters = state.clusters().map(|dirs| dirs.into_iter().map(row).collect::<Vec<_>>());
     respond(clusters.map(|clusters| json!({"clusters": clusters, "protocols": protocols})))
 }

@@ -40,11 +40,6 @@ pub(crate) mod control {
     tonic::include_proto!("consensusctl.control.v1");
 }
 
-/// Probes of the links between nodes.
-pub(crate) mod link {
-    tonic::include_proto!("consensusctl.link.v1");
-}
-
 /// `SessionService`.
 pub(crate) mod session {
     tonic::include_proto!("consensusctl.session.v1");

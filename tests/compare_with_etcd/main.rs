@@ -36,7 +36,6 @@ mod pb {
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use consensusctl::registry::PROTOCOLS;
 use pb::etcdserverpb::compare::TargetUnion;
 use pb::etcdserverpb::kv_client::KvClient;
 use pb::etcdserverpb::lease_client::LeaseClient;
@@ -603,7 +602,7 @@ fn every_answer_is_equal_to_etcds() {
 fn beside_etcd(test: impl Fn(&str, &[(&str, &str)])) {
     let Some(etcd) = Etcd::start() else { return };
     let node = Lab::up(1, Mode::InProcess);
-    let lying = PROTOCOLS.iter().find(|entry| entry.connect.is_some()).unwrap();
+    let lying = consensusctl::protocols::pbft();
     let replicas = Lab::of(lying.name, 4, Mode::InProcess);
     replicas.start().ok();
     let gateway = Gateway::start(&replicas, &["--timeout", "30s"]);

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::cli::{CliError, CliResult, Output};
-use crate::registry::Entry;
+use crate::sim::Simulator;
 use crate::sim::{Chance, MOST_RUNS, RunOptions};
 use crate::telemetry::Event;
 use crate::text::counted;
@@ -34,14 +34,14 @@ struct Moment {
 }
 
 /// Runs the seed, and prints how likely its failure was from earlier moments on.
-pub(super) fn run(options: &RunOptions, entry: &Entry, out: &mut Output) -> CliResult {
-    let report = (entry.simulation.run)(options);
+pub(super) fn run(options: &RunOptions, simulator: Simulator, out: &mut Output) -> CliResult {
+    let report = (simulator.run)(options);
     let Some(failure) = &report.failure else {
         return Err(CliError::usage(format!("the run of seed {} does not fail", report.seed))
             .hint("`sim` prints the command that repeats a failed run: add --when to that"));
     };
     let progress = out.progress(MOST_RUNS, "repeating the run");
-    let chances = (entry.simulation.when)(options, &report, failure, &|| progress.inc(1));
+    let chances = (simulator.when)(options, &report, failure, &|| progress.inc(1));
     progress.finish_and_clear();
     if out.is_json() {
         let moment = |chance: &Chance| Moment { at_us: chance.at, failed: chance.failed, of: chance.of };

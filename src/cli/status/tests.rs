@@ -4,7 +4,8 @@ use super::*;
 use crate::cluster::Partition;
 use crate::cluster::status::tests::{Known, assessed, in_state, node, report};
 use crate::consensus::{Conviction, Misbehaviour, Role};
-use crate::registry::{Entry, default_protocol, tests::byzantine};
+use crate::protocols::{pbft, raft};
+use crate::registry::Entry;
 
 const SCREEN: Widths = Widths { table: Some(80), text: Some(80) };
 
@@ -51,7 +52,7 @@ fn convict(nodes: &mut [Known], accused: u64) {
 fn golden_status() {
     let mut texts = String::new();
     let mut case = |title: &str, shown: String| texts.extend(["# ", title, "\n\n", &shown, "\n\n"]);
-    for entry in [default_protocol(), byzantine()] {
+    for entry in [raft(), pbft()] {
         let protocol = entry.name;
         case(&format!("{protocol}: all nodes are healthy"), shown(entry, cluster(entry)));
 
@@ -84,12 +85,12 @@ fn golden_status() {
         case(&format!("{protocol}: several problems at once"), shown(entry, nodes));
     }
     for (who, accused) in [("the primary", 1), ("a backup", 4)] {
-        let mut nodes = cluster(byzantine());
+        let mut nodes = cluster(pbft());
         let info = &mut nodes[accused as usize - 1].0;
         info.malicious = Some("equivocate".to_owned());
         info.misbehaviour = Some(Misbehaviour::new("equivocate", 7));
         convict(&mut nodes, accused);
-        case(&format!("{}: {who} is convicted", byzantine().name), shown(byzantine(), nodes));
+        case(&format!("{}: {who} is convicted", pbft().name), shown(pbft(), nodes));
     }
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cli/status/golden");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
@@ -101,7 +102,7 @@ fn golden_status() {
 
 #[test]
 fn all_columns_are_shown_if_they_fit_or_on_request() {
-    let status = assessed(byzantine(), cluster(byzantine()), Partition::default());
+    let status = assessed(pbft(), cluster(pbft()), Partition::default());
     let wide = render(&status, &Widths { table: None, text: None }).paint(false);
     assert_eq!(wide, render(&status, &Widths { table: Some(200), text: Some(200) }).paint(false));
     for title in ["PID", "LAST", "COMMITTED", "BEHIND", "LOW MARK", "WAITING"] {

@@ -3,7 +3,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use super::*;
 use crate::cluster::StateDir;
-use crate::registry::tests::byzantine;
+use crate::protocols::pbft;
 
 fn dir(temp: &Path) -> ClusterDir {
     let dir = StateDir::new(Some(temp.to_owned())).unwrap().cluster("lab").unwrap();
@@ -13,7 +13,7 @@ fn dir(temp: &Path) -> ClusterDir {
 
 /// A cluster of two nodes with keys.
 fn with_keys(dir: &ClusterDir) -> ClusterConfig {
-    let mut config = ClusterConfig::defaults(byzantine());
+    let mut config = ClusterConfig::defaults(pbft());
     config.set_local_members(6001, 2);
     complete(&mut config, dir).unwrap();
     config

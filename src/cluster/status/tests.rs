@@ -1,7 +1,6 @@
 use super::*;
 use crate::consensus::{Conviction, Misbehaviour, PeerStatus, Role, Status, Suspicion};
-use crate::registry;
-use crate::registry::tests::byzantine;
+use crate::protocols::{pbft, raft};
 
 /// What is known about a node: its info, and its answer if it was asked.
 pub(crate) type Known = (NodeInfo, Option<Answer>);
@@ -43,7 +42,7 @@ pub(crate) fn status_of(nodes: Vec<Known>) -> ClusterStatus {
 }
 
 fn status_under(nodes: Vec<Known>, partition: Partition) -> ClusterStatus {
-    assessed(registry::default_protocol(), nodes, partition)
+    assessed(raft(), nodes, partition)
 }
 
 pub(crate) fn assessed(entry: &Entry, nodes: Vec<Known>, partition: Partition) -> ClusterStatus {
@@ -128,7 +127,7 @@ fn cuts_reported_by_nodes_count_even_if_the_supervisor_knows_of_none() {
     for id in 1..=4 {
         report(&mut nodes[id - 1]).blocked = if id <= 2 { vec![3, 4] } else { vec![1, 2] };
     }
-    let status = assessed(byzantine(), nodes, Partition::default());
+    let status = assessed(pbft(), nodes, Partition::default());
     let headline = "no primary, not healthy: no quorum: no 3 nodes can reach each other; nodes 1, 2, 3, 4 are cut off from other nodes";
     assert_eq!((status.leader, &*status.headline), (None, headline));
 }
@@ -168,11 +167,11 @@ fn a_node_that_is_cut_off_from_a_primary_does_not_follow_it() {
     let nodes = || (1..=4).map(|id| node(id, Some(1))).collect::<Vec<_>>();
     let all = (1..=4).collect();
     let halves = Partition::groups(&all, vec![[1, 2].into()]).unwrap();
-    let status = assessed(byzantine(), nodes(), halves);
+    let status = assessed(pbft(), nodes(), halves);
     assert_eq!(status.leader, None, "a view needs a quorum to have a leader");
     assert_eq!(status.why, ["no quorum: no 3 nodes can reach each other", "partitioned: 1, 2 | 3, 4"]);
     let one_away = Partition::groups(&all, vec![[4].into()]).unwrap();
-    assert_eq!(assessed(byzantine(), nodes(), one_away).leader, Some(1));
+    assert_eq!(assessed(pbft(), nodes(), one_away).leader, Some(1));
 }
 
 #[test]
@@ -253,7 +252,7 @@ fn with_liars(leader: u64, liars: &[u64], change: impl Fn(&mut [Known])) -> Clus
             (3, 3, 3, Some("cd".to_owned()));
     }
     change(&mut nodes);
-    assessed(byzantine(), nodes, Partition::default())
+    assessed(pbft(), nodes, Partition::default())
 }
 
 #[test]
@@ -399,11 +398,11 @@ fn deliberate_silence_is_not_suspicious() {
     };
     let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(1))).collect();
     suspect(&mut nodes);
-    assert_eq!(assessed(byzantine(), nodes.clone(), Partition::default()).suspicions.len(), 1);
+    assert_eq!(assessed(pbft(), nodes.clone(), Partition::default()).suspicions.len(), 1);
     let alone = Partition::groups(&(1..=4).collect(), vec![[2].into()]).unwrap();
-    assert_eq!(assessed(byzantine(), nodes.clone(), alone).suspicions, []);
+    assert_eq!(assessed(pbft(), nodes.clone(), alone).suspicions, []);
     nodes[1] = in_state(2, NodeState::Stopped, None);
-    assert_eq!(assessed(byzantine(), nodes, Partition::default()).suspicions, []);
+    assert_eq!(assessed(pbft(), nodes, Partition::default()).suspicions, []);
 }
 
 #[test]

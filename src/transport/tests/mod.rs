@@ -6,5 +6,3 @@ mod faults;
 mod links;
 mod refusals;
 mod rig;
-
-pub(crate) use rig::{credentials, greeter, no_recorder, serve};

@@ -16,7 +16,8 @@ use crate::consensus::toy::{FORBIDDEN, Toy, ToyMessage};
 use crate::transport::codec::LaneCodec;
 use crate::transport::counters::Counters;
 use crate::transport::greeting::UNVERSIONED;
-use crate::transport::identity::Identity;
+use crate::transport::identity::write_introduction;
+use crate::transport::introduction::Identity;
 use crate::transport::{Lane, Wire};
 
 /// Opens a stream on the first lane to replica 1 of `cluster` with this metadata, and keeps it open.
@@ -108,7 +109,7 @@ async fn no_one_can_connect_under_the_name_of_another() {
         let cluster = &cluster;
         async move {
             let introduce = |all: &mut MetadataMap| {
-                identity.introduce(NodeId(callee)).write(all);
+                write_introduction(&identity.introduce(NodeId(callee)), all);
                 all.insert("peer-id", AsciiMetadataValue::from(1));
             };
             let caller = Some(NodeId(name));

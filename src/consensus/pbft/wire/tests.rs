@@ -104,7 +104,8 @@ fn the_lanes_are_the_rpcs_of_the_proto_file() {
         streams.iter().all(|types| types.matches("stream ").count() == 2),
         "all stream in both directions"
     );
-    assert_eq!(pb::pbft_service_server::SERVICE_NAME, Pbft::SERVICE);
+    let (package, service) = Pbft::SERVICE.rsplit_once('.').unwrap();
+    assert!(proto.contains(&format!("package {package};\n\nservice {service} {{")));
 }
 
 fn refused(lane: Lane, message: &impl prost::Message) -> String {

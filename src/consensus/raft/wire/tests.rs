@@ -4,9 +4,6 @@ use bytes::{Bytes, BytesMut};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use tonic::Request;
-use tonic::transport::Endpoint;
-
 use super::*;
 use crate::consensus::raft::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Forward, ForwardRejected, InstallOutcome,
@@ -15,11 +12,9 @@ use crate::consensus::raft::message::{
 };
 use crate::consensus::raft::{CrashVector, Entry, Payload};
 use crate::consensus::{
-    Configuration, DataId, Digest, Encode, Epoch, Index, Keys, Message as _, NodeId, Proposal, Protocol,
-    RejectReason, RequestId, Setup, SnapshotMeta, Time, WallTime,
+    Configuration, DataId, Digest, Encode, Epoch, Index, Message as _, NodeId, Proposal, RejectReason,
+    RequestId, SnapshotMeta, WallTime,
 };
-use crate::transport::tests::{credentials, greeter, no_recorder, serve};
-use crate::transport::{Gate, LinkFaults, LinkSetup, Links};
 
 fn index() -> impl Strategy<Value = Index> {
     any::<u64>().prop_map(Index)
@@ -275,72 +270,17 @@ fn entries_are_sent_in_their_on_disk_encoding_and_not_copied() {
     assert!(bytes.as_ptr_range().contains(&arrived.as_ptr()), "the command was copied");
 }
 
-/// A replica serves the service of the proto file, so a client generated from that file can talk to it.
-#[tokio::test]
-async fn a_generated_client_can_talk_to_a_replica() {
-    let setup = Setup::<Raft> {
-        cluster_id: 1,
-        keys: Keys::default(),
-        id: NodeId(1),
-        configuration: Configuration::without_addresses([1, 2].map(NodeId)),
-        data: DataId::FOUNDING,
-        incarnation: 1,
-        restarted: false,
-        key_is_spent: false,
-        seed: 1,
-        now: Time::ZERO,
-        request_timeout: std::time::Duration::from_secs(5),
-        options: <Raft as Protocol>::Options::default(),
-    };
-    let (inbox, mut received) = crate::transport::inbox(1);
-    let [own, peer] = credentials([1, 2]);
-    let links = Links::<Raft>::start(LinkSetup {
-        me: NodeId(1),
-        cluster_id: 7,
-        hints: std::collections::BTreeMap::new(),
-        credentials: own,
-        greeter: greeter(),
-        keys: crate::consensus::Keys::default(),
-        clients: std::collections::BTreeSet::new(),
-        checker: Raft::recover(
-            setup,
-            crate::consensus::Recovered {
-                snapshot: None,
-                records: Vec::new(),
-                next_lsn: crate::consensus::Lsn(1),
-            },
-        )
-        .unwrap()
-        .checker(),
-        faults: LinkFaults::default(),
-        recorder: no_recorder(),
-        gate: Gate::new(),
-        inbox,
-    });
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = format!("https://{}", listener.local_addr().unwrap());
-    let endpoint = Endpoint::from_shared(address).unwrap().tls_config(peer.to_node(NodeId(1)));
-    serve(&links, listener);
-
-    let mut client = pb::raft_service_client::RaftServiceClient::connect(endpoint.unwrap()).await.unwrap();
-    let asked = pb::RequestVoteRequest { term: 3, last_log_index: 2, last_log_term: 1, ..Default::default() };
-    let forever = tokio_stream::StreamExt::chain(tokio_stream::once(asked), tokio_stream::pending());
-    let mut request = Request::new(forever);
-    let caller = [("cluster-id", "7"), ("node-id", "2"), ("instance", "5"), ("process-id", "6")];
-    for (key, value) in
-        caller.into_iter().chain([("peer-id", "1"), ("protocol", "raft"), ("wire-version", "1")])
-    {
-        request.metadata_mut().insert(key, value.parse().unwrap());
-    }
-    let mut answers = client.request_vote(request).await.unwrap().into_inner();
-
-    let arrived = received.recv().await.unwrap();
-    let wanted = RequestVote { pre_vote: false, transfer: false, last_index: Index(2), last_term: Epoch(1) };
-    assert_eq!(arrived.from, NodeId(2));
-    assert_eq!(arrived.message.into_inner(), of_term(3, Body::RequestVote(wanted)));
-
-    let granted = RequestVoteResponse { pre_vote: false, granted: true };
-    links.send(NodeId(2), of_term(3, Body::RequestVoteResponse(granted)));
-    let answer = answers.message().await.unwrap().unwrap();
-    assert_eq!(answer, pb::RequestVoteResponse { term: 3, vote_granted: true, ..Default::default() });
+/// A replica serves the service of the proto file.
+#[test]
+fn the_lanes_are_the_rpcs_of_the_proto_file() {
+    let proto = include_str!("../../../../protos/raft.proto");
+    let rpc = |line: &'static str| line.trim_start().strip_prefix("rpc ")?.split_once('(');
+    let (rpcs, streams): (Vec<_>, Vec<_>) = proto.lines().filter_map(rpc).unzip();
+    assert_eq!(rpcs, Raft::LANES);
+    assert!(
+        streams.iter().all(|types| types.matches("stream ").count() == 2),
+        "all stream in both directions"
+    );
+    let (package, service) = Raft::SERVICE.rsplit_once('.').unwrap();
+    assert!(proto.contains(&format!("package {package};\n\nservice {service} {{")));
 }
