@@ -1,37 +1,26 @@
-//! Compiles the protos, without needing `protoc`, and records the commit for failure reports.
+//! Records the commit, for the reports of failed simulations. The crates compile their own protos.
 
-use std::error::Error;
 use std::path::Path;
 use std::process::Command;
-use std::{env, fs};
 
-const PROTOS: &[&str] = &[
-    "raft.proto",
-    "pbft.proto",
-    "control.proto",
-    "link.proto",
-    "session.proto",
-    "etcd/rpc.proto",
-    "etcd/lock.proto",
-    "etcd/election.proto",
-];
-
-fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=protos");
-    println!("cargo:rerun-if-changed=.git/HEAD");
-    // A source archive has no commit. Failure reports then call it "unknown".
-    let commit = Command::new("git").args(["rev-parse", "--short", "HEAD"]).output();
-    if let Some(commit) = commit.ok().filter(|output| output.status.success()) {
-        println!("cargo:rustc-env=CONSENSUSCTL_COMMIT={}", String::from_utf8_lossy(&commit.stdout).trim());
+fn main() {
+    println!("cargo:rerun-if-changed=build.rs");
+    // A source archive has no commit, even if it was unpacked inside another repository.
+    if !Path::new(".git").exists() {
+        return;
     }
-    let mut compiler = protox::Compiler::new(["protos"])?;
-    compiler.include_imports(true).open_files(PROTOS)?;
-    // At run time, the descriptors are needed to translate messages to JSON, and for reflection.
-    let descriptors = Path::new(&env::var("OUT_DIR")?).join("descriptors.bin");
-    fs::write(descriptors, compiler.encode_file_descriptor_set())?;
-    // The generated code has the comments of the protos.
-    let descriptors = compiler.include_source_info(true).file_descriptor_set();
-    let codec = "consensusctl::wire::ProstCodec";
-    tonic_prost_build::configure().bytes(".").btree_map(".").codec_path(codec).compile_fds(descriptors)?;
-    Ok(())
+    if let Some(commit) = git(&["rev-parse", "--short", "HEAD"]) {
+        println!("cargo:rustc-env=CONSENSUSCTL_COMMIT={commit}");
+    }
+    // `HEAD` changes with the branch, and its log with each commit. Cargo takes a missing file for a changed one.
+    for name in ["HEAD", "logs/HEAD"] {
+        if let Some(path) = git(&["rev-parse", "--git-path", name]).filter(|path| Path::new(path).exists()) {
+            println!("cargo:rerun-if-changed={path}");
+        }
+    }
+}
+
+fn git(args: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(args).output().ok().filter(|output| output.status.success())?;
+    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -19,11 +19,11 @@ use std::ops::Range;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use consensusctl::client::Client;
-use consensusctl::cluster::{Condition, Target};
-use consensusctl::config::ClusterConfig;
-use consensusctl::kv::PutRequest;
-use consensusctl::protocols::pbft;
+use consensusctl_client::Client;
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{Condition, Target};
+use consensusctl_kv::PutRequest;
+use consensusctl_protocols::pbft;
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 

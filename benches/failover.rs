@@ -19,11 +19,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use consensusctl::client::{Client, Consistency};
-use consensusctl::cluster::{Condition, Target};
-use consensusctl::config::ClusterConfig;
-use consensusctl::kv::{PutRequest, RangeRequest};
-use consensusctl::protocols::raft;
+use consensusctl_client::{Client, Consistency};
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{Condition, Target};
+use consensusctl_kv::{PutRequest, RangeRequest};
+use consensusctl_protocols::raft;
 
 use self::lab::{Failure, Lab, TIMEOUT};
 
@@ -32,7 +32,7 @@ const MEDIAN_LIMIT: Duration = Duration::from_secs(1);
 const WORST_LIMIT: Duration = Duration::from_millis(2500);
 
 /// Writes until `stop` is set. Returns the time at which each write was acknowledged.
-async fn write(client: Client, stop: Arc<AtomicBool>) -> Result<Vec<Instant>, consensusctl::client::Error> {
+async fn write(client: Client, stop: Arc<AtomicBool>) -> Result<Vec<Instant>, consensusctl_client::Error> {
     let mut acknowledged = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let key = format!("key-{:08}", acknowledged.len());

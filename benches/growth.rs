@@ -18,13 +18,13 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use consensusctl::client::{Client, Consistency};
-use consensusctl::cluster::{Condition, Target};
-use consensusctl::config::ClusterConfig;
-use consensusctl::kv::{
+use consensusctl_client::{Client, Consistency};
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{Condition, Target};
+use consensusctl_kv::{
     CompactionRequest, DeleteRangeRequest, LeaseOp, PutRequest, RangeRequest, TxnOp, TxnRequest,
 };
-use consensusctl::protocols::raft;
+use consensusctl_protocols::raft;
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 

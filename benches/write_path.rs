@@ -14,13 +14,11 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use consensusctl::api;
-use consensusctl::consensus::{Configuration, DataId, Keys, NodeId};
-use consensusctl::kv::{Command, Op, Payload, PutRequest};
-use consensusctl::node::{DEFAULT_REQUEST_TIMEOUT, Handle, Member, Node, NodeConfig, StoreLimits};
-use consensusctl::protocols::raft;
-use consensusctl::tls::{Authority, ClientPolicy, Credentials, Subject};
-use consensusctl::wal::{DiskFault, WalOptions};
+use consensusctl_kv::{Command, Op, Payload, PutRequest};
+use consensusctl_net::tls::ClientPolicy;
+use consensusctl_node::{Handle, Node, NodeConfig};
+use consensusctl_protocols::raft;
+use consensusctl_server as api;
 use hdrhistogram::Histogram;
 use tokio::net::TcpListener;
 
@@ -41,43 +39,13 @@ impl Cluster {
         for _ in 0..NODES {
             listeners.push(TcpListener::bind("127.0.0.1:0").await.expect("a free port"));
         }
-        let members: Vec<_> = (1..)
-            .zip(&listeners)
-            .map(|(id, listener)| Member {
-                id: NodeId(id),
-                address: listener.local_addr().expect("bound").to_string(),
-            })
-            .collect();
+        let addresses: Vec<_> =
+            listeners.iter().map(|listener| listener.local_addr().expect("bound").to_string()).collect();
+        let configs = NodeConfig::bootstrap::<consensusctl_raft::Raft>(&addresses, dir.path())
+            .expect("valid addresses");
         let mut nodes = Vec::new();
-        let authority = Authority::generate().expect("a new key");
-        for (member, listener) in members.iter().zip(listeners) {
-            let credentials = authority.issue_to_node(member.id, ["127.0.0.1"]).expect("a valid name");
-            let node = (raft().start)(NodeConfig {
-                id: member.id,
-                cluster_name: "bench".to_owned(),
-                cluster_id: 1,
-                members: members.clone(),
-                founding: Configuration::founding(
-                    members.iter().map(|member| (member.id, member.address.clone())),
-                ),
-                credentials: Credentials::of(Subject::Node(member.id), &credentials).expect("just issued"),
-                clients: ClientPolicy::default(),
-                keys: Keys::default(),
-                data_dir: dir.path().join(member.id.to_string()),
-                create: Some(DataId::FOUNDING),
-                anchor: None,
-                laboratory: false,
-                record_events: true,
-                request_timeout: DEFAULT_REQUEST_TIMEOUT,
-                wal: WalOptions::default(),
-                store: StoreLimits::default(),
-                options: toml::Table::new(),
-                blocked: Vec::new(),
-                link_rules: Vec::new(),
-                disk_fault: DiskFault::Ok,
-                misbehaviour: None,
-            })
-            .expect("the node starts");
+        for (config, listener) in configs.into_iter().zip(listeners) {
+            let node = (raft().start)(config).expect("the node starts");
             tokio::spawn(api::serve(&node, ClientPolicy::default(), listener, std::future::pending()));
             nodes.push(node);
         }

@@ -31,6 +31,6 @@ fn return_free_memory() {
 fn main() -> ExitCode {
     // Without this thread, the program only takes more memory.
     let _ = thread::Builder::new().name("allocator".to_owned()).spawn(return_free_memory);
-    let (protocols, commit) = (&consensusctl::protocols::BUILT_IN, option_env!("CONSENSUSCTL_COMMIT"));
-    consensusctl::cli::run(consensusctl::cli::Program { protocols, commit })
+    let (protocols, commit) = (&consensusctl_protocols::BUILT_IN, option_env!("CONSENSUSCTL_COMMIT"));
+    consensusctl_cli::run(consensusctl_cli::Program { protocols, commit })
 }

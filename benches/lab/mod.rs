@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use consensusctl::client::{Client, Options};
-use consensusctl::cluster::{Cluster, Condition, Connector, KillSignal, NodeState, Target, TemporaryCluster};
-use consensusctl::config::ClusterConfig;
+use consensusctl_client::{Client, Options};
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{Cluster, Condition, Connector, KillSignal, NodeState, Target, TemporaryCluster};
 use tokio::sync::watch;
 
 /// How long anything may take.

@@ -2,9 +2,14 @@
 //! caught the bug, the number of runs and the CPU time in seconds. `tests/planted/run` builds this as
 //! the only program in a copy of the sources that contains only the simulated layers.
 
-use consensusctl::consensus::pbft::Pbft;
-use consensusctl::consensus::raft::Raft;
-use consensusctl::sim::{FaultMix, RunOptions, Sweep, SweepReport, parse_liar, sweep};
+use consensusctl_pbft::Pbft;
+use consensusctl_raft::Raft;
+use consensusctl_sim::FaultMix;
+use consensusctl_sim::RunOptions;
+use consensusctl_sim::Sweep;
+use consensusctl_sim::SweepReport;
+use consensusctl_sim::parse_liar;
+use consensusctl_sim::sweep;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
 

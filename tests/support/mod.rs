@@ -1,11 +1,7 @@
 //! A lab for tests of the real binary: each test has its own cluster, on free ports and in a temporary directory.
 
-#![allow(dead_code, reason = "every test file compiles this module, and uses only a part of it")]
-#![expect(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "tests panic on anything unexpected, and wait in real time"
-)]
+#![allow(dead_code, reason = "every test binary compiles this module, and uses only a part of it")]
+#![expect(clippy::disallowed_methods, reason = "tests wait in real time")]
 
 use std::fmt::Write;
 use std::io::{BufRead, BufReader, Read as _, Write as _};
@@ -14,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use consensusctl::cluster::{FreePorts, free_ports};
-use consensusctl::registry::Entry;
+use consensusctl_cluster::{FreePorts, free_ports};
+use consensusctl_server::registry::Entry;
 use serde_json::Value;
 
 /// How long a test waits for anything: far longer than a small machine under load needs.

@@ -1,0 +1,314 @@
+//! Verdicts, and explanations for people.
+
+use std::fmt::{self, Write as _};
+
+use consensusctl_core::text::counted;
+use consensusctl_kv::{
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, KeyValue, LeaseOp, Op,
+    PutRequest, RangeRequest, RangeResponse, Response, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
+};
+use serde::Serialize;
+
+use crate::history::{CallOutcome, Operation};
+
+/// The checker's verdict on a history.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Some order of the operations explains every reply.
+    Passed(Summary),
+    /// No order of the operations explains every reply.
+    Violated(Explanation),
+    /// The checker could not decide, for this reason. Never treat this as passed.
+    Unknown(String),
+}
+
+/// What was checked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Summary {
+    /// Number of operations.
+    pub operations: usize,
+    /// Number of operations with unknown outcomes that may have changed something.
+    pub unknown: usize,
+    /// How many of those must have been executed to explain what others saw.
+    pub unknown_executed: usize,
+    /// The highest revision seen; zero for histories without revisions.
+    pub revision: i64,
+    /// How many choices were tried and reverted.
+    pub backtracks: u64,
+}
+
+/// The promise that was broken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Rule {
+    /// A linearizable operation missed one that had completed before it began.
+    RealTime,
+    /// A reply contains a write that had not been requested yet.
+    FromTheFuture,
+    /// Two writes claim the same revision.
+    OneWritePerRevision,
+    /// A revision was seen that no operation can have created.
+    UnexplainedRevision,
+    /// A reply differs from what the store should have returned at that revision.
+    WrongReply,
+    /// A command of a session was executed twice.
+    ExactlyOnce,
+    /// A compacted revision was served, or a request was refused although its revision was not compacted.
+    Compaction,
+    /// No order of the operations explains all replies of one key.
+    NoOrder,
+}
+
+impl Rule {
+    /// A short description of the broken promise.
+    pub const fn title(self) -> &'static str {
+        match self {
+            Self::RealTime => "an operation missed one that had completed before it began",
+            Self::FromTheFuture => "a reply contains a write that had not been requested yet",
+            Self::OneWritePerRevision => "two writes claim the same revision",
+            Self::UnexplainedRevision => "no operation can have created a revision that was seen",
+            Self::WrongReply => "a reply differs from what a correct store would have returned",
+            Self::ExactlyOnce => "a command of a session was executed twice",
+            Self::Compaction => "requests for compacted revisions were handled incorrectly",
+            Self::NoOrder => "no order of the operations explains their replies",
+        }
+    }
+}
+
+/// Why no correct store can have produced a history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Explanation {
+    /// The broken promise.
+    pub rule: Rule,
+    /// What happened, in one to three sentences.
+    pub story: String,
+    /// The operations that contradict each other, by line in the file; the one at fault comes first.
+    pub lines: Vec<usize>,
+    /// Descriptions of those operations, in the same order.
+    pub operations: Vec<String>,
+}
+
+impl Explanation {
+    pub(crate) fn new(rule: Rule, story: impl Into<String>, operations: &[&Operation]) -> Self {
+        let mut distinct: Vec<&Operation> = Vec::new();
+        for &operation in operations {
+            // The end of a lease is not in the file.
+            if operation.line > 0 && !distinct.iter().any(|known| known.line == operation.line) {
+                distinct.push(operation);
+            }
+        }
+        Self {
+            rule,
+            story: story.into(),
+            lines: distinct.iter().map(|operation| operation.line).collect(),
+            operations: distinct.iter().map(|operation| describe(operation)).collect(),
+        }
+    }
+}
+
+impl fmt::Display for Explanation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}: {}", self.rule.title(), self.story)?;
+        self.operations.iter().try_for_each(|operation| writeln!(f, "  {operation}"))
+    }
+}
+
+/// How an explanation refers to an operation.
+pub(crate) fn name(operation: &Operation) -> String {
+    match &operation.op {
+        Op::Lease(LeaseOp::Revoke(lease)) => format!("the end of lease {lease}"),
+        _ => format!("line {}", operation.line),
+    }
+}
+
+/// Formats a time, such as `1.250340 s`.
+pub(crate) fn seconds(us: u64) -> String {
+    format!("{}.{:06} s", us / 1_000_000, us % 1_000_000)
+}
+
+/// Describes an operation in one line.
+pub(crate) fn describe(operation: &Operation) -> String {
+    let time = match operation.completed {
+        Some(completed) => format!("{} to {}", seconds(operation.invoked), seconds(completed)),
+        None => format!("{}, never returned", seconds(operation.invoked)),
+    };
+    let mut text = format!("line {}: client {}", operation.line, operation.client);
+    if let Some(tag) = operation.session {
+        let _ = write!(text, " (session {}, number {})", tag.session, tag.sequence);
+    }
+    if let Some(node) = operation.node {
+        let _ = write!(text, " at node {node}");
+    }
+    let kind = if operation.consistency == crate::Consistency::Serializable { "serializable " } else { "" };
+    let _ = write!(text, ", {time}: {kind}{}", op(&operation.op));
+    let _ = match &operation.outcome {
+        CallOutcome::Ok(reply) => write!(text, " -> {}", response(reply)),
+        CallOutcome::Error(error) => write!(text, " -> error: {error}"),
+        CallOutcome::Refused(why) => write!(text, " -> refused, never executed: {why}"),
+        CallOutcome::Unknown(why) => write!(text, " -> outcome unknown: {why}"),
+    };
+    text
+}
+
+/// Formats bytes for people: as text where possible, and shortened.
+pub(crate) fn show(bytes: &[u8]) -> String {
+    const SHOWN: usize = 40;
+    let text = bytes[..bytes.len().min(SHOWN)].escape_ascii().to_string();
+    if bytes.len() > SHOWN { format!("\"{text}…\" ({} bytes)", bytes.len()) } else { format!("\"{text}\"") }
+}
+
+fn keys(key: &[u8], range_end: &[u8]) -> String {
+    match range_end {
+        [] => show(key),
+        [0] => format!("all from {}", show(key)),
+        _ => format!("{} up to {}", show(key), show(range_end)),
+    }
+}
+
+fn op(op: &Op) -> String {
+    match op {
+        Op::Range(request) => range(request),
+        Op::Put(request) => put(request),
+        Op::DeleteRange(request) => delete(request),
+        Op::Txn(request) => txn(request),
+        Op::Compact(request) => format!("compact {}", request.revision),
+        Op::OpenSession => "open a session".to_owned(),
+        Op::ContinueCompaction => "continue the compaction".to_owned(),
+        Op::Lease(op) => format!("{op:?}"),
+        Op::Alarm(op) => format!("{op:?}"),
+        op @ (Op::Auth(_) | Op::Freeze) => format!("{op:?}"),
+    }
+}
+
+fn range(request: &RangeRequest) -> String {
+    let mut text = format!("get {}", keys(&request.key, &request.range_end));
+    if request.revision > 0 {
+        let _ = write!(text, " at revision {}", request.revision);
+    }
+    if request.limit > 0 {
+        let _ = write!(text, " limit {}", request.limit);
+    }
+    if request.count_only {
+        text.push_str(" count only");
+    }
+    text
+}
+
+fn put(request: &PutRequest) -> String {
+    format!("put {} = {}", show(&request.key), show(&request.value))
+}
+
+fn delete(request: &DeleteRangeRequest) -> String {
+    format!("delete {}", keys(&request.key, &request.range_end))
+}
+
+fn txn(request: &TxnRequest) -> String {
+    let branch = |ops: &[TxnOp]| ops.iter().map(txn_op).collect::<Vec<_>>().join("; ");
+    let compare: Vec<_> = request.compare.iter().map(condition).collect();
+    let mut text = format!("if {} then {{{}}}", compare.join(" and "), branch(&request.success));
+    if !request.failure.is_empty() {
+        let _ = write!(text, " else {{{}}}", branch(&request.failure));
+    }
+    text
+}
+
+fn txn_op(op: &TxnOp) -> String {
+    match op {
+        TxnOp::Range(request) => range(request),
+        TxnOp::Put(request) => put(request),
+        TxnOp::DeleteRange(request) => delete(request),
+        TxnOp::Txn(request) => txn(request),
+    }
+}
+
+fn condition(compare: &Compare) -> String {
+    let relation = match compare.result {
+        CompareResult::Equal => "=",
+        CompareResult::Greater => ">",
+        CompareResult::Less => "<",
+        CompareResult::NotEqual => "!=",
+    };
+    let (property, target) = match &compare.target {
+        CompareTarget::Version(version) => ("version", version.to_string()),
+        CompareTarget::Create(revision) => ("create", revision.to_string()),
+        CompareTarget::Mod(revision) => ("mod", revision.to_string()),
+        CompareTarget::Value(value) => ("value", show(value)),
+        CompareTarget::Lease(lease) => ("lease", lease.to_string()),
+    };
+    format!("{property}({}) {relation} {target}", keys(&compare.key, &compare.range_end))
+}
+
+/// Formats a reply.
+pub(crate) fn response(response: &Response) -> String {
+    let text = match response {
+        Response::Range(reply) => found(reply),
+        Response::Put(reply) => match &reply.prev_kv {
+            Some(before) => format!("was {}", key_value(before)),
+            None => "done".to_owned(),
+        },
+        Response::DeleteRange(reply) => deleted(reply),
+        Response::Txn(reply) => txn_reply(reply),
+        Response::Compact(_) | Response::Freeze(_) | Response::Change(_) => "done".to_owned(),
+        Response::OpenSession(reply) => format!("session {}", reply.session),
+        Response::Lease(reply) => format!("{:?}", reply.result),
+        Response::Alarm(reply) => format!("{:?}", reply.alarms),
+        Response::Auth(reply) => format!("{:?}", reply.result),
+    };
+    match response.revision() {
+        0 => text,
+        revision => format!("revision {revision}: {text}"),
+    }
+}
+
+fn found(reply: &RangeResponse) -> String {
+    const SHOWN: usize = 4;
+    if reply.kvs.is_empty() {
+        return if reply.count == 0 {
+            "nothing".to_owned()
+        } else {
+            counted(reply.count.unsigned_abs(), "key", "keys")
+        };
+    }
+    let mut shown: Vec<_> = reply.kvs.iter().take(SHOWN).map(key_value).collect();
+    if reply.kvs.len() > SHOWN {
+        shown.push(format!("and {} more", reply.kvs.len() - SHOWN));
+    }
+    shown.join(", ")
+}
+
+fn deleted(reply: &DeleteRangeResponse) -> String {
+    match reply.prev_kvs.first() {
+        Some(first) => format!("deleted {}, first {}", reply.deleted, key_value(first)),
+        None => format!("deleted {}", reply.deleted),
+    }
+}
+
+fn txn_reply(reply: &TxnResponse) -> String {
+    let word = if reply.succeeded { "condition met" } else { "condition not met" };
+    let parts: Vec<_> = reply
+        .responses
+        .iter()
+        .map(|part| match part {
+            TxnOpResponse::Range(reply) => found(reply),
+            TxnOpResponse::Put(_) => "put".to_owned(),
+            TxnOpResponse::DeleteRange(reply) => deleted(reply),
+            TxnOpResponse::Txn(reply) => txn_reply(reply),
+        })
+        .collect();
+    if parts.is_empty() { word.to_owned() } else { format!("{word}; {}", parts.join("; ")) }
+}
+
+/// Formats a key with its value and revisions.
+pub(crate) fn key_value(kv: &KeyValue) -> String {
+    if kv.mod_revision == 0 {
+        return format!("{} = {}", show(&kv.key), show(&kv.value));
+    }
+    format!(
+        "{} = {} (mod {}, version {}, created {})",
+        show(&kv.key),
+        show(&kv.value),
+        kv.mod_revision,
+        kv.version,
+        kv.create_revision
+    )
+}

@@ -1,0 +1,96 @@
+//! What clients requested and which replies they got: the input of the checker.
+
+mod form;
+pub(crate) mod format;
+pub(crate) mod record;
+
+use consensusctl_kv::{KvError, Op, Response, SessionTag};
+
+/// A run as its clients observed it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct History {
+    /// Describes the run.
+    pub header: Header,
+    /// All operations, in the order in which they were recorded.
+    pub operations: Vec<Operation>,
+    /// Other events, such as faults: shown to people, but not checked.
+    pub facts: Vec<Fact>,
+}
+
+/// Describes the run that a history was recorded from. All fields are for people.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Header {
+    /// The protocol, such as `raft`.
+    pub protocol: String,
+    /// Where the history comes from, such as `sim --seed 42` or `chaos/leader-failure`.
+    pub source: String,
+    /// When the run began, as text; empty if there was no wall clock.
+    pub started: String,
+    /// What the history shows.
+    pub about: String,
+}
+
+/// One call of one client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Operation {
+    /// Its line in the history file, counted from 1. Explanations refer to operations by line.
+    pub line: usize,
+    /// The client that made the call. A client has one call at a time; one with concurrent calls counts as several.
+    pub client: u64,
+    /// The session and sequence number that make it safe to retry, if it has them.
+    pub session: Option<SessionTag>,
+    /// The request.
+    pub op: Op,
+    /// The consistency that a read requested.
+    pub consistency: Consistency,
+    /// The node that answered, or the last one that was asked.
+    pub node: Option<u64>,
+    /// When the call began, in microseconds since the run began.
+    pub invoked: u64,
+    /// When it returned; `None` if it never did.
+    pub completed: Option<u64>,
+    /// How it ended.
+    pub outcome: CallOutcome,
+}
+
+impl Operation {
+    /// The reply, if there was one.
+    pub fn response(&self) -> Option<&Response> {
+        match &self.outcome {
+            CallOutcome::Ok(response) => Some(response),
+            _ => None,
+        }
+    }
+}
+
+/// The consistency that a read requested. Writes are always linearizable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Consistency {
+    /// The read sees everything that was acknowledged before it began.
+    #[default]
+    Linearizable,
+    /// The read sees some past or present state: that of one node, which may lag behind.
+    Serializable,
+}
+
+/// How a call ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CallOutcome {
+    /// It was executed, and returned this reply.
+    Ok(Response),
+    /// The store executed it and returned an error, so it changed nothing.
+    Error(KvError),
+    /// It was not executed and never will be, for this reason.
+    Refused(String),
+    /// It may be executed at any time after its call, or never. The text says why the outcome is unknown.
+    Unknown(String),
+}
+
+/// An event in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fact {
+    /// When it happened, in microseconds since the run began.
+    pub at: u64,
+    /// What happened, such as `kill node 3`.
+    pub what: String,
+}

@@ -1,0 +1,87 @@
+//! Checks what the clients of a cluster saw: could it have come from a single store that executed each operation once,
+//! in an order that agrees with all replies and with real time?
+//!
+//! That is linearizability (Herlihy and Wing, 1990) of the whole store, with its revisions, transactions and sessions.
+//! Deciding it is hard in general. Here it is mostly easy, because replies reveal their place in the order: the store
+//! numbers its changes, and every reply carries the revision at which it was given.
+//!
+//! # How it is decided
+//!
+//! 1. Calls of the same command of a session are merged into one operation; their replies must be equal (`run`).
+//!    Operations that end leases are added (`leases`).
+//! 2. No two writes may claim the same revision, and there must be enough writes for the revisions seen (`run`,
+//!    `order`).
+//! 3. The order of revisions must agree with real time: an operation that returned before another was called precedes
+//!    it (`order`).
+//! 4. Compactions must have been enforced (`compaction`).
+//! 5. All writes are replayed in the order of their revisions, and every reply must equal the model's, byte for byte.
+//!    The only thing to search for is which operations created the revisions that no reply claims (`search`). What
+//!    replies prove about them comes first (`knowledge`), then the hints of a witness (`witness`).
+//!
+//! Histories without revisions are checked key by key, as registers (`register`).
+//!
+//! # Invariants
+//!
+//! 1. *Sound*: a history that a correct store can produce is never reported as a violation. In unclear cases (equal
+//!    times, a compaction with an unknown outcome), the store gets the benefit of the doubt.
+//! 2. *Honest*: a history that could not be decided is [`Verdict::Unknown`], never passed.
+//! 3. *Deterministic*: equal histories and step limits give equal verdicts. The caller supplies the clock, as a budget.
+//!
+//! # What each operation must satisfy
+//!
+//! | operation | requirement |
+//! |---|---|
+//! | answered write | is at its revision, above everything that returned before its call |
+//! | linearizable read | equals the model at its revision, which is not below anything that returned before its call |
+//! | serializable read | equals the model at its revision, whose writes were all called before the read returned |
+//! | error | is the model's answer at some revision during the call |
+//! | refused | has no effect |
+//! | unknown | has its effect once, at any time after its call, or never |
+//!
+//! # What is left out
+//!
+//! - Reads within transactions that ask for a revision are not checked against earlier compactions.
+//! - The possible position of an error is limited by operations with revisions, not by other errors.
+//! - How long a lease lasts is not checked: it may end at any time after a key was attached to it, but only once.
+//! - Histories must begin with an empty store.
+
+mod explain;
+mod history;
+mod limits;
+mod mismatch;
+mod passes;
+mod search;
+#[cfg(test)]
+mod tests;
+
+use consensusctl_kv::Response;
+pub use explain::{Explanation, Rule, Summary, Verdict};
+pub use history::format::{FORMAT_VERSION, FormatError, HistoryWriter};
+pub use history::record::{Call, Recorder, Ticket};
+pub use history::{CallOutcome, Consistency, Fact, Header, History, Operation};
+pub use limits::Limits;
+use passes::leases::LeaseEnds;
+use passes::{compaction, order, register};
+use search::run::Run;
+pub use search::witness::Witness;
+
+/// Checks a history.
+pub fn check(history: &History, limits: &Limits<'_>) -> Verdict {
+    check_with(history, &Witness::default(), limits)
+}
+
+/// Checks a history. Where the search has a choice, it first tries what the witness suggests.
+pub fn check_with(history: &History, witness: &Witness, limits: &Limits<'_>) -> Verdict {
+    let mut revisions =
+        history.operations.iter().filter_map(Operation::response).map(Response::revision).peekable();
+    if revisions.peek().is_some() && revisions.all(|revision| revision == 0) {
+        return register::check(history, limits);
+    }
+    let ends = LeaseEnds::of(history);
+    let verdict = Run::new(history, &ends).and_then(|run| {
+        order::check(&run)?;
+        compaction::check(&run)?;
+        Ok(search::replay(&run, witness, limits))
+    });
+    verdict.unwrap_or_else(|verdict| verdict)
+}

@@ -1,0 +1,231 @@
+//! Explains how a reply differs from the model's, and which keys are the cause.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+use bytes::Bytes;
+use consensusctl_kv::{KeyValue, Op, RangeRequest, RangeResponse, Reply, Response, Store};
+
+use crate::explain::{Explanation, Rule, key_value, name, response, show};
+use crate::search::evidence::{Effect, Footprint};
+use crate::search::knowledge::Knowledge;
+use crate::search::run::{Place, PlacedOp, Run};
+
+/// Why the replay reached a dead end.
+#[derive(Clone, Debug)]
+pub(crate) enum Failure {
+    /// A reply differs from the model's.
+    Reply {
+        /// The operation.
+        index: usize,
+        /// The model's reply.
+        expected: Reply,
+        /// The keys that may differ, as the model has them before the operation.
+        keys: Vec<(Bytes, Option<KeyValue>)>,
+    },
+    /// No candidate is left for a revision.
+    Gap(i64),
+    /// No state during the operation explains its error.
+    Error(usize),
+}
+
+/// Keys of which at least one must have another state for the replies to agree; `None` if they cannot be determined.
+pub(crate) fn concerned(op: &Op, expected: &Reply, actual: &Response, model: &Store) -> Option<Vec<Bytes>> {
+    if let (Op::Range(request), Response::Range(actual)) = (op, actual)
+        && let Some(key) = differing(request, expected, actual, model)
+    {
+        return Some(vec![key]);
+    }
+    let footprint = Footprint::of(op);
+    let mut keys: Vec<Bytes> = footprint.spans().map(|span| span.only().cloned()).collect::<Option<_>>()?;
+    keys.sort_unstable();
+    keys.dedup();
+    Some(keys)
+}
+
+/// A key whose state in the reply differs from the model's, or that is missing from the reply.
+fn differing(
+    request: &RangeRequest,
+    expected: &Reply,
+    actual: &RangeResponse,
+    model: &Store,
+) -> Option<Bytes> {
+    let at = if request.revision > 0 { request.revision } else { 0 };
+    let state = |kv: &KeyValue| (kv.create_revision, kv.mod_revision, kv.version);
+    let wrong = actual.kvs.iter().find(|seen| {
+        let known = get(model, &seen.key, at);
+        known.as_ref().map(state) != Some(state(seen))
+            || (!request.keys_only && known.is_some_and(|known| known.value != seen.value))
+    });
+    let whole = request.limit <= 0 && !request.count_only && actual.kvs.len() as i64 == actual.count;
+    let missing = match expected {
+        Ok(Response::Range(expected)) if whole => {
+            let shown: BTreeSet<&Bytes> = actual.kvs.iter().map(|kv| &kv.key).collect();
+            expected.kvs.iter().find(|kv| !shown.contains(&kv.key))
+        }
+        _ => None,
+    };
+    wrong.or(missing).map(|kv| kv.key.clone())
+}
+
+/// A key's state in the model, at a revision or, if that is zero, now.
+pub(crate) fn get(model: &Store, key: &Bytes, revision: i64) -> Option<KeyValue> {
+    let request = RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
+    model.range(&request).ok().and_then(|mut reply| reply.kvs.pop())
+}
+
+impl Failure {
+    /// Explains the failure; `placed` returns the operation that is assumed to have created a revision.
+    pub(crate) fn explain(
+        &self,
+        run: &Run<'_>,
+        knowledge: &Knowledge,
+        placed: impl Fn(i64) -> Option<usize>,
+    ) -> Explanation {
+        match self {
+            Self::Reply { index, expected, keys } => wrong_reply(run, *index, expected, keys, placed),
+            Self::Gap(gap) => unexplained(run, knowledge, *gap),
+            Self::Error(index) => {
+                let operation = run.operation(*index);
+                let story = format!(
+                    "the store cannot have returned this error at any time during {}",
+                    name(operation)
+                );
+                Explanation::new(Rule::WrongReply, story, &[operation])
+            }
+        }
+    }
+}
+
+fn wrong_reply(
+    run: &Run<'_>,
+    index: usize,
+    expected: &Reply,
+    keys: &[(Bytes, Option<KeyValue>)],
+    placed: impl Fn(i64) -> Option<usize>,
+) -> Explanation {
+    let operation = run.operation(index);
+    let mut involved = vec![operation];
+    let mut story = format!(
+        "{} should have returned \"{}\"",
+        name(operation),
+        expected.as_ref().map_or_else(ToString::to_string, response)
+    );
+    for (key, known) in keys {
+        if let Some(known) = known {
+            let _ = write!(story, "; the store held {}", key_value(known));
+            if let Some(writer) = placed(known.mod_revision) {
+                let _ = write!(story, ", written by {}", name(run.operation(writer)));
+                involved.push(run.operation(writer));
+            }
+        } else {
+            let _ = write!(story, "; the store did not hold {}", show(key));
+            if let Some(remover) = remover(run, key, index) {
+                let _ = write!(story, ", which {} had deleted", name(run.operation(remover)));
+                involved.push(run.operation(remover));
+            }
+        }
+        if let Some(claimed) = claimed(run, index, key)
+            && let Some(writer) = placed(claimed.mod_revision)
+            && Some(claimed.mod_revision) != known.as_ref().map(|known| known.mod_revision)
+        {
+            let _ = write!(story, "; the reply shows what {} wrote", name(run.operation(writer)));
+            involved.push(run.operation(writer));
+        }
+    }
+    let rule = if shows_the_future(run, index) { Rule::FromTheFuture } else { Rule::WrongReply };
+    Explanation::new(rule, story, &involved)
+}
+
+/// The key as shown in the reply.
+fn claimed(run: &Run<'_>, index: usize, key: &Bytes) -> Option<KeyValue> {
+    let operation = run.operation(index);
+    let observations = crate::search::evidence::Observations::of(
+        &operation.op,
+        operation.response()?,
+        matches!(run.ops[index].place, Place::Write(_)),
+    );
+    observations.present.into_iter().map(|seen| seen.kv).find(|kv| kv.key == key)
+}
+
+/// Whether the reply shows a key with a later revision than its own.
+fn shows_the_future(run: &Run<'_>, index: usize) -> bool {
+    match run.operation(index).response() {
+        Some(Response::Range(reply)) => reply.kvs.iter().any(|kv| kv.mod_revision > reply.revision),
+        _ => false,
+    }
+}
+
+/// The last known deletion of a key before the operation.
+fn remover(run: &Run<'_>, key: &Bytes, index: usize) -> Option<usize> {
+    let before = run.ops[index].place.revision()?;
+    let mut earlier =
+        run.writers.range(..=before).rev().map(|(_, &writer)| writer).filter(|&writer| writer != index);
+    earlier.find(|&writer| {
+        matches!(run.operation(writer).op, Op::DeleteRange(_) | Op::Txn(_))
+            && Footprint::of(&run.operation(writer).op).may_write(key)
+    })
+}
+
+/// No operation can have created the revision: names an operation that saw it, and one that wrote the same value.
+fn unexplained(run: &Run<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
+    let proofs = knowledge.proofs.get(&gap).map_or(&[][..], Vec::as_slice);
+    let Some(proof) = proofs.first() else { return unseen(run, knowledge, gap) };
+    let witness = run.operation(proof.witness);
+    let kv = &proof.observation.kv;
+    let mut story = format!(
+        "{} shows {}, but no operation with an unknown outcome can have created revision {gap}",
+        name(witness),
+        key_value(kv)
+    );
+    let mut involved = vec![witness];
+    let value = Some(&kv.value).filter(|_| proof.observation.value && !proof.creation);
+    let wrote_the_same = |op: &&PlacedOp<'_>| {
+        let writes = Footprint::of(&op.operation.op).writes;
+        writes.iter().any(|(span, effect)| {
+            span.only() == Some(&kv.key) && matches!(effect, Effect::Put(put) if Some(put) == value)
+        })
+    };
+    // An operation that is known to have been executed, or not to have been, says more than one that may have been.
+    let same = run.ops.iter().filter(wrote_the_same).min_by_key(|op| op.place == Place::MaybeWrite);
+    let mut rule = Rule::UnexplainedRevision;
+    if let Some(same) = same {
+        let line = name(same.operation);
+        match same.place {
+            Place::Write(revision) => {
+                rule = Rule::ExactlyOnce;
+                let _ = write!(
+                    story,
+                    "; {line} wrote that value but is known to have created revision {revision}: it was executed twice"
+                );
+            }
+            Place::MaybeWrite => {
+                let _ = write!(
+                    story,
+                    "; {line} may have, but it was called too late or created another revision"
+                );
+            }
+            _ => {
+                let _ = write!(story, "; {line} would have, but it was not executed");
+            }
+        }
+        involved.push(same.operation);
+    }
+    Explanation::new(rule, story, &involved)
+}
+
+/// Explains a revision about which nothing is known except that there are later ones.
+fn unseen(run: &Run<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
+    let before = run.writers.range(..gap).next_back().map(|(_, &writer)| run.operation(writer));
+    let after = run.writers.range(gap..).next().map(|(_, &writer)| run.operation(writer));
+    let reader = run.readers.range(gap..).next().and_then(|(_, readers)| readers.first());
+    let after = after.or(reader.map(|&reader| run.operation(reader)));
+    let involved: Vec<_> = after.into_iter().chain(before).collect();
+    let why = if knowledge.maybe_writes.is_empty() {
+        "no write has an unknown outcome"
+    } else {
+        "no write with an unknown outcome fits"
+    };
+    let story = format!("later revisions were seen, but no operation can have created revision {gap}: {why}");
+    Explanation::new(Rule::UnexplainedRevision, story, &involved)
+}

@@ -1,0 +1,189 @@
+//! Checks compactions and everything that depends on them, separately from the replay.
+//!
+//! A compaction changes no revision and no key. It only forbids reads below its revision, and compactions at or below
+//! it. So the replay ignores compactions and keeps every revision readable, and this pass compares successful and
+//! refused requests with the compactions, which are ordered by the revisions of their replies:
+//!
+//! 1. A compaction that succeeded comes after all compactions at lower revisions.
+//! 2. A successful read below a compaction's revision came before the compaction.
+//! 3. A request that was refused as compacted came after a compaction above its revision.
+//!
+//! Serializable reads are exempt from 2, because their node may lag behind. A compaction with an unknown outcome is
+//! assumed to have been executed if a refusal needs it, and not otherwise.
+
+use std::collections::BTreeMap;
+
+use consensusctl_kv::{KvError, Op};
+
+use super::order::LatestCall;
+use crate::explain::{Explanation, Rule, Verdict, name};
+use crate::history::CallOutcome;
+use crate::search::evidence::Footprint;
+use crate::search::run::{Place, Run};
+
+/// A compaction that succeeded.
+#[derive(Debug)]
+struct Compaction {
+    index: usize,
+    /// Everything below this revision was removed.
+    below: i64,
+    /// Operations that certainly came after it.
+    until: Vec<usize>,
+}
+
+/// Checks all compactions of a run.
+pub(crate) fn check(run: &Run<'_>) -> Result<(), Verdict> {
+    let mut chain = compactions(run)?;
+    let served = served(run);
+    for compaction in &chain {
+        let revision = place(run, compaction.index);
+        if let Some(&(index, ..)) =
+            served.iter().find(|&&(_, at, asked)| at > revision && asked < compaction.below)
+        {
+            return Err(served_after(run, index, compaction));
+        }
+    }
+    refusals(run, &mut chain)?;
+    in_time(run, &chain, &served)
+}
+
+fn place(run: &Run<'_>, index: usize) -> i64 {
+    run.ops[index].place.revision().unwrap_or_default()
+}
+
+/// The compactions that succeeded, in their only possible order (rule 1).
+fn compactions(run: &Run<'_>) -> Result<Vec<Compaction>, Verdict> {
+    let mut chain: Vec<Compaction> = run
+        .ops
+        .iter()
+        .enumerate()
+        .filter(|(_, op)| matches!(op.place, Place::Read(_)))
+        .filter_map(|(index, op)| match &op.operation.op {
+            Op::Compact(request) => Some(Compaction { index, below: request.revision, until: Vec::new() }),
+            _ => None,
+        })
+        .collect();
+    chain.sort_by_key(|compaction| (place(run, compaction.index), compaction.below));
+    if let Some(compaction) = chain.iter().find(|compaction| compaction.below > place(run, compaction.index))
+    {
+        let operation = run.operation(compaction.index);
+        let story = format!("{} compacted a revision that the store had not reached yet", name(operation));
+        return Err(violated(&story, &[operation]));
+    }
+    if let Some([first, second]) = chain.array_windows().find(|[first, second]| first.below >= second.below) {
+        let (first, second) = (run.operation(first.index), run.operation(second.index));
+        let story =
+            format!("{} succeeded although {} had already compacted that far", name(second), name(first));
+        return Err(violated(&story, &[second, first]));
+    }
+    Ok(chain)
+}
+
+/// Reads that asked for a revision and succeeded: the operation, its place, and the revision asked for. Reads within
+/// transactions are not included: whether they were executed depends on the branch, and this pass must not report false
+/// violations.
+fn served(run: &Run<'_>) -> Vec<(usize, i64, i64)> {
+    let numbered = run.ops.iter().enumerate().filter_map(|(index, op)| match (&op.operation.op, op.place) {
+        (Op::Range(request), Place::Read(at)) if request.revision > 0 => Some((index, at, request.revision)),
+        _ => None,
+    });
+    numbered.collect()
+}
+
+/// Checks that each refusal has a possible cause (rule 3), and notes which operations came after each compaction.
+fn refusals(run: &Run<'_>, chain: &mut [Compaction]) -> Result<(), Verdict> {
+    let maybe: Vec<(u64, i64)> = run
+        .ops
+        .iter()
+        .filter(|op| {
+            matches!(
+                op.operation.outcome,
+                CallOutcome::Unknown(_)
+                    | CallOutcome::Error(
+                        KvError::SessionReplyLost | KvError::SessionExpired | KvError::SessionSequenceTooOld
+                    )
+            )
+        })
+        .filter_map(|op| match &op.operation.op {
+            Op::Compact(request) => Some((op.invoked, request.revision)),
+            _ => None,
+        })
+        .collect();
+    for (index, op) in run.ops.iter().enumerate() {
+        if op.operation.outcome != CallOutcome::Error(KvError::Compacted) {
+            continue;
+        }
+        // A read at the compacted revision succeeds, but a compaction there is refused.
+        let above = match &op.operation.op {
+            Op::Compact(request) => Some(request.revision),
+            op => Footprint::of(op).asks_for.map(|asked| asked + 1),
+        };
+        let Some(above) = above else {
+            let story =
+                format!("{} was refused as compacted, but does not ask for a revision", name(op.operation));
+            return Err(violated(&story, &[op.operation]));
+        };
+        if maybe.iter().any(|&(invoked, revision)| revision >= above && invoked <= op.completed) {
+            continue;
+        }
+        let cause = chain.iter_mut().find(|compaction| compaction.below >= above);
+        let Some(cause) = cause.filter(|cause| run.ops[cause.index].invoked <= op.completed) else {
+            let story = format!(
+                "{} was refused as compacted, but no compaction that far had been requested",
+                name(op.operation)
+            );
+            return Err(violated(&story, &[op.operation]));
+        };
+        cause.until.push(index);
+    }
+    Ok(())
+}
+
+/// Goes through the compactions in order: operations that must precede a compaction must have been called before it
+/// returned, and before the operations that saw it returned.
+fn in_time(run: &Run<'_>, chain: &[Compaction], served: &[(usize, i64, i64)]) -> Result<(), Verdict> {
+    let mut before = LatestCall::default();
+    let mut earlier: BTreeMap<i64, Vec<usize>> = BTreeMap::new();
+    for &(index, _, asked) in served {
+        earlier.entry(asked).or_default().push(index);
+    }
+    for compaction in chain {
+        // Successful reads below this compaction's revision precede it, and all later compactions.
+        let later = earlier.split_off(&compaction.below);
+        std::mem::replace(&mut earlier, later)
+            .into_values()
+            .flatten()
+            .for_each(|index| before.add(run, index));
+        if let Some(other) = before.contradicts(run, compaction.index) {
+            return Err(served_after(run, other, compaction));
+        }
+        before.add(run, compaction.index);
+        if let Some((seen, other)) =
+            compaction.until.iter().find_map(|&seen| Some((seen, before.contradicts(run, seen)?)))
+        {
+            let (refused, other) = (run.operation(seen), run.operation(other));
+            let story = format!(
+                "{} was refused as compacted, although {}, which was called later, must precede the compaction",
+                name(refused),
+                name(other)
+            );
+            return Err(violated(&story, &[refused, other, run.operation(compaction.index)]));
+        }
+    }
+    Ok(())
+}
+
+fn served_after(run: &Run<'_>, index: usize, compaction: &Compaction) -> Verdict {
+    let (operation, cause) = (run.operation(index), run.operation(compaction.index));
+    let story = format!(
+        "{} came after {}, which compacted up to revision {}, so it should have been refused",
+        name(operation),
+        name(cause),
+        compaction.below
+    );
+    violated(&story, &[operation, cause])
+}
+
+fn violated(story: &str, operations: &[&crate::Operation]) -> Verdict {
+    Verdict::Violated(Explanation::new(Rule::Compaction, story, operations))
+}

@@ -1,0 +1,146 @@
+//! Adds the ends of leases to a history.
+//!
+//! When a lease ends, the keys that are attached to it are deleted. No client requests this, and no reply shows it. So for
+//! each lease, there is one more operation with an unknown outcome. It deletes the keys at some time after the first call
+//! that attaches a key to the lease, or never.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use consensusctl_kv::{LeaseOp, Op, PutRequest, Reply, Response, Store, TxnOp, TxnRequest};
+
+use crate::history::{CallOutcome, Consistency, History, Operation};
+use crate::search::evidence::{Effect, Footprint, Span};
+
+/// The ends of all leases in a history.
+#[derive(Debug, Default)]
+pub(crate) struct LeaseEnds {
+    pub(crate) operations: Vec<Operation>,
+    leases: BTreeMap<i64, Lease>,
+}
+
+/// What the history shows about a lease.
+#[derive(Debug)]
+struct Lease {
+    /// The first call that may attach a key to it.
+    invoked: u64,
+    /// The keys that may be attached to it.
+    keys: BTreeSet<Bytes>,
+    /// The last revision at which a key was certainly attached. The lease still existed then.
+    last: i64,
+}
+
+impl Default for Lease {
+    fn default() -> Self {
+        Self { invoked: u64::MAX, keys: BTreeSet::new(), last: 0 }
+    }
+}
+
+impl LeaseEnds {
+    pub(crate) fn of(history: &History) -> Self {
+        let mut ends = Self::default();
+        for operation in &history.operations {
+            match &operation.op {
+                Op::Put(put) => ends.attach(operation, put, revision(&operation.outcome)),
+                Op::Txn(txn) => ends.attach_all(operation, txn, true),
+                _ => {}
+            }
+        }
+        ends.add_operations();
+        ends
+    }
+
+    /// An operation contains this transaction, at the top level or nested in another one.
+    fn attach_all(&mut self, operation: &Operation, txn: &TxnRequest, is_top: bool) {
+        for (branch, ops) in [(true, &txn.success), (false, &txn.failure)] {
+            let revision = match &operation.outcome {
+                CallOutcome::Ok(Response::Txn(reply)) if is_top && reply.succeeded == branch => {
+                    reply.revision
+                }
+                _ => 0,
+            };
+            for op in ops {
+                match op {
+                    TxnOp::Put(put) => self.attach(operation, put, revision),
+                    TxnOp::Txn(nested) => self.attach_all(operation, nested, false),
+                    TxnOp::Range(_) | TxnOp::DeleteRange(_) => {}
+                }
+            }
+        }
+    }
+
+    /// An operation attaches a key to a lease: certainly at `revision`, or perhaps if that is 0.
+    fn attach(&mut self, operation: &Operation, put: &PutRequest, revision: i64) {
+        if put.lease == 0 {
+            return;
+        }
+        let lease = self.leases.entry(put.lease).or_default();
+        if matches!(operation.outcome, CallOutcome::Ok(_) | CallOutcome::Unknown(_)) {
+            lease.keys.insert(put.key.clone());
+            lease.last = lease.last.max(revision);
+            lease.invoked = lease.invoked.min(operation.invoked);
+        }
+    }
+
+    fn add_operations(&mut self) {
+        let end = |(id, lease): (&i64, &Lease)| Operation {
+            line: 0,
+            client: 0,
+            session: None,
+            op: end_of(*id),
+            consistency: Consistency::Linearizable,
+            node: None,
+            invoked: lease.invoked,
+            completed: None,
+            outcome: CallOutcome::Unknown("a lease may end at any time".to_owned()),
+        };
+        self.operations = self.leases.iter().filter(|(_, lease)| !lease.keys.is_empty()).map(end).collect();
+    }
+
+    /// A new store that has all of these leases.
+    pub(crate) fn store(&self) -> Store {
+        let mut store = Store::new();
+        self.leases.keys().for_each(|lease| grant(&mut store, *lease));
+        store
+    }
+
+    /// Whether the operation can have created this revision, as far as leases are concerned.
+    pub(crate) fn allow(&self, op: &Op, revision: i64) -> bool {
+        let Op::Lease(LeaseOp::Revoke(lease)) = op else { return true };
+        self.leases.get(lease).is_none_or(|lease| lease.last < revision)
+    }
+
+    /// The keys that an operation of the history concerns.
+    pub(crate) fn footprint(&self, op: &Op) -> Footprint {
+        let Op::Lease(LeaseOp::Revoke(lease)) = op else { return Footprint::of(op) };
+        let keys = self.leases.get(lease).into_iter().flat_map(|lease| &lease.keys);
+        let spans: Vec<Span> = keys.map(|key| Span::new(key, &Bytes::new())).collect();
+        let writes = spans.iter().map(|span| (span.clone(), Effect::Delete)).collect();
+        Footprint { writes, compares: spans, ..Footprint::default() }
+    }
+}
+
+/// The operation that ends a lease.
+pub(crate) fn end_of(lease: i64) -> Op {
+    Op::Lease(LeaseOp::Revoke(lease))
+}
+
+/// Executes an operation with an unknown outcome. If it ends a lease, the lease exists again afterwards, so that no later
+/// put fails because of it: [`LeaseEnds::allow`] has checked when the lease may have ended.
+pub(crate) fn execute(store: &mut Store, op: &Op) -> Reply {
+    let reply = store.execute(op);
+    if let Op::Lease(LeaseOp::Revoke(lease)) = op {
+        grant(store, *lease);
+    }
+    reply
+}
+
+fn grant(store: &mut Store, id: i64) {
+    // This fails only if there are too many leases. Then the puts fail, too.
+    let _ = store.execute(&Op::Lease(LeaseOp::Grant { id, ttl: 1 }));
+}
+
+/// The revision of an answer; 0 if there is none.
+fn revision(outcome: &CallOutcome) -> i64 {
+    if let CallOutcome::Ok(response) = outcome { response.revision() } else { 0 }
+}

@@ -1,0 +1,6 @@
+//! Checks that are separate from the search for an order.
+
+pub(crate) mod compaction;
+pub(crate) mod leases;
+pub(crate) mod order;
+pub(crate) mod register;

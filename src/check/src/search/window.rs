@@ -1,0 +1,74 @@
+//! Errors carry no revision. Their possible position follows from the revisions before and after them in time.
+
+use consensusctl_kv::KvError;
+
+use super::run::{Place, Run};
+use crate::history::{CallOutcome, Consistency};
+
+/// The range of revisions at one of which the store must have returned the error.
+#[derive(Debug)]
+pub(crate) struct Window {
+    pub(crate) index: usize,
+    pub(crate) error: KvError,
+    pub(crate) first: i64,
+    pub(crate) last: i64,
+}
+
+/// The windows of all errors that depend on the state of keys or on the revision.
+pub(crate) fn windows(run: &Run<'_>) -> Vec<Window> {
+    // Sorted by return time, the highest revision returned so far; sorted by call time, the lowest revision called from
+    // then on.
+    let mut returned = Vec::new();
+    let mut called = Vec::new();
+    for op in &run.ops {
+        match op.place {
+            Place::Write(revision) => {
+                returned.push((op.completed, revision));
+                called.push((op.invoked, revision - 1));
+            }
+            Place::Read(revision) => {
+                returned.push((op.completed, revision));
+                called.push((op.invoked, revision));
+            }
+            _ => {}
+        }
+    }
+    let seen = run.writers.keys().chain(run.readers.keys()).copied().max().unwrap_or(1);
+    returned.sort_unstable();
+    called.sort_unstable();
+    let mut highest = 1;
+    for (_, revision) in &mut returned {
+        highest = highest.max(*revision);
+        *revision = highest;
+    }
+    let mut lowest = seen;
+    for (_, revision) in called.iter_mut().rev() {
+        lowest = lowest.min(*revision);
+        *revision = lowest;
+    }
+    let first_maybe = run.at(Place::MaybeWrite).map(|index| run.ops[index].invoked).min();
+    let errors = run.ops.iter().enumerate().filter_map(|(index, op)| match op.operation.outcome {
+        // `compaction` checks errors about compacted revisions. Which leases exist is not checked.
+        CallOutcome::Error(error)
+            if op.place == Place::Floating
+                && !matches!(error, KvError::Compacted | KvError::LeaseNotFound) =>
+        {
+            let earlier = returned.partition_point(|(completed, _)| *completed < op.invoked);
+            let later = called.partition_point(|(invoked, _)| *invoked <= op.completed);
+            let first = if op.operation.consistency == Consistency::Serializable || earlier == 0 {
+                1
+            } else {
+                returned[earlier - 1].1
+            };
+            let last = called.get(later).map_or(seen, |(_, revision)| *revision);
+            // After the last revision seen, writes with unknown outcomes may have been executed that only this error
+            // shows.
+            if last == seen && first_maybe.is_some_and(|invoked| invoked <= op.completed) {
+                return None;
+            }
+            Some(Window { index, error, first, last: last.max(first) })
+        }
+        _ => None,
+    });
+    errors.collect()
+}

@@ -1,0 +1,249 @@
+//! `backup`: the whole store in one file.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{ErrorKind, Seek as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use consensusctl_client::{Download, Options};
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{Connector, check_seal, collect_seal, node_list, read_backup};
+use consensusctl_core::text::counted;
+use consensusctl_engine::{Backup, Seal, write_seal};
+use consensusctl_kv::RangeRequest;
+use indicatif::ProgressBar;
+use serde_json::json;
+use tempfile::NamedTempFile;
+
+use super::launch::{NewClusterArgs, write_temporary};
+use crate::kv::connect::ConnectArgs;
+use crate::kv::failure::Failure;
+use crate::shell::parse::positive_duration;
+use crate::{CliError, CliResult, Context, interrupted};
+
+/// How many states a save tries to download under BFT.
+const ATTEMPTS: usize = 5;
+
+const EXAMPLES: &str = "\
+Examples:
+  consensusctl backup save monday.backup
+  consensusctl backup verify monday.backup
+  consensusctl backup restore monday.backup --name restored --port 7001
+
+A backup contains everything in the store at one revision: keys with their history, leases, users and roles.";
+
+/// Arguments of `backup`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct BackupArgs {
+    #[command(subcommand)]
+    command: BackupCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum BackupCommand {
+    /// Save everything in the store to a new file, while the cluster serves
+    Save {
+        #[command(flatten)]
+        connect: ConnectArgs,
+        /// How long to look for a node that can answer
+        #[arg(long, value_name = "TIME", default_value = "5s", value_parser = positive_duration)]
+        timeout: Duration,
+        /// The file, which must not exist yet
+        file: PathBuf,
+    },
+    /// Check a backup, and say what is in it
+    Verify {
+        /// Also check its signatures, with the public keys in this configuration of the cluster that it is from
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
+        /// The file
+        file: PathBuf,
+    },
+    /// Start a new cluster on this machine with the data of a backup
+    Restore {
+        #[command(flatten)]
+        new: NewClusterArgs,
+        /// Let the revisions begin anew, and leave out the history, the leases and the keys that are attached to them
+        #[arg(long)]
+        anew: bool,
+        /// The file
+        file: PathBuf,
+    },
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: BackupArgs) -> CliResult {
+    match args.command {
+        BackupCommand::Save { connect, timeout, file } => {
+            let connector = connect.connector(context).await?;
+            save(context, &connector, timeout, &file).await
+        }
+        BackupCommand::Verify { config, file } => {
+            let config = config.as_deref().map(ClusterConfig::load).transpose()?;
+            let backup = read_backup(&file, |input| context.out.reading(input))?;
+            let signers = config.map(|config| check_seal(&config, &backup)).transpose()?;
+            if backup.seal.is_some() && signers.is_none() {
+                context
+                    .out
+                    .note("its signatures were not checked: name the cluster's configuration with --config");
+            }
+            describe(context, "", &file, &backup, &signers.unwrap_or_default())
+        }
+        BackupCommand::Restore { new, anew, file } => {
+            let Backup { origin, store, .. } = read_backup(&file, |input| context.out.reading(input))?;
+            let changed = anew.then(|| write_temporary(&origin, store.begun_anew())).transpose()?;
+            drop(store);
+            new.start(context, changed.as_ref().map_or(&file, |changed| changed.path()), &origin.protocol)
+                .await
+        }
+    }
+}
+
+/// Downloads to a temporary file of its own, checks it, and only then gives it its name, unless another file has taken that
+/// name in the meantime.
+async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duration, file: &Path) -> CliResult {
+    let exists = || CliError::usage(format!("{} exists already", file.display())).hint("choose another name");
+    if file.symlink_metadata().is_ok() {
+        return Err(exists());
+    }
+    let interrupted = interrupted()?;
+    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let mut prefix = file.file_name().unwrap_or_default().to_owned();
+    prefix.push(".");
+    // Only its owner may read it: it contains everything in the store, and the users' password hashes. It is removed when it
+    // is dropped.
+    let part = tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(dir);
+    let part = part.map_err(|error| cannot_write(file, &error))?;
+    let bar = context.out.byte_progress(0, "saving");
+    let attempts = async {
+        // Under BFT, replicas keep one state for downloads, and another save may replace it before this one has begun.
+        for _ in 1..if connector.counts_votes() { ATTEMPTS } else { 1 } {
+            match download(connector, timeout, &part, &bar).await? {
+                Ok(backup) => return Ok(backup),
+                Err(_) => tokio::time::sleep(Duration::from_millis(rand::random_range(0..500))).await,
+            }
+        }
+        download(connector, timeout, &part, &bar).await?
+    };
+    let saved = tokio::select! {
+        saved = attempts => saved,
+        () = interrupted => Err(CliError::failed("interrupted; nothing was saved").into()),
+    };
+    bar.finish_and_clear();
+    let backup = match saved {
+        Ok(backup) => backup,
+        Err(failure) => return Err(failure.explain(connector).await),
+    };
+    part.persist_noclobber(file).map_err(|failed| match failed.error.kind() {
+        ErrorKind::AlreadyExists => exists(),
+        _ => cannot_write(file, &failed.error),
+    })?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| cannot_write(file, &error))?;
+    if connector.counts_votes() && backup.seal.is_none() {
+        context.out.warn(
+            "too few nodes have signed the backup in time, so it cannot be proved later that it is genuine",
+        );
+    }
+    let signers = backup.seal.iter().flat_map(|seal| seal.signatures.keys()).map(|id| id.0).collect();
+    describe(context, "saved ", file, &backup, &signers)
+}
+
+/// Downloads the state from the first node that has the right one.
+/// The inner error is that of the last node, if none has sent the state.
+async fn download(
+    connector: &Connector,
+    timeout: Duration,
+    part: &NamedTempFile,
+    bar: &ProgressBar,
+) -> Result<Result<Backup, Failure>, Failure> {
+    let client = connector.connect(Options { timeout, ..Options::default() }).await?;
+    let mut sources = client.download().await?;
+    let seal = match sources.agreed_digest() {
+        Some(state) => collect_seal(connector, state, timeout).await,
+        None => None,
+    };
+    let mut failure = CliError::unreachable("no node has the state").into();
+    while let Some(source) = sources.next().await {
+        let fetched = match source {
+            Ok(download) => fetch(download, seal.as_ref(), part, bar).await,
+            Err(error) => Err(error.into()),
+        };
+        match fetched {
+            // The digest does not cover the file's header.
+            Ok(backup) if connector.cluster_id().is_some_and(|id| id != backup.origin.cluster_id) => {
+                failure = CliError::failed("the backup names another cluster").into();
+            }
+            Ok(backup) => {
+                client.close().await;
+                return Ok(Ok(backup));
+            }
+            Err(error) => failure = error,
+        }
+    }
+    Ok(Err(failure))
+}
+
+/// Downloads a state, and checks it.
+async fn fetch(
+    mut download: Download,
+    seal: Option<&Seal>,
+    part: &NamedTempFile,
+    bar: &ProgressBar,
+) -> Result<Backup, Failure> {
+    let cannot = |error| cannot_write(part.path(), &error);
+    // It may contain what another node has sent.
+    let mut output = part.as_file();
+    output.set_len(0).and_then(|()| output.rewind()).map_err(cannot)?;
+    bar.reset();
+    bar.set_message("saving");
+    while let Some((bytes, left)) = download.next().await? {
+        output.write_all(&bytes).map_err(cannot)?;
+        bar.inc(bytes.len() as u64);
+        bar.set_length(bar.position().saturating_add(left));
+    }
+    seal.into_iter().try_for_each(|seal| write_seal(seal, &mut output)).map_err(cannot)?;
+    output.sync_all().map_err(cannot)?;
+    bar.reset();
+    bar.set_message("checking");
+    let backup = read_backup(part.path(), |input| bar.wrap_read(input)).map_err(CliError::from)?;
+    if download.expected.is_some_and(|expected| expected != backup.digest) || backup.seal.as_ref() != seal {
+        return Err(CliError::failed("the state differs from the one on which the nodes agree").into());
+    }
+    Ok(backup)
+}
+
+fn cannot_write(file: &Path, error: &std::io::Error) -> CliError {
+    CliError::failed(format!("cannot write {}: {error}", file.display()))
+}
+
+fn describe(
+    context: &mut Context<'_>,
+    done: &str,
+    file: &Path,
+    backup: &Backup,
+    signers: &BTreeSet<u64>,
+) -> CliResult {
+    let Backup { origin, store, .. } = backup;
+    let (first, end) = (vec![0].into(), vec![0].into());
+    let all = RangeRequest { key: first, range_end: end, count_only: true, ..RangeRequest::default() };
+    let keys = store.range(&all).map_or(0, |all| all.count.max(0) as u64);
+    if context.out.is_json() {
+        return context.out.document(&json!({
+            "file": file, "protocol": origin.protocol, "cluster_id": format!("{:#018x}", origin.cluster_id),
+            "revision": store.revision(), "keys": keys, "leases": store.leases().len(), "signed_by": signers,
+        }));
+    }
+    let signed =
+        if signers.is_empty() { String::new() } else { format!(", signed by {}", node_list(signers)) };
+    context.out.line(&format!(
+        "{done}{}: {} and {} at revision {}, from the {} cluster {:#018x}{signed}",
+        file.display(),
+        counted(keys, "key", "keys"),
+        counted(store.leases().len() as u64, "lease", "leases"),
+        store.revision(),
+        origin.protocol,
+        origin.cluster_id
+    ))
+}

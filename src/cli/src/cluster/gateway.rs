@@ -1,0 +1,167 @@
+//! `gateway`: serves etcd's API next to an application.
+
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use consensusctl_client::Options;
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::config::key_file::read_private;
+use consensusctl_cluster::keys::Claim;
+use consensusctl_cluster::{ClusterDir, Connector, gateway_connector, keys, listen, serve_gateway};
+use consensusctl_net::spans::SpanExport;
+use consensusctl_net::tls::ServerTls;
+use serde_json::json;
+
+use super::node::warn_beyond_loopback;
+use crate::kv::connect::{to_endpoints, with_key};
+use crate::security::password::log_in_as;
+use crate::security::tls::TlsArgs;
+use crate::shell::logging;
+use crate::shell::parse::positive_duration;
+use crate::{CliError, CliResult, Context, interrupted};
+
+/// The default log filter: a gateway logs little.
+const LOG: &str = "info";
+
+/// Arguments of `gateway`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  consensusctl gateway                        on etcd's port: `etcdctl` finds it by default
+  consensusctl gateway --listen 127.0.0.1:0   on a free port, which it prints
+  consensusctl gateway --config cluster.toml --key client-1002.key
+                                              for a cluster on other hosts
+
+If nodes may lie, as in PBFT, the gateway signs each request with a client's key and returns only answers that f + 1 \
+nodes agree on, where f is the number of faults that the cluster tolerates. Callers trust the gateway instead of a \
+node. Concurrent calls share a signed request. Reads are always linearizable. Each gateway needs its own key: `cluster \
+up` makes four for this machine, and docs/hosts.md shows how to make one for a cluster on several hosts.
+
+The gateway can start before the cluster, and works as soon as the cluster does. If the outcome of a write is \
+unknown, it says so, and never repeats the write in a way that could execute it twice. Anyone who can reach its port \
+can use its key, so let it listen only on a loopback address.
+
+SIGTERM and Ctrl-C stop it once the calls in progress have ended. Logs go to standard error.")]
+pub struct GatewayArgs {
+    /// The address to listen on, as host:port; port 0 picks a free port
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:2379", value_parser = address)]
+    listen: String,
+    /// Nodes to connect to, as host:port, separated by commas; the gateway trusts each of them [default: the nodes of
+    /// the cluster on this machine]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = address, conflicts_with_all = ["config", "key"])]
+    endpoints: Vec<String>,
+    /// The configuration of the cluster to connect to, which may run on other hosts
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The client's private key, if the protocol signs messages, as PBFT does [default: one that no other gateway uses,
+    /// from the cluster on this machine or from a `key_file` in the configuration]
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+    #[command(flatten)]
+    tls: TlsArgs,
+    /// Read changes for watches as this user, if everyone needs permissions; the user must be allowed to read all keys
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    user: Option<String>,
+    /// A private key and its certificates, so that callers can also use TLS; `keys certify --client` issues one
+    #[arg(long, value_name = "FILE")]
+    certificate: Option<PathBuf>,
+    /// The time limit of a call; keep it below the 5 s of etcd's tools, so that they see why a call failed
+    #[arg(long, value_name = "TIME", default_value = "4s", value_parser = positive_duration)]
+    timeout: Duration,
+}
+
+/// The cluster that a gateway serves, and the connection to it.
+struct Upstream {
+    connector: Connector,
+    /// The cluster's name, or its addresses.
+    cluster: String,
+    /// Keeps other gateways from using the key.
+    _claim: Option<Claim>,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResult {
+    let interrupted = interrupted()?;
+    let _log = logging::start(context.log.as_deref(), LOG, None)?;
+    let _spans = SpanExport::from_environment();
+    let upstream = args.upstream(context).await?;
+    let tls = args.certificate.as_deref().map(server_tls).transpose()?;
+    let listener = listen("the gateway", &args.listen, "--listen ADDRESS")?;
+    announce(context, &upstream, &listener)?;
+    warn_beyond_loopback(context, &args.listen, "anyone who can reach it can read and write the store");
+    listener.set_nonblocking(true).map_err(cannot_listen)?;
+    let listener = tokio::net::TcpListener::from_std(listener).map_err(cannot_listen)?;
+    let options = Options { timeout: args.timeout, ..Options::default() };
+    let user = args.user.as_deref().map(log_in_as).transpose()?;
+    let connector = upstream.connector.clone().as_user(user);
+    serve_gateway(&connector, options, tls, listener, interrupted).await?;
+    tracing::info!("stopped");
+    Ok(())
+}
+
+impl GatewayArgs {
+    /// Chooses the cluster, and the key to use there.
+    async fn upstream(&self, context: &mut Context<'_>) -> CliResult<Upstream> {
+        if !self.endpoints.is_empty() {
+            let connector = to_endpoints(&self.endpoints, self.tls.access()?, context.out).await;
+            return Ok(Upstream { connector, cluster: self.endpoints.join(","), _claim: None });
+        }
+        // The cluster need not be running yet.
+        let dir = if self.config.is_some() { None } else { Some(context.dir()?) };
+        let file = self.config.clone().or(dir.as_ref().map(ClusterDir::config)).unwrap_or_default();
+        let config = ClusterConfig::load(&file)?;
+        let access = self.tls.access_to(&config, &file)?;
+        let (connector, claim) = match &self.key {
+            Some(key) => {
+                let connector = with_key(&config, key, access)?;
+                let claim = keys::claim(key)?.ok_or_else(|| {
+                    CliError::failed(format!("another gateway on this machine uses {}", key.display()))
+                        .hint("each gateway needs its own client key")
+                })?;
+                (connector, Some(claim))
+            }
+            None => gateway_connector(&config, dir.as_ref(), access)?,
+        };
+        Ok(Upstream { connector: connector.following(&file), cluster: config.name, _claim: claim })
+    }
+}
+
+/// Reads what the gateway's port needs for TLS.
+fn server_tls(file: &Path) -> CliResult<ServerTls> {
+    let text = read_private(file).map_err(consensusctl_cluster::Error::from)?;
+    ServerTls::new(&text)
+        .map_err(|error| CliError::usage(format!("{} cannot be used for TLS: {error}", file.display())))
+}
+
+/// Prints the only line on standard output. From then on, clients can connect.
+fn announce(context: &mut Context<'_>, upstream: &Upstream, listener: &TcpListener) -> CliResult {
+    let address = listener.local_addr().map_err(cannot_listen)?.to_string();
+    let Upstream { cluster, connector, .. } = upstream;
+    let (client, votes) = (connector.client(), connector.votes());
+    if context.out.is_json() {
+        let pid = std::process::id();
+        return context.out.object(&json!({
+            "cluster": cluster, "address": address, "client": client, "votes": votes, "pid": pid,
+        }));
+    }
+    let trust = match client {
+        Some(id) if votes > 1 => format!("as client {id}, and trusts answers that {votes} nodes agree on"),
+        Some(id) => format!("as client {id}, and trusts the node that answers"),
+        None => "and trusts the node that answers".to_owned(),
+    };
+    context.out.line(&format!("gateway to {cluster} listens on {address} {trust}"))
+}
+
+fn address(text: &str) -> Result<String, String> {
+    let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
+    match port.map(str::parse::<u16>) {
+        Some(Ok(_)) => Ok(text.to_owned()),
+        _ => Err("write it as host:port, for example 127.0.0.1:2379".to_owned()),
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "the signature that map_err expects")]
+fn cannot_listen(error: std::io::Error) -> CliError {
+    CliError::failed(format!("the gateway cannot listen: {error}"))
+}

@@ -1,0 +1,189 @@
+//! `import`: a new cluster with the data of an etcd.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use consensusctl_client::{Client, Consistency, Options};
+use consensusctl_cluster::{Access, Connector};
+use consensusctl_core::text::counted;
+use consensusctl_engine::BackupOrigin;
+use consensusctl_kv::{KeyValue, LeaseOp, LeaseResult, MIN_LEASE_TTL, RangeRequest, Store};
+use consensusctl_server::registry;
+use indicatif::ProgressBar;
+
+use super::launch::{NewClusterArgs, write_temporary};
+use crate::kv::failure::Failure;
+use crate::kv::pages::each_page;
+use crate::security::password::log_in_as;
+use crate::{CliError, CliResult, Context};
+
+const EXAMPLES: &str = "\
+Examples:
+  consensusctl import --from-etcd 10.0.0.1:2379,10.0.0.2:2379 --name moved
+  consensusctl import --from-etcd 10.0.0.1:2379 --cacert ca.crt --user root:secret
+
+The new cluster has all keys with their revisions and leases. Older versions of keys, users and roles are not imported. \
+Stop the programs that write to the etcd first: later changes are missing in the new cluster.";
+
+/// How long a single request to the etcd may take.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Arguments of `import`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct ImportArgs {
+    /// Members of the etcd, as host:port, separated by commas
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', required = true)]
+    from_etcd: Vec<String>,
+    /// Log in as this user. Without a password, it is taken from `$CONSENSUSCTL_PASSWORD`, or asked for
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    user: Option<String>,
+    /// The certificate of the authority that signed the etcd's certificates, to connect with TLS
+    #[arg(long, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+    /// A private key and its certificate in one file, if the etcd asks clients for one
+    #[arg(long, value_name = "FILE")]
+    cert: Option<PathBuf>,
+    #[command(flatten)]
+    new: NewClusterArgs,
+}
+
+/// Everything that is imported.
+#[derive(Debug, Default, PartialEq)]
+struct Contents {
+    revision: i64,
+    keys: Vec<KeyValue>,
+    /// The ids of all leases, and their times to live in seconds.
+    leases: BTreeMap<i64, i64>,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResult {
+    let user = args.user.as_deref().map(log_in_as).transpose()?;
+    let access = Access::with_files(args.cacert.as_deref(), args.cert.as_deref())?;
+    let etcd = Connector::to_any_node(args.from_etcd.clone(), access).as_user(user);
+    let contents = read(&etcd, None, context.out.progress(0, "reading keys")).await?;
+    let spinner = context.out.spinner("preparing the data");
+    let Contents { revision, keys, leases } = &contents;
+    let store = Store::with_keys(*revision, keys.iter().cloned(), leases.iter().map(|(id, ttl)| (*id, *ttl)));
+    let store = store.map_err(|error| CliError::failed(format!("the data cannot be imported: {error}")))?;
+    let protocol = registry::default_protocol().name;
+    let backup = write_temporary(&BackupOrigin { cluster_id: 0, protocol: protocol.to_owned() }, store)?;
+    spinner.finish_and_clear();
+    args.new.start(context, backup.path(), protocol).await?;
+    check(context, &contents).await?;
+    match read_revision(&etcd).await {
+        Ok(now) if now <= *revision => {}
+        Ok(now) => context.out.warn(&format!(
+            "the etcd has changed in the meantime: it is at revision {now}, and the changes after {revision} are missing"
+        )),
+        Err(error) => context.out.warn(&format!(
+            "nobody knows whether the etcd has changed after revision {revision}, because it no longer answers: {}",
+            error.message
+        )),
+    }
+    Ok(())
+}
+
+/// Reads everything as of one revision: the current one, unless it is given.
+async fn read(connector: &Connector, revision: Option<i64>, bar: ProgressBar) -> CliResult<Contents> {
+    match read_from(connector, revision, &bar).await {
+        Ok(contents) => Ok(contents),
+        Err(failure) => Err(failure.explain(connector).await),
+    }
+}
+
+async fn connect(connector: &Connector) -> Result<Client, Failure> {
+    // A slow answer is no reason to ask another member for the same page.
+    let options = Options { timeout: TIMEOUT, attempt_timeout: TIMEOUT / 2, ..Options::default() };
+    Ok(connector.connect(options).await?)
+}
+
+async fn read_from(
+    connector: &Connector,
+    revision: Option<i64>,
+    bar: &ProgressBar,
+) -> Result<Contents, Failure> {
+    let client = connect(connector).await?;
+    let mut contents = Contents::default();
+    let all = RangeRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        revision: revision.unwrap_or_default(),
+        ..RangeRequest::default()
+    };
+    let get = |range| client.get(range, Consistency::Linearizable);
+    let read = each_page(all, get, |mut page| {
+        // The later pages are read at the revision of the first one.
+        if contents.revision == 0 {
+            contents.revision = revision.unwrap_or(page.revision);
+            bar.set_length(page.count.max(0) as u64);
+        }
+        contents.keys.append(&mut page.kvs);
+        bar.set_position(contents.keys.len() as u64);
+        Ok(())
+    });
+    read.await??;
+    contents.leases = leases(&client, bar).await?;
+    // If a lease has ended since, so have its keys.
+    let Contents { keys, leases, .. } = &mut contents;
+    keys.retain(|kv| kv.lease == 0 || leases.contains_key(&kv.lease));
+    client.close().await;
+    Ok(contents)
+}
+
+async fn leases(client: &Client, bar: &ProgressBar) -> Result<BTreeMap<i64, i64>, Failure> {
+    let unexpected = || CliError::failed("unexpected answer to a question about leases");
+    let LeaseResult::Listed(ids) = client.lease(LeaseOp::List).await? else {
+        return Err(unexpected().into());
+    };
+    let mut leases = BTreeMap::new();
+    bar.reset();
+    bar.set_length(ids.len() as u64);
+    bar.set_message("reading leases");
+    for id in ids {
+        let LeaseResult::Shown(lease) = client.lease(LeaseOp::Show { id, keys: false }).await? else {
+            return Err(unexpected().into());
+        };
+        leases.extend(lease.map(|lease| (id, lease.ttl)));
+        bar.inc(1);
+    }
+    Ok(leases)
+}
+
+async fn read_revision(connector: &Connector) -> CliResult<i64> {
+    let read = async { Ok::<i64, Failure>(connect(connector).await?.revision().await?) };
+    match read.await {
+        Ok(revision) => Ok(revision),
+        Err(failure) => Err(failure.explain(connector).await),
+    }
+}
+
+/// Reads everything from the new cluster, and compares it with what was imported.
+async fn check(context: &mut Context<'_>, imported: &Contents) -> CliResult {
+    let connector = Connector::to_local(&context.dir()?)?;
+    let found = read(&connector, Some(imported.revision), context.out.progress(0, "comparing keys")).await?;
+    let ended: BTreeSet<i64> =
+        imported.leases.keys().filter(|id| !found.leases.contains_key(id)).copied().collect();
+    let expected: Vec<&KeyValue> = imported.keys.iter().filter(|kv| !ended.contains(&kv.lease)).collect();
+    let same = |(one, other): (&KeyValue, &&KeyValue)| one == *other;
+    let equal = found.keys.len() == expected.len() && found.keys.iter().zip(&expected).all(same);
+    let lease = |id| imported.leases.get(id).map(|ttl| (*ttl).max(MIN_LEASE_TTL));
+    if !equal || found.leases.iter().any(|(id, ttl)| lease(id) != Some(*ttl)) {
+        return Err(CliError::failed("the new cluster does not have the same data as the etcd")
+            .hint("delete it with `cluster down --wipe`, and please report this"));
+    }
+    let (keys, leases) = (expected.len() as u64, found.leases.len() as u64);
+    let ended = match ended.len() as u64 {
+        0 => String::new(),
+        count => format!("; {} ended in the meantime", counted(count, "lease", "leases")),
+    };
+    context.out.note(&format!(
+        "imported and compared {} and {} at revision {}{ended}",
+        counted(keys, "key", "keys"),
+        counted(leases, "lease", "leases"),
+        imported.revision
+    ));
+    Ok(())
+}

@@ -1,0 +1,91 @@
+//! Starting a cluster, perhaps with existing data.
+
+use std::io::{BufWriter, Write as _};
+use std::path::Path;
+
+use clap::Args;
+use consensusctl_cluster as cluster;
+use consensusctl_cluster::{Boot, LaunchOptions, UpOutcome, this_program};
+use consensusctl_engine::{BackupOrigin, write_backup};
+use consensusctl_kv::Store;
+use consensusctl_server::registry;
+use tempfile::NamedTempFile;
+
+use crate::shell::parse;
+use crate::{CliError, CliResult, Context, interrupted};
+
+/// How to start a new cluster with existing data.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct NewClusterArgs {
+    /// The protocol of the new cluster [default: that of the old one, or raft]
+    #[arg(long)]
+    protocol: Option<String>,
+    /// The number of nodes [default: 5 for raft, 4 for pbft]
+    #[arg(long, value_name = "N")]
+    nodes: Option<usize>,
+    /// The port of the first node [default: 5001 for raft, 6001 for pbft]
+    #[arg(long, value_name = "BASE", value_parser = parse::port)]
+    port: Option<u16>,
+    /// Run all nodes in a single process, instead of one process for each
+    #[arg(long)]
+    in_process: bool,
+}
+
+impl NewClusterArgs {
+    /// Starts the cluster with the data in `backup`, which comes from a cluster with the protocol `before`.
+    pub(crate) async fn start(&self, context: &mut Context<'_>, backup: &Path, before: &str) -> CliResult {
+        let protocol = self.protocol.as_deref().unwrap_or(before);
+        let entry = registry::named(protocol).map_err(CliError::usage)?;
+        let backup = std::path::absolute(backup)
+            .map_err(|error| CliError::usage(format!("{}: {error}", backup.display())))?;
+        let options = LaunchOptions {
+            protocol: Some(entry.name.to_owned()),
+            nodes: Some(self.nodes.unwrap_or(entry.default_nodes as usize)),
+            port: self.port,
+            ..LaunchOptions::default()
+        };
+        let boot = Boot { in_process: self.in_process, backup: Some(backup), ..boot(context, options)? };
+        let name = boot.dir.name().to_owned();
+        if let UpOutcome::AlreadyRunning(_) = start(context, &boot).await? {
+            return Err(boot.refuse_existing().into());
+        }
+        context.out.note(&format!("the cluster {name} is up with the data"));
+        context.name = Some(name);
+        Ok(())
+    }
+}
+
+/// A cluster with these options, as processes.
+pub(crate) fn boot(context: &Context<'_>, options: LaunchOptions) -> CliResult<Boot> {
+    let program = this_program()?;
+    let name = match &context.name {
+        Some(name) => name.clone(),
+        None => options.default_name()?,
+    };
+    let (dir, log) = (context.state()?.cluster(&name)?, context.log.clone());
+    Ok(Boot { dir, options, in_process: false, fresh: false, backup: None, program, log })
+}
+
+/// Starts a cluster if it is not running, and prints notes about it.
+pub(crate) async fn start(context: &mut Context<'_>, boot: &Boot) -> CliResult<UpOutcome> {
+    let interrupted = interrupted()?;
+    let spinner = context.out.spinner(&format!("starting the cluster {}", boot.dir.name()));
+    let mut notes = Vec::new();
+    let outcome = cluster::up(boot, interrupted, |text| notes.push(text.to_owned())).await;
+    spinner.finish_and_clear();
+    for text in &notes {
+        context.out.note(text);
+    }
+    Ok(outcome?)
+}
+
+/// Writes a state to a temporary file, from which a cluster can start.
+pub(crate) fn write_temporary(origin: &BackupOrigin, mut store: Store) -> CliResult<NamedTempFile> {
+    let failed = |error: std::io::Error| CliError::failed(format!("cannot write a temporary file: {error}"));
+    // Only its owner can read it.
+    let mut file = NamedTempFile::new().map_err(failed)?;
+    let mut output = BufWriter::new(file.as_file_mut());
+    write_backup(origin, &store.freeze(), &mut output).and_then(|()| output.flush()).map_err(failed)?;
+    drop(output);
+    Ok(file)
+}

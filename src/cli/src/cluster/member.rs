@@ -1,0 +1,374 @@
+//! `member` and `cluster scale`: change the members of a running cluster.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use consensusctl_cluster::{AnyCluster, ChangeProgress, PendingChange, WantedMembers};
+use consensusctl_core::Index;
+use consensusctl_core::text::counted;
+use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
+use consensusctl_server::registry::Entry;
+use indicatif::ProgressBar;
+
+use crate::shell::parse;
+use crate::shell::select::SelectArgs;
+use crate::{CliError, CliResult, Context, Output, interrupted};
+
+const EXAMPLES: &str = "\
+Examples:
+  consensusctl member list
+  consensusctl member add             start another node on this machine, and let it vote
+  consensusctl member remove 2
+  consensusctl member replace 2       start a new node, and remove node 2 once the new one votes
+  consensusctl member set 1,4,5       exactly these nodes should vote
+  consensusctl member recover 3       node 3 has lost its data, or its data is damaged
+  consensusctl member add 4=host4:5001 --config cluster.toml
+                                      a cluster on several hosts: see docs/hosts.md
+
+New nodes get all data before they vote. The cluster serves its clients in the meantime. If a command is interrupted, the \
+same command can be given again. On Raft, the cluster completes the change by itself.";
+
+/// Subcommands of `member`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct MemberArgs {
+    #[command(subcommand)]
+    command: MemberCommand,
+    #[command(flatten)]
+    select: SelectArgs,
+    #[command(flatten)]
+    options: ChangeOptions,
+}
+
+/// Options of all changes of the members.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub(crate) struct ChangeOptions {
+    /// Make the change although nodes are down, and no further one may fail afterwards. A change that would lose the quorum is
+    /// always refused
+    #[arg(long, global = true)]
+    force: bool,
+    /// Refuse the change unless the configuration of the members still has this index (see `member list`)
+    #[arg(long, value_name = "INDEX", global = true)]
+    if_config: Option<u64>,
+    /// How long to wait for the change to be completed; it goes on after that [default: no limit]
+    #[arg(long, value_name = "TIME", global = true, value_parser = parse::duration)]
+    timeout: Option<Duration>,
+}
+
+#[derive(Debug, Subcommand)]
+enum MemberCommand {
+    /// List the members, and what each of them is
+    List,
+    /// Add members; without an id, the next free one
+    Add {
+        /// The new members, as ID, ID=HOST:PORT or HOST:PORT
+        #[arg(value_name = "MEMBER", value_parser = new_member)]
+        members: Vec<NewMember>,
+        /// Let them only receive the data, without a vote
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Remove members
+    Remove {
+        /// Their ids
+        #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
+        ids: Vec<u64>,
+    },
+    /// Replace a member by a new one
+    Replace {
+        /// The id of the member that leaves
+        #[arg(value_name = "ID", value_parser = parse::member)]
+        old: u64,
+        /// The new member, as ID, ID=HOST:PORT or HOST:PORT [default: the next free id, on this machine]
+        #[arg(value_name = "MEMBER", value_parser = new_member)]
+        new: Option<NewMember>,
+    },
+    /// Give a member on another host a new address
+    Move {
+        /// Its id
+        #[arg(value_name = "ID", value_parser = parse::member)]
+        id: u64,
+        /// Its new address
+        #[arg(value_name = "HOST:PORT", value_parser = parse::address)]
+        address: String,
+    },
+    /// Let learners vote once they have caught up
+    Promote {
+        /// Their ids
+        #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
+        ids: Vec<u64>,
+    },
+    /// Choose which nodes vote; others are added or removed
+    Set {
+        /// Their ids
+        #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
+        ids: Vec<u64>,
+    },
+    /// Bring back a member that has lost its data, or whose data is damaged
+    Recover {
+        /// Its id
+        #[arg(value_name = "ID", value_parser = parse::member)]
+        id: u64,
+    },
+}
+
+/// A member to add.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct NewMember {
+    id: Option<u64>,
+    address: Option<String>,
+}
+
+fn new_member(text: &str) -> Result<NewMember, String> {
+    if text.chars().all(|c| c.is_ascii_digit()) {
+        return Ok(NewMember { id: Some(parse::member(text)?), address: None });
+    }
+    let (id, address) = match text.split_once('=') {
+        Some((id, address)) => (Some(parse::member(id)?), address),
+        None => (None, text),
+    };
+    consensusctl_cluster::config::check_address(address)?;
+    Ok(NewMember { id, address: Some(address.to_owned()) })
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResult {
+    let mut cluster = args.select.cluster(context).await?;
+    match args.command {
+        MemberCommand::Recover { id } => recover(context, cluster, id, args.options.timeout).await,
+        MemberCommand::List => list(context, &mut cluster).await,
+        command => {
+            change(context, cluster, &format!("{command:?}"), args.options, |now, leftovers| {
+                plan(command, now, leftovers)
+            })
+            .await
+        }
+    }
+}
+
+/// The members that a command wants. `leftovers` are in the configuration file, but are no members.
+fn plan(
+    command: MemberCommand,
+    now: &ConfigurationReport,
+    leftovers: &BTreeSet<u64>,
+) -> CliResult<WantedMembers> {
+    let mut wanted = WantedMembers::from(now);
+    match command {
+        MemberCommand::List | MemberCommand::Recover { .. } => {}
+        MemberCommand::Add { members, learner } => {
+            let members = if members.is_empty() { vec![NewMember::default()] } else { members };
+            for NewMember { id, address } in members {
+                wanted.add(id, address, !learner, now)?;
+            }
+        }
+        MemberCommand::Remove { ids } => {
+            wanted.removed.extend(&ids);
+            ids.into_iter()
+                .filter(|id| !leftovers.contains(id))
+                .try_for_each(|id| wanted.remove(id).map(drop))?;
+        }
+        MemberCommand::Move { id, address } => {
+            let votes = wanted.remove(id)?;
+            wanted.members.insert(id, (Some(address), votes));
+        }
+        MemberCommand::Replace { old, new } => {
+            let votes = wanted.remove(old)?;
+            let NewMember { id, address } = new.unwrap_or_default();
+            wanted.add(id, address, votes, now)?;
+        }
+        MemberCommand::Promote { ids } => {
+            for id in ids {
+                wanted.remove(id)?;
+                wanted.members.insert(id, (None, true));
+            }
+        }
+        MemberCommand::Set { ids } => {
+            wanted.members.retain(|id, (_, votes)| !*votes || ids.contains(id));
+            wanted.members.extend(ids.into_iter().map(|id| (id, (None, true))));
+        }
+    }
+    Ok(wanted)
+}
+
+/// `cluster scale`: adds or removes nodes until this many vote.
+pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
+    let cluster = AnyCluster::Supervised(context.cluster().await?);
+    change(context, cluster, &format!("scale {nodes}"), options, |now, _| scaled(now, nodes)).await
+}
+
+fn scaled(now: &ConfigurationReport, nodes: usize) -> CliResult<WantedMembers> {
+    let mut wanted = WantedMembers::from(now);
+    while wanted.voters().len() < nodes {
+        wanted.add(None, None, true, now)?;
+    }
+    while wanted.voters().len() > nodes {
+        let last = wanted.voters().pop_last().unwrap_or_default();
+        wanted.remove(last)?;
+    }
+    Ok(wanted)
+}
+
+/// Changes the members as planned, or continues if the same `command` was interrupted.
+async fn change(
+    context: &mut Context<'_>,
+    mut cluster: AnyCluster,
+    command: &str,
+    ChangeOptions { force, if_config, timeout }: ChangeOptions,
+    plan: impl FnOnce(&ConfigurationReport, &BTreeSet<u64>) -> CliResult<WantedMembers>,
+) -> CliResult {
+    let (now, file) = (&cluster.members().await?, cluster.file());
+    let wanted = &match file.as_ref().and_then(|file| PendingChange::resume(file, command, now)) {
+        Some(wanted) => wanted,
+        None => plan(now, &cluster.leftovers(now).await?)?,
+    };
+    if wanted.voters().is_empty() {
+        let error = CliError::usage("a cluster needs at least one member that votes");
+        return Err(match &cluster {
+            AnyCluster::Supervised(cluster) => error.hint(format!(
+                "to stop the cluster and delete its data, run: {}",
+                cluster.dir().command("cluster down --wipe")
+            )),
+            AnyCluster::Unsupervised(_) => error,
+        });
+    }
+    let status = cluster.status(false).await?;
+    wanted.check(&status, now, force)?;
+    let entry = status.entry();
+    if wanted.members == WantedMembers::from(now).members && now.is_settled() {
+        context.out.note("the members are already as requested");
+    } else {
+        context.out.note(&quorums(entry, now, &wanted.voters()));
+    }
+    file.iter().try_for_each(|file| PendingChange::begin(file, command, now, wanted))?;
+    let spinner = context.out.spinner("changing the members");
+    let mut progress = |progress| show(&spinner, context.out, progress);
+    let changed = Box::pin(cluster.change_members(now, wanted, if_config.map(Index), &mut progress));
+    let ended = within(timeout, entry, async { Ok(changed.await?) }).await;
+    spinner.finish_and_clear();
+    ended?;
+    file.iter().try_for_each(|file| PendingChange::end(file))?;
+    list(context, &mut cluster).await
+}
+
+/// Shows what a change is waiting for, and the steps that are complete.
+fn show(spinner: &ProgressBar, out: &mut Output, progress: ChangeProgress) {
+    match progress {
+        ChangeProgress::Done(text) | ChangeProgress::Instruction(text) => spinner.suspend(|| out.note(&text)),
+        ChangeProgress::Waits(text) => spinner.set_message(text),
+    }
+}
+
+/// Waits for a change to be completed, until the time is over or the user interrupts it.
+async fn within(
+    timeout: Option<Duration>,
+    entry: &Entry,
+    changed: impl Future<Output = CliResult>,
+) -> CliResult {
+    let time = async {
+        match timeout {
+            Some(timeout) => tokio::time::sleep(timeout).await,
+            None => std::future::pending().await,
+        }
+    };
+    let hint = if entry.signs {
+        "to complete it, give the same command again"
+    } else {
+        "the cluster completes the change by itself; to wait for it, give the same command again"
+    };
+    tokio::select! {
+        changed = changed => changed,
+        () = time => Err(CliError::failed("the change is not complete yet").hint(hint)),
+        () = interrupted()? => Err(CliError::failed("interrupted before the change was complete").hint(hint)),
+    }
+}
+
+/// The quorums before, during and after a change of the voters.
+fn quorums(entry: &Entry, now: &ConfigurationReport, wanted: &BTreeSet<u64>) -> String {
+    let size = |voters: usize| {
+        let voters = voters as u64;
+        let faults = counted(entry.max_faults(voters), "fault", "faults");
+        format!("{} of {voters} ({faults} tolerated)", entry.quorum(voters))
+    };
+    let before: BTreeSet<u64> = now.voters().collect();
+    if before == *wanted {
+        return format!("the voters stay the same; a quorum is {}", size(before.len()));
+    }
+    if entry.signs {
+        return format!("a quorum is {} now, and will be {}", size(before.len()), size(wanted.len()));
+    }
+    if before.len() == wanted.len() {
+        let size = size(before.len());
+        return format!(
+            "a quorum stays {size}; for a moment, one of the old and one of the new voters are needed"
+        );
+    }
+    format!(
+        "a quorum is {} now, and will be {}; for a moment in between, both are needed",
+        size(before.len()),
+        size(wanted.len())
+    )
+}
+
+async fn recover(
+    context: &mut Context<'_>,
+    mut cluster: AnyCluster,
+    id: u64,
+    timeout: Option<Duration>,
+) -> CliResult {
+    let entry = cluster.status(false).await?.entry();
+    let spinner = context.out.spinner(&format!("recovering node {id}"));
+    let mut progress = |progress| show(&spinner, context.out, progress);
+    let recovered = Box::pin(cluster.recover_member(id, &mut progress));
+    let ended = within(timeout, entry, async { Ok(recovered.await?) }).await;
+    spinner.finish_and_clear();
+    ended?;
+    list(context, &mut cluster).await
+}
+
+async fn list(context: &mut Context<'_>, cluster: &mut AnyCluster) -> CliResult {
+    let members = cluster.members().await?;
+    if context.out.is_json() {
+        return context.out.document(&members);
+    }
+    let row =
+        |member: &MemberReport| vec![member.id.to_string(), member.address.clone(), member.standing.clone()];
+    context.out.table(&["id", "address", "member"], members.members.iter().map(row).collect())?;
+    let change = if members.is_settled() { "" } else { "; a change is in progress" };
+    context.out.note(&format!("configuration {}{change}", members.index));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::Standing;
+    use consensusctl_protocols::{pbft, raft};
+
+    use super::*;
+
+    #[test]
+    fn new_members_are_given_by_id_or_address() {
+        let parsed = |text| new_member(text).map(|new| (new.id, new.address));
+        assert_eq!(parsed("4"), Ok((Some(4), None)));
+        assert_eq!(parsed("4=b:1"), Ok((Some(4), Some("b:1".to_owned()))));
+        assert_eq!(parsed("b:1"), Ok((None, Some("b:1".to_owned()))));
+        assert!(new_member("0").is_err() && new_member("x=b:1").is_err() && new_member("b").is_err());
+    }
+
+    #[test]
+    fn the_quorums_are_explained() {
+        let member =
+            |id| MemberReport { id, standing: Standing::Voter.name().to_owned(), ..MemberReport::default() };
+        let members = [1, 2, 3].map(member).to_vec();
+        let now = ConfigurationReport { index: 7, members, ..ConfigurationReport::default() };
+        let five = BTreeSet::from([1, 2, 3, 4, 5]);
+        assert_eq!(
+            quorums(raft(), &now, &five),
+            "a quorum is 2 of 3 (1 fault tolerated) now, and will be 3 of 5 (2 faults tolerated); for a moment in \
+             between, both are needed"
+        );
+        assert_eq!(
+            quorums(pbft(), &now, &five),
+            "a quorum is 2 of 3 (0 faults tolerated) now, and will be 4 of 5 (1 fault tolerated)"
+        );
+    }
+}

@@ -1,0 +1,460 @@
+//! `cluster up`, `down`, `restart`, `list`.
+
+pub(crate) mod backup;
+pub(crate) mod gateway;
+pub(crate) mod import;
+mod launch;
+pub(crate) mod member;
+mod new;
+pub(crate) mod node;
+mod recover;
+pub(crate) mod supervisor;
+pub(crate) mod upgrade;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use consensusctl_cluster as cluster;
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{
+    Boot, Cluster, ClusterDir, ClusterStatus, Info, LaunchOptions, Lock, MaliciousChoice, MaliciousNodes,
+    NodeState, ObservedNode, Request, Target, UpOutcome, remove,
+};
+use consensusctl_core::Role;
+use consensusctl_net::spans::SpanExport;
+use launch::{boot, start};
+use new::NewArgs;
+use recover::RecoverArgs;
+use serde::Serialize;
+use upgrade::UpgradeArgs;
+
+use crate::fault::targets;
+use crate::inspect::{status, ui};
+use crate::shell::{logging, parse};
+use crate::{CliError, CliResult, Context, Exit, interrupted};
+
+const UP_EXAMPLES: &str = "\
+Examples:
+  consensusctl cluster up                five Raft nodes, as processes, on ports 5001-5005
+  consensusctl cluster up --nodes 3 --port 7001 --name small
+  consensusctl cluster up --in-process   the nodes as tasks of one process
+  consensusctl cluster up --fresh        discard the old data and keys
+  consensusctl cluster up --foreground   stay attached; Ctrl-C stops the cluster
+  consensusctl cluster up --protocol pbft --malicious 4
+                                         four PBFT replicas on ports 6001-6004, one of which lies
+
+A stopped cluster starts again with its data, keys and lying nodes; a running one is left unchanged. If some nodes \
+cannot start, the cluster runs without them as long as the others form a quorum, and the exit code is 6.";
+
+const RESTART_EXAMPLES: &str = "\
+Examples:
+  consensusctl cluster restart             all nodes, including killed and failed ones
+  consensusctl cluster restart 3,4
+  consensusctl cluster restart --rolling   one node at a time, without downtime";
+
+/// Subcommands of `cluster`.
+#[derive(Debug, Subcommand)]
+pub enum ClusterCommand {
+    /// Start a cluster, and return once it is ready
+    #[command(after_help = UP_EXAMPLES)]
+    Up(UpArgs),
+    /// Stop a cluster; its data is kept
+    Down(DownArgs),
+    /// Restart nodes; nodes that are down are started
+    #[command(after_help = RESTART_EXAMPLES)]
+    Restart(RestartArgs),
+    /// Let the nodes of a running cluster run another version of consensusctl
+    Upgrade(UpgradeArgs),
+    /// Add or remove nodes of a running cluster until it has this many
+    Scale(ScaleArgs),
+    /// List all clusters in the state directory
+    List,
+    /// Start a new cluster with the data of one that has lost its quorum for good
+    Recover(RecoverArgs),
+    /// Write the configuration of a cluster that spans several hosts, or give an existing one an id
+    New(NewArgs),
+}
+
+/// How to start a cluster. Omitted options take their values from the cluster's existing data, or else from the
+/// defaults.
+#[derive(Clone, Debug, Args)]
+struct LaunchArgs {
+    /// The protocol: raft, which tolerates crashes, or pbft, which also tolerates lies [default: raft]
+    #[arg(long)]
+    protocol: Option<String>,
+    /// The number of nodes [default: 5 for raft, 4 for pbft]
+    #[arg(long, value_name = "N")]
+    nodes: Option<usize>,
+    /// The port of the first node; the others use the ports after it [default: 5001 for raft, 6001 for pbft]
+    #[arg(long, value_name = "BASE", value_parser = parse::port)]
+    port: Option<u16>,
+    /// A configuration file; the project's cluster.toml documents all settings
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Make a node lie to the others, for example 4 or 4=equivocate (see `byzantine list`), until `byzantine clear` or
+    /// --malicious none
+    #[arg(long, value_name = "ID[=BEHAVIOUR]", value_delimiter = ',')]
+    malicious: Vec<MaliciousChoice>,
+    /// Run all nodes in a single process, instead of one process for each
+    #[arg(long)]
+    in_process: bool,
+    /// Serve the supervisor's /metrics on this port of 127.0.0.1; nodes serve theirs on their own ports
+    #[arg(long, value_name = "PORT", value_parser = parse::port)]
+    metrics_port: Option<u16>,
+    /// Discard the cluster's old data and keys
+    #[arg(long)]
+    fresh: bool,
+}
+
+impl LaunchArgs {
+    /// The options that have no effect on a running cluster, except those that it already satisfies.
+    fn ignored(&self, running: &Info) -> Vec<&'static str> {
+        let first = running.nodes.first().and_then(|node| node.address.rsplit(':').next()?.parse().ok());
+        let all = [
+            ("--nodes", self.nodes.is_some_and(|nodes| nodes != running.nodes.len())),
+            ("--port", self.port.is_some_and(|port| Some(port) != first)),
+            ("--config", self.config.is_some()),
+            ("--malicious", !self.malicious.is_empty()),
+            ("--metrics-port", self.metrics_port.is_some()),
+            ("--fresh", self.fresh),
+            ("--in-process", self.in_process && !running.in_process),
+        ];
+        all.into_iter().filter(|(_, ignored)| *ignored).map(|(name, _)| name).collect()
+    }
+
+    /// The options, with an absolute path.
+    fn to_options(&self) -> CliResult<LaunchOptions> {
+        let absolute = |path: &PathBuf| {
+            std::path::absolute(path).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
+        };
+        Ok(LaunchOptions {
+            protocol: self.protocol.clone(),
+            nodes: self.nodes,
+            port: self.port,
+            config: self.config.as_ref().map(absolute).transpose()?,
+            malicious: self.malicious.clone(),
+            metrics_port: self.metrics_port,
+        })
+    }
+
+    /// The cluster to start.
+    fn to_boot(&self, context: &Context<'_>) -> CliResult<Boot> {
+        let boot = boot(context, self.to_options()?)?;
+        Ok(Boot { in_process: self.in_process, fresh: self.fresh, ..boot })
+    }
+}
+
+/// Arguments of `cluster up`.
+#[derive(Debug, Args)]
+pub struct UpArgs {
+    #[command(flatten)]
+    launch: LaunchArgs,
+    /// Stay attached, and stop the cluster on Ctrl-C
+    #[arg(long)]
+    foreground: bool,
+    /// Show the cluster in the browser; see `ui`
+    #[arg(long)]
+    ui: bool,
+}
+
+/// Arguments of `cluster down`.
+#[derive(Debug, Args)]
+pub struct DownArgs {
+    /// Also remove the cluster's data
+    #[arg(long)]
+    wipe: bool,
+}
+
+/// Arguments of `cluster scale`.
+#[derive(Debug, Args)]
+pub struct ScaleArgs {
+    /// The number of nodes that vote; see `member` for other changes
+    #[arg(value_name = "N")]
+    nodes: usize,
+    #[command(flatten)]
+    options: member::ChangeOptions,
+}
+
+/// Arguments of `cluster restart`.
+#[derive(Debug, Args)]
+pub struct RestartArgs {
+    /// The nodes: ids, `leader` or `primary`, `follower` or `backup` (picks one), `all`, or a comma-separated list
+    /// [default: all]
+    #[arg(value_name = "TARGET", value_parser = targets)]
+    targets: Vec<Vec<Target>>,
+    /// Restart one node at a time, each only after the previous one is healthy; a Raft leader hands over its leadership
+    /// first
+    #[arg(long)]
+    rolling: bool,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, command: ClusterCommand) -> CliResult {
+    match command {
+        ClusterCommand::Up(args) if args.foreground => foreground(context, &args).await,
+        ClusterCommand::Up(args) => up(context, &args).await,
+        ClusterCommand::Down(args) => down(context, &args).await,
+        ClusterCommand::Restart(args) => restart(context, args).await,
+        ClusterCommand::Scale(args) => member::scale(context, args.nodes, args.options).await,
+        ClusterCommand::Upgrade(args) => upgrade::run(context, args).await,
+        ClusterCommand::List => list(context).await,
+        ClusterCommand::Recover(args) => recover::run(context, &args).await,
+        ClusterCommand::New(args) => new::run(context, &args),
+    }
+}
+
+async fn up(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
+    let launch = &args.launch;
+    let boot = launch.to_boot(context)?;
+    let name = boot.dir.name().to_owned();
+    let mut cluster = match start(context, &boot).await? {
+        UpOutcome::Started(cluster) => {
+            context.out.note(&format!("the cluster {name} is up"));
+            cluster
+        }
+        UpOutcome::AlreadyRunning(cluster) => {
+            let running = cluster.info().await?;
+            if let Some(protocol) = launch.protocol.as_ref().filter(|name| **name != running.protocol) {
+                return Err(CliError::failed(format!(
+                    "the cluster {name} runs {}, not {protocol}; nothing was changed",
+                    running.protocol
+                ))
+                .hint("to start another cluster, give it a different name with --name NAME"));
+            }
+            context.out.note(&format!("the cluster {name} is already up; nothing was changed"));
+            let ignored = launch.ignored(&running);
+            if !ignored.is_empty() {
+                let lies = if ignored.contains(&"--malicious") {
+                    "; to change which nodes lie now, use `byzantine set` and `byzantine clear`"
+                } else {
+                    ""
+                };
+                context.out.warn(&format!(
+                    "{} had no effect, because the cluster is running: take it down first{lies}",
+                    ignored.join(", ")
+                ));
+            }
+            cluster
+        }
+    };
+    let status = cluster.status(true).await?;
+    show_up(context, &status)?;
+    if args.ui {
+        ui::show(context, &cluster, 0, true).await?;
+    }
+    incomplete(&status, cluster.dir()).map_or(Ok(()), Err)
+}
+
+/// The error for a cluster that came up without some of its nodes.
+fn incomplete(status: &ClusterStatus, dir: &ClusterDir) -> Option<CliError> {
+    let failed: Vec<&ObservedNode> =
+        status.nodes.iter().filter(|node| node.state == NodeState::Failed).collect();
+    let ids: Vec<String> = failed.iter().map(|node| node.id.to_string()).collect();
+    let [first, ..] = failed.as_slice() else { return None };
+    let why: Vec<String> = failed
+        .iter()
+        .map(|node| format!("node {} is not running: {}", node.id, node.why.join(", ")))
+        .collect();
+    let log = first.log.clone().unwrap_or_else(|| dir.supervisor_log());
+    let hint = match failed.len() {
+        1 => format!("its log is {}; once the problem is fixed", log.display()),
+        _ => format!("their logs are in {}; once the problems are fixed", log.with_file_name("").display()),
+    };
+    let restart = dir.command(format!("cluster restart {}", ids.join(",")));
+    let message = format!("the cluster {} is up, but {}", status.name, why.join("; "));
+    Some(CliError::new(Exit::Partial, message).hint(format!("{hint}, run: {restart}")))
+}
+
+fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
+    if context.out.is_json() {
+        return context.out.document(status);
+    }
+    let words = status.entry().words;
+    let header = ["id", "address", "pid", "state", "role", "log"];
+    let rows = status.nodes.iter().map(|node| {
+        vec![
+            node.id.to_string(),
+            node.address.clone(),
+            status::or_dash(node.pid.as_ref()),
+            node.state.name().to_owned(),
+            status::or_dash(node.role().map(Role::name).map(|role| words.role(role)).as_ref()),
+            status::or_dash(node.log.as_ref().map(|log| log.display()).as_ref()),
+        ]
+    });
+    let rows = rows.collect();
+    context.out.table(&header, rows)?;
+    note_faults(context, status);
+    Ok(())
+}
+
+/// Prints how many faults the cluster tolerates, and what is wrong with it.
+fn note_faults(context: &mut Context<'_>, status: &ClusterStatus) {
+    let entry = status.entry();
+    context.out.note(&format!("{} ({})", entry.tolerance(status.nodes.len() as u64), entry.tolerates));
+    for node in status.nodes.iter().filter(|node| !node.is_honest()) {
+        context.out.note(&status::honesty(node));
+    }
+    for warning in &status.warnings {
+        context.out.warn(warning);
+    }
+    // Failed nodes are reported by `incomplete`, with more detail.
+    if !status.healthy && status.nodes.iter().all(|node| node.state != NodeState::Failed) {
+        context.out.warn(&format!("the cluster is not healthy: {}", status.why.join("; ")));
+    }
+}
+
+/// Runs the supervisor in this process.
+async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
+    let interrupted = interrupted()?;
+    let boot = args.launch.to_boot(context)?;
+    boot.create_dir()?;
+    let path = boot.dir.supervisor_log();
+    let log = cluster::open_log(&path)?;
+    let _log = logging::start(context.log.as_deref(), "info", Some(log))?;
+    let _spans = SpanExport::from_environment();
+    let dir = boot.dir.clone();
+    let (serves, serving) = tokio::sync::oneshot::channel();
+    let notes = std::sync::Mutex::new(Vec::new());
+    let progress = |text: String| notes.lock().unwrap_or_else(std::sync::PoisonError::into_inner).push(text);
+    let cluster = cluster::run(boot, ui::serve_page, interrupted, &progress, |info| {
+        let _ = serves.send(info);
+    });
+    let show = async {
+        // An error means that the cluster never served; `cluster` returns the reason.
+        if serving.await.is_err() {
+            return Ok(());
+        }
+        let mut cluster = Cluster::open(dir.clone()).await?;
+        let status = cluster.status(true).await?;
+        show_up(context, &status)?;
+        if args.ui {
+            ui::show(context, &cluster, 0, true).await?;
+        }
+        if let Some(incomplete) = incomplete(&status, &dir) {
+            context.out.warn(&incomplete.message);
+        }
+        context.out.note("press Ctrl-C to stop the cluster");
+        Ok(())
+    };
+    let (ended, shown): (cluster::Result<()>, CliResult) = tokio::join!(cluster, show);
+    for text in notes.into_inner().unwrap_or_default() {
+        context.out.note(&text);
+    }
+    ended?;
+    shown
+}
+
+async fn down(context: &mut Context<'_>, args: &DownArgs) -> CliResult {
+    // Ctrl-C ends only this command; the supervisor finishes what it has begun.
+    let dir = match context.dir() {
+        Ok(dir) => dir,
+        Err(error) if context.name.is_none() && context.state()?.clusters()?.is_empty() => {
+            context.out.note(&format!("nothing to stop: {}", error.message));
+            return Ok(());
+        }
+        Err(error) => return Err(error),
+    };
+    let spinner = context.out.spinner(&format!("stopping the cluster {}", dir.name()));
+    let was_up = dir.down().await;
+    spinner.finish_and_clear();
+    let was_up = was_up?;
+    if args.wipe {
+        remove(&dir).await?;
+    }
+    if context.out.is_json() {
+        return context.out.document(&serde_json::json!({
+            "name": dir.name(), "was_up": was_up, "wiped": args.wipe, "directory": dir.path(),
+        }));
+    }
+    let what = if was_up { "is down" } else { "was already down" };
+    let rest = if args.wipe {
+        "its data was removed".to_owned()
+    } else {
+        format!("its data is kept in {}", dir.path().display())
+    };
+    context.out.note(&format!("the cluster {} {what}; {rest}", dir.name()));
+    Ok(())
+}
+
+async fn restart(context: &mut Context<'_>, args: RestartArgs) -> CliResult {
+    let mut cluster = context.cluster().await?;
+    let mut wanted: Vec<Target> = args.targets.into_iter().flatten().collect();
+    if wanted.is_empty() {
+        wanted.push(Target::All);
+    }
+    let ids = cluster.resolve(&wanted).await?;
+    upgrade::restart(context, cluster, ids.len(), Request::Restart { ids, rolling: args.rolling }).await
+}
+
+/// A cluster in the output of `list`.
+#[derive(Debug, Serialize)]
+struct ClusterRow {
+    name: String,
+    state: &'static str,
+    protocol: String,
+    nodes: usize,
+    tolerates: u64,
+    malicious: BTreeMap<u64, String>,
+    supervisor: Option<u32>,
+    directory: PathBuf,
+}
+
+async fn list(context: &mut Context<'_>) -> CliResult {
+    let mut clusters = Vec::new();
+    for dir in context.state()?.clusters()? {
+        clusters.push(describe(dir).await);
+    }
+    if context.out.is_json() {
+        return context.out.document(&clusters);
+    }
+    if clusters.is_empty() {
+        let foreign =
+            context.state()?.inaccessible_cluster()?.map_or_else(String::new, |error| format!("; {error}"));
+        context.out.note(&format!("no clusters in {}{foreign}", context.state()?.path().display()));
+        return Ok(());
+    }
+    let header = ["name", "state", "protocol", "nodes", "tolerates", "malicious", "supervisor", "directory"];
+    let rows = clusters.into_iter().map(|cluster| {
+        vec![
+            cluster.name,
+            cluster.state.to_owned(),
+            cluster.protocol,
+            cluster.nodes.to_string(),
+            cluster.tolerates.to_string(),
+            status::or_dash(in_words(&cluster.malicious).as_ref()),
+            status::or_dash(cluster.supervisor.as_ref()),
+            cluster.directory.display().to_string(),
+        ]
+    });
+    let rows = rows.collect();
+    context.out.table(&header, rows)
+}
+
+/// The liars, in the form that `--malicious` takes; `None` if there are none.
+fn in_words(malicious: &BTreeMap<u64, String>) -> Option<String> {
+    let all: Vec<String> = malicious.iter().map(|(id, name)| format!("{id}={name}")).collect();
+    (!all.is_empty()).then(|| all.join(", "))
+}
+
+async fn describe(dir: ClusterDir) -> ClusterRow {
+    let holder = Lock::holder(&dir.lock()).unwrap_or_default();
+    let config = ClusterConfig::load(&dir.config()).ok();
+    let state = match &holder {
+        Some(_) => match Cluster::open(dir.clone()).await {
+            Ok(cluster) => cluster.info().await.map_or("unknown", |info| info.phase.name()),
+            Err(_) => "does not answer",
+        },
+        None if dir.lock().exists() => "lost its supervisor",
+        None => "down",
+    };
+    ClusterRow {
+        name: dir.name().to_owned(),
+        state,
+        protocol: config.as_ref().map_or_else(String::new, |config| config.protocol.to_owned()),
+        tolerates: config.as_ref().map_or(0, |config| config.entry().max_faults(config.members.len() as u64)),
+        nodes: config.map_or(0, |config| config.members.len()),
+        malicious: MaliciousNodes::load(&dir).unwrap_or_default().behaviours(),
+        supervisor: holder.map(|holder| holder.pid),
+        directory: dir.path().to_owned(),
+    }
+}

@@ -1,0 +1,197 @@
+//! `cluster new`: writes the configuration of a cluster that spans several hosts, or gives one a new id.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use consensusctl_cluster::config::{
+    ClusterConfig, Draft, is_valid_name, new_cluster_id, rewrite, with_cluster_id, write_checkpoint,
+};
+use consensusctl_cluster::{AUTHORITY_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders};
+use consensusctl_core::text::{counted, shell_path};
+use consensusctl_server::registry;
+use serde_json::json;
+
+use crate::security::keys::{Addresses, KeyPairs, placeholder_addresses};
+use crate::shell::parse;
+use crate::{CliError, CliResult, Context};
+
+/// Arguments of `cluster new`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  consensusctl cluster new cluster.toml --member 10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001
+  consensusctl cluster new cluster.toml --protocol pbft --nodes 4   with keys, but no addresses yet
+  consensusctl cluster new cluster.toml                             add an id to an existing file
+  consensusctl cluster new cluster.toml --replace-id                to start over: see docs/hosts.md
+
+The id distinguishes this cluster from all others, even from one with the same members: nodes refuse data, links and \
+signatures with a different id. Every host needs the same file, and the files keys/node-N.* of its own node, with \
+which the nodes recognize each other: the folder hosts/node-N has links to them. A cluster on a single machine needs none: see `cluster up`.")]
+pub struct NewArgs {
+    /// The configuration file to write, or to add an id to
+    file: PathBuf,
+    /// The protocol: raft, which tolerates crashes, or pbft, which also tolerates lies [default: raft]
+    #[arg(long)]
+    protocol: Option<String>,
+    /// The addresses of members 1, 2, and so on, as host:port, separated by commas
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse::address)]
+    member: Vec<String>,
+    /// The number of members, if you want to fill in their addresses afterwards [default: 5 for raft, 4 for pbft]
+    #[arg(long, value_name = "N", conflicts_with = "member")]
+    nodes: Option<u64>,
+    /// Replace the cluster's id; nodes then refuse their old data
+    #[arg(long, conflicts_with_all = ["protocol", "member", "nodes"])]
+    replace_id: bool,
+}
+
+/// What the file now describes.
+struct Written {
+    id: u64,
+    protocol: &'static str,
+    members: usize,
+    /// What was done, and what to do next.
+    message: String,
+}
+
+pub(crate) fn run(context: &mut Context<'_>, args: &NewArgs) -> CliResult {
+    let exists = fs::symlink_metadata(&args.file).is_ok();
+    let written = if exists { identify(context, args)? } else { create(context, args)? };
+    if context.out.is_json() {
+        let Written { id, protocol, members, .. } = written;
+        return context.out.object(&json!({
+            "file": args.file, "cluster_id": format!("{id:016x}"), "protocol": protocol, "members": members,
+        }));
+    }
+    context.out.line(&written.message)
+}
+
+/// Gives an existing configuration an id.
+fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
+    let (path, shown) = (&args.file, args.file.display());
+    let new = format!("consensusctl cluster new {}", shell_path(path));
+    if args.protocol.is_some() || !args.member.is_empty() || args.nodes.is_some() || context.name.is_some() {
+        return Err(CliError::usage(format!("{shown} already exists; nothing was changed"))
+            .hint(format!("`{new}` without other options adds an id if there is none")));
+    }
+    let draft = Draft::load(path, None)?;
+    let before = draft.named_id();
+    let replaced = match (before, args.replace_id) {
+        (Some(id), false) => {
+            return Err(CliError::failed(format!(
+                "{shown} already has the id {id:016x}; nothing was changed"
+            ))
+            .hint(format!("to start over without that cluster's data, run: {new} --replace-id")));
+        }
+        (Some(id), true) => Some(id),
+        (None, false) => None,
+        (None, true) => {
+            return Err(CliError::usage(format!("{shown} has no id to replace"))
+                .hint(format!("to add one, run: {new}")));
+        }
+    };
+    let id = new_cluster_id();
+    rewrite(path, |text| with_cluster_id(text, path, id))?;
+    let mut config = draft.into_new();
+    if !config.founders.is_empty() || !config.first_keys.is_empty() || config.checkpoint.is_some() {
+        config.start_over();
+        config.update_file(path)?;
+        write_checkpoint(path, None)?;
+    }
+    let message = match replaced {
+        None => {
+            let files = certified(&config, path)?;
+            format!("{shown} now has the id {id:016x}: before the first node starts, {files}")
+        }
+        Some(before) => format!(
+            "{shown} now has the id {id:016x} instead of {before:016x}: copy it to every host, and remove the nodes' \
+             data directories there, because nodes refuse data with a different id"
+        ),
+    };
+    Ok(Written { id, protocol: config.protocol, members: config.members.len(), message })
+}
+
+/// Writes a new configuration, and the keys that it needs.
+fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
+    let (path, shown) = (&args.file, args.file.display());
+    if args.replace_id {
+        return Err(CliError::usage(format!("cannot replace the id in {shown}: there is no such file")));
+    }
+    let entry = match &args.protocol {
+        Some(name) => registry::named(name).map_err(CliError::usage)?,
+        None => registry::default_protocol(),
+    };
+    let name = context.name.as_deref().unwrap_or(entry.name);
+    if !is_valid_name(name) {
+        return Err(CliError::usage(format!(
+            "invalid cluster name {name:?}: use 1 to 64 letters, digits, `-`, `_` or `.`, beginning with a letter or digit"
+        )));
+    }
+    let known = !args.member.is_empty();
+    let members: Addresses = if known {
+        (1..).zip(args.member.iter().cloned()).collect()
+    } else {
+        placeholder_addresses(args.nodes.unwrap_or(entry.default_nodes), entry)?
+    };
+    let (id, count) = (new_cluster_id(), members.len());
+    let head = format!(
+        "# The same on every host of the cluster.\nname = {}\ncluster_id = {id:#018x}\nprotocol = {}\n",
+        toml::Value::String(name.to_owned()),
+        toml::Value::String(entry.name.to_owned())
+    );
+    let unsigned = |members: &[(u64, String)]| -> String {
+        let section = |(id, address): &(u64, String)| {
+            format!("[[member]]\nid = {id}\naddress = {}", toml::Value::String(address.clone()))
+        };
+        members.iter().map(section).collect::<Vec<_>>().join("\n\n")
+    };
+    // Check the content before writing any file.
+    let draft = Draft::parse(&format!("{head}\n{}", unsigned(&members)), path, Some(entry))?;
+    check_directory(path)?;
+    let dir = path.parent().unwrap_or(Path::new(""));
+    let sections = if entry.signs {
+        KeyPairs::generate(&dir.join(KEYS), members, 1)?.sections(dir)
+    } else {
+        unsigned(&members)
+    };
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .open(path)
+        .map_err(|error| cannot("write", path, &error))?;
+    let written = file.write_all(format!("{head}\n{sections}\n").as_bytes()).and_then(|()| file.sync_all());
+    written.map_err(|error| cannot("write", path, &error))?;
+    let files = certified(&draft.into_new(), path)?;
+    let next = if known { "" } else { "fill in the addresses, run `keys certify`, then " };
+    let nodes = counted(count as u64, "node", "nodes");
+    let message =
+        format!("wrote {shown}, a {} cluster of {nodes} with the id {id:016x}: {next}{files}", entry.name);
+    Ok(Written { id, protocol: entry.name, members: count, message })
+}
+
+/// Checks that there are no certificates of another cluster next to the configuration. They would be replaced, and nodes
+/// of both clusters would trust each other.
+fn check_directory(path: &Path) -> CliResult {
+    let keys = path.parent().unwrap_or(Path::new("")).join(KEYS);
+    if !keys.join(AUTHORITY_KEY).exists() {
+        return Ok(());
+    }
+    Err(CliError::failed(format!(
+        "{} already contains the keys of a cluster; nothing was changed",
+        keys.display()
+    ))
+    .hint("put the configuration of each cluster into a directory of its own"))
+}
+
+/// Issues the certificates of a cluster whose configuration is at `path`. Returns what to copy where.
+fn certified(config: &ClusterConfig, path: &Path) -> CliResult<String> {
+    let dir = path.parent().unwrap_or(Path::new(""));
+    certify(config, dir, &CertificateTerms::default())?;
+    link_host_folders(config, path)?;
+    Ok(format!("copy each folder {} to the host of node N with `scp -r`", host_folder(path, "N").display()))
+}
+
+fn cannot(what: &str, path: &Path, error: &io::Error) -> CliError {
+    CliError::failed(format!("cannot {what} {}: {error}", path.display()))
+}

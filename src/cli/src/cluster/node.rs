@@ -1,0 +1,257 @@
+//! `node`: runs one node in the foreground.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use consensusctl_cluster::config::{ClusterConfig, MAKE_KEYS};
+use consensusctl_cluster::{
+    DiskFault, Lie, NodeServer, NodeStart, RestoreTarget, certificate_file, is_loopback, node_config, restore,
+};
+use consensusctl_core::{DataId, Misbehaviour};
+use consensusctl_net::spans::SpanExport;
+use consensusctl_net::tls::ClientPolicy;
+use consensusctl_node::{Handle, new_data_id};
+use consensusctl_wal::{RealDisk, list_data_dir};
+use sd_notify::NotifyState;
+
+use crate::shell::{logging, parse};
+use crate::{CliError, CliResult, Context, interrupted};
+
+/// Arguments of `node`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example, on the host of member 2:
+  consensusctl node --id 2 --config cluster.toml --create   the first time
+  consensusctl node --id 2 --config cluster.toml            from then on
+  consensusctl node --id 2 --config cluster.toml --join     after its data was lost
+
+The node proves to the others who it is with a certificate. If the protocol signs messages, as PBFT does, it also \
+needs a private key. `consensusctl cluster new` makes both for each node.
+
+SIGTERM and Ctrl-C stop the node gracefully. A node that was removed from the cluster exits with 7. Logs go to standard \
+error.")]
+pub struct NodeArgs {
+    /// The id of the member to run
+    #[arg(long)]
+    id: u64,
+    /// The cluster's configuration, the same on every host
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// The address to listen on, as host:port, if it differs from the member's address in the configuration
+    #[arg(long, value_name = "ADDRESS", value_parser = parse::address)]
+    listen: Option<String>,
+    /// The node's data directory [default: node-ID in the configuration's `data_dir`, or in the state directory]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// The file with the node's certificate [default: keys/node-ID.pem next to the configuration]
+    #[arg(long, value_name = "FILE")]
+    certificate: Option<PathBuf>,
+    /// The file with the node's private key [default: the member's `key_file` in the configuration]
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+    /// A file outside the data directory in which the node writes down how far it is. If the directory is replaced by an
+    /// older copy, the node notices it, and catches up before it votes again
+    #[arg(long, value_name = "FILE")]
+    anchor: Option<PathBuf>,
+    /// Allow faults to be injected into the node
+    #[arg(long)]
+    laboratory: bool,
+    /// Make the node lie to the others with this behaviour; requires --laboratory
+    #[arg(long, value_name = "BEHAVIOUR")]
+    malicious: Option<String>,
+    /// Create the data directory, on the first start of a new cluster only: a node that has lost its data has forgotten
+    /// what it promised to the others, and needs --join instead
+    #[arg(long)]
+    create: bool,
+    /// Create the data directory of a node that joins a running cluster, or that has lost its data: the others bring it
+    /// up to date before it votes
+    #[arg(long, conflicts_with = "create")]
+    join: bool,
+    /// Create the data directory from a backup, on the first start of a new cluster; give every member the same backup
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["create", "join"])]
+    restore: Option<PathBuf>,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult {
+    let interrupted = interrupted()?;
+    let config = ClusterConfig::load(&args.config)?;
+    let _log = logging::start(context.log.as_deref(), &config.log, None)?;
+    let _spans = SpanExport::from_environment();
+    if config.member(args.id).is_none() {
+        let ids: Vec<String> = config.members.iter().map(|member| member.id.to_string()).collect();
+        return Err(CliError::usage(format!("{} has no member {}", args.config.display(), args.id))
+            .hint(format!("its members are {}", ids.join(", "))));
+    }
+    let malicious = misbehaviour(&args, &config)?;
+    let key_file = key_file(&args, &config)?;
+    let config_dir = args.config.parent().unwrap_or(Path::new(""));
+    let certificate = args.certificate.clone().unwrap_or_else(|| certificate_file(config_dir, args.id));
+    // Absolute, because the log is read from other directories.
+    let data_dir = match &args.data_dir {
+        Some(dir) => dir.clone(),
+        None => default_data_dir(context, &config, args.id)?,
+    };
+    let data_dir = std::path::absolute(&data_dir)
+        .map_err(|error| CliError::usage(format!("{}: {error}", data_dir.display())))?;
+    if let Some(backup) = &args.restore {
+        let target = RestoreTarget { id: args.id, data_dir: data_dir.clone(), key_file: key_file.clone() };
+        restore(backup, &config, &[target])?;
+    }
+    let start = NodeStart {
+        id: args.id,
+        create: data_id(&args, &config, &data_dir)?.map(|id| id.0),
+        data_dir,
+        anchor: args.anchor.clone(),
+        laboratory: args.laboratory,
+        blocked: BTreeSet::new(),
+        links: Vec::new(),
+        disk: DiskFault::default(),
+        certificate,
+        key_file,
+        malicious,
+    };
+    serve(context, &config, start, args.listen.as_deref(), interrupted).await
+}
+
+/// The id with which the data directory may be created.
+fn data_id(args: &NodeArgs, config: &ClusterConfig, data_dir: &Path) -> CliResult<Option<DataId>> {
+    let has_data = || list_data_dir(&RealDisk, data_dir).is_ok_and(|found| found.identity.is_some());
+    // Nodes that were added later could otherwise found the cluster a second time.
+    if args.create && !config.founders.is_empty() && !has_data() {
+        return Err(CliError::usage(
+            "--create is only for a new cluster, but the members of this one have changed",
+        )
+        .hint("start a new member, or one that has lost its data, with --join"));
+    }
+    let key = config.member(args.id).and_then(|member| member.public_key);
+    if args.join && key.is_some() && config.founding_keys().get(&args.id) == key.as_ref() {
+        return Err(CliError::usage(format!(
+            "node {} cannot join with its old key, because it has forgotten what it signed with it",
+            args.id
+        ))
+        .hint(format!(
+            "give it a new one, where the operator's key is: consensusctl member recover {} --config FILE",
+            args.id
+        )));
+    }
+    Ok(match (args.create, args.join) {
+        (true, _) => Some(DataId::FOUNDING),
+        (_, true) => Some(new_data_id()),
+        _ => None,
+    })
+}
+
+/// Runs a node until it fails, or until `stopped` completes. It listens on `listen`, or else on its own address.
+pub(crate) async fn serve(
+    context: &mut Context<'_>,
+    config: &ClusterConfig,
+    start: NodeStart,
+    listen: Option<&str>,
+    stopped: impl Future<Output = ()>,
+) -> CliResult {
+    let (id, data_dir) = (start.id, start.data_dir.clone());
+    let node = node_config(config, start)?;
+    let member = config.member(id).map(|member| member.address.clone()).unwrap_or_default();
+    let address = listen.map_or(member, str::to_owned);
+    if config.client_tls != ClientPolicy::Certificate {
+        warn_beyond_loopback(context, &address, "anyone who can reach it can read and write the store");
+    }
+    let mut host = NodeServer::start(config.entry(), node, listen).await?;
+    tracing::info!(node = id, %address, "listening");
+    announce(context, &config.name, id, &address, &data_dir)?;
+    let mut stopped = std::pin::pin!(stopped);
+    loop {
+        tokio::select! {
+            never = inform_systemd(host.handle()) => match never {},
+            failure = host.failed() => host = host.recover(failure).await?,
+            () = &mut stopped => break,
+        }
+    }
+    host.stop().await;
+    tracing::info!(node = id, "stopped");
+    Ok(())
+}
+
+/// Tells systemd that the node serves, if systemd has started it. If systemd wants to know, this also tells it regularly
+/// that the node still responds.
+async fn inform_systemd(node: Handle) -> Infallible {
+    // This fails only if there is no systemd, which then does not miss it.
+    let _ = sd_notify::notify(&[NotifyState::Ready]);
+    let Some(limit) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
+    loop {
+        tokio::time::sleep(limit / 3).await;
+        if node.status(false).await.is_ok() {
+            let _ = sd_notify::notify(&[NotifyState::Watchdog]);
+        }
+    }
+}
+
+/// The file with the node's private key, if the protocol signs.
+fn key_file(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<PathBuf>> {
+    let (protocol, signs) = (config.protocol, config.entry().signs);
+    if !signs {
+        return match &args.key {
+            Some(_) => Err(CliError::usage(format!("{protocol} does not use keys: remove --key"))),
+            None => Ok(None),
+        };
+    }
+    let named = config.member(args.id).and_then(|member| member.key_file.as_ref());
+    let file = args.key.as_ref().or(named).ok_or_else(|| {
+        CliError::usage(format!(
+            "{protocol} nodes sign their messages, but node {} has no private key",
+            args.id
+        ))
+        .hint(format!("name its file with --key FILE or `key_file` in the configuration; {MAKE_KEYS}"))
+    })?;
+    Ok(Some(file.clone()))
+}
+
+/// How the node should lie, if at all. Refuses unknown behaviours, and any behaviour on a node that does not allow
+/// faults.
+fn misbehaviour(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<Misbehaviour>> {
+    let Some(name) = &args.malicious else { return Ok(None) };
+    let misbehaviour =
+        Lie::always(Some(name.clone())).for_node(config.entry(), config.cluster_id, args.id)?;
+    if args.laboratory {
+        return Ok(Some(misbehaviour));
+    }
+    Err(CliError::usage("--malicious requires --laboratory, which allows faults on a node"))
+}
+
+/// Prints the only line on standard output; it tells a supervisor that the node serves.
+fn announce(
+    context: &mut Context<'_>,
+    cluster: &str,
+    id: u64,
+    address: &str,
+    data_dir: &std::path::Path,
+) -> CliResult {
+    if context.out.is_json() {
+        let pid = std::process::id();
+        return context.out.object(&serde_json::json!({
+            "cluster": cluster, "id": id, "address": address, "pid": pid, "data_dir": data_dir,
+        }));
+    }
+    let data = data_dir.display();
+    context.out.line(&format!("node {id} of {cluster} listens on {address}; its data is in {data}"))
+}
+
+/// The default data directory of a node of this configuration.
+pub(crate) fn default_data_dir(context: &Context<'_>, config: &ClusterConfig, id: u64) -> CliResult<PathBuf> {
+    let name = context.name.as_deref().unwrap_or(&config.name);
+    Ok(match &config.data_dir {
+        Some(dir) => dir.join(format!("node-{id}")),
+        None => context.state()?.cluster(name)?.node_dir(id),
+    })
+}
+
+/// Warns if other hosts can reach `address`; `what` says what that means.
+pub(crate) fn warn_beyond_loopback(context: &mut Context<'_>, address: &str, what: &str) {
+    if !is_loopback(address) {
+        context
+            .out
+            .warn(&format!("{address} is not a loopback address, and {what}: use a network that you trust"));
+    }
+}

@@ -1,0 +1,87 @@
+//! `supervisor` and `supervised-node`: the processes that `cluster up` and the supervisor start in the background. Each
+//! gets its parameters as one JSON document.
+
+use std::io::{Read, Write};
+use std::thread;
+
+use clap::Args;
+use consensusctl_cluster as cluster;
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{Boot, Reply, SupervisedNode};
+use consensusctl_net::spans::SpanExport;
+use tokio::sync::oneshot;
+
+use super::node;
+use crate::inspect::ui;
+use crate::shell::{logging, parse};
+use crate::{CliResult, Context, interrupted};
+
+/// Arguments of `supervisor`.
+#[derive(Debug, Args)]
+pub struct SupervisorArgs {
+    #[arg(value_name = "JSON", value_parser = parse::json::<Boot>)]
+    boot: Boot,
+}
+
+/// Arguments of `supervised-node`.
+#[derive(Debug, Args)]
+pub struct SupervisedNodeArgs {
+    #[arg(value_name = "JSON", value_parser = parse::json::<SupervisedNode>)]
+    node: SupervisedNode,
+}
+
+/// Runs a supervisor until it is asked to stop. Until the cluster serves, it reports progress on standard output, as
+/// replies of the supervisor's protocol, one per line.
+pub(crate) async fn run(args: SupervisorArgs) -> CliResult {
+    // Leave the caller's session, so that a Ctrl-C or a closed terminal there does not reach us. This fails only if the
+    // process already leads a session, which is just as good.
+    let _ = nix::unistd::setsid();
+    // Do not keep the caller's directory in use. All paths are absolute.
+    let _ = std::env::set_current_dir("/");
+    let interrupted = interrupted()?;
+    let _log = logging::start(args.boot.log.as_deref(), "info", None)?;
+    let _spans = SpanExport::from_environment();
+    let report = |reply: &Reply| {
+        let text = serde_json::to_string(reply).unwrap_or_default();
+        // The caller may be gone; the cluster starts anyway.
+        let _ = writeln!(std::io::stdout(), "{text}");
+    };
+    let progress = |text: String| report(&Reply::Progress { text });
+    let result =
+        cluster::run(args.boot, ui::serve_page, interrupted, &progress, |info| report(&Reply::Done { info }))
+            .await;
+    if let Err(error) = &result {
+        report(&Reply::Failed { error: error.clone() });
+    }
+    Ok(result?)
+}
+
+/// Runs a node until it is stopped, or until its supervisor is gone.
+pub(crate) async fn run_node(context: &mut Context<'_>, args: SupervisedNodeArgs) -> CliResult {
+    let interrupted = interrupted()?;
+    let abandoned = abandoned();
+    let SupervisedNode { config, log, start } = args.node;
+    let config = ClusterConfig::load(&config)?;
+    let _log = logging::start(log.as_deref(), &config.log, None)?;
+    let _spans = SpanExport::from_environment();
+    let id = start.id;
+    let stopped = async {
+        tokio::select! {
+            () = interrupted => {}
+            () = abandoned => tracing::warn!(node = id, "the supervisor is gone; stopping"),
+        }
+    };
+    node::serve(context, &config, start, None, stopped).await
+}
+
+/// Completes when the supervisor that started this node is gone, for whatever reason: its end of our standard input is
+/// then closed. A separate thread reads it, because a blocking read cannot be cancelled.
+async fn abandoned() {
+    let (gone, is_gone) = oneshot::channel::<()>();
+    thread::spawn(move || {
+        let mut byte = [0];
+        while std::io::stdin().read(&mut byte).is_ok_and(|length| length > 0) {}
+        drop(gone);
+    });
+    let _ = is_gone.await;
+}

@@ -1,0 +1,66 @@
+//! `version` and `cluster upgrade`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use consensusctl_cluster::{Cluster, Request, Target};
+use consensusctl_core::text::counted;
+
+use crate::fault::targets;
+use crate::inspect::status;
+use crate::{CliError, CliResult, Context};
+
+/// Arguments of `cluster upgrade`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  consensusctl cluster upgrade --rolling ./consensusctl-new     one node at a time, without downtime
+  consensusctl cluster upgrade --rolling ./consensusctl-new 3   try it on one node first
+
+The new program may also be an older one. It is refused if it cannot read the nodes' data, or cannot talk to them: compare \
+what `consensusctl version` prints. A node that does not come up with it gets its old program back.
+
+The supervisor keeps its program. After `cluster down`, all nodes run the program with which you call `cluster up`.")]
+pub struct UpgradeArgs {
+    /// The consensusctl that the nodes should run
+    #[arg(value_name = "BINARY")]
+    program: PathBuf,
+    /// The nodes, as for `cluster restart`
+    #[arg(value_name = "TARGET", value_parser = targets, default_value = "all")]
+    targets: Vec<Vec<Target>>,
+    /// Restart one node at a time, each only after the previous one is healthy; the leader comes last, and on Raft hands over its
+    /// leadership first
+    #[arg(long)]
+    rolling: bool,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: UpgradeArgs) -> CliResult {
+    let program = args.program.canonicalize();
+    let program = program.map_err(|error| CliError::usage(format!("{}: {error}", args.program.display())))?;
+    let mut cluster = context.cluster().await?;
+    let ids = cluster.resolve(&args.targets.concat()).await?;
+    restart(context, cluster, ids.len(), Request::Upgrade { ids, program, rolling: args.rolling }).await
+}
+
+/// Has the supervisor restart this many nodes, with the same program or another one, and shows the status.
+pub(crate) async fn restart(
+    context: &mut Context<'_>,
+    mut cluster: Cluster,
+    nodes: usize,
+    request: Request,
+) -> CliResult {
+    let spinner = context.out.spinner(&format!("restarting {}", counted(nodes as u64, "node", "nodes")));
+    let restarted = cluster.call(request, |text| spinner.suspend(|| context.out.note(text))).await;
+    spinner.finish_and_clear();
+    restarted?;
+    status::show(context, &cluster.status(true).await?)
+}
+
+/// `version`.
+pub(crate) fn version(context: &mut Context<'_>) -> CliResult {
+    let version = consensusctl_node::version();
+    if context.out.is_json() {
+        return context.out.document(&version);
+    }
+    context.out.line(&format!("consensusctl {}: {}, {}", version.release, version.wire, version.formats()))
+}

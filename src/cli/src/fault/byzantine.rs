@@ -1,0 +1,164 @@
+//! `byzantine`: makes nodes lie on demand.
+
+use clap::{Args, Subcommand};
+use consensusctl_cluster::{Lie, ObservedNode, Target, per_mille};
+use consensusctl_core::Proof;
+use consensusctl_server::registry;
+use consensusctl_server::registry::{Entry, protocols};
+use serde::Serialize;
+
+use super::{TargetArgs, targets};
+use crate::inspect::status;
+use crate::shell::candidates;
+use crate::{CliError, CliResult, Context};
+
+const SET_EXAMPLES: &str = "\
+Examples:
+  consensusctl byzantine set 4   the default behaviour
+  consensusctl byzantine set primary equivocate
+  consensusctl byzantine set 1 equivocate --probability 0.2 --from-view 3 --seed 7
+
+The node must be running. Once the command returns, the node lies, and it continues to lie after kills, restarts, \
+`cluster down` and `cluster up`, until `byzantine clear`. A new behaviour replaces the previous one.";
+
+/// Subcommands of `byzantine`.
+#[derive(Debug, Subcommand)]
+pub enum ByzantineCommand {
+    /// List the behaviours of lying nodes, and whether each can be proved; needs no cluster
+    List(ListArgs),
+    /// Make running nodes lie to the others
+    #[command(after_help = SET_EXAMPLES)]
+    Set(SetArgs),
+    /// Make nodes honest again
+    Clear(TargetArgs),
+}
+
+/// Arguments of `byzantine list`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Show only this protocol [default: every protocol whose nodes may lie]
+    #[arg(long)]
+    protocol: Option<String>,
+}
+
+/// Arguments of `byzantine set`.
+#[derive(Debug, Args)]
+pub struct SetArgs {
+    /// The nodes: ids, `primary`, `backup` (picks one), `all`, or a comma-separated list
+    #[arg(value_name = "TARGET", value_parser = targets, add = candidates::target())]
+    nodes: Targets,
+    /// The behaviour, from `byzantine list` [default: the first one there]
+    #[arg(value_name = "BEHAVIOUR", add = candidates::behaviour())]
+    behaviour: Option<String>,
+    /// The client or key to target, as client=ID or key=PREFIX, for behaviours that accept one: see `byzantine list`
+    #[arg(long, value_name = "AIM")]
+    aim: Option<String>,
+    /// Short for --aim client=ID
+    #[arg(long, value_name = "ID", conflicts_with = "aim")]
+    client: Option<u64>,
+    /// Short for --aim key=PREFIX
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["aim", "client"])]
+    key: Option<String>,
+    /// The probability of lying on each occasion, above 0 and up to 1
+    #[arg(long, value_name = "P", default_value = "1", value_parser = per_mille)]
+    probability: u16,
+    /// Lie only from this view on; every change of the primary begins a new view
+    #[arg(long, value_name = "V", default_value_t = 0)]
+    from_view: u64,
+    /// The seed for random choices; equal seeds give equal choices [default: a different one for each node]
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
+}
+
+/// The nodes that one argument names. An alias, because clap takes a literal `Vec` for a repeated argument.
+type Targets = Vec<Target>;
+
+pub(crate) async fn run(context: &mut Context<'_>, command: ByzantineCommand) -> CliResult {
+    match command {
+        ByzantineCommand::List(args) => list(context, args.protocol.as_deref()),
+        ByzantineCommand::Set(args) => set(context, args).await,
+        ByzantineCommand::Clear(args) => apply(context, args.into_targets(), None).await,
+    }
+}
+
+/// A behaviour in the output of `list`.
+#[derive(Debug, Serialize)]
+struct BehaviourRow {
+    protocol: &'static str,
+    behaviour: &'static str,
+    default: bool,
+    proof: Proof,
+    summary: &'static str,
+    aim: Option<&'static str>,
+}
+
+fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
+    let entries = match protocol {
+        Some(name) => vec![byzantine_protocol(name)?],
+        None => protocols().collect(),
+    };
+    let rows_of = |entry: &'static Entry| {
+        entry.behaviours.iter().enumerate().map(|(position, behaviour)| BehaviourRow {
+            protocol: entry.name,
+            behaviour: behaviour.name,
+            default: position == 0,
+            proof: behaviour.proof,
+            summary: behaviour.summary,
+            aim: behaviour.aim,
+        })
+    };
+    let rows: Vec<BehaviourRow> = entries.into_iter().flat_map(rows_of).collect();
+    if context.out.is_json() {
+        return context.out.document(&rows);
+    }
+    let cells = |one: BehaviourRow| {
+        let default = if one.default { " (default)" } else { "" };
+        let aim = one.aim.map(|aim| format!("; --aim {aim}")).unwrap_or_default();
+        vec![
+            one.protocol.to_owned(),
+            format!("{}{default}", one.behaviour),
+            one.proof.name().to_owned(),
+            format!("{}{aim}", one.summary),
+        ]
+    };
+    let header = ["protocol", "behaviour", "proof", "what it does"];
+    context.out.table(&header, rows.into_iter().map(cells).collect())
+}
+
+/// Finds a protocol by name, and refuses one whose nodes cannot be made to lie.
+fn byzantine_protocol(name: &str) -> CliResult<&'static Entry> {
+    let entry = registry::named(name).map_err(CliError::usage)?;
+    // Called only for its error, which is the same as when a node is made to lie.
+    Lie::always(None).for_node(entry, 0, 0)?;
+    Ok(entry)
+}
+
+async fn set(context: &mut Context<'_>, args: SetArgs) -> CliResult {
+    let SetArgs { nodes, behaviour, aim, client, key, probability, from_view, seed } = args;
+    let client = client.map(|id| format!("client={id}"));
+    let key = key.map(|prefix| format!("key={prefix}"));
+    let aim = aim.or(client).or(key);
+    let lie = Lie { behaviour, aim, per_mille: probability, from_epoch: from_view, seed };
+    apply(context, nodes, Some(lie)).await
+}
+
+/// Makes nodes lie, or honest again without `lie`, and prints their new state.
+async fn apply(context: &mut Context<'_>, targets: Vec<Target>, lie: Option<Lie>) -> CliResult {
+    let mut cluster = context.cluster().await?;
+    let ids = cluster.resolve(&targets).await?;
+    cluster.lie(ids.clone(), lie).await?;
+    let status = cluster.status(false).await?;
+    for warning in &status.warnings {
+        context.out.warn(warning);
+    }
+    let nodes: Vec<&ObservedNode> = status.nodes.iter().filter(|node| ids.contains(&node.id)).collect();
+    if context.out.is_json() {
+        let object = |node: &&ObservedNode| {
+            serde_json::json!({
+                "id": node.id, "malicious": node.malicious, "misbehaviour": node.misbehaviour,
+            })
+        };
+        return context.out.document(&nodes.iter().map(object).collect::<Vec<_>>());
+    }
+    nodes.into_iter().try_for_each(|node| context.out.line(&status::honesty(node)))
+}

@@ -1,0 +1,343 @@
+//! `evidence`: lists proofs that nodes lied, shows them, and verifies them anywhere.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{
+    AnyCluster, HeldEvidence, MAX_EVIDENCE_BYTES, SuspectedNode, VerifiedEvidence, collect_evidence,
+};
+use consensusctl_core::text::counted;
+use consensusctl_core::{FieldValue, Misbehaviour};
+use serde::Serialize;
+
+use crate::security::tls::TlsArgs;
+use crate::shell::select::refuse_name;
+use crate::{CliError, CliResult, Context, Exit};
+
+/// Subcommands of `evidence`.
+#[derive(Debug, Subcommand)]
+pub enum EvidenceCommand {
+    /// List the lies that the nodes of the cluster can prove, and separately those that they only suspect
+    #[command(after_help = "\
+Each piece of evidence is verified with the cluster's public keys before it is shown, so you need not trust any node.
+
+Examples:
+  consensusctl evidence list
+  consensusctl evidence list --save proofs   write each piece to its own file
+  consensusctl evidence list --config cluster.toml
+  consensusctl evidence list --output json | jq '.convictions[].accused'")]
+    List(ListArgs),
+    /// Show a piece of evidence, message by message
+    #[command(after_help = "\
+A file is verified first, with the same exit codes as `verify`.
+
+Examples:
+  consensusctl evidence show 1
+  consensusctl evidence show 3f9a --out proof.json
+  consensusctl evidence show proof.json --config cluster.toml")]
+    Show(ShowArgs),
+    /// Verify a file of evidence; needs the cluster's public keys, but no running cluster
+    #[command(after_help = "\
+You can verify a file on any machine that has the cluster's configuration, which contains the cluster's id and the \
+ids and public keys of its members. For a cluster on this machine, the configuration is `cluster.toml` in the \
+directory that `cluster list` shows.
+
+Exit codes: 0 the file proves what is printed, 3 it proves nothing.
+
+Examples:
+  consensusctl evidence verify proof.json
+  consensusctl evidence verify proof.json --config cluster.toml")]
+    Verify(VerifyArgs),
+}
+
+/// Arguments of `evidence list`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Also write each piece to this directory, as `evidence-NODE-ID.json`
+    #[arg(long, value_name = "DIR")]
+    save: Option<PathBuf>,
+    /// The configuration of a cluster whose nodes were started with `node`, on any host [default: a cluster on this
+    /// machine]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+}
+
+/// Arguments of `evidence show`.
+#[derive(Debug, Args)]
+pub struct ShowArgs {
+    /// A number from `evidence list`, an id or its beginning, or a file
+    #[arg(value_name = "N|ID|FILE")]
+    which: String,
+    /// Also write it to this file
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    /// The configuration with the members' addresses and public keys [default: that of the chosen cluster]
+    #[arg(long, value_name = "FILE", visible_alias = "keys")]
+    config: Option<PathBuf>,
+}
+
+/// Arguments of `evidence verify`.
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// The file to verify
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// The configuration with the members' public keys [default: that of the chosen cluster]
+    #[arg(long, value_name = "FILE", visible_alias = "keys")]
+    config: Option<PathBuf>,
+}
+
+/// A conviction in the output of `list`.
+#[derive(Serialize)]
+struct ConvictionRow<'a> {
+    id: String,
+    accused: u64,
+    charge: &'a str,
+    epoch: Option<u64>,
+    index: Option<u64>,
+    provided: Option<&'a str>,
+    held_by: &'a [u64],
+}
+
+#[derive(Serialize)]
+struct List<'a> {
+    convictions: Vec<ConvictionRow<'a>>,
+    suspicions: &'a [SuspectedNode],
+    unseen: Vec<UndetectedLiar<'a>>,
+}
+
+/// A node that was made to lie, but that no other node has detected: it may not have had an opportunity yet.
+#[derive(Serialize)]
+struct UndetectedLiar<'a> {
+    id: u64,
+    misbehaviour: &'a Misbehaviour,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, command: EvidenceCommand) -> CliResult {
+    match command {
+        EvidenceCommand::List(args) => list(context, &args).await,
+        EvidenceCommand::Show(args) => show(context, &args).await,
+        EvidenceCommand::Verify(args) => {
+            let (config, evidence) = verify(context, &args.file, args.config.as_deref())?;
+            print(context, &config, &evidence)
+        }
+    }
+}
+
+/// The configuration of the chosen cluster, which need not be running.
+fn own_config(context: &Context<'_>) -> CliResult<ClusterConfig> {
+    let dir = context.dir().map_err(|error| error.hint("name the configuration with --config FILE"))?;
+    Ok(ClusterConfig::load(&dir.config())?)
+}
+
+/// The cluster to ask, and its configuration.
+async fn select(context: &Context<'_>, config: Option<&Path>) -> CliResult<(ClusterConfig, AnyCluster)> {
+    if let Some(file) = config {
+        refuse_name(context)?;
+        let config = ClusterConfig::load(file)?;
+        let access = TlsArgs::default().access_to(&config, file)?;
+        let cluster = AnyCluster::of(&config, file, access);
+        return Ok((config, cluster));
+    }
+    let cluster = context.cluster().await?;
+    Ok((ClusterConfig::load(&cluster.dir().config())?, AnyCluster::Supervised(cluster)))
+}
+
+/// Collects the evidence of all nodes that may be running. Warns about pieces that prove nothing, and skips them.
+async fn collect(
+    context: &mut Context<'_>,
+    config: &ClusterConfig,
+    cluster: &AnyCluster,
+) -> CliResult<Vec<HeldEvidence>> {
+    Ok(collect_evidence(config, cluster, |warning| context.out.warn(&warning)).await?)
+}
+
+async fn list(context: &mut Context<'_>, args: &ListArgs) -> CliResult {
+    let (config, mut cluster) = select(context, args.config.as_deref()).await?;
+    let held = collect(context, &config, &cluster).await?;
+    let status = cluster.status(false).await?;
+    let suspicions = &status.suspicions;
+    let detected = |id| {
+        held.iter().any(|held| held.evidence.judgement.accused.0 == id)
+            || suspicions.iter().any(|one| one.id == id)
+    };
+    let unseen = status.nodes.iter().filter(|node| !detected(node.id)).filter_map(|node| {
+        node.misbehaviour.as_ref().map(|misbehaviour| UndetectedLiar { id: node.id, misbehaviour })
+    });
+    let unseen: Vec<UndetectedLiar<'_>> = unseen.collect();
+    if let Some(dir) = &args.save {
+        save_all(context, dir, &config, &held)?;
+    }
+    if context.out.is_json() {
+        let convictions = held.iter().map(conviction_row).collect();
+        return context.out.document(&List { convictions, suspicions, unseen });
+    }
+    if held.is_empty() {
+        let signs = config.entry().signs;
+        let none = if signs {
+            "no node is convicted"
+        } else {
+            "there is no evidence: nodes do not sign their messages"
+        };
+        context.out.line(none)?;
+    } else {
+        let row = |(number, held): (usize, &HeldEvidence)| {
+            let ConvictionRow { id, accused, charge, held_by, .. } = conviction_row(held);
+            vec![(number + 1).to_string(), id, accused.to_string(), in_words(held_by), charge.to_owned()]
+        };
+        let rows = held.iter().enumerate().map(row).collect();
+        context.out.table(&["n", "id", "node", "held by", "charge"], rows)?;
+    }
+    if !suspicions.is_empty() {
+        let lines: Vec<String> = suspicions.iter().map(ToString::to_string).collect();
+        context.out.line(&format!("\nSuspected without proof:\n{}", lines.join("\n")))?;
+    }
+    if !unseen.is_empty() {
+        let lines = unseen.iter().map(|one| format!("node {}: {}", one.id, one.misbehaviour));
+        let lines: Vec<String> = lines.collect();
+        context.out.line(&format!("\nSet to lie, but not detected so far:\n{}", lines.join("\n")))?;
+    }
+    Ok(())
+}
+
+fn conviction_row(held: &HeldEvidence) -> ConvictionRow<'_> {
+    let judgement = &held.evidence.judgement;
+    ConvictionRow {
+        id: held.evidence.id(),
+        accused: judgement.accused.0,
+        charge: &judgement.charge,
+        epoch: judgement.epoch,
+        index: judgement.index,
+        provided: judgement.provided,
+        held_by: &held.nodes,
+    }
+}
+
+fn in_words(ids: &[u64]) -> String {
+    ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
+}
+
+fn save_all(
+    context: &mut Context<'_>,
+    dir: &Path,
+    config: &ClusterConfig,
+    held: &[HeldEvidence],
+) -> CliResult {
+    std::fs::create_dir_all(dir).map_err(|error| cannot("create the directory", dir, &error))?;
+    for HeldEvidence { evidence, .. } in held {
+        let name = format!("evidence-{}-{}.json", evidence.judgement.accused, evidence.id());
+        save(context, &dir.join(name), config, evidence)?;
+    }
+    Ok(())
+}
+
+fn save(
+    context: &mut Context<'_>,
+    path: &Path,
+    config: &ClusterConfig,
+    evidence: &VerifiedEvidence,
+) -> CliResult {
+    std::fs::write(path, evidence.to_file(config)).map_err(|error| cannot("write", path, &error))?;
+    context.out.note(&format!("wrote {}", path.display()));
+    Ok(())
+}
+
+fn cannot(what: &str, path: &Path, error: &std::io::Error) -> CliError {
+    CliError::failed(format!("cannot {what} {}: {error}", path.display()))
+}
+
+async fn show(context: &mut Context<'_>, args: &ShowArgs) -> CliResult {
+    let (config, evidence) = if Path::new(&args.which).is_file() {
+        verify(context, Path::new(&args.which), args.config.as_deref())?
+    } else {
+        find(context, args).await?
+    };
+    if let Some(path) = &args.out {
+        save(context, path, &config, &evidence)?;
+    }
+    print(context, &config, &evidence)
+}
+
+/// Finds a piece of evidence among those that the nodes hold, by its number or id.
+async fn find(context: &mut Context<'_>, args: &ShowArgs) -> CliResult<(ClusterConfig, VerifiedEvidence)> {
+    let (config, cluster) = select(context, args.config.as_deref()).await?;
+    let held = collect(context, &config, &cluster).await?;
+    let numbered = args.which.parse::<usize>().ok().filter(|number| (1..=held.len()).contains(number));
+    let found: Vec<&HeldEvidence> = match numbered {
+        Some(number) => held.get(number - 1).into_iter().collect(),
+        None => held.iter().filter(|held| held.evidence.id().starts_with(&args.which)).collect(),
+    };
+    let (which, all) = (&args.which, counted(held.len() as u64, "piece", "pieces"));
+    let error = match found[..] {
+        [HeldEvidence { evidence, .. }] => return Ok((config, evidence.clone())),
+        [] => CliError::failed(format!("there is no evidence {which:?}, and no such file")),
+        _ => CliError::usage(format!("{} of {all} have an id that begins with {which:?}", found.len())),
+    };
+    let list = match &cluster {
+        AnyCluster::Supervised(cluster) => cluster.dir().command("evidence list"),
+        AnyCluster::Unsupervised(_) => "`evidence list` and the same --config".to_owned(),
+    };
+    Err(error.hint(format!("list all evidence with: {list}")))
+}
+
+/// Prints a piece of evidence; with `--output json`, in the format of its file.
+fn print(context: &mut Context<'_>, config: &ClusterConfig, evidence: &VerifiedEvidence) -> CliResult {
+    if context.out.is_json() {
+        return context.out.raw(evidence.to_file(config).as_bytes());
+    }
+    let judgement = &evidence.judgement;
+    context.out.line(&format!("node {} is convicted: {}", judgement.accused, judgement.charge))?;
+    if let Some(provided) = judgement.provided {
+        context.out.line(&format!("provided that {provided}"))?;
+    }
+    for statement in &judgement.statements {
+        context.out.line(&format!("\n{}", statement.title))?;
+        for (name, words) in &statement.fields {
+            match words {
+                FieldValue::One(value) => context.out.line(&format!("  {name:<10} {value}"))?,
+                FieldValue::List(values) if values.is_empty() => {
+                    context.out.line(&format!("  {name:<10} none"))?;
+                }
+                FieldValue::List(values) => {
+                    for value in values {
+                        context.out.line(&format!("  {name:<10} {value}"))?;
+                    }
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Reads a file and verifies it with the keys in `config`, or else with those of the chosen cluster.
+fn verify(
+    context: &Context<'_>,
+    file: &Path,
+    config: Option<&Path>,
+) -> CliResult<(ClusterConfig, VerifiedEvidence)> {
+    let config = match config {
+        Some(path) => ClusterConfig::load(path)?,
+        None => own_config(context)?,
+    };
+    let text = read(file)?;
+    match VerifiedEvidence::read(&config, &text) {
+        Ok(evidence) => Ok((config, evidence)),
+        Err(why) => {
+            let message = format!("{} proves nothing: {why}", file.display());
+            Err(CliError::new(Exit::Violated, message))
+        }
+    }
+}
+
+fn read(path: &Path) -> CliResult<Vec<u8>> {
+    let open = std::fs::File::open(path).map_err(|error| cannot("read", path, &error))?;
+    let mut text = Vec::new();
+    let limited = open.take(MAX_EVIDENCE_BYTES + 1).read_to_end(&mut text);
+    limited.map_err(|error| cannot("read", path, &error))?;
+    if text.len() as u64 > MAX_EVIDENCE_BYTES {
+        return Err(CliError::failed(format!("{} is too large to be an evidence file", path.display())));
+    }
+    Ok(text)
+}

@@ -1,0 +1,9 @@
+//! Commands that show a cluster.
+
+pub(crate) mod evidence;
+pub(crate) mod logs;
+pub(crate) mod status;
+pub(crate) mod top;
+pub(crate) mod trace;
+pub(crate) mod ui;
+pub(crate) mod wal;

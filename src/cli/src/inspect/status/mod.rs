@@ -1,0 +1,280 @@
+//! `status` and `wait`: the state of a cluster.
+
+use std::time::{Duration, SystemTime};
+
+use clap::Args;
+use consensusctl_cluster::{ClusterStatus, Condition, NodeState, ObservedNode};
+
+use crate::shell::parse;
+use crate::shell::select::SelectArgs;
+use crate::{CliResult, Context, Output, Page, Span, Tone, interrupted};
+
+/// Arguments of `status`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  consensusctl status
+  consensusctl status --watch
+  consensusctl status --wide                      all columns, even if they do not fit the terminal
+  consensusctl status --config cluster.toml       the cluster in this file, on any hosts
+  consensusctl status --endpoints 10.0.0.1:5001   the cluster of the node at this address
+  consensusctl status --output json | jq .leader")]
+pub struct StatusArgs {
+    #[command(flatten)]
+    select: SelectArgs,
+    /// Keep showing the current status until Ctrl-C
+    #[arg(long)]
+    watch: bool,
+    /// Show all columns, not only those that fit the terminal or, without one, a width of 80
+    #[arg(long, short)]
+    wide: bool,
+    /// With --watch: the time between two updates
+    #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse::duration)]
+    interval: Duration,
+}
+
+/// Arguments of `wait`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Conditions:
+  leader       a node leads and a quorum follows it; `primary` means the same
+  healthy      there is a leader, and all nodes answer and keep up
+  converged    all nodes have executed the same commands, with equal digests
+  applied>=N   all nodes have executed everything up to index N
+
+`wait` ignores nodes that were stopped with `kill` or made to lie. It does not ignore paused or failed nodes.
+
+Examples:
+  consensusctl wait --until converged
+  consensusctl wait --until leader --until 'applied>=100' --timeout 30s
+  consensusctl wait --until healthy --config cluster.toml")]
+pub struct WaitArgs {
+    #[command(flatten)]
+    select: SelectArgs,
+    /// The condition to wait for; if there are several, all must hold at the same time
+    #[arg(long, value_name = "COND", required = true)]
+    until: Vec<Condition>,
+    /// How long to wait before giving up
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse::duration)]
+    timeout: Duration,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: StatusArgs) -> CliResult {
+    let mut cluster = args.select.cluster(context).await?;
+    if !args.watch {
+        let status = cluster.status(true).await?;
+        return show_in(context, &status, args.wide);
+    }
+    let every = humantime::format_duration(args.interval);
+    let watch = async {
+        loop {
+            let status = cluster.status(true).await?;
+            if context.out.is_json() {
+                context.out.object(&status)?;
+            } else {
+                let mut page = Page::default();
+                #[expect(clippy::disallowed_methods, reason = "people compare it with their own clock")]
+                let now = humantime::format_rfc3339_seconds(SystemTime::now());
+                page.line(Span::new(&format!("{now}, every {every}"), Tone::Faint));
+                page.append(render(&status, &Widths::of(context.out, args.wide)));
+                context.out.refresh(page)?;
+            }
+            tokio::time::sleep(args.interval).await;
+        }
+    };
+    tokio::select! {
+        ended = watch => ended,
+        () = interrupted()? => Ok(()),
+    }
+}
+
+pub(crate) async fn wait(context: &mut Context<'_>, args: WaitArgs) -> CliResult {
+    let mut cluster = args.select.cluster(context).await?;
+    let spinner = context.out.countdown(args.timeout, "waiting");
+    let status = cluster.wait(&args.until, args.timeout).await;
+    spinner.finish_and_clear();
+    show(context, &status?)
+}
+
+/// Shows the state of a cluster.
+pub(crate) fn show(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
+    show_in(context, status, false)
+}
+
+fn show_in(context: &mut Context<'_>, status: &ClusterStatus, wide: bool) -> CliResult {
+    if context.out.is_json() {
+        return context.out.document(status);
+    }
+    let page = render(status, &Widths::of(context.out, wide));
+    context.out.page(&page)
+}
+
+/// How wide the output may be, in columns.
+struct Widths {
+    /// The width limit of tables; `None` for no limit.
+    table: Option<usize>,
+    /// The width at which text is wrapped; `None` for no wrapping, so that `grep` finds whole lines.
+    text: Option<usize>,
+}
+
+/// The assumed width without a terminal, or if its size is unknown.
+const COLUMNS: usize = 80;
+
+impl Widths {
+    fn of(out: &Output, wide: bool) -> Self {
+        let columns = out.screen().map(|(columns, _)| columns);
+        Self { table: (!wide).then(|| columns.unwrap_or(COLUMNS)), text: columns }
+    }
+}
+
+fn render(status: &ClusterStatus, widths: &Widths) -> Page {
+    let mut page = Page::default();
+    let headline = format!("{} ({}): {}", status.name, status.protocol, status.headline);
+    page.wrapped(&headline, if status.healthy { Tone::Good } else { Tone::Bad }, widths.text);
+    for warning in &status.warnings {
+        page.wrapped(warning, Tone::Warning, widths.text);
+    }
+    page.gap();
+    let columns = fitting(columns(status), status, widths.table);
+    let header: Vec<&str> = columns.iter().map(|column| column.title).collect();
+    let row = |node| columns.iter().map(|column| (column.cell)(node)).collect();
+    page.table(&header, status.nodes.iter().map(row).collect(), None);
+    let suspected = status.suspicions.iter().map(|one| (Tone::Warning, one.to_string()));
+    let convicted = status.convicted.iter().map(|one| (Tone::Bad, one.to_string()));
+    for lines in [reasons(status), convicted.chain(suspected).collect()] {
+        if !lines.is_empty() {
+            page.gap();
+        }
+        for (tone, text) in lines {
+            page.wrapped(&text, tone, widths.text);
+        }
+    }
+    page
+}
+
+/// The reasons why a node is unhealthy, except for its conviction, which has its own line below.
+fn other_reasons<'a>(status: &ClusterStatus, node: &'a ObservedNode) -> &'a [String] {
+    let convicted = status.convicted.iter().any(|one| one.id == node.id);
+    &node.why[usize::from(convicted)..]
+}
+
+/// Why nodes are unhealthy. Nodes with the same reasons share a line.
+fn reasons(status: &ClusterStatus) -> Vec<(Tone, String)> {
+    let mut reasons: Vec<(Tone, String, Vec<String>)> = Vec::new();
+    for node in &status.nodes {
+        let why = other_reasons(status, node).join("; ");
+        match reasons.iter_mut().find(|(_, known, _)| *known == why) {
+            _ if why.is_empty() => {}
+            Some((_, _, ids)) => ids.push(node.id.to_string()),
+            None => reasons.push((tone(node), why, vec![node.id.to_string()])),
+        }
+    }
+    let line = |(tone, why, ids): (Tone, String, Vec<String>)| {
+        let nodes = if ids.len() == 1 { "node" } else { "nodes" };
+        (tone, format!("{nodes} {}: {why}", ids.join(", ")))
+    };
+    reasons.into_iter().map(line).collect()
+}
+
+/// A column of the table.
+struct Column {
+    title: &'static str,
+    /// Columns with higher ranks are dropped first when there is little room.
+    rank: u8,
+    cell: Box<dyn Fn(&ObservedNode) -> Span>,
+}
+
+/// The columns for this cluster, from left to right. Some appear only if a node has a value for them.
+fn columns(status: &ClusterStatus) -> Vec<Column> {
+    fn column(title: &'static str, rank: u8, cell: impl Fn(&ObservedNode) -> String + 'static) -> Column {
+        Column { title, rank, cell: Box::new(move |node| Span::plain(&cell(node))) }
+    }
+    let (words, show_epoch) = (status.entry().words, status.entry().show_epoch);
+    let mut columns = vec![
+        column("id", 0, |node| node.id.to_string()),
+        column("address", 5, |node| node.address.clone()),
+        column("pid", 12, |node| or_dash(node.pid.as_ref())),
+        Column { title: "state", rank: 1, cell: Box::new(|node| Span::new(state(node), tone(node))) },
+        column("role", 2, move |node| or_dash(node.role().map(|role| words.role(role.name())).as_ref())),
+        column(words.epoch, 3, move |node| or_dash(node.epoch().map(show_epoch).as_ref())),
+        column(words.leader, 8, |node| or_dash(node.leader().as_ref())),
+        column("last", 11, |node| or_dash(node.last().as_ref())),
+        column("committed", 10, |node| or_dash(node.committed().as_ref())),
+        column("applied", 4, |node| or_dash(node.applied().as_ref())),
+        column("behind", 9, |node| or_dash(node.behind.as_ref())),
+        column("digest", 7, |node| {
+            or_dash(node.digest().map(|digest| digest.chars().take(8).collect::<String>()).as_ref())
+        }),
+    ];
+    for &(name, title) in words.details {
+        columns.push(column(title, 13, move |node| {
+            or_dash(node.replica().and_then(|replica| replica.details.get(name)))
+        }));
+    }
+    if status.nodes.iter().any(|node| node.standing.as_ref().is_some_and(|standing| standing != "voter")) {
+        columns.push(column("member", 5, |node| or_dash(node.standing.as_ref())));
+    }
+    if status.nodes.iter().any(|node| !node.is_honest()) {
+        columns.push(column("malicious", 6, |node| or_dash(node.misbehaviour.as_ref())));
+    }
+    if status.nodes.iter().all(|node| node.pid.is_none()) {
+        columns.retain(|column| column.title != "pid");
+    }
+    columns
+}
+
+/// The columns that fit. A column is shown only if all columns with lower ranks are shown, too.
+fn fitting(columns: Vec<Column>, status: &ClusterStatus, room: Option<usize>) -> Vec<Column> {
+    let Some(room) = room else { return columns };
+    let width = |column: &Column| {
+        let cells = status.nodes.iter().map(|node| (column.cell)(node).width());
+        cells.chain([column.title.len()]).max().unwrap_or_default() + 2
+    };
+    let mut widths: Vec<(u8, usize)> = columns.iter().map(|column| (column.rank, width(column))).collect();
+    widths.sort_unstable();
+    // The last column needs no gap after it.
+    let mut left = room + 2;
+    let mut ranks = 0;
+    for rank in widths.chunk_by(|a, b| a.0 == b.0) {
+        let wanted: usize = rank.iter().map(|(_, width)| width).sum();
+        if wanted > left {
+            break;
+        }
+        left -= wanted;
+        ranks = rank[0].0 + 1;
+    }
+    columns.into_iter().filter(|column| column.rank < ranks.max(2)).collect()
+}
+
+fn state(node: &ObservedNode) -> &'static str {
+    match node.state {
+        NodeState::Running | NodeState::Unknown if !node.reachable => "silent",
+        state => state.name(),
+    }
+}
+
+fn tone(node: &ObservedNode) -> Tone {
+    match node.state {
+        NodeState::Running | NodeState::Unknown if !node.reachable => Tone::Bad,
+        NodeState::Running if node.why.is_empty() => Tone::Good,
+        NodeState::Running | NodeState::Unknown | NodeState::Paused => Tone::Warning,
+        NodeState::Stopped => Tone::Faint,
+        NodeState::Failed => Tone::Bad,
+    }
+}
+
+/// Whether a node lies, and how.
+pub(crate) fn honesty(node: &ObservedNode) -> String {
+    match &node.misbehaviour {
+        Some(misbehaviour) => format!("node {} lies: {misbehaviour}", node.id),
+        None => format!("node {} is honest", node.id),
+    }
+}
+
+/// A value, or a dash where there is none.
+pub(crate) fn or_dash(value: Option<&impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), ToString::to_string)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,181 @@
+//! `top`: a cluster in the terminal, live.
+
+mod screen;
+
+use std::io::IsTerminal;
+use std::thread;
+use std::time::Duration;
+
+use clap::Args;
+use consensusctl_cluster::{
+    AnyCluster, Cluster, Error, EventCollector, EventLimits, KillSignal, Lie, NodeState, Partition, Request,
+};
+use ratatui::crossterm::event::{self, Event as Input, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
+use screen::Screen;
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::shell::select::SelectArgs;
+use crate::{CliError, CliResult, Context, interrupted};
+
+/// How often the screen is updated.
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// How many events of a node are wanted at once: only the last ones fit on a screen.
+const EVENTS: EventLimits = EventLimits { first: 100, later: 200 };
+
+/// How often to look for a pressed key.
+const KEYS: Duration = Duration::from_millis(100);
+
+/// Arguments of `top`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Keys:
+  up, down     choose a node
+  k, r, p      kill it, restart it, pause or resume it
+  c            cut it off from all others
+  l            make it lie, or honest again (PBFT)
+  h            heal everything: partitions, links, disks, lies, nodes that are down
+  f            choose which events to show
+  q            leave
+
+Keys that break something work only for clusters on this machine.")]
+pub struct TopArgs {
+    #[command(flatten)]
+    select: SelectArgs,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: TopArgs) -> CliResult {
+    if !std::io::stdout().is_terminal() {
+        return Err(CliError::usage("`top` needs a terminal").hint("in scripts, use `status --output json`"));
+    }
+    let mut cluster = args.select.cluster(context).await?;
+    // Fails here if nothing answers, while the terminal still shows it.
+    let mut screen = Screen::new(cluster.status(false).await?);
+    // A signal must not end the program before the terminal is as it was.
+    let interrupted = interrupted()?;
+    let mut terminal =
+        ratatui::try_init().map_err(|error| CliError::failed(format!("cannot use the terminal: {error}")))?;
+    let ended = tokio::select! {
+        ended = watch(&mut cluster, &mut screen, &mut terminal) => ended,
+        () = interrupted => Ok(()),
+    };
+    ratatui::restore();
+    ended
+}
+
+async fn watch(
+    cluster: &mut AnyCluster,
+    screen: &mut Screen,
+    terminal: &mut ratatui::DefaultTerminal,
+) -> CliResult {
+    let mut keys = read_keys();
+    let mut collector = EventCollector::new(cluster.access().clone());
+    let mut interval = interval(INTERVAL);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        terminal
+            .draw(|frame| screen.draw(frame))
+            .map_err(|error| CliError::failed(format!("cannot draw: {error}")))?;
+        tokio::select! {
+            input = keys.recv() => match input {
+                None => return Ok(()),
+                Some(Input::Key(key)) if key.kind == KeyEventKind::Press => {
+                    if press(cluster, screen, key).await { return Ok(()) }
+                }
+                Some(_) => {}
+            },
+            _ = interval.tick() => {
+                match cluster.status(false).await {
+                    Ok(status) => screen.update(status),
+                    Err(error) => screen.say(&error.to_string()),
+                }
+                if let Ok(roster) = cluster.roster().await {
+                    let (events, _) = collector.collect(&roster, EVENTS).await;
+                    screen.add(events);
+                }
+            }
+        }
+    }
+}
+
+/// Reads keys on a thread of its own, because the terminal has no other way.
+fn read_keys() -> mpsc::UnboundedReceiver<Input> {
+    let (keys, receiver) = mpsc::unbounded_channel();
+    thread::spawn(move || {
+        while !keys.is_closed() {
+            match event::poll(KEYS) {
+                Ok(false) => {}
+                Ok(true) => match event::read() {
+                    Ok(input) => drop(keys.send(input)),
+                    Err(_) => return,
+                },
+                Err(_) => return,
+            }
+        }
+    });
+    receiver
+}
+
+/// Does what a key stands for. Returns whether to leave.
+async fn press(cluster: &mut AnyCluster, screen: &mut Screen, key: KeyEvent) -> bool {
+    match key.code {
+        KeyCode::Char('q') | KeyCode::Esc => return true,
+        KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return true,
+        KeyCode::Up => screen.choose(-1),
+        KeyCode::Down => screen.choose(1),
+        KeyCode::Char('f') => screen.next_filter(),
+        KeyCode::Char(key) => {
+            let AnyCluster::Supervised(cluster) = cluster else {
+                screen.say("this cluster has no supervisor on this machine, so `top` can only watch it");
+                return false;
+            };
+            match request_for(screen, key) {
+                None => {}
+                Some(Ok(request)) => {
+                    let said = carry_out(cluster, request).await;
+                    screen.say(&said.unwrap_or_else(|error| error.to_string()));
+                }
+                Some(Err(why)) => screen.say(&why.to_string()),
+            }
+        }
+        _ => {}
+    }
+    false
+}
+
+/// What a key asks of the supervisor; `None` as an answer to a key without a meaning. `Ok(None)` heals everything.
+fn request_for(screen: &Screen, key: char) -> Option<Result<Option<Request>, Error>> {
+    let node = screen.chosen()?;
+    let ids = [node.id].into();
+    let request = match key {
+        'h' => return Some(Ok(None)),
+        'k' => Request::Kill { ids, signal: KillSignal::Kill },
+        'r' => Request::Restart { ids, rolling: false },
+        'p' if node.state == NodeState::Paused => Request::Resume { ids },
+        'p' => Request::Pause { ids },
+        'c' => {
+            let members = screen.status().nodes.iter().map(|node| node.id).collect();
+            return Some(
+                Partition::isolate(&members, &ids).map(|partition| Some(Request::Partition(partition))),
+            );
+        }
+        'l' => Request::Lie { ids, lie: node.is_honest().then(|| Lie::always(None)) },
+        _ => return None,
+    };
+    Some(Ok(Some(request)))
+}
+
+/// Carries out a request, and returns the commands that do the same.
+async fn carry_out(cluster: &Cluster, request: Option<Request>) -> Result<String, Error> {
+    let requests = match request {
+        Some(request) => vec![request],
+        None => cluster.info().await?.healing(),
+    };
+    let mut done = Vec::new();
+    for request in requests {
+        done.extend(cluster.dir().command_for(&request));
+        cluster.call(request, |_| {}).await?;
+    }
+    Ok(if done.is_empty() { "there was nothing to heal".to_owned() } else { done.join("; ") })
+}

@@ -1,0 +1,242 @@
+//! `trace`: what happens between the nodes, as files and pictures.
+
+use std::fs::OpenOptions;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use consensusctl_cluster::{ClusterStatus, EventCollector, EventLimits};
+use consensusctl_core::text::{counted, shell_path};
+use consensusctl_core::{NodeId, Role};
+use consensusctl_engine::telemetry;
+use consensusctl_engine::telemetry::{Event, EventKind};
+use consensusctl_lab::ui::picture;
+use consensusctl_lab::ui::picture::Caption;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::shell::parse;
+use crate::shell::select::SelectArgs;
+use crate::{CliError, CliResult, Context, interrupted};
+
+/// How often the nodes are asked. They remember far more than happens in this time.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Everything that a node remembers, but not more than fits into a response.
+const EVENTS: EventLimits = EventLimits { first: 1, later: 4096 };
+
+/// Subcommands of `trace`.
+#[derive(Debug, Subcommand)]
+pub enum TraceCommand {
+    /// Record what happens in a running cluster, until Ctrl-C
+    #[command(after_help = "\
+Examples:
+  consensusctl trace record run.html               a page with a diagram, for any browser
+  consensusctl trace record run.jsonl --time 10s   one JSON object for each event, for `trace export` and jq
+  consensusctl trace record run.json               for https://ui.perfetto.dev")]
+    Record(RecordArgs),
+    /// Turn a recorded run into a picture, or into a file for another program
+    #[command(after_help = "\
+Examples:
+  consensusctl trace export run.jsonl run.html
+  consensusctl trace export run.jsonl part.svg --from 1.2s --to 1.25s
+  consensusctl sim --seed 42 --trace --output json > run.jsonl; consensusctl trace export run.jsonl run.html")]
+    Export(ExportArgs),
+}
+
+/// Arguments of `trace record`.
+#[derive(Debug, Args)]
+pub struct RecordArgs {
+    /// The file to write; its extension chooses the format
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// How long to record [default: until Ctrl-C]
+    #[arg(long, value_name = "TIME", value_parser = parse::positive_duration)]
+    time: Option<Duration>,
+    /// The format, if the extension does not say it
+    #[arg(long, value_enum)]
+    format: Option<TraceFormat>,
+    #[command(flatten)]
+    select: SelectArgs,
+}
+
+/// Arguments of `trace export`.
+#[derive(Debug, Args)]
+pub struct ExportArgs {
+    /// The recorded run, as JSON lines
+    #[arg(value_name = "RUN")]
+    run: PathBuf,
+    /// The file to write; its extension chooses the format
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// The format, if the extension does not say it
+    #[arg(long, value_enum)]
+    format: Option<TraceFormat>,
+    /// Leave out what happened before this time, counted from the first event
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+    from: Option<Duration>,
+    /// Leave out what happened after this time, counted from the first event
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+    to: Option<Duration>,
+}
+
+/// The formats of traces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum TraceFormat {
+    /// A page with an interactive diagram (.html)
+    Html,
+    /// A drawing (.svg)
+    Svg,
+    /// For Perfetto's viewer (.json)
+    Perfetto,
+    /// A sequence diagram for Markdown (.mmd)
+    Mermaid,
+    /// JSON, one event a line (.jsonl)
+    Jsonl,
+}
+
+impl TraceFormat {
+    /// The format that was chosen, or else that of the file's extension.
+    fn of(chosen: Option<Self>, file: &Path) -> CliResult<Self> {
+        let extension = file.extension().and_then(|extension| extension.to_str());
+        let known = match extension {
+            Some("html") => Some(Self::Html),
+            Some("svg") => Some(Self::Svg),
+            Some("json") => Some(Self::Perfetto),
+            Some("mmd" | "mermaid") => Some(Self::Mermaid),
+            Some("jsonl") => Some(Self::Jsonl),
+            _ => None,
+        };
+        chosen.or(known).ok_or_else(|| {
+            CliError::usage(format!("the format of {} is unknown", file.display()))
+                .hint("use the extension .html, .svg, .json (Perfetto), .mmd (Mermaid) or .jsonl, or choose one with --format")
+        })
+    }
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, command: TraceCommand) -> CliResult {
+    match command {
+        TraceCommand::Record(args) => record(context, args).await,
+        TraceCommand::Export(args) => export(context, &args),
+    }
+}
+
+async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
+    let format = TraceFormat::of(args.format, &args.file)?;
+    check_writable(&args.file)?;
+    let interrupted = interrupted()?;
+    let mut cluster = args.select.cluster(context).await?;
+    let mut collector = EventCollector::new(cluster.access().clone());
+    let (mut events, mut left_out) = (Vec::new(), 0);
+    let ClusterStatus { name, leader, .. } = cluster.status(false).await?;
+    let spinner = match args.time {
+        Some(time) => context.out.countdown(time, "recording"),
+        None => context.out.spinner("recording"),
+    };
+    let recording = async {
+        let mut interval = interval(INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            interval.tick().await;
+            let (new, skipped) = collector.collect(&cluster.roster().await?, EVENTS).await;
+            events.extend(new);
+            left_out += skipped;
+            let rate = events.len() as f64 / spinner.elapsed().as_secs_f64();
+            let count = counted(events.len() as u64, "event", "events");
+            spinner.set_message(format!("recorded {count}, {rate:.0}/s; press Ctrl-C to stop"));
+        }
+    };
+    let limit = async {
+        match args.time {
+            Some(time) => tokio::time::sleep(time).await,
+            None => std::future::pending().await,
+        }
+    };
+    let ended: CliResult = tokio::select! {
+        ended = recording => ended,
+        () = limit => Ok(()),
+        () = interrupted => Ok(()),
+    };
+    spinner.finish_and_clear();
+    ended?;
+    events.sort_by_key(|event: &Event| event.at_us);
+    if events.is_empty() {
+        return Err(CliError::failed("nothing was recorded").hint(
+            "nodes record events unless their configuration has `record_events = false`; the operator's certificate is needed",
+        ));
+    }
+    if let Some(leader) = leader.map(NodeId) {
+        let place = Event::place_of(leader);
+        let leads =
+            Event::new(events[0].at_us, place, EventKind::Protocol, "leads when the recording begins");
+        events.insert(0, Event { node: Some(leader.0), role: Some(Role::Leader.name().into()), ..leads });
+    }
+    if left_out > 0 {
+        context.out.warn(&format!(
+            "{} left out, because the nodes were too busy",
+            counted(left_out, "event was", "events were")
+        ));
+    }
+    let caption = Caption { title: format!("The cluster {name}"), ..Caption::default() };
+    let Err(error) = write(context, &args.file, format, &caption, &events) else { return Ok(()) };
+    // What was recorded must not be lost because it does not fit into a picture.
+    let kept = args.file.with_extension("jsonl");
+    write(context, &kept, TraceFormat::Jsonl, &caption, &events)?;
+    let command =
+        format!("trace export {} {} --from 1s --to 1.1s", shell_path(&kept), shell_path(&args.file));
+    Err(error.hint(format!("draw a part of the recorded run: {}", context.state()?.command(command))))
+}
+
+/// Fails before the recording, and not after it, if the file cannot be written.
+fn check_writable(file: &Path) -> CliResult {
+    let opened = OpenOptions::new().create(true).append(true).open(file);
+    opened.map(drop).map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))
+}
+
+fn export(context: &mut Context<'_>, args: &ExportArgs) -> CliResult {
+    let format = TraceFormat::of(args.format, &args.file)?;
+    let spinner = context.out.spinner("reading the run");
+    let text = std::fs::read_to_string(&args.run)
+        .map_err(|error| CliError::failed(format!("cannot read {}: {error}", args.run.display())))?;
+    let mut events = telemetry::read_jsonl(&text).map_err(|why| {
+        CliError::failed(format!("{}: {why}", args.run.display()))
+            .hint("record a run with `trace record FILE.jsonl`, or with `sim --seed N --trace --output json`")
+    })?;
+    spinner.finish_and_clear();
+    let start = events.first().map_or(0, |event| event.at_us);
+    let since =
+        |time: Option<Duration>, default: u64| time.map_or(default, |time| start + time.as_micros() as u64);
+    let (from, to) = (since(args.from, 0), since(args.to, u64::MAX));
+    events.retain(|event| (from..=to).contains(&event.at_us));
+    if events.is_empty() {
+        return Err(CliError::failed("there are no events in this time"));
+    }
+    let title = args.run.file_stem().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
+    write(context, &args.file, format, &Caption { title, ..Caption::default() }, &events)
+}
+
+fn write(
+    context: &mut Context<'_>,
+    file: &Path,
+    format: TraceFormat,
+    caption: &Caption,
+    events: &[Event],
+) -> CliResult {
+    let spinner = context.out.spinner("writing the events");
+    let text = match format {
+        TraceFormat::Html => picture::html(caption, events),
+        TraceFormat::Svg => telemetry::svg(events)
+            .map_err(|why| CliError::failed(why).hint("choose a shorter time with --from and --to"))?,
+        TraceFormat::Perfetto => telemetry::perfetto(events),
+        TraceFormat::Mermaid => telemetry::mermaid(events),
+        TraceFormat::Jsonl => telemetry::jsonl(events),
+    };
+    std::fs::write(file, text)
+        .map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))?;
+    spinner.finish_and_clear();
+    context.out.note(&format!(
+        "wrote {} to {}",
+        counted(events.len() as u64, "event", "events"),
+        file.display()
+    ));
+    Ok(())
+}

@@ -1,0 +1,75 @@
+//! `ui`: a cluster in the browser.
+
+use std::pin::Pin;
+
+use clap::Args;
+use consensusctl_cluster as cluster;
+use consensusctl_cluster::{Cluster, ClusterDir, Lock, Request};
+
+use crate::{CliResult, Context};
+
+/// Arguments of `ui`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  consensusctl ui
+  consensusctl ui --no-open --port 8080    for a browser on another machine: ssh -L 8080:127.0.0.1:8080 HOST
+
+The page shows the nodes, every message between them, the log, and why things are as they are. It can also break and heal \
+the cluster. The cluster's supervisor serves it until the cluster is taken down, on a port that only this machine can reach. \
+Only the user who started the cluster, and root, can use the page. Do not share its address.")]
+pub struct UiArgs {
+    /// Only print the address, and do not open it in the browser
+    #[arg(long)]
+    no_open: bool,
+    /// The port of the page [default: any free port]
+    #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
+    port: u16,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: UiArgs) -> CliResult {
+    let cluster = choose(context).await?;
+    show(context, &cluster, args.port, !args.no_open).await
+}
+
+/// Opens the page with this cluster, and prints its address.
+pub(crate) async fn show(
+    context: &mut Context<'_>,
+    cluster: &Cluster,
+    port: u16,
+    in_browser: bool,
+) -> CliResult {
+    let info = cluster.call(Request::Page { port }, |_| {}).await?;
+    let address = format!("{}#{}", info.page.unwrap_or_default(), info.name);
+    if context.out.is_json() {
+        context.out.document(&serde_json::json!({"address": address}))?;
+    } else {
+        context.out.line(&address)?;
+    }
+    if in_browser && open::that_detached(&address).is_err() {
+        context.out.note("no browser could be started: open this address in one");
+    }
+    Ok(())
+}
+
+/// The chosen cluster. Without a choice, any running one will do, because the page shows all of them.
+async fn choose(context: &Context<'_>) -> CliResult<Cluster> {
+    if context.name.is_none() {
+        for dir in context.state()?.clusters()? {
+            if Lock::holder(&dir.lock())?.is_some()
+                && let Ok(cluster) = Cluster::open(dir).await
+            {
+                return Ok(cluster);
+            }
+        }
+    }
+    context.cluster().await
+}
+
+/// Serves the page, for supervisors.
+pub(crate) fn serve_page(
+    dir: ClusterDir,
+    port: u16,
+) -> Pin<Box<dyn Future<Output = cluster::Result<String>> + Send>> {
+    Box::pin(consensusctl_lab::ui::serve(dir, port))
+}

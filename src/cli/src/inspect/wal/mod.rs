@@ -1,0 +1,315 @@
+//! `wal inspect`, `verify`, `repair`, `clean`.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use consensusctl_cluster as cluster;
+use consensusctl_cluster::Lock;
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_core::Lsn;
+use consensusctl_core::text::{counted, shell_path};
+use consensusctl_wal::{
+    BatchState, DataDirContents, Entry, Inspection, RealDisk, Report, clean, in_use, inspect, list_data_dir,
+    verify,
+};
+use serde::Serialize;
+
+use crate::cluster::node::default_data_dir;
+use crate::{CliError, CliResult, Context, Output};
+
+mod render;
+mod repair;
+
+use render::{count_bytes, renderer};
+use repair::RepairArgs;
+
+/// Subcommands of `wal`.
+#[derive(Debug, Subcommand)]
+pub enum WalCommand {
+    /// Show segments and batches, and with --records their content
+    #[command(after_help = "\
+Examples:
+  consensusctl wal inspect   all nodes of the cluster
+  consensusctl wal inspect --records --from 100 /path/to/node-3")]
+    Inspect(InspectArgs),
+    /// Check all data; the exit code is 1 if anything is damaged
+    Verify(DirArgs),
+    /// Cut off a damaged log, so that its node can catch up from the others
+    #[command(after_help = "\
+Examples:
+  consensusctl wal repair 3 --dry-run   show what is damaged, and what would be lost
+  consensusctl wal repair 3
+  consensusctl wal repair 3 --config cluster.toml   a node that was started with `node` on this host
+
+A repair must not lose a write that was acknowledged. So it is refused unless the other nodes form a quorum.")]
+    Repair(RepairArgs),
+    /// Remove the data of a stopped cluster
+    #[command(after_help = "\
+Examples:
+  consensusctl wal clean --dry-run   show what would be removed
+  consensusctl wal clean --cluster old")]
+    Clean(CleanArgs),
+}
+
+/// Data directories.
+#[derive(Debug, Args)]
+pub struct DirArgs {
+    /// The data directories of nodes [default: those of the chosen cluster]
+    #[arg(value_name = "DIR")]
+    dirs: Vec<PathBuf>,
+    /// Use the default data directories of this configuration's nodes, if they are on this machine
+    #[arg(long, value_name = "FILE", conflicts_with = "dirs")]
+    config: Option<PathBuf>,
+}
+
+/// Arguments of `wal inspect`.
+#[derive(Debug, Args)]
+pub struct InspectArgs {
+    #[command(flatten)]
+    dirs: DirArgs,
+    /// Also show the records, which contain what clients have written
+    #[arg(long)]
+    records: bool,
+    /// Skip batches that end before this record
+    #[arg(long, value_name = "LSN", default_value_t = 0)]
+    from: u64,
+}
+
+/// Arguments of `wal clean`.
+#[derive(Debug, Args)]
+pub struct CleanArgs {
+    #[command(flatten)]
+    dirs: DirArgs,
+    /// Only print what would be removed
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, command: WalCommand) -> CliResult {
+    match command {
+        WalCommand::Inspect(args) => inspect_all(context, &args),
+        WalCommand::Verify(args) => verify_all(context, &args),
+        WalCommand::Repair(args) => repair::run(context, &args).await,
+        WalCommand::Clean(args) => clean_all(context, &args),
+    }
+}
+
+/// The directories given on the command line, or those of the chosen cluster, if this user may read them.
+fn directories(context: &Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
+    let dirs = chosen(context, args)?;
+    for dir in &dirs {
+        std::fs::read_dir(dir).map_err(|error| cluster::Error::at("cannot read", dir, &error))?;
+    }
+    Ok(dirs)
+}
+
+fn chosen(context: &Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
+    if !args.dirs.is_empty() {
+        if let Some(missing) = args.dirs.iter().find(|dir| !dir.is_dir()) {
+            return Err(CliError::usage(format!("{} is not a directory", missing.display())));
+        }
+        return Ok(args.dirs.clone());
+    }
+    if let Some(file) = &args.config {
+        return of_config(context, file);
+    }
+    let dir = context.dir()?;
+    let mut nodes: Vec<(u64, PathBuf)> = std::fs::read_dir(dir.path())
+        .map_err(|error| CliError::failed(format!("cannot list {}: {error}", dir.path().display())))?
+        .filter_map(|entry| {
+            let entry = entry.ok()?;
+            let id = entry.file_name().to_str()?.strip_prefix("node-")?.parse().ok()?;
+            entry.path().is_dir().then(|| (id, entry.path()))
+        })
+        .collect();
+    nodes.sort();
+    Ok(nodes.into_iter().map(|(_, path)| path).collect())
+}
+
+fn of_config(context: &Context<'_>, file: &Path) -> CliResult<Vec<PathBuf>> {
+    let config = ClusterConfig::load(file)?;
+    let all = config.members.iter().map(|member| default_data_dir(context, &config, member.id));
+    let all: Vec<PathBuf> = all.collect::<CliResult<_>>()?;
+    let here: Vec<PathBuf> = all.iter().filter(|dir| dir.is_dir()).cloned().collect();
+    if here.is_empty() {
+        let looked: Vec<String> = all.iter().map(|dir| dir.display().to_string()).collect();
+        return Err(CliError::failed(format!("no node of {} has its data on this machine", config.name))
+            .hint(format!(
+                "looked for {}; to use other directories, pass them instead of --config",
+                looked.join(", ")
+            )));
+    }
+    for dir in &here {
+        let identity = list_data_dir(&RealDisk, dir).ok().and_then(|contents| contents.identity);
+        if let Some(other) =
+            identity.map(|identity| identity.cluster_id).filter(|id| *id != config.cluster_id)
+        {
+            return Err(CliError::usage(format!(
+                "{} holds data of another cluster: its id is {other:016x}, but that of {} in {} is {:016x}",
+                dir.display(),
+                config.name,
+                file.display(),
+                config.cluster_id
+            ))
+            .hint("to use these directories anyway, pass them instead of --config"));
+        }
+    }
+    Ok(here)
+}
+
+/// An entry and its directory: what `inspect` prints as JSON.
+#[derive(Serialize)]
+struct Located<'a> {
+    dir: &'a Path,
+    #[serde(flatten)]
+    entry: &'a Entry,
+}
+
+fn inspect_all(context: &mut Context<'_>, args: &InspectArgs) -> CliResult {
+    for dir in directories(context, &args.dirs)? {
+        let identity = list_data_dir(&RealDisk, &dir).ok().and_then(|contents| contents.identity);
+        let render = renderer(&identity.map(|identity| identity.protocol).unwrap_or_default());
+        if !context.out.is_json() {
+            context.out.line(&dir.display().to_string())?;
+        }
+        let mut inspection = Inspection { from: Lsn(args.from), render: None };
+        if args.records {
+            inspection.render = Some(&render);
+        }
+        let mut shown = Ok(());
+        let mut show = |entry: Entry| {
+            if shown.is_ok() {
+                shown = show_entry(context.out, &dir, &entry);
+            }
+        };
+        inspect(&RealDisk, &dir, &inspection, &mut show)?;
+        shown?;
+    }
+    Ok(())
+}
+
+fn show_entry(out: &mut Output, dir: &Path, entry: &Entry) -> CliResult {
+    if out.is_json() {
+        return out.object(&Located { dir, entry });
+    }
+    out.line(&match entry {
+        Entry::Segment(segment) => {
+            let recycled = if segment.recycled { ", recycled" } else { "" };
+            let problem = segment.problem.as_ref().map_or_else(String::new, |problem| format!(": {problem}"));
+            format!(
+                "  segment {} ({} of {} used, {}{recycled}){problem}",
+                segment.id,
+                segment.used,
+                count_bytes(segment.bytes),
+                counted(segment.batches, "batch", "batches")
+            )
+        }
+        Entry::Batch(batch) => {
+            let state = match batch.state {
+                BatchState::Ok => "ok",
+                BatchState::Torn => "torn",
+                BatchState::Rot => "DAMAGED",
+            };
+            let number = batch.batch.map_or("?".to_owned(), |number| number.to_string());
+            let first = batch.first_lsn.map_or("?".to_owned(), |lsn| lsn.to_string());
+            format!(
+                "    batch {number} at {}: {}, {} from {first}, {state}",
+                batch.offset,
+                count_bytes(batch.bytes),
+                counted(batch.records.into(), "record", "records")
+            )
+        }
+        Entry::Record(record) => {
+            format!("      {} ({}) {}", record.lsn, count_bytes(record.bytes), record.text)
+        }
+    })
+}
+
+fn verify_all(context: &mut Context<'_>, args: &DirArgs) -> CliResult {
+    let mut reports = Vec::new();
+    let dirs = directories(context, args)?;
+    let bar = context.out.progress(dirs.len() as u64, "verifying data directories");
+    for dir in dirs {
+        reports.push(verify(&RealDisk, &dir)?);
+        bar.inc(1);
+    }
+    bar.finish_and_clear();
+    if context.out.is_json() {
+        context.out.document(&reports)?;
+    } else {
+        reports.iter().try_for_each(|report| context.out.line(&describe(report)))?;
+    }
+    let damaged = reports.iter().filter(|report| !report.problems.is_empty());
+    let (quoted, damaged): (Vec<String>, Vec<String>) =
+        damaged.map(|report| (shell_path(&report.dir), report.dir.display().to_string())).unzip();
+    if damaged.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::failed(format!("found damage in {}", damaged.join(", ")))
+        .hint(format!("inspect it with: consensusctl wal inspect {}", quoted.join(" "))))
+}
+
+fn describe(report: &Report) -> String {
+    let sound = if report.problems.is_empty() { "sound" } else { "DAMAGED" };
+    let torn =
+        if report.torn.is_some() { ", a torn write at the end (removed when the node starts)" } else { "" };
+    let mut text = format!(
+        "{}: {sound}: {} in {} and {}, {}{torn}",
+        report.dir.display(),
+        counted(report.records, "record", "records"),
+        counted(report.batches, "batch", "batches"),
+        counted(report.segments, "segment", "segments"),
+        counted(report.snapshots.len() as u64, "snapshot", "snapshots")
+    );
+    for problem in &report.problems {
+        text.push_str("\n  ");
+        text.push_str(problem);
+    }
+    text
+}
+
+fn clean_all(context: &mut Context<'_>, args: &CleanArgs) -> CliResult {
+    let dirs = directories(context, &args.dirs)?;
+    let cluster =
+        if args.dirs.dirs.is_empty() && args.dirs.config.is_none() { Some(context.dir()?) } else { None };
+    if let Some(cluster) = &cluster
+        && Lock::holder(&cluster.lock())?.is_some()
+    {
+        return Err(CliError::failed(format!("the cluster {} is running", cluster.name()))
+            .hint(format!("stop it first: {}", cluster.command("cluster down"))));
+    }
+    // Check all directories before touching the first.
+    let mut held = Vec::new();
+    for dir in &dirs {
+        if in_use(&RealDisk, dir)? {
+            return Err(CliError::failed(format!("{} is in use by a running node", dir.display()))
+                .hint("stop the node first; nothing was removed"));
+        }
+        held.push(list_data_dir(&RealDisk, dir)?);
+    }
+    if !args.dry_run {
+        for dir in &dirs {
+            clean(&RealDisk, dir)?;
+        }
+        if let Some(cluster) = &cluster {
+            // Without this marker, the nodes may start with empty directories again.
+            let _ = std::fs::remove_file(cluster.served());
+        }
+    }
+    show_cleaned(context.out, &held, args.dry_run)
+}
+
+fn show_cleaned(out: &mut Output, held: &[DataDirContents], dry_run: bool) -> CliResult {
+    if out.is_json() {
+        return out.document(&serde_json::json!({"dry_run": dry_run, "removed": held}));
+    }
+    let verb = if dry_run { "would remove" } else { "removed" };
+    for contents in held {
+        let files = counted(contents.files.len() as u64, "file", "files");
+        out.line(&format!("{verb} {}: {files}, {}", contents.dir.display(), count_bytes(contents.bytes)))?;
+    }
+    if held.is_empty() {
+        out.note("there is no data");
+    }
+    Ok(())
+}

@@ -1,0 +1,222 @@
+//! `wal repair`: cuts off a damaged log, so that its node can catch up from the others.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use consensusctl_cluster::AnyCluster;
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_core::PublicKey;
+use consensusctl_core::text::{counted, shell_path};
+use consensusctl_node::new_data_id;
+use consensusctl_wal::{
+    Damage, Identity, Readable, RealDisk, WalError, cut_off, mark_spent, read_as_far_as_possible,
+};
+use serde_json::json;
+
+use super::render::renderer;
+use crate::cluster::node::default_data_dir;
+use crate::shell::select::SelectArgs;
+use crate::{CliError, CliResult, Context};
+
+/// How many characters of a record are shown. `wal inspect --records` shows all of them.
+const SHOWN: usize = 200;
+
+/// Arguments of `wal repair`.
+#[derive(Debug, Args)]
+pub struct RepairArgs {
+    /// The id of the node
+    #[arg(value_name = "NODE")]
+    id: u64,
+    /// Its data directory [default: the one of this node on this machine]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Only print what is damaged and would be lost
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    select: SelectArgs,
+}
+
+pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResult {
+    let id = args.id;
+    let (dir, start_empty) = (data_dir(context, args)?, start_empty(context, args)?);
+    let spinner = context.out.spinner("reading the log");
+    let found = read(&dir, &start_empty)?;
+    spinner.finish_and_clear();
+    let Some(damage) = &found.damage else {
+        context.out.note(&format!("the log of node {id} is not damaged; nothing was changed"));
+        return Ok(());
+    };
+    show(context, &dir, &found, damage)?;
+    let Some(cut) = &damage.cut else {
+        return Err(
+            CliError::failed("nothing before the damage can be read; nothing was changed").hint(start_empty)
+        );
+    };
+    let mut cluster = args.select.cluster(context).await?;
+    check_owner(&cluster, &dir, id, &found.identity).await?;
+    require_quorum_without(&mut cluster, id).await?;
+    let key = signing_key(&mut cluster, id).await?;
+    if args.dry_run {
+        context.out.note("the other nodes have everything that was acknowledged; nothing was changed");
+        return Ok(());
+    }
+    let kept = keep_in(&dir, id)?;
+    key.iter().try_for_each(|key| mark_spent(&RealDisk, &dir, key))?;
+    cut_off(&RealDisk, &dir, cut, new_data_id(), &kept)?;
+    context
+        .out
+        .note(&format!("cut off the log of node {id}; a copy of what was changed is in {}", kept.display()));
+    let next = match (&cluster, key) {
+        (AnyCluster::Supervised(cluster), None) => cluster.dir().command(format!("cluster restart {id}")),
+        (AnyCluster::Supervised(cluster), Some(_)) => cluster.dir().command(format!("member recover {id}")),
+        (AnyCluster::Unsupervised(_), None) => "start it as usual".to_owned(),
+        (AnyCluster::Unsupervised(_), Some(_)) => {
+            format!("start it as usual, and run `member recover {id}` where the operator's key is")
+        }
+    };
+    let until = if key.is_some() { "has a new key" } else { "has caught up with the others" };
+    context.out.note(&format!("the node does not vote until it {until}: {next}"));
+    Ok(())
+}
+
+/// The key with which a node signs, if its protocol does.
+async fn signing_key(cluster: &mut AnyCluster, id: u64) -> CliResult<Option<PublicKey>> {
+    if !cluster.status(false).await?.entry().signs {
+        return Ok(None);
+    }
+    let config = ClusterConfig::load(&cluster.required_file()?)?;
+    let key = config.member(id).and_then(|member| member.public_key);
+    let in_force = cluster.members().await?.keys.remove(&id).flatten();
+    key.filter(|key| in_force.is_none_or(|in_force| in_force == key.to_string())).map(Some).ok_or_else(|| {
+        CliError::usage(format!(
+            "the configuration does not have the present key of node {id}; nothing was changed"
+        ))
+        .hint("use the newest copy of the file")
+    })
+}
+
+fn data_dir(context: &Context<'_>, args: &RepairArgs) -> CliResult<PathBuf> {
+    let dir = match (&args.data_dir, args.select.config()) {
+        (Some(dir), _) => dir.clone(),
+        (None, Some(file)) => default_data_dir(context, &ClusterConfig::load(file)?, args.id)?,
+        (None, None) => context.dir()?.node_dir(args.id),
+    };
+    std::path::absolute(&dir).map_err(|error| CliError::failed(format!("{}: {error}", dir.display())))
+}
+
+/// How to bring back a node whose log cannot be repaired.
+fn start_empty(context: &Context<'_>, args: &RepairArgs) -> CliResult<String> {
+    let Some(file) = args.select.config() else {
+        let recover = context.dir()?.command(format!("member recover {}", args.id));
+        return Ok(format!("let it start without its data: {recover}"));
+    };
+    if ClusterConfig::load(file)?.entry().signs {
+        return Ok(format!(
+            "give it a new key, where the operator's key is: consensusctl member recover {} --config FILE",
+            args.id
+        ));
+    }
+    Ok(format!(
+        "move its data away, and let it start without: consensusctl node --id {} --config {} --join",
+        args.id,
+        shell_path(file)
+    ))
+}
+
+/// The quorum of another cluster would say nothing about this data.
+async fn check_owner(cluster: &AnyCluster, dir: &Path, id: u64, owner: &Identity) -> CliResult {
+    let cluster_id = match cluster {
+        AnyCluster::Supervised(cluster) => Some(ClusterConfig::load(&cluster.dir().config())?.cluster_id),
+        AnyCluster::Unsupervised(_) => cluster.roster().await?.cluster_id,
+    };
+    if owner.node.0 == id && cluster_id.is_none_or(|cluster| cluster == owner.cluster_id) {
+        return Ok(());
+    }
+    Err(CliError::usage(format!(
+        "{} belongs to node {} of the cluster with the id {:016x}, not to node {id} of the cluster that was asked; nothing \
+         was changed",
+        dir.display(),
+        owner.node,
+        owner.cluster_id
+    ))
+    .hint("name the cluster with --cluster, --config or --endpoints"))
+}
+
+/// Reads the log and the whole snapshot.
+fn read(dir: &Path, start_empty: &str) -> CliResult<Readable> {
+    let readable = read_as_far_as_possible(&RealDisk, dir).and_then(|found| {
+        if let Some(snapshot) = &found.snapshot {
+            (0..snapshot.meta().pieces).try_for_each(|number| snapshot.piece(number).map(drop))?;
+        }
+        Ok(found)
+    });
+    readable.map_err(|error| {
+        let is_damaged = matches!(error, WalError::Damaged { .. });
+        let error = CliError::from(error);
+        if is_damaged {
+            return CliError::failed(format!("only a log can be repaired: {}", error.message))
+                .hint(start_empty);
+        }
+        error
+    })
+}
+
+/// Prints the damage, and every record that would be lost.
+fn show(context: &mut Context<'_>, dir: &Path, found: &Readable, damage: &Damage) -> CliResult {
+    let render = renderer(&found.identity.protocol);
+    if context.out.is_json() {
+        let record = |(lsn, bytes): &(consensusctl_core::Lsn, bytes::Bytes)| json!({ "lsn": lsn.0, "text": render(bytes) });
+        let readable: Vec<_> = damage.readable.iter().map(record).collect();
+        return context.out.document(&json!({
+            "dir": dir, "problem": damage.error.to_string(), "first_lost": damage.first_lost.0, "readable": readable,
+        }));
+    }
+    context.out.line(&damage.error.to_string())?;
+    context.out.line(&format!(
+        "records from {} on would be cut off; {} behind the damage can still be read:",
+        damage.first_lost,
+        counted(damage.readable.len() as u64, "record", "records")
+    ))?;
+    damage.readable.iter().try_for_each(|(lsn, bytes)| {
+        let text = render(bytes);
+        let end = text.char_indices().nth(SHOWN).map_or("", |_| "…");
+        context.out.line(&format!("  {lsn} {}{end}", text.chars().take(SHOWN).collect::<String>()))
+    })
+}
+
+/// Refuses a repair that might lose acknowledged writes. A leader that a quorum of the others follows has all of them.
+async fn require_quorum_without(cluster: &mut AnyCluster, id: u64) -> CliResult {
+    // Without a leader, the error below says more.
+    let status = match cluster.await_leader().await {
+        Ok(status) => status,
+        Err(_) => cluster.status(false).await?,
+    };
+    if status.has_quorum_without(id) {
+        return Ok(());
+    }
+    Err(CliError::failed(format!(
+        "the other nodes are no quorum without node {id}, so its log may be the only copy of some writes; nothing was \
+         changed"
+    ))
+    .hint("start the others first; if they run, name the operator's certificate with --cert, so that they answer; if a quorum \
+         is lost for good, use `cluster recover`"))
+}
+
+/// Where the changed files are kept: next to the data directory, like what `member recover` moves away. Older copies stay.
+fn keep_in(dir: &Path, id: u64) -> CliResult<PathBuf> {
+    let mut lost = dir.with_file_name(format!("node-{id}-lost"));
+    for number in 2.. {
+        if !lost.exists() {
+            break;
+        }
+        lost.set_file_name(format!("node-{id}-lost-{number}"));
+    }
+    let create = || {
+        std::fs::create_dir(&lost)?;
+        let parent = lost.parent().unwrap_or(Path::new("/"));
+        std::fs::File::open(parent)?.sync_all()
+    };
+    create().map_err(|error| CliError::failed(format!("cannot create {}: {error}", lost.display())))?;
+    Ok(lost.join("wal"))
+}

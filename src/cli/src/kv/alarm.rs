@@ -1,0 +1,67 @@
+//! `kv alarm`: problems that an operator should know about.
+
+use clap::Subcommand;
+use consensusctl_client::Client;
+use consensusctl_core::NodeId;
+use consensusctl_kv::{Alarm, AlarmKind, AlarmOp};
+use serde_json::json;
+
+use super::failure::Failure;
+use crate::{CliResult, Output};
+
+/// `kv alarm …`.
+#[derive(Subcommand, Clone, Copy, Debug)]
+pub(super) enum AlarmCommand {
+    /// Print all alarms
+    List,
+    /// Disarm all alarms, and print them
+    Disarm,
+}
+
+/// Runs the command.
+pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output) -> Result<(), Failure> {
+    let alarms = client.alarm(AlarmOp::List).await?;
+    match command {
+        AlarmCommand::List => {
+            print(out, &alarms, |alarm| format!("{}: {}", name(alarm.kind), meaning(*alarm)))?;
+        }
+        AlarmCommand::Disarm => {
+            let mut disarmed = Vec::new();
+            // The alarm of a full disk is only listed. It ends when there is space again.
+            for alarm in alarms {
+                disarmed.extend(client.alarm(AlarmOp::Disarm(alarm)).await?);
+            }
+            print(out, &disarmed, |alarm| format!("disarmed {}", name(alarm.kind)))?;
+        }
+    }
+    Ok(())
+}
+
+fn print(out: &mut Output, alarms: &[Alarm], line: impl Fn(&Alarm) -> String) -> CliResult {
+    if out.is_json() {
+        let to_json = |alarm: &Alarm| json!({ "alarm": name(alarm.kind), "node": alarm.member.0 });
+        return out.document(&json!({ "alarms": alarms.iter().map(to_json).collect::<Vec<_>>() }));
+    }
+    alarms.iter().try_for_each(|alarm| out.line(&line(alarm)))
+}
+
+/// The name, as in etcd.
+fn name(kind: AlarmKind) -> &'static str {
+    match kind {
+        AlarmKind::NoSpace => "NOSPACE",
+        AlarmKind::Corrupt => "CORRUPT",
+    }
+}
+
+fn meaning(Alarm { kind, member }: Alarm) -> String {
+    match (kind, member) {
+        (AlarmKind::NoSpace, NodeId::ZERO) => {
+            "the store has reached its quota, and refuses new data".to_owned()
+        }
+        (AlarmKind::NoSpace, member) => format!("the disk of node {member} is full"),
+        (AlarmKind::Corrupt, NodeId::ZERO) => {
+            "the nodes' states differ, and all writes are refused".to_owned()
+        }
+        (AlarmKind::Corrupt, member) => format!("the state of node {member} is wrong"),
+    }
+}

@@ -1,0 +1,144 @@
+//! Which cluster `kv` talks to, and as which client.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use consensusctl_cluster::config::{ClusterConfig, FIRST_CLIENT, MAKE_KEYS, key_file};
+use consensusctl_cluster::{Access, Connector, keys};
+use consensusctl_server::registry;
+use tokio::task::JoinSet;
+
+use crate::security::password::log_in_as;
+use crate::security::tls::TlsArgs;
+use crate::{CliError, CliResult, Context, Output};
+
+/// How long to wait for nodes to name their protocol. Only a note to the user depends on it.
+const PROTOCOL_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Printed when nodes that may lie are asked without a key.
+const ANY_NODE_IS_TRUSTED: &str = "note: nodes of this cluster may lie, and --endpoints trusts whichever answers; use \
+                                   --config and --key to accept only answers that enough nodes agree on";
+
+/// The options that choose a cluster.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ConnectArgs {
+    /// Nodes to connect to, as host:port, separated by commas; each of them is trusted [default: the nodes of the
+    /// cluster on this machine]
+    #[arg(
+        long,
+        global = true,
+        value_name = "ADDRESS",
+        value_delimiter = ',',
+        conflicts_with_all = ["kv_config", "kv_key"]
+    )]
+    endpoints: Vec<String>,
+    /// The configuration of the cluster to connect to, which may run on other hosts
+    #[arg(id = "kv_config", long = "config", global = true, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The client's private key, if the protocol signs messages, as PBFT does [default: the key of the cluster on this
+    /// machine, or the `key_file` of a client in the configuration]
+    #[arg(id = "kv_key", long = "key", global = true, value_name = "FILE")]
+    key: Option<PathBuf>,
+    #[command(flatten)]
+    tls: TlsArgs,
+    /// Log in as this user. Without a password, it is taken from `$CONSENSUSCTL_PASSWORD`, or asked for
+    #[arg(long, global = true, value_name = "NAME[:PASSWORD]")]
+    user: Option<String>,
+}
+
+impl ConnectArgs {
+    /// The connector to the chosen cluster. Prints a note if it trusts nodes that may lie.
+    pub(crate) async fn connector(&self, context: &mut Context<'_>) -> CliResult<Connector> {
+        let user = self.user.as_deref().map(log_in_as).transpose()?;
+        Ok(self.cluster(context).await?.as_user(user))
+    }
+
+    async fn cluster(&self, context: &mut Context<'_>) -> CliResult<Connector> {
+        if !self.endpoints.is_empty() {
+            return Ok(to_endpoints(&self.endpoints, self.tls.access()?, context.out).await);
+        }
+        if let Some(file) = &self.config {
+            let config = ClusterConfig::load(file)?;
+            let access = self.tls.access_to(&config, file)?;
+            let connector = match &self.key {
+                Some(key) => with_key(&config, key, access)?,
+                None => with_named_key(&config, access)?,
+            };
+            return Ok(connector.following(file));
+        }
+        let cluster = context.cluster().await?;
+        match &self.key {
+            Some(key) => {
+                let file = cluster.dir().config();
+                Ok(with_key(&ClusterConfig::load(&file)?, key, cluster.access().clone())?.following(&file))
+            }
+            None => Ok(Connector::to_local(cluster.dir())?),
+        }
+    }
+}
+
+/// A connector that trusts each of these nodes. Prints a note if they may lie.
+pub(crate) async fn to_endpoints(endpoints: &[String], access: Access, out: &mut Output) -> Connector {
+    if may_lie(endpoints, &access).await {
+        out.note(ANY_NODE_IS_TRUSTED);
+    }
+    Connector::to_any_node(endpoints.to_vec(), access)
+}
+
+/// A connector for the client whose private key is in `file`.
+pub(crate) fn with_key(config: &ClusterConfig, file: &Path, access: Access) -> CliResult<Connector> {
+    let protocol = config.protocol;
+    if !config.entry().signs {
+        return Err(CliError::usage(format!("{protocol} does not use keys: remove --key")));
+    }
+    let secret = key_file::read(file).map_err(consensusctl_cluster::Error::from)?;
+    let keys = config.public_keys();
+    let owner = keys.iter().find(|(_, key)| **key == secret.public()).map(|(id, _)| *id);
+    match owner {
+        Some(id) if id >= FIRST_CLIENT => Ok(Connector::open(config, id, file, access)?),
+        owner => {
+            let message = match owner {
+                Some(id) => format!("holds the private key of {}, not of a client", keys::owner(id)),
+                None => "holds a private key whose public key is not in the configuration".to_owned(),
+            };
+            Err(CliError::usage(format!("{} {message}", file.display()))
+                .hint("replicas accept requests only from clients that have a [[client]] section in the configuration"))
+        }
+    }
+}
+
+/// A connector for the first client whose private key file the configuration names.
+fn with_named_key(config: &ClusterConfig, access: Access) -> CliResult<Connector> {
+    if !config.entry().signs {
+        // The key file is never read.
+        return Ok(Connector::open(config, FIRST_CLIENT, Path::new(""), access)?);
+    }
+    let named = config.clients.iter().find_map(|client| Some((client.id, client.key_file.as_ref()?)));
+    let (id, file) = named.ok_or_else(|| {
+        CliError::usage(format!(
+            "{} clients sign their requests, but there is no private key",
+            config.protocol
+        ))
+        .hint(format!("name its file with --key FILE or `key_file` in a [[client]] section; {MAKE_KEYS}"))
+    })?;
+    Ok(Connector::open(config, id, file, access)?)
+}
+
+/// Whether nodes of this cluster may lie, by the protocol of the first node that answers. False if none answers in
+/// time.
+async fn may_lie(endpoints: &[String], access: &Access) -> bool {
+    let mut asked = JoinSet::new();
+    for endpoint in endpoints {
+        // An invalid address is reported when it is used.
+        if let Ok(client) = access.control_client(endpoint) {
+            asked.spawn(async move { client.with_timeout(PROTOCOL_TIMEOUT).ping().await });
+        }
+    }
+    while let Some(answer) = asked.join_next().await {
+        if let Ok(Ok(ping)) = answer {
+            return registry::find(&ping.protocol).is_some_and(|entry| entry.connect.is_some());
+        }
+    }
+    false
+}

@@ -1,0 +1,200 @@
+//! `kv lease`: keys that are deleted when their lease ends.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use consensusctl_client::proto::Reason;
+use consensusctl_client::{Client, Error};
+use consensusctl_core::text::lease_name;
+use consensusctl_kv::{LeaseInfo, LeaseOp, LeaseResult, Renewal};
+use serde_json::json;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
+
+use super::failure::Failure;
+use crate::shell::parse::positive_duration;
+use crate::{CliError, CliResult, Output};
+
+/// `kv lease …`.
+#[derive(Subcommand, Clone, Debug)]
+pub(super) enum LeaseCommand {
+    /// Create a lease, and print its id
+    Grant {
+        /// How long the lease lasts without a keep-alive, in whole seconds; at least 2 s
+        #[arg(value_name = "TIME", value_parser = positive_duration)]
+        ttl: Duration,
+        /// Use this id [default: a random one]
+        #[arg(long, value_name = "LEASE", value_parser = lease_id)]
+        id: Option<i64>,
+    },
+    /// End a lease, and delete all keys that are attached to it
+    Revoke {
+        /// The lease
+        #[arg(value_name = "LEASE", value_parser = lease_id)]
+        id: i64,
+    },
+    /// Keep a lease alive until this command is interrupted
+    KeepAlive {
+        /// The lease
+        #[arg(value_name = "LEASE", value_parser = lease_id)]
+        id: i64,
+        /// Renew the lease once, and exit
+        #[arg(long)]
+        once: bool,
+    },
+    /// Print the ids of all leases
+    List,
+    /// Print the remaining time of a lease, and its keys
+    Show {
+        /// The lease
+        #[arg(value_name = "LEASE", value_parser = lease_id)]
+        id: i64,
+    },
+}
+
+/// Parses the id of a lease: hexadecimal, as in etcd's tools.
+pub(super) fn lease_id(text: &str) -> Result<i64, String> {
+    match i64::from_str_radix(text, 16) {
+        Ok(0) | Err(_) => Err("must be a hexadecimal number, as printed by `kv lease grant`".to_owned()),
+        Ok(id) => Ok(id),
+    }
+}
+
+/// Runs the command.
+pub(super) async fn run(command: LeaseCommand, client: &Client, out: &mut Output) -> Result<(), Failure> {
+    match command {
+        LeaseCommand::Grant { ttl, id } => {
+            let (id, ttl) = grant(client, id, ttl).await?;
+            if out.is_json() {
+                return Ok(out.document(&json!({ "lease": lease_name(id), "ttl": ttl }))?);
+            }
+            out.line(&lease_name(id))?;
+        }
+        LeaseCommand::Revoke { id } => {
+            client.lease(LeaseOp::Revoke(id)).await?;
+            if out.is_json() {
+                return Ok(out.document(&json!({ "lease": lease_name(id) }))?);
+            }
+            out.line("OK")?;
+        }
+        LeaseCommand::KeepAlive { id, once } => {
+            let asked = Instant::now();
+            let ttl = keep_alive(client, id).await?;
+            print_ttl(out, id, ttl)?;
+            if !once {
+                return Err(keep_alive_forever(client, id, ttl, asked, Duration::ZERO).await.failure);
+            }
+        }
+        LeaseCommand::List => {
+            let LeaseResult::Listed(ids) = client.lease(LeaseOp::List).await? else {
+                return Err(unexpected());
+            };
+            let ids: Vec<String> = ids.into_iter().map(lease_name).collect();
+            if out.is_json() {
+                return Ok(out.document(&json!({ "leases": ids }))?);
+            }
+            ids.iter().try_for_each(|id| out.line(id))?;
+        }
+        LeaseCommand::Show { id } => {
+            let LeaseResult::Shown(lease) = client.lease(LeaseOp::Show { id, keys: true }).await? else {
+                return Err(unexpected());
+            };
+            let LeaseInfo { ttl, renewal, keys } = lease.ok_or_else(|| no_lease(id))?;
+            let left = client.remaining_time(Renewal { number: renewal, lease: id, ttl }).await?.as_secs();
+            if out.is_json() {
+                let keys: Vec<_> = keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
+                let lease = json!({ "lease": lease_name(id), "ttl": ttl, "remaining": left, "keys": keys });
+                return Ok(out.document(&lease)?);
+            }
+            out.line(&format!("{left} of {ttl} s left"))?;
+            for key in keys {
+                out.raw(&[&key[..], b"\n"].concat())?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Creates a lease, and returns its id and its time to live in seconds.
+pub(super) async fn grant(client: &Client, id: Option<i64>, ttl: Duration) -> Result<(i64, i64), Failure> {
+    let id = id.unwrap_or_else(|| rand::random_range(1..=i64::MAX));
+    let ttl = i64::try_from(ttl.as_millis().div_ceil(1000)).unwrap_or(i64::MAX);
+    match client.lease(LeaseOp::Grant { id, ttl }).await? {
+        LeaseResult::Granted { id, ttl } => Ok((id, ttl)),
+        _ => Err(unexpected()),
+    }
+}
+
+/// Renews a lease, and returns its time to live in seconds.
+async fn keep_alive(client: &Client, id: i64) -> Result<i64, Failure> {
+    let LeaseResult::KeptAlive(ttls) = client.lease(LeaseOp::KeepAlive(vec![id])).await? else {
+        return Err(unexpected());
+    };
+    ttls.first().copied().filter(|ttl| *ttl > 0).ok_or_else(|| no_lease(id).into())
+}
+
+/// Why a lease is no longer kept alive.
+pub(super) struct Lapse {
+    pub(super) failure: Failure,
+    /// The lease can be relied on until then.
+    pub(super) lasts_until: Instant,
+}
+
+impl Lapse {
+    /// The lease can no longer be relied on.
+    pub(super) fn now(failure: Failure) -> Self {
+        Self { failure, lasts_until: Instant::now() }
+    }
+}
+
+/// Keeps alive a lease that a call at `renewed` has renewed. Returns only if the lease has ended, or may end within `margin`
+/// because no keep-alive has succeeded.
+pub(super) async fn keep_alive_forever(
+    client: &Client,
+    id: i64,
+    ttl: i64,
+    renewed: Instant,
+    margin: Duration,
+) -> Lapse {
+    let ttl = Duration::from_secs(ttl.unsigned_abs());
+    let mut lasts_until = renewed + ttl;
+    // As in etcd's clients: two attempts may fail.
+    let mut interval = interval(ttl / 3);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        let renew = async {
+            interval.tick().await;
+            let asked = Instant::now();
+            keep_alive(client, id).await.map(|_| asked)
+        };
+        match timeout_at(lasts_until - margin, renew).await {
+            Ok(Ok(asked)) => lasts_until = asked + ttl,
+            Ok(Err(Failure::Call(error))) if !is_refused_by_store(&error) => {}
+            Ok(Err(failure)) => return Lapse::now(failure),
+            Err(_) => {
+                let message =
+                    format!("lease {} may have ended: it could not be kept alive in time", lease_name(id));
+                return Lapse { failure: CliError::unreachable(message).into(), lasts_until };
+            }
+        }
+    }
+}
+
+/// Whether it is useless to try again.
+fn is_refused_by_store(error: &Error) -> bool {
+    matches!(error, Error::Refused { reason: Some(Reason::Store(_)), .. })
+}
+
+fn print_ttl(out: &mut Output, id: i64, ttl: i64) -> CliResult {
+    if out.is_json() {
+        return out.document(&json!({ "lease": lease_name(id), "ttl": ttl }));
+    }
+    out.line(&format!("{ttl} s"))
+}
+
+fn no_lease(id: i64) -> CliError {
+    CliError::failed(format!("there is no lease {}: it has ended or was never granted", lease_name(id)))
+}
+
+fn unexpected() -> Failure {
+    CliError::unknown("the answer is for another kind of request").into()
+}

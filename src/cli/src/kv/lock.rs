@@ -1,0 +1,176 @@
+//! `kv lock`: runs a program while holding a lock.
+//!
+//! The rule: the [`Job`] runs only while this process holds the lock.
+//!
+//! | event | the job | the lock |
+//! |---|---|---|
+//! | the program ends | what is left of it gets SIGTERM, and SIGKILL after [`GRACE`] | is released after that |
+//! | SIGHUP, SIGINT, SIGQUIT, SIGTERM | gets the signal | is held until the job ends |
+//! | SIGKILL | is killed by the guard | ends with its lease |
+//! | the lease cannot be renewed | gets SIGTERM, and SIGKILL before the lease can end | ends with its lease |
+//! | the lease is revoked, or the key deleted | gets SIGKILL at once, because the next holder may be running | is lost |
+//!
+//! No process can exclude that it is paused, or that it hears of a revocation late. So the job gets a fencing token.
+
+use std::ffi::{OsStr, OsString};
+use std::future::poll_fn;
+use std::os::unix::ffi::OsStrExt as _;
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_client::{Client, Consistency};
+use consensusctl_kv::{KeyRange, LeaseOp, RangeRequest};
+use consensusctl_server::HeldLock;
+use nix::sys::signal::Signal;
+use tokio::signal::unix::{self, SignalKind};
+use tokio::time::{Instant, sleep};
+
+use super::failure::Failure;
+use super::job::{Guard, Job, exit_by, ignore};
+use super::lease::{Lapse, grant, keep_alive_forever};
+use crate::{CliError, CliResult, Exit, Output};
+
+/// How long a job may take to end after SIGTERM, at most.
+const GRACE: Duration = Duration::from_secs(2);
+
+/// How often to read the lock's key while it cannot be watched.
+const POLL: Duration = Duration::from_millis(500);
+
+/// Acquires the lock, runs the program, and releases the lock. Without a program, prints the key of the lock and holds
+/// it until this process is interrupted.
+pub(super) async fn run(
+    client: &Client,
+    name: &[u8],
+    ttl: Duration,
+    program: Vec<OsString>,
+    out: &mut Output,
+) -> Result<(), Failure> {
+    // Before the wait for the lock, during which an upgrade may replace this program's file.
+    let guard = (!program.is_empty()).then(Guard::start).transpose()?;
+    let asked = Instant::now();
+    let (lease, ttl) = grant(client, None, ttl).await?;
+    let mut signals = Signals::listen()?;
+    // The job's time to end comes out of the lease. The last quarter of it is for SIGKILL to take effect.
+    let margin = GRACE.min(Duration::from_secs(ttl.unsigned_abs()) / 5);
+    let mut kept_alive = pin!(keep_alive_forever(client, lease, ttl, asked, margin));
+    let held = tokio::select! {
+        biased;
+        lapse = &mut kept_alive => return Err(lapse.failure),
+        signal = signals.next() => return release(client, lease, exit_by(signal)).await,
+        held = HeldLock::acquire(client.clone(), name, lease) => match held {
+            Ok(held) => held,
+            Err(status) => {
+                // Leave the queue. If this fails, the lease ends by itself.
+                let _ = client.lease(LeaseOp::Revoke(lease)).await;
+                let message = format!("cannot acquire the lock: {}", status.message());
+                return Err(CliError::failed(message).into());
+            }
+        },
+    };
+    let lost = async {
+        tokio::select! {
+            lapse = kept_alive => lapse,
+            () = deleted(client, &held) => {
+                Lapse::now(CliError::failed("the lock was lost: its key was deleted, or its lease has ended").into())
+            }
+        }
+    };
+    let exit = if let Some(guard) = guard {
+        let key = OsStr::from_bytes(held.key()).to_owned();
+        let fence = [("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", held.revision().to_string().into())];
+        match Job::start(guard, &program, &fence) {
+            Ok(job) => supervise(job, &mut signals, lost, margin / 4).await?,
+            Err(error) => return release(client, lease, Exit::Done).await.and(Err(error.into())),
+        }
+    } else {
+        out.raw(&[held.key(), b"\n"].concat())?;
+        tokio::select! {
+            lapse = lost => return Err(lapse.failure),
+            _ = signals.next() => Exit::Done,
+        }
+    };
+    release(client, lease, exit).await
+}
+
+/// Returns once the whole job has ended: by itself, or at least `reserve` before the lock may be lost.
+async fn supervise(
+    mut job: Job,
+    signals: &mut Signals,
+    lost: impl Future<Output = Lapse>,
+    reserve: Duration,
+) -> Result<Exit, Failure> {
+    let run = async {
+        let exit = loop {
+            tokio::select! {
+                exit = job.wait() => break exit,
+                signal = signals.next() => job.signal(signal),
+            }
+        };
+        job.end(Instant::now() + GRACE).await;
+        exit
+    };
+    let Lapse { failure, lasts_until } = tokio::select! {
+        biased;
+        lapse = lost => lapse,
+        exit = run => return Ok(exit),
+    };
+    job.end(lasts_until - reserve).await;
+    Err(failure)
+}
+
+/// Waits until the key of a lock has been deleted.
+async fn deleted(client: &Client, held: &HeldLock) {
+    let keys = KeyRange { key: Bytes::copy_from_slice(held.key()), range_end: Bytes::new() };
+    let mut seen = held.revision();
+    loop {
+        let mut watch = client.watch(&keys, seen + 1);
+        while let Ok(next) = watch.next().await {
+            if next.changes.iter().any(|change| change.is_deletion) {
+                return;
+            }
+        }
+        // A compaction may have overtaken the watch, and hidden the deletion.
+        let key = RangeRequest { key: keys.key.clone(), keys_only: true, ..RangeRequest::default() };
+        match client.get(key, Consistency::Linearizable).await {
+            Ok(found) if found.kvs.iter().all(|kv| kv.create_revision > held.revision()) => return,
+            Ok(found) => seen = found.revision,
+            // Without a quorum, the lease cannot be renewed either.
+            Err(_) => {}
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Revokes the lease, which releases the lock, and returns the exit code.
+async fn release(client: &Client, lease: i64, exit: Exit) -> Result<(), Failure> {
+    client.lease(LeaseOp::Revoke(lease)).await?;
+    if exit.code() == 0 { Ok(()) } else { Err(CliError::new(exit, "").into()) }
+}
+
+/// The signals that would end this process.
+struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    fn listen() -> CliResult<Self> {
+        // Under `nohup`, it stays ignored, also for the job.
+        let hangup = (!ignore(Signal::SIGHUP)).then_some(Signal::SIGHUP);
+        let listen = |signal: Signal| match unix::signal(SignalKind::from_raw(signal as i32)) {
+            Ok(stream) => Ok((signal, stream)),
+            Err(error) => Err(CliError::failed(format!("cannot listen for signals: {error}"))),
+        };
+        let signals = [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM].into_iter().chain(hangup);
+        signals.map(listen).collect::<CliResult<_>>().map(Self)
+    }
+
+    async fn next(&mut self) -> Signal {
+        poll_fn(|context| {
+            let mut all = self.0.iter_mut();
+            let received =
+                all.find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}

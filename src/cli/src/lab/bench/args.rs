@@ -1,0 +1,354 @@
+//! The options of `bench`, and their validation.
+
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args, ValueEnum};
+use consensusctl_cluster::config::MAX_NODES;
+use consensusctl_core::text::counted;
+use consensusctl_kv::REPLY_LIVES;
+use consensusctl_lab::bench::{
+    Api, Fault, Load, MAX_CONCURRENCY, MAX_VALUE_BYTES, MIN_WATCHED_BYTES, Operation, System,
+};
+use consensusctl_server::registry;
+use consensusctl_server::registry::Entry;
+
+use crate::security::tls::TlsArgs;
+use crate::{CliError, CliResult};
+
+/// The default number of connections that callers share.
+const CONNECTIONS: usize = 8;
+/// The default number of rounds when protocols are compared: enough for a median.
+const ROUNDS: u32 = 3;
+/// The lowest and highest number of calls per second. No machine makes more.
+const MIN_RATE: f64 = 0.1;
+const MAX_RATE: f64 = 1_000_000.0;
+/// The longest measurement window: an hour.
+const MAX_SECONDS: f64 = 3600.0;
+
+#[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("temporary").args(["protocol", "compare"]).multiple(true))]
+pub(super) struct LoadArgs {
+    /// Measure these protocols in turn, on temporary clusters [default: measure a running cluster]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "bench_endpoints")]
+    protocol: Vec<String>,
+    /// Compare the protocols [default: raft] with other systems: `etcd`, the path of another etcd program, or `echo`, a
+    /// server that only answers, which shows the limits of the machine
+    #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "bench_endpoints")]
+    compare: Vec<String>,
+    /// Measure the cluster at these addresses, as host:port, separated by commas
+    #[arg(id = "bench_endpoints", long = "endpoints", value_name = "ADDRESS", value_delimiter = ',')]
+    endpoints: Vec<String>,
+    #[command(flatten)]
+    tls: TlsArgs,
+    /// The number of concurrent callers; several numbers are measured one after another
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "64", value_parser = callers)]
+    concurrency: Vec<usize>,
+    /// Make this many calls per second, whether the last ones have been answered or not, as long as a caller is free. The
+    /// latency then counts from the time at which a call was due [default: each caller calls again after each answer]
+    #[arg(long, value_name = "CALLS", value_parser = rate)]
+    rate: Option<f64>,
+    /// The number of connections (with `--api client`, of clients) that callers share [default: 8, but at most one per
+    /// caller]
+    #[arg(long, value_name = "N", value_parser = callers)]
+    connections: Option<usize>,
+    /// Measurement window, in seconds
+    #[arg(long, value_name = "S", default_value = "5", value_parser = seconds)]
+    seconds: f64,
+    /// Warm-up before each measurement window, in seconds
+    #[arg(long, value_name = "S", default_value = "1", value_parser = warm_up)]
+    warm_up: f64,
+    /// The size of values
+    #[arg(long, value_name = "BYTES", default_value = "256", value_parser = value_size)]
+    value_size: usize,
+    /// The number of keys
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    keys: u64,
+    /// How many times to run all measurements [default: 3 with --protocol or --compare, otherwise 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    rounds: Option<u32>,
+    /// How callers connect: over etcd's API to one node, which they trust, or with the protocol's own client
+    #[arg(long, value_enum, default_value_t = ApiArg::Etcd)]
+    api: ApiArg,
+    /// The number of nodes in each cluster [default: as many as it takes to tolerate one fault]
+    #[arg(long, value_name = "N", requires = "temporary", value_parser = clap::value_parser!(u64).range(1..=MAX_NODES as u64))]
+    nodes: Option<u64>,
+    /// Measure with all nodes up (`none`), with one node other than the leader killed (`one`), or both in turn
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "none", requires = "temporary")]
+    fault: Vec<FaultArg>,
+    /// Run all nodes of a cluster in a single process, instead of one process for each
+    #[arg(long, requires = "temporary")]
+    in_process: bool,
+    /// Also count the system calls of the nodes, which slows them down a little. Needs `perf`, and usually root
+    #[arg(long, conflicts_with = "bench_endpoints")]
+    syscalls: bool,
+    /// Also draw the results as an SVG file
+    #[arg(long, value_name = "FILE")]
+    plot: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum ApiArg {
+    Etcd,
+    Client,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum FaultArg {
+    None,
+    One,
+}
+
+/// What to measure: the validated options.
+#[derive(Debug)]
+pub(super) struct Settings {
+    pub(super) target: Target,
+    /// The load, whose number of callers `concurrency` replaces.
+    pub(super) load: Load,
+    pub(super) concurrency: Vec<usize>,
+    pub(super) rounds: u32,
+    pub(super) plot: Option<PathBuf>,
+}
+
+/// The clusters to measure.
+#[derive(Debug)]
+pub(super) enum Target {
+    /// Temporary clusters.
+    Temporary(TemporaryClusters),
+    /// The nodes at these addresses.
+    Endpoints(Vec<String>, TlsArgs),
+    /// The cluster that is running on this machine.
+    Running,
+}
+
+/// The temporary clusters to start.
+#[derive(Debug)]
+pub(super) struct TemporaryClusters {
+    pub(super) systems: Vec<System>,
+    pub(super) nodes: Option<u64>,
+    pub(super) faults: Vec<Fault>,
+    pub(super) in_process: bool,
+}
+
+impl Settings {
+    /// Adds watches to the load.
+    pub(super) fn with_watchers(mut self, watchers: usize) -> CliResult<Self> {
+        if watchers > 0 && self.load.value_size < MIN_WATCHED_BYTES {
+            let message = format!("--value-size {}: too small to watch", self.load.value_size);
+            return Err(CliError::usage(message).hint(format!(
+                "a watched value contains the time at which it was sent, and needs at least {MIN_WATCHED_BYTES} bytes"
+            )));
+        }
+        if watchers > 0
+            && let Target::Temporary(clusters) = &self.target
+            && clusters.systems.iter().any(|system| matches!(system, System::Echo))
+        {
+            return Err(CliError::usage("--compare echo: nothing changes there, so it cannot be watched"));
+        }
+        self.load.watchers = watchers;
+        Ok(self)
+    }
+
+    /// Puts several commands into each call.
+    pub(super) fn with_batch(mut self, commands: usize) -> CliResult<Self> {
+        if commands > 1 && self.load.api != Api::Client {
+            return Err(CliError::usage(format!("--batch {commands}: etcd's API has no batches"))
+                .hint("add --api client"));
+        }
+        if commands * self.load.concurrency > MAX_CONCURRENCY {
+            let message = format!(
+                "--batch {commands}: all callers together may have {MAX_CONCURRENCY} commands in progress"
+            );
+            return Err(CliError::usage(message)
+                .hint(format!("use --concurrency {} or less", MAX_CONCURRENCY / commands)));
+        }
+        self.load.batch = commands;
+        Ok(self)
+    }
+
+    /// The number of measurements on one cluster.
+    pub(super) fn measurements(&self) -> usize {
+        self.concurrency.len() * self.rounds as usize
+    }
+}
+
+impl LoadArgs {
+    pub(super) fn validate(self, operation: Operation) -> CliResult<Settings> {
+        if let Some(dir) = self.plot.as_deref().and_then(Path::parent)
+            && !dir.as_os_str().is_empty()
+            && !dir.is_dir()
+        {
+            return Err(CliError::usage(format!("--plot: there is no directory {}", dir.display())));
+        }
+        let most = self.concurrency.iter().copied().max().unwrap_or(1);
+        let connections = self.connections.unwrap_or_else(|| CONNECTIONS.min(most));
+        if connections > most {
+            let callers = counted(most as u64, "caller", "callers");
+            return Err(CliError::usage(format!(
+                "--connections {connections}, but there are only {callers}"
+            ))
+            .hint(format!(
+                "use at most one connection per caller, or more callers: --concurrency {connections}"
+            )));
+        }
+        let api = match self.api {
+            ApiArg::Etcd => Api::Etcd,
+            ApiArg::Client => Api::Client,
+        };
+        let load = Load {
+            operation,
+            api,
+            serializable: false,
+            concurrency: most,
+            rate: self.rate,
+            connections,
+            seconds: self.seconds,
+            warm_up_seconds: self.warm_up,
+            value_size: self.value_size,
+            keys: self.keys,
+            watchers: 0,
+            batch: 1,
+            system_calls: self.syscalls,
+        };
+        let rounds = self.rounds.unwrap_or(if self.is_comparison() { ROUNDS } else { 1 });
+        let (concurrency, plot) = (distinct(self.concurrency.clone()), self.plot.clone());
+        Ok(Settings { target: self.target(&load)?, load, concurrency, rounds, plot })
+    }
+
+    fn target(self, load: &Load) -> CliResult<Target> {
+        if !self.is_comparison() {
+            return Ok(if self.endpoints.is_empty() {
+                Target::Running
+            } else {
+                Target::Endpoints(self.endpoints, self.tls)
+            });
+        }
+        let protocols = protocols(&self.protocol)?;
+        let others = distinct(self.compare).into_iter().map(other).collect::<CliResult<Vec<_>>>()?;
+        if !others.is_empty() && load.api == Api::Client {
+            let message = "--compare: other systems have only etcd's API, and not the protocol's own client";
+            return Err(CliError::usage(message).hint("leave out --api client"));
+        }
+        let faults = distinct(self.fault).into_iter().map(|fault| match fault {
+            FaultArg::None => Fault::None,
+            FaultArg::One => Fault::One,
+        });
+        let mut faults: Vec<Fault> = faults.collect();
+        // Measure without a fault first, because a killed node stays down.
+        faults.sort_unstable();
+        if !others.is_empty() && !faults.contains(&Fault::None) {
+            let message = "--fault one: other systems are measured only without a fault";
+            return Err(CliError::usage(message).hint("leave out --compare, or use --fault none,one"));
+        }
+        for protocol in &protocols {
+            check_connections(load.api, load.connections, protocol.connect.is_some())?;
+            if let Some(nodes) = self.nodes
+                && faults.contains(&Fault::One)
+                && protocol.max_faults(nodes) == 0
+            {
+                return Err(CliError::usage(format!(
+                    "--fault one: {}: {}",
+                    protocol.name,
+                    protocol.tolerance(nodes)
+                ))
+                .hint("without --nodes, each cluster has enough nodes to tolerate one fault"));
+            }
+        }
+        // The others come first, so that the ratios compare the protocols to them.
+        let systems = others.into_iter().chain(protocols.into_iter().map(System::Protocol)).collect();
+        let clusters = TemporaryClusters { systems, nodes: self.nodes, faults, in_process: self.in_process };
+        Ok(Target::Temporary(clusters))
+    }
+
+    /// Whether temporary clusters are measured.
+    fn is_comparison(&self) -> bool {
+        !self.protocol.is_empty() || !self.compare.is_empty()
+    }
+}
+
+/// A system that is no cluster of this program.
+fn other(name: String) -> CliResult<System> {
+    if registry::named(&name).is_ok() {
+        return Err(CliError::usage(format!("--compare {name}: this is a protocol"))
+            .hint(format!("name the protocols to compare like this: --protocol {name}")));
+    }
+    Ok(if name == "echo" { System::Echo } else { System::Etcd(name.into()) })
+}
+
+/// The protocols with these names, without duplicates; the default one if there are none.
+fn protocols(names: &[String]) -> CliResult<Vec<&'static Entry>> {
+    if names.is_empty() {
+        return Ok(vec![registry::default_protocol()]);
+    }
+    let find = |name: &String| registry::named(name).map_err(CliError::usage);
+    distinct(names.to_vec()).iter().map(find).collect()
+}
+
+/// Removes duplicates, and keeps the order.
+fn distinct<T: PartialEq>(all: Vec<T>) -> Vec<T> {
+    let mut distinct = Vec::new();
+    for one in all {
+        if !distinct.contains(&one) {
+            distinct.push(one);
+        }
+    }
+    distinct
+}
+
+pub(super) fn watchers(text: &str) -> Result<usize, String> {
+    if text == "0" { Ok(0) } else { callers(text) }
+}
+
+fn callers(text: &str) -> Result<usize, String> {
+    match text.parse() {
+        Ok(0) => Err("must be at least 1".to_owned()),
+        Ok(count) if count <= MAX_CONCURRENCY => Ok(count),
+        Ok(_) => Err(format!("must be at most {MAX_CONCURRENCY}: a node accepts no more concurrent calls")),
+        Err(_) => Err("must be a whole number".to_owned()),
+    }
+}
+
+fn seconds(text: &str) -> Result<f64, String> {
+    let given = warm_up(text)?;
+    if given > 0.0 { Ok(given) } else { Err("must be greater than 0".to_owned()) }
+}
+
+fn rate(text: &str) -> Result<f64, String> {
+    let given: f64 = text.parse().map_err(|_| "must be a number of calls per second".to_owned())?;
+    if (MIN_RATE..=MAX_RATE).contains(&given) {
+        Ok(given)
+    } else {
+        Err(format!("must be from {MIN_RATE} to {MAX_RATE} calls per second"))
+    }
+}
+
+fn warm_up(text: &str) -> Result<f64, String> {
+    let given: f64 = text.parse().map_err(|_| "must be a number of seconds".to_owned())?;
+    if (0.0..=MAX_SECONDS).contains(&given) {
+        Ok(given)
+    } else {
+        Err(format!("must be from 0 to {MAX_SECONDS} seconds"))
+    }
+}
+
+fn value_size(text: &str) -> Result<usize, String> {
+    match text.parse() {
+        Ok(bytes) if bytes <= MAX_VALUE_BYTES => Ok(bytes),
+        Ok(_) => Err(format!(
+            "must be at most {MAX_VALUE_BYTES}: a request is limited to 1.5 MiB, with its key and encoding"
+        )),
+        Err(_) => Err("must be a number of bytes".to_owned()),
+    }
+}
+
+/// Replicas remember their replies to only a limited number of clients with the same key, so no more may be used at a
+/// time.
+pub(super) fn check_connections(api: Api, connections: usize, counts_votes: bool) -> CliResult {
+    if api == Api::Client && counts_votes && connections > REPLY_LIVES {
+        let message =
+            format!("--connections {connections}: replicas remember {REPLY_LIVES} clients of one key");
+        return Err(CliError::usage(message).hint(format!(
+            "use at most {REPLY_LIVES} with --api client; callers share them without waiting for each other"
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,312 @@
+//! `consensusctl bench`: measures clusters under load, and compares protocols.
+
+mod args;
+mod print;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use args::{LoadArgs, Settings, Target, TemporaryClusters, check_connections};
+use clap::{Args, Subcommand};
+use consensusctl_client::Error as ClientError;
+use consensusctl_client::proto::MAX_BATCH_COMMANDS;
+use consensusctl_cluster::{Connector, NodeState, this_program};
+use consensusctl_core::text::counted;
+use consensusctl_lab::bench::{
+    BenchTarget, Fault, Load, Measurement, Operation, Plan, SystemCalls, Update, compare, measure, plot,
+};
+use print::Results;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::{CliError, CliResult, Context, Interrupt};
+
+const EXAMPLES: &str = "\
+Examples:
+  consensusctl bench put --protocol raft,pbft                    compare protocols on new clusters
+  consensusctl bench put --protocol raft,pbft --fault none,one   the same, then with one node down
+  consensusctl bench put --compare etcd,echo --concurrency 1,64,256 --plot put.svg
+                                                                 compare Raft with etcd, if it is installed
+  consensusctl bench mixed --rate 2000                           2000 calls per second, half of them writes
+  consensusctl bench put --watchers 100                          also measure how quickly changes arrive
+  consensusctl bench put --api client --batch 128                many commands in each message
+  consensusctl bench get --serializable                          measure the running cluster
+  consensusctl bench get --endpoints 10.0.0.1:5001,10.0.0.2:5001
+  consensusctl bench put --protocol pbft --api client            with signed requests and replies
+
+Each caller waits for the answer to a call before it makes the next one, unless there is a --rate. The costs of a \
+command, such as messages and fsyncs, are counted by the nodes and summed over all of them; only the operator can read \
+them, so with --endpoints add --cert. With --protocol or --compare, temporary clusters are started one at a time, on free \
+ports and in a temporary directory (see $TMPDIR). Running clusters are not touched, but they share the machine.
+
+In a running cluster, the keys that were written stay in the cluster. To delete them, run `consensusctl kv del --prefix \
+bench/`.
+
+Exit codes: 0 done, 1 failed or interrupted, 2 wrong usage, 5 no node could be reached.";
+
+/// Arguments of `bench`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct BenchArgs {
+    #[command(subcommand)]
+    operation: BenchCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum BenchCommand {
+    /// Write keys
+    #[command(after_help = EXAMPLES)]
+    Put {
+        #[command(flatten)]
+        load: LoadArgs,
+        /// Watch all keys this many times meanwhile, and measure how quickly changes arrive
+        #[arg(long, value_name = "N", default_value = "0", value_parser = args::watchers)]
+        watchers: usize,
+        /// Send this many puts in each call; needs `--api client`
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=MAX_BATCH_COMMANDS as i64))]
+        batch: u16,
+    },
+    /// Read keys, after writing them
+    #[command(after_help = EXAMPLES)]
+    Get {
+        #[command(flatten)]
+        load: LoadArgs,
+        /// Read from a single node, whose data may be outdated
+        #[arg(long)]
+        serializable: bool,
+    },
+    /// Write and read keys in turn
+    #[command(after_help = EXAMPLES)]
+    Mixed {
+        #[command(flatten)]
+        load: LoadArgs,
+    },
+    /// Write keys in transactions that also look whether they exist
+    #[command(after_help = EXAMPLES)]
+    Txn {
+        #[command(flatten)]
+        load: LoadArgs,
+    },
+}
+
+/// Makes the measurements and prints the results, even if it ends early.
+pub(crate) async fn run(context: &mut Context<'_>, args: BenchArgs) -> CliResult {
+    let mut settings = match args.operation {
+        BenchCommand::Put { load, watchers, batch } => {
+            load.validate(Operation::Put)?.with_watchers(watchers)?.with_batch(batch.into())?
+        }
+        BenchCommand::Get { load, serializable } => {
+            let mut settings = load.validate(Operation::Get)?;
+            settings.load.serializable = serializable;
+            settings
+        }
+        BenchCommand::Mixed { load } => load.validate(Operation::Mixed)?,
+        BenchCommand::Txn { load } => load.validate(Operation::Txn)?,
+    };
+    if context.name.is_some() && !matches!(settings.target, Target::Running) {
+        return Err(CliError::usage(
+            "--cluster chooses a running cluster, and cannot be combined with --protocol, --compare or --endpoints",
+        ));
+    }
+    if let Target::Temporary(clusters) = &mut settings.target {
+        clusters.systems.retain(|system| {
+            let is_installed = system.is_installed();
+            if !is_installed {
+                let name = system.name();
+                context.out.warn(&format!(
+                    "{name} is not installed, so it is left out (on Debian: package etcd-server)"
+                ));
+            }
+            is_installed
+        });
+    }
+    if settings.load.system_calls
+        && let Err(error) = SystemCalls::check().await
+    {
+        return Err(CliError::failed(format!("--syscalls: cannot count system calls with perf: {error}"))
+            .hint("install perf (on Debian: package linux-perf), and run this as root"));
+    }
+    if cfg!(debug_assertions) {
+        context.out.warn("this is a debug build, so the results mean little; use cargo build --release");
+    }
+    let interrupt = Interrupt::listen()?;
+    let mut measured = Vec::new();
+    let ended = match &settings.target {
+        Target::Temporary(clusters) => {
+            measure_temporary(context, &settings, clusters, interrupt.subscribe(), &mut measured).await
+        }
+        Target::Endpoints(..) | Target::Running => {
+            measure_running(context, &settings, interrupt.subscribe(), &mut measured).await
+        }
+    };
+    let results = Results::of(&settings, &measured, interrupt.received());
+    if !measured.is_empty() {
+        results.print(context.out)?;
+        draw(&settings, &results)?;
+    }
+    ended?;
+    results.verdict()
+}
+
+/// Measures protocols in turn, on temporary clusters.
+async fn measure_temporary(
+    context: &mut Context<'_>,
+    settings: &Settings,
+    clusters: &TemporaryClusters,
+    interrupted: watch::Receiver<bool>,
+    measured: &mut Vec<Measurement>,
+) -> CliResult {
+    let program = this_program()?;
+    if in_memory(&std::env::temp_dir()) {
+        let dir = std::env::temp_dir();
+        let message = format!("{} is in memory, where an fsync costs nothing", dir.display());
+        context.out.warn(&format!("{message}; set TMPDIR to a directory on a disk"));
+    }
+    let plan = Plan {
+        systems: clusters.systems.clone(),
+        nodes: clusters.nodes,
+        faults: clusters.faults.clone(),
+        rounds: settings.rounds,
+        load: settings.load.clone(),
+        concurrency: settings.concurrency.clone(),
+        in_process: clusters.in_process,
+        program,
+        log: context.log.clone(),
+    };
+    let seconds = settings.load.warm_up_seconds + settings.load.seconds;
+    let bar = context.out.planned_progress(plan.measurements() as u64, seconds, "starting");
+    let ended = compare(&plan, interrupted, |event| match event {
+        Update::Progress(what) => bar.set_message(what),
+        Update::Measured(one) => {
+            bar.suspend(|| note(context, one));
+            measured.push(one.clone());
+            bar.inc(1);
+        }
+    })
+    .await;
+    bar.finish_and_clear();
+    Ok(ended?)
+}
+
+/// Measures a running cluster as it is.
+async fn measure_running(
+    context: &mut Context<'_>,
+    settings: &Settings,
+    interrupted: watch::Receiver<bool>,
+    measured: &mut Vec<Measurement>,
+) -> CliResult {
+    let (target, nodes) = target(context, settings).await?;
+    let protocol = protocol_of(&target).await?;
+    check_connections(settings.load.api, settings.load.connections, target.connector.counts_votes())?;
+    let seconds = settings.load.warm_up_seconds + settings.load.seconds;
+    let bar = context.out.planned_progress(settings.measurements() as u64, seconds, "measuring");
+    for round in 1..=settings.rounds {
+        for &concurrency in &settings.concurrency {
+            if *interrupted.borrow() {
+                break;
+            }
+            bar.set_message(format!("round {round}: {}", counted(concurrency as u64, "caller", "callers")));
+            let load = Load { concurrency, ..settings.load.clone() };
+            let figures =
+                measure(&target, &load, interrupted.clone()).await.map_err(|error| cannot(&error))?;
+            let protocol = protocol.clone();
+            let one = Measurement { protocol, nodes, fault: Fault::None, concurrency, round, figures };
+            bar.suspend(|| note(context, &one));
+            measured.push(one);
+            bar.inc(1);
+        }
+    }
+    bar.finish_and_clear();
+    Ok(())
+}
+
+/// Prints one measurement while the others continue. The tables combine all rounds; JSON output contains each
+/// measurement.
+fn note(context: &mut Context<'_>, one: &Measurement) {
+    if !context.out.is_json() {
+        context.out.note(&print::line(one));
+    }
+}
+
+/// The target of the load, and the number of nodes in the cluster as far as it is known.
+async fn target(context: &Context<'_>, settings: &Settings) -> CliResult<(BenchTarget, usize)> {
+    if let Target::Endpoints(endpoints, tls) = &settings.target {
+        let connector = Connector::to_any_node(endpoints.clone(), tls.access()?);
+        let target = BenchTarget { endpoints: endpoints.clone(), connector, processes: BTreeSet::new() };
+        return Ok((target, endpoints.len()));
+    }
+    let cluster = context.cluster().await.map_err(|error| {
+        let compare =
+            "or compare protocols on temporary clusters: consensusctl bench put --protocol raft,pbft";
+        let hint =
+            error.hint.as_ref().map_or_else(|| compare.to_owned(), |hint| format!("{hint}; {compare}"));
+        error.hint(hint)
+    })?;
+    let info = cluster.info().await?;
+    let nodes = info.nodes.len();
+    let running = info.nodes.iter().filter(|node| node.state == NodeState::Running);
+    let processes = running.clone().filter_map(|node| node.pid).collect();
+    let endpoints: Vec<String> = running.map(|node| node.address.clone()).collect();
+    if endpoints.is_empty() {
+        return Err(CliError::unreachable(format!(
+            "no node of the cluster {} is running",
+            cluster.dir().name()
+        ))
+        .hint(format!("bring them back with: {}", cluster.dir().command("cluster restart"))));
+    }
+    Ok((BenchTarget { endpoints, connector: Connector::to_local(cluster.dir())?, processes }, nodes))
+}
+
+/// The protocol, as reported by the first node that does so. Nodes that answer but cannot report one belong to another
+/// program with the same API.
+async fn protocol_of(BenchTarget { endpoints, connector, .. }: &BenchTarget) -> CliResult<String> {
+    let mut asked = JoinSet::new();
+    for endpoint in endpoints {
+        let client = connector
+            .access()
+            .control_client(endpoint)
+            .map_err(|error| CliError::usage(error.to_string()))?;
+        asked.spawn(async move { client.ping().await });
+    }
+    let answers = asked.join_all().await;
+    if let Some(Ok(ping)) = answers.iter().find(|answer| answer.is_ok()) {
+        return Ok(ping.protocol.clone());
+    }
+    let unreachable =
+        |answer: &Result<_, ClientError>| matches!(answer, Err(ClientError::Unreachable { .. }));
+    if !answers.iter().all(unreachable) {
+        return Ok("other".to_owned());
+    }
+    let error = CliError::unreachable(format!("no node answers at {}", endpoints.join(", ")));
+    Err(match connector.local() {
+        Some(dir) => error.hint(format!("see which nodes are running with: {}", dir.command("status"))),
+        None => error.hint("nodes must be running there, and be reachable from here"),
+    })
+}
+
+fn cannot(error: &ClientError) -> CliError {
+    match error {
+        ClientError::Unreachable { .. } => CliError::unreachable(error.to_string()),
+        _ => CliError::failed(format!("cannot measure: {error}")),
+    }
+}
+
+fn draw(settings: &Settings, results: &Results<'_>) -> CliResult {
+    let Some(file) = &settings.plot else { return Ok(()) };
+    let svg = plot::svg(&results.title(), results.summary()).map_err(CliError::failed)?;
+    std::fs::write(file, svg)
+        .map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))
+}
+
+/// Whether files in this directory are only in memory. False if that is unknown.
+#[cfg(target_os = "linux")]
+fn in_memory(dir: &Path) -> bool {
+    use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+    statfs(dir).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC)
+}
+
+/// Whether files in this directory are only in memory. False if that is unknown.
+#[cfg(not(target_os = "linux"))]
+fn in_memory(_dir: &Path) -> bool {
+    false
+}

@@ -1,0 +1,118 @@
+//! `consensusctl check`: checks recorded histories.
+
+use std::fs::File;
+use std::io::BufReader;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use consensusctl_check::{Explanation, History, Limits, Summary, Verdict, check};
+use consensusctl_core::text::counted;
+use serde::Serialize;
+
+use crate::shell::parse;
+use crate::{CliError, CliResult, Exit, Output};
+
+const EXAMPLES: &str = "\
+Examples:
+  consensusctl check history.jsonl
+  consensusctl check --time 5m --output json runs/*.jsonl
+
+A history records what clients asked a store and what it replied. It passes if a correct store could have given all \
+these replies. `test` and `sim` write histories, as files of JSON lines; docs/history-format.md describes the format.
+
+Exit codes: 0 all passed, 1 a file cannot be read, 2 a file is not a history, 3 a history violates a guarantee, 4 no \
+verdict.";
+
+/// Arguments of `check`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct CheckArgs {
+    /// The histories
+    #[arg(required = true, value_name = "FILE")]
+    pub files: Vec<PathBuf>,
+    /// How long to search, for each history, before giving up without a verdict
+    #[arg(long, default_value = "60s", value_parser = parse::duration)]
+    pub time: Duration,
+}
+
+/// The result for one file with `--output json`, printed as one object per line.
+#[derive(Debug, Serialize)]
+struct Report<'a> {
+    file: String,
+    verdict: &'static str,
+    facts: usize,
+    summary: Option<&'a Summary>,
+    explanation: Option<&'a Explanation>,
+    reason: Option<&'a str>,
+}
+
+/// Checks each file and prints its verdict; the exit code is that of the worst verdict.
+pub(crate) fn run(args: &CheckArgs, out: &mut Output) -> CliResult {
+    let (mut violated, mut unknown) = (0, 0);
+    for (done, file) in args.files.iter().enumerate() {
+        let history = read(file, out)?;
+        let spinner =
+            out.countdown(args.time, &format!("checking history {} of {}", done + 1, args.files.len()));
+        let verdict = judge(&history, args.time);
+        spinner.finish_and_clear();
+        match verdict {
+            Verdict::Passed(_) => {}
+            Verdict::Violated(_) => violated += 1,
+            Verdict::Unknown(_) => unknown += 1,
+        }
+        print(out, file, &history, &verdict)?;
+    }
+    let all = counted(args.files.len() as u64, "history", "histories");
+    if violated > 0 {
+        return Err(CliError::new(Exit::Violated, format!("violated: {violated} of {all}")));
+    }
+    if unknown > 0 {
+        let message = format!("no verdict on {unknown} of {all}");
+        return Err(CliError::unknown(message).hint("search longer, for example with --time 10m"));
+    }
+    Ok(())
+}
+
+fn read(file: &Path, out: &Output) -> CliResult<History> {
+    let open = File::open(file).map_err(|error| CliError::failed(format!("{}: {error}", file.display())))?;
+    History::read(BufReader::new(out.reading(open))).map_err(|error| {
+        CliError::usage(format!("{}: {error}", file.display()))
+            .hint("docs/history-format.md describes the format of histories")
+    })
+}
+
+#[expect(clippy::disallowed_methods, reason = "the time limit is in real time, and affects nothing else")]
+fn judge(history: &History, time: Duration) -> Verdict {
+    let begun = Instant::now();
+    check(history, &Limits { steps: u64::MAX, expired: &|| begun.elapsed() > time })
+}
+
+fn print(out: &mut Output, file: &Path, history: &History, verdict: &Verdict) -> CliResult {
+    let name = file.display().to_string();
+    if out.is_json() {
+        let report = Report {
+            file: name,
+            verdict: match verdict {
+                Verdict::Passed(_) => "passed",
+                Verdict::Violated(_) => "violated",
+                Verdict::Unknown(_) => "unknown",
+            },
+            facts: history.facts.len(),
+            summary: if let Verdict::Passed(summary) = verdict { Some(summary) } else { None },
+            explanation: if let Verdict::Violated(explanation) = verdict { Some(explanation) } else { None },
+            reason: if let Verdict::Unknown(reason) = verdict { Some(reason) } else { None },
+        };
+        return out.object(&report);
+    }
+    match verdict {
+        Verdict::Passed(summary) => out.line(&format!(
+            "{name}: passed: {} up to revision {}, {} of unknown outcome, {} of them executed",
+            counted(summary.operations as u64, "operation", "operations"),
+            summary.revision,
+            summary.unknown,
+            summary.unknown_executed
+        )),
+        Verdict::Violated(explanation) => out.line(format!("{name}: violated: {explanation}").trim_end()),
+        Verdict::Unknown(reason) => out.line(&format!("{name}: unknown: {reason}")),
+    }
+}

@@ -1,0 +1,154 @@
+//! `learn`: guided runs on a real cluster.
+
+use std::io::{BufRead, IsTerminal, stdin};
+use std::path::Path;
+
+use clap::Args;
+use consensusctl_cluster::{Cluster, this_program};
+use consensusctl_lab::lessons::{Class, Lesson, Question, Ran, Step, built_in};
+
+use crate::inspect::ui;
+use crate::{CliError, CliResult, Context, Page, Span, Tone, interrupted};
+
+/// The width of paragraphs without a terminal.
+const COLUMNS: usize = 80;
+
+/// Arguments of `learn`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  consensusctl learn                       list the lessons
+  consensusctl learn leader-election
+  consensusctl learn split-vote --ui       watch the messages in the browser
+  consensusctl learn my-lesson.toml        one of your own; docs/lessons.md describes the format
+
+Each lesson has a cluster of its own, which is removed at the end. Your other clusters are not affected.")]
+pub struct LearnArgs {
+    /// The name of a lesson, or a file
+    #[arg(value_name = "LESSON")]
+    lesson: Option<String>,
+    /// Do not wait or ask, and show the right answers
+    #[arg(long, requires = "lesson")]
+    demo: bool,
+    /// Show the cluster in the browser
+    #[arg(long, requires = "lesson")]
+    ui: bool,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: LearnArgs) -> CliResult {
+    let Some(name) = &args.lesson else { return list(context) };
+    let lesson = find(name)?;
+    let program = this_program()?;
+    let interrupted = interrupted()?;
+    let class = Class::new(program, context.state()?)?;
+    let taught = tokio::select! {
+        taught = teach(context, &class, &lesson, &args) => taught,
+        () = interrupted => Ok(()),
+    };
+    class.end().await?;
+    taught
+}
+
+fn list(context: &mut Context<'_>) -> CliResult {
+    if context.out.is_json() {
+        let lessons: Vec<_> =
+            built_in().map(|(name, lesson)| serde_json::json!({"name": name, "lesson": lesson})).collect();
+        return context.out.document(&lessons);
+    }
+    let row = |(name, lesson): (&str, Lesson)| vec![name.to_owned(), lesson.protocol, lesson.summary];
+    context.out.table(&["lesson", "protocol", "what it shows"], built_in().map(row).collect())
+}
+
+fn find(name: &str) -> CliResult<Lesson> {
+    if let Some((_, lesson)) = built_in().find(|(known, _)| *known == name) {
+        return Ok(lesson);
+    }
+    if !Path::new(name).is_file() {
+        let names: Vec<_> = built_in().map(|(name, _)| name).collect();
+        return Err(CliError::usage(format!("there is no lesson {name}, and no such file"))
+            .hint(format!("the lessons are {}", names.join(", "))));
+    }
+    let text = std::fs::read_to_string(name)
+        .map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
+    Lesson::parse(&text).map_err(|why| CliError::usage(format!("{name}: {why}")))
+}
+
+async fn teach(context: &mut Context<'_>, class: &Class, lesson: &Lesson, args: &LearnArgs) -> CliResult {
+    say(context, &format!("{} ({})", lesson.title, lesson.length()), Tone::Good)?;
+    say(context, &lesson.summary, Tone::Plain)?;
+    let spinner = context.out.spinner("starting a cluster for the lesson");
+    let begun = class.begin(lesson).await;
+    spinner.finish_and_clear();
+    begun?;
+    if args.ui {
+        let cluster = Cluster::open(class.cluster().clone()).await?;
+        ui::show(context, &cluster, 0, true).await?;
+    }
+    for (number, step) in lesson.steps.iter().enumerate() {
+        context.out.line(&format!("\n{}/{}", number + 1, lesson.steps.len()))?;
+        take(context, class, step, args.demo).await?;
+        // What comes from a file are only answers.
+        if !args.demo && stdin().is_terminal() && number + 1 < lesson.steps.len() {
+            read_line(context, "press Enter to go on").await?;
+        }
+    }
+    say(context, "\nThat was the lesson. Its cluster is removed now.", Tone::Good)
+}
+
+async fn take(context: &mut Context<'_>, class: &Class, step: &Step, is_demo: bool) -> CliResult {
+    say(context, step.say.trim(), Tone::Plain)?;
+    let mut printed = Ok(());
+    let shown = class.run(step, |Ran { command, output, .. }| {
+        let mut page = Page::default();
+        page.prose("\n", Tone::Plain, COLUMNS);
+        page.line(Span::new(&format!("$ {command}"), Tone::Faint));
+        for line in output.trim_end().lines() {
+            page.line(Span::plain(line));
+        }
+        if printed.is_ok() {
+            printed = context.out.page(&page);
+        }
+    });
+    shown.await?;
+    printed?;
+    match &step.question {
+        Some(question) => ask(context, class, question, is_demo).await,
+        None => Ok(()),
+    }
+}
+
+async fn ask(context: &mut Context<'_>, class: &Class, question: &Question, is_demo: bool) -> CliResult {
+    say(context, &format!("\n{}", question.ask), Tone::Warning)?;
+    for (number, choice) in question.choices.iter().enumerate() {
+        say(context, &format!("  {}. {choice}", number + 1), Tone::Plain)?;
+    }
+    // Before the answer, because the cluster goes on.
+    let right = class.answer(question).await?;
+    let given = if is_demo { None } else { read_line(context, "your answer").await? };
+    match given {
+        Some(given) if given.trim().eq_ignore_ascii_case(&right) => say(context, "Right.", Tone::Good)?,
+        Some(_) => say(context, &format!("No, the answer is {right}."), Tone::Bad)?,
+        None => say(context, &format!("The answer is {right}."), Tone::Good)?,
+    }
+    say(context, question.because.trim(), Tone::Plain)
+}
+
+fn say(context: &mut Context<'_>, text: &str, tone: Tone) -> CliResult {
+    let columns = context.out.screen().map_or(COLUMNS, |(columns, _)| columns.min(100));
+    let mut page = Page::default();
+    page.prose(text, tone, columns);
+    context.out.page(&page)
+}
+
+/// Reads a line; `None` at the end of the input.
+async fn read_line(context: &mut Context<'_>, prompt: &str) -> CliResult<Option<String>> {
+    if stdin().is_terminal() {
+        context.out.note(&format!("[{prompt}]"));
+    }
+    let read = tokio::task::spawn_blocking(|| {
+        let mut line = String::new();
+        stdin().lock().read_line(&mut line).map(|length| (length > 0).then_some(line))
+    });
+    let line = read.await.map_err(|error| CliError::failed(error.to_string()))?;
+    line.map_err(|error| CliError::failed(format!("cannot read the answer: {error}")))
+}

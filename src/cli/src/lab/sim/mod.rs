@@ -1,0 +1,483 @@
+//! `consensusctl sim`: runs simulated clusters.
+
+mod picture;
+mod when;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::BufWriter;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+
+use consensusctl_core::text::counted;
+use consensusctl_core::{NodeId, Scheme};
+use consensusctl_engine::telemetry::Event;
+use consensusctl_server::registry;
+use consensusctl_sim::{
+    Failure, FaultMix, Participants, Report, RunOptions, Shrunk, Simulator, Stats, Sweep, SweepReport,
+    Tracing, parse_liar,
+};
+use serde::Serialize;
+
+use crate::shell::parse;
+use crate::{CliError, CliResult, Exit, Output, Program};
+
+const EXAMPLES: &str = "\
+Examples:
+  consensusctl sim --seeds 1000
+  consensusctl sim --seed 42 --trace
+  consensusctl sim --seed 42 --trace --trace-nodes 1,3 --trace-kinds send,receive,fault
+  consensusctl sim --faults=crashes,partitions --nodes 3
+  consensusctl sim --faults=-rot,loss=20
+  consensusctl sim --seed 42 --html run.html      the messages of the run as a diagram
+
+Each seed determines one run of a whole cluster, in one thread and on a virtual clock. First, faults occur, which also \
+depend on the seed: crashes between any two effects, torn and lost writes, failing disks, partitions, bad clocks. All \
+invariants are checked after every step. Then the faults end, and every client must be served. Finally, all replicas \
+must be equal, and the clients' history must be linearizable. A failure is reduced to the faults that cause it, and \
+printed with the command that repeats it.
+
+Exit codes: 0 all passed, 2 wrong usage, 3 an invariant was violated, 4 no verdict on a history.";
+
+/// How many seeds to run.
+const DEFAULT_SEEDS: u64 = 100;
+
+/// Arguments of `sim`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct SimArgs {
+    /// The protocol to simulate
+    #[arg(long, default_value = registry::default_protocol().name)]
+    pub protocol: String,
+    /// The number of seeds to run [default: 100]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    pub seeds: Option<u64>,
+    /// Run only this seed; with `--seeds`, start at this seed
+    #[arg(long)]
+    pub seed: Option<u64>,
+    /// Keep the cluster and the faults of `--seed`, but change the timing and the requests
+    #[arg(long, value_name = "N", requires = "seed")]
+    pub variant: Option<u64>,
+    /// Use half of the runs for variants of the seeds that reached new situations
+    #[arg(long, conflicts_with_all = ["trace", "history", "variant"])]
+    pub guided: bool,
+    /// The number of nodes in a cluster [default: 1 to 9 for raft and 4 to 13 for pbft, depending on the seed]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=15))]
+    pub nodes: Option<u8>,
+    /// A node that lies, as `ID=BEHAVIOUR`, or as `ID=twin` for a node that runs twice with the same key; can be
+    /// repeated. `none` keeps all nodes honest. If more nodes lie than the protocol tolerates, invariants may be
+    /// violated: then all seeds are run and the violations counted [default: depends on the seed, never more than
+    /// tolerated]
+    #[arg(long, value_name = "ID=BEHAVIOUR", value_parser = parse_liars)]
+    pub malicious: Vec<Liar>,
+    /// How to sign messages, if the protocol does: `ed25519` makes real signatures, `tag` a cheap keyed hash
+    #[arg(long, value_name = "SCHEME", default_value = "tag", value_parser = parse_scheme)]
+    pub signatures: Scheme,
+    /// The number of clients
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
+    pub clients: u8,
+    /// The approximate number of operations that all clients together begin per simulated second
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    pub rate: u64,
+    /// The faults to inject: `all`, `none`, or a list of groups (links, partitions, crashes, nodes, disks) and single
+    /// faults. `NAME=WEIGHT` sets how often a fault occurs, `-NAME` excludes it; see docs/simulator.md
+    #[arg(long, value_name = "LIST", default_value = "all", value_parser = FaultMix::parse, allow_hyphen_values = true)]
+    pub faults: FaultMix,
+    /// How long clients send requests in each run, in simulated time
+    #[arg(long, default_value = "60s", value_parser = parse::duration)]
+    pub time: Duration,
+    /// The number of threads [default: one per core]
+    #[arg(long)]
+    pub jobs: Option<usize>,
+    /// Print everything that happens in the run of `--seed`; with `--output json`, one object per line
+    #[arg(long, requires = "seed")]
+    pub trace: bool,
+    /// Trace only these nodes, by id
+    #[arg(long, value_name = "IDS", requires = "trace", value_delimiter = ',')]
+    pub trace_nodes: Vec<u64>,
+    /// Trace only these kinds of events: send, receive, request, timer, protocol, disk, store, snapshot, life, fault,
+    /// client, or types of messages, such as `AppendEntries`
+    #[arg(long, value_name = "KINDS", requires = "trace", value_delimiter = ',')]
+    pub trace_kinds: Vec<String>,
+    /// Inject only these faults in the run of `--seed`, by their numbers in the report of a failure; or `none`
+    #[arg(long, value_name = "NUMBERS", requires = "seed")]
+    pub keep: Option<Keep>,
+    /// Write a page with a diagram of the run of `--seed`, or of the run that failed
+    #[arg(long, value_name = "FILE")]
+    pub html: Option<PathBuf>,
+    /// Find out when the failure of `--seed` became inevitable, and by which event: repeats the run up to many moments, and
+    /// continues it with other delays
+    #[arg(long, requires = "seed", conflicts_with_all = ["trace", "history", "html", "guided"])]
+    pub when: bool,
+    /// Write the clients' history in the run of `--seed` to this file, for `consensusctl check`
+    #[arg(long, value_name = "FILE", requires = "seed")]
+    pub history: Option<PathBuf>,
+}
+
+/// The faults of a run to keep, by number.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Keep(Vec<usize>);
+
+impl FromStr for Keep {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "none" {
+            return Ok(Self(Vec::new()));
+        }
+        let number = |part: &str| part.trim().parse().map_err(|_| format!("`{part}` is not a number"));
+        text.split(',').map(number).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+/// A node and its behaviour, or `None` for an honest cluster.
+type Liar = Option<(NodeId, String)>;
+
+fn parse_liars(text: &str) -> Result<Liar, String> {
+    if text == "none" { Ok(None) } else { parse_liar(text).map(Some) }
+}
+
+fn parse_scheme(text: &str) -> Result<Scheme, String> {
+    match text {
+        "tag" => Ok(Scheme::Tag),
+        "ed25519" => Ok(Scheme::Ed25519),
+        _ => Err("must be tag or ed25519".to_owned()),
+    }
+}
+
+/// What is printed with `--output json`.
+#[derive(Debug, Serialize)]
+struct Summary<'a> {
+    protocol: &'a str,
+    first_seed: u64,
+    runs: u64,
+    simulated_hours: f64,
+    real_seconds: f64,
+    factor: f64,
+    jobs: usize,
+    stats: &'a Stats,
+    /// The number of runs that violated each invariant. It exceeds 1 only if more nodes lie than the protocol
+    /// tolerates.
+    violations: &'a BTreeMap<&'static str, u64>,
+    unknown: &'a [(u64, String)],
+    failure: Option<FailureReport>,
+}
+
+/// A failure in the summary.
+#[derive(Debug, Serialize)]
+struct FailureReport {
+    seed: u64,
+    /// The nodes and clients of the run, and which of the nodes lied.
+    cast: String,
+    outside_the_fault_model: bool,
+    /// The commit that this binary was built from, if it was built in a checkout.
+    commit: &'static str,
+    invariant: &'static str,
+    detail: String,
+    at_us: u64,
+    replay: String,
+    faults_before: usize,
+    faults: Vec<String>,
+    trace: Vec<String>,
+}
+
+/// Runs the seeds and prints the result.
+#[expect(clippy::disallowed_methods, reason = "the duration is only printed")]
+pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResult {
+    let simulated = program.protocols.iter().filter_map(|(entry, simulator)| Some((*entry, (*simulator)?)));
+    let (entry, simulator) =
+        simulated.clone().find(|(entry, _)| entry.name == args.protocol).ok_or_else(|| {
+            let names: Vec<_> = simulated.map(|(entry, _)| entry.name).collect();
+            CliError::usage(format!("unknown protocol {}", args.protocol))
+                .hint(format!("the protocols are {}", names.join(", ")))
+        })?;
+    let options = options(args);
+    let liars = options.malicious.as_deref().unwrap_or_default();
+    (simulator.check_liars)(liars, options.nodes)
+        .map_err(|why| CliError::usage(format!("--malicious: {why}")))?;
+    if args.when {
+        return when::run(&options, simulator, out);
+    }
+    let is_single = args.seed.is_some() && args.seeds.is_none();
+    if args.trace || args.history.is_some() || (args.html.is_some() && is_single) {
+        return run_one(args, &options, (entry, simulator), out);
+    }
+    let jobs = args.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
+    let seeds = if is_single { 1 } else { args.seeds.unwrap_or(DEFAULT_SEEDS) };
+    let sweep = Sweep { options, seeds, jobs, guided: args.guided };
+    let progress = out.progress(seeds, "simulating");
+    let begun = Instant::now();
+    let outcome = (simulator.sweep)(&sweep, &|_| progress.inc(1));
+    let took = begun.elapsed().as_secs_f64();
+    progress.finish_and_clear();
+
+    let shrunk = outcome.failure.as_ref().map(|failing| {
+        out.note(&format!("seed {} fails: looking for the faults that cause it", failing.seed));
+        let _spinner = out.spinner("repeating the run with fewer faults");
+        (simulator.shrink)(&sweep.options.of(failing), failing)
+    });
+    if let (Some(file), Some(shrunk)) = (&args.html, &shrunk) {
+        let options = RunOptions { tracing: picture::TRACING, ..shrunk.options.clone() };
+        picture::write(file, entry.name, &shrunk.options, &(simulator.run)(&options), out)?;
+    }
+    let failure = shrunk.as_ref().map(|shrunk| report_failure(program, entry.name, shrunk));
+    let simulated = outcome.stats.simulated_us as f64 / 1e6;
+    let summary = Summary {
+        protocol: entry.name,
+        first_seed: sweep.options.seed,
+        runs: outcome.runs,
+        simulated_hours: simulated / 3600.0,
+        real_seconds: took,
+        factor: simulated / took.max(1e-9),
+        jobs: jobs.min(seeds as usize),
+        stats: &outcome.stats,
+        violations: &outcome.violations,
+        unknown: &outcome.unknown,
+        failure,
+    };
+    print(out, &summary)?;
+    match summary.failure {
+        Some(failure) => Err(CliError::new(
+            Exit::Violated,
+            violation_message(&failure, &outcome),
+        )
+        .hint(failure.replay)),
+        None => match outcome.unknown.first() {
+            Some((seed, why)) => Err(CliError::unknown(format!(
+                "no verdict on {} of {}; the first is from seed {seed}: {why}",
+                outcome.unknown.len(),
+                counted(outcome.runs, "history", "histories")
+            ))
+            .hint(format!(
+                "search longer: consensusctl sim --seed {seed} --history FILE; consensusctl check --time 10m FILE"
+            ))),
+            None => Ok(()),
+        },
+    }
+}
+
+/// The error for a failure: which invariant was violated, and whether that may happen with these liars.
+fn violation_message(failure: &FailureReport, outcome: &SweepReport) -> String {
+    if !failure.outside_the_fault_model {
+        return format!("seed {} violated an invariant: {}", failure.seed, failure.invariant);
+    }
+    let counts: Vec<_> =
+        outcome.violations.iter().map(|(invariant, count)| format!("{invariant} in {count}")).collect();
+    let counts = counts.join(", ");
+    format!(
+        "{} violated, which can happen outside the fault model; of {}: {counts}",
+        failure.invariant,
+        counted(outcome.runs, "seed", "seeds")
+    )
+}
+
+fn options(args: &SimArgs) -> RunOptions {
+    RunOptions {
+        seed: args.seed.unwrap_or(1),
+        variant: args.variant.unwrap_or_default(),
+        nodes: args.nodes.map(usize::from),
+        malicious: (!args.malicious.is_empty()).then(|| args.malicious.iter().flatten().cloned().collect()),
+        signatures: args.signatures,
+        clients: args.clients.into(),
+        rate: args.rate,
+        time_us: args.time.as_micros() as u64,
+        faults: args.faults.clone(),
+        keep: args.keep.clone().map(|keep| keep.0),
+        fork: None,
+        tracing: if args.trace { Tracing::All } else { Tracing::Off },
+        coverage: false,
+    }
+}
+
+/// Runs one seed, and prints its trace or writes its history.
+fn run_one(
+    args: &SimArgs,
+    options: &RunOptions,
+    (entry, simulator): (&registry::Entry, Simulator),
+    out: &mut Output,
+) -> CliResult {
+    let tracing = if args.trace { Tracing::All } else { picture::TRACING };
+    let tracing = if args.trace || args.html.is_some() { tracing } else { Tracing::Off };
+    let spinner = out.spinner("simulating");
+    let report = (simulator.run)(&RunOptions { tracing, ..options.clone() });
+    spinner.finish_and_clear();
+    for line in report.trace.iter().filter(|line| args.trace && is_selected(args, line)) {
+        if out.is_json() { out.object(line)? } else { out.line(&line.to_string())? }
+    }
+    if let Some(file) = &args.html {
+        picture::write(file, entry.name, options, &report, out)?;
+    }
+    if let Some(path) = &args.history {
+        let write =
+            || -> std::io::Result<()> { report.history.write(BufWriter::new(File::create(path)?)).map(drop) };
+        write().map_err(|error| CliError::failed(format!("{}: {error}", path.display())))?;
+    }
+    if out.is_json() {
+        out.object(&RunResult::of(&report))?;
+    }
+    out.note(&format!("{}; digest {:016x}", report.participants, report.digest));
+    if report.failure.is_none() && report.unknown.is_none() {
+        out.note("no violation");
+    }
+    match (&report.failure, &report.unknown) {
+        (Some(failure), _) => {
+            Err(CliError::new(Exit::Violated, failure_message(failure, &report.participants)))
+        }
+        (None, Some(why)) => Err(CliError::unknown(why.clone())),
+        (None, None) => Ok(()),
+    }
+}
+
+/// Whether a line passes the trace's filters.
+fn is_selected(args: &SimArgs, line: &Event) -> bool {
+    let node = args.trace_nodes.is_empty() || line.node.is_some_and(|node| args.trace_nodes.contains(&node));
+    let named = |kind: &String| {
+        line.kind.name().eq_ignore_ascii_case(kind)
+            || line.message.as_ref().is_some_and(|message| message.eq_ignore_ascii_case(kind))
+    };
+    node && (args.trace_kinds.is_empty() || args.trace_kinds.iter().any(named))
+}
+
+/// The last line of a run's JSON.
+#[derive(Debug, Serialize)]
+struct RunResult<'a> {
+    cast: String,
+    digest: String,
+    /// The violated invariant, if there is one.
+    violation: Option<Violation<'a>>,
+    /// Why there is no verdict on the history, if there is none.
+    unknown: Option<&'a str>,
+}
+
+#[derive(Debug, Serialize)]
+struct Violation<'a> {
+    invariant: &'static str,
+    detail: &'a str,
+    at_us: u64,
+}
+
+impl<'a> RunResult<'a> {
+    fn of(report: &'a Report) -> Self {
+        let violation = |failure: &'a Failure| Violation {
+            invariant: failure.invariant,
+            detail: &failure.detail,
+            at_us: failure.at,
+        };
+        Self {
+            cast: report.participants.to_string(),
+            digest: format!("{:016x}", report.digest),
+            violation: report.failure.as_ref().map(violation),
+            unknown: report.unknown.as_deref(),
+        }
+    }
+}
+
+fn failure_message(failure: &Failure, participants: &Participants) -> String {
+    let outside = if participants.outside_the_fault_model {
+        " violated, which can happen outside the fault model"
+    } else {
+        ""
+    };
+    format!("at {:.6} s: {}{outside}: {}", failure.at as f64 / 1e6, failure.invariant, failure.detail)
+}
+
+fn report_failure(program: Program, protocol: &str, shrunk: &Shrunk) -> FailureReport {
+    let Report { seed, participants, schedule, trace, failure, .. } = &shrunk.report;
+    let failure = failure.clone().unwrap_or_else(|| Failure {
+        invariant: "not-repeatable",
+        detail: "the run did not fail again, which is a bug in the simulator".to_owned(),
+        at: 0,
+    });
+    FailureReport {
+        seed: *seed,
+        cast: participants.to_string(),
+        outside_the_fault_model: participants.outside_the_fault_model,
+        commit: program.commit.unwrap_or("unknown"),
+        invariant: failure.invariant,
+        detail: failure.detail,
+        at_us: failure.at,
+        replay: shrunk.options.command(protocol),
+        faults_before: shrunk.faults_before,
+        faults: schedule.iter().map(ToString::to_string).collect(),
+        trace: trace.iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn print(out: &mut Output, summary: &Summary<'_>) -> CliResult {
+    if out.is_json() {
+        return out.document(summary);
+    }
+    if let Some(failure) = &summary.failure {
+        out.line(&format!(
+            "the last steps of seed {} ({}), with {} of its {}:",
+            failure.seed,
+            failure.cast,
+            failure.faults.len(),
+            counted(failure.faults_before as u64, "fault", "faults")
+        ))?;
+        for line in &failure.trace {
+            out.line(line)?;
+        }
+        out.line("\nthe faults that cause it:")?;
+        for fault in &failure.faults {
+            out.line(&format!("  {fault}"))?;
+        }
+        out.line(&format!(
+            "\nat {:.6} s: {}: {}",
+            failure.at_us as f64 / 1e6,
+            failure.invariant,
+            failure.detail
+        ))?;
+        out.line(&format!("\nat commit {}; repeat it with:\n  {}\n", failure.commit, failure.replay))?;
+    }
+    let stats = summary.stats;
+    let mut rows = vec![
+        vec!["runs".to_owned(), summary.runs.to_string()],
+        vec!["simulated hours".to_owned(), format!("{:.2}", summary.simulated_hours)],
+    ];
+    let counts = [
+        ("elections", stats.elections),
+        ("crashes", stats.crashes),
+        ("  between two effects", stats.crashes_between_effects),
+        ("restarts", stats.restarts),
+        ("torn writes", stats.torn_writes),
+        ("lost writes", stats.lost_writes),
+        ("damaged disks detected", stats.rot_detected),
+        ("messages", stats.messages),
+        ("  lost", stats.messages_lost),
+        ("  duplicated", stats.messages_duplicated),
+        ("  delayed", stats.messages_delayed),
+        ("  reordered", stats.messages_reordered),
+        ("  lies refused", stats.lies_refused),
+        ("links of strangers refused", stats.strangers_refused),
+        ("old copies of disks noticed", stats.old_copies),
+        ("snapshots", stats.snapshots),
+        ("  installed", stats.installs),
+        ("client operations", stats.operations),
+        ("  answered", stats.answered),
+        ("  refused", stats.refused),
+        ("  unknown", stats.unknown),
+        ("  retries", stats.retries),
+        ("digests compared", stats.digests_compared),
+        ("changes watched", stats.changes_watched),
+        ("locks taken", stats.locks_taken),
+    ];
+    rows.extend(counts.map(|(what, count)| vec![what.to_owned(), count.to_string()]));
+    rows.extend(
+        summary
+            .violations
+            .iter()
+            .map(|(name, count)| vec![format!("violations of {name}"), count.to_string()]),
+    );
+    rows.push(vec!["faults injected".to_owned(), stats.injected.values().sum::<u64>().to_string()]);
+    rows.extend(stats.injected.iter().map(|(fault, count)| vec![format!("  {fault}"), count.to_string()]));
+    out.table(&["what", "count"], rows)?;
+    out.line(&format!(
+        "\n{} in {:.1} s on {}: {:.0} times real time",
+        counted(summary.runs, "run", "runs"),
+        summary.real_seconds,
+        counted(summary.jobs as u64, "thread", "threads"),
+        summary.factor
+    ))
+}

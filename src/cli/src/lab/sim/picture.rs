@@ -1,0 +1,69 @@
+//! `sim --html`: a run as a picture.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use consensusctl_core::text::counted;
+use consensusctl_engine::telemetry::Event;
+use consensusctl_lab::ui::picture::{Caption, html};
+use consensusctl_sim::{Report, RunOptions, Tracing};
+
+use crate::{CliError, CliResult, Output};
+
+/// How many events a picture shows: the last ones of the run.
+const EVENTS: usize = 20_000;
+
+/// How much of a run to trace for its picture.
+pub(super) const TRACING: Tracing = Tracing::Last(EVENTS);
+
+/// Writes the picture of a run that these options repeat.
+pub(super) fn write(
+    file: &Path,
+    protocol: &str,
+    options: &RunOptions,
+    report: &Report,
+    out: &mut Output,
+) -> CliResult {
+    let mut notes = vec![report.participants.to_string()];
+    if let Some(failure) = &report.failure {
+        notes.insert(0, format!("{} violated: {}", failure.invariant, failure.detail));
+        notes.extend(report.schedule.iter().map(|fault| format!("fault {fault}")));
+    }
+    notes.push(options.command(protocol));
+    if report.trace.len() >= EVENTS {
+        notes.push(format!("These are the last {EVENTS} events of the run."));
+    }
+    let caption = Caption {
+        title: format!("{protocol}, seed {}", report.seed),
+        notes,
+        moment: report.failure.as_ref().map(|failure| failure.at),
+    };
+    let events = last(report);
+    std::fs::write(file, html(&caption, &events))
+        .map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))?;
+    out.note(&format!(
+        "wrote the last {} to {}",
+        counted(events.len() as u64, "event", "events"),
+        file.display()
+    ));
+    Ok(())
+}
+
+/// The last events, with the roles that the nodes have when they begin.
+fn last(report: &Report) -> Vec<Event> {
+    let Report { trace, earlier_roles, .. } = report;
+    let (earlier, shown) = trace.split_at(trace.len().saturating_sub(EVENTS));
+    let roles = earlier_roles
+        .iter()
+        .chain(earlier)
+        .filter(|event| event.role.is_some())
+        .map(|event| (&event.place, event));
+    let roles: BTreeMap<_, _> = roles.collect();
+    let begin = shown.first().map_or(0, |event| event.at_us);
+    let earlier = |event: &Event| Event {
+        at_us: begin,
+        text: format!("earlier, at {:.6} s: {}", event.at_us as f64 / 1e6, event.text),
+        ..event.clone()
+    };
+    roles.into_values().map(earlier).chain(shown.iter().cloned()).collect()
+}

@@ -1,0 +1,83 @@
+//! `sim --when`: when a failure became inevitable.
+
+use consensusctl_core::text::counted;
+use consensusctl_engine::telemetry::Event;
+use consensusctl_sim::{Chance, MOST_RUNS, RunOptions, Simulator};
+use serde::Serialize;
+
+use crate::{CliError, CliResult, Output};
+
+/// How wide the longest bar is.
+const BAR: u64 = 40;
+
+/// How many events are printed.
+const MOST_EVENTS: usize = 40;
+
+/// What is printed with `--output json`.
+#[derive(Serialize)]
+struct Document<'a> {
+    invariant: &'a str,
+    at_us: u64,
+    /// How many of the continuations from each moment failed.
+    moments: Vec<Moment>,
+    /// The last moment at which the failure could be avoided, and the first one at which it could not.
+    turn_us: Option<(u64, u64)>,
+    events: &'a [Event],
+}
+
+#[derive(Serialize)]
+struct Moment {
+    at_us: u64,
+    failed: u64,
+    of: u64,
+}
+
+/// Runs the seed, and prints how likely its failure was from earlier moments on.
+pub(super) fn run(options: &RunOptions, simulator: Simulator, out: &mut Output) -> CliResult {
+    let report = (simulator.run)(options);
+    let Some(failure) = &report.failure else {
+        return Err(CliError::usage(format!("the run of seed {} does not fail", report.seed))
+            .hint("`sim` prints the command that repeats a failed run: add --when to that"));
+    };
+    let progress = out.progress(MOST_RUNS, "repeating the run");
+    let chances = (simulator.when)(options, &report, failure, &|| progress.inc(1));
+    progress.finish_and_clear();
+    if out.is_json() {
+        let moment = |chance: &Chance| Moment { at_us: chance.at, failed: chance.failed, of: chance.of };
+        return out.document(&Document {
+            invariant: failure.invariant,
+            at_us: failure.at,
+            moments: chances.moments.iter().map(moment).collect(),
+            turn_us: chances.turn(),
+            events: &chances.events,
+        });
+    }
+    out.line(&format!("at {}: {}: {}\n", seconds(failure.at), failure.invariant, failure.detail))?;
+    out.line("the run was repeated up to a moment, and then continued with other delays; this is how often it failed:\n")?;
+    let row = |chance: &Chance| {
+        let bar = "█".repeat((chance.failed * BAR / chance.of) as usize);
+        vec![seconds(chance.at), format!("{} of {}", chance.failed, chance.of), bar]
+    };
+    out.table(&["from", "failed", ""], chances.moments.iter().map(row).collect())?;
+    let Some((from, to)) = chances.turn() else {
+        let is_certain = chances.moments.iter().all(|chance| chance.failed * 2 > chance.of);
+        return out.line(if is_certain {
+            "\nit was inevitable from the start: it does not depend on delays"
+        } else {
+            "\nit never became inevitable: it needed bad luck until the end"
+        });
+    };
+    out.line(&format!("\nit became inevitable between {} and {}:\n", seconds(from), seconds(to)))?;
+    for event in chances.events.iter().take(MOST_EVENTS) {
+        out.line(&event.to_string())?;
+    }
+    if chances.events.len() > MOST_EVENTS {
+        let more = counted((chances.events.len() - MOST_EVENTS) as u64, "more event", "more events");
+        out.line(&format!("and {more}: see --trace"))?;
+    }
+    Ok(())
+}
+
+fn seconds(us: u64) -> String {
+    format!("{:.6} s", us as f64 / 1e6)
+}

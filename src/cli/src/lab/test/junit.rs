@@ -1,0 +1,40 @@
+//! `test --junit`: the results in the format that CI systems show.
+
+use std::fs::File;
+use std::io::BufWriter;
+use std::path::Path;
+
+use consensusctl_lab::scenario::{Report, TestResult};
+use quick_junit::{NonSuccessKind, TestCase, TestCaseStatus, TestSuite};
+
+use crate::{CliError, CliResult};
+
+/// Writes the results, with a suite for each protocol.
+pub(super) fn write(path: &Path, reports: &[Report]) -> CliResult {
+    let mut junit = quick_junit::Report::new("consensusctl");
+    for of_protocol in reports.chunk_by(|one, other| one.protocol == other.protocol) {
+        let mut suite = TestSuite::new(of_protocol[0].protocol);
+        suite.add_test_cases(of_protocol.iter().map(case));
+        junit.add_test_suite(suite);
+    }
+    let cannot = |why: String| CliError::failed(format!("cannot write {}: {why}", path.display()));
+    let file = File::create(path).map_err(|error| cannot(error.to_string()))?;
+    junit.serialize(BufWriter::new(file)).map_err(|error| cannot(error.to_string()))
+}
+
+fn case(report: &Report) -> TestCase {
+    let status = match report.outcome() {
+        TestResult::Passed => TestCaseStatus::success(),
+        outcome => {
+            let mut status = TestCaseStatus::non_success(NonSuccessKind::Failure);
+            status
+                .set_type(outcome.name())
+                .set_message(report.shows)
+                .set_description(report.failure_details());
+            status
+        }
+    };
+    let mut case = TestCase::new(&*report.scenario, status);
+    case.set_classname(report.protocol).set_time(report.took);
+    case
+}

@@ -1,0 +1,175 @@
+//! The command line, one file per subcommand.
+//!
+//! Results go to standard output and messages to standard error; only [`Output`] prints. A command returns a
+//! [`CliError`] that says what went wrong, where, and what to do next, with an exit code that scripts rely on
+//! ([`Exit`]).
+
+mod cluster;
+mod fault;
+mod inspect;
+mod kv;
+mod lab;
+mod security;
+mod shell;
+
+use std::env;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use clap::{CommandFactory, Parser};
+use cluster::{backup, gateway, import, member, node, supervisor, upgrade};
+use consensusctl_node::worker_threads;
+use consensusctl_server::registry;
+use consensusctl_server::registry::Entry;
+use consensusctl_sim::Simulator;
+use fault::{byzantine, link};
+use inspect::{evidence, logs, status, top, trace, ui, wal};
+use lab::{bench, check, learn, sim, test};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::Signal;
+use security::{keys, users};
+pub use shell::args::{Cli, Command};
+pub use shell::context::{Context, Interrupt, interrupted};
+pub use shell::error::{CliError, CliResult};
+pub use shell::exit::Exit;
+pub use shell::output::{Format, Output, Page, Span, Tone};
+use shell::{complete, logging, man, usage};
+use tokio::runtime::Builder;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// What distinguishes one binary with this command line from another.
+#[derive(Clone, Copy, Debug)]
+pub struct Program {
+    /// Its protocols, each with its simulator if it has one. The first is the default.
+    pub protocols: &'static [(&'static Entry, Option<Simulator>)],
+    /// The commit that it was built from, for the reports of failed simulations.
+    pub commit: Option<&'static str>,
+}
+
+/// Runs the command line of this process.
+pub fn run(program: Program) -> ExitCode {
+    registry::register(program.protocols.iter().map(|(entry, _)| *entry));
+    complete::answer_shell(Cli::command);
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        // Help and usage errors; clap knows which stream they belong to.
+        Err(error) => {
+            if error.use_stderr() {
+                return usage::refuse(error, env::args_os()).into();
+            }
+            // Help that could not be written is a failure.
+            return match error.print().and_then(|()| io::stdout().flush()) {
+                Ok(()) => Exit::Done.into(),
+                Err(error) => finish(Err(error.into()), &mut Output::new(Format::default())).into(),
+            };
+        }
+    };
+    let mut output = Output::new(cli.global.output);
+    let result = execute(cli, program, &mut output);
+    finish(result, &mut output).into()
+}
+
+/// Prints the error of a command that failed, and returns the exit code.
+fn finish(result: CliResult, output: &mut Output) -> Exit {
+    match result {
+        Ok(()) => Exit::Done,
+        Err(error) => {
+            output.error(&error);
+            error.exit
+        }
+    }
+}
+
+fn execute(cli: Cli, program: Program, output: &mut Output) -> CliResult {
+    let runtime = match cli.command {
+        // Clients are served by threads of their own.
+        Command::Node(_) | Command::SupervisedNode(_) => {
+            let mut threads = Builder::new_multi_thread();
+            threads.worker_threads(worker_threads()).thread_name("protocol").enable_all().build()
+        }
+        // A load generator usually shares the machine with what it measures.
+        Command::Bench(_) => Builder::new_multi_thread()
+            .worker_threads(worker_threads())
+            .thread_name("load")
+            .enable_all()
+            .build(),
+        // Servers use all cores; the other commands need only one.
+        Command::Gateway(_) | Command::Supervisor(_) | Command::Cluster(_) => {
+            Builder::new_multi_thread().enable_all().build()
+        }
+        _ => Builder::new_current_thread().enable_all().build(),
+    };
+    let runtime = runtime.map_err(|error| CliError::failed(format!("cannot start a runtime: {error}")))?;
+    let result = runtime.block_on(dispatch(cli, program, output));
+    // Do not wait for what is still running, such as a name lookup or a read of standard input.
+    runtime.shutdown_background();
+    result
+}
+
+/// Raises the limit on open files as far as allowed: each connection takes a descriptor, and the usual limit is low.
+/// Child processes inherit it.
+fn raise_descriptor_limit() {
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return };
+    if soft < hard {
+        // If that fails, the program works with fewer descriptors: see `api::server`.
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
+    }
+}
+
+/// Keeps private keys and the store out of core dumps. Child processes inherit this.
+fn forbid_core_dumps() {
+    // If that fails, there may be a dump, which only its owner can read.
+    let _ = setrlimit(Resource::RLIMIT_CORE, 0, 0);
+}
+
+async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult {
+    // A limit on file sizes (`ulimit -f`) should act like a full disk, not kill the process: once this signal is
+    // caught, the write fails instead. The handler stays installed after the drop.
+    let _ = signal(SignalKind::from_raw(Signal::SIGXFSZ as i32));
+    raise_descriptor_limit();
+    forbid_core_dumps();
+    let mut context = Context::new(&cli.global, output)?;
+    match cli.command {
+        Command::Cluster(command) => cluster::run(&mut context, command).await,
+        Command::Member(args) => member::run(&mut context, args).await,
+        Command::Backup(args) => backup::run(&mut context, args).await,
+        Command::Import(args) => import::run(&mut context, &args).await,
+        Command::Node(args) => node::run(&mut context, args).await,
+        Command::Supervisor(args) => supervisor::run(args).await,
+        Command::SupervisedNode(args) => supervisor::run_node(&mut context, args).await,
+        Command::Keys(command) => keys::run(&mut context, &command).await,
+        Command::Version => upgrade::version(&mut context),
+        Command::User(args) => users::user(&mut context, args).await,
+        Command::Role(args) => users::role(&mut context, args).await,
+        Command::Auth(args) => users::auth(&mut context, args).await,
+        Command::Kv(args) => {
+            // Warns when a replica's answer differs from the accepted one.
+            let _log = logging::start_plain(context.log.as_deref(), "consensusctl=warn")?;
+            let connector = args.connector(&mut context).await?;
+            args.run(&connector, context.out).await
+        }
+        Command::Gateway(args) => gateway::run(&mut context, args).await,
+        Command::Status(args) => status::run(&mut context, args).await,
+        Command::Top(args) => top::run(&mut context, args).await,
+        Command::Completions(args) => complete::run(&mut context, &args),
+        Command::Man(args) => man::run(&args, Cli::command()),
+        Command::Learn(args) => learn::run(&mut context, args).await,
+        Command::Trace(command) => trace::run(&mut context, command).await,
+        Command::Ui(args) => ui::run(&mut context, args).await,
+        Command::Evidence(command) => evidence::run(&mut context, command).await,
+        Command::Wait(args) => status::wait(&mut context, args).await,
+        Command::Logs(args) => logs::run(&mut context, args).await,
+        Command::Kill(args) => fault::kill(&mut context, args).await,
+        Command::Pause(args) => fault::pause(&mut context, args).await,
+        Command::Resume(args) => fault::resume(&mut context, args).await,
+        Command::Partition(args) => fault::partition(&mut context, args).await,
+        Command::Link(command) => link::run(&mut context, command).await,
+        Command::Disk(args) => fault::disk(&mut context, args).await,
+        Command::Byzantine(command) => byzantine::run(&mut context, command).await,
+        Command::Wal(command) => wal::run(&mut context, command).await,
+        Command::Check(args) => check::run(&args, context.out),
+        Command::Test(args) => test::run(&mut context, args).await,
+        Command::Sim(args) => sim::run(&args, program, context.out),
+        Command::Bench(args) => bench::run(&mut context, args).await,
+    }
+}

@@ -1,0 +1,176 @@
+//! `keys certify`, `renew` and `rotate`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use consensusctl_cluster as cluster;
+use consensusctl_cluster::config::{ClusterConfig, Draft, is_valid_name};
+use consensusctl_cluster::{
+    AUTHORITY_KEY, CertificateTerms, KEYS, Rotation, certificate_file, hand_out_certificates,
+};
+use consensusctl_core::text::counted;
+use serde_json::json;
+
+use crate::shell::parse;
+use crate::{CliError, CliResult, Context, Exit};
+
+/// Arguments of all commands that issue certificates.
+#[derive(Debug, Args)]
+pub struct IssueArgs {
+    /// The configuration of the cluster [default: that of the cluster on this machine]
+    file: Option<PathBuf>,
+    /// A further name or address under which clients reach all members, or the client if it is a gateway
+    #[arg(long, value_name = "HOST")]
+    host: Vec<String>,
+    /// For how long the certificates are valid, for example 90days [default: 5years]
+    #[arg(long, value_name = "TIME", value_parser = parse::positive_duration)]
+    valid_for: Option<Duration>,
+}
+
+/// Arguments of `keys certify`.
+#[derive(Debug, Args)]
+pub struct CertifyArgs {
+    #[command(flatten)]
+    issue: IssueArgs,
+    /// Issue a certificate for a client with this name instead
+    #[arg(long, value_name = "NAME", value_parser = client_name)]
+    client: Option<String>,
+}
+
+/// Arguments of `keys rotate`.
+#[derive(Debug, Args)]
+pub struct RotateArgs {
+    #[command(flatten)]
+    issue: IssueArgs,
+    /// Only write the files, for nodes that cannot replace their own: copy each node-N.pem to its host before the next step
+    #[arg(long)]
+    offline: bool,
+}
+
+fn client_name(text: &str) -> Result<String, String> {
+    if is_valid_name(text) {
+        return Ok(text.to_owned());
+    }
+    Err("a name has 1 to 64 letters, digits, `-`, `_` or `.`, and starts with a letter or digit".to_owned())
+}
+
+impl IssueArgs {
+    /// The configuration, and its file.
+    fn load(&self, context: &Context<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
+        let file = match &self.file {
+            Some(file) => file.clone(),
+            None => context.dir()?.config(),
+        };
+        Ok((Draft::load(&file, None)?.into_new(), file))
+    }
+
+    fn terms(&self, keeps_hosts: bool) -> CertificateTerms {
+        CertificateTerms { hosts: self.host.clone(), keeps_hosts, validity: self.valid_for }
+    }
+}
+
+fn dir_of(file: &Path) -> &Path {
+    file.parent().unwrap_or(Path::new(""))
+}
+
+pub(crate) fn certify(context: &mut Context<'_>, CertifyArgs { issue, client }: &CertifyArgs) -> CliResult {
+    let (config, file) = issue.load(context)?;
+    let (dir, terms) = (dir_of(&file), issue.terms(false));
+    if let Some(name) = client {
+        let file = cluster::certify_client(dir, name, &terms)?;
+        if context.out.is_json() {
+            return context.out.document(&json!({ "client": name, "certificate": file }));
+        }
+        return context
+            .out
+            .line(&format!("issued {} for {name}: copy it to the client's host", file.display()));
+    }
+    // A new authority would make the nodes' present certificates useless.
+    let mut issued = config.members.iter().map(|member| certificate_file(dir, member.id));
+    if !dir.join(KEYS).join(AUTHORITY_KEY).exists()
+        && let Some(issued) = issued.find(|file| file.exists())
+    {
+        let message = format!("{} exists, but not the key of its authority", issued.display());
+        return Err(CliError::failed(message)
+            .hint("issue certificates where the authority's key is, or remove all old ones first"));
+    }
+    cluster::certify(&config, dir, &terms)?;
+    if context.out.is_json() {
+        let files = config.members.iter().map(|member| {
+            json!({ "id": member.id, "address": member.address, "certificate": certificate_file(dir, member.id) })
+        });
+        return context.out.document(&json!({ "members": files.collect::<Vec<_>>() }));
+    }
+    let certificates = counted(config.members.len() as u64, "certificate", "certificates");
+    context.out.line(&format!(
+        "issued {certificates} in {}: copy each node-N.pem to the host of node N",
+        dir.join(KEYS).display()
+    ))
+}
+
+pub(crate) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliResult {
+    let (config, file) = args.load(context)?;
+    let (dir, keys) = (dir_of(&file), dir_of(&file).join(KEYS));
+    if !keys.join(AUTHORITY_KEY).exists() {
+        return Err(CliError::usage(format!("there is no {}", keys.join(AUTHORITY_KEY).display()))
+            .hint("run this where the key of the cluster's authority is"));
+    }
+    cluster::certify(&config, dir, &args.terms(true))?;
+    let failed = hand_out_certificates(&config, dir).await?;
+    let renewed: Vec<u64> =
+        config.members.iter().map(|member| member.id).filter(|id| !failed.contains_key(id)).collect();
+    if context.out.is_json() {
+        context.out.document(&json!({ "renewed": renewed, "failed": failed }))?;
+    } else {
+        let nodes = counted(config.members.len() as u64, "node", "nodes");
+        context.out.line(&format!("renewed the certificates of {} of {nodes}", renewed.len()))?;
+    }
+    all_handed_out(&failed, &config, dir)
+}
+
+fn all_handed_out(failed: &BTreeMap<u64, String>, config: &ClusterConfig, dir: &Path) -> CliResult {
+    if failed.is_empty() {
+        return Ok(());
+    }
+    let reasons: Vec<String> =
+        failed.iter().map(|(id, why)| format!("node {id} has not got its certificate: {why}")).collect();
+    let exit = if failed.len() == config.members.len() { Exit::Failed } else { Exit::Partial };
+    Err(CliError::new(exit, reasons.join("; ")).hint(format!(
+        "repeat the command, or copy {}/node-N.pem to the host of node N",
+        dir.join(KEYS).display()
+    )))
+}
+
+pub(crate) async fn rotate(
+    context: &mut Context<'_>,
+    RotateArgs { issue, offline }: &RotateArgs,
+) -> CliResult {
+    let (config, file) = issue.load(context)?;
+    let (dir, terms) = (dir_of(&file), issue.terms(true));
+    let hand_out = async |hint: &str| {
+        all_handed_out(&hand_out_certificates(&config, dir).await?, &config, dir)
+            .map_err(|error| error.hint(hint))
+    };
+    // A node that misses a step would no longer recognize the others, nor the operator.
+    if !offline && cluster::is_rotating(dir) {
+        cluster::certify(&config, dir, &terms)?;
+        hand_out("the next step was not taken: start all nodes first, or see --offline").await?;
+    }
+    let (number, done) = match cluster::rotate(&config, dir, &terms)? {
+        Rotation::Introduced => (1, "the nodes trust a new authority"),
+        Rotation::Switched => (2, "the nodes have certificates from the new authority"),
+        Rotation::Completed => (3, "the nodes no longer trust the old authority"),
+    };
+    if !offline {
+        hand_out(&format!("once all nodes run, complete step {number} of 3 with `consensusctl keys renew`"))
+            .await?;
+    }
+    if context.out.is_json() {
+        return context.out.document(&json!({ "step": number, "of": 3 }));
+    }
+    let once = if *offline { " once you have copied each node-N.pem to the host of node N" } else { "" };
+    let next = if number < 3 { "; repeat this command for the next step" } else { "" };
+    context.out.line(&format!("step {number} of 3: {done}{once}{next}"))
+}

@@ -1,0 +1,50 @@
+//! `keys add`, `keys replace` and `keys revoke`: change signing keys on a running cluster.
+
+use std::path::Path;
+
+use clap::Args;
+use consensusctl_cluster::config::parse_key_owner;
+use consensusctl_cluster::keys::owner;
+use serde_json::json;
+
+use crate::shell::select::SelectArgs;
+use crate::{CliResult, Context};
+
+/// Arguments of `keys add`, `keys replace` and `keys revoke`.
+#[derive(Debug, Args)]
+pub struct RekeyArgs {
+    /// Whose key: the id of a client, or `operator`
+    #[arg(value_parser = parse_key_owner)]
+    owner: u64,
+    #[command(flatten)]
+    select: SelectArgs,
+}
+
+pub(crate) async fn add(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
+    let file = args.select.cluster(context).await?.add_key(args.owner).await?;
+    report(context, args.owner, &file, "the key")
+}
+
+pub(crate) async fn replace(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
+    let file = args.select.cluster(context).await?.replace_key(args.owner).await?;
+    report(context, args.owner, &file, "the old key is void, and the new one")
+}
+
+fn report(context: &mut Context<'_>, id: u64, file: &Path, key: &str) -> CliResult {
+    let owner = owner(id);
+    if context.out.is_json() {
+        return context.out.document(&json!({ "owner": owner, "key_file": file }));
+    }
+    context.out.line(&format!("{owner}: {key} is in {}", file.display()))?;
+    context.out.note("whoever uses it also needs the changed configuration file; the nodes do not");
+    Ok(())
+}
+
+pub(crate) async fn revoke(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
+    args.select.cluster(context).await?.revoke_key(args.owner).await?;
+    let owner = owner(args.owner);
+    if context.out.is_json() {
+        return context.out.document(&json!({ "owner": owner, "revoked": true }));
+    }
+    context.out.line(&format!("{owner}: the key is void"))
+}

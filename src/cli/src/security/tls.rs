@@ -1,0 +1,36 @@
+//! The options with which clients use TLS.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use consensusctl_cluster::Access;
+use consensusctl_cluster::config::ClusterConfig;
+
+use crate::CliResult;
+
+/// The files with which a client checks nodes, and proves who it is.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct TlsArgs {
+    /// The certificate of the cluster's authority, to connect with TLS [default: keys/authority.crt next to the
+    /// configuration, if the cluster needs it]
+    #[arg(long, global = true, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+    /// A private key and its certificate, issued by `keys certify`, if the cluster asks clients for one
+    #[arg(long, global = true, value_name = "FILE")]
+    cert: Option<PathBuf>,
+}
+
+impl TlsArgs {
+    /// How to connect to nodes whose cluster is not known.
+    pub(crate) fn access(&self) -> CliResult<Access> {
+        Ok(Access::with_files(self.cacert.as_deref(), self.cert.as_deref())?)
+    }
+
+    /// How to connect to the nodes in a configuration file.
+    pub(crate) fn access_to(&self, config: &ClusterConfig, file: &Path) -> CliResult<Access> {
+        if self.cacert.is_some() || self.cert.is_some() {
+            return self.access();
+        }
+        Ok(Access::of(config, file.parent().unwrap_or(Path::new("")))?)
+    }
+}

@@ -1,0 +1,305 @@
+//! `user`, `role` and `auth`: who may do what.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use consensusctl_client::proto::Reason;
+use consensusctl_client::{Error, Options, hash_password};
+use consensusctl_cluster::Connector;
+use consensusctl_core::text::one_line;
+use consensusctl_kv::{Access, AuthOp, AuthResult, AuthStatus, KeyRange, KvError, Permission, ROOT};
+use serde_json::json;
+
+use super::password::new_password;
+use crate::kv::connect::ConnectArgs;
+use crate::kv::failure::Failure;
+use crate::kv::span::span;
+use crate::shell::parse::positive_duration;
+use crate::{CliResult, Context, Output};
+
+/// Options of all these commands.
+#[derive(Args, Clone, Debug)]
+struct CommonArgs {
+    #[command(flatten)]
+    connect: ConnectArgs,
+    /// How long to try before giving up
+    #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = positive_duration)]
+    timeout: Duration,
+}
+
+/// `user …`.
+#[derive(Args, Clone, Debug)]
+pub struct UserArgs {
+    #[command(flatten)]
+    common: CommonArgs,
+    #[command(subcommand)]
+    command: UserCommand,
+}
+
+#[derive(Subcommand, Clone, Debug)]
+enum UserCommand {
+    /// Create a user; asks for the password, or reads it from standard input
+    Add {
+        /// The name
+        name: String,
+        /// The user has no password, and is known only by the name in their certificate
+        #[arg(long)]
+        no_password: bool,
+    },
+    /// Delete a user
+    Delete {
+        /// The name
+        name: String,
+    },
+    /// Replace a user's password; everyone who has logged in with the old one has to log in again
+    Passwd {
+        /// The name
+        name: String,
+    },
+    /// Give a role to a user
+    Grant {
+        /// The user
+        name: String,
+        /// The role
+        role: String,
+    },
+    /// Take a role from a user
+    Revoke {
+        /// The user
+        name: String,
+        /// The role
+        role: String,
+    },
+    /// Print a user's roles
+    Show {
+        /// The name
+        name: String,
+    },
+    /// Print the names of all users
+    List,
+}
+
+/// `role …`.
+#[derive(Args, Clone, Debug)]
+pub struct RoleArgs {
+    #[command(flatten)]
+    common: CommonArgs,
+    #[command(subcommand)]
+    command: RoleCommand,
+}
+
+#[derive(Subcommand, Clone, Debug)]
+enum RoleCommand {
+    /// Create a role
+    Add {
+        /// The name
+        name: String,
+    },
+    /// Delete a role, and take it from all users
+    Delete {
+        /// The name
+        name: String,
+    },
+    /// Allow a role to use a key, or all keys with a prefix
+    #[command(after_help = "Examples:\n  consensusctl role grant editor read-write colour\n  \
+                            consensusctl role grant shop read --prefix shop/")]
+    Grant {
+        /// The role
+        name: String,
+        /// What is allowed
+        access: AccessArg,
+        /// The key
+        key: String,
+        /// All keys that begin with KEY; an empty KEY stands for all keys
+        #[arg(long)]
+        prefix: bool,
+    },
+    /// Take such a permission from a role
+    Revoke {
+        /// The role
+        name: String,
+        /// The key
+        key: String,
+        /// All keys that begin with KEY, as when the permission was granted
+        #[arg(long)]
+        prefix: bool,
+    },
+    /// Print the permissions of a role
+    Show {
+        /// The name
+        name: String,
+    },
+    /// Print the names of all roles
+    List,
+}
+
+/// `auth …`.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "\
+Example:
+  consensusctl user add root                 asks for a password
+  consensusctl auth enable                   from now on, everyone needs a permission
+  consensusctl role add shop --user root
+  consensusctl role grant shop read-write --prefix shop/ --user root
+  consensusctl user add alice --user root
+  consensusctl user grant alice shop --user root
+  consensusctl kv put shop/open yes --user alice")]
+pub struct AuthArgs {
+    #[command(flatten)]
+    common: CommonArgs,
+    #[command(subcommand)]
+    command: AuthCommand,
+}
+
+#[derive(Subcommand, Clone, Debug)]
+enum AuthCommand {
+    /// From now on, everyone needs permissions; needs a user `root`, who gets the role `root`
+    Enable,
+    /// Allow everyone everything again
+    Disable,
+    /// Print whether permissions are needed
+    Status,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum AccessArg {
+    Read,
+    Write,
+    ReadWrite,
+}
+
+impl From<AccessArg> for Access {
+    fn from(access: AccessArg) -> Self {
+        match access {
+            AccessArg::Read => Self::Read,
+            AccessArg::Write => Self::Write,
+            AccessArg::ReadWrite => Self::ReadWrite,
+        }
+    }
+}
+
+pub(crate) async fn user(context: &mut Context<'_>, args: UserArgs) -> CliResult {
+    let UserArgs { common, command } = args;
+    let op = match command {
+        UserCommand::Add { name, no_password: true } => AuthOp::AddUser { name, password: None },
+        UserCommand::Add { name, .. } => {
+            let password = Some(hash_password(new_password(&name)?).await);
+            AuthOp::AddUser { name, password }
+        }
+        UserCommand::Passwd { name } => {
+            let password = hash_password(new_password(&name)?).await;
+            AuthOp::SetPassword { name, password }
+        }
+        UserCommand::Delete { name } => AuthOp::DeleteUser(name),
+        UserCommand::Grant { name: user, role } => AuthOp::GrantRole { user, role },
+        UserCommand::Revoke { name: user, role } => AuthOp::RevokeRole { user, role },
+        UserCommand::Show { name } => AuthOp::ShowUser(name),
+        UserCommand::List => AuthOp::ListUsers,
+    };
+    execute(context, &common, op).await
+}
+
+pub(crate) async fn role(context: &mut Context<'_>, args: RoleArgs) -> CliResult {
+    let RoleArgs { common, command } = args;
+    let keys = |key: String, prefix| {
+        let (key, range_end) = span(key.into_bytes().into(), prefix);
+        KeyRange { key, range_end }
+    };
+    let op = match command {
+        RoleCommand::Add { name } => AuthOp::AddRole(name),
+        RoleCommand::Delete { name } => AuthOp::DeleteRole(name),
+        RoleCommand::Grant { name: role, access, key, prefix } => {
+            let permission = Permission { keys: keys(key, prefix), access: access.into() };
+            AuthOp::GrantPermission { role, permission }
+        }
+        RoleCommand::Revoke { name: role, key, prefix } => {
+            AuthOp::RevokePermission { role, keys: keys(key, prefix) }
+        }
+        RoleCommand::Show { name } => AuthOp::ShowRole(name),
+        RoleCommand::List => AuthOp::ListRoles,
+    };
+    execute(context, &common, op).await
+}
+
+pub(crate) async fn auth(context: &mut Context<'_>, args: AuthArgs) -> CliResult {
+    let AuthArgs { common, command } = args;
+    let op = match command {
+        AuthCommand::Enable => AuthOp::Enable,
+        AuthCommand::Disable => AuthOp::Disable,
+        AuthCommand::Status => AuthOp::Status,
+    };
+    execute(context, &common, op).await
+}
+
+async fn execute(context: &mut Context<'_>, common: &CommonArgs, op: AuthOp) -> CliResult {
+    let connector = common.connect.connector(context).await?;
+    let result = call(&connector, common.timeout, &op).await;
+    match result {
+        Ok(result) => print(context.out, result),
+        Err(error) => Err(Failure::from(error).explain(&connector).await),
+    }
+}
+
+async fn call(connector: &Connector, timeout: Duration, op: &AuthOp) -> Result<AuthResult, Error> {
+    let client = connector.connect(Options { timeout, ..Options::default() }).await?;
+    let mut result = client.auth(op.clone()).await;
+    let lacks_role =
+        matches!(&result, Err(Error::Refused { reason: Some(Reason::Store(KvError::RootRoleMissing)), .. }));
+    if lacks_role {
+        // As with etcd's tools, `root` gets the role without being asked.
+        client.auth(AuthOp::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() }).await?;
+        result = client.auth(op.clone()).await;
+    }
+    client.close().await;
+    result
+}
+
+fn print(out: &mut Output, result: AuthResult) -> CliResult {
+    match result {
+        AuthResult::Done | AuthResult::Challenge(_) if out.is_json() => out.document(&json!({})),
+        AuthResult::Done | AuthResult::Challenge(_) => out.line("OK"),
+        AuthResult::Status(AuthStatus { enabled, revision, .. }) if out.is_json() => {
+            out.document(&json!({ "enabled": enabled, "revision": revision }))
+        }
+        AuthResult::Status(AuthStatus { enabled: true, .. }) => {
+            out.line("enabled: everyone needs permissions")
+        }
+        AuthResult::Status(AuthStatus { enabled: false, .. }) => {
+            out.line("disabled: everyone may do everything")
+        }
+        AuthResult::Names(names) if out.is_json() => out.document(&names),
+        AuthResult::Names(names) => names.iter().try_for_each(|name| out.line(&one_line(name))),
+        AuthResult::Permissions(permissions) => {
+            let rows = permissions.iter().map(|Permission { keys, access }| {
+                let (key, end) = (text_of(&keys.key), text_of(&keys.range_end));
+                let access = match access {
+                    Access::Read => "read",
+                    Access::Write => "write",
+                    Access::ReadWrite => "read-write",
+                };
+                (access, key, end, keys)
+            });
+            if out.is_json() {
+                let rows = rows
+                    .map(|(access, key, end, _)| json!({ "access": access, "key": key, "range_end": end }));
+                return out.document(&rows.collect::<Vec<_>>());
+            }
+            for (access, key, end, keys) in rows {
+                let keys = match &keys.range_end[..] {
+                    [] => key,
+                    [0] if matches!(&keys.key[..], [] | [0]) => "all keys".to_owned(),
+                    [0] => format!("all keys from {key}"),
+                    _ if keys.range_end == span(keys.key.clone(), true).1 => format!("{key}*"),
+                    _ => format!("{key} to {end}"),
+                };
+                out.line(&format!("{access:<10}  {keys}"))?;
+            }
+            Ok(())
+        }
+    }
+}
+
+/// A key for people: control characters are escaped.
+fn text_of(key: &[u8]) -> String {
+    one_line(&String::from_utf8_lossy(key))
+}

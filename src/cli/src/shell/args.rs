@@ -1,0 +1,128 @@
+//! The subcommands and the global options.
+
+use clap::{Parser, Subcommand};
+
+use super::context::Global;
+use super::{complete, man};
+use crate::cluster::{backup, gateway, import, member, node, supervisor};
+use crate::fault::{byzantine, link};
+use crate::inspect::{evidence, logs, status, top, trace, ui, wal};
+use crate::lab::{bench, check, learn, sim, test};
+use crate::security::{keys, users};
+use crate::{cluster, fault, kv};
+
+const TOUR: &str = "\
+A quick tour:
+  consensusctl cluster up                   start five Raft nodes on ports 5001-5005
+  consensusctl status                       which node leads, which are behind, and why
+  consensusctl kv put colour blue           write a key; `kv get colour` reads it
+  consensusctl kill leader                  crash the leader
+  consensusctl partition --isolate leader   cut the leader off; `partition heal` undoes it
+  consensusctl cluster restart              bring all nodes back
+  consensusctl wait --until converged       wait until all nodes hold the same data
+  consensusctl cluster down                 stop everything; the data is kept
+  consensusctl cluster up --protocol pbft --malicious 4
+                                            four PBFT replicas; one lies, harmlessly
+
+Exit codes: 0 done, 1 failed, 2 wrong usage, 3 a check found a violation, 4 outcome or verdict unknown, 5 cluster \
+not reachable, 6 partly done: some nodes could not be started, 7 this node was removed from its cluster.";
+
+/// Run Raft and PBFT clusters of a replicated key-value store, break them on purpose, and see why they behave as they
+/// do.
+#[derive(Debug, Parser)]
+#[command(name = "consensusctl", version, after_help = TOUR, max_term_width = 110)]
+pub struct Cli {
+    /// Options of all subcommands.
+    #[command(flatten)]
+    pub global: Global,
+    /// The subcommand.
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// The subcommands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Start, stop and list clusters
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
+    /// Add, remove and recover nodes of a running cluster
+    Member(member::MemberArgs),
+    /// Save the whole store to a file, and start a cluster from it
+    Backup(backup::BackupArgs),
+    /// Start a new cluster with the data of an etcd
+    Import(import::ImportArgs),
+    /// Run one node in the foreground, for a cluster that spans several hosts
+    Node(node::NodeArgs),
+    /// Run a cluster's supervisor; `cluster up` starts it
+    #[command(hide = true)]
+    Supervisor(supervisor::SupervisorArgs),
+    /// Run a node for a supervisor, which starts it
+    #[command(hide = true)]
+    SupervisedNode(supervisor::SupervisedNodeArgs),
+    /// Create, renew, replace and revoke certificates and keys
+    #[command(subcommand)]
+    Keys(keys::KeysCommand),
+    /// Read and write the store
+    Kv(kv::KvArgs),
+    /// Manage the store's users, who log in with a password or a certificate
+    User(users::UserArgs),
+    /// Manage roles, which say what users may do
+    Role(users::RoleArgs),
+    /// Choose whether everyone needs permissions
+    Auth(users::AuthArgs),
+    /// Serve the etcd API next to an application, which then need not trust any single node
+    Gateway(gateway::GatewayArgs),
+    /// Show the state of a cluster, with reasons
+    Status(status::StatusArgs),
+    /// Show a cluster in the browser: nodes, messages, logs and reasons, live
+    Ui(ui::UiArgs),
+    /// Show a cluster in the terminal, live, and break it with single keys
+    Top(top::TopArgs),
+    /// Learn how consensus works, step by step on a real cluster
+    Learn(learn::LearnArgs),
+    /// Record the messages and decisions of a cluster, and turn them into pictures
+    #[command(subcommand)]
+    Trace(trace::TraceCommand),
+    /// Show which nodes provably lied, and verify the proofs
+    #[command(subcommand)]
+    Evidence(evidence::EvidenceCommand),
+    /// Wait until a condition holds
+    Wait(status::WaitArgs),
+    /// Show the logs of nodes
+    Logs(logs::LogsArgs),
+    /// Kill nodes and leave them down
+    Kill(fault::KillArgs),
+    /// Freeze nodes; `resume` lets them continue
+    Pause(fault::TargetArgs),
+    /// Resume paused nodes
+    Resume(fault::TargetArgs),
+    /// Split the network between nodes
+    Partition(fault::PartitionArgs),
+    /// Make links between nodes lose, delay, duplicate or reorder messages, in one direction
+    #[command(subcommand)]
+    Link(link::LinkCommand),
+    /// Make the disks of nodes slow, stuck, faulty or full
+    Disk(fault::DiskArgs),
+    /// Make nodes lie to the others
+    #[command(subcommand)]
+    Byzantine(byzantine::ByzantineCommand),
+    /// Inspect, verify, repair and remove the write-ahead logs on disk
+    #[command(subcommand)]
+    Wal(wal::WalCommand),
+    /// Check recorded histories for linearizability and exactly-once execution
+    Check(check::CheckArgs),
+    /// Run test scenarios on temporary clusters: elections, crashes, partitions, bad disks
+    Test(test::TestArgs),
+    /// Run simulated clusters and check their guarantees
+    Sim(sim::SimArgs),
+    /// Measure the throughput, latency and costs of clusters; compare protocols
+    Bench(bench::BenchArgs),
+    /// Print the release, and the versions of the messages and files that it understands
+    Version,
+    /// Print completions for a shell
+    Completions(complete::CompletionsArgs),
+    /// Write a man page for each command, for packages
+    #[command(hide = true)]
+    Man(man::ManArgs),
+}

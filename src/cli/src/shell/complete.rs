@@ -1,0 +1,47 @@
+//! `completions`: makes shells ask this program for completions.
+
+use std::io::Write as _;
+
+use clap::{Args, Command};
+use clap_complete::CompleteEnv;
+use clap_complete::env::{Bash, Elvish, EnvCompleter, Fish, Powershell, Zsh};
+
+use crate::{CliError, CliResult, Context};
+
+/// The variable with which a shell asks for completions.
+const VARIABLE: &str = "COMPLETE";
+
+/// Arguments of `completions`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  echo 'source <(consensusctl completions bash)' >> ~/.bashrc
+  echo 'source <(consensusctl completions zsh)' >> ~/.zshrc
+  consensusctl completions fish > ~/.config/fish/completions/consensusctl.fish")]
+pub struct CompletionsArgs {
+    /// The shell
+    #[arg(value_name = "SHELL", value_parser = ["bash", "zsh", "fish", "elvish", "powershell"])]
+    shell: String,
+}
+
+pub(crate) fn run(context: &mut Context<'_>, args: &CompletionsArgs) -> CliResult {
+    let completer: &dyn EnvCompleter = match &*args.shell {
+        "bash" => &Bash,
+        "zsh" => &Zsh,
+        "fish" => &Fish,
+        "elvish" => &Elvish,
+        _ => &Powershell,
+    };
+    let name = "consensusctl";
+    let mut script = Vec::new();
+    completer
+        .write_registration(VARIABLE, name, name, name, &mut script)
+        .and_then(|()| script.flush())
+        .map_err(|error| CliError::failed(format!("cannot write the script: {error}")))?;
+    context.out.raw(&script)
+}
+
+/// Answers a shell that asks for completions, and ends the process. Otherwise, does nothing.
+pub(crate) fn answer_shell(program: fn() -> Command) {
+    CompleteEnv::with_factory(program).var(VARIABLE).complete();
+}

@@ -1,0 +1,81 @@
+//! Errors for the user.
+
+use std::{fmt, io};
+
+use crate::Exit;
+
+/// What a command returns.
+pub type CliResult<T = ()> = Result<T, CliError>;
+
+/// An error for the user: what went wrong, where, and, if it helps, what to do next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CliError {
+    /// What went wrong, and where. Printed after `error: `.
+    pub message: String,
+    /// What to do next. Printed after `hint: `.
+    pub hint: Option<String>,
+    /// The exit code of the command.
+    pub exit: Exit,
+}
+
+impl CliError {
+    /// An error with the given exit code.
+    pub fn new(exit: Exit, message: impl Into<String>) -> Self {
+        Self { message: message.into(), hint: None, exit }
+    }
+
+    /// The command failed or was refused.
+    pub fn failed(message: impl Into<String>) -> Self {
+        Self::new(Exit::Failed, message)
+    }
+
+    /// The command line is wrong.
+    pub fn usage(message: impl Into<String>) -> Self {
+        Self::new(Exit::Usage, message)
+    }
+
+    /// It is unknown whether the command took effect.
+    pub fn unknown(message: impl Into<String>) -> Self {
+        Self::new(Exit::Unknown, message)
+    }
+
+    /// The cluster cannot be reached.
+    pub fn unreachable(message: impl Into<String>) -> Self {
+        Self::new(Exit::Unreachable, message)
+    }
+
+    /// Adds what to do next.
+    #[must_use]
+    pub fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = Some(hint.into());
+        self
+    }
+
+    /// The reader of the output has closed it (`consensusctl status | head -1`): exit silently.
+    pub fn closed() -> Self {
+        Self::new(Exit::Done, "")
+    }
+
+    /// Whether there is nothing to print.
+    pub fn is_silent(&self) -> bool {
+        self.message.is_empty()
+    }
+}
+
+impl fmt::Display for CliError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for CliError {}
+
+impl From<io::Error> for CliError {
+    /// For errors while writing to standard output; other I/O errors need their own message.
+    fn from(error: io::Error) -> Self {
+        if error.kind() == io::ErrorKind::BrokenPipe {
+            return Self::closed();
+        }
+        Self::failed(format!("cannot write the output: {error}"))
+    }
+}

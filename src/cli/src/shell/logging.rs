@@ -1,0 +1,101 @@
+//! Logging: `tracing` events as lines with a timestamp, to standard error or a file.
+//!
+//! A `debug` or `trace` filter shows what this program does, but not each frame that its HTTP libraries read: for that,
+//! the filter must name the library.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::{env, io};
+
+use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
+use tracing_subscriber::EnvFilter;
+
+use crate::{CliError, CliResult};
+
+/// Rejects an invalid filter before the command starts.
+pub(crate) fn check(filter: Option<&str>) -> CliResult {
+    filter.map_or(Ok(()), |filter| parse(filter).map(drop))
+}
+
+/// Libraries that log bytes and frames.
+const LIBRARIES: [&str; 6] = ["h2", "hyper", "hyper_util", "tower", "tonic", "axum"];
+
+/// Limits the libraries that a global `debug` or `trace` filter does not name to `info`.
+fn quiet_libraries(filter: &str) -> String {
+    let directives: Vec<&str> = filter.split(',').map(str::trim).collect();
+    let low = |directive: &&str| matches!(&*directive.to_ascii_lowercase(), "debug" | "trace" | "4" | "5");
+    let mut quiet = filter.to_owned();
+    if directives.iter().any(low) {
+        let named = |library: &str| directives.iter().any(|directive| target_of(directive) == library);
+        for library in LIBRARIES.into_iter().filter(|library| !named(library)) {
+            quiet.extend([",", library, "=info"]);
+        }
+    }
+    quiet
+}
+
+/// The crate that a directive names: `h2` for `h2::codec=trace`.
+fn target_of(directive: &str) -> &str {
+    directive.split(['=', ':', '[']).next().unwrap_or_default()
+}
+
+fn parse(filter: &str) -> CliResult<EnvFilter> {
+    EnvFilter::try_new(quiet_libraries(filter)).map_err(|error| {
+        CliError::usage(format!("invalid log filter `{filter}`: {error}"))
+            .hint("for example --log debug, or --log info,consensusctl::storage=debug")
+    })
+}
+
+/// Starts logging to `file`, or to standard error if there is none. The filter is `flag`, else `RUST_LOG`, else
+/// `default`.
+///
+/// A separate thread writes the lines, so that a stalled disk under the log file does not stall the protocol. Dropping
+/// the returned guard writes the remaining lines.
+pub(crate) fn start(flag: Option<&str>, default: &str, file: Option<File>) -> CliResult<WorkerGuard> {
+    let filter = filter(flag, default)?;
+    let (writer, guard) = match file {
+        Some(file) => NonBlocking::new(file),
+        None => NonBlocking::new(io::stderr()),
+    };
+    let builder = tracing_subscriber::fmt().compact().with_ansi(false).with_env_filter(filter);
+    started(builder.with_writer(writer).try_init(), guard)
+}
+
+/// Like [`start`], but for a user who is watching: to standard error, without timestamps and targets.
+pub(crate) fn start_plain(flag: Option<&str>, default: &str) -> CliResult<WorkerGuard> {
+    let filter = filter(flag, default)?;
+    let (writer, guard) = NonBlocking::new(io::stderr());
+    let builder = tracing_subscriber::fmt().compact().with_ansi(false).with_env_filter(filter);
+    started(builder.without_time().with_target(false).with_writer(writer).try_init(), guard)
+}
+
+fn filter(flag: Option<&str>, default: &str) -> CliResult<EnvFilter> {
+    let environment = env::var("RUST_LOG").ok().filter(|filter| !filter.is_empty());
+    parse(flag.or(environment.as_deref()).unwrap_or(default))
+}
+
+fn started<E: Display>(result: Result<(), E>, guard: WorkerGuard) -> CliResult<WorkerGuard> {
+    result.map_err(|error| CliError::failed(format!("cannot start logging: {error}")))?;
+    Ok(guard)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn libraries_are_quiet_unless_the_filter_names_them() {
+        assert_eq!(quiet_libraries("info"), "info");
+        assert_eq!(quiet_libraries("consensusctl::storage=trace"), "consensusctl::storage=trace");
+        assert_eq!(
+            quiet_libraries("debug"),
+            "debug,h2=info,hyper=info,hyper_util=info,tower=info,tonic=info,axum=info"
+        );
+        let named = quiet_libraries("TRACE, h2::codec=trace");
+        assert!(!named.contains("h2=info") && named.contains(",hyper=info"), "{named}");
+        for filter in ["info", "debug", "trace,h2=trace"] {
+            assert!(parse(filter).is_ok(), "{filter}");
+        }
+        assert!(parse("consensusctl=loud").unwrap_err().message.contains("invalid log filter"));
+    }
+}

@@ -1,0 +1,14 @@
+//! What all commands share: arguments, output, errors, logging and completions.
+
+pub(crate) mod args;
+pub(crate) mod candidates;
+pub(crate) mod complete;
+pub(crate) mod context;
+pub(crate) mod error;
+pub(crate) mod exit;
+pub(crate) mod logging;
+pub(crate) mod man;
+pub(crate) mod output;
+pub(crate) mod parse;
+pub(crate) mod select;
+pub(crate) mod usage;

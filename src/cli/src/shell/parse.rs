@@ -1,0 +1,43 @@
+//! Parsers for the values of arguments.
+
+use std::num::NonZeroU16;
+use std::time::Duration;
+
+use consensusctl_cluster::config::{FIRST_CLIENT, check_address};
+use serde::de::DeserializeOwned;
+
+/// Parses a duration.
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+    let is_number = text.chars().all(|c| c.is_ascii_digit() || c == '.') && text.parse::<f64>().is_ok();
+    humantime::parse_duration(text).map_err(|error| {
+        if is_number { format!("the unit is missing, for example {text}s") } else { error.to_string() }
+    })
+}
+
+/// Parses `host:port`.
+pub(crate) fn address(text: &str) -> Result<String, String> {
+    check_address(text).map(|()| text.to_owned())
+}
+
+/// Parses a port.
+pub(crate) fn port(text: &str) -> Result<u16, String> {
+    let port = text.parse::<NonZeroU16>();
+    port.map(NonZeroU16::get).map_err(|_| "a port is a number from 1 to 65535".to_owned())
+}
+
+/// Parses the id of a member.
+pub(crate) fn member(text: &str) -> Result<u64, String> {
+    let id = text.parse().ok().filter(|id| (1..FIRST_CLIENT).contains(id));
+    id.ok_or_else(|| format!("a node's id is a number from 1 to {}", FIRST_CLIENT - 1))
+}
+
+/// Parses a duration greater than zero.
+pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
+    let time = duration(text)?;
+    if time.is_zero() { Err("must be greater than 0".to_owned()) } else { Ok(time) }
+}
+
+/// Parses JSON. Only for what this program passes to itself.
+pub(crate) fn json<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    serde_json::from_str(text).map_err(|error| error.to_string())
+}

@@ -1,0 +1,263 @@
+//! A client of one node's `ControlService`.
+
+use std::time::Duration;
+
+use consensusctl_core::{
+    Decode as _, Digest, Encode as _, MemberChange, Misbehaviour, NodeId, Proofs, WantedMember,
+};
+use consensusctl_engine::Seal;
+use consensusctl_engine::telemetry::{ConfigurationReport, NodeStatus, Position, Recorded};
+use consensusctl_net::tls::ClientTls;
+use consensusctl_net::transport::{Effect, Rule};
+use consensusctl_wal::DiskFault;
+use pb::control_service_client::ControlServiceClient;
+use tonic::{Response, Status};
+
+use crate::Error;
+use crate::etcd::endpoint::{Connection, Endpoint, connection_failed, text_of};
+use crate::proto::pb::control as pb;
+use crate::proto::pb::etcdserverpb::cluster_client::ClusterClient;
+use crate::proto::pb::etcdserverpb::{Member, MemberListRequest};
+use crate::proto::{event_of, status_of};
+
+/// The default timeout. Nodes answer these calls without waiting for their disks or peers, except for a transfer of
+/// leadership.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The minimum timeout for a transfer of leadership, in which the leader waits for its successor to catch up and to be
+/// elected.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The minimum timeout for a change of the members.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The size limit for a piece of evidence: two messages that each fit into a log segment of the default size.
+const MAX_PIECE_BYTES: usize = 16 << 20;
+
+/// The maximum number of pieces of evidence to fetch from one node. A node holds a few of each kind against each
+/// member.
+const MAX_PIECES: u64 = 1024;
+
+/// Reads the status of one node, and injects faults into it. The connection is opened by the first call, and reopened
+/// after it was lost, so the client keeps working when its node restarts. Clones share the connection.
+#[derive(Clone, Debug)]
+pub struct ControlClient {
+    endpoint: Endpoint,
+    timeout: Duration,
+}
+
+/// The identity of the node at an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ping {
+    /// The node's id.
+    pub node: NodeId,
+    /// The id of its cluster.
+    pub cluster_id: u64,
+    /// Its protocol.
+    pub protocol: String,
+    /// Increases with every start of the node.
+    pub incarnation: u64,
+}
+
+impl ControlClient {
+    /// Creates a client of the node at `host:port`. Most calls need the certificate of the cluster's operator. Sends
+    /// nothing yet. Must be called within a tokio runtime.
+    pub fn new(address: &str, tls: Option<&ClientTls>) -> Result<Self, Error> {
+        Ok(Self { endpoint: Endpoint::new(address, tls)?, timeout: TIMEOUT })
+    }
+
+    /// Sets the timeout of each call.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// The node's address.
+    pub fn address(&self) -> &str {
+        self.endpoint.name()
+    }
+
+    /// Checks that the node is running, and identifies it.
+    pub async fn ping(&self) -> Result<Ping, Error> {
+        let pong = self.call(self.client().ping(pb::PingRequest {})).await?;
+        Ok(Ping {
+            node: NodeId(pong.node_id),
+            cluster_id: pong.cluster_id,
+            protocol: pong.protocol,
+            incarnation: pong.incarnation,
+        })
+    }
+
+    /// Returns how the node sees itself and the cluster. A brief report omits the digest, which is expensive to
+    /// compute.
+    pub async fn status(&self, brief: bool) -> Result<NodeStatus, Error> {
+        let status = self.call(self.client().get_status(pb::GetStatusRequest { brief })).await?;
+        status_of(&status).map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
+    }
+
+    /// Replaces the node's private key and certificates by those in this PEM file.
+    pub async fn set_certificate(&self, pem: &str) -> Result<(), Error> {
+        self.call(self.client().set_certificate(pb::SetCertificateRequest { pem: pem.to_owned() }))
+            .await
+            .map(drop)
+    }
+
+    /// Returns the node's signature of the state that was last frozen for a backup, unchecked.
+    pub async fn sign_state(&self, state: Digest) -> Result<Seal, Error> {
+        let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
+        let answer = self.call(client.sign_state(pb::SignStateRequest { digest: state.to_bytes() })).await?;
+        Seal::from_bytes(answer.seal)
+            .map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
+    }
+
+    /// Returns the members of the node's cluster with their ids and addresses, as in its configuration.
+    pub async fn members(&self) -> Result<Vec<(u64, String)>, Error> {
+        let mut etcd = ClusterClient::new(self.endpoint.connection());
+        let answer = self.call(etcd.member_list(MemberListRequest {})).await?;
+        let member = |member: Member| {
+            let url = member.peer_ur_ls.into_iter().next()?;
+            Some((member.id, url.strip_prefix("https://").unwrap_or(&url).to_owned()))
+        };
+        Ok(answer.members.into_iter().filter_map(member).collect())
+    }
+
+    /// Returns what has happened at the node: the events from this position on, but only the last `limit` of them. `node` is
+    /// its id.
+    pub async fn events(&self, node: NodeId, from: Position, limit: u32) -> Result<Recorded, Error> {
+        let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
+        let request = pb::GetEventsRequest { from: from.next, limit, run: from.run };
+        let answer = self.call(client.get_events(request)).await?;
+        let events = answer.events.into_iter().filter_map(|event| event_of(node, event)).collect();
+        let next = Position { run: answer.run, next: answer.next };
+        Ok(Recorded { events, next, skipped: answer.skipped })
+    }
+
+    /// Returns the evidence that the node holds against others, unchecked.
+    pub async fn evidence(&self) -> Result<Proofs, Error> {
+        let client = || self.client().max_decoding_message_size(MAX_PIECE_BYTES);
+        let mut proofs = Proofs::default();
+        for number in 0..MAX_PIECES {
+            let answer = self.call(client().get_evidence(pb::GetEvidenceRequest { number })).await?;
+            if number == 0 {
+                proofs.members = answer.members;
+            }
+            if !answer.piece.is_empty() {
+                proofs.pieces.push(answer.piece);
+            }
+            if number + 1 >= answer.total {
+                break;
+            }
+        }
+        Ok(proofs)
+    }
+
+    /// Returns only the [`Proofs::members`] of the node, unchecked.
+    pub async fn member_proofs(&self) -> Result<bytes::Bytes, Error> {
+        let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
+        Ok(self.call(client.get_evidence(pb::GetEvidenceRequest { number: 0 })).await?.members)
+    }
+
+    /// Cuts the node off from exactly these peers, in both directions, and returns them. An empty list heals the
+    /// partition.
+    pub async fn set_partition(&self, blocked: &[NodeId]) -> Result<Vec<NodeId>, Error> {
+        let request = pb::SetPartitionRequest {
+            blocked_node_ids: blocked.iter().map(|id| id.0).collect(),
+            blocked_addresses: Vec::new(),
+        };
+        let response = self.call(self.client().set_partition(request)).await?;
+        Ok(response.blocked_node_ids.into_iter().map(NodeId).collect())
+    }
+
+    /// Replaces the node's link faults; an empty list clears them. Only rules for outgoing messages can be set this
+    /// way. Times are rounded down to whole milliseconds.
+    pub async fn set_link_faults(&self, rules: &[Rule]) -> Result<(), Error> {
+        let request = pb::SetLinkFaultsRequest { faults: rules.iter().map(rule_to_pb).collect() };
+        self.call(self.client().set_link_faults(request)).await.map(drop)
+    }
+
+    /// Replaces the node's disk fault; [`DiskFault::Ok`] clears it. Times are rounded down to whole milliseconds.
+    pub async fn set_disk_fault(&self, fault: DiskFault) -> Result<(), Error> {
+        let request = pb::SetDiskFaultRequest { fault: fault_to_pb(fault) };
+        self.call(self.client().set_disk_fault(request)).await.map(drop)
+    }
+
+    /// Makes the node lie to the others or, with `None`, makes it honest. Returns once the change is in effect.
+    pub async fn set_misbehaviour(&self, misbehaviour: Option<&Misbehaviour>) -> Result<(), Error> {
+        let request = pb::SetMisbehaviourRequest { misbehaviour: misbehaviour.cloned().map(Into::into) };
+        self.call(self.client().set_misbehaviour(request)).await.map(drop)
+    }
+
+    /// Begins a change of the members, which the leader completes. Returns the configuration with which it begins. The
+    /// timeout is at least ten seconds, because the node repeats a change that cannot begin yet.
+    pub async fn change_members(&self, change: &MemberChange) -> Result<ConfigurationReport, Error> {
+        let client = self.clone().with_timeout(self.timeout.max(CHANGE_TIMEOUT));
+        let wanted = |member: &WantedMember| pb::WantedMember {
+            id: member.id.0,
+            address: member.address.clone().unwrap_or_default(),
+            learner: !member.votes,
+        };
+        let request = pb::ChangeMembersRequest {
+            set: change.set.iter().map(wanted).collect(),
+            remove: change.remove.iter().map(|id| id.0).collect(),
+            if_configuration: change.if_index.map(|index| index.0),
+        };
+        let response = client.call(client.client().change_members(request)).await?;
+        Ok(response.configuration.unwrap_or_default().into())
+    }
+
+    /// Asks the leader to transfer leadership to `to`, or to a node of its choice, and returns the new leader. The
+    /// timeout is at least five seconds.
+    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
+        let client = self.clone().with_timeout(self.timeout.max(TRANSFER_TIMEOUT));
+        let request = pb::TransferLeadershipRequest { to: to.map_or(0, |id| id.0) };
+        let response = client.call(client.client().transfer_leadership(request)).await?;
+        Ok(NodeId(response.leader))
+    }
+
+    fn client(&self) -> ControlServiceClient<Connection> {
+        ControlServiceClient::new(self.endpoint.connection())
+    }
+
+    async fn call<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
+        let endpoint = self.address();
+        match tokio::time::timeout(self.timeout, call).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) if connection_failed(&status) => {
+                Err(Error::Unreachable { message: format!("{endpoint}: {}", text_of(&status)) })
+            }
+            Ok(Err(status)) => Err(self.endpoint.refusal(&status)),
+            Err(_) => Err(Error::Unreachable {
+                message: format!("{endpoint}: no answer within {}", humantime::format_duration(self.timeout)),
+            }),
+        }
+    }
+}
+
+fn rule_to_pb(rule: &Rule) -> pb::LinkFault {
+    use pb::link_fault::Effect as Wire;
+    let ms = |time: Duration| time.as_millis() as u64;
+    let effect = match rule.effect {
+        Effect::Drop(probability) => Wire::Drop(probability),
+        Effect::Delay { by, jitter } => Wire::Delay(pb::LinkDelay { by_ms: ms(by), jitter_ms: ms(jitter) }),
+        Effect::Duplicate(probability) => Wire::Duplicate(probability),
+        Effect::Reorder { probability, by } => Wire::Reorder(pb::LinkReorder { probability, by_ms: ms(by) }),
+        Effect::Throttle { bytes_per_second } => Wire::Throttle(bytes_per_second),
+    };
+    pb::LinkFault {
+        to: rule.peer.map_or(0, |peer| peer.0),
+        kind: rule.kind.clone().unwrap_or_default(),
+        effect: Some(effect),
+    }
+}
+
+fn fault_to_pb(fault: DiskFault) -> Option<pb::set_disk_fault_request::Fault> {
+    use pb::set_disk_fault_request::Fault;
+    match fault {
+        DiskFault::Ok => None,
+        DiskFault::Slow(by) => Some(Fault::SlowMs(by.as_millis() as u64)),
+        DiskFault::Stall => Some(Fault::Stall(true)),
+        DiskFault::Fail => Some(Fault::Fail(true)),
+        DiskFault::Full => Some(Fault::Full(true)),
+    }
+}

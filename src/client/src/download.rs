@@ -1,0 +1,118 @@
+//! [`Download`]: the whole state of a node, for backups.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core::Digest;
+use tokio::time::{Instant, timeout};
+use tonic::{Request, Streaming};
+
+use crate::Error;
+use crate::etcd::endpoint::{Endpoint, MAX_ANSWER_BYTES, text_of};
+use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::proto::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use crate::proto::set_state;
+
+/// How long to wait for the next bytes. A node makes them from its memory, but may be busy.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The least rate of a download under BFT, in bytes per second. Without one, it could keep a download going for ever.
+const MIN_RATE: u32 = 16 << 10;
+
+/// The nodes from which a state can be downloaded.
+#[derive(Debug)]
+pub struct Sources {
+    first: Option<Download>,
+    /// Those that may have the state with this digest.
+    others: Option<(VecDeque<Endpoint>, Digest)>,
+}
+
+impl Sources {
+    /// A node that is trusted.
+    pub(crate) const fn trusted(download: Download) -> Self {
+        Self { first: Some(download), others: None }
+    }
+
+    /// Nodes that may lie, and the digest on which enough of them agree.
+    pub(crate) fn agreed(endpoints: &[Endpoint], digest: Digest) -> Self {
+        Self { first: None, others: Some((endpoints.iter().cloned().collect(), digest)) }
+    }
+
+    /// The digest on which the nodes agree, if they may lie.
+    pub fn agreed_digest(&self) -> Option<Digest> {
+        self.others.as_ref().map(|(_, digest)| *digest)
+    }
+
+    /// Begins a download from the next node; `None` if there is no other.
+    pub async fn next(&mut self) -> Option<Result<Download, Error>> {
+        if let Some(first) = self.first.take() {
+            return Some(Ok(first));
+        }
+        let (endpoints, digest) = self.others.as_mut()?;
+        let endpoint = endpoints.pop_front()?;
+        let client = MaintenanceClient::new(endpoint.connection());
+        let mut client = client.max_decoding_message_size(MAX_ANSWER_BYTES);
+        let mut request = Request::new(SnapshotRequest {});
+        set_state(request.metadata_mut(), digest);
+        Some(match timeout(PATIENCE, client.snapshot(request)).await {
+            Ok(Ok(responses)) => {
+                Ok(Download { expected: Some(*digest), ..Download::new(responses.into_inner()) })
+            }
+            Ok(Err(status)) => Err(endpoint.refusal(&status)),
+            Err(_) => Err(Error::Unreachable { message: format!("{} does not answer", endpoint.name()) }),
+        })
+    }
+}
+
+/// The state of a node, while it arrives.
+#[derive(Debug)]
+pub struct Download {
+    responses: Streaming<SnapshotResponse>,
+    /// What the digest of the state must be, if the node may lie.
+    pub expected: Option<Digest>,
+    /// How long the next bytes may take.
+    patience: Duration,
+}
+
+impl Download {
+    pub(crate) const fn new(responses: Streaming<SnapshotResponse>) -> Self {
+        Self { responses, expected: None, patience: PATIENCE }
+    }
+
+    /// The next bytes, and how many follow them; `None` at the end.
+    ///
+    /// # Errors
+    /// If the connection was lost, or too little arrives for too long.
+    pub async fn next(&mut self) -> Result<Option<(Bytes, u64)>, Error> {
+        let failed = |why| Error::Unreachable { message: format!("the download was cut off: {why}") };
+        let began = Instant::now();
+        let part = match timeout(self.patience, self.responses.message()).await {
+            Ok(Ok(part)) => part.map(|part| (part.blob, part.remaining_bytes)),
+            Ok(Err(status)) => return Err(failed(text_of(&status))),
+            Err(_) => return Err(failed(format!("too little has arrived for {PATIENCE:?}"))),
+        };
+        if let Some((bytes, _)) = part.as_ref().filter(|_| self.expected.is_some()) {
+            self.patience = patience_after(self.patience, began.elapsed(), bytes.len());
+        }
+        Ok(part)
+    }
+}
+
+/// Waiting uses patience up, and bytes restore it.
+fn patience_after(patience: Duration, waited: Duration, bytes: usize) -> Duration {
+    (patience.saturating_sub(waited) + Duration::from_secs(bytes as u64) / MIN_RATE).min(PATIENCE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_trickle_does_not_keep_a_download_going() {
+        let after_a_minute =
+            |bytes| (0..60).fold(PATIENCE, |left, _| patience_after(left, Duration::from_secs(1), bytes));
+        assert_eq!(after_a_minute(MIN_RATE as usize), PATIENCE);
+        assert!(after_a_minute(100) < Duration::from_secs(1));
+    }
+}

@@ -1,0 +1,68 @@
+//! The errors of a client.
+
+use std::fmt;
+
+use consensusctl_core::RejectReason;
+
+use crate::proto::Reason;
+
+/// The endpoint in errors that arise in this process.
+pub(crate) const THIS_CLIENT: &str = "this client";
+
+/// Why a call failed. Each case requires a different reaction: correct the request or wait, find out what happened, or
+/// look for the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The request was refused. It was not executed and will not be.
+    #[error("{message}")]
+    Refused {
+        /// The reason; `None` for reasons that only the message describes.
+        reason: Option<Reason>,
+        /// The reason, as text.
+        message: String,
+        /// The node that refused it.
+        endpoint: String,
+    },
+    /// The request may have been executed, or may be later. Repeating it is not safe.
+    #[error("the outcome is unknown: {message}")]
+    Unknown {
+        /// What happened to the last attempt.
+        message: String,
+    },
+    /// No node could be reached.
+    #[error("no node could be reached: {message}")]
+    Unreachable {
+        /// What happened at each endpoint.
+        message: String,
+    },
+}
+
+impl Error {
+    /// A refusal for a reason that has a text of its own.
+    pub fn refused(endpoint: &str, reason: impl Into<Reason> + fmt::Display) -> Self {
+        let message = reason.to_string();
+        Self::Refused { reason: Some(reason.into()), message, endpoint: endpoint.to_owned() }
+    }
+
+    /// The error of a call that was not sent because too many others of this client were ahead of it.
+    pub(crate) fn too_many_requests() -> Self {
+        Self::Refused {
+            reason: Some(RejectReason::TooManyRequests.into()),
+            message: "too many requests from this client are already waiting".to_owned(),
+            endpoint: THIS_CLIENT.to_owned(),
+        }
+    }
+
+    /// Whether the request certainly had no effect.
+    pub fn never_executed(&self) -> bool {
+        !matches!(self, Self::Unknown { .. })
+    }
+
+    /// The message for a call to a single node: without `no node could be reached`.
+    pub fn of_one_node(self) -> String {
+        match self {
+            Self::Unreachable { message } => message,
+            error => error.to_string(),
+        }
+    }
+}

@@ -1,0 +1,340 @@
+//! [`AnyNode`]: a client that trusts whichever node answers, over etcd's API.
+
+use std::time::Duration;
+
+use consensusctl_core::{Decode, DecodeError, Encode, NodeId};
+use consensusctl_kv::{
+    Command, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyRange,
+    KvError, Op, OpenSessionResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, Reply, Response,
+    SessionTag, TxnRequest, TxnResponse,
+};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+use tonic::Request;
+
+use super::attempt::{Limits, MAX_TIMEOUT, Nodes, Retry};
+use super::endpoint::{Connection, Endpoint, MAX_ANSWER_BYTES};
+use super::session::{SequenceNumber, Session};
+use crate::Error;
+use crate::download::Download;
+use crate::login::Login;
+use crate::options::{Consistency, Options};
+use crate::proto::pb::etcdserverpb as pb;
+use crate::proto::pb::etcdserverpb::kv_client::KvClient;
+use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::proto::pb::session::session_service_client::SessionServiceClient;
+use crate::proto::pb::session::{ExecuteRequest, OpenRequest};
+use crate::proto::{Reason, set_session};
+use crate::watch::{Watch, follow};
+
+/// How long to look for the leader. Knowing it only saves time, so the search must be short.
+const LEADER_SEARCH: Duration = Duration::from_millis(300);
+
+/// A client of nodes that can each serve every request.
+#[derive(Debug)]
+pub(crate) struct AnyNode {
+    pub(crate) nodes: Nodes,
+    options: Options,
+    pub(crate) login: Login,
+    session: Mutex<Option<Session>>,
+}
+
+impl AnyNode {
+    /// Creates a client of the nodes at these addresses (`host:port`). Sends nothing yet.
+    ///
+    /// # Errors
+    /// If an address is invalid, or there are none.
+    pub(crate) fn new<S: AsRef<str>>(endpoints: &[S], options: Options) -> Result<Self, Error> {
+        let login = Login::default();
+        let endpoint = |address: &S| {
+            let endpoint = Endpoint::new(address.as_ref(), options.tls.as_ref())?;
+            Ok(endpoint.of_cluster(options.cluster_id).with_login(&login))
+        };
+        let endpoints = endpoints.iter().map(endpoint).collect::<Result<Vec<_>, Error>>()?;
+        if endpoints.is_empty() {
+            return Err(Error::Unreachable { message: "no endpoint was given".to_owned() });
+        }
+        Ok(Self { nodes: Nodes::new(endpoints), options, login, session: Mutex::new(None) })
+    }
+
+    /// A client with the same connections, this proof of who makes its calls, and a session of its own.
+    pub(crate) fn with_login(&self, login: &Login) -> Self {
+        let (nodes, options) = (self.nodes.with_login(login), self.options.clone());
+        Self { nodes, options, login: login.clone(), session: Mutex::new(None) }
+    }
+
+    /// Executes an operation that etcd's API does not have.
+    pub(crate) async fn raw(&self, op: Op, tag: Option<SessionTag>) -> Result<Response, Error> {
+        let request = ExecuteRequest { command: op.to_bytes() };
+        let send = |connection, request: Request<ExecuteRequest>| async move {
+            let mut client =
+                SessionServiceClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES);
+            client.execute(request).await
+        };
+        let answer = if op.is_read_only() {
+            let send = |connection| send(connection, Request::new(request.clone()));
+            self.nodes.call(Retry::Always, self.limits(), send).await?
+        } else {
+            self.write(tag, request, send).await?
+        };
+        let reply = Reply::from_bytes(answer.reply);
+        let unreadable = |error: DecodeError| Error::Unknown { message: error.to_string() };
+        reply.map_err(unreadable)?.map_err(|error| Error::refused("the cluster", error))
+    }
+
+    /// Looks for the leader for a short time. If that fails, calls still work, because every node can serve them.
+    pub(crate) async fn look_for_leader(&self) {
+        if self.nodes.endpoints().len() > 1 {
+            let _ = timeout(LEADER_SEARCH, self.find_leader()).await;
+        }
+    }
+
+    /// Executes a command and returns the store's reply, which may be an error. A command with a session tag keeps it.
+    pub(crate) async fn execute(&self, command: Command) -> Result<Reply, Error> {
+        let Command { session: tag, op } = command;
+        let answer = match op {
+            Op::Range(range) => self.get(range, Consistency::Linearizable).await.map(Response::Range),
+            Op::Put(put) => self.put(put, tag).await.map(Response::Put),
+            Op::DeleteRange(delete) => self.delete(delete, tag).await.map(Response::DeleteRange),
+            Op::Txn(txn) => self.txn(txn, tag).await.map(Response::Txn),
+            Op::Compact(compaction) => self.compact(compaction, tag).await.map(Response::Compact),
+            Op::OpenSession => self.open_session(self.limits()).await.map(|session| {
+                // Nodes do not return the revision, and no caller needs it.
+                Response::OpenSession(OpenSessionResponse { revision: 0, session })
+            }),
+            Op::Lease(op) => self.lease(op, tag).await.map(Response::Lease),
+            Op::Alarm(op) => self.alarm(op, tag).await.map(Response::Alarm),
+            op @ Op::Auth(_) => self.raw(op, tag).await,
+            // Nodes do this by themselves, or return a copy without it.
+            Op::ContinueCompaction | Op::Freeze => Err(Error::refused("this client", KvError::Malformed)),
+        };
+        match answer {
+            Ok(response) => Ok(Ok(response)),
+            Err(Error::Refused { reason: Some(Reason::Store(error)), .. }) => Ok(Err(error)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads a key or a range of keys.
+    pub(crate) async fn get(
+        &self,
+        range: RangeRequest,
+        consistency: Consistency,
+    ) -> Result<RangeResponse, Error> {
+        let serializable = consistency == Consistency::Serializable;
+        let request = pb::RangeRequest { serializable, ..range.into() };
+        let send = |connection| {
+            let request = request.clone();
+            async move { kv(connection).range(request).await }
+        };
+        self.nodes.call(Retry::Always, self.limits(), send).await.map(Into::into)
+    }
+
+    /// The state of a node that has everything that was acknowledged before this call.
+    pub(crate) async fn download(&self) -> Result<Download, Error> {
+        let send = |connection: Connection| async move {
+            let read = pb::RangeRequest::from(RangeRequest::only_revision());
+            kv(connection.clone()).range(read).await?;
+            let client = MaintenanceClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES);
+            { client }.snapshot(pb::SnapshotRequest {}).await
+        };
+        self.nodes.call(Retry::Always, self.limits(), send).await.map(Download::new)
+    }
+
+    /// Writes one key.
+    pub(crate) async fn put(&self, put: PutRequest, tag: Option<SessionTag>) -> Result<PutResponse, Error> {
+        let request = pb::PutRequest::from(put);
+        self.write(tag, request, |connection, request| async move { kv(connection).put(request).await })
+            .await
+            .map(Into::into)
+    }
+
+    /// Deletes a key or a range of keys.
+    pub(crate) async fn delete(
+        &self,
+        delete: DeleteRangeRequest,
+        tag: Option<SessionTag>,
+    ) -> Result<DeleteRangeResponse, Error> {
+        let request = pb::DeleteRangeRequest::from(delete);
+        self.write(
+            tag,
+            request,
+            |connection, request| async move { kv(connection).delete_range(request).await },
+        )
+        .await
+        .map(Into::into)
+    }
+
+    /// Executes a transaction: compares, then runs one of two lists of operations, in one step.
+    pub(crate) async fn txn(&self, txn: TxnRequest, tag: Option<SessionTag>) -> Result<TxnResponse, Error> {
+        let read_only = txn.is_read_only();
+        let request = pb::TxnRequest::from(txn);
+        let answer = if read_only {
+            let send = |connection| {
+                let request = request.clone();
+                async move { kv(connection).txn(request).await }
+            };
+            self.nodes.call(Retry::Always, self.limits(), send).await?
+        } else {
+            self.write(tag, request, |connection, request| async move { kv(connection).txn(request).await })
+                .await?
+        };
+        // The transaction was executed, but an invalid answer does not show what it did.
+        TxnResponse::try_from(answer).map_err(|error| Error::Unknown { message: error.to_string() })
+    }
+
+    /// Discards all values that were replaced or deleted before a revision.
+    pub(crate) async fn compact(
+        &self,
+        compaction: CompactionRequest,
+        tag: Option<SessionTag>,
+    ) -> Result<CompactionResponse, Error> {
+        let request = pb::CompactionRequest::from(compaction);
+        self.write(tag, request, |connection, request| async move { kv(connection).compact(request).await })
+            .await
+            .map(Into::into)
+    }
+
+    /// Watches keys from revision `from` on, and returns the changes that a node reports.
+    pub(crate) fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
+        let (mut endpoints, keys) = (self.endpoints().to_vec(), keys.clone());
+        endpoints.rotate_left(self.nodes.preferred());
+        Watch::new(|reports| follow(endpoints, keys, from, reports))
+    }
+
+    /// The addresses of all nodes.
+    pub(crate) fn endpoints(&self) -> &[Endpoint] {
+        self.nodes.endpoints()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn nodes(&self) -> &Nodes {
+        &self.nodes
+    }
+
+    pub(crate) fn limits(&self) -> Limits {
+        Limits {
+            deadline: Instant::now() + self.options.timeout.min(MAX_TIMEOUT),
+            attempt: self.options.attempt_timeout.min(MAX_TIMEOUT),
+        }
+    }
+
+    /// Executes a write. If the caller has its own session, `tag` belongs to that. Otherwise the write gets a number of
+    /// this client's session, unless the options disable sessions.
+    pub(crate) async fn write<R, T, F>(
+        &self,
+        tag: Option<SessionTag>,
+        request: R,
+        send: impl Fn(Connection, Request<R>) -> F,
+    ) -> Result<T, Error>
+    where
+        R: Clone,
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let limits = self.limits();
+        let tagged = |tag, connection| {
+            let mut request = Request::new(request.clone());
+            set_session(request.metadata_mut(), tag);
+            send(connection, request)
+        };
+        if let Some(tag) = tag {
+            return self.nodes.call(Retry::InSession, limits, |connection| tagged(tag, connection)).await;
+        }
+        if !self.options.sessions {
+            let send = |connection| send(connection, Request::new(request.clone()));
+            return self.nodes.call(Retry::IfNotExecuted, limits, send).await;
+        }
+        loop {
+            let session = self.session(limits).await?;
+            let number = next_number(&session, limits).await?;
+            match self
+                .nodes
+                .call(Retry::InSession, limits, |connection| tagged(number.tag(), connection))
+                .await
+            {
+                // The write certainly had no effect: after an attempt that may have had one, the error is `Unknown`.
+                Err(Error::Refused { reason: Some(Reason::Store(KvError::SessionExpired)), .. }) => {
+                    self.forget(&session).await;
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Numbers of this client's session for so many writes; none if the options disable sessions.
+    pub(crate) async fn numbers(&self, writes: usize, limits: Limits) -> Result<Vec<SequenceNumber>, Error> {
+        if writes == 0 || !self.options.sessions {
+            return Ok(Vec::new());
+        }
+        let session = self.session(limits).await?;
+        timeout_at(limits.deadline, session.next_numbers(writes))
+            .await
+            .map_err(|_| Error::too_many_requests())
+    }
+
+    /// Returns the session, and opens it if there is none. This is safe to repeat: unused sessions expire by
+    /// themselves.
+    async fn session(&self, limits: Limits) -> Result<Session, Error> {
+        let mut slot = timeout_at(limits.deadline, self.session.lock()).await.map_err(|_| no_session())?;
+        if let Some(session) = &*slot {
+            return Ok(session.clone());
+        }
+        let opened = match self.open_session(limits).await {
+            // The write itself was not sent yet, so it certainly had no effect.
+            Err(Error::Unknown { message }) => {
+                return Err(Error::Unreachable { message: format!("while opening a session: {message}") });
+            }
+            opened => opened?,
+        };
+        Ok(slot.insert(Session::new(opened)).clone())
+    }
+
+    async fn open_session(&self, limits: Limits) -> Result<u64, Error> {
+        let open =
+            |connection| async move { SessionServiceClient::new(connection).open(OpenRequest {}).await };
+        self.nodes.call(Retry::Always, limits, open).await.map(|opened| opened.session)
+    }
+
+    async fn forget(&self, expired: &Session) {
+        let mut slot = self.session.lock().await;
+        if slot.as_ref().is_some_and(|session| session.id() == expired.id()) {
+            *slot = None;
+        }
+    }
+
+    /// Asks all nodes in parallel for their ids and the leader, until one reports that it leads.
+    async fn find_leader(&self) {
+        let mut asked = JoinSet::new();
+        for (index, endpoint) in self.nodes.endpoints().iter().enumerate() {
+            let mut client = MaintenanceClient::new(endpoint.connection());
+            asked.spawn(async move { (index, client.status(pb::StatusRequest {}).await) });
+        }
+        let mut answered = None;
+        while let Some(next) = asked.join_next().await {
+            let Ok((index, Ok(status))) = next else { continue };
+            let status = status.into_inner();
+            let id = status.header.map_or(0, |header| header.member_id);
+            self.nodes.learn(index, NodeId(id));
+            if id == status.leader {
+                return self.nodes.prefer(index);
+            }
+            if answered.is_none() {
+                answered = Some(index);
+                self.nodes.prefer(index);
+            }
+        }
+    }
+}
+
+fn kv(connection: Connection) -> KvClient<Connection> {
+    KvClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES)
+}
+
+async fn next_number(session: &Session, limits: Limits) -> Result<SequenceNumber, Error> {
+    timeout_at(limits.deadline, session.next_number()).await.map_err(|_| Error::too_many_requests())
+}
+
+fn no_session() -> Error {
+    Error::Unreachable { message: "no session could be opened in time".to_owned() }
+}

@@ -1,0 +1,163 @@
+//! One address of a node, and the connection to it.
+
+use std::error::Error as _;
+use std::time::Duration;
+
+use consensusctl_core::text::one_line;
+use consensusctl_net::spans::propagate;
+use consensusctl_net::tls;
+use consensusctl_net::tls::ClientTls;
+use consensusctl_net::transport::Connector;
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::{Channel, Endpoint as Address};
+use tonic::{ConnectError, Request, Status};
+
+use crate::Error;
+use crate::login::Login;
+use crate::proto::{CLUSTER, TOKEN, reason_of};
+
+/// The size limit for answers. A range of the whole store can be large.
+pub(crate) const MAX_ANSWER_BYTES: usize = 256 << 20;
+
+/// How long to wait for a connection. On loopback and in a data centre it takes milliseconds, and a node that silently
+/// disappeared should not use up much of a call's time.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How much a node may send ahead on a connection. Watch streams whose callers do not read them must not hold up the
+/// answers to other calls, so only the limit for each stream matters.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+
+/// A node's address and the connection to it. The connection is opened by the first call, and reopened after it was
+/// lost. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct Endpoint {
+    name: String,
+    channel: Channel,
+    metadata: CallMetadata,
+}
+
+/// A connection on which all calls say for which cluster they are meant, and who makes them, if this is known.
+pub(crate) type Connection = InterceptedService<Channel, CallMetadata>;
+
+/// The metadata of all calls.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CallMetadata {
+    cluster: Option<MetadataValue<Ascii>>,
+    login: Login,
+}
+
+impl Interceptor for CallMetadata {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        for (name, value) in [(CLUSTER, self.cluster.clone()), (TOKEN, self.login.metadata())] {
+            if let Some(value) = value {
+                request.metadata_mut().insert(name, value);
+            }
+        }
+        propagate(request.metadata_mut());
+        Ok(request)
+    }
+}
+
+impl Endpoint {
+    /// The endpoint at `host:port`. It is reached with TLS if `tls` says how, unless the address begins with `http://`.
+    /// Sends nothing yet. Must be called within a tokio runtime.
+    pub(crate) fn new(address: &str, tls: Option<&ClientTls>) -> Result<Self, Error> {
+        let (scheme, name) = match address.trim().split_once("://") {
+            Some((scheme, name)) => (Some(scheme), name),
+            None => (None, address.trim()),
+        };
+        let name = name.trim_end_matches('/').to_owned();
+        let refused = |why: String| Error::Refused {
+            reason: None,
+            message: format!("endpoint {address:?} {why}"),
+            endpoint: name.clone(),
+        };
+        let malformed = |why: &str| refused(format!("{why}: write it as host:port"));
+        let tls = match (scheme, tls) {
+            (Some("http"), _) | (None, None) => None,
+            (Some("https") | None, Some(tls)) => Some(tls),
+            (Some("https"), None) => {
+                let why = "uses TLS: name the certificate of the cluster's authority with --cacert FILE";
+                return Err(refused(why.to_owned()));
+            }
+            (Some(_), _) => return Err(malformed("is not a valid address")),
+        };
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let mut address = Address::from_shared(format!("{scheme}://{name}"))
+            .map_err(|_| malformed("is not a valid address"))?;
+        if address.uri().port_u16().is_none() {
+            return Err(malformed("has no port"));
+        }
+        if let Some(tls) = tls {
+            let tls = tls.to_host(address.uri().host().unwrap_or_default());
+            address = address.tls_config(tls).map_err(|error| refused(format!("cannot use TLS: {error}")))?;
+        }
+        let address = address.initial_connection_window_size(CONNECTION_WINDOW);
+        let channel = address.connect_with_connector_lazy(Connector::new(CONNECT_TIMEOUT));
+        Ok(Self { name, channel, metadata: CallMetadata::default() })
+    }
+
+    /// The same endpoint, but the node refuses all calls if it belongs to a different cluster.
+    pub(crate) fn of_cluster(self, id: Option<u64>) -> Self {
+        let cluster = id.and_then(|id| format!("{id:x}").parse().ok());
+        Self { metadata: CallMetadata { cluster, ..self.metadata }, ..self }
+    }
+
+    /// The same endpoint and connection, for calls with this proof of who makes them.
+    pub(crate) fn with_login(&self, login: &Login) -> Self {
+        let metadata = CallMetadata { cluster: self.metadata.cluster.clone(), login: login.clone() };
+        Self { metadata, ..self.clone() }
+    }
+
+    /// The address as `host:port`.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The error for a call that this node refused with `status`.
+    pub(crate) fn refusal(&self, status: &Status) -> Error {
+        Error::Refused { reason: reason_of(status), message: text_of(status), endpoint: self.name.clone() }
+    }
+
+    /// The connection, for a generated client.
+    pub(crate) fn connection(&self) -> Connection {
+        InterceptedService::new(self.channel.clone(), self.metadata.clone())
+    }
+}
+
+/// Whether a call failed before anything was sent, because there was no connection.
+pub(crate) fn never_sent(status: &Status) -> bool {
+    let mut cause = status.source();
+    while let Some(error) = cause {
+        if error.is::<ConnectError>() {
+            return true;
+        }
+        cause = error.source();
+    }
+    false
+}
+
+/// Whether the error arose on this side: the connection was lost, or could not be opened. Only such errors have a
+/// source; an error sent by a server has none.
+pub(crate) fn connection_failed(status: &Status) -> bool {
+    status.source().is_some()
+}
+
+/// The innermost cause of an error, such as `connection refused` instead of `transport error`. A node's text cannot add
+/// lines to ours.
+pub(crate) fn text_of(status: &Status) -> String {
+    if let Some(problem) = status.source().and_then(tls::problem) {
+        return problem;
+    }
+    let mut innermost: Option<&dyn std::error::Error> = status.source();
+    while let Some(cause) = innermost.and_then(std::error::Error::source) {
+        innermost = Some(cause);
+    }
+    match innermost {
+        Some(cause) => cause.to_string(),
+        None if status.message().is_empty() => format!("{:?}", status.code()),
+        None => one_line(status.message()),
+    }
+}

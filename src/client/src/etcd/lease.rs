@@ -1,0 +1,103 @@
+//! Leases, for clients that trust the node that answers.
+
+use std::time::Duration;
+
+use consensusctl_kv::{LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Renewal, SessionTag};
+use tokio::task::JoinSet;
+use tokio::time::timeout_at;
+use tonic::{Response, Status};
+
+use super::any_node::AnyNode;
+use super::attempt::Retry;
+use super::endpoint::{Connection, MAX_ANSWER_BYTES};
+use crate::Error;
+use crate::proto::pb::etcdserverpb as pb;
+use crate::proto::pb::etcdserverpb::lease_client::LeaseClient;
+
+impl AnyNode {
+    /// Executes an operation on leases.
+    pub(crate) async fn lease(&self, op: LeaseOp, tag: Option<SessionTag>) -> Result<LeaseResponse, Error> {
+        match op {
+            LeaseOp::Grant { id, ttl } => {
+                let request = pb::LeaseGrantRequest { id, ttl };
+                let grant =
+                    |connection, request| async move { client(connection).lease_grant(request).await };
+                let pb::LeaseGrantResponse { header, id, ttl, .. } = self.write(tag, request, grant).await?;
+                Ok(response(header, LeaseResult::Granted { id, ttl }))
+            }
+            LeaseOp::Revoke(id) => {
+                let request = pb::LeaseRevokeRequest { id };
+                let revoke =
+                    |connection, request| async move { client(connection).lease_revoke(request).await };
+                let revoked = self.write(tag, request, revoke).await?;
+                Ok(response(revoked.header, LeaseResult::Revoked))
+            }
+            LeaseOp::KeepAlive(ids) => {
+                let send = |connection| keep_alive(connection, ids.clone());
+                self.nodes.call(Retry::Always, self.limits(), send).await
+            }
+            LeaseOp::Show { id, keys } => {
+                let request = pb::LeaseTimeToLiveRequest { id, keys };
+                let send = |connection| async move { client(connection).lease_time_to_live(request).await };
+                let pb::LeaseTimeToLiveResponse { header, ttl, granted_ttl, keys, .. } =
+                    self.nodes.call(Retry::Always, self.limits(), send).await?;
+                // The number of the renewal concerns only the replicas.
+                let lease = LeaseInfo { ttl: granted_ttl, renewal: 0, keys };
+                Ok(response(header, LeaseResult::Shown((ttl >= 0).then_some(lease))))
+            }
+            LeaseOp::List => {
+                let send = |connection| async move {
+                    client(connection).lease_leases(pb::LeaseLeasesRequest {}).await
+                };
+                let listed = self.nodes.call(Retry::Always, self.limits(), send).await?;
+                let ids = listed.leases.into_iter().map(|lease| lease.id).collect();
+                Ok(response(listed.header, LeaseResult::Listed(ids)))
+            }
+        }
+    }
+
+    /// The remaining time of a lease: the median of the first `2 * votes - 1` answers. So at least one honest node
+    /// measured this time or a shorter one, and one measured this time or a longer one.
+    pub(crate) async fn remaining_time(&self, renewal: Renewal, votes: usize) -> Result<Duration, Error> {
+        let request = pb::LeaseTimeToLiveRequest { id: renewal.lease, keys: false };
+        let mut asked = JoinSet::new();
+        for endpoint in self.endpoints() {
+            let mut client = client(endpoint.connection());
+            asked.spawn(async move { client.lease_time_to_live(request).await });
+        }
+        let (mut times, deadline) = (Vec::new(), self.limits().deadline);
+        while times.len() < 2 * votes - 1
+            && let Ok(Some(answer)) = timeout_at(deadline, asked.join_next()).await
+        {
+            if let Ok(Ok(answer)) = answer {
+                // A lease that has ended in the meantime has -1.
+                times.push(answer.into_inner().ttl.clamp(0, renewal.ttl.max(0)).unsigned_abs());
+            }
+        }
+        times.sort_unstable();
+        let median = times.get(times.len() / 2).copied().map(Duration::from_secs);
+        median.ok_or_else(|| Error::Unreachable { message: "no node answered in time".to_owned() })
+    }
+}
+
+fn client(connection: Connection) -> LeaseClient<Connection> {
+    LeaseClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES)
+}
+
+fn response(header: Option<pb::ResponseHeader>, result: LeaseResult) -> LeaseResponse {
+    LeaseResponse { revision: header.map_or(0, |header| header.revision), result }
+}
+
+/// Keeps leases alive once, on a stream of its own.
+async fn keep_alive(connection: Connection, ids: Vec<i64>) -> Result<Response<LeaseResponse>, Status> {
+    let (count, mut header, mut ttls) = (ids.len(), None, Vec::new());
+    let requests = tokio_stream::iter(ids.into_iter().map(|id| pb::LeaseKeepAliveRequest { id }));
+    let mut responses = client(connection).lease_keep_alive(requests).await?.into_inner();
+    while ttls.len() < count {
+        let kept = responses.message().await?;
+        let kept = kept.ok_or_else(|| Status::unavailable("the node ended the stream of keep-alives"))?;
+        header = kept.header;
+        ttls.push(kept.ttl);
+    }
+    Ok(Response::new(response(header, LeaseResult::KeptAlive(ttls))))
+}

@@ -1,0 +1,122 @@
+//! [`NodeClient`]: sends each call to one node over etcd's API, once.
+
+use std::time::Duration;
+
+use consensusctl_kv::{
+    Change, KeyRange, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+};
+use consensusctl_net::tls::ClientTls;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::attempt::{Failure, classify};
+use super::endpoint::{Endpoint, text_of};
+use crate::Error;
+use crate::options::Consistency;
+use crate::proto::UnexpectedResponse;
+use crate::proto::pb::etcdserverpb as pb;
+use crate::proto::pb::etcdserverpb::kv_client::KvClient;
+use crate::proto::pb::etcdserverpb::watch_client::WatchClient;
+use crate::proto::pb::etcdserverpb::watch_request::RequestUnion;
+
+/// A client of one node, for measurements. It neither retries calls nor tries other nodes, so the latency and the
+/// errors are those of the node. Clones share the connection, which the first call opens.
+#[derive(Clone, Debug)]
+pub struct NodeClient {
+    endpoint: Endpoint,
+    timeout: Duration,
+}
+
+impl NodeClient {
+    /// Creates a client of the node at `host:port`, with a timeout for each call. Uses TLS if `tls` says how. Sends
+    /// nothing yet. Must be called within a tokio runtime.
+    ///
+    /// # Errors
+    /// If the address is invalid.
+    pub fn new(address: &str, tls: Option<&ClientTls>, timeout: Duration) -> Result<Self, Error> {
+        Ok(Self { endpoint: Endpoint::new(address, tls)?, timeout })
+    }
+
+    /// Writes one key.
+    pub async fn put(&self, put: PutRequest) -> Result<PutResponse, Error> {
+        let mut kv = KvClient::new(self.endpoint.connection());
+        self.once(kv.put(pb::PutRequest::from(put))).await.map(Into::into)
+    }
+
+    /// Reads a key or a range of keys.
+    pub async fn get(&self, range: RangeRequest, consistency: Consistency) -> Result<RangeResponse, Error> {
+        let serializable = consistency == Consistency::Serializable;
+        let mut kv = KvClient::new(self.endpoint.connection());
+        let request = pb::RangeRequest { serializable, ..range.into() };
+        self.once(kv.range(request)).await.map(Into::into)
+    }
+
+    /// Executes a transaction.
+    pub async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
+        let mut kv = KvClient::new(self.endpoint.connection());
+        let answer = self.once(kv.txn(pb::TxnRequest::from(txn))).await?;
+        TxnResponse::try_from(answer).map_err(|error| Error::Unknown { message: error.to_string() })
+    }
+
+    /// Watches keys from now on: when this returns, the watch exists.
+    pub async fn watch(&self, keys: &KeyRange) -> Result<NodeWatch, Error> {
+        let (key, range_end) = (keys.key.clone(), keys.range_end.clone());
+        let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
+        let (requests, stream) = mpsc::channel(1);
+        // The channel is empty and its receiver exists, so this succeeds.
+        let _ =
+            requests.try_send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+        let mut watch = WatchClient::new(self.endpoint.connection());
+        let responses = self.once(watch.watch(ReceiverStream::new(stream))).await?;
+        let mut watch = NodeWatch { node: self.clone(), responses, _requests: requests };
+        self.within_timeout(watch.next()).await??;
+        Ok(watch)
+    }
+
+    async fn once<T>(
+        &self,
+        call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+    ) -> Result<T, Error> {
+        let answer = self.within_timeout(call).await?;
+        answer.map(tonic::Response::into_inner).map_err(|status| self.error(&status))
+    }
+
+    async fn within_timeout<T>(&self, call: impl Future<Output = T>) -> Result<T, Error> {
+        tokio::time::timeout(self.timeout, call)
+            .await
+            .map_err(|_| Error::Unknown { message: format!("{}: no answer in time", self.endpoint.name()) })
+    }
+
+    fn error(&self, status: &Status) -> Error {
+        let message = || format!("{}: {}", self.endpoint.name(), text_of(status));
+        match classify(status) {
+            Failure::Final | Failure::NotExecuted => self.endpoint.refusal(status),
+            Failure::NotConnected => Error::Unreachable { message: message() },
+            Failure::Unknown => Error::Unknown { message: message() },
+        }
+    }
+}
+
+/// A watch at one node. It ends with its connection.
+#[derive(Debug)]
+pub struct NodeWatch {
+    node: NodeClient,
+    responses: Streaming<pb::WatchResponse>,
+    /// Keeps the stream open.
+    _requests: mpsc::Sender<pb::WatchRequest>,
+}
+
+impl NodeWatch {
+    /// The changes in the next response. There may be none.
+    pub async fn next(&mut self) -> Result<Vec<Change>, Error> {
+        let response = self.responses.message().await.map_err(|status| self.node.error(&status))?;
+        let ended = |why: String| self.node.error(&Status::unavailable(why));
+        let response = response.ok_or_else(|| ended("the watch has ended".to_owned()))?;
+        if response.canceled {
+            return Err(ended(format!("the watch was cancelled: {}", response.cancel_reason)));
+        }
+        let changes = response.events.into_iter().map(Change::try_from).collect::<Result<_, _>>();
+        changes.map_err(|error: UnexpectedResponse| ended(error.to_string()))
+    }
+}

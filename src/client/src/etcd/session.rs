@@ -1,0 +1,136 @@
+//! The client's side of a session: which sequence numbers are in use.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use consensusctl_kv::{SESSION_WINDOW, SessionTag};
+use tokio::sync::Notify;
+
+/// The sequence numbers in use always lie within a span of this size. It is half of the store's own window, so retries
+/// never fall out of that window.
+pub(crate) const MAX_IN_USE: u64 = SESSION_WINDOW / 2;
+
+/// A session and its sequence numbers. Clones share them.
+#[derive(Clone, Debug)]
+pub(crate) struct Session {
+    id: u64,
+    allocator: Arc<Allocator>,
+}
+
+/// Hands out a session's sequence numbers.
+#[derive(Debug, Default)]
+struct Allocator {
+    allocated: Mutex<Allocated>,
+    /// Held by the caller who gets the next numbers.
+    turn: tokio::sync::Mutex<()>,
+    released: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Allocated {
+    last: u64,
+    in_use: BTreeSet<u64>,
+}
+
+/// A sequence number in use. Dropping it declares that the command will not be sent again.
+#[derive(Debug)]
+pub(crate) struct SequenceNumber {
+    tag: SessionTag,
+    allocator: Arc<Allocator>,
+}
+
+impl Session {
+    /// The session that a node opened under this id.
+    pub(crate) fn new(id: u64) -> Self {
+        Self { id, allocator: Arc::default() }
+    }
+
+    /// The session's id.
+    pub(crate) fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns the next sequence number. Waits while the oldest one in use is too far behind it.
+    pub(crate) async fn next_number(&self) -> SequenceNumber {
+        self.next_numbers(1).await.swap_remove(0)
+    }
+
+    /// The same for up to [`MAX_IN_USE`] numbers. Callers are served in turn: otherwise, those who need one number could keep
+    /// those who need many waiting forever.
+    pub(crate) async fn next_numbers(&self, count: usize) -> Vec<SequenceNumber> {
+        let number = |sequence| SequenceNumber {
+            tag: SessionTag { session: self.id, sequence },
+            allocator: Arc::clone(&self.allocator),
+        };
+        let _turn = self.allocator.turn.lock().await;
+        loop {
+            let released = self.allocator.released.notified();
+            if let Some(sequences) = self.allocator.allocate(count as u64) {
+                return sequences.map(number).collect();
+            }
+            released.await;
+        }
+    }
+}
+
+impl Allocator {
+    fn allocate(&self, count: u64) -> Option<Range<u64>> {
+        let mut allocated = self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
+        let next = allocated.last + 1..allocated.last + 1 + count;
+        let oldest = allocated.in_use.first().copied().unwrap_or(next.start);
+        if next.end - oldest > MAX_IN_USE {
+            return None;
+        }
+        allocated.last += count;
+        allocated.in_use.extend(next.clone());
+        Some(next)
+    }
+
+    fn release(&self, sequence: u64) {
+        let mut allocated = self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
+        allocated.in_use.remove(&sequence);
+        drop(allocated);
+        self.released.notify_waiters();
+    }
+}
+
+impl SequenceNumber {
+    /// The command's tag, which is the same for all its attempts.
+    pub(crate) fn tag(&self) -> SessionTag {
+        self.tag
+    }
+}
+
+impl Drop for SequenceNumber {
+    fn drop(&mut self) {
+        self.allocator.release(self.tag.sequence);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    /// Retries must stay within the store's window, however many newer commands are sent in the meantime.
+    #[tokio::test]
+    async fn the_oldest_number_in_use_holds_back_newer_ones() {
+        let session = Session::new(7);
+        let oldest = session.next_number().await;
+        for _ in 1..MAX_IN_USE {
+            drop(session.next_number().await);
+        }
+        // Otherwise, the runtime would make this task yield after so many locks.
+        let mut next = Box::pin(tokio::task::unconstrained(session.next_number()));
+        let mut context = Context::from_waker(Waker::noop());
+        assert!(next.as_mut().poll(&mut context).is_pending(), "the oldest is {MAX_IN_USE} numbers behind");
+        assert_eq!(oldest.tag(), SessionTag { session: 7, sequence: 1 });
+        drop(oldest);
+        let Poll::Ready(number) = next.as_mut().poll(&mut context) else {
+            panic!("no number is in use any more")
+        };
+        assert_eq!(number.tag().sequence, MAX_IN_USE + 1);
+    }
+}

@@ -1,0 +1,90 @@
+//! Logging in: [`sign_token`] proves who a user is, [`Login`] holds the proof, and [`hash_password`] sets a new password.
+
+use std::fmt;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use consensusctl_core::NodeId;
+use consensusctl_kv::{Challenge, Credential, Password, Token};
+use tonic::metadata::{Ascii, MetadataValue};
+
+use crate::options::User;
+use crate::proto::{ANONYMOUS, Bearer, key_of_password};
+
+/// The proof of who makes a client's calls. Clones share it, so that a new token reaches all of its connections. By
+/// default there is none, and a node goes by the client's TLS certificate, if it has one.
+#[derive(Clone, Default)]
+pub(crate) struct Login(Arc<RwLock<Proofs>>);
+
+#[derive(Clone, Default)]
+struct Proofs {
+    metadata: Option<MetadataValue<Ascii>>,
+    credential: Credential,
+}
+
+impl Login {
+    /// Makes the calls as the user of a token, or as nobody, whatever the certificate. `signer` is the id of a client that
+    /// signs its requests. Such a client does not trust the replicas, so they never get the token itself.
+    pub(crate) fn set(&self, token: Option<&Token>, signer: Option<NodeId>) {
+        let (text, credential) = match (token, signer) {
+            (None, _) => (ANONYMOUS.to_owned(), Credential::Anonymous),
+            (Some(token), None) => (Bearer::Token(token.clone()).to_text(), Credential::Anonymous),
+            (Some(token), Some(id)) => (
+                Bearer::ReadOnly(token.read_only()).to_text(),
+                Credential::Delegation(token.delegate_to(id).into()),
+            ),
+        };
+        let metadata = Some(text.parse().expect("tokens are ASCII"));
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Proofs { metadata, credential };
+    }
+
+    /// The proof for calls to a single node.
+    pub(crate) fn metadata(&self) -> Option<MetadataValue<Ascii>> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).metadata.clone()
+    }
+
+    /// The proof for signed requests.
+    pub(crate) fn credential(&self) -> Credential {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).credential.clone()
+    }
+}
+
+impl fmt::Debug for Login {
+    /// Without the token.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Login").finish_non_exhaustive()
+    }
+}
+
+/// Makes a token, which is valid if the password is right. The password stays in this process.
+///
+/// # Panics
+/// If the runtime is shutting down.
+pub async fn sign_token(User { name, password }: User, Challenge { salt, validity }: Challenge) -> Token {
+    let sign =
+        move || Token::new(name, &key_of_password(password, &salt), validity, unix_seconds(), rand::random());
+    tokio::task::spawn_blocking(sign).await.expect("the runtime is running")
+}
+
+/// What the store keeps of a new password. As in etcd, nobody can log in with an empty one.
+///
+/// # Panics
+/// If the runtime is shutting down.
+pub async fn hash_password(password: String) -> Password {
+    let hash = move || {
+        let unknown = || format!("{:x}", rand::random::<u128>());
+        let (salt, password) = (rand::random(), if password.is_empty() { unknown() } else { password });
+        Password::new(salt, &key_of_password(password, &salt))
+    };
+    tokio::task::spawn_blocking(hash).await.expect("the runtime is running")
+}
+
+/// The time in seconds since 1970.
+pub fn unix_seconds() -> u64 {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "tokens are valid on all nodes, which share no other clock"
+    )]
+    let now = SystemTime::now();
+    now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}

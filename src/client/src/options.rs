@@ -1,0 +1,68 @@
+//! The settings of a client, and how recent the data that it reads must be.
+
+use std::fmt;
+use std::time::Duration;
+
+use consensusctl_net::tls::ClientTls;
+
+/// The settings of a client.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// How long a call may take in total.
+    pub timeout: Duration,
+    /// How long the first attempt of a call may take before another node is tried, if the call can be repeated. After
+    /// an attempt without an answer, the next one may take twice as long.
+    pub attempt_timeout: Duration,
+    /// Whether writes belong to a session, which makes them safe to repeat. The first write opens it.
+    pub sessions: bool,
+    /// The id of the cluster, if it is known. Nodes of other clusters then refuse all calls.
+    pub cluster_id: Option<u64>,
+    /// How to use TLS. Without this, connections do not use it.
+    pub tls: Option<ClientTls>,
+    /// Who makes the calls, if the cluster needs to know.
+    pub user: Option<User>,
+}
+
+/// A user of the store, with their password.
+#[derive(Clone)]
+pub struct User {
+    /// The name.
+    pub name: String,
+    /// The password. It never leaves this process.
+    pub password: String,
+}
+
+impl fmt::Debug for User {
+    /// Without the password.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("User").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl Options {
+    /// The default settings.
+    pub const DEFAULT: Self = Self {
+        timeout: Duration::from_secs(5),
+        attempt_timeout: Duration::from_secs(1),
+        sessions: true,
+        cluster_id: None,
+        tls: None,
+        user: None,
+    };
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
+}
+
+/// How recent the data that a read returns must be.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Consistency {
+    /// It includes everything that was acknowledged before the read began.
+    #[default]
+    Linearizable,
+    /// It is what one node has, which may be outdated.
+    Serializable,
+}

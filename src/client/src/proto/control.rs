@@ -1,0 +1,135 @@
+//! Conversions of a node's status, misbehaviour and events to and from the messages of `ControlService`.
+
+use consensusctl_core::{Misbehaviour, NodeId};
+use consensusctl_engine::telemetry::{ConfigurationReport, Event, MemberReport, MessageId, NodeStatus};
+
+use super::pb::control as pb;
+
+impl From<&NodeStatus> for pb::GetStatusResponse {
+    fn from(status: &NodeStatus) -> Self {
+        Self { json: serde_json::to_string(status).expect("all maps in a status have text as keys") }
+    }
+}
+
+/// The status in a response, or why it cannot be read.
+pub fn status_of(response: &pb::GetStatusResponse) -> Result<NodeStatus, String> {
+    serde_json::from_str(&response.json)
+        .map_err(|error| format!("its status cannot be read, so it may run another version ({error})"))
+}
+
+impl From<ConfigurationReport> for pb::Configuration {
+    fn from(configuration: ConfigurationReport) -> Self {
+        let member = |MemberReport { id, address, standing }| pb::Member { id, address, standing };
+        let ConfigurationReport { index, joint, members, .. } = configuration;
+        Self { index, joint, members: members.into_iter().map(member).collect() }
+    }
+}
+
+impl From<pb::Configuration> for ConfigurationReport {
+    fn from(configuration: pb::Configuration) -> Self {
+        let member = |pb::Member { id, address, standing }| MemberReport { id, address, standing };
+        let pb::Configuration { index, joint, members } = configuration;
+        Self { index, joint, members: members.into_iter().map(member).collect(), ..Self::default() }
+    }
+}
+
+impl From<Misbehaviour> for pb::Misbehaviour {
+    fn from(misbehaviour: Misbehaviour) -> Self {
+        let Misbehaviour { behaviour, aim, per_mille, from_epoch, seed } = misbehaviour;
+        let per_mille = Some(per_mille.into());
+        Self { behaviour, aim: aim.unwrap_or_default(), per_mille, from_epoch, seed }
+    }
+}
+
+impl TryFrom<pb::Misbehaviour> for Misbehaviour {
+    type Error = String;
+
+    fn try_from(misbehaviour: pb::Misbehaviour) -> Result<Self, String> {
+        let pb::Misbehaviour { behaviour, aim, per_mille, from_epoch, seed } = misbehaviour;
+        let always = u32::from(Self::ALWAYS);
+        let per_mille = u16::try_from(per_mille.unwrap_or(always))
+            .map_err(|_| format!("per_mille must be at most {always}"))?;
+        let aim = (!aim.is_empty()).then_some(aim);
+        Ok(Self { behaviour, aim, per_mille, from_epoch, seed })
+    }
+}
+
+impl From<Event> for pb::Event {
+    fn from(event: Event) -> Self {
+        Self {
+            at_us: event.at_us,
+            kind: event.kind.name().to_owned(),
+            text: event.text,
+            message: event.message.unwrap_or_default().into_owned(),
+            message_id: event.id.unwrap_or_default().0,
+            peer: event.peer.unwrap_or_default(),
+            lost: event.lost.unwrap_or_default().into_owned(),
+            first: event.slots.map(|(first, _)| first),
+            last: event.slots.map(|(_, last)| last),
+            commands: event.commands,
+            role: event.role.unwrap_or_default().into_owned(),
+        }
+    }
+}
+
+/// An event of a node. `None` if its kind is unknown, because the node has a later version.
+pub(crate) fn event_of(node: NodeId, event: pb::Event) -> Option<Event> {
+    let some = |text: String| Some(text).filter(|text| !text.is_empty());
+    Some(Event {
+        node: Some(node.0),
+        message: some(event.message).map(Into::into),
+        id: Some(MessageId(event.message_id)).filter(|id| *id != MessageId::default()),
+        peer: some(event.peer),
+        lost: some(event.lost).map(Into::into),
+        slots: event.first.zip(event.last),
+        commands: event.commands,
+        role: some(event.role).map(Into::into),
+        ..Event::new(event.at_us, Event::place_of(node), event.kind.parse().ok()?, event.text)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_engine::telemetry::EventKind;
+
+    use super::*;
+
+    #[test]
+    fn a_status_survives_conversion_and_may_have_fields_of_later_versions() {
+        let mut status = NodeStatus { cluster_id: u64::MAX, ..NodeStatus::default() };
+        status.replica.details.insert("low_water_mark".into(), u64::MAX - 1);
+        status.counters.links.messages_sent = 7;
+        let json = pb::GetStatusResponse::from(&status).json.replacen('{', r#"{"new":1,"#, 1);
+        assert_eq!(status_of(&pb::GetStatusResponse { json }), Ok(status));
+        assert!(status_of(&pb::GetStatusResponse::default()).unwrap_err().contains("another version"));
+    }
+
+    #[test]
+    fn an_event_survives_conversion() {
+        let event = Event {
+            node: Some(3),
+            message: Some("Prepare".into()),
+            id: Some(MessageId(u64::MAX)),
+            peer: Some("n1".to_owned()),
+            slots: Some((0, 7)),
+            commands: vec!["1.1.1".to_owned()],
+            ..Event::new(5, "n3", EventKind::Receive, "text")
+        };
+        assert_eq!(event_of(NodeId(3), event.clone().into()), Some(event));
+        let bare = Event { node: Some(3), ..Event::new(5, "n3", EventKind::Life, "starts") };
+        assert_eq!(event_of(NodeId(3), bare.clone().into()), Some(bare));
+        assert_eq!(event_of(NodeId(3), pb::Event { kind: "new".to_owned(), ..Default::default() }), None);
+    }
+
+    #[test]
+    fn a_misbehaviour_survives_conversion() {
+        let misbehaviour = Misbehaviour { per_mille: 5, from_epoch: 3, ..Misbehaviour::new("lie", u64::MAX) };
+        let misbehaviour = misbehaviour.aimed_at("client=7");
+        assert_eq!(pb::Misbehaviour::from(misbehaviour.clone()).try_into(), Ok(misbehaviour.clone()));
+        let bare = pb::Misbehaviour { behaviour: "lie".to_owned(), ..Default::default() };
+        let taken = Misbehaviour::try_from(bare.clone()).unwrap();
+        assert_eq!((taken.per_mille, taken.aim), (1000, None), "the default is to lie to everyone, always");
+        let often = pb::Misbehaviour { per_mille: Some(1 << 16), ..bare };
+        assert!(Misbehaviour::try_from(often).unwrap_err().contains("1000"));
+    }
+}

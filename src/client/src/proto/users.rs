@@ -1,0 +1,83 @@
+//! Users and their passwords: conversions between etcd's messages and the store's types, tokens as texts, and the keys
+//! that belong to passwords.
+
+use argon2::Argon2;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use consensusctl_core::{Decode as _, Encode as _, Scheme, SecretKey};
+use consensusctl_kv::{Access, Delegation, KeyRange, Permission, Token};
+use zeroize::Zeroizing;
+
+use super::pb::authpb::permission::Type;
+use super::pb::authpb::{self as pb};
+
+/// The private key that belongs to a password and a salt. Computing it takes tens of milliseconds and 19 MiB of memory
+/// (Argon2id with its recommended parameters), which makes guessing passwords expensive.
+pub fn key_of_password(password: String, salt: &[u8; 16]) -> SecretKey {
+    let (password, mut seed) = (Zeroizing::new(password), Zeroizing::new([0; 32]));
+    Argon2::default().hash_password_into(password.as_bytes(), salt, &mut *seed).expect(
+        "the lengths of the salt and of the key are valid, and no password is too long for a message",
+    );
+    SecretKey::from_seed(Scheme::Ed25519, *seed)
+}
+
+/// The length limit for the name of a user who logs in, in bytes.
+pub const MAX_NAME_BYTES: usize = 512;
+
+/// The length limit for the text of a token, which has room for such a name.
+const MAX_TOKEN_BYTES: usize = 1024;
+
+/// A secret that a caller sends as its token.
+#[derive(Clone, Debug)]
+pub enum Bearer {
+    /// It lets the server act for the user.
+    Token(Token),
+    /// It lets the server read for the user; see [`Token::read_only`].
+    ReadOnly(Delegation),
+}
+
+impl Bearer {
+    /// The text that clients see.
+    pub fn to_text(&self) -> String {
+        URL_SAFE_NO_PAD.encode(match self {
+            Self::Token(token) => token.to_bytes(),
+            Self::ReadOnly(delegation) => delegation.to_bytes(),
+        })
+    }
+
+    /// Reads what a client has sent. The delegations in a log are no secrets, so they are not accepted.
+    pub fn from_text(text: &[u8]) -> Option<Self> {
+        if text.len() > MAX_TOKEN_BYTES {
+            return None;
+        }
+        let bytes = Bytes::from(URL_SAFE_NO_PAD.decode(text).ok()?);
+        let read_only = || Delegation::from_bytes(bytes.clone()).ok().filter(Delegation::is_read_only);
+        Token::from_bytes(bytes.clone()).ok().map(Self::Token).or_else(|| read_only().map(Self::ReadOnly))
+    }
+}
+
+impl From<Permission> for pb::Permission {
+    fn from(Permission { keys: KeyRange { key, range_end }, access }: Permission) -> Self {
+        let access = match access {
+            Access::Read => Type::Read,
+            Access::Write => Type::Write,
+            Access::ReadWrite => Type::Readwrite,
+        };
+        Self { perm_type: access.into(), key, range_end }
+    }
+}
+
+impl TryFrom<pb::Permission> for Permission {
+    type Error = prost::UnknownEnumValue;
+
+    fn try_from(permission: pb::Permission) -> Result<Self, Self::Error> {
+        let access = match Type::try_from(permission.perm_type)? {
+            Type::Read => Access::Read,
+            Type::Write => Access::Write,
+            Type::Readwrite => Access::ReadWrite,
+        };
+        let pb::Permission { key, range_end, .. } = permission;
+        Ok(Self { keys: KeyRange { key, range_end }, access })
+    }
+}

@@ -1,0 +1,89 @@
+//! [`PresentMembers`]: the nodes that a client may ask one by one, as the members change.
+
+use std::sync::Arc;
+
+use consensusctl_core::Configuration;
+use consensusctl_kv::KeyRange;
+use tokio::sync::{mpsc, watch};
+
+use super::watching::agree;
+use crate::Error;
+use crate::etcd::any_node::AnyNode;
+use crate::login::Login;
+use crate::options::Options;
+use crate::watch::{Report, Watch, follow};
+
+/// The present members. The driver updates them, and calls and watches that ask single replicas use them.
+#[derive(Debug)]
+pub(super) struct PresentMembers {
+    options: Options,
+    now: watch::Sender<Arc<Present>>,
+}
+
+/// The members of one generation.
+#[derive(Debug)]
+pub(super) struct Present {
+    /// A client that trusts whichever replica answers.
+    pub(super) any_node: AnyNode,
+    /// How many replicas must agree.
+    pub(super) votes: usize,
+}
+
+impl PresentMembers {
+    /// Starts with the replicas at these addresses.
+    pub(super) fn new(addresses: &[String], votes: usize, options: Options) -> Result<Self, Error> {
+        let any_node = AnyNode::new(addresses, options.clone())?;
+        let (now, _) = watch::channel(Arc::new(Present { any_node, votes }));
+        Ok(Self { options, now })
+    }
+
+    pub(super) fn now(&self) -> Arc<Present> {
+        Arc::clone(&self.now.borrow())
+    }
+
+    /// The members have changed.
+    pub(super) fn follow(&self, configuration: &Configuration, votes: usize) {
+        let members = configuration.members().filter(|(_, member)| member.votes());
+        let addresses: Vec<_> = members.map(|(_, member)| &member.address).collect();
+        match AnyNode::new(&addresses, self.options.clone()) {
+            Ok(any_node) => drop(self.now.send_replace(Arc::new(Present { any_node, votes }))),
+            Err(error) => tracing::warn!("cannot use the addresses of the new members: {error}"),
+        }
+    }
+
+    /// Sends the changes of `keys` from revision `from` on, as enough of the members report them. When these change, it
+    /// continues with the new ones where it was.
+    pub(super) async fn watch(
+        self: Arc<Self>,
+        login: Login,
+        keys: KeyRange,
+        mut from: i64,
+        reports: mpsc::Sender<Report>,
+    ) {
+        let mut latest = self.now.subscribe();
+        loop {
+            let present = Arc::clone(&latest.borrow_and_update());
+            let endpoints = present.any_node.with_login(&login).endpoints().to_vec();
+            let (replicas, votes, keys) = (endpoints.len(), present.votes, keys.clone());
+            let start = move |replica: usize, from| {
+                let (endpoint, keys) = (vec![endpoints[replica].clone()], keys.clone());
+                Watch::new(|reports| follow(endpoint, keys, from, reports))
+            };
+            let mut watch = Watch::new(|reports| agree(start, replicas, votes, from, reports));
+            loop {
+                let report = tokio::select! {
+                    report = watch.next() => report,
+                    Ok(()) = latest.changed() => break,
+                    () = reports.closed() => return,
+                };
+                let ended = report.is_err();
+                if let Ok(changes) = &report {
+                    from = changes.through + 1;
+                }
+                if reports.send(report).await.is_err() || ended {
+                    return;
+                }
+            }
+        }
+    }
+}

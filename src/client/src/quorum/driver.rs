@@ -1,0 +1,146 @@
+//! The task that sends calls to the replicas, and passes the answers back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core::{Configuration, NodeId, Protocol, Time, VotingClient};
+use consensusctl_net::transport::{Inbox, Received};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until, timeout};
+
+use super::calls::{Call, CallResult, Calls};
+use super::checkpoints::CheckpointStore;
+use super::current::PresentMembers;
+
+/// How many calls can be in progress. As many more can wait in the queue; further callers wait until it has room.
+pub(super) const MAX_CALLS: usize = 1024;
+
+/// How often to ask whether the members have changed.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How many replies to handle before acting on their results.
+const MAX_REPLIES: usize = 256;
+
+/// A call on its way to the driver.
+pub(super) struct QueuedCall {
+    /// An encoded command of the store.
+    pub(super) command: Bytes,
+    /// Whether the command only reads.
+    pub(super) reads: bool,
+    /// When the call ends.
+    pub(super) deadline: Instant,
+    /// Receives the result.
+    pub(super) caller: oneshot::Sender<CallResult>,
+}
+
+/// A cluster's replicas, as a client sees them. Their messages arrive through an inbox.
+pub(super) trait Replicas<P: Protocol>: Send + Sync + 'static {
+    /// Sends a message, or drops it. Never waits.
+    fn send(&self, to: NodeId, message: P::Message);
+
+    /// The members have changed: connects to these, and to no others.
+    fn set_members(&mut self, members: &Configuration);
+
+    /// How many replicas are connected.
+    fn connected_count(&self) -> usize;
+
+    /// Waits until the number of connected replicas may have changed.
+    fn changed(&self) -> impl Future<Output = ()> + Send;
+
+    /// Waits until all messages to connected replicas are on their way.
+    fn drained(&self) -> impl Future<Output = ()> + Send;
+}
+
+/// Where a driver's work comes from.
+pub(super) struct Inboxes<M> {
+    /// Calls.
+    pub(super) calls: mpsc::Receiver<QueuedCall>,
+    /// Messages from replicas.
+    pub(super) replies: Inbox<M>,
+}
+
+/// How long to wait at the end for reports about wrong answers to be sent.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Runs until no more calls can come.
+pub(super) async fn drive<C, R>(
+    mut calls: Calls<C>,
+    mut replicas: R,
+    mut inboxes: Inboxes<<C::Protocol as Protocol>::Message>,
+    members: Arc<PresentMembers>,
+    checkpoints: Option<Arc<dyn CheckpointStore>>,
+) where
+    C: VotingClient,
+    R: Replicas<C::Protocol>,
+{
+    let origin = Instant::now();
+    let time = |instant: Instant| Time::from_origin(instant.saturating_duration_since(origin));
+    let (mut queued, mut replies) = (Vec::new(), Vec::new());
+    let mut version = None;
+    let mut members_due = interval_at(origin + MEMBERS_INTERVAL, MEMBERS_INTERVAL);
+    members_due.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        for (to, message) in calls.advance(time(Instant::now()), replicas.connected_count()) {
+            replicas.send(to, message);
+        }
+        let room = MAX_CALLS.saturating_sub(calls.pending());
+        let was_stopped = calls.distrust().is_some();
+        let due = calls.deadline().map(|due| origin + due.since_origin());
+        let running = tokio::select! {
+            count = inboxes.replies.recv_many(&mut replies, MAX_REPLIES) => count > 0,
+            count = inboxes.calls.recv_many(&mut queued, room), if room > 0 => count > 0,
+            () = replicas.changed(), if calls.waits_for_replicas() => true,
+            () = until(due) => true,
+            // Otherwise, a process that only watches would not notice that the members change.
+            _ = members_due.tick() => {
+                calls.look_for_members(time(Instant::now()));
+                true
+            }
+        };
+        if !running {
+            if calls.has_dissenters() {
+                // A connection may be stuck, and no caller depends on this.
+                let _ = timeout(DRAIN_TIMEOUT, replicas.drained()).await;
+            }
+            return;
+        }
+        let now = time(Instant::now());
+        // Before any reply counts: the members that the client knows may be hiding their successors.
+        if let Some(store) = &checkpoints
+            && let present = store.version()
+            && std::mem::replace(&mut version, present) != present
+            && let Some((given, listed)) = store.given()
+        {
+            if given.index > calls.checkpoint().index {
+                replicas.set_members(&listed);
+                members.follow(&listed, <C::Protocol>::most_liars(listed.ids().count()) + 1);
+            }
+            calls.trust(now, given, listed.ids().collect());
+        }
+        for Received { from, message, .. } in replies.drain(..) {
+            calls.on_message(now, from, message);
+        }
+        if let Some(why) = calls.distrust().filter(|_| !was_stopped) {
+            tracing::error!("this client accepts no more answers: {why}");
+        }
+        if let Some((present, votes)) = calls.changed_members() {
+            if let Some(store) = &checkpoints {
+                store.save(calls.checkpoint());
+            }
+            replicas.set_members(&present);
+            members.follow(&present, votes);
+        }
+        for QueuedCall { command, reads, deadline, caller } in queued.drain(..) {
+            calls.on_call(Call { command, reads, deadline: time(deadline), caller });
+        }
+    }
+}
+
+/// Sleeps until this time; forever if there is none.
+async fn until(due: Option<Instant>) {
+    match due {
+        Some(due) => sleep_until(due).await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,273 @@
+//! [`Voters`]: a client that signs its requests, and trusts only answers on which enough replicas agree.
+//!
+//! ```text
+//!   call ─▶ queue ─▶ driver ─▶ sans-I/O client ─▶ links ─▶ replicas
+//!   call ◀─ oneshot ◀───────── agreed answer ◀─── checked replies
+//! ```
+//!
+//! One task owns the sans-I/O client, its links and its timer, so no locks are needed. All calls that are in the queue
+//! when the task reads it form one batch.
+//!
+//! # Invariants
+//!
+//! 1. Nothing is sent before enough replicas are connected to agree on an answer. So if the cluster cannot be reached,
+//!    the call certainly had no effect.
+//! 2. A command keeps its id, and the replicas execute each id once. So it is safe to repeat, and the client needs no
+//!    session.
+//! 3. A call ends by its deadline: with the agreed answer, or with an error that says what is known about the outcome.
+//!
+//! # Limits
+//!
+//! Each process that uses a key is a separate life of the client. The replicas remember a limited number of them, so
+//! only that many processes can use a key at the same time.
+
+mod agreement;
+mod answer;
+mod calls;
+mod checkpoints;
+mod current;
+mod driver;
+mod equivocating;
+mod incarnation;
+mod links;
+#[cfg(test)]
+mod scripted;
+#[cfg(test)]
+mod tests;
+mod watching;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) use answer::Answer;
+use calls::{CallSettings, Calls};
+pub use checkpoints::CheckpointStore;
+use consensusctl_core::transport::Wire;
+use consensusctl_core::{
+    ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, VotingClient,
+};
+use consensusctl_kv::{Command, KeyRange, Limits, Op, Payload, Renewal, Reply, validate};
+use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
+use current::PresentMembers;
+use driver::{Inboxes, MAX_CALLS, QueuedCall, Replicas, drive};
+pub use equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
+
+use crate::Error;
+use crate::error::THIS_CLIENT;
+use crate::etcd::any_node::AnyNode;
+use crate::etcd::attempt::MAX_TIMEOUT;
+use crate::login::Login;
+use crate::options::Options;
+use crate::watch::Watch;
+
+/// The size limit for commands, the same as in a node's API.
+const MAX_COMMAND_BYTES: usize = 3 << 19;
+
+/// How many messages of each replica can wait for the driver. While there are more, its connection is not read.
+const INBOX: usize = 1024;
+
+/// The default time after which a request without enough replies is sent again, to all replicas. This is several times
+/// as long as ordering takes, and short compared to the time after which replicas replace an idle primary.
+pub const DEFAULT_RETRY: Duration = Duration::from_millis(300);
+
+/// The cluster and the identity of a client that compares the replicas' answers.
+#[derive(Clone, Debug)]
+pub struct VoterConfig {
+    /// The id of the cluster.
+    pub cluster_id: u64,
+    /// Its members and their addresses (`host:port`), in ascending order of ids.
+    pub members: Vec<(NodeId, String)>,
+    /// The members that it started with. They prove all later changes.
+    pub founding: Configuration,
+    /// The client's id, which is above all members' ids.
+    pub id: NodeId,
+    /// The client's secret key, the public ones of the members that the cluster started with, and its trusted checkpoint. The
+    /// replicas must know the client's public key.
+    pub keys: Keys,
+    /// Where it keeps later checkpoints. Without this, they end with the client.
+    pub checkpoints: Option<Arc<dyn CheckpointStore>>,
+    /// How many replicas must give the same answer: one more than may lie. While fewer are connected, nothing is sent.
+    pub votes: usize,
+    /// After how long a request without enough replies is sent again, to all replicas.
+    pub retry: Duration,
+}
+
+impl VoterConfig {
+    /// Creates the protocol's client, without any calls yet.
+    fn calls<C: VotingClient>(&self, options: &Options) -> Calls<C> {
+        let setup = ClientSetup {
+            id: self.id,
+            incarnation: 0,
+            cluster_id: self.cluster_id,
+            founding: self.founding.clone(),
+            contacts: self.members.iter().map(|(id, _)| *id).collect(),
+            keys: self.keys.clone(),
+            retry: self.retry,
+            request_timeout: timeout_of(options),
+        };
+        let settings = CallSettings { id: self.id, replicas: self.members.len(), votes: self.votes };
+        Calls::new(settings, |incarnation| C::new(ClientSetup { incarnation, ..setup }))
+    }
+
+    /// Checks that the keys are complete; otherwise no request could get an answer.
+    fn check(&self) -> Result<(), Error> {
+        if self.keys.secret().is_none() {
+            return Err(misconfigured(format!("client {} has no private key", self.id)));
+        }
+        let missing = self.founding.ids().find(|id| self.keys.public(*id).is_none());
+        missing.map_or(Ok(()), |id| {
+            Err(misconfigured(format!(
+                "there is no public key for replica {id}, so its replies cannot be checked"
+            )))
+        })
+    }
+}
+
+/// The timeout of a call, limited so that deadlines do not overflow.
+fn timeout_of(options: &Options) -> Duration {
+    options.timeout.min(MAX_TIMEOUT)
+}
+
+/// The checked messages from replicas.
+type Replies<P> = Inbox<<P as Protocol>::Message>;
+
+/// A client of replicas that vote on each answer.
+#[derive(Debug)]
+pub(crate) struct Voters {
+    queue: mpsc::Sender<QueuedCall>,
+    /// `None` if the driver belongs to another client.
+    driver: Option<JoinHandle<()>>,
+    timeout: Duration,
+    /// For calls that do not go through the protocol's client, such as serializable reads.
+    members: Arc<PresentMembers>,
+    /// The client's id.
+    pub(crate) id: NodeId,
+    pub(crate) login: Login,
+}
+
+impl Voters {
+    /// Starts connecting to the replicas. Must be called within a tokio runtime.
+    pub(crate) fn open<C>(config: &VoterConfig, options: Options) -> Result<Self, Error>
+    where
+        C: VotingClient<Protocol: Wire>,
+    {
+        config.check()?;
+        let (mailbox, replies) = inbox(INBOX);
+        let calls = config.calls::<C>(&options);
+        let links = ClientLinks::open(ClientLinkSetup {
+            me: config.id,
+            cluster_id: config.cluster_id,
+            keys: config.keys.clone(),
+            members: config.members.clone(),
+            checker: calls.checker(),
+            inbox: mailbox,
+            tls: options.tls.clone(),
+        });
+        let links = links.map_err(|error| misconfigured(error.to_string()))?;
+        Self::start(config, options, calls, links, replies)
+    }
+
+    /// Starts the driver of a client of `replicas`, whose messages arrive through `replies`.
+    fn start<C: VotingClient>(
+        config: &VoterConfig,
+        options: Options,
+        calls: Calls<C>,
+        replicas: impl Replicas<C::Protocol>,
+        replies: Replies<C::Protocol>,
+    ) -> Result<Self, Error> {
+        let addresses: Vec<_> = config.members.iter().map(|(_, address)| address.clone()).collect();
+        let timeout = timeout_of(&options);
+        let members = Arc::new(PresentMembers::new(&addresses, config.votes, options)?);
+        let (queue, queued) = mpsc::channel(MAX_CALLS);
+        let inboxes = Inboxes { calls: queued, replies };
+        let driver =
+            tokio::spawn(drive(calls, replicas, inboxes, Arc::clone(&members), config.checkpoints.clone()));
+        Ok(Self { queue, driver: Some(driver), timeout, members, id: config.id, login: Login::default() })
+    }
+
+    /// A client with the same key and connections, and this proof of who makes its calls.
+    pub(crate) fn with_login(&self, login: &Login) -> Self {
+        let (queue, members) = (self.queue.clone(), Arc::clone(&self.members));
+        Self { queue, driver: None, members, login: login.clone(), ..*self }
+    }
+
+    /// Closes the client. If a replica's answer differed from the accepted one, waits briefly until the other replicas
+    /// have been told.
+    pub(crate) async fn close(self) {
+        drop(self.queue);
+        if let Some(driver) = self.driver
+            && let Err(error) = driver.await
+        {
+            tracing::error!(%error, "the client's driver failed");
+        }
+    }
+
+    /// A client that trusts a single replica.
+    pub(crate) fn one_replica(&self) -> AnyNode {
+        self.members.now().any_node.with_login(&self.login)
+    }
+
+    /// Watches keys from revision `from` on, and returns the changes on which enough replicas agree.
+    pub(crate) fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
+        let (members, login, keys) = (Arc::clone(&self.members), self.login.clone(), keys.clone());
+        Watch::new(move |reports| members.watch(login, keys, from, reports))
+    }
+
+    /// The remaining time of a lease, by the clocks of several replicas.
+    pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Error> {
+        let now = self.members.now();
+        now.any_node.with_login(&self.login).remaining_time(renewal, now.votes).await
+    }
+
+    /// Executes an operation, and returns the answer on which enough replicas agree.
+    pub(crate) async fn execute<A: Answer>(&self, op: Op) -> Result<A, Error> {
+        validate(&op, &Limits::default()).map_err(|error| Error::refused(THIS_CLIENT, error))?;
+        self.order(&Payload::Client(self.login.credential(), Command { session: None, op })).await
+    }
+
+    /// Has a payload ordered, and returns the answer on which enough replicas agree.
+    pub(crate) async fn order<A: Answer>(&self, payload: &Payload) -> Result<A, Error> {
+        match self.send(payload).await? {
+            Ok(response) => A::of(response).ok_or_else(|| unreadable("it is for another kind of request")),
+            Err(error) if error.never_executed() => Err(Error::refused("the replicas", error)),
+            Err(error) => Err(Error::Unknown { message: error.to_string() }),
+        }
+    }
+
+    /// Executes a command, and returns the reply on which enough replicas agree. It may be an error of the store.
+    pub(crate) async fn reply_to(&self, command: Command) -> Result<Reply, Error> {
+        self.send(&Payload::Client(self.login.credential(), command)).await
+    }
+
+    async fn send(&self, payload: &Payload) -> Result<Reply, Error> {
+        let reads = matches!(payload, Payload::Client(_, command) if command.op.is_read_only());
+        let command = payload.to_bytes();
+        if command.len() > MAX_COMMAND_BYTES {
+            return Err(Error::refused(THIS_CLIENT, RejectReason::TooLarge));
+        }
+        let deadline = Instant::now() + self.timeout;
+        let (caller, result) = oneshot::channel();
+        let call = QueuedCall { command, reads, deadline, caller };
+        match timeout_at(deadline, self.queue.send(call)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => return Err(Error::Unreachable { message: "the client has stopped".to_owned() }),
+            Err(_) => return Err(Error::too_many_requests()),
+        }
+        let lost = |_| Error::Unknown { message: "the client has stopped".to_owned() };
+        let agreed = result.await.map_err(lost)??;
+        Reply::from_bytes(agreed).map_err(|error| unreadable(&error.to_string()))
+    }
+}
+
+/// The error for an answer that the replicas agree on but this client does not understand.
+fn unreadable(why: &str) -> Error {
+    Error::Unknown { message: format!("the replicas' answer cannot be read: {why}") }
+}
+
+/// The error for settings with which this client cannot work.
+fn misconfigured(message: String) -> Error {
+    Error::Refused { reason: None, message, endpoint: THIS_CLIENT.to_owned() }
+}

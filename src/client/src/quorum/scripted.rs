@@ -1,0 +1,161 @@
+//! A scripted sans-I/O client, and replicas that are controlled by a test.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consensusctl_core::testing::{Toy, ToyMessage};
+use consensusctl_core::{
+    Checked, ClientOutput, ClientSetup, Configuration, Encode, NodeId, Proposal, Protocol, RejectReason,
+    Rejection, RequestId, Time, VotingClient,
+};
+use consensusctl_kv::{KvError, PutResponse, Reply, Response};
+use tokio::sync::{mpsc, watch};
+
+use super::driver::Replicas;
+
+/// How many replicas must give the same answer.
+pub(super) const VOTES: usize = 2;
+/// From this number on, an answer is not a valid reply.
+pub(super) const GARBLED: u64 = 1_000;
+/// From this number on, an answer is an error of the store.
+pub(super) const STORE_ERROR: u64 = 2_000;
+/// From this number on, an answer is for another kind of request.
+pub(super) const MISMATCHED: u64 = 3_000;
+/// An answer with this number reports that the replicas have dropped the client's life.
+pub(super) const LIFE_ENDED: u64 = 4_000;
+
+/// A client that sends each request to all members. `Answer { number }` is a vote on the first waiting call. Its number
+/// is the revision of a put, or has the meaning of one of the constants above. `Tell { number }` rejects that call, as
+/// never executed if the number is even.
+pub(super) struct ScriptedClient {
+    setup: ClientSetup,
+    members: Arc<Configuration>,
+    waiting: BTreeSet<u64>,
+    votes: BTreeMap<u64, BTreeSet<NodeId>>,
+    due: Option<Time>,
+}
+
+impl ScriptedClient {
+    fn id(&self, counter: u64) -> RequestId {
+        RequestId { origin: self.setup.id, incarnation: self.setup.incarnation, counter }
+    }
+}
+
+fn reply_of(number: u64) -> Bytes {
+    let reply: Reply = match number {
+        ..GARBLED => Ok(Response::Put(PutResponse { revision: number as i64, prev_kv: None })),
+        GARBLED..STORE_ERROR => return Bytes::from_static(b"garble"),
+        STORE_ERROR..MISMATCHED => Err(KvError::KeyNotFound),
+        _ => Ok(Response::Compact(consensusctl_kv::CompactionResponse { revision: 1, pending: false })),
+    };
+    reply.to_bytes()
+}
+
+impl VotingClient for ScriptedClient {
+    type Protocol = Toy;
+
+    fn new(setup: ClientSetup) -> Self {
+        let members = Arc::new(setup.founding.clone());
+        Self { setup, members, waiting: BTreeSet::new(), votes: BTreeMap::new(), due: None }
+    }
+
+    fn next_incarnation(&self, incarnation: u64) -> Self {
+        Self {
+            members: Arc::clone(&self.members),
+            ..Self::new(ClientSetup { incarnation, ..self.setup.clone() })
+        }
+    }
+
+    fn checker(&self) -> <Toy as Protocol>::Checker {}
+
+    fn configuration(&self) -> &Arc<Configuration> {
+        &self.members
+    }
+
+    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut ClientOutput<Toy>) {
+        for Proposal { id, command, .. } in proposals {
+            assert_eq!(id, self.id(id.counter), "the proposal belongs to another life");
+            assert!(self.waiting.insert(id.counter), "a counter was used twice");
+            for member in self.setup.founding.ids() {
+                out.messages.push((member, ToyMessage::Ask { number: id.counter, payload: command.clone() }));
+            }
+        }
+        self.due = Some(now + self.setup.retry);
+    }
+
+    fn on_message(
+        &mut self,
+        _now: Time,
+        from: NodeId,
+        message: Checked<ToyMessage>,
+        out: &mut ClientOutput<Toy>,
+    ) {
+        let Some(&counter) = self.waiting.first() else { return };
+        match message.into_inner() {
+            ToyMessage::Answer { number } => {
+                let votes = self.votes.entry(number).or_default();
+                votes.insert(from);
+                if votes.len() == VOTES {
+                    self.votes.clear();
+                    self.waiting.remove(&counter);
+                    if number == LIFE_ENDED {
+                        out.ended = Some(self.setup.incarnation);
+                    } else {
+                        out.answers.push((self.id(counter), reply_of(number)));
+                    }
+                }
+            }
+            ToyMessage::Tell { number } => {
+                self.waiting.remove(&counter);
+                let never_executed = number % 2 == 0;
+                let reason = RejectReason::TooManyRequests;
+                out.rejected.push((self.id(counter), Rejection { reason, never_executed, leader: None }));
+            }
+            ToyMessage::Ask { .. } => {}
+        }
+    }
+
+    fn on_timeout(&mut self, now: Time, out: &mut ClientOutput<Toy>) {
+        self.due = (!self.waiting.is_empty()).then(|| now + self.setup.retry);
+        for counter in &self.waiting {
+            out.messages.push((NodeId(1), ToyMessage::ask(*counter)));
+        }
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        self.due
+    }
+}
+
+/// Marks a message as checked.
+pub(super) fn checked(message: ToyMessage) -> Checked<ToyMessage> {
+    Toy::check(&(), NodeId(1), message).unwrap()
+}
+
+/// Replicas for a test, which controls how many are connected and receives the messages to them.
+pub(super) struct TestReplicas {
+    pub(super) connected: watch::Receiver<usize>,
+    pub(super) sent: mpsc::UnboundedSender<(NodeId, ToyMessage)>,
+}
+
+impl Replicas<Toy> for TestReplicas {
+    fn set_members(&mut self, _members: &Configuration) {}
+
+    fn send(&self, to: NodeId, message: ToyMessage) {
+        let _ = self.sent.send((to, message));
+    }
+
+    fn connected_count(&self) -> usize {
+        *self.connected.borrow()
+    }
+
+    async fn changed(&self) {
+        let mut connected = self.connected.clone();
+        let before = *connected.borrow_and_update();
+        let _ = connected.wait_for(|now| *now != before).await;
+    }
+
+    /// Returns immediately, because the test receives messages as soon as they are sent.
+    async fn drained(&self) {}
+}

@@ -1,0 +1,359 @@
+//! Tests the client that counts votes, with a scripted sans-I/O client and replicas that the test controls.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core::testing::ToyMessage;
+use consensusctl_core::{Scheme, SecretKey, Time};
+use consensusctl_engine::telemetry::MessageId;
+use consensusctl_kv::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use consensusctl_net::transport::{InboxSender, Received};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::calls::{Call, CallResult};
+use super::driver::MAX_CALLS;
+use super::scripted::{
+    GARBLED, LIFE_ENDED, MISMATCHED, STORE_ERROR, ScriptedClient, TestReplicas, VOTES, checked,
+};
+use super::*;
+
+const ME: NodeId = NodeId(1001);
+
+fn config() -> VoterConfig {
+    let key = |id: u64| SecretKey::from_seed(Scheme::Tag, [id as u8; 32]);
+    VoterConfig {
+        cluster_id: 7,
+        members: (1..=4).map(|id| (NodeId(id), "127.0.0.1:1".to_owned())).collect(),
+        founding: Configuration::without_addresses((1..=4).map(NodeId)),
+        id: ME,
+        keys: Keys::new(key(99), (1..=4).map(|id| (NodeId(id), key(id).public())).collect()),
+        checkpoints: None,
+        votes: VOTES,
+        retry: Duration::from_millis(100),
+    }
+}
+
+fn at(ms: u64) -> Time {
+    Time::from_origin(Duration::from_millis(ms))
+}
+
+fn calls() -> Calls<ScriptedClient> {
+    config().calls(&Options { timeout: Duration::from_secs(5), ..Options::default() })
+}
+
+/// Makes a call that only reads.
+fn read(calls: &mut Calls<ScriptedClient>, deadline: Time) -> oneshot::Receiver<CallResult> {
+    let (caller, result) = oneshot::channel();
+    calls.on_call(Call { command: Bytes::from_static(b"read"), reads: true, deadline, caller });
+    result
+}
+
+fn write(calls: &mut Calls<ScriptedClient>, deadline: Time) -> oneshot::Receiver<CallResult> {
+    let (caller, result) = oneshot::channel();
+    calls.on_call(Call { command: Bytes::from_static(b"write"), reads: false, deadline, caller });
+    result
+}
+
+fn answer(calls: &mut Calls<ScriptedClient>, now: Time, from: u64, number: u64) {
+    calls.on_message(now, NodeId(from), checked(ToyMessage::Answer { number }));
+}
+
+#[test]
+fn nothing_is_sent_before_enough_replicas_are_connected_so_the_call_ends_as_not_executed() {
+    let mut calls = calls();
+    let mut first = read(&mut calls, at(50));
+    assert!(calls.advance(at(0), 0).is_empty());
+    assert!(calls.waits_for_replicas());
+    assert_eq!(calls.deadline(), Some(at(50)));
+    assert!(calls.advance(at(50), 0).is_empty());
+    let error = first.try_recv().unwrap().unwrap_err();
+    assert_eq!(error, Error::Unreachable { message: "none of the 4 replicas answers".to_owned() });
+
+    let mut second = read(&mut calls, at(100));
+    assert!(calls.advance(at(60), 1).is_empty());
+    assert!(calls.advance(at(100), 1).is_empty());
+    let error = second.try_recv().unwrap().unwrap_err();
+    assert!(error.never_executed());
+    assert_eq!(error.to_string(), "1 of 4 replicas could be reached, but 2 must agree on the answer");
+    assert_eq!((calls.pending(), calls.deadline()), (0, None));
+}
+
+#[test]
+fn calls_that_waited_for_replicas_are_sent_together_once_enough_are_connected() {
+    let mut calls = calls();
+    let _waiting = [read(&mut calls, at(500)), read(&mut calls, at(500))];
+    assert!(calls.advance(at(0), 1).is_empty());
+    let sent = calls.advance(at(10), 2);
+    assert_eq!(sent.len(), 2 * 4, "each call to each replica");
+    assert!(!calls.waits_for_replicas());
+    assert_eq!(calls.deadline(), Some(at(110)), "this is when the client repeats them");
+    assert_eq!(calls.advance(at(110), 2).len(), 2);
+}
+
+#[test]
+fn one_replica_is_not_enough_but_two_that_agree_are() {
+    let mut calls = calls();
+    let mut result = read(&mut calls, at(500));
+    calls.advance(at(0), 4);
+    answer(&mut calls, at(1), 4, 666);
+    answer(&mut calls, at(2), 4, 666);
+    answer(&mut calls, at(3), 1, 42);
+    calls.advance(at(3), 4);
+    assert!(result.try_recv().is_err(), "no two replicas agree yet");
+    answer(&mut calls, at(4), 2, 42);
+    calls.advance(at(4), 4);
+    let agreed = Reply::from_bytes(result.try_recv().unwrap().unwrap()).unwrap().unwrap();
+    assert_eq!(PutResponse::of(agreed).unwrap().revision, 42);
+    assert_eq!(calls.pending(), 0);
+}
+
+#[test]
+fn without_agreement_the_outcome_is_unknown_and_the_error_says_how_many_answered() {
+    let mut calls = calls();
+    answer(&mut calls, at(0), 3, 1);
+    let mut result = read(&mut calls, at(500));
+    calls.advance(at(1), 4);
+    answer(&mut calls, at(2), 1, 1);
+    answer(&mut calls, at(2), 2, 2);
+    calls.advance(at(500), 4);
+    let error = result.try_recv().unwrap().unwrap_err();
+    assert!(!error.never_executed());
+    let text = "the outcome is unknown: timed out waiting for a quorum; 2 of 4 replicas answered";
+    assert_eq!(error.to_string(), text, "replica 3 sent its message before the call");
+    // An agreement that comes too late is ignored.
+    answer(&mut calls, at(501), 3, 1);
+    calls.advance(at(501), 4);
+}
+
+#[test]
+fn a_rejection_says_whether_it_may_have_been_executed() {
+    for (number, never_executed) in [(2, true), (3, false)] {
+        let mut calls = calls();
+        let mut result = read(&mut calls, at(500));
+        calls.advance(at(0), 4);
+        calls.on_message(at(1), NodeId(1), checked(ToyMessage::Tell { number }));
+        calls.advance(at(1), 4);
+        let error = result.try_recv().unwrap().unwrap_err();
+        assert_eq!(error.never_executed(), never_executed);
+        assert!(error.to_string().contains("too many requests; 1 of 4 replicas answered"), "{error}");
+    }
+}
+
+/// The commands that were sent to replica 1.
+fn commands(sent: &[(NodeId, ToyMessage)]) -> Vec<Bytes> {
+    let payload = |(_, message): &(NodeId, ToyMessage)| match message {
+        ToyMessage::Ask { payload, .. } => payload.clone(),
+        other => panic!("{other:?} is not a request"),
+    };
+    sent.iter().filter(|(to, _)| *to == NodeId(1)).map(payload).collect()
+}
+
+/// Two replicas, which are enough, give this answer to the first waiting request. Returns the messages that follow.
+fn agree(calls: &mut Calls<ScriptedClient>, now: Time, number: u64) -> Vec<(NodeId, ToyMessage)> {
+    answer(calls, now, 1, number);
+    answer(calls, now, 2, number);
+    calls.advance(now, 4)
+}
+
+#[test]
+fn a_write_is_sent_only_after_the_replicas_have_answered_a_request_of_this_life() {
+    let mut calls = calls();
+    let mut result = write(&mut calls, at(500));
+    let sent = commands(&calls.advance(at(0), 4));
+    assert_eq!(sent.len(), 1);
+    let opening = Command::from_bytes(sent[0].clone()).unwrap();
+    assert!(opening.op.is_read_only(), "{opening:?}");
+    assert!(calls.advance(at(1), 4).is_empty(), "one read opens the life");
+    assert_eq!(commands(&agree(&mut calls, at(2), 7)), ["write"]);
+    agree(&mut calls, at(3), 42);
+    let agreed = Reply::from_bytes(result.try_recv().unwrap().unwrap()).unwrap().unwrap();
+    assert_eq!(PutResponse::of(agreed).unwrap().revision, 42);
+    let _next = write(&mut calls, at(500));
+    assert_eq!(commands(&calls.advance(at(4), 4)), ["write"], "the life is open");
+}
+
+#[test]
+fn a_write_in_a_life_that_was_never_opened_is_certainly_not_executed() {
+    let mut calls = calls();
+    let mut result = write(&mut calls, at(500));
+    calls.advance(at(0), 4);
+    answer(&mut calls, at(1), 3, 7);
+    calls.advance(at(500), 4);
+    let error = result.try_recv().unwrap().unwrap_err();
+    assert!(error.never_executed());
+    let message = "timed out waiting for a quorum; 1 of 4 replicas answered".to_owned();
+    assert_eq!(error, Error::Unreachable { message });
+}
+
+#[test]
+fn if_the_replicas_refuse_a_life_the_client_continues_in_a_higher_one_without_errors() {
+    let mut calls = calls();
+    let (mut first, mut second) = (read(&mut calls, at(500)), write(&mut calls, at(500)));
+    assert_eq!(commands(&calls.advance(at(0), 4)).len(), 2, "the read, and the one that opens the life");
+    let again = commands(&agree(&mut calls, at(1), LIFE_ENDED));
+    assert_eq!((again.len(), &again[0][..]), (2, &b"read"[..]), "both are sent again in the next life");
+    agree(&mut calls, at(2), 41);
+    assert!(first.try_recv().unwrap().is_ok());
+    agree(&mut calls, at(3), 42);
+    agree(&mut calls, at(4), 43);
+    assert!(second.try_recv().unwrap().is_ok());
+}
+
+#[test]
+fn the_outcome_of_a_write_is_unknown_if_its_life_is_dropped_but_the_next_write_succeeds() {
+    let mut calls = calls();
+    let _opens = read(&mut calls, at(500));
+    calls.advance(at(0), 4);
+    agree(&mut calls, at(1), 1);
+    let mut lost = write(&mut calls, at(500));
+    calls.advance(at(2), 4);
+    assert!(agree(&mut calls, at(3), LIFE_ENDED).is_empty());
+    let error = lost.try_recv().unwrap().unwrap_err();
+    assert!(
+        matches!(&error, Error::Unknown { message } if message.starts_with("the replicas have forgotten")),
+        "{error}"
+    );
+    let mut next = write(&mut calls, at(500));
+    calls.advance(at(4), 4);
+    agree(&mut calls, at(5), 2);
+    agree(&mut calls, at(6), 3);
+    assert!(next.try_recv().unwrap().is_ok());
+}
+
+/// A client with a running driver, and the test's control over its replicas.
+struct Harness {
+    voters: std::sync::Arc<Voters>,
+    connected: watch::Sender<usize>,
+    sent: mpsc::UnboundedReceiver<(NodeId, ToyMessage)>,
+    replies: InboxSender<ToyMessage>,
+}
+
+fn harness(timeout: Duration) -> Harness {
+    let (connected, watched) = watch::channel(4);
+    let (sending, sent) = mpsc::unbounded_channel();
+    let (replies, inbox) = inbox(64);
+    let options = Options { timeout, ..Options::default() };
+    let config = config();
+    let replicas = TestReplicas { connected: watched, sent: sending };
+    let voters =
+        Voters::start(&config, options.clone(), config.calls::<ScriptedClient>(&options), replicas, inbox)
+            .unwrap();
+    Harness { voters: std::sync::Arc::new(voters), connected, sent, replies }
+}
+
+impl Harness {
+    /// Waits until the next call is sent, and lets two replicas answer it.
+    async fn agree(&mut self, number: u64) {
+        self.sent.recv().await.unwrap();
+        for id in [2, 3] {
+            let message = checked(ToyMessage::Answer { number });
+            self.replies
+                .send(Received { from: NodeId(id), id: MessageId::default(), message })
+                .await
+                .unwrap();
+        }
+        while self.sent.try_recv().is_ok() {}
+    }
+}
+
+fn a_put() -> Op {
+    Op::Put(PutRequest { key: Bytes::from_static(b"k"), ..PutRequest::default() })
+}
+
+fn a_get() -> Op {
+    Op::Range(RangeRequest { key: Bytes::from_static(b"k"), ..RangeRequest::default() })
+}
+
+/// A timeout that no test reaches.
+const LONG: Duration = Duration::from_mins(1);
+
+#[tokio::test]
+async fn a_put_returns_the_answer_of_two_replicas() {
+    let mut harness = harness(LONG);
+    harness.connected.send_replace(0);
+    let calling = tokio::spawn({
+        let voters = std::sync::Arc::clone(&harness.voters);
+        async move { voters.execute::<PutResponse>(a_put()).await }
+    });
+    tokio::task::yield_now().await;
+    harness.connected.send_replace(2);
+    harness.agree(1).await; // This opens the client's life.
+    let (_, sent) = harness.sent.recv().await.unwrap();
+    let ToyMessage::Ask { payload, .. } = sent else { panic!("{sent:?} is not a request") };
+    assert_eq!(Command::from_bytes(payload), Ok(Command { session: None, op: a_put() }));
+    for id in [1, 4] {
+        let message = checked(ToyMessage::Answer { number: 42 });
+        harness.replies.send(Received { from: NodeId(id), id: MessageId::default(), message }).await.unwrap();
+    }
+    assert_eq!(calling.await.unwrap().unwrap().revision, 42);
+    drop(harness.voters);
+    while harness.sent.recv().await.is_some() {}
+}
+
+#[tokio::test]
+async fn the_replicas_can_agree_on_an_error_or_an_invalid_answer() {
+    for (number, text) in [
+        (GARBLED + 1, "the outcome is unknown: the replicas' answer cannot be read"),
+        (STORE_ERROR + 1, "etcdserver: key not found"),
+        (
+            MISMATCHED + 1,
+            "the outcome is unknown: the replicas' answer cannot be read: it is for another kind of request",
+        ),
+    ] {
+        let mut harness = harness(LONG);
+        let voters = std::mem::replace(&mut harness.voters, self::harness(LONG).voters);
+        let (answer, ()) = tokio::join!(voters.execute::<PutResponse>(a_put()), async {
+            harness.agree(1).await;
+            harness.agree(number).await;
+        });
+        let error = answer.unwrap_err();
+        assert!(error.to_string().starts_with(text), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn invalid_requests_are_not_sent() {
+    let mut harness = harness(LONG);
+    let empty = harness.voters.execute::<PutResponse>(Op::Put(PutRequest::default())).await.unwrap_err();
+    assert!(empty.to_string().contains("key is not provided"), "{empty}");
+    let value = Bytes::from(vec![0; MAX_COMMAND_BYTES]);
+    let large = Op::Put(PutRequest { key: Bytes::from_static(b"k"), value, ..PutRequest::default() });
+    let large = harness.voters.execute::<PutResponse>(large).await.unwrap_err();
+    assert!(large.never_executed() && large.to_string().contains("too large"), "{large}");
+    assert!(harness.sent.try_recv().is_err());
+}
+
+#[tokio::test]
+async fn calls_above_the_limit_are_refused_and_all_calls_end() {
+    let harness = harness(Duration::from_millis(300));
+    let calls = (0..3 * MAX_CALLS).map(|_| harness.voters.execute::<RangeResponse>(a_get()));
+    let mut unknown = 0;
+    let mut refused = 0;
+    for ended in join_all(calls).await {
+        match ended.unwrap_err() {
+            Error::Unknown { .. } => unknown += 1,
+            Error::Refused { .. } => refused += 1,
+            other @ Error::Unreachable { .. } => panic!("{other}"),
+        }
+    }
+    assert_eq!(unknown + refused, 3 * MAX_CALLS);
+    assert!(unknown >= MAX_CALLS, "{unknown} were sent");
+    assert!(refused > 0, "there is no limit");
+}
+
+/// Runs all futures concurrently.
+async fn join_all<F: Future>(all: impl Iterator<Item = F>) -> Vec<F::Output> {
+    let mut waiting: Vec<_> = all.map(|future| (Box::pin(future), None)).collect();
+    std::future::poll_fn(|cx| {
+        let mut ready = true;
+        for (future, output) in waiting.iter_mut().filter(|(_, output)| output.is_none()) {
+            match future.as_mut().poll(cx) {
+                std::task::Poll::Ready(done) => *output = Some(done),
+                std::task::Poll::Pending => ready = false,
+            }
+        }
+        if ready { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
+    })
+    .await;
+    waiting.into_iter().filter_map(|(_, output)| output).collect()
+}

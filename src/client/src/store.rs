@@ -1,0 +1,332 @@
+//! A client of the cluster's store.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use consensusctl_core::transport::Wire;
+use consensusctl_core::{Change, VotingClient};
+use consensusctl_kv::{
+    Action, Alarm, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, ChangeResponse, Command,
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, FreezeResponse, KeyRange,
+    KvError, LeaseOp, LeaseResponse, LeaseResult, Op, Payload, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, Renewal, Reply, Response, Token, TxnRequest, TxnResponse,
+};
+use futures_util::future::join_all;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::Error;
+#[cfg(doc)]
+use crate::download::Download;
+use crate::download::Sources;
+use crate::etcd::any_node::AnyNode;
+use crate::login::{Login, sign_token};
+use crate::options::{Consistency, Options, User};
+use crate::proto::{MAX_BATCH_COMMANDS, Reason};
+use crate::quorum::{VoterConfig, Voters};
+use crate::watch::Watch;
+
+/// How often a client that has logged in gets a new token: long before the old one expires.
+const RELOGIN_INTERVAL: Duration = Duration::from_hours(1);
+
+/// The least time between two attempts to get a new token.
+const RELOGIN_PAUSE: Duration = Duration::from_secs(1);
+
+/// A client of a cluster's store. Clones share the connections, and the session or the identity that signs requests.
+/// See the [module](crate).
+#[derive(Clone, Debug)]
+pub struct Client(Arc<Backend>, Option<Arc<Relogin>>);
+
+/// Keeps a client logged in until this is dropped.
+#[derive(Debug)]
+struct Relogin {
+    /// Notified if the token may have become invalid.
+    doubt: Arc<Notify>,
+    _task: JoinSet<()>,
+}
+
+/// The two kinds of clients.
+#[derive(Debug)]
+enum Backend {
+    /// Trusts whichever node answers.
+    AnyNode(Box<AnyNode>),
+    /// Trusts answers on which enough replicas agree.
+    Voters(Voters),
+}
+
+impl Client {
+    /// Creates a client that trusts the node that answers. `endpoints` are the addresses (`host:port`) of some or all
+    /// nodes. Looks for the leader for a short time. If no node can be reached, only the first call fails.
+    ///
+    /// # Errors
+    /// Only if an address is invalid, or there are none.
+    pub async fn connect<S: AsRef<str>>(endpoints: &[S], options: Options) -> Result<Self, Error> {
+        let user = options.user.clone();
+        let client =
+            Self::of(Backend::AnyNode(Box::new(AnyNode::new(endpoints, options)?))).log_in(user).await?;
+        if let Backend::AnyNode(nodes) = &*client.0 {
+            nodes.look_for_leader().await;
+        }
+        Ok(client)
+    }
+
+    /// Creates a client that signs its requests, and trusts answers on which enough replicas agree. `C` is the client's
+    /// part of the cluster's protocol, as listed in the [registry](consensusctl_server::registry). If no replica can be reached, only
+    /// the first call fails. Must be called within a tokio runtime.
+    ///
+    /// # Errors
+    /// Only if an address is invalid, or a key is missing or invalid.
+    pub fn connect_as<C>(config: &VoterConfig, options: Options) -> Result<Self, Error>
+    where
+        C: VotingClient<Protocol: Wire>,
+    {
+        Voters::open::<C>(config, options).map(|voters| Self::of(Backend::Voters(voters)))
+    }
+
+    fn of(backend: Backend) -> Self {
+        Self(Arc::new(backend), None)
+    }
+
+    /// Logs in as this user, if there is one, and stays logged in. [`connect`](Self::connect) does it by itself.
+    pub async fn log_in(self, user: Option<User>) -> Result<Self, Error> {
+        let Some(user) = user else { return Ok(self) };
+        self.get_token(&user).await?;
+        let (doubt, mut task) = (Arc::new(Notify::new()), JoinSet::new());
+        task.spawn(stay_logged_in(Arc::downgrade(&self.0), user, Arc::clone(&doubt)));
+        Ok(Self(self.0, Some(Arc::new(Relogin { doubt, _task: task }))))
+    }
+
+    /// Logs in again soon, if this client has a user, and its token is no longer valid.
+    pub fn check_login(&self) {
+        if let Some(relogin) = &self.1 {
+            relogin.doubt.notify_one();
+        }
+    }
+
+    /// Gets a new token, unless auth is disabled.
+    async fn get_token(&self, user: &User) -> Result<(), Error> {
+        let challenge = match self.auth(AuthOp::Challenge(user.name.clone())).await {
+            Ok(AuthResult::Challenge(challenge)) => challenge,
+            Ok(other) => return Err(Error::Unknown { message: format!("unexpected answer: {other:?}") }),
+            Err(Error::Refused { reason: Some(Reason::Store(KvError::AuthNotEnabled)), .. }) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        let token = sign_token(user.clone(), challenge).await;
+        match self.acting_for(Some(&token)).auth(AuthOp::Check(Action::LogIn)).await {
+            Err(Error::Refused {
+                reason: Some(Reason::Store(KvError::InvalidAuthToken)), endpoint, ..
+            }) => Err(Error::refused(&endpoint, KvError::AuthFailed)),
+            checked => checked.map(|_| self.use_token(Some(&token))),
+        }
+    }
+
+    fn use_token(&self, token: Option<&Token>) {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.login.set(token, None),
+            Backend::Voters(voters) => voters.login.set(token, Some(voters.id)),
+        }
+    }
+
+    /// A client with the same connections for the user of a token, or for an anonymous caller. It has none of this client's
+    /// rights, neither those of its user nor those of its certificate, and does not share its session.
+    pub fn acting_for(&self, token: Option<&Token>) -> Self {
+        let client = Self::of(match &*self.0 {
+            Backend::AnyNode(nodes) => Backend::AnyNode(Box::new(nodes.with_login(&Login::default()))),
+            Backend::Voters(voters) => Backend::Voters(voters.with_login(&Login::default())),
+        });
+        client.use_token(token);
+        client
+    }
+
+    /// Reads a key or a range of keys.
+    pub async fn get(&self, range: RangeRequest, consistency: Consistency) -> Result<RangeResponse, Error> {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.get(range, consistency).await,
+            Backend::Voters(voters) if consistency == Consistency::Serializable => {
+                voters.one_replica().get(range, consistency).await
+            }
+            Backend::Voters(voters) => voters.execute(Op::Range(range)).await,
+        }
+    }
+
+    /// Where to download the whole state, for a backup. It has everything that was acknowledged before this call. If
+    /// nodes may lie, enough replicas agree on the digest of the state, and each of them may have it: the first
+    /// download whose content has this [digest](Download::expected) is right.
+    pub async fn download(&self) -> Result<Sources, Error> {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => Ok(Sources::trusted(nodes.download().await?)),
+            Backend::Voters(voters) => {
+                let FreezeResponse { digest, .. } = voters.execute(Op::Freeze).await?;
+                Ok(Sources::agreed(voters.one_replica().endpoints(), digest))
+            }
+        }
+    }
+
+    /// Requests a change of the members, which the operator has signed. The answer does not say whether the replicas
+    /// accept it: the configuration shows that.
+    pub async fn change_members(&self, change: Change) -> Result<(), Error> {
+        let done: ChangeResponse = match &*self.0 {
+            Backend::AnyNode(_) => {
+                return Err(Error::Refused {
+                    reason: None,
+                    message: "nodes of this cluster are trusted, so its members are changed by one of them"
+                        .to_owned(),
+                    endpoint: "this client".to_owned(),
+                });
+            }
+            Backend::Voters(voters) => voters.order(&Payload::Change(change)).await?,
+        };
+        tracing::debug!(revision = done.revision, "a change of the members was ordered");
+        Ok(())
+    }
+
+    /// Writes one key.
+    pub async fn put(&self, put: PutRequest) -> Result<PutResponse, Error> {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.put(put, None).await,
+            Backend::Voters(voters) => voters.execute(Op::Put(put)).await,
+        }
+    }
+
+    /// Deletes a key or a range of keys.
+    pub async fn delete(&self, delete: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.delete(delete, None).await,
+            Backend::Voters(voters) => voters.execute(Op::DeleteRange(delete)).await,
+        }
+    }
+
+    /// Executes a transaction: compares, then runs one of two lists of operations, in one step.
+    pub async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.txn(txn, None).await,
+            Backend::Voters(voters) => voters.execute(Op::Txn(txn)).await,
+        }
+    }
+
+    /// Discards all values that were replaced or deleted before a revision.
+    pub async fn compact(&self, compaction: CompactionRequest) -> Result<CompactionResponse, Error> {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.compact(compaction, None).await,
+            Backend::Voters(voters) => voters.execute(Op::Compact(compaction)).await,
+        }
+    }
+
+    /// Creates or ends leases, keeps them alive, or reads them.
+    pub async fn lease(&self, op: LeaseOp) -> Result<LeaseResult, Error> {
+        let response: LeaseResponse = match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.lease(op, None).await?,
+            Backend::Voters(voters) => voters.execute(Op::Lease(op)).await?,
+        };
+        Ok(response.result)
+    }
+
+    /// Manages or reads users, roles and permissions.
+    pub async fn auth(&self, op: AuthOp) -> Result<AuthResult, Error> {
+        let response: AuthResponse = match &*self.0 {
+            Backend::AnyNode(nodes) => match nodes.raw(Op::Auth(op), None).await? {
+                Response::Auth(response) => response,
+                other => return Err(Error::Unknown { message: format!("unexpected answer: {other:?}") }),
+            },
+            Backend::Voters(voters) => voters.execute(Op::Auth(op)).await?,
+        };
+        Ok(response.result)
+    }
+
+    /// Raises, disarms or lists alarms, and returns the ones concerned.
+    pub async fn alarm(&self, op: AlarmOp) -> Result<Vec<Alarm>, Error> {
+        let response: AlarmResponse = match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.alarm(op, None).await?,
+            Backend::Voters(voters) => voters.execute(Op::Alarm(op)).await?,
+        };
+        Ok(response.alarms)
+    }
+
+    /// The remaining time of a lease. Replicas measure this on their own clocks. If some of them may lie, this is the
+    /// median of several.
+    pub async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Error> {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.remaining_time(renewal, 1).await,
+            Backend::Voters(voters) => voters.remaining_time(renewal).await,
+        }
+    }
+
+    /// Watches keys: returns each of their changes from revision `from` on. For those after this call, use the revision
+    /// after the current [`revision`](Self::revision). The watch survives the failure of nodes, and waits while none
+    /// responds. It follows changes of a PBFT cluster's members only while the client exists.
+    pub fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.watch(keys, from),
+            Backend::Voters(voters) => voters.watch(keys, from),
+        }
+    }
+
+    /// The store's revision. It includes every write that was acknowledged before the call.
+    pub async fn revision(&self) -> Result<i64, Error> {
+        self.get(RangeRequest::only_revision(), Consistency::Linearizable).await.map(|range| range.revision)
+    }
+
+    /// Closes the client before the process ends. If a replica's answer differed from the accepted one, this waits
+    /// briefly for the client's report to the other replicas, which may be lost if the client is only dropped. While
+    /// there are clones, this only drops one of them.
+    pub async fn close(self) {
+        if let Ok(Backend::Voters(voters)) = Arc::try_unwrap(self.0) {
+            voters.close().await;
+        }
+    }
+
+    /// Executes a command for another client, and returns the store's reply, which may be an error. Reads are
+    /// linearizable. A command with a session tag is always sent with that tag. One without is treated like this
+    /// client's own.
+    pub async fn execute(&self, command: Command) -> Result<Reply, Error> {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => nodes.execute(command).await,
+            Backend::Voters(voters) => voters.reply_to(command).await,
+        }
+    }
+
+    /// Executes many operations with few messages, which is several times as fast as a call for each. Returns their results in
+    /// the same order. This is no transaction: each succeeds or fails by itself, and they may be executed in any order. Reads
+    /// are linearizable.
+    ///
+    /// The operations are sent in batches of up to [`MAX_BATCH_COMMANDS`], one after the other. The timeout applies to each
+    /// batch, and once more to the operations that it leaves open, which are then sent on their own.
+    pub async fn execute_all(&self, ops: Vec<Op>) -> Vec<Result<Reply, Error>> {
+        let (mut results, mut ops) = (Vec::with_capacity(ops.len()), ops.into_iter());
+        while ops.len() > 0 {
+            let batch = ops.by_ref().take(MAX_BATCH_COMMANDS);
+            results.extend(match &*self.0 {
+                Backend::AnyNode(nodes) => nodes.execute_batch(batch.collect()).await,
+                // This client always signs the commands that wait together.
+                Backend::Voters(voters) => {
+                    join_all(batch.map(|op| voters.reply_to(Command { session: None, op }))).await
+                }
+            });
+        }
+        results
+    }
+
+    #[cfg(test)]
+    pub(crate) fn any_node(&self) -> &AnyNode {
+        match &*self.0 {
+            Backend::AnyNode(nodes) => nodes,
+            Backend::Voters(_) => panic!("this client counts votes"),
+        }
+    }
+}
+
+/// Replaces a client's token at regular intervals, and when it turns out to be invalid.
+async fn stay_logged_in(backend: Weak<Backend>, user: User, doubt: Arc<Notify>) {
+    loop {
+        let is_due = timeout(RELOGIN_INTERVAL, doubt.notified()).await.is_err();
+        let Some(client) = backend.upgrade().map(|backend| Client(backend, None)) else { return };
+        if (is_due || client.auth(AuthOp::Check(Action::LogIn)).await.is_err())
+            && let Err(error) = client.get_token(&user).await
+        {
+            tracing::warn!(user = user.name, %error, "cannot log in again");
+        }
+        drop(client);
+        sleep(RELOGIN_PAUSE).await;
+    }
+}

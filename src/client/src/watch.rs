@@ -1,0 +1,242 @@
+//! [`Watch`]: the changes to some keys, as they happen.
+//!
+//! A watch outlives the nodes that serve it: if a connection ends, it continues at the same or another node, with the
+//! first revision that it has not seen. So it returns every change once, in order.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use consensusctl_kv::{Change, Changes, Compacted, KeyRange, WatchError};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Status};
+
+use crate::Error;
+use crate::etcd::endpoint::Endpoint;
+use crate::proto::pb::etcdserverpb as pb;
+use crate::proto::pb::etcdserverpb::watch_client::WatchClient;
+use crate::proto::pb::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::{REQUIRE_LEADER, UnexpectedResponse};
+
+/// How many reports may wait for the caller. While there are more, nothing is read from the nodes.
+const WAITING: usize = 1;
+
+/// The size limit for responses, in bytes. A part of a large revision takes more than 1.5 MiB only if it is a single
+/// change with its previous value.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+
+/// The limit for the changes of one revision, in bytes.
+const MAX_REVISION_BYTES: usize = 256 << 20;
+
+/// How long a node may leave a request for progress unanswered before it counts as failed.
+const SILENCE: Duration = Duration::from_secs(5);
+
+/// How often to ask a node up to which revision it has reported everything.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause before a node is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// What a watch, or one node, reports next.
+pub(crate) type Report = Result<Changes, WatchEnd>;
+
+/// Why a watch has ended.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WatchEnd {
+    /// Changes that it has not returned yet were compacted.
+    #[error(transparent)]
+    Compacted(#[from] Compacted),
+    /// A revision has too many changes.
+    #[error("revision {revision} has more than {} MiB of changes: continue after it", MAX_REVISION_BYTES >> 20)]
+    TooLarge {
+        /// The revision.
+        revision: i64,
+    },
+    /// The cluster refuses to serve it.
+    #[error(transparent)]
+    Refused(Error),
+}
+
+/// The changes to some keys. Dropping it ends the watch.
+#[derive(Debug)]
+pub struct Watch {
+    reports: mpsc::Receiver<Report>,
+    /// Read the nodes' reports until this is dropped.
+    _tasks: JoinSet<()>,
+}
+
+impl Watch {
+    /// A watch whose reports `task` sends.
+    pub(crate) fn new<F>(task: impl FnOnce(mpsc::Sender<Report>) -> F) -> Self
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (sender, reports) = mpsc::channel(WAITING);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(task(sender));
+        Self { reports, _tasks: tasks }
+    }
+
+    /// Polls for what [`next`](Self::next) returns.
+    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Report> {
+        let ended = || WatchEnd::Refused(Error::Unreachable { message: "the watch has ended".to_owned() });
+        self.reports.poll_recv(context).map(|report| report.unwrap_or_else(|| Err(ended())))
+    }
+
+    /// The next changes, in order of revision. There may be none: then only `through`, the revision up to which all
+    /// changes have been returned, has advanced. After an error, the watch has ended.
+    pub async fn next(&mut self) -> Result<Changes, WatchEnd> {
+        poll_fn(|context| self.poll_next(context)).await
+    }
+}
+
+/// Sends the changes of `keys` from revision `from` on, as reported by one node after another, until the receiver is
+/// dropped or a node refuses.
+pub(crate) async fn follow(
+    endpoints: Vec<Endpoint>,
+    keys: KeyRange,
+    mut from: i64,
+    reports: mpsc::Sender<Report>,
+) {
+    for endpoint in endpoints.iter().cycle() {
+        match follow_connection(endpoint, &keys, &mut from, &reports).await {
+            Ended::Everywhere(end) => {
+                // The caller may have dropped the watch.
+                let _ = reports.send(Err(end)).await;
+                return;
+            }
+            Ended::Dropped => return,
+            Ended::Here(why) => {
+                tracing::debug!(endpoint = endpoint.name(), %why, "a watch continues at the next node");
+            }
+        }
+        tokio::select! {
+            () = sleep(RETRY_PAUSE) => {}
+            () = reports.closed() => return,
+        }
+    }
+}
+
+/// Why a watch on a connection has ended.
+enum Ended {
+    /// No other node would serve it.
+    Everywhere(WatchEnd),
+    /// Another connection may serve it.
+    Here(Status),
+    /// The caller has dropped the watch.
+    Dropped,
+}
+
+impl From<Status> for Ended {
+    fn from(status: Status) -> Self {
+        Self::Here(status)
+    }
+}
+
+async fn follow_connection(
+    endpoint: &Endpoint,
+    keys: &KeyRange,
+    from: &mut i64,
+    reports: &mpsc::Sender<Report>,
+) -> Ended {
+    match try_to_follow(endpoint, keys, from, reports).await {
+        Ok(never) => match never {},
+        Err(Ended::Here(status)) if status.code() == Code::Unimplemented => {
+            Ended::Everywhere(WatchEnd::Refused(endpoint.refusal(&status)))
+        }
+        Err(ended) => ended,
+    }
+}
+
+async fn try_to_follow(
+    endpoint: &Endpoint,
+    keys: &KeyRange,
+    from: &mut i64,
+    reports: &mpsc::Sender<Report>,
+) -> Result<Infallible, Ended> {
+    let (requests, stream) = mpsc::channel(2);
+    let create = pb::WatchCreateRequest {
+        key: keys.key.clone(),
+        range_end: keys.range_end.clone(),
+        start_revision: *from,
+        prev_kv: true,
+        fragment: true,
+        ..Default::default()
+    };
+    send(&requests, RequestUnion::CreateRequest(create));
+    let mut request = Request::new(ReceiverStream::new(stream));
+    // Without a leader, nothing would ever arrive, although another node may have one.
+    request.metadata_mut().insert(REQUIRE_LEADER, MetadataValue::from_static("true"));
+    let mut client = WatchClient::new(endpoint.connection()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+    let opened = timeout(SILENCE, client.watch(request)).await;
+    let mut responses = opened.map_err(|_| silent())??.into_inner();
+    let mut progress = interval(PROGRESS_INTERVAL);
+    progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut silence = Instant::now() + SILENCE;
+    // The changes of a revision that has arrived only in part.
+    let mut rest = Vec::new();
+    loop {
+        let response = tokio::select! {
+            response = responses.message() => response?.ok_or_else(|| Status::unavailable("the stream has ended"))?,
+            _ = progress.tick() => {
+                send(&requests, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+                continue;
+            }
+            () = sleep_until(silence) => return Err(silent().into()),
+            () = reports.closed() => return Err(Ended::Dropped),
+        };
+        let is_part = response.fragment;
+        let Changes { through, changes } = changes_of(endpoint, response)?;
+        rest.extend(changes);
+        let last = rest.last().map_or(0, Change::revision);
+        // More changes of the last revision may follow a part.
+        let through = if is_part { last - 1 } else { through };
+        if through >= *from {
+            let later = rest.split_off(rest.partition_point(|change| change.revision() <= through));
+            let changes = std::mem::replace(&mut rest, later);
+            *from = through + 1;
+            reports.send(Ok(Changes { through, changes })).await.map_err(|_| Ended::Dropped)?;
+        }
+        if is_part && rest.iter().map(Change::bytes).sum::<usize>() > MAX_REVISION_BYTES {
+            return Err(Ended::Everywhere(WatchEnd::TooLarge { revision: last }));
+        }
+        silence = Instant::now() + SILENCE;
+    }
+}
+
+fn silent() -> Status {
+    Status::deadline_exceeded("the node no longer responds")
+}
+
+/// Sends a request, unless earlier ones are still waiting because the node reads none. Only requests for progress can
+/// come after others, and one of them is enough.
+fn send(requests: &mpsc::Sender<pb::WatchRequest>, request: RequestUnion) {
+    let _ = requests.try_send(pb::WatchRequest { request_union: Some(request) });
+}
+
+/// The changes in a response. A response without events means that there are no changes up to the revision in its
+/// header, unless it only confirms that the watch was created.
+fn changes_of(endpoint: &Endpoint, response: pb::WatchResponse) -> Result<Changes, Ended> {
+    let pb::WatchResponse { header, created, canceled, compact_revision, cancel_reason, events, .. } =
+        response;
+    if compact_revision > 0 {
+        return Err(Ended::Everywhere(Compacted { revision: compact_revision }.into()));
+    }
+    if cancel_reason == WatchError::NoMemory.to_string() {
+        return Err(Status::resource_exhausted(cancel_reason).into());
+    }
+    if canceled {
+        let refused = endpoint.refusal(&Status::failed_precondition(cancel_reason));
+        return Err(Ended::Everywhere(WatchEnd::Refused(refused)));
+    }
+    let malformed = |error: UnexpectedResponse| Status::internal(error.to_string());
+    let changes =
+        events.into_iter().map(TryInto::try_into).collect::<Result<Vec<_>, _>>().map_err(malformed)?;
+    let through = if created { 0 } else { header.map_or(0, |header| header.revision) };
+    Ok(Changes { through, changes })
+}

@@ -1,0 +1,149 @@
+//! Collects and checks the signatures under backups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_client::ControlClient;
+use consensusctl_core::text::counted;
+use consensusctl_core::{Digest, NodeId, ProvenMembers, PublicKey, TrustedCheckpoint, TrustedCluster};
+use consensusctl_engine::{Backup, Seal};
+use consensusctl_server::registry::Entry;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+
+use crate::config::ClusterConfig;
+use crate::observe::evidence_file::trusted_cluster;
+use crate::{Connector, Error, Result};
+
+/// How long to wait before a replica is asked again. It may not have reached the state yet.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// Asks all replicas to sign a state that they have frozen, until enough have. `None` if they have not within `limit`, or if the
+/// protocol does not sign.
+pub async fn collect_seal(connector: &Connector, state: Digest, limit: Duration) -> Option<Seal> {
+    let (entry, trusted) = connector.trusted()?;
+    let tls = connector.access().store.as_ref();
+    let clients = connector.addresses().iter().filter_map(|address| ControlClient::new(address, tls).ok());
+    let ask = |client: ControlClient| async move {
+        loop {
+            match client.sign_state(state).await {
+                Ok(seal) => return seal,
+                Err(_) => tokio::time::sleep(RETRY).await,
+            }
+        }
+    };
+    let mut answers: FuturesUnordered<_> = clients.map(ask).collect();
+    let mut received = Vec::new();
+    let enough = async {
+        loop {
+            received.push(answers.next().await?);
+            if let Some(seal) = combine(entry, trusted, &state, &received) {
+                return Some(seal);
+            }
+        }
+    };
+    tokio::time::timeout(limit, enough).await.ok().flatten()
+}
+
+/// Checks that enough members of the cluster in `config` have signed a backup, and returns their ids.
+pub fn check_seal(config: &ClusterConfig, backup: &Backup) -> Result<BTreeSet<u64>> {
+    if backup.origin.cluster_id != config.cluster_id {
+        let (found, expected) = (backup.origin.cluster_id, config.cluster_id);
+        return Err(Error::failed(format!(
+            "the backup is from the cluster {found:#018x}, not {expected:#018x}"
+        )));
+    }
+    if !config.entry().signs {
+        return Err(
+            Error::usage(format!("{} does not sign its backups", config.protocol)).hint("leave out --config")
+        );
+    }
+    let seal = backup
+        .seal
+        .as_ref()
+        .filter(|_| backup.origin.protocol == config.protocol)
+        .ok_or_else(|| Error::failed("the backup is not signed"))?;
+    let (trusted, statement) = (trusted_cluster(config), Seal::statement(config.cluster_id, &backup.digest));
+    let ids = |signers: BTreeSet<NodeId>| signers.into_iter().map(|id| id.0).collect();
+    // The file vouches for the keys of its own members, whatever the cluster was like when they signed.
+    let liars = config.entry().liars(config.members.len()).max(config.trusted().min_faults);
+    let present = config.members.iter().filter_map(|member| Some((NodeId(member.id), member.public_key?)));
+    let signers = seal.signers(&statement, &present.collect());
+    if signers.len() > liars {
+        return Ok(ids(signers));
+    }
+    // Some of the file's members may be learners. The checkpoint has the f of the voters, and only these count from here on.
+    let liars = config.checkpoint.map_or(liars, |checkpoint| checkpoint.min_faults);
+    // Otherwise, a single liar could pretend that the backup is from a time when it was the only member.
+    let checkpoint = TrustedCheckpoint { min_faults: liars, ..config.trusted() };
+    let trusted = TrustedCluster { keys: trusted.keys.trusting(checkpoint), ..trusted };
+    let older =
+        "if you know that it is from a time when the cluster was smaller, use the configuration of that time";
+    let proven = (config.entry().proven_members)(&trusted, &seal.members).map_err(|why| {
+        Error::failed(format!("the backup's signers are not proved to be members: {why}")).hint(older)
+    })?;
+    let (signers, needed) =
+        (seal.signers(&statement, &voters(&trusted, &proven)), proven.checkpoint.min_faults + 1);
+    if signers.len() < needed {
+        let valid = counted(signers.len() as u64, "valid signature", "valid signatures");
+        return Err(Error::failed(format!("the backup has {valid}, but needs {needed}: it may be forged")));
+    }
+    if signers.len() <= liars {
+        let nodes = counted(signers.len() as u64, "node", "nodes");
+        let message = format!("the backup is signed by {nodes}, but {liars} of the present members may lie");
+        return Err(Error::failed(message).hint(older));
+    }
+    Ok(ids(signers))
+}
+
+/// Makes a valid seal from the answers of single replicas, of which some may be lies. Only the newest members count that any of
+/// them can prove, and that the trusted checkpoint admits.
+fn combine(entry: &Entry, trusted: &TrustedCluster, state: &Digest, answers: &[Seal]) -> Option<Seal> {
+    let chains = answers.iter().map(|seal| seal.members.clone()).chain([Bytes::new()]);
+    let proven = chains.filter_map(|chain| Some(((entry.proven_members)(trusted, &chain).ok()?, chain)));
+    let admitted = proven.filter(|(proven, _)| trusted.keys.checkpoint().admits(&proven.checkpoint).is_ok());
+    let (proven, members) = admitted.max_by_key(|(proven, _)| proven.checkpoint.index)?;
+    let (mut seal, voters) = (Seal { members, ..Seal::default() }, voters(trusted, &proven));
+    let statement = Seal::statement(trusted.cluster_id, state);
+    for answer in answers {
+        let signers = answer.signers(&statement, &voters);
+        seal.signatures.extend(signers.into_iter().map(|id| (id, answer.signatures[&id])));
+    }
+    (seal.signatures.len() > proven.checkpoint.min_faults).then_some(seal)
+}
+
+/// The keys of the voters. Only the founding configuration lacks them.
+fn voters(trusted: &TrustedCluster, proven: &ProvenMembers) -> BTreeMap<NodeId, PublicKey> {
+    let voters = proven.configuration.members().filter(|(_, member)| member.votes());
+    voters.filter_map(|(id, member)| Some((id, member.key.or(trusted.keys.public(id).copied())?))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::{Keys, Scheme, SecretKey};
+    use consensusctl_protocols::pbft;
+
+    use super::*;
+
+    #[test]
+    fn a_liar_can_neither_seal_a_state_nor_spoil_a_seal() {
+        let key = |id: u64| SecretKey::from_seed(Scheme::Ed25519, [id as u8; 32]);
+        let keys = Keys::public_only((1..=5).map(|id| (NodeId(id), key(id).public())).collect());
+        let trusted = TrustedCluster { cluster_id: 7, members: (1..=4).map(NodeId).collect(), keys };
+        let state = Digest([1; 32]);
+        let answer = |id, signer, state| Seal {
+            members: "no proof".into(),
+            signatures: [(NodeId(id), key(signer).sign(&Seal::statement(7, &state)))].into(),
+        };
+        let signers = |answers: &[Seal]| {
+            let seal = combine(pbft(), &trusted, &state, answers)?;
+            Some(seal.signatures.into_keys().map(|id| id.0).collect::<Vec<_>>())
+        };
+        let (honest, in_its_name) = (answer(1, 1, state), answer(1, 4, state));
+        let (other_state, no_member) = (answer(3, 3, Digest([2; 32])), answer(5, 5, state));
+        let mut answers = vec![honest.clone(), honest, in_its_name, other_state, no_member];
+        assert_eq!(signers(&answers), None);
+        answers.push(answer(2, 2, state));
+        assert_eq!(signers(&answers), Some(vec![1, 2]));
+    }
+}

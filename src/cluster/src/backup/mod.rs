@@ -1,0 +1,94 @@
+//! Data for new clusters: from backups, and from nodes that do not run.
+
+pub(crate) mod attestation;
+
+use std::fs::File;
+use std::io::{BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use consensusctl_core::{Founder, Index, Keys, NodeId};
+use consensusctl_engine::{Backup, BackupError, Salvage, SalvageReport, Survivor};
+use consensusctl_kv::{COMPACTION_STEP, MAX_SESSIONS};
+use consensusctl_server::registry;
+use consensusctl_wal::{RealDisk, WalOptions, is_partly_restored, restore_into};
+
+use crate::config::ClusterConfig;
+use crate::observe::evidence_file::trusted_cluster;
+use crate::pki::keys;
+use crate::{ClusterDir, Error, Result};
+
+/// The slot after which the state of a new cluster begins. Any slot but the first would do.
+const FIRST: Index = Index(1);
+
+/// Reads a backup and checks everything in it. `observe` can wrap the open file, to show progress.
+pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Result<Backup> {
+    let rules = |protocol: &str| Some((registry::find(protocol)?.rules)(&[], MAX_SESSIONS, COMPACTION_STEP));
+    let opened = File::open(file).map_err(BackupError::from);
+    let read = opened.and_then(|input| Backup::read(BufReader::new(observe(input)), rules));
+    read.map_err(|error| Error::usage(format!("cannot use the backup {}: {error}", file.display())))
+}
+
+/// A member of a new cluster whose data directory is to be restored.
+#[derive(Clone, Debug)]
+pub struct RestoreTarget {
+    /// The member's id.
+    pub id: u64,
+    /// Its data directory, which must be empty or missing.
+    pub data_dir: PathBuf,
+    /// The file with its private key, if the protocol signs.
+    pub key_file: Option<PathBuf>,
+}
+
+/// Writes the data of a backup to the data directories of members of a new cluster. All members in `config` vote from the
+/// start, so the cluster never tolerates fewer faults than the operator asked for. Each needs the same backup.
+pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -> Result<()> {
+    for RestoreTarget { data_dir, .. } in targets {
+        let is_empty = !data_dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+        if !is_empty && !is_partly_restored(&RealDisk, data_dir)? {
+            return Err(Error::usage(format!("{} is not empty; nothing was restored", data_dir.display())));
+        }
+    }
+    if !config.founders.is_empty() {
+        return Err(Error::usage("the configuration is that of a cluster that has run before")
+            .hint("restore the backup to a new cluster: see `consensusctl cluster new --help`"));
+    }
+    let backup = read_backup(file, |input| input)?;
+    if backup.origin.cluster_id == config.cluster_id {
+        return Err(Error::usage(
+            "the backup is of this cluster, whose other nodes may still have newer data",
+        )
+        .hint("restore it to a new cluster: see `consensusctl cluster new --help`"));
+    }
+    let (entry, founding) = (config.entry(), config.founding());
+    let rules = (entry.rules)(&founding.ids().collect::<Vec<_>>(), MAX_SESSIONS, COMPACTION_STEP);
+    let mut backup =
+        Backup { store: backup.store.for_new_cluster(config.cluster_id, rules, FIRST), ..backup };
+    for RestoreTarget { id, data_dir, key_file } in targets {
+        let keys =
+            key_file.as_ref().map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, *id, file))?;
+        let founder = Founder { id: NodeId(*id), cluster_id: config.cluster_id, keys };
+        let options = WalOptions::with_segment_bytes(config.segment_bytes);
+        restore_into(&RealDisk, data_dir, backup.digest, || {
+            (entry.found)(&mut backup, data_dir, (&founder, &founding), options)
+        })?;
+    }
+    Ok(())
+}
+
+/// Reads the data of these members of a cluster that does not run, and returns the best state.
+pub fn salvage(
+    config: &ClusterConfig,
+    dir: &ClusterDir,
+    ids: &[u64],
+    report: SalvageReport<'_>,
+) -> Option<Salvage> {
+    let survivor = |&id: &u64| Survivor {
+        id: NodeId(id),
+        dir: dir.node_dir(id),
+        anchor: dir.node_anchor(id),
+        key: config.member(id).and_then(|member| member.public_key),
+    };
+    let (entry, trusted) = (config.entry(), trusted_cluster(config));
+    let rules = (entry.rules)(&trusted.members, MAX_SESSIONS, COMPACTION_STEP);
+    (entry.salvage)(&ids.iter().map(survivor).collect::<Vec<_>>(), &trusted, &rules, report)
+}

@@ -1,0 +1,102 @@
+//! [`Draft`]: a configuration that may lack a cluster id.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use consensusctl_core::text::shell_path;
+use consensusctl_server::registry::Entry;
+
+use super::error::ParseError;
+use super::file::parse;
+use super::{ClusterConfig, ConfigError};
+
+/// A configuration as written by the user. Without a `cluster_id` it describes a cluster that does not exist yet.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Draft {
+    file: PathBuf,
+    /// With a newly generated id if the file has none.
+    config: ClusterConfig,
+    /// The id's position in the file.
+    id: Option<Range<usize>>,
+}
+
+impl Draft {
+    /// Reads and validates the file at `path`. A given `protocol` overrides the one in the file.
+    pub fn load(path: &Path, protocol: Option<&'static Entry>) -> Result<Self, ConfigError> {
+        Self::parse(&read(path)?, path, protocol)
+    }
+
+    /// Validates the text of the file at `path`. Errors name the path, and key files are relative to it.
+    pub fn parse(text: &str, path: &Path, protocol: Option<&'static Entry>) -> Result<Self, ConfigError> {
+        let (mut config, id) = parse(text, protocol).map_err(|error| locate(error, text, path))?;
+        config.anchor_key_files(path.parent().unwrap_or(Path::new("")));
+        Ok(Self { file: path.to_owned(), config, id })
+    }
+
+    /// The cluster id in the file, if any.
+    pub fn named_id(&self) -> Option<u64> {
+        self.id.as_ref().map(|_| self.config.cluster_id)
+    }
+
+    /// The configuration of a cluster that may be new. It gets a new id if the file has none.
+    pub fn into_new(self) -> ClusterConfig {
+        self.config
+    }
+
+    /// The configuration of an existing cluster. Fails if the file has no id, as it could mean any cluster with the
+    /// same members.
+    pub fn into_existing(self) -> Result<ClusterConfig, ConfigError> {
+        if self.id.is_some() {
+            return Ok(self.config);
+        }
+        let hint = format!(
+            "add one with `consensusctl cluster new {}`, then copy the file to every host of the cluster",
+            shell_path(&self.file)
+        );
+        Err(ConfigError {
+            file: self.file,
+            line: None,
+            message: "has no cluster_id, which distinguishes this cluster from others with the same members"
+                .to_owned(),
+            hint: Some(hint),
+        })
+    }
+}
+
+impl ClusterConfig {
+    /// Loads the configuration of an existing cluster from the file at `path`.
+    pub fn load(path: &Path) -> Result<Self, ConfigError> {
+        Draft::load(path, None)?.into_existing()
+    }
+}
+
+/// Sets the cluster id in the text of a configuration, replacing the old one if there is one. The rest of the text,
+/// including comments, is unchanged.
+pub fn with_cluster_id(text: &str, path: &Path, id: u64) -> Result<String, ConfigError> {
+    let draft = Draft::parse(text, path, None)?;
+    let number = format!("{id:#018x}");
+    Ok(match draft.id {
+        Some(Range { start, end }) => format!("{}{number}{}", &text[..start], &text[end..]),
+        // At the top, so that it does not end up in a section.
+        None => format!("cluster_id = {number}\n\n{text}"),
+    })
+}
+
+fn read(path: &Path) -> Result<String, ConfigError> {
+    std::fs::read_to_string(path).map_err(|error| ConfigError {
+        file: path.to_owned(),
+        line: None,
+        message: format!("cannot be read: {error}"),
+        hint: None,
+    })
+}
+
+/// Adds the file and line to an error.
+fn locate(error: ParseError, text: &str, path: &Path) -> ConfigError {
+    ConfigError {
+        file: path.to_owned(),
+        line: error.at.map(|at| text[..at.start.min(text.len())].matches('\n').count() + 1),
+        message: error.message,
+        hint: error.hint,
+    }
+}

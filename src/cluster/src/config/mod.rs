@@ -1,0 +1,230 @@
+//! `cluster.toml`: the configuration of a cluster.
+//!
+//! The file is parsed strictly. An unknown key, a duplicate id or address, or a value out of range is an error that
+//! names the line, because a setting that is silently ignored is noticed only when it is needed. Missing settings have
+//! the defaults shown in the commented `cluster.toml` at the top of the repository.
+//!
+//! Members are given in one of two forms: `nodes`, `host` and `base_port` for a cluster on one machine, or one
+//! `[[member]]` with `id` and `address` per node for a cluster that spans several. A member is identified by its id;
+//! its address may change.
+//!
+//! A cluster has an id, generated at random when it is created. It separates the cluster's data, links and signatures
+//! from those of all other clusters, even one with the same members. A file without an id is a [`Draft`], which can
+//! only be used to create a new cluster.
+//!
+//! If the protocol signs messages, each member and each `[[client]]` also has a `public_key`. The private keys are in
+//! [key files](key_file), which a member or client can name with `key_file`, relative to the configuration's directory.
+
+mod checkpoint;
+mod draft;
+mod edit;
+mod error;
+mod file;
+pub mod key_file;
+mod keys;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use consensusctl_core::{Configuration, NodeId, PublicKey, TrustedCheckpoint};
+use consensusctl_kv::HistoryLimits;
+use consensusctl_net::tls::ClientPolicy;
+use consensusctl_server::registry;
+use consensusctl_server::registry::Entry;
+use consensusctl_wal::WalOptions;
+pub use draft::{Draft, with_cluster_id};
+pub use edit::{rewrite, write_checkpoint};
+pub use error::ConfigError;
+pub use file::check_address;
+pub use keys::{MAKE_KEYS, parse_key_owner};
+
+/// The most nodes in a cluster. More replicas slow every write down without a useful gain in fault tolerance.
+pub const MAX_NODES: usize = 31;
+/// The shortest request timeout that can reasonably be met.
+const MIN_REQUEST_TIMEOUT_MS: u64 = 100;
+/// The smallest segment. A record never spans segments, so this must hold the largest request (1.5 MiB) and its
+/// encoding overhead: a node that cannot write a record has to stop.
+pub const MIN_SEGMENT_BYTES: u64 = 2 << 20;
+/// The smallest quota. Below this, a cluster would refuse writes almost at once.
+const MIN_QUOTA_BYTES: u64 = 1 << 20;
+/// The longest time for which history is kept by a limit: about ten years.
+const MAX_KEEP_MINUTES: u64 = 10 * 365 * 24 * 60;
+/// The default request timeout.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The lowest client id. Clients that sign have higher ids than all members.
+pub const FIRST_CLIENT: u64 = NodeId::FIRST_CLIENT.0;
+
+/// A member of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberConfig {
+    /// Its id, starting at 1.
+    pub id: u64,
+    /// Where it listens, as `host:port`.
+    pub address: String,
+    /// The key that verifies its signatures, if the protocol signs.
+    pub public_key: Option<PublicKey>,
+    /// The file with its private key, if configured.
+    pub key_file: Option<PathBuf>,
+}
+
+impl MemberConfig {
+    /// A member without a key.
+    pub fn new(id: u64, address: impl Into<String>) -> Self {
+        Self { id, address: address.into(), public_key: None, key_file: None }
+    }
+
+    /// Whether its address is one of this machine, which other hosts cannot reach. A name other than `localhost` may be
+    /// that of any host.
+    pub fn is_local(&self) -> bool {
+        let host = self.host().trim_matches(['[', ']']);
+        host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    }
+
+    /// The host in its address.
+    pub fn host(&self) -> &str {
+        self.address.rsplit_once(':').map_or(&self.address, |(host, _)| host)
+    }
+}
+
+/// A client that signs its requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientConfig {
+    /// Its id, starting at [`FIRST_CLIENT`].
+    pub id: u64,
+    /// The key that verifies its signatures.
+    pub public_key: PublicKey,
+    /// The file with its private key, if configured.
+    pub key_file: Option<PathBuf>,
+}
+
+/// The configuration of a cluster, validated and with all defaults filled in.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ClusterConfig {
+    /// Its name, which is also the name of its directory.
+    pub name: String,
+    /// Its id. A node refuses data and peers of a cluster with another id. Never 0.
+    pub cluster_id: u64,
+    /// The name of its protocol in [`consensusctl_server::registry`].
+    pub protocol: &'static str,
+    /// Its members, sorted by id.
+    pub members: Vec<MemberConfig>,
+    /// The members that the cluster started with, if these are others. Then no node starts with `--create`. If the protocol
+    /// signs, they prove who the present ones are.
+    pub founders: Vec<MemberConfig>,
+    /// The key of the operator, who signs changes of the members. `None` if the protocol does not sign, or as long as no keys
+    /// are generated.
+    pub operator_key: Option<PublicKey>,
+    /// The clients whose signed requests are accepted, sorted by id. Empty if the protocol does not sign.
+    pub clients: Vec<ClientConfig>,
+    /// The keys of the clients and of the operator that the cluster started with, if these are others.
+    pub first_keys: BTreeMap<u64, PublicKey>,
+    /// The newest configuration that the operator has verified; `None` until the members or keys first change. See
+    /// [`trusted`](Self::trusted).
+    pub checkpoint: Option<TrustedCheckpoint>,
+    /// Which clients the nodes accept.
+    pub client_tls: ClientPolicy,
+    /// How long a request may take before it is rejected.
+    pub request_timeout: Duration,
+    /// The size of a log segment on disk, in bytes.
+    pub segment_bytes: u64,
+    /// The memory that the store may need, in bytes. `None` for a part of the machine's memory.
+    pub quota_bytes: Option<u64>,
+    /// How much of the history is kept.
+    pub history: HistoryLimits,
+    /// Where `consensusctl node` stores its data. A supervised cluster stores everything in its state directory.
+    pub data_dir: Option<PathBuf>,
+    /// The log filter, in the syntax of `RUST_LOG`.
+    pub log: String,
+    /// Whether nodes record what happens, for `ui`, `top` and `trace`.
+    pub record_events: bool,
+    /// The protocol's own section of the file.
+    pub options: toml::Table,
+}
+
+impl ClusterConfig {
+    /// A new cluster with the protocol's defaults.
+    pub fn defaults(protocol: &'static Entry) -> Self {
+        Self {
+            name: protocol.name.to_owned(),
+            cluster_id: new_cluster_id(),
+            protocol: protocol.name,
+            members: local_members("127.0.0.1", protocol.default_port, protocol.default_nodes as usize),
+            founders: Vec::new(),
+            operator_key: None,
+            clients: Vec::new(),
+            first_keys: BTreeMap::new(),
+            checkpoint: None,
+            client_tls: ClientPolicy::default(),
+            request_timeout: REQUEST_TIMEOUT,
+            segment_bytes: WalOptions::default().segment_bytes,
+            quota_bytes: None,
+            history: HistoryLimits::default(),
+            data_dir: None,
+            log: "info".to_owned(),
+            record_events: true,
+            options: (protocol.default_options)(),
+        }
+    }
+
+    /// Its protocol's registry entry.
+    pub fn entry(&self) -> &'static Entry {
+        // The name was looked up in the registry when the configuration was created.
+        registry::find(self.protocol).expect("a configuration names a registered protocol")
+    }
+
+    /// The members that the cluster started with.
+    pub fn founding(&self) -> Configuration {
+        let founders = if self.founders.is_empty() { &self.members } else { &self.founders };
+        Configuration::founding(founders.iter().map(|member| (NodeId(member.id), member.address.clone())))
+    }
+
+    /// The trusted checkpoint: the one in the file, or else the founding members.
+    pub fn trusted(&self) -> TrustedCheckpoint {
+        let min_faults = self.entry().max_faults(self.founding().ids().count() as u64) as usize;
+        self.checkpoint.unwrap_or(TrustedCheckpoint { min_faults, ..TrustedCheckpoint::default() })
+    }
+
+    /// Remembers the members that the cluster started with. Call this before changing them.
+    pub fn keep_founders(&mut self) {
+        if self.founders.is_empty() {
+            self.founders =
+                self.members.iter().map(|member| MemberConfig { key_file: None, ..member.clone() }).collect();
+        }
+    }
+
+    /// Makes the present members and keys those that the cluster starts with.
+    pub fn start_over(&mut self) {
+        self.founders.clear();
+        self.first_keys.clear();
+        self.checkpoint = None;
+    }
+
+    /// The member with this id.
+    pub fn member(&self, id: u64) -> Option<&MemberConfig> {
+        self.members.iter().find(|member| member.id == id)
+    }
+}
+
+/// A random id for a new cluster. TOML integers are signed, so it has 63 bits.
+pub fn new_cluster_id() -> u64 {
+    rand::random_range(1..=u64::MAX >> 1)
+}
+
+fn local_members(host: &str, base_port: u16, count: usize) -> Vec<MemberConfig> {
+    let member = |i| MemberConfig::new(i as u64 + 1, format!("{host}:{}", usize::from(base_port) + i));
+    (0..count).map(member).collect()
+}
+
+/// Whether `name` is valid as the name of a cluster and of its directory.
+pub fn is_valid_name(name: &str) -> bool {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    (1..=64).contains(&name.len())
+        && name.chars().all(allowed)
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+}
+
+#[cfg(test)]
+mod tests;

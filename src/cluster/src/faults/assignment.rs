@@ -1,0 +1,222 @@
+//! Which nodes lie, and how: `--malicious 4=equivocate`, `byzantine set 4 equivocate`.
+//!
+//! This is stored in the cluster's directory, but not in its configuration. The configuration describes the cluster and
+//! is the same on every host, while lying nodes are a local experiment.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::{fmt, fs};
+
+use consensusctl_core::Misbehaviour;
+use consensusctl_core::text::counted;
+use consensusctl_server::registry::Entry;
+use serde::{Deserialize, Serialize};
+
+use super::list;
+use crate::config::ClusterConfig;
+use crate::os::files::{remove_if_there, replace};
+use crate::{ClusterDir, Error, Lie, Result};
+
+/// A value of `--malicious`: a node that should lie, as in `4` or `4=equivocate`, or `none`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MaliciousChoice {
+    /// No node lies.
+    None,
+    /// This node lies.
+    Node {
+        /// Its id.
+        id: u64,
+        /// Its behaviour, or `None` for the protocol's default.
+        behaviour: Option<String>,
+    },
+}
+
+impl MaliciousChoice {
+    fn node(&self) -> Option<(u64, Option<&str>)> {
+        match self {
+            Self::None => None,
+            Self::Node { id, behaviour } => Some((*id, behaviour.as_deref())),
+        }
+    }
+}
+
+impl FromStr for MaliciousChoice {
+    type Err = String;
+
+    fn from_str(text: &str) -> std::result::Result<Self, String> {
+        if text == "none" {
+            return Ok(Self::None);
+        }
+        let (id, behaviour) = text.split_once('=').map_or((text, None), |(id, name)| (id, Some(name)));
+        let id = id
+            .trim()
+            .parse()
+            .map_err(|_| "use ID or ID=BEHAVIOUR, for example 4 or 4=equivocate, or `none`".to_owned())?;
+        Ok(Self::Node { id, behaviour: behaviour.map(|name| name.trim().to_owned()) })
+    }
+}
+
+impl fmt::Display for MaliciousChoice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::None => f.write_str("none"),
+            Self::Node { id, behaviour: None } => write!(f, "{id}"),
+            Self::Node { id, behaviour: Some(name) } => write!(f, "{id}={name}"),
+        }
+    }
+}
+
+/// The nodes that lie, and how each of them does.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct MaliciousNodes(BTreeMap<u64, Misbehaviour>);
+
+impl MaliciousNodes {
+    /// The nodes chosen by the user. Fails if a node does not exist, or if the protocol does not support a behaviour.
+    pub fn choose(wanted: &[MaliciousChoice], entry: &Entry, config: &ClusterConfig) -> Result<Self> {
+        let nodes: Vec<_> = wanted.iter().filter_map(MaliciousChoice::node).collect();
+        if nodes.is_empty() {
+            return Ok(Self::default());
+        }
+        if nodes.len() < wanted.len() {
+            return Err(Error::usage("--malicious none cannot be combined with nodes that lie"));
+        }
+        let mut liars = BTreeMap::new();
+        for (id, behaviour) in nodes {
+            let lie = Lie::always(behaviour.map(str::to_owned));
+            let misbehaviour = lie.for_node(entry, config.cluster_id, id)?;
+            if config.member(id).is_none() {
+                let ids: Vec<u64> = config.members.iter().map(|member| member.id).collect();
+                return Err(Error::usage(format!("there is no node {id}"))
+                    .hint(format!("the nodes are {}", list(&ids))));
+            }
+            if liars.insert(id, misbehaviour.clone()).is_some_and(|other| other != misbehaviour) {
+                return Err(Error::usage(format!("node {id} can only have one behaviour at a time")));
+            }
+        }
+        Ok(Self(liars))
+    }
+
+    /// Loads the nodes saved in a cluster's directory, if any.
+    pub fn load(dir: &ClusterDir) -> Result<Self> {
+        let path = dir.malicious();
+        let failed = |why: String| Error::failed(format!("cannot read {}: {why}", path.display()));
+        match fs::read_to_string(&path) {
+            Ok(text) => serde_json::from_str(&text).map_err(|error| failed(error.to_string())),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => Err(failed(error.to_string())),
+        }
+    }
+
+    /// Saves the nodes for the next `up`.
+    pub(crate) fn save(&self, dir: &ClusterDir) -> Result<()> {
+        if self.0.is_empty() {
+            return remove_if_there(&dir.malicious());
+        }
+        replace(&dir.malicious(), &serde_json::to_string(self).unwrap_or_default())
+    }
+
+    /// How a node lies, if it does.
+    pub fn misbehaviour(&self, id: u64) -> Option<&Misbehaviour> {
+        self.0.get(&id)
+    }
+
+    /// Makes a node lie, or honest if `misbehaviour` is `None`.
+    pub(crate) fn set(&mut self, id: u64, misbehaviour: Option<Misbehaviour>) {
+        match misbehaviour {
+            Some(misbehaviour) => self.0.insert(id, misbehaviour),
+            None => self.0.remove(&id),
+        };
+    }
+
+    /// The name of each node's behaviour.
+    pub fn behaviours(&self) -> BTreeMap<u64, String> {
+        self.0.iter().map(|(id, how)| (*id, how.behaviour.clone())).collect()
+    }
+
+    /// The number of nodes that lie.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether no node lies.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// A warning if there are more liars than the protocol tolerates with this number of nodes.
+pub fn outside_fault_model(entry: &Entry, nodes: usize, liars: usize) -> Option<String> {
+    let tolerated = entry.max_faults(nodes as u64);
+    let verb = if liars == 1 { "lies" } else { "lie" };
+    let replicas = counted(nodes as u64, "replica", "replicas");
+    (liars as u64 > tolerated).then(|| {
+        format!("{liars} of {replicas} {verb}: outside the fault model, which tolerates {tolerated}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn choose(words: &str) -> Result<MaliciousNodes> {
+        let wanted: Vec<MaliciousChoice> = words.split(',').map(|word| word.parse().unwrap()).collect();
+        let mut config = ClusterConfig::defaults(consensusctl_protocols::pbft());
+        config.set_local_members(6001, 4);
+        MaliciousNodes::choose(&wanted, consensusctl_protocols::pbft(), &config)
+    }
+
+    #[test]
+    fn liars_are_named_with_or_without_a_behaviour() {
+        let liars = choose("4,1=silent").unwrap();
+        let first = consensusctl_protocols::pbft().behaviours[0].name;
+        assert_eq!(liars.behaviours(), [(1, "silent".to_owned()), (4, first.to_owned())].into());
+        let behaviour = |id| liars.misbehaviour(id).map(|how| how.behaviour.as_str());
+        assert_eq!((behaviour(1), behaviour(2)), (Some("silent"), None));
+        assert!(choose("none").unwrap().is_empty());
+        for text in ["4", "4=silent", "none"] {
+            assert_eq!(text.parse::<MaliciousChoice>().unwrap().to_string(), text);
+        }
+    }
+
+    #[test]
+    fn unknown_nodes_and_behaviours_are_refused_with_the_valid_ones() {
+        assert!(choose("9").unwrap_err().hint.unwrap().contains("1, 2, 3, 4"));
+        let behaviour = choose("4=rude").unwrap_err();
+        assert!(behaviour.hint.unwrap().contains("silent: "));
+        assert!(choose("4=silent,4").unwrap_err().message.contains("one behaviour at a time"));
+        assert!(choose("none,4").unwrap_err().message.contains("cannot be combined"));
+        assert!("x=silent".parse::<MaliciousChoice>().unwrap_err().contains("ID=BEHAVIOUR"));
+        let raft = consensusctl_protocols::raft();
+        let error = MaliciousNodes::choose(&["4".parse().unwrap()], raft, &ClusterConfig::defaults(raft))
+            .unwrap_err();
+        assert!(error.message.contains("raft tolerates crashes only"), "{error}");
+    }
+
+    #[test]
+    fn liars_are_saved_until_no_node_lies() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = crate::StateDir::new(Some(temp.path().to_owned())).unwrap().cluster("lab").unwrap();
+        dir.create().unwrap();
+        assert!(MaliciousNodes::load(&dir).unwrap().is_empty());
+        let liars = choose("4").unwrap();
+        liars.save(&dir).unwrap();
+        assert_eq!(MaliciousNodes::load(&dir).unwrap(), liars);
+        MaliciousNodes::default().save(&dir).unwrap();
+        assert!(!dir.malicious().exists());
+    }
+
+    #[test]
+    fn more_liars_than_are_tolerated_are_outside_the_model() {
+        assert_eq!(outside_fault_model(consensusctl_protocols::pbft(), 4, 1), None);
+        assert_eq!(
+            outside_fault_model(consensusctl_protocols::pbft(), 4, 2).unwrap(),
+            "2 of 4 replicas lie: outside the fault model, which tolerates 1"
+        );
+        assert!(
+            outside_fault_model(consensusctl_protocols::pbft(), 3, 1)
+                .unwrap()
+                .starts_with("1 of 3 replicas lies")
+        );
+    }
+}

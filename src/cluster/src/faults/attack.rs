@@ -1,0 +1,117 @@
+//! [`Lie`]: how nodes should lie, as requested by the user.
+
+use consensusctl_core::Misbehaviour;
+use consensusctl_server::registry::{Entry, byzantine_protocols};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::{Error, Result};
+
+/// How nodes should lie to the others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lie {
+    /// The name of the behaviour, or `None` for the protocol's default.
+    pub behaviour: Option<String>,
+    /// The target of the lies, for behaviours that have one.
+    pub aim: Option<String>,
+    /// The probability of a lie, in thousandths.
+    pub per_mille: u16,
+    /// The first epoch in which to lie.
+    pub from_epoch: u64,
+    /// The seed of its random choices. `None` gives each node its own seed.
+    pub seed: Option<u64>,
+}
+
+impl Lie {
+    /// Lies at every opportunity, from the first epoch on, without a particular target.
+    pub const fn always(behaviour: Option<String>) -> Self {
+        Self { behaviour, aim: None, per_mille: Misbehaviour::ALWAYS, from_epoch: 0, seed: None }
+    }
+
+    /// The complete settings for one node. Fails if the protocol does not support them. Without a seed, a node makes
+    /// the same choices in every run of the cluster, but different ones from other nodes.
+    pub fn for_node(&self, entry: &Entry, cluster_id: u64, id: u64) -> Result<Misbehaviour> {
+        let Self { behaviour, aim, per_mille, from_epoch, seed } = self.clone();
+        let default = entry.behaviours.first().ok_or_else(|| only_crashes(entry))?.name;
+        let behaviour = behaviour.unwrap_or_else(|| default.to_owned());
+        let seed = seed.unwrap_or_else(|| seed_of(cluster_id, id));
+        let misbehaviour = Misbehaviour { behaviour, aim, per_mille, from_epoch, seed };
+        check(&misbehaviour, entry)?;
+        Ok(misbehaviour)
+    }
+}
+
+fn seed_of(cluster_id: u64, id: u64) -> u64 {
+    let hash = Sha256::new().chain_update(cluster_id.to_le_bytes()).chain_update(id.to_le_bytes()).finalize();
+    let mut seed = [0; 8];
+    seed.copy_from_slice(&hash[..8]);
+    u64::from_le_bytes(seed)
+}
+
+/// Checks that nodes of the protocol support this behaviour and its settings.
+pub(crate) fn check(misbehaviour: &Misbehaviour, entry: &Entry) -> Result<()> {
+    if entry.behaviours.is_empty() {
+        return Err(only_crashes(entry));
+    }
+    (entry.check_misbehaviour)(misbehaviour).map_err(|why| Error::usage(why).hint(known(entry)))
+}
+
+/// Lists the behaviours of a protocol, for hints.
+fn known(entry: &Entry) -> String {
+    let line = |known: &consensusctl_core::Behaviour| {
+        let aim = known.aim.map(|aim| format!(" (target: {aim})")).unwrap_or_default();
+        format!("\n  {}: {}{aim}", known.name, known.summary)
+    };
+    format!("behaviours of {}:{}", entry.name, entry.behaviours.iter().map(line).collect::<String>())
+}
+
+/// The error for a protocol whose nodes do not lie.
+pub(crate) fn only_crashes(entry: &Entry) -> Error {
+    let error = format!("{} tolerates crashes only: its nodes cannot be made to lie", entry.name);
+    match byzantine_protocols().as_slice() {
+        [] => Error::usage(error),
+        others => Error::usage(error).hint(format!("protocols whose nodes can lie: {}", others.join(", "))),
+    }
+}
+
+/// Parses a probability above 0 and up to 1, and rounds it to thousandths.
+pub fn per_mille(text: &str) -> std::result::Result<u16, String> {
+    let invalid = || "must be between 0.001 and 1".to_owned();
+    let probability: f64 = text.parse().map_err(|_| invalid())?;
+    let scaled = (probability * f64::from(Misbehaviour::ALWAYS)).round() as u16;
+    if (0.0..=1.0).contains(&probability) && scaled > 0 { Ok(scaled) } else { Err(invalid()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_node_has_its_own_seed_which_never_changes() {
+        let seed = |cluster, id| {
+            Lie::always(None).for_node(consensusctl_protocols::pbft(), cluster, id).unwrap().seed
+        };
+        assert_eq!(seed(7, 4), seed(7, 4));
+        assert!(seed(7, 4) != seed(7, 3) && seed(7, 4) != seed(8, 4));
+        let lie = Lie { seed: Some(5), ..Lie::always(None) };
+        assert_eq!(lie.for_node(consensusctl_protocols::pbft(), 7, 4).unwrap().seed, 5);
+    }
+
+    #[test]
+    fn a_probability_is_above_0_and_at_most_1() {
+        assert_eq!((per_mille("0.5"), per_mille("1"), per_mille("0.001")), (Ok(500), Ok(1000), Ok(1)));
+        for wrong in ["1.5", "-0.1", "0", "0.0001", "NaN", "often"] {
+            assert!(per_mille(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_unsupported_behaviour_is_refused_with_a_list_of_alternatives() {
+        let rude =
+            Lie::always(Some("rude".to_owned())).for_node(consensusctl_protocols::pbft(), 1, 1).unwrap_err();
+        assert!(rude.hint.unwrap().contains(consensusctl_protocols::pbft().behaviours[1].summary));
+        let raft = Lie::always(None).for_node(consensusctl_protocols::raft(), 1, 1).unwrap_err();
+        assert!(raft.message.contains("tolerates crashes only"), "{raft}");
+        assert!(raft.hint.unwrap().contains(consensusctl_protocols::pbft().name));
+    }
+}

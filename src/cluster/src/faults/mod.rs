@@ -1,0 +1,270 @@
+//! Partitions and disk faults, as users write them and as nodes get them.
+
+pub(crate) mod assignment;
+pub(crate) mod attack;
+pub(crate) mod links;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use consensusctl_core::text::counted;
+use consensusctl_wal as wal;
+use serde::{Deserialize, Serialize};
+
+use crate::{Error, Result};
+
+/// A symmetric network partition. Two nodes can communicate if at least one group contains both, or if there are no
+/// groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Partition {
+    /// The groups, for example `1,2 | 3,4,5`. Nodes in the same group can communicate; a node in several groups is a
+    /// bridge between them. If empty, there is no partition.
+    pub groups: Vec<BTreeSet<u64>>,
+}
+
+impl Partition {
+    /// Splits the nodes into groups. Nodes not named in any group form one more group, so that `partition 1` cuts off
+    /// only node 1.
+    pub fn groups(members: &BTreeSet<u64>, groups: Vec<BTreeSet<u64>>) -> Result<Self> {
+        let mut seen = BTreeSet::new();
+        for id in groups.iter().flatten() {
+            if !members.contains(id) {
+                return Err(Error::usage(format!("there is no node {id}"))
+                    .hint(format!("the nodes are {}", list(members))));
+            }
+            if !seen.insert(*id) {
+                return Err(Error::usage(format!(
+                    "node {id} is named twice, but a node can be on only one side"
+                )));
+            }
+        }
+        let rest: BTreeSet<u64> = members.difference(&seen).copied().collect();
+        let mut groups: Vec<_> = groups.into_iter().filter(|group| !group.is_empty()).collect();
+        if !rest.is_empty() {
+            groups.push(rest);
+        }
+        if groups.len() < 2 {
+            return Err(Error::usage(
+                "a partition needs at least two sides, but all nodes are on the same side",
+            )
+            .hint("example: partition 1,2 3,4,5"));
+        }
+        Ok(Self { groups })
+    }
+
+    /// Cuts each of these nodes off from all others.
+    pub fn isolate(members: &BTreeSet<u64>, alone: &BTreeSet<u64>) -> Result<Self> {
+        Self::groups(members, alone.iter().map(|id| BTreeSet::from([*id])).collect())
+    }
+
+    /// Arranges the nodes in a ring by id, so that each node can reach only its two neighbours.
+    pub fn ring(members: &BTreeSet<u64>) -> Result<Self> {
+        if members.len() < 4 {
+            return Err(Error::usage(format!(
+                "a ring needs at least four nodes, as a ring of {} cuts no links",
+                counted(members.len() as u64, "node", "nodes")
+            )));
+        }
+        let next = members.iter().cycle().skip(1);
+        let pairs = members.iter().zip(next).map(|(one, other)| BTreeSet::from([*one, *other]));
+        Ok(Self::overlapping(pairs.collect()))
+    }
+
+    /// Splits the other nodes into two sides, connected only by `bridge`.
+    pub fn bridge(members: &BTreeSet<u64>, bridge: u64) -> Result<Self> {
+        let others = others(members, bridge)?;
+        let (near, far) = others.split_at(others.len() / 2);
+        let side = |side: &[u64]| side.iter().copied().chain([bridge]).collect();
+        Ok(Self::overlapping(vec![side(near), side(far)]))
+    }
+
+    /// Keeps only the links of `hub`, which can reach all nodes. The others cannot reach each other.
+    pub fn sees_all(members: &BTreeSet<u64>, hub: u64) -> Result<Self> {
+        let pair = |other: u64| BTreeSet::from([hub, other]);
+        Ok(Self::overlapping(others(members, hub)?.into_iter().map(pair).collect()))
+    }
+
+    /// Lets nodes communicate only within these groups, which may share nodes. `1,2,3 | 3,4,5` leaves node 3 as the
+    /// only connection, and `1,2 | 2,3 | 3,1` cuts nothing.
+    pub fn overlapping(groups: Vec<BTreeSet<u64>>) -> Self {
+        Self { groups }
+    }
+
+    /// Whether there is no partition.
+    pub fn is_healed(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// The peers from which `id` is cut off.
+    pub fn blocked(&self, id: u64) -> BTreeSet<u64> {
+        let (own, others): (Vec<_>, Vec<_>) = self.groups.iter().partition(|group| group.contains(&id));
+        let reachable: BTreeSet<u64> = own.into_iter().flatten().copied().collect();
+        others.into_iter().flatten().copied().filter(|peer| !reachable.contains(peer)).collect()
+    }
+
+    /// For each of `members`, the peers from which it is cut off.
+    pub fn blocks(&self, members: &BTreeSet<u64>) -> BTreeMap<u64, BTreeSet<u64>> {
+        members.iter().map(|id| (*id, self.blocked(*id))).collect()
+    }
+}
+
+impl fmt::Display for Partition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let groups: Vec<String> = self.groups.iter().map(list).collect();
+        f.write_str(if groups.is_empty() { "none" } else { "" })?;
+        f.write_str(&groups.join(" | "))
+    }
+}
+
+/// All members but `one`. Fails if there are fewer than two.
+fn others(members: &BTreeSet<u64>, one: u64) -> Result<Vec<u64>> {
+    let others: Vec<u64> = members.iter().copied().filter(|id| *id != one).collect();
+    if others.len() < 2 {
+        return Err(Error::usage("this needs at least two other nodes, to cut them off from each other"));
+    }
+    Ok(others)
+}
+
+/// Ids as a list, for example `1, 2, 3`.
+pub(crate) fn list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
+    ids.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Ids as a list with a noun, for example `node 1` or `nodes 1, 2, 3`.
+pub fn node_list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
+    let list = list(ids);
+    if list.contains(", ") { format!("nodes {list}") } else { format!("node {list}") }
+}
+
+/// A fault of a node's disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DiskFault {
+    /// No fault.
+    #[default]
+    Ok,
+    /// Each sync takes this many milliseconds longer.
+    Slow(u64),
+    /// No sync returns until the fault changes.
+    Stall,
+    /// Writes and syncs fail.
+    Fail,
+    /// No file can grow.
+    Full,
+}
+
+impl From<DiskFault> for wal::DiskFault {
+    fn from(fault: DiskFault) -> Self {
+        match fault {
+            DiskFault::Ok => Self::Ok,
+            DiskFault::Slow(ms) => Self::Slow(Duration::from_millis(ms)),
+            DiskFault::Stall => Self::Stall,
+            DiskFault::Fail => Self::Fail,
+            DiskFault::Full => Self::Full,
+        }
+    }
+}
+
+impl fmt::Display for DiskFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ok => f.write_str("ok"),
+            Self::Slow(ms) => write!(f, "slow:{ms}"),
+            Self::Stall => f.write_str("stall"),
+            Self::Fail => f.write_str("fail"),
+            Self::Full => f.write_str("full"),
+        }
+    }
+}
+
+impl FromStr for DiskFault {
+    type Err = String;
+
+    fn from_str(text: &str) -> std::result::Result<Self, String> {
+        match text {
+            "ok" => Ok(Self::Ok),
+            "stall" => Ok(Self::Stall),
+            "fail" => Ok(Self::Fail),
+            "full" => Ok(Self::Full),
+            _ => text.strip_prefix("slow:").and_then(|ms| ms.parse().ok()).map(Self::Slow).ok_or_else(|| {
+                format!("unknown disk fault `{text}`; use ok, slow:MILLISECONDS, stall, fail or full")
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set(ids: &[u64]) -> BTreeSet<u64> {
+        ids.iter().copied().collect()
+    }
+
+    #[test]
+    fn a_partition_blocks_both_directions_but_only_between_groups() {
+        let all = set(&[1, 2, 3, 4, 5]);
+        let partition = Partition::groups(&all, vec![set(&[1, 2]), set(&[3, 4, 5])]).unwrap();
+        assert_eq!(partition.blocked(1), set(&[3, 4, 5]));
+        assert_eq!(partition.blocked(4), set(&[1, 2]));
+        let blocks = partition.blocks(&all);
+        let symmetric = blocks.iter().all(|(id, peers)| peers.iter().all(|peer| blocks[peer].contains(id)));
+        assert!(symmetric);
+        assert_eq!(partition.to_string(), "1, 2 | 3, 4, 5");
+        assert_eq!(Partition::default().to_string(), "none");
+    }
+
+    #[test]
+    fn a_node_in_two_groups_is_a_bridge_between_them() {
+        let bridge = Partition::overlapping(vec![set(&[1, 2, 3]), set(&[3, 4, 5])]);
+        assert_eq!(bridge.blocked(1), set(&[4, 5]));
+        assert_eq!(bridge.blocked(3), set(&[]));
+        let ring = Partition::overlapping((1..=5).map(|id| set(&[id, id % 5 + 1])).collect());
+        assert_eq!(ring.blocked(1), set(&[3, 4]));
+    }
+
+    #[test]
+    fn shapes_keep_the_right_links() {
+        let all = set(&[1, 2, 3, 4, 5]);
+        let ring = Partition::ring(&all).unwrap();
+        assert_eq!([1, 3, 5].map(|id| ring.blocked(id)), [set(&[3, 4]), set(&[1, 5]), set(&[2, 3])]);
+        assert_eq!(Partition::bridge(&all, 2).unwrap().to_string(), "1, 2, 3 | 2, 4, 5");
+        let hub = Partition::sees_all(&all, 4).unwrap();
+        assert_eq!((hub.blocked(4), hub.blocked(1)), (set(&[]), set(&[2, 3, 5])));
+        assert_eq!(
+            Partition::ring(&set(&[1, 2, 3])).unwrap_err().message,
+            "a ring needs at least four nodes, as a ring of 3 nodes cuts no links"
+        );
+        assert!(Partition::bridge(&set(&[1, 2]), 1).is_err());
+    }
+
+    #[test]
+    fn unnamed_nodes_form_their_own_group() {
+        let all = set(&[1, 2, 3, 4, 5]);
+        let partition = Partition::groups(&all, vec![set(&[1]), set(&[2])]).unwrap();
+        assert_eq!(partition.to_string(), "1 | 2 | 3, 4, 5");
+        assert_eq!(Partition::isolate(&all, &set(&[4])).unwrap().to_string(), "4 | 1, 2, 3, 5");
+    }
+
+    #[test]
+    fn invalid_partitions_are_refused() {
+        let all = set(&[1, 2, 3]);
+        let refused = |groups: Vec<BTreeSet<u64>>| Partition::groups(&all, groups).unwrap_err();
+        assert!(refused(vec![set(&[1, 7])]).hint.unwrap().contains("1, 2, 3"));
+        assert!(refused(vec![set(&[1]), set(&[1, 2])]).message.contains("twice"));
+        assert!(refused(vec![set(&[1, 2, 3])]).message.contains("two sides"));
+        assert!(refused(vec![]).message.contains("two sides"));
+    }
+
+    #[test]
+    fn disk_faults_survive_a_round_trip() {
+        for fault in
+            [DiskFault::Ok, DiskFault::Slow(3000), DiskFault::Stall, DiskFault::Fail, DiskFault::Full]
+        {
+            assert_eq!(fault.to_string().parse(), Ok(fault));
+        }
+        assert!("slow".parse::<DiskFault>().unwrap_err().contains("slow:MILLISECONDS"));
+    }
+}

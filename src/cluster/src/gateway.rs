@@ -1,0 +1,95 @@
+//! A gateway: serves the etcd API next to an application, and is itself a client of the cluster.
+//!
+//! If clients sign, each gateway needs a client id of its own. [`gateway_connector`] finds one that no other gateway on
+//! this machine uses.
+
+use std::path::PathBuf;
+
+use consensusctl_client::{Error as ClientError, Options};
+use consensusctl_core::NodeId;
+use consensusctl_net::tls::ServerTls;
+use consensusctl_server as api;
+use consensusctl_server::GatewayConfig;
+use tokio::net::TcpListener;
+
+use crate::config::{ClusterConfig, FIRST_CLIENT};
+use crate::pki::keys;
+use crate::pki::keys::Claim;
+use crate::{Access, ClusterDir, Connector, Error, Result};
+
+/// A connector to the cluster of `config` as a client that no other process on this machine uses: the first one whose
+/// private key exists, in `dir` or where the configuration says, and is not in use. The key stays reserved as long as
+/// the claim is held. If the protocol does not sign, nothing is claimed.
+pub fn gateway_connector(
+    config: &ClusterConfig,
+    dir: Option<&ClusterDir>,
+    access: Access,
+) -> Result<(Connector, Option<Claim>)> {
+    if !config.entry().signs {
+        // No key is read, so its path does not matter.
+        return Ok((Connector::open(config, FIRST_CLIENT, &PathBuf::new(), access)?, None));
+    }
+    let mut in_use = Vec::new();
+    for (id, file) in candidates(config, dir) {
+        match keys::claim(&file)? {
+            Some(claim) => return Ok((Connector::open(config, id, &file, access)?, Some(claim))),
+            None => in_use.push(keys::owner(id)),
+        }
+    }
+    if in_use.is_empty() {
+        return Err(Error::usage(format!(
+            "a gateway needs the key of a client, but the only one is that of {}, which `kv` uses",
+            keys::owner(FIRST_CLIENT)
+        ))
+        .hint(
+            "name a key file with --key FILE, or with `key_file` in a [[client]] section; docs/hosts.md shows how to add a \
+             client",
+        ));
+    }
+    Err(Error::failed(format!(
+        "all client keys are in use by other gateways on this machine: {}",
+        in_use.join(", ")
+    ))
+    .hint("stop one of them, or name the key of another client with --key FILE"))
+}
+
+/// The client ids that a gateway may use, with their private keys. The first client is reserved for `kv`.
+fn candidates(config: &ClusterConfig, dir: Option<&ClusterDir>) -> Vec<(u64, PathBuf)> {
+    let others = config.clients.iter().filter(|client| client.id != FIRST_CLIENT);
+    let named = others.filter_map(|client| {
+        let file = match (&client.key_file, dir) {
+            (Some(file), _) => file.clone(),
+            (None, Some(dir)) => dir.key(client.id),
+            (None, None) => return None,
+        };
+        Some((client.id, file))
+    });
+    named.filter(|(_, file)| file.exists()).collect()
+}
+
+/// Serves the etcd API on `listener` until `shutdown`, then lets calls in progress finish. The cluster need not be
+/// running yet, as the gateway contacts it only when it is called. Callers can use TLS if `tls` is given.
+pub async fn serve_gateway(
+    connector: &Connector,
+    options: Options,
+    tls: Option<ServerTls>,
+    listener: TcpListener,
+    shutdown: impl Future<Output = ()>,
+) -> Result<()> {
+    let grace = options.timeout;
+    let unusable = |error: ClientError| Error::usage(error.to_string());
+    let watcher = connector.connect(options).await.map_err(unusable)?;
+    // Callers who do not log in must not get the rights of the gateway's own user or certificate.
+    let client = watcher.acting_for(None);
+    let known = connector.membership().cloned();
+    let config = GatewayConfig {
+        client,
+        watcher,
+        cluster_id: known.as_ref().map_or(0, |known| known.cluster_id),
+        id: NodeId(connector.client().unwrap_or(0)),
+        members: known.map(|known| known.members).unwrap_or_default(),
+    };
+    api::serve_gateway(config, tls, listener, shutdown, grace)
+        .await
+        .map_err(|error| Error::failed(error.to_string()))
+}

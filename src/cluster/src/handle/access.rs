@@ -1,0 +1,78 @@
+//! [`Access`]: how commands on this machine prove to a cluster's nodes who they are.
+
+use std::path::Path;
+
+use consensusctl_client::{ControlClient, Error as ClientError};
+use consensusctl_net::tls::{ClientPolicy, ClientTls, InvalidCredentials};
+
+use crate::config::ClusterConfig;
+use crate::config::key_file::read_private;
+use crate::pki::certificates::{authority_file, operator_file};
+use crate::{Error, Result};
+
+/// How to connect to a cluster's nodes.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    /// For the store; `None` without TLS.
+    pub store: Option<ClientTls>,
+    /// For status, evidence and faults. They need the operator's certificate.
+    pub control: Option<ClientTls>,
+}
+
+impl Access {
+    /// The access to the cluster of a configuration, with the certificates in the directory `keys` next to it. If the
+    /// operator's certificate is not there, nodes refuse what only the operator can do.
+    pub fn of(config: &ClusterConfig, dir: &Path) -> Result<Self> {
+        let (operator, authority) = (operator_file(dir), authority_file(dir));
+        let control = if operator.exists() {
+            Some(ClientTls::issued(&read_private(&operator)?).map_err(|error| unusable(&operator, &error))?)
+        } else if authority.exists() {
+            Some(Self::checking(&authority, None)?)
+        } else {
+            None
+        };
+        let store = if config.client_tls == ClientPolicy::Optional { None } else { control.clone() };
+        if store.is_none() && config.client_tls != ClientPolicy::Optional {
+            return Err(Error::usage(format!(
+                "the nodes of {} accept only clients that use TLS, but there is no {}",
+                config.name,
+                authority.display()
+            ))
+            .hint("copy the file from the directory in which `cluster new` has written the configuration, or name it with \
+                   --cacert FILE"));
+        }
+        Ok(Self { store, control })
+    }
+
+    /// The access with these files: the certificate of the cluster's authority, and a client's private key with its
+    /// certificate.
+    pub fn with_files(authority: Option<&Path>, own: Option<&Path>) -> Result<Self> {
+        let tls = match (authority, own) {
+            (None, None) => None,
+            (Some(authority), own) => Some(Self::checking(authority, own)?),
+            // A file that the cluster's authority has issued contains the authority's certificate.
+            (None, Some(own)) => {
+                Some(ClientTls::issued(&read_private(own)?).map_err(|error| unusable(own, &error))?)
+            }
+        };
+        Ok(Self { store: tls.clone(), control: tls })
+    }
+
+    fn checking(authority: &Path, own: Option<&Path>) -> Result<ClientTls> {
+        let text = std::fs::read_to_string(authority)
+            .map_err(|error| Error::usage(format!("{}: {error}", authority.display())))?;
+        let private = own.map(read_private).transpose()?;
+        let file = own.unwrap_or(authority);
+        ClientTls::new(&text, private.as_ref().map(|text| text.as_str()))
+            .map_err(|error| unusable(file, &error))
+    }
+
+    /// A client for the control calls of a node. Must be called within a tokio runtime.
+    pub fn control_client(&self, address: &str) -> std::result::Result<ControlClient, ClientError> {
+        ControlClient::new(address, self.control.as_ref())
+    }
+}
+
+fn unusable(file: &Path, error: &InvalidCredentials) -> Error {
+    Error::usage(format!("{} cannot be used for TLS: {error}", file.display()))
+}

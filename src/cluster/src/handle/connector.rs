@@ -1,0 +1,257 @@
+//! [`Connector`]: connects clients to a cluster, whatever its protocol.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensusctl_client::{Client, DEFAULT_RETRY, Error as ClientError, Options, User, VoterConfig};
+use consensusctl_core::{Keys, NodeId, SecretKey, TrustedCluster};
+use consensusctl_node::Member;
+use consensusctl_server::registry::{Connect, Entry};
+
+use super::checkpoint_file::CheckpointFiles;
+use crate::config::{ClusterConfig, FIRST_CLIENT};
+use crate::observe::evidence_file::trusted_cluster;
+use crate::pki::keys;
+use crate::{Access, ClusterDir, Result};
+
+/// The option in a protocol's section that sets after how many milliseconds clients retry a request.
+const RETRY_OPTION: &str = "client_retry_ms";
+
+/// The addresses of a cluster, and the identity of its clients.
+#[derive(Clone, Debug)]
+pub struct Connector {
+    addresses: Vec<String>,
+    /// Its id and members, if its configuration is known.
+    known: Option<Membership>,
+    /// For protocols whose clients compare replies.
+    voters: Option<(Connect, VoterConfig)>,
+    /// For the same protocols: what it takes to check signatures.
+    trusted: Option<(&'static Entry, TrustedCluster)>,
+    /// For the same protocols: where the client's trusted checkpoint is.
+    checkpoints: Option<CheckpointFiles>,
+    /// The cluster's directory, if it runs on this machine.
+    local: Option<ClusterDir>,
+    access: Access,
+    /// Who logs in.
+    user: Option<User>,
+}
+
+/// The id and members of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Membership {
+    /// Its id.
+    pub(crate) cluster_id: u64,
+    /// Its members, sorted by id.
+    pub(crate) members: Vec<Member>,
+}
+
+impl Connector {
+    /// A connector to any of these nodes. Its clients trust the answer of a single node.
+    pub fn to_any_node(addresses: Vec<String>, access: Access) -> Self {
+        Self {
+            addresses,
+            known: None,
+            voters: None,
+            trusted: None,
+            checkpoints: None,
+            local: None,
+            access,
+            user: None,
+        }
+    }
+
+    /// A connector to the cluster in this directory. If the protocol signs, it uses the key of this machine's client.
+    pub fn to_local(dir: &ClusterDir) -> Result<Self> {
+        let config = ClusterConfig::load(&dir.config())?;
+        let file = keys::file_of(&config, dir.path(), FIRST_CLIENT);
+        let access = Access::of(&config, dir.path())?;
+        Ok(Self {
+            local: Some(dir.clone()),
+            ..Self::open(&config, FIRST_CLIENT, &file, access)?.following(&dir.config())
+        })
+    }
+
+    /// A connector to the cluster of `config` for the client `id`, whose private key is in `file`. If the protocol does
+    /// not sign, `id` and `file` are ignored.
+    pub fn open(config: &ClusterConfig, id: u64, file: &Path, access: Access) -> Result<Self> {
+        let addresses = config.members.iter().map(|member| member.address.clone()).collect();
+        let members = config
+            .members
+            .iter()
+            .map(|member| Member { id: NodeId(member.id), address: member.address.clone() });
+        let known = Some(Membership { cluster_id: config.cluster_id, members: members.collect() });
+        let entry = config.entry();
+        let Some(connect) = entry.connect else {
+            return Ok(Self {
+                addresses,
+                known,
+                voters: None,
+                trusted: None,
+                checkpoints: None,
+                local: None,
+                access,
+                user: None,
+            });
+        };
+        let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
+        let voters = VoterConfig {
+            cluster_id: config.cluster_id,
+            members: members.collect(),
+            founding: config.founding(),
+            id: NodeId(id),
+            keys: keys::ring(config, id, file)?,
+            checkpoints: None,
+            votes: entry.max_faults(config.members.len() as u64) as usize + 1,
+            retry: retry_of(config),
+        };
+        let trusted = Some((entry, trusted_cluster(config)));
+        Ok(Self {
+            addresses,
+            known,
+            voters: Some((connect, voters)),
+            trusted,
+            checkpoints: Some(CheckpointFiles::new(config, file)),
+            local: None,
+            access,
+            user: None,
+        })
+    }
+
+    /// Names the configuration file. Clients take each newer checkpoint from there.
+    #[must_use]
+    pub fn following(mut self, config: &Path) -> Self {
+        if let Some(files) = &mut self.checkpoints {
+            files.config = Some(config.to_owned());
+        }
+        self
+    }
+
+    /// Logs in as this user, if there is one.
+    #[must_use]
+    pub fn as_user(self, user: Option<User>) -> Self {
+        Self { user, ..self }
+    }
+
+    /// Uses another kind of client. Has no effect if clients do not compare replies.
+    #[must_use]
+    pub fn with(mut self, kind: Connect) -> Self {
+        if let Some((connect, _)) = &mut self.voters {
+            *connect = kind;
+        }
+        self
+    }
+
+    /// Claims to be the client `id` but signs with this key, which may belong to another client. Has no effect if
+    /// clients do not sign.
+    #[must_use]
+    pub fn impersonating(mut self, id: u64, secret: SecretKey) -> Self {
+        if let Some((_, VoterConfig { id: name, keys, .. })) = &mut self.voters {
+            let public = keys.ids().filter_map(|id| Some((id, *keys.public(id)?))).collect();
+            (*name, *keys) = (NodeId(id), Keys::new(secret, public));
+        }
+        self
+    }
+
+    /// The addresses of the nodes.
+    pub fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
+    /// How it connects to the nodes.
+    pub fn access(&self) -> &Access {
+        &self.access
+    }
+
+    /// The cluster's directory, if it runs on this machine.
+    pub fn local(&self) -> Option<&ClusterDir> {
+        self.local.as_ref()
+    }
+
+    /// Whether clients accept only answers on which enough replicas agree.
+    pub fn counts_votes(&self) -> bool {
+        self.voters.is_some()
+    }
+
+    /// The id of the client, if clients have ids.
+    pub fn client(&self) -> Option<u64> {
+        self.voters.as_ref().map(|(_, voters)| voters.id.0)
+    }
+
+    /// How many nodes must agree on an answer.
+    pub fn votes(&self) -> usize {
+        self.voters.as_ref().map_or(1, |(_, voters)| voters.votes)
+    }
+
+    /// The id and members of the cluster, if its configuration is known.
+    pub(crate) fn membership(&self) -> Option<&Membership> {
+        self.known.as_ref()
+    }
+
+    /// The id of the cluster, if its configuration is known.
+    pub fn cluster_id(&self) -> Option<u64> {
+        self.known.as_ref().map(|known| known.cluster_id)
+    }
+
+    /// The protocol and the keys with which the cluster began, if it signs.
+    pub(crate) fn trusted(&self) -> Option<&(&'static Entry, TrustedCluster)> {
+        self.trusted.as_ref()
+    }
+
+    /// Creates a new client. Must be called within a tokio runtime.
+    pub async fn connect(&self, options: Options) -> std::result::Result<Client, ClientError> {
+        let cluster_id = self.cluster_id();
+        let options =
+            Options { cluster_id, tls: self.access.store.clone(), user: self.user.clone(), ..options };
+        match &self.voters {
+            Some((connect, voters)) => {
+                let mut voters = voters.clone();
+                if let Some(files) = &self.checkpoints {
+                    voters.keys = voters.keys.trusting(files.newest());
+                    voters.checkpoints = Some(Arc::new(files.clone()));
+                }
+                connect(&voters, options)?.log_in(self.user.clone()).await
+            }
+            None => Client::connect(&self.addresses, options).await,
+        }
+    }
+}
+
+/// The retry interval in the protocol's section, or else the default.
+fn retry_of(config: &ClusterConfig) -> Duration {
+    let ms = config.options.get(RETRY_OPTION).and_then(toml::Value::as_integer);
+    ms.and_then(|ms| u64::try_from(ms).ok()).map_or(DEFAULT_RETRY, Duration::from_millis)
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_protocols::raft;
+
+    use super::*;
+    use crate::StateDir;
+
+    fn dir(state: &Path) -> ClusterDir {
+        let dir = StateDir::new(Some(state.to_owned())).unwrap().cluster("here").unwrap();
+        dir.create().unwrap();
+        dir
+    }
+
+    #[test]
+    fn clients_that_trust_single_nodes_need_no_key() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = dir(temp.path());
+        let config = ClusterConfig::defaults(raft());
+        std::fs::write(dir.config(), config.to_toml()).unwrap();
+        let connector = Connector::to_local(&dir).unwrap();
+        assert!(!connector.counts_votes());
+        assert_eq!(connector.addresses()[4], "127.0.0.1:5005");
+    }
+
+    #[test]
+    fn the_retry_interval_of_clients_is_an_option_of_the_protocol() {
+        let mut config = ClusterConfig::defaults(raft());
+        assert_eq!(retry_of(&config), DEFAULT_RETRY);
+        config.options.insert(RETRY_OPTION.to_owned(), toml::Value::Integer(70));
+        assert_eq!(retry_of(&config), Duration::from_millis(70));
+    }
+}

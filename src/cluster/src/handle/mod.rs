@@ -1,0 +1,175 @@
+//! [`AnyCluster`]: a cluster whose status can be read, with or without a supervisor on this machine.
+
+pub(crate) mod access;
+mod checkpoint_file;
+pub(crate) mod connector;
+mod hints;
+pub(crate) mod roster;
+pub(crate) mod supervised;
+pub(crate) mod target;
+pub(crate) mod temporary;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use consensusctl_client::{ControlClient, Error as ClientError};
+use consensusctl_engine::telemetry::NodeStatus;
+
+use crate::config::ClusterConfig;
+use crate::observe::status::until;
+use crate::{Access, Cluster, ClusterStatus, Condition, Error, Result, Roster, StatusCollector};
+
+/// How long a node may take to list the members of its cluster.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A cluster whose status can be read.
+#[derive(Debug)]
+pub enum AnyCluster {
+    /// A cluster with a supervisor on this machine.
+    Supervised(Cluster),
+    /// A cluster without one. Only its nodes can be asked.
+    Unsupervised(UnsupervisedCluster),
+}
+
+/// A cluster whose nodes were started without a supervisor, for example on several hosts.
+#[derive(Debug)]
+pub struct UnsupervisedCluster {
+    roster: Roster,
+    collector: StatusCollector,
+    /// Its configuration file, if it was found by one.
+    file: Option<PathBuf>,
+}
+
+impl AnyCluster {
+    fn unsupervised(roster: Roster, access: Access, file: Option<PathBuf>) -> Self {
+        Self::Unsupervised(UnsupervisedCluster { roster, collector: StatusCollector::new(access), file })
+    }
+
+    /// The cluster of a configuration, which is in `file`.
+    pub fn of(config: &ClusterConfig, file: &Path, access: Access) -> Self {
+        Self::unsupervised(config.into(), access, Some(file.to_owned()))
+    }
+
+    /// Its configuration file, unless it was found by the addresses of its nodes.
+    pub fn file(&self) -> Option<PathBuf> {
+        match self {
+            Self::Supervised(cluster) => Some(cluster.dir().config()),
+            Self::Unsupervised(cluster) => cluster.file.clone(),
+        }
+    }
+
+    /// Its configuration, and the directory of the file.
+    pub(crate) fn config(&self) -> Result<(ClusterConfig, PathBuf)> {
+        let file = self.required_file()?;
+        Ok((ClusterConfig::load(&file)?, file.parent().unwrap_or(Path::new("")).to_owned()))
+    }
+
+    /// Writes changed members and keys into its configuration file.
+    pub(crate) fn update(&mut self, config: &ClusterConfig) -> Result<()> {
+        config.update_file(&self.required_file()?)?;
+        if let Self::Unsupervised(cluster) = self {
+            cluster.roster = config.into();
+        }
+        Ok(())
+    }
+
+    /// Like [`file`](Self::file), for commands that cannot do without it.
+    pub fn required_file(&self) -> Result<PathBuf> {
+        self.file().ok_or_else(|| {
+            Error::usage("this needs the keys of the cluster")
+                .hint("name its configuration with --config FILE instead of --endpoints")
+        })
+    }
+
+    /// How to connect to its nodes.
+    pub fn access(&self) -> &Access {
+        match self {
+            Self::Supervised(cluster) => cluster.access(),
+            Self::Unsupervised(UnsupervisedCluster { collector, .. }) => collector.access(),
+        }
+    }
+
+    /// The cluster to which the nodes at these addresses belong, with all its members. Also returns a warning for each
+    /// address that did not answer.
+    ///
+    /// # Errors
+    /// If no node answers, or if the nodes belong to different clusters.
+    pub async fn at(endpoints: &[String], access: Access) -> Result<(Self, Vec<String>)> {
+        let mut asked = Vec::new();
+        for endpoint in endpoints {
+            let client = access.control_client(endpoint).map_err(|error| Error::usage(error.to_string()))?;
+            let client = client.with_timeout(ANSWER_TIMEOUT);
+            asked.push((endpoint, tokio::spawn(async move { identify(&client).await })));
+        }
+        let (mut found, mut silent) = (Vec::new(), Vec::new());
+        for (endpoint, answer) in asked {
+            match answer.await.unwrap_or_else(|error| Err(error.to_string())) {
+                Ok(there) => found.push((endpoint, there)),
+                Err(why) => silent.push(format!("no answer from {why}")),
+            }
+        }
+        let Some((first, (report, members))) = found.first().cloned() else {
+            return Err(Error::unreachable(silent.join("; "))
+                .hint(
+                "name running nodes, for example --endpoints host1:5001,host2:5001, and the operator's certificate with \
+                 --cert keys/operator.pem",
+            ));
+        };
+        if let Some((endpoint, (other, _))) =
+            found.iter().find(|(_, (other, _))| other.cluster_id != report.cluster_id)
+        {
+            return Err(Error::usage(format!(
+                "{first} belongs to the cluster {}, but {endpoint} belongs to another cluster, {} (ids {:016x} and {:016x})",
+                report.cluster_name, other.cluster_name, report.cluster_id, other.cluster_id
+            ))
+            .hint("name nodes of only one cluster"));
+        }
+        let mut addresses: BTreeMap<u64, String> = members.into_iter().collect();
+        // An address that worked from here is better than the one that the members use among themselves.
+        addresses.extend(found.iter().map(|(endpoint, (report, _))| (report.id, (*endpoint).clone())));
+        let roster = Roster::unsupervised(report.cluster_name, report.protocol, report.cluster_id, addresses);
+        Ok((Self::unsupervised(roster, access, None), silent))
+    }
+
+    /// The nodes of the cluster, and what is currently known about them.
+    pub async fn roster(&self) -> Result<Roster> {
+        match self {
+            Self::Supervised(cluster) => Ok(cluster.info().await?.into()),
+            Self::Unsupervised(UnsupervisedCluster { roster, .. }) => Ok(roster.clone()),
+        }
+    }
+
+    /// The status of the cluster.
+    pub async fn status(&mut self, with_digest: bool) -> Result<ClusterStatus> {
+        match self {
+            Self::Supervised(cluster) => cluster.status(with_digest).await,
+            Self::Unsupervised(UnsupervisedCluster { roster, collector, .. }) => {
+                Ok(collector.collect(roster, with_digest).await)
+            }
+        }
+    }
+
+    /// Waits until all of `conditions` hold at the same time. The error says what is missing.
+    pub async fn wait(&mut self, conditions: &[Condition], limit: Duration) -> Result<ClusterStatus> {
+        if let Self::Supervised(cluster) = self {
+            return cluster.wait(conditions, limit).await;
+        }
+        let hint = "wait longer with --timeout, or run `status` with the same options for details";
+        let held = until(conditions, limit, async |with_digest| self.status(with_digest).await).await?;
+        held.map_err(|missing| missing.hint(hint))
+    }
+}
+
+type Members = Vec<(u64, String)>;
+
+async fn identify(client: &ControlClient) -> std::result::Result<(NodeStatus, Members), String> {
+    let explain = |error: ClientError| match error {
+        // Something else listens there, such as an etcd.
+        ClientError::Refused { message, endpoint, .. } => format!("{endpoint}: {message}"),
+        error => error.of_one_node(),
+    };
+    let report = client.status(true).await.map_err(explain)?;
+    let members = client.members().await.map_err(explain)?;
+    Ok((report, members))
+}

@@ -1,0 +1,82 @@
+//! The nodes of a cluster, and what is known about them without asking them.
+
+use consensusctl_engine::telemetry::NodeStatus;
+
+use crate::config::ClusterConfig;
+use crate::{DiskFault, Info, LinkFault, NodeInfo, NodeState, Partition};
+
+/// The nodes of a cluster, and what is known about them before they are asked. A supervisor knows a lot about its
+/// nodes; of nodes that were started without one, only the addresses are known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Roster {
+    /// The cluster's name.
+    pub name: String,
+    /// Its protocol.
+    pub protocol: String,
+    /// Its id. A node that reports another id is not part of the cluster. `None` if a supervisor vouches for the nodes.
+    pub cluster_id: Option<u64>,
+    /// The injected partition.
+    pub partition: Partition,
+    /// The injected link faults.
+    pub links: Vec<LinkFault>,
+    /// All nodes, sorted by id.
+    pub nodes: Vec<NodeInfo>,
+}
+
+impl From<Info> for Roster {
+    fn from(info: Info) -> Self {
+        let Info { name, protocol, partition, links, nodes, .. } = info;
+        Self { name, protocol, cluster_id: None, partition, links, nodes }
+    }
+}
+
+impl From<&ClusterConfig> for Roster {
+    fn from(config: &ClusterConfig) -> Self {
+        let members = config.members.iter().map(|member| (member.id, member.address.clone()));
+        Self::unsupervised(config.name.clone(), config.protocol.to_owned(), config.cluster_id, members)
+    }
+}
+
+impl Roster {
+    /// Nodes without a supervisor, by id and address.
+    pub fn unsupervised(
+        name: String,
+        protocol: String,
+        cluster_id: u64,
+        members: impl IntoIterator<Item = (u64, String)>,
+    ) -> Self {
+        let node = |(id, address)| NodeInfo {
+            id,
+            address,
+            pid: None,
+            state: NodeState::Unknown,
+            since_us: None,
+            why: None,
+            log: None,
+            disk: DiskFault::Ok,
+            malicious: None,
+            misbehaviour: None,
+        };
+        let mut nodes: Vec<NodeInfo> = members.into_iter().map(node).collect();
+        nodes.sort_by_key(|node| node.id);
+        let (cluster_id, partition) = (Some(cluster_id), Partition::default());
+        Self { name, protocol, cluster_id, partition, links: Vec::new(), nodes }
+    }
+
+    /// Checks that an answer came from node `id` of this cluster.
+    pub(crate) fn recognize(
+        &self,
+        id: u64,
+        answer: Result<NodeStatus, String>,
+    ) -> Result<NodeStatus, String> {
+        let report = answer?;
+        match self.cluster_id {
+            Some(cluster) if report.cluster_id != cluster => Err(format!(
+                "its address is used by another cluster: {} (id {:016x})",
+                report.cluster_name, report.cluster_id
+            )),
+            Some(_) if report.id != id => Err(format!("its address is used by node {}", report.id)),
+            _ => Ok(report),
+        }
+    }
+}

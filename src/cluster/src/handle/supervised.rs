@@ -1,0 +1,364 @@
+//! [`Cluster`]: a handle to a running cluster, for the command line and scenarios.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::net::UnixStream;
+use tokio::net::unix::OwnedReadHalf;
+
+use crate::config::ClusterConfig;
+use crate::observe::status::until;
+use crate::supervisor::rpc::{Call, VERSION};
+use crate::{
+    Access, ClusterDir, ClusterStatus, Condition, DiskFault, Error, Info, KillSignal, Lie, LinkFault, Lock,
+    Partition, ProcessId, Reply, Request, Result, StateDir, StatusCollector, Target, reap, resolve,
+};
+
+/// How long a supervisor may take to answer a request for information.
+const INFO: Duration = Duration::from_secs(5);
+/// How long a supervisor may hold its lock without having a socket. It normally does so only for a moment at its start
+/// and end.
+const LISTEN: Duration = Duration::from_secs(1);
+/// How long a supervisor may take to exit after it has reported that the cluster is down.
+const EXIT: Duration = Duration::from_secs(10);
+/// How often to try to connect to a supervisor that has no socket yet.
+const POLL: Duration = Duration::from_millis(20);
+/// How long to wait for a leader if a target like `leader` needs one.
+const ROLE: Duration = Duration::from_secs(5);
+
+/// A cluster with a supervisor.
+#[derive(Debug)]
+pub struct Cluster {
+    dir: ClusterDir,
+    collector: StatusCollector,
+}
+
+impl Cluster {
+    /// Opens the cluster in this directory. Fails if its supervisor does not answer.
+    pub async fn open(dir: ClusterDir) -> Result<Self> {
+        let cluster = Self::new(dir)?;
+        cluster.info().await?;
+        Ok(cluster)
+    }
+
+    /// Opens the cluster with this name, or else the only running cluster.
+    pub async fn choose(state: &StateDir, name: Option<&str>) -> Result<Self> {
+        if let Some(name) = name {
+            return Self::open(state.cluster(name)?).await;
+        }
+        let dirs = state.clusters()?;
+        let runs = |dir: &&ClusterDir| Lock::holder(&dir.lock()).is_ok_and(|holder| holder.is_some());
+        let running: Vec<&ClusterDir> = dirs.iter().filter(runs).collect();
+        match running.as_slice() {
+            [dir] => Self::open((*dir).clone()).await,
+            [] => Err(nothing_running(state, &dirs)),
+            several => Err(ambiguous("several clusters are running", several)),
+        }
+    }
+
+    fn new(dir: ClusterDir) -> Result<Self> {
+        let access = if dir.config().exists() { dir.access()? } else { Access::default() };
+        Ok(Self { dir, collector: StatusCollector::new(access) })
+    }
+
+    /// How to connect to its nodes.
+    pub fn access(&self) -> &Access {
+        self.collector.access()
+    }
+
+    /// The cluster's directory.
+    pub fn dir(&self) -> &ClusterDir {
+        &self.dir
+    }
+
+    /// Asks the supervisor what it knows about the cluster.
+    pub async fn info(&self) -> Result<Info> {
+        let asked = tokio::time::timeout(INFO, self.call(Request::Info, |_| {})).await;
+        asked.unwrap_or_else(|_| {
+            let message = format!("the supervisor of the cluster {} does not answer", self.dir.name());
+            Err(Error::unreachable(message)
+                .hint(format!("its log is {}", self.dir.supervisor_log().display())))
+        })
+    }
+
+    /// Sends a request to the supervisor, and waits until it is done.
+    pub async fn call(&self, request: Request, mut progress: impl FnMut(&str)) -> Result<Info> {
+        let mut replies = self.send(&request).await?;
+        loop {
+            let line = replies.next_line().await.ok().flatten();
+            let Some(line) = line else {
+                return Err(supervisor_ended(&self.dir));
+            };
+            let reply = serde_json::from_str(&line)
+                .map_err(|error| Error::failed(format!("cannot parse the supervisor's answer: {error}")))?;
+            match reply {
+                Reply::Progress { text } => progress(&text),
+                Reply::Done { info } => return Ok(info),
+                Reply::Failed { error } => return Err(error),
+            }
+        }
+    }
+
+    async fn send(&self, request: &Request) -> Result<Lines<BufReader<OwnedReadHalf>>> {
+        let name = self.dir.name();
+        let stream = connect(&self.dir).await?;
+        let (read, mut write) = stream.into_split();
+        let request = serde_json::to_value(request).unwrap_or_default();
+        let mut text = serde_json::to_string(&Call { version: VERSION, request }).unwrap_or_default();
+        text.push('\n');
+        write.write_all(text.as_bytes()).await.map_err(|error| {
+            Error::unreachable(format!("the supervisor of the cluster {name} is gone: {error}"))
+        })?;
+        // Dropping the write half is fine: it closes only that direction, and the supervisor reads just one line.
+        Ok(BufReader::new(read).lines())
+    }
+
+    /// The status of the cluster.
+    pub async fn status(&mut self, with_digest: bool) -> Result<ClusterStatus> {
+        let info = self.info().await?;
+        Ok(self.collector.collect(&info.into(), with_digest).await)
+    }
+
+    /// Waits until all of `conditions` hold at the same time. The error says what is missing.
+    pub async fn wait(&mut self, conditions: &[Condition], limit: Duration) -> Result<ClusterStatus> {
+        let look = self.dir.command("status");
+        let held = until(conditions, limit, async |with_digest| self.status(with_digest).await).await?;
+        held.map_err(|missing| {
+            missing.hint(format!("wait longer with --timeout, or show details with: {look}"))
+        })
+    }
+
+    /// The ids of the nodes that `targets` name. Waits a few seconds for a leader if a target needs one.
+    pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<u64>> {
+        if targets.iter().any(|target| target.is_role()) {
+            // If there is still no leader, `resolve` reports that, with the reason.
+            let _ = self.wait(&[Condition::Leader], ROLE).await;
+        }
+        resolve(targets, &self.status(false).await?, &self.dir)
+    }
+
+    /// Kills nodes and leaves them down.
+    pub async fn kill(&self, ids: BTreeSet<u64>, signal: KillSignal) -> Result<Info> {
+        self.call(Request::Kill { ids, signal }, |_| {}).await
+    }
+
+    /// Freezes nodes.
+    pub async fn pause(&self, ids: BTreeSet<u64>) -> Result<Info> {
+        self.call(Request::Pause { ids }, |_| {}).await
+    }
+
+    /// Resumes paused nodes.
+    pub async fn resume(&self, ids: BTreeSet<u64>) -> Result<Info> {
+        self.call(Request::Resume { ids }, |_| {}).await
+    }
+
+    /// Stops nodes that are running, then starts them.
+    pub async fn restart(
+        &self,
+        ids: BTreeSet<u64>,
+        rolling: bool,
+        progress: impl FnMut(&str),
+    ) -> Result<Info> {
+        self.call(Request::Restart { ids, rolling }, progress).await
+    }
+
+    /// Adds a link fault.
+    pub async fn link(&self, fault: LinkFault) -> Result<Info> {
+        self.call(Request::Link(fault), |_| {}).await
+    }
+
+    /// Removes all link faults.
+    pub async fn heal_links(&self) -> Result<Info> {
+        self.call(Request::HealLinks, |_| {}).await
+    }
+
+    /// Replaces the partition. [`Partition::default`] heals it.
+    pub async fn partition(&self, partition: Partition) -> Result<Info> {
+        self.call(Request::Partition(partition), |_| {}).await
+    }
+
+    /// Replaces the disk fault of nodes.
+    pub async fn disk(&self, ids: BTreeSet<u64>, fault: DiskFault) -> Result<Info> {
+        self.call(Request::Disk { ids, fault }, |_| {}).await
+    }
+
+    /// Starts new nodes, which wait until the cluster adds them.
+    pub async fn add_nodes(
+        &self,
+        nodes: BTreeMap<u64, Option<String>>,
+        progress: impl FnMut(&str),
+    ) -> Result<Info> {
+        self.call(Request::AddNodes { nodes: nodes.into_iter().collect() }, progress).await
+    }
+
+    /// Stops nodes that are no longer members, and deletes their data.
+    pub async fn remove_nodes(&self, ids: BTreeSet<u64>) -> Result<Info> {
+        self.call(Request::RemoveNodes { ids }, |_| {}).await
+    }
+
+    /// Restarts a node that has lost its data, with an empty data directory.
+    pub async fn recover(&self, id: u64, progress: impl FnMut(&str)) -> Result<Info> {
+        self.call(Request::Recover { id }, progress).await
+    }
+
+    /// Makes running nodes lie to the others, or makes nodes honest if `lie` is `None`. This also applies after
+    /// restarts.
+    pub async fn lie(&self, ids: BTreeSet<u64>, lie: Option<Lie>) -> Result<Info> {
+        self.call(Request::Lie { ids, lie }, |_| {}).await
+    }
+
+    /// Takes the cluster down, but keeps its data. Returns when its processes, socket and lock are gone.
+    pub async fn down(self) -> Result<()> {
+        down(&self.dir).await.map(drop)
+    }
+}
+
+/// Connects to the supervisor of the cluster in `dir`.
+pub(crate) async fn connect(dir: &ClusterDir) -> Result<UnixStream> {
+    let path = dir.socket()?;
+    let limit = tokio::time::Instant::now() + LISTEN;
+    loop {
+        let error = match UnixStream::connect(&path).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => error,
+        };
+        if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) {
+            let doing = format!("cannot connect to the supervisor of the cluster {} at", dir.name());
+            return Err(Error::at(&doing, &path, &error).into_unreachable());
+        }
+        let Some(holder) = Lock::holder(&dir.lock())? else { return Err(not_running(dir)) };
+        if tokio::time::Instant::now() >= limit {
+            return Err(socket_missing(dir, &path, &holder));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Takes down the cluster in `dir`: its supervisor, or what a killed supervisor left behind. Returns whether there was
+/// anything to take down.
+pub(crate) async fn down(dir: &ClusterDir) -> Result<bool> {
+    let Some(holder) = Lock::holder(&dir.lock())? else {
+        return sweep(dir).await;
+    };
+    let cluster = Cluster { dir: dir.clone(), collector: StatusCollector::new(Access::default()) };
+    let asked = cluster.call(Request::Down, |_| {}).await;
+    // A supervisor does not listen right after its start and before its exit, but it handles signals.
+    if let Err(error) = asked
+        && holder.signal(nix::sys::signal::Signal::SIGTERM).is_ok()
+    {
+        tracing::debug!("told the supervisor to exit with a signal, as it did not answer: {error}");
+    }
+    if !holder.wait_gone(EXIT).await {
+        return Err(Error::failed(format!("the supervisor (pid {}) does not exit", holder.pid))
+            .hint(format!("its log is {}", dir.supervisor_log().display())));
+    }
+    sweep(dir).await?;
+    Ok(true)
+}
+
+/// Removes what a killed supervisor left behind: processes, socket and lock.
+async fn sweep(dir: &ClusterDir) -> Result<bool> {
+    if !dir.path().exists() {
+        return Ok(false);
+    }
+    let stale = dir.lock().exists();
+    let crate::Attempt::Locked(lock) = Lock::try_take(&dir.lock())? else { return Ok(false) };
+    let reaped = reap(dir).await?;
+    crate::os::files::remove_if_there(&dir.socket()?)?;
+    drop(lock);
+    Ok(stale || !reaped.is_empty())
+}
+
+impl ClusterDir {
+    /// How to connect to the nodes of the cluster in this directory.
+    pub fn access(&self) -> Result<Access> {
+        Access::of(&ClusterConfig::load(&self.config())?, self.path())
+    }
+
+    /// Takes down the cluster in this directory; see [`Cluster::down`]. Returns whether there was anything to take
+    /// down.
+    pub async fn down(&self) -> Result<bool> {
+        down(self).await
+    }
+}
+
+/// Chooses a cluster: the one with this name, or else the only running one, or else the only existing one.
+pub(crate) fn choose_dir(state: &StateDir, name: Option<&str>) -> Result<ClusterDir> {
+    let dirs = state.clusters()?;
+    if let Some(name) = name {
+        let dir = state.cluster(name)?;
+        if dirs.contains(&dir) {
+            return Ok(dir);
+        }
+        let names: Vec<&str> = dirs.iter().map(ClusterDir::name).collect();
+        let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        return Err(Error::unreachable(format!("there is no cluster {name} in {}", state.path().display()))
+            .hint(format!("existing clusters: {known}")));
+    }
+    // A cluster whose supervisor was killed still has its lock file, and counts as running.
+    let in_use: Vec<&ClusterDir> = dirs.iter().filter(|dir| dir.lock().exists()).collect();
+    match (in_use.as_slice(), dirs.as_slice()) {
+        ([dir], _) => Ok((*dir).clone()),
+        ([], [dir]) => Ok(dir.clone()),
+        ([], []) => Err(nothing_running(state, &dirs)),
+        ([], several) => Err(ambiguous("there are several clusters", &several.iter().collect::<Vec<_>>())),
+        (several, _) => Err(ambiguous("several clusters are running", several)),
+    }
+}
+
+impl StateDir {
+    /// The directory of the cluster with this name, or else of the only running cluster, or else of the only existing
+    /// one.
+    pub fn choose(&self, name: Option<&str>) -> Result<ClusterDir> {
+        choose_dir(self, name)
+    }
+}
+
+fn not_running(dir: &ClusterDir) -> Error {
+    let (name, up) = (dir.name(), dir.command("cluster up"));
+    let (what, hint) = if dir.lock().exists() {
+        ("has lost its supervisor", "start it again with")
+    } else if dir.config().exists() {
+        ("is not running", "start it with")
+    } else {
+        ("does not exist", "create it with")
+    };
+    Error::unreachable(format!("the cluster {name} {what}")).hint(format!("{hint}: {up}"))
+}
+
+/// The error for a running supervisor whose socket was deleted.
+fn socket_missing(dir: &ClusterDir, socket: &Path, supervisor: &ProcessId) -> Error {
+    let (name, pid, socket) = (dir.name(), supervisor.pid, socket.display());
+    Error::unreachable(format!(
+        "the cluster {name} is running, but its supervisor (pid {pid}) cannot be reached: its socket {socket} is gone"
+    ))
+    .hint(format!("stop the cluster and keep its data with: {}", dir.command("cluster down")))
+}
+
+fn supervisor_ended(dir: &ClusterDir) -> Error {
+    let (name, log) = (dir.name(), dir.supervisor_log());
+    let up = dir.command("cluster up");
+    Error::unreachable(format!("the supervisor of the cluster {name} exited before it answered"))
+        .hint(format!("its log is {}; start the cluster again with: {up}", log.display()))
+}
+
+fn nothing_running(state: &StateDir, dirs: &[ClusterDir]) -> Error {
+    if let [dir] = dirs {
+        // If its lock cannot be read, the cluster may be running.
+        return Lock::holder(&dir.lock()).map_or_else(|error| error, |_| not_running(dir));
+    }
+    let error = Error::unreachable(format!("no cluster is running (looked in {})", state.path().display()));
+    match (dirs, state.inaccessible_cluster()) {
+        ([], Ok(Some(foreign)) | Err(foreign)) => foreign,
+        ([], Ok(None)) => error.hint(format!("start one with: {}", state.command("cluster up"))),
+        _ => error.hint(format!("list the existing clusters with: {}", state.command("cluster list"))),
+    }
+}
+
+fn ambiguous(what: &str, dirs: &[&ClusterDir]) -> Error {
+    let names: Vec<&str> = dirs.iter().map(|dir| dir.name()).collect();
+    Error::usage(format!("{what}: {}", names.join(", "))).hint("choose one with --cluster NAME")
+}

@@ -1,0 +1,95 @@
+//! The supervisor: runs the nodes of a cluster, as processes or as tasks, and injects faults into them.
+//!
+//! # The idea
+//!
+//! `cluster up` starts a [supervisor](Supervisor) process, which runs until the cluster is taken down. It holds the
+//! cluster's lock, starts the nodes and listens on a Unix socket. Everything else (the command line, scenarios) is a
+//! client. [`Cluster`] gets pids, intended node states and active faults from the supervisor, gets roles, indices and
+//! digests from the nodes themselves, and combines them into a [`status`].
+//!
+//! The supervisor treats a node the same whether it is a child process or a task in its own runtime ([`member`]): it
+//! can start, pause, resume and stop the node, and learns why a node exited.
+//!
+//! # Files in a cluster's directory
+//!
+//! | name | content |
+//! |---|---|
+//! | `cluster.toml` | the effective configuration, with all defaults spelled out |
+//! | `supervisor.lock` | locked while the supervisor runs; contains its pid and start time, for people |
+//! | `supervisor.sock` | the supervisor's socket (elsewhere if the path is too long for a socket) |
+//! | `supervisor.log`, `node-N.log` | logs |
+//! | `children.json` | the processes started by the supervisor, by pid and start time |
+//! | `served` | exists once the cluster has served; after that, an empty node directory means lost data |
+//! | `node-N/` | a node's data |
+//! | `keys/` | the nodes' [certificates](certify); private keys of nodes and clients, if the protocol [signs](keys) |
+//! | `malicious.json` | which nodes [lie](malicious), if any |
+//!
+//! # Invariants
+//!
+//! 1. A cluster has at most one supervisor, enforced by a kernel lock on `supervisor.lock`.
+//! 2. No node outlives its supervisor. A supervisor that exits normally waits for its nodes. If it is killed, the nodes
+//!    notice that their standard input closes. A stopped process notices nothing: the next supervisor, or `down`, finds
+//!    it in `children.json` and kills it.
+//! 3. A process is never signalled by pid alone: pids are reused, but pairs of pid and start time are not.
+//! 4. Faults outlive a node: a node that starts has its faults before its links open.
+//! 5. [`Reply::Done`] is sent only after the request has taken effect.
+//!
+//! # Left out
+//!
+//! A failed node is not restarted automatically: anyone who breaks a node on purpose wants to see it broken.
+
+mod backup;
+pub mod config;
+mod error;
+mod faults;
+mod gateway;
+mod handle;
+mod membership;
+mod node_server;
+mod observe;
+mod os;
+mod pki;
+mod supervisor;
+
+pub use backup::attestation::{check_seal, collect_seal};
+pub use backup::{RestoreTarget, read_backup, restore, salvage};
+pub use error::{Error, ErrorKind, Result};
+pub use faults::assignment::{MaliciousChoice, MaliciousNodes, outside_fault_model};
+pub use faults::attack::{Lie, per_mille};
+pub use faults::links::{LinkEffect, LinkFault};
+pub use faults::{DiskFault, Partition, node_list};
+pub use gateway::{gateway_connector, serve_gateway};
+pub use handle::access::Access;
+pub use handle::connector::Connector;
+pub use handle::roster::Roster;
+pub use handle::supervised::Cluster;
+pub use handle::target::{Target, resolve};
+pub use handle::temporary::{TemporaryCluster, wait_for_interrupt};
+pub use handle::{AnyCluster, UnsupervisedCluster};
+pub use membership::ChangeProgress;
+pub use membership::desired::{PendingChange, WantedMembers};
+pub use membership::hosts::{host_folder, link_host_folders};
+pub use node_server::{NodeServer, NodeStart, SupervisedNode, node_config};
+pub use observe::events::{EventCollector, EventLimits};
+pub use observe::evidence::{HeldEvidence, collect_evidence};
+pub use observe::evidence_file::{MAX_EVIDENCE_BYTES, VerifiedEvidence};
+pub use observe::status;
+pub use observe::status::{
+    ClusterStatus, Condition, ConvictedNode, ObservedNode, StatusCollector, SuspectedNode,
+};
+pub use os::files::open_log;
+pub use os::lock::{Attempt, Lock};
+pub use os::paths::{ClusterDir, StateDir};
+pub use os::ports::{FreePorts, check_free, free_ports, holder, is_loopback, listen};
+pub use os::process::{ProcessId, this_program};
+pub use pki::certificates::{
+    AUTHORITY_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, is_rotating,
+    rotate,
+};
+pub use pki::keys;
+pub use pki::renewal::hand_out_certificates;
+pub use supervisor::boot::{Boot, run};
+pub use supervisor::plan::{LaunchOptions, reap, remove, wipe};
+pub use supervisor::rpc::{Info, KillSignal, NodeInfo, NodeState, Phase, Reply, Request};
+pub use supervisor::up::{UpOutcome, up};
+pub use supervisor::{ServePage, Supervisor, SupervisorSetup, rpc};

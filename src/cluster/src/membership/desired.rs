@@ -1,0 +1,249 @@
+//! [`WantedMembers`]: the members as an operator wants them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use consensusctl_core::{Index, MemberChange, NodeId, Standing, WantedMember};
+use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
+use serde::{Deserialize, Serialize};
+
+use crate::faults::node_list;
+use crate::os::files::{remove_if_there, replace};
+use crate::{ClusterStatus, Error, Result};
+
+/// The members as they should be.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WantedMembers {
+    /// The address of each, if it is new or changes, and whether it should vote.
+    pub members: BTreeMap<u64, (Option<String>, bool)>,
+    /// The nodes that an interrupted command has removed, but whose files are still there.
+    pub removed: BTreeSet<u64>,
+}
+
+impl WantedMembers {
+    /// The members as they are, or will be once the present change is complete.
+    pub fn from(now: &ConfigurationReport) -> Self {
+        let stays = now.members.iter().filter(|member| member.standing != Standing::Leaving.name());
+        let votes = |member: &MemberReport| member.standing != Standing::Learner.name();
+        Self {
+            members: stays.map(|member| (member.id, (None, votes(member)))).collect(),
+            removed: BTreeSet::new(),
+        }
+    }
+
+    fn next_id(&self, now: &ConfigurationReport) -> u64 {
+        let taken = self.members.keys().copied().chain(now.members.iter().map(|member| member.id));
+        taken.chain(now.removed.iter().copied()).max().unwrap_or_default().saturating_add(1)
+    }
+
+    /// Adds a member, and returns its id: `id`, or else the next free one. If an earlier command was interrupted, the
+    /// member may be there already, without its vote.
+    pub fn add(
+        &mut self,
+        id: Option<u64>,
+        address: Option<String>,
+        votes: bool,
+        now: &ConfigurationReport,
+    ) -> Result<u64> {
+        let id = id.unwrap_or_else(|| self.next_id(now));
+        let is_there = self.members.get(&id).is_some_and(|(_, has_vote)| *has_vote || !votes);
+        if is_there {
+            return Err(Error::usage(format!("node {id} is already a member of the cluster")));
+        }
+        self.members.insert(id, (address, votes));
+        Ok(id)
+    }
+
+    /// Removes a member, and returns whether it would have voted.
+    pub fn remove(&mut self, id: u64) -> Result<bool> {
+        let known: Vec<String> = self.members.keys().map(u64::to_string).collect();
+        self.members.remove(&id).map(|(_, votes)| votes).ok_or_else(|| {
+            Error::usage(format!("node {id} is not a member of the cluster"))
+                .hint(format!("its members are {}", known.join(", ")))
+        })
+    }
+
+    /// The ids of those who should vote.
+    pub fn voters(&self) -> BTreeSet<u64> {
+        self.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect()
+    }
+
+    /// The id of a former member that is wanted again, if there is one.
+    fn reused_id(&self, now: &ConfigurationReport) -> Option<u64> {
+        self.members.keys().copied().find(|id| now.removed.contains(id))
+    }
+
+    /// Refuses the ids of former members, and voters of which too many are down or convicted. `force` allows a change after which
+    /// no further node may fail, although one may now. New members are not counted as down, because they vote only once they
+    /// respond.
+    pub fn check(&self, status: &ClusterStatus, now: &ConfigurationReport, force: bool) -> Result<()> {
+        if let Some(id) = self.reused_id(now) {
+            return Err(Error::usage(format!("node {id} was removed, and its id cannot be used again"))
+                .hint(format!("the next free id is {}", self.next_id(now))));
+        }
+        let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), self.voters());
+        let is_down = |id: &u64| status.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
+        // The evidence is not checked here, so a liar must not be its only witness. Honest replicas pass it on at once.
+        let liars = status.entry().liars(before.len());
+        let is_convicted =
+            |id: &u64| status.convicted.iter().any(|one| one.id == *id && one.held_by.len() > liars);
+        let faulty: BTreeSet<u64> =
+            before.iter().copied().filter(|id| is_down(id) || is_convicted(id)).collect();
+        let spare = |voters: &BTreeSet<u64>| {
+            status.entry().max_faults(voters.len() as u64).checked_sub((voters & &faulty).len() as u64)
+        };
+        let staying = &after & &faulty;
+        if staying.is_empty() || spare(&after) >= spare(&before).min(Some(1)) {
+            return Ok(());
+        }
+        let state = if staying.iter().all(is_down) { "down" } else { "down or convicted" };
+        let (nodes, are) = (node_list(&staying), if staying.len() == 1 { "is" } else { "are" });
+        let refused =
+            |what| Error::failed(format!("the members were not changed: {nodes} {are} {state}, so {what}"));
+        match spare(&after) {
+            None => {
+                Err(refused("the cluster would lose its quorum")
+                    .hint(format!("repair or remove {nodes} first")))
+            }
+            Some(_) if force => Ok(()),
+            Some(_) => Err(refused("one more failure would stop the cluster")
+                .hint(format!("repair or remove {nodes} first, or accept this with --force"))),
+        }
+    }
+
+    /// Whether a member should get another address.
+    pub(crate) fn moves_someone(&self, now: &ConfigurationReport) -> bool {
+        let moves = |member: &MemberReport| matches!(self.members.get(&member.id), Some((Some(address), _)) if *address != member.address);
+        now.members.iter().any(moves)
+    }
+
+    /// What has to change.
+    pub(crate) fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MemberChange {
+        let before = Self::from(now).members;
+        let differs = |(id, wanted): &(&u64, &(Option<String>, bool))| before.get(id) != Some(wanted);
+        let wanted = |(id, (address, votes)): (&u64, &(Option<String>, bool))| WantedMember {
+            id: NodeId(*id),
+            address: address.clone(),
+            votes: *votes,
+        };
+        MemberChange {
+            set: self.members.iter().filter(differs).map(wanted).collect(),
+            remove: before.keys().filter(|id| !self.members.contains_key(id)).copied().map(NodeId).collect(),
+            if_index,
+        }
+    }
+}
+
+/// What a command has begun to change. It is kept in a file next to the configuration until the change is complete. Otherwise,
+/// repeating an interrupted `member add` would add yet another node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PendingChange {
+    command: String,
+    /// Only what differs from the members at that time.
+    difference: WantedMembers,
+}
+
+impl PendingChange {
+    fn file(config: &Path) -> PathBuf {
+        config.with_extension("change")
+    }
+
+    /// Notes that a command begins to change the members from `now` to the wanted ones.
+    pub fn begin(
+        config: &Path,
+        command: &str,
+        now: &ConfigurationReport,
+        wanted: &WantedMembers,
+    ) -> Result<()> {
+        let MemberChange { set, remove, .. } = wanted.change(now, None);
+        let members = set.into_iter().map(|member| (member.id.0, (member.address, member.votes))).collect();
+        let removed = remove.iter().map(|id| id.0).chain(wanted.removed.iter().copied()).collect();
+        let pending = Self { command: command.to_owned(), difference: WantedMembers { members, removed } };
+        replace(&Self::file(config), &serde_json::to_string(&pending).unwrap_or_default())
+    }
+
+    /// The members that this command wanted, if it was the last one and was interrupted.
+    pub fn resume(config: &Path, command: &str, now: &ConfigurationReport) -> Option<WantedMembers> {
+        let pending: Self = serde_json::from_slice(&std::fs::read(Self::file(config)).ok()?).ok()?;
+        let (WantedMembers { members, removed }, mut all) =
+            (pending.difference, WantedMembers::from(now).members);
+        all.retain(|id, _| !removed.contains(id));
+        all.extend(members);
+        let wanted = WantedMembers { members: all, removed };
+        (pending.command == command && wanted.reused_id(now).is_none()).then_some(wanted)
+    }
+
+    /// Notes that the change is complete.
+    pub fn end(config: &Path) -> Result<()> {
+        remove_if_there(&Self::file(config))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::Conviction;
+    use consensusctl_protocols::pbft;
+
+    use super::*;
+    use crate::Partition;
+    use crate::observe::status::samples as status;
+
+    fn members(standings: &[(u64, &str)]) -> ConfigurationReport {
+        let member = |(id, standing): &(u64, &str)| MemberReport {
+            id: *id,
+            address: format!("127.0.0.1:{}", 5000 + id),
+            standing: (*standing).to_owned(),
+        };
+        ConfigurationReport {
+            index: 7,
+            members: standings.iter().map(member).collect(),
+            ..ConfigurationReport::default()
+        }
+    }
+
+    #[test]
+    fn a_change_names_only_what_differs() {
+        let now = members(&[(1, "voter"), (2, "leaving"), (3, "voter"), (5, "learner")]);
+        let mut wanted = WantedMembers::from(&now);
+        assert_eq!(wanted.voters(), BTreeSet::from([1, 3]));
+        assert_eq!(wanted.add(None, None, true, &now).unwrap(), 6);
+        wanted.remove(3).unwrap();
+        let change = wanted.change(&now, None);
+        let set: Vec<_> = change.set.iter().map(|member| (member.id.0, member.votes)).collect();
+        assert_eq!((set, change.remove), (vec![(6, true)], vec![NodeId(3)]));
+        assert!(wanted.add(Some(1), None, true, &now).is_err());
+        assert!(wanted.add(Some(5), None, false, &now).is_err(), "a learner");
+        assert_eq!(wanted.add(Some(5), None, true, &now).unwrap(), 5, "which should vote now");
+    }
+
+    #[test]
+    fn a_liar_cannot_prevent_its_removal_by_accusing_the_others() {
+        let now = members(&[1, 2, 3, 4].map(|id| (id, "voter")));
+        let mut wanted = WantedMembers::from(&now);
+        wanted.remove(4).unwrap();
+        let is_allowed = |witnesses: &[usize]| {
+            let mut nodes: Vec<_> = (1..=4).map(|id| status::node(id, Some(1))).collect();
+            for id in witnesses {
+                let conviction = Conviction { id: 2, pieces: 1, newest: String::new() };
+                status::report(&mut nodes[id - 1]).replica.convicted.push(conviction);
+            }
+            wanted.check(&status::assessed(pbft(), nodes, Partition::default()), &now, true).is_ok()
+        };
+        assert!(is_allowed(&[4]) && !is_allowed(&[3, 4]));
+    }
+
+    #[test]
+    fn an_interrupted_command_adds_the_same_node_again() {
+        let temp = tempfile::tempdir().unwrap();
+        let (config, before) = (temp.path().join("cluster.toml"), members(&[(1, "voter"), (2, "voter")]));
+        let mut wanted = WantedMembers::from(&before);
+        wanted.remove(2).unwrap();
+        wanted.add(None, None, true, &before).unwrap();
+        PendingChange::begin(&config, "replace 2", &before, &wanted).unwrap();
+        let now = members(&[(1, "voter"), (2, "learner"), (3, "voter")]);
+        assert_eq!(PendingChange::resume(&config, "replace 2", &now).unwrap().members, wanted.members);
+        assert_eq!(PendingChange::resume(&config, "replace 1", &now), None);
+        PendingChange::end(&config).unwrap();
+        assert_eq!(PendingChange::resume(&config, "replace 2", &now), None);
+    }
+}

@@ -1,0 +1,109 @@
+//! The files of a cluster on several hosts, which follow its members.
+//!
+//! Next to the configuration, there is a folder `hosts/node-N` for each member, with all that its host needs and no secret of
+//! another host. It consists of symbolic links, so that it is never out of date.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use consensusctl_core::text::shell_path;
+use consensusctl_core::{MemberChange, UnsuitableChange, WantedMember};
+
+use crate::config::{ClusterConfig, MemberConfig};
+use crate::os::files::{create_private, remove_if_there};
+use crate::pki::certificates::{CertificateTerms, KEYS, certificate_file, certify_node};
+use crate::pki::keys;
+use crate::{AnyCluster, Error, Result};
+
+/// The folder for the host of a node. `config` is the configuration file.
+pub fn host_folder(config: &Path, id: impl std::fmt::Display) -> PathBuf {
+    config.with_file_name("hosts").join(format!("node-{id}"))
+}
+
+/// Creates the folders for the hosts of all members. `file` is the configuration file.
+pub fn link_host_folders(config: &ClusterConfig, file: &Path) -> Result<()> {
+    for member in &config.members {
+        let folder = host_folder(file, member.id);
+        create_private(&folder.join(KEYS))?;
+        for name in needed(file, member.id).iter().filter(|name| file.with_file_name(name).exists()) {
+            let (link, up) = (folder.join(name), "../".repeat(1 + name.iter().count()));
+            if link.symlink_metadata().is_err() {
+                symlink(Path::new(&up).join(name), &link)
+                    .map_err(|error| Error::at("cannot create", &link, &error))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The files that the host of a node may need, relative to the directory of the configuration.
+fn needed(config: &Path, id: u64) -> [PathBuf; 3] {
+    let name = config.file_name().unwrap_or_default();
+    [name.into(), certificate_file(Path::new(""), id), Path::new(KEYS).join(keys::file_name(id))]
+}
+
+/// What an operator has to do to start a node that joins.
+pub(crate) fn how_to_join(config: &Path, id: u64) -> String {
+    format!(
+        "copy {} to the host of node {id} with `scp -r`, and run in it: consensusctl node --id {id} --config {} --join",
+        host_folder(config, id).display(),
+        shell_path(Path::new(config.file_name().unwrap_or_default()))
+    )
+}
+
+impl AnyCluster {
+    /// Adds the new members of a change to the configuration file, and creates their certificates and keys.
+    pub(crate) fn prepare_hosts(&mut self, change: &MemberChange) -> Result<()> {
+        let (mut config, dir) = self.config()?;
+        let before = config.members.clone();
+        config.keep_founders();
+        for WantedMember { id, address, .. } in &change.set {
+            let known = config.member(id.0).cloned();
+            let address = address.clone().or_else(|| known.as_ref().map(|known| known.address.clone()));
+            let address = address.ok_or_else(|| {
+                Error::usage(UnsuitableChange::NoAddress(*id).to_string())
+                    .hint(format!("write it as {id}=HOST:PORT"))
+            })?;
+            if let Some(other) =
+                config.members.iter().find(|other| other.id != id.0 && other.address == address)
+            {
+                return Err(Error::usage(format!("node {} already has the address {address}", other.id)));
+            }
+            let mut member =
+                MemberConfig { address, ..known.clone().unwrap_or_else(|| MemberConfig::new(id.0, "")) };
+            if known.as_ref() != Some(&member) {
+                certify_node(&dir, &member, &CertificateTerms::default())?;
+            }
+            if config.entry().signs && member.public_key.is_none() {
+                let file = keys::file_of(&config, &dir, id.0);
+                (member.public_key, member.key_file) = (Some(keys::create_key(&file, id.0)?), Some(file));
+            }
+            config.members.retain(|other| other.id != id.0);
+            config.members.push(member);
+        }
+        config.members.sort_by_key(|member| member.id);
+        if config.members != before {
+            self.update(&config)?;
+        }
+        link_host_folders(&config, &self.required_file()?)
+    }
+
+    /// Removes nodes that have left from the configuration file, and deletes their keys.
+    pub(crate) fn forget_hosts(&mut self, left: &BTreeSet<u64>) -> Result<()> {
+        let ((mut config, dir), file) = (self.config()?, self.required_file()?);
+        for id in left {
+            let (folder, names) = (host_folder(&file, id), needed(&file, *id));
+            let links = names.iter().map(|name| folder.join(name)).filter(|link| link.is_symlink());
+            links
+                .chain(names[1..].iter().map(|name| dir.join(name)))
+                .try_for_each(|path| remove_if_there(&path))?;
+            // The folder stays if someone has put other files into it.
+            let _ = fs::remove_dir(folder.join(KEYS)).and_then(|()| fs::remove_dir(&folder));
+        }
+        config.keep_founders();
+        config.members.retain(|member| !left.contains(&member.id));
+        self.update(&config)
+    }
+}

@@ -1,0 +1,333 @@
+//! Changes of the members, from the first node that is started to the last one that is stopped.
+//!
+//! The cluster completes a change by itself. Whoever requested it only waits. So it does no harm if the program is
+//! interrupted, and the same change can be requested again.
+
+mod catch_up;
+pub(crate) mod desired;
+pub(crate) mod hosts;
+pub(crate) mod proven;
+mod signed_change;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use catch_up::CatchUp;
+use consensusctl_client::Error as ClientError;
+use consensusctl_client::proto::Reason;
+use consensusctl_core::{Index, MemberChange};
+use consensusctl_engine::telemetry::ConfigurationReport;
+use desired::WantedMembers;
+use hosts::{how_to_join, link_host_folders};
+use tokio::time::Instant;
+
+use crate::faults::node_list;
+use crate::supervisor::rpc::entry_of;
+use crate::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Result};
+
+/// How long to wait for a leader.
+const LEADER: Duration = Duration::from_secs(5);
+/// How long to try to begin a change.
+const BEGIN: Duration = Duration::from_secs(20);
+/// How often to look how far a change is.
+const POLL: Duration = Duration::from_millis(50);
+
+/// How far a change is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ChangeProgress {
+    /// A step is complete.
+    Done(String),
+    /// What the change is waiting for now.
+    Waits(String),
+    /// What the operator has to do on another host.
+    Instruction(String),
+}
+
+impl AnyCluster {
+    /// Waits a few seconds for a leader. Under BFT, they replace a leader only if it ignores a request, so this sends one.
+    pub async fn await_leader(&mut self) -> Result<ClusterStatus> {
+        let status = self.status(false).await?;
+        if status.leader.is_some() {
+            return Ok(status);
+        }
+        if status.entry().signs {
+            // Whatever becomes of the request, the status below says more.
+            let _ = tokio::time::timeout(LEADER, self.read_something()).await;
+        }
+        self.wait(&[Condition::Leader], LEADER).await
+    }
+
+    /// The members, as the leader knows them. Under BFT, as they can be proved with the
+    /// configuration file.
+    pub async fn members(&mut self) -> Result<ConfigurationReport> {
+        let entry = entry_of(&self.roster().await?.protocol);
+        if !entry.members_change {
+            return Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)));
+        }
+        if entry.signs && self.file().is_some() {
+            return Ok(self.await_proven(Index::ZERO).await?.members);
+        }
+        let status = self.await_leader().await?;
+        status.configuration.ok_or_else(|| Error::failed("the leader has not reported the members"))
+    }
+
+    /// The nodes in the configuration file that are not members: new ones, or ones that have left, if a command was interrupted before
+    /// the change was complete.
+    pub async fn leftovers(&self, now: &ConfigurationReport) -> Result<BTreeSet<u64>> {
+        let nodes = self.roster().await?.nodes;
+        Ok(nodes.iter().map(|node| node.id).filter(|id| now.get(*id).is_none()).collect())
+    }
+
+    /// Changes the members from `now` to the wanted ones, and waits until this is complete. On this machine, it also starts
+    /// the new nodes, and stops those that have left. With `if_index`, the change is refused unless the configuration has
+    /// this index.
+    pub async fn change_members(
+        &mut self,
+        now: &ConfigurationReport,
+        wanted: &WantedMembers,
+        if_index: Option<Index>,
+        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+    ) -> Result<()> {
+        let change = wanted.change(now, if_index);
+        if let Some(expected) = if_index.filter(|expected| expected.0 != now.index) {
+            let found = now.index;
+            return Err(Error::failed(format!(
+                "the members were not changed: the configuration's index is {found}, not {expected}"
+            )));
+        }
+        let entry = self.status(false).await?.entry();
+        self.prepare_new(now, wanted, progress).await?;
+        let ids: BTreeSet<u64> = wanted.members.keys().copied().collect();
+        if entry.signs {
+            self.change_signed(wanted, if_index, progress).await?;
+        } else {
+            let mut index = now.index;
+            if !change.set.is_empty() || !change.remove.is_empty() {
+                index = self.begin(change, wanted).await?;
+            }
+            self.await_members(index, &ids, progress).await?;
+        }
+        let nodes = self.roster().await?.nodes;
+        let mut left: BTreeSet<u64> =
+            nodes.iter().map(|node| node.id).filter(|id| !ids.contains(id)).collect();
+        if matches!(self, Self::Unsupervised(_)) {
+            // The file may also name nodes that will be added later.
+            left.retain(|id| wanted.removed.contains(id) || now.get(*id).is_some());
+        }
+        if left.is_empty() { Ok(()) } else { self.remove_old(left, progress).await }
+    }
+
+    /// Starts the nodes that are about to join, or prepares the files for their hosts.
+    async fn prepare_new(
+        &mut self,
+        now: &ConfigurationReport,
+        wanted: &WantedMembers,
+        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+    ) -> Result<()> {
+        let change = &wanted.change(now, None);
+        if let Self::Supervised(cluster) = self {
+            if wanted.moves_someone(now) {
+                return Err(Error::usage("a node on this machine keeps its address")
+                    .hint("start one at another address instead: member replace ID HOST:PORT"));
+            }
+            return start_new(cluster, now, change, progress).await;
+        }
+        let file = self.file();
+        if file.is_some() && !change.set.is_empty() {
+            self.prepare_hosts(change)?;
+        }
+        for id in change.set.iter().map(|member| member.id.0).filter(|id| now.get(*id).is_none()) {
+            progress(ChangeProgress::Instruction(match &file {
+                Some(file) => how_to_join(file, id),
+                None => format!(
+                    "start node {id} on its host, with a configuration that names it: consensusctl node --id {id} --config FILE --join"
+                ),
+            }));
+        }
+        Ok(())
+    }
+
+    /// Stops the nodes that have left, or removes the files for their hosts.
+    async fn remove_old(
+        &mut self,
+        left: BTreeSet<u64>,
+        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+    ) -> Result<()> {
+        let nodes = node_list(&left);
+        if let Self::Supervised(cluster) = self {
+            cluster.remove_nodes(left).await?;
+            progress(ChangeProgress::Done(format!("removed {nodes} with all data")));
+            return Ok(());
+        }
+        if self.file().is_some() {
+            self.forget_hosts(&left)?;
+        }
+        progress(ChangeProgress::Instruction(format!(
+            "you can now stop {nodes}, and delete the data and keys there"
+        )));
+        Ok(())
+    }
+
+    /// Begins a change, and returns the index of the configuration with which it begins. If it remains unclear whether it
+    /// has begun, for example because the leader has died, looks at the members again.
+    async fn begin(&mut self, mut change: MemberChange, wanted: &WantedMembers) -> Result<u64> {
+        let limit = Instant::now() + BEGIN;
+        loop {
+            let refused = match self.request(change.clone()).await {
+                Ok(begun) => return Ok(begun.index),
+                Err(error) => error,
+            };
+            let is_final = matches!(&refused, ClientError::Refused { reason, .. } if !matches!(reason, Some(Reason::Rejected(_))));
+            if is_final || Instant::now() >= limit {
+                let why = match refused {
+                    ClientError::Refused { message, .. } => message,
+                    error => error.to_string(),
+                };
+                return Err(Error::failed(format!("the members were not changed: {why}")));
+            }
+            tokio::time::sleep(POLL).await;
+            let now = self.members().await?;
+            change = wanted.change(&now, change.if_index);
+            if change.set.is_empty() && change.remove.is_empty() {
+                return Ok(now.index);
+            }
+        }
+    }
+
+    /// Asks the leader for a change. New nodes of this machine have got their addresses by now.
+    async fn request(
+        &mut self,
+        mut change: MemberChange,
+    ) -> std::result::Result<ConfigurationReport, ClientError> {
+        let unreachable = |error: Error| ClientError::Unreachable { message: error.to_string() };
+        let roster = self.roster().await.map_err(unreachable)?;
+        for member in change.set.iter_mut().filter(|member| member.address.is_none()) {
+            let node = roster.nodes.iter().find(|node| node.id == member.id.0);
+            member.address = node.map(|node| node.address.clone());
+        }
+        let status = self.wait(&[Condition::Leader], LEADER).await.map_err(unreachable)?;
+        let leader = status.leader.and_then(|id| status.node(id));
+        let address = leader.map(|leader| leader.address.clone()).unwrap_or_default();
+        self.access().control_client(&address)?.change_members(&change).await
+    }
+
+    /// Waits until a change that began with the configuration at `index` is complete.
+    async fn await_members(
+        &mut self,
+        index: u64,
+        wanted: &BTreeSet<u64>,
+        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+    ) -> Result<()> {
+        let mut catch_up = CatchUp::default();
+        loop {
+            let status = self.status(false).await?;
+            let members = status.configuration.as_ref().filter(|members| members.index >= index);
+            let ids =
+                |members: &ConfigurationReport| members.members.iter().map(|member| member.id).collect();
+            if members.is_some_and(|members| members.is_settled() && *wanted == ids(members)) {
+                return Ok(());
+            }
+            progress(ChangeProgress::Waits(waits_for(&status, &mut catch_up)));
+            tokio::time::sleep(POLL).await;
+        }
+    }
+}
+
+/// Starts the nodes of this machine that are about to join.
+async fn start_new(
+    cluster: &Cluster,
+    now: &ConfigurationReport,
+    change: &MemberChange,
+    progress: &mut (dyn FnMut(ChangeProgress) + Send),
+) -> Result<()> {
+    let nodes = cluster.info().await?.nodes;
+    let runs = |id: u64| nodes.iter().any(|node| node.id == id && node.state == NodeState::Running);
+    let new = change.set.iter().filter(|member| now.get(member.id.0).is_none() && !runs(member.id.0));
+    let new: BTreeMap<_, _> = new.map(|member| (member.id.0, member.address.clone())).collect();
+    if !new.is_empty() {
+        cluster.add_nodes(new, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
+    }
+    Ok(())
+}
+
+impl AnyCluster {
+    /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again, or once it can
+    /// be started if it is on another host.
+    pub async fn recover_member(
+        &mut self,
+        id: u64,
+        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+    ) -> Result<()> {
+        // Without a leader, the checks below explain why the node cannot be recovered.
+        let _ = self.await_leader().await;
+        let Self::Supervised(cluster) = self else { return self.recover_host(id, progress).await };
+        let info = cluster.recover(id, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
+        if info.entry().signs {
+            // The node has forgotten what it signed, so the supervisor has given it a new key.
+            let key = self.config()?.0.member(id).and_then(|member| member.public_key);
+            self.order_key(id, key).await?;
+            return self.await_everything(id, progress).await;
+        }
+        let mut catch_up = CatchUp::default();
+        loop {
+            let status = self.status(false).await?;
+            let counts =
+                status.node(id).is_some_and(|node| node.reachable && node.votes() && status.is_ready(node));
+            let is_settled = status.configuration.as_ref().is_some_and(ConfigurationReport::is_settled);
+            if counts && is_settled {
+                return Ok(());
+            }
+            progress(ChangeProgress::Waits(waits_for(&status, &mut catch_up)));
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    async fn recover_host(
+        &mut self,
+        id: u64,
+        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+    ) -> Result<()> {
+        WantedMembers::from(&self.members().await?).remove(id)?;
+        let (status, file) = (self.status(false).await?, self.required_file()?);
+        if !status.has_quorum_without(id) {
+            let why = format!("node {id} cannot be recovered: the others are no quorum without it");
+            return Err(Error::failed(why).hint("start the other nodes first"));
+        }
+        if status.entry().signs {
+            self.issue_key(id).await?;
+            progress(ChangeProgress::Done(format!("node {id} has a new key, and its old one is void")));
+        }
+        link_host_folders(&self.config()?.0, &file)?;
+        let data = if status.node(id).is_some_and(ObservedNode::needs_key) {
+            "which can keep its data"
+        } else {
+            "and move its data away"
+        };
+        progress(ChangeProgress::Instruction(format!(
+            "stop node {id}, {data}; then {}",
+            how_to_join(&file, id)
+        )));
+        Ok(())
+    }
+}
+
+/// What a change is waiting for.
+fn waits_for(status: &ClusterStatus, catch_up: &mut CatchUp) -> String {
+    let is_fetching = |node: &ObservedNode| node.replica().is_some_and(|replica| replica.receiving.is_some());
+    let waits = status
+        .nodes
+        .iter()
+        .filter(|node| !node.votes() && node.standing.as_deref() != Some("learner") || is_fetching(node));
+    let each = |node: &ObservedNode| {
+        let what = match node.why.first() {
+            Some(why) => format!("node {} {why}", node.id),
+            None => format!("node {} is {}", node.id, node.standing.as_deref().unwrap_or_default()),
+        };
+        catch_up.of(node).map_or(what.clone(), |lag| format!("{what}: {lag}"))
+    };
+    let waits: Vec<String> = waits.map(each).collect();
+    if status.leader.is_none() {
+        return format!("no leader: {}", status.why.join("; "));
+    }
+    if waits.is_empty() { "changing the members".to_owned() } else { waits.join("; ") }
+}

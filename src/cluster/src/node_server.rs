@@ -1,0 +1,246 @@
+//! A node and its services, as run by `consensusctl node` and by the tasks of the supervisor.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+
+use consensusctl_core::{DataId, Keys, Misbehaviour, NodeId};
+use consensusctl_engine::OpenError;
+use consensusctl_node::{Handle, Member, Node, NodeConfig, NodeFailure, StartError, StoreLimits};
+use consensusctl_server as api;
+use consensusctl_server::registry::Entry;
+use consensusctl_wal::{WalError, WalOptions};
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use crate::config::ClusterConfig;
+use crate::faults::links::rules_of;
+use crate::pki::certificates::credentials;
+use crate::pki::keys;
+use crate::pki::renewal::follow_file;
+use crate::{DiskFault, Error, ErrorKind, LinkFault, Result};
+
+/// The part of a node's configuration that is specific to the node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NodeStart {
+    /// The id of the node.
+    pub id: u64,
+    /// Its data directory.
+    pub data_dir: PathBuf,
+    /// The id of the data directory if it is empty and may be initialised: zero in a new cluster.
+    pub create: Option<u64>,
+    /// The file outside the data directory in which it writes down how far it is.
+    pub anchor: Option<PathBuf>,
+    /// Whether faults can be injected.
+    pub laboratory: bool,
+    /// The peers from which it is cut off.
+    pub blocked: BTreeSet<u64>,
+    /// The faults of all links, not only of this node's.
+    pub links: Vec<LinkFault>,
+    /// The fault of its disk.
+    pub disk: DiskFault,
+    /// The file with its certificate.
+    pub certificate: PathBuf,
+    /// The file with its private key, if the protocol signs.
+    pub key_file: Option<PathBuf>,
+    /// How it lies to the other nodes. Ignored outside a laboratory.
+    pub malicious: Option<Misbehaviour>,
+}
+
+/// A node that a supervisor runs as a process. The supervisor passes this to the `supervised-node` subcommand as JSON.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SupervisedNode {
+    /// The file with the cluster's configuration.
+    pub config: PathBuf,
+    /// The log filter, if it overrides the configuration's.
+    pub log: Option<String>,
+    /// The node.
+    pub start: NodeStart,
+}
+
+/// The configuration of one node of a cluster. Fails if the node's private key or certificate cannot be
+/// used.
+pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<NodeConfig> {
+    let member = |member: &crate::config::MemberConfig| Member {
+        id: NodeId(member.id),
+        address: member.address.clone(),
+    };
+    // Nodes lie only in a laboratory.
+    let lie = start.malicious.filter(|_| start.laboratory);
+    let keys = match &start.key_file {
+        Some(file) => keys::ring(config, start.id, file)?,
+        None => Keys::default(),
+    };
+    Ok(NodeConfig {
+        id: NodeId(start.id),
+        cluster_name: config.name.clone(),
+        cluster_id: config.cluster_id,
+        members: config.members.iter().map(member).collect(),
+        founding: config.founding(),
+        credentials: credentials(&start.certificate, NodeId(start.id))?,
+        clients: config.client_tls,
+        keys,
+        data_dir: start.data_dir,
+        create: start.create.map(DataId),
+        anchor: start.anchor,
+        laboratory: start.laboratory,
+        record_events: config.record_events,
+        request_timeout: config.request_timeout,
+        wal: WalOptions::with_segment_bytes(config.segment_bytes),
+        store: StoreLimits {
+            quota: config.quota_bytes.unwrap_or_else(default_quota),
+            history: config.history,
+        },
+        options: config.options.clone(),
+        blocked: start.blocked.into_iter().map(NodeId).collect(),
+        link_rules: rules_of(&start.links, start.id),
+        disk_fault: start.disk.into(),
+        misbehaviour: lie,
+    })
+}
+
+fn cannot_listen(address: &str, error: &io::Error) -> Error {
+    let failed = Error::io(format!("cannot listen on {address}"), error);
+    if error.kind() != io::ErrorKind::AddrNotAvailable {
+        return failed;
+    }
+    failed.hint(
+        "if others reach the node at this address through another host, such as a router, name an address of this host \
+         with `node --listen`",
+    )
+}
+
+/// A node that has no data does not start, however often it is tried.
+fn cannot_start(error: &StartError) -> Error {
+    match error {
+        StartError::Open(OpenError::Wal(WalError::Missing { .. }) | OpenError::PartlyRestored(_)) => {
+            Error::usage(error.to_string())
+        }
+        _ => Error::failed(error.to_string()),
+    }
+}
+
+/// An eighth of the memory that this machine or container has, so that several nodes on it have enough. If that is
+/// unknown, [`StoreLimits::default`].
+fn default_quota() -> u64 {
+    let machine = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let total = machine.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    let total = total.and_then(|total| total.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+    let container = std::fs::read_to_string("/sys/fs/cgroup/memory.max").unwrap_or_default();
+    let memory = total.map(|total| 1024 * total).into_iter().chain(container.trim().parse().ok()).min();
+    memory.map_or_else(|| StoreLimits::default().quota, |memory| memory / 8)
+}
+
+/// A running node and the server on its port.
+#[derive(Debug)]
+pub struct NodeServer {
+    node: Node,
+    server: JoinHandle<std::result::Result<(), String>>,
+    shutdown: oneshot::Sender<()>,
+    /// How it was started, and where it listens.
+    started: Box<(&'static Entry, NodeConfig, String)>,
+}
+
+impl NodeServer {
+    /// Starts the node and serves it on `listen`, or else on its own address. Returns once it listens.
+    pub async fn start(entry: &'static Entry, config: NodeConfig, listen: Option<&str>) -> Result<Self> {
+        let id = config.id;
+        let member = config.member().map(|member| member.address.clone());
+        let address = listen.map(str::to_owned).or(member);
+        let address =
+            address.ok_or_else(|| Error::usage(format!("node {id} is not a member of the cluster")))?;
+        let clients = config.clients;
+        // Bind the port first: a node counts its starts, and a start that fails because the port is taken must not
+        // count.
+        let listener = TcpListener::bind(&address).await.map_err(|error| cannot_listen(&address, &error))?;
+        let how = Box::new((entry, config.clone(), address));
+        // Not on the runtime's own threads, as reading a long log takes time.
+        let started = tokio::task::spawn_blocking(move || (entry.start)(config)).await;
+        let started = started.map_err(|panic| Error::failed(format!("a panic while starting: {panic}")))?;
+        let node = started.map_err(|error| cannot_start(&error))?;
+        let (shutdown, stopped) = oneshot::channel();
+        let stop = async {
+            let _ = stopped.await;
+        };
+        let serving = api::serve(&node, clients, listener, stop);
+        let reloading = follow_file(node.handle().credentials().clone());
+        let server = tokio::spawn(async {
+            tokio::select! {
+                ended = serving => ended.map_err(|error| error.to_string()),
+                never = reloading => match never {},
+            }
+        });
+        Ok(Self { node, server, shutdown, started: how })
+    }
+
+    /// Waits until the node fails, and returns the reason.
+    pub async fn failed(&mut self) -> NodeFailure {
+        tokio::select! {
+            failure = self.node.failed() => failure,
+            ended = &mut self.server => NodeFailure::Broken(match ended {
+                Ok(Ok(())) => "its server stopped".to_owned(),
+                Ok(Err(error)) => format!("its server failed: {error}"),
+                Err(error) => format!("its server failed: {error}"),
+            }),
+        }
+    }
+
+    /// Ends a node that has stopped by itself. If it has only found out that its data or its incarnation is old, it starts again.
+    pub async fn recover(self, failure: NodeFailure) -> Result<Self> {
+        let (entry, config, address) = *self.started.clone();
+        let config = self.handle().with_present_faults(config);
+        match failure {
+            NodeFailure::Broken(why) => {
+                self.kill().await;
+                Err(Error::failed(why))
+            }
+            NodeFailure::OldCopy(_) | NodeFailure::Superseded => {
+                self.kill().await;
+                Self::start(entry, config, Some(&address)).await
+            }
+            NodeFailure::Removed => {
+                // Clients are told that their streams end, and turn to other nodes.
+                self.stop().await;
+                let error = Error { kind: ErrorKind::Removed, ..Error::failed(failure.to_string()) };
+                Err(error.hint("delete its data and keys; to use this host again, add it under a new id with `member add`"))
+            }
+        }
+    }
+
+    /// The node.
+    pub fn handle(&self) -> Handle {
+        self.node.handle()
+    }
+
+    /// Freezes the node, like SIGSTOP.
+    pub fn pause(&self) {
+        self.node.pause();
+    }
+
+    /// Resumes a paused node.
+    pub fn resume(&self) {
+        self.node.resume();
+    }
+
+    /// Shuts the node down cleanly.
+    pub async fn stop(self) {
+        let Self { node, server, shutdown, .. } = self;
+        // An error means that the server has already stopped.
+        let _ = shutdown.send(());
+        let _ = server.await;
+        node.stop().await;
+    }
+
+    /// Kills the node, like SIGKILL: its connections break. The port is free when this returns.
+    pub async fn kill(self) {
+        let Self { node, server, .. } = self;
+        // If it has ended, `failed` may have taken its result.
+        if !server.is_finished() {
+            server.abort();
+            let _ = server.await;
+        }
+        node.kill().await;
+    }
+}

@@ -1,0 +1,122 @@
+//! [`EventCollector`]: what happens at all nodes of a cluster, on one time line.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consensusctl_client::ControlClient;
+use consensusctl_core::NodeId;
+use consensusctl_engine::telemetry::{Clocks, Event, EventKind, Position, Recorded};
+use tokio::task::JoinSet;
+
+use crate::{Access, NodeInfo, NodeState, Roster};
+
+/// How long a node may take to answer. A paused one must not delay the others.
+const TIMEOUT: Duration = Duration::from_millis(400);
+
+/// Collects the events of a cluster's nodes, each event once.
+#[derive(Debug)]
+pub struct EventCollector {
+    access: Access,
+    /// All members, even those that are down: a node that comes back goes on where it was.
+    sources: BTreeMap<u64, Source>,
+    clocks: Clocks,
+    has_begun: bool,
+}
+
+#[derive(Debug)]
+struct Source {
+    address: String,
+    client: ControlClient,
+    position: Position,
+    /// Whether it has events from before the collector.
+    has_older: bool,
+    state: NodeState,
+}
+
+/// How many events of a node are wanted at once. Under load there may be more: then these are the latest, from about the same
+/// moment at all nodes, so that most messages still have both ends.
+#[derive(Clone, Copy, Debug)]
+pub struct EventLimits {
+    /// The first time, when nodes also remember what happened before.
+    pub first: u32,
+    /// Later.
+    pub later: u32,
+}
+
+impl EventCollector {
+    /// A collector that connects to nodes like this.
+    pub fn new(access: Access) -> Self {
+        Self { access, sources: BTreeMap::new(), clocks: Clocks::default(), has_begun: false }
+    }
+
+    /// What the events so far show about the clocks of the nodes.
+    pub fn clocks(&self) -> &Clocks {
+        &self.clocks
+    }
+
+    /// What is new at the nodes that may be running, in order, and how many events were left out.
+    pub async fn collect(&mut self, roster: &Roster, limits: EventLimits) -> (Vec<Event>, u64) {
+        let mut all = self.follow(roster);
+        let mut asked = JoinSet::new();
+        for node in roster.nodes.iter().filter(|node| node.state.may_answer()) {
+            let Some(source) = self.sources.get(&node.id) else { continue };
+            let (id, client, position) = (node.id, source.client.clone(), source.position);
+            let limit = if source.has_older { limits.first } else { limits.later };
+            asked.spawn(async move { (id, client.events(NodeId(id), position, limit).await) });
+        }
+        let (mut told, mut left_out) = (Vec::new(), 0);
+        while let Some(answer) = asked.join_next().await {
+            // A node that does not answer is asked again the next time.
+            let Ok((id, Ok(Recorded { events, next, skipped }))) = answer else { continue };
+            if let Some(source) = self.sources.get_mut(&id) {
+                left_out += if source.has_older { 0 } else { skipped };
+                (source.position, source.has_older) = (next, false);
+            }
+            told.extend(events);
+        }
+        self.clocks.align(&mut told);
+        all.extend(told);
+        all.sort_by_key(|event| event.at_us);
+        (all, left_out)
+    }
+
+    /// Has a source for each member. Returns what the nodes cannot tell: that they are down, paused or continue.
+    fn follow(&mut self, roster: &Roster) -> Vec<Event> {
+        let mut changes = Vec::new();
+        self.sources.retain(|id, source| {
+            roster.nodes.iter().any(|node| node.id == *id && node.address == source.address)
+        });
+        for node in &roster.nodes {
+            if let Some(source) = self.sources.get_mut(&node.id) {
+                if source.state != node.state {
+                    let before = std::mem::replace(&mut source.state, node.state);
+                    changes.extend(change_of(before, node));
+                }
+            } else if let Ok(client) = self.access.control_client(&node.address) {
+                let has_older =
+                    !self.has_begun && (node.state.may_answer() || node.state == NodeState::Paused);
+                let (address, client) = (node.address.clone(), client.with_timeout(TIMEOUT));
+                let (position, state) = (Position::default(), node.state);
+                let source = Source { address, client, position, has_older, state };
+                self.sources.insert(node.id, source);
+            }
+        }
+        self.has_begun = true;
+        changes
+    }
+}
+
+/// The new state of a node that was in another one `before`, as an event, unless the node itself tells.
+fn change_of(before: NodeState, node: &NodeInfo) -> Option<Event> {
+    let place = Event::place_of(NodeId(node.id));
+    let (text, role) = match node.state {
+        NodeState::Running if before == NodeState::Paused => ("continues".to_owned(), None),
+        NodeState::Running | NodeState::Unknown => return None,
+        NodeState::Paused => ("is paused".to_owned(), None),
+        // Whatever it was before, it is no longer.
+        NodeState::Stopped | NodeState::Failed => {
+            (format!("is down: {}", node.why.as_deref().unwrap_or("it was stopped")), Some("down".into()))
+        }
+    };
+    Some(Event { node: Some(node.id), role, ..Event::new(node.since_us?, place, EventKind::Life, text) })
+}

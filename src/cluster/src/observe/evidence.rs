@@ -1,0 +1,55 @@
+//! Collects the evidence that the nodes of a cluster hold against each other.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use consensusctl_client as client;
+use consensusctl_core::Proofs;
+
+use crate::config::ClusterConfig;
+use crate::{Access, AnyCluster, NodeInfo, Result, VerifiedEvidence};
+
+/// A piece of evidence, and the nodes that hold it.
+#[derive(Clone, Debug)]
+pub struct HeldEvidence {
+    /// The piece.
+    pub evidence: VerifiedEvidence,
+    /// The ids of the nodes.
+    pub nodes: Vec<u64>,
+}
+
+/// Collects the evidence of all nodes that may be running, and verifies it with the keys in the configuration. Warns about
+/// pieces that prove nothing, and skips them.
+pub async fn collect_evidence(
+    config: &ClusterConfig,
+    cluster: &AnyCluster,
+    mut warn: impl FnMut(String),
+) -> Result<Vec<HeldEvidence>> {
+    let mut all: BTreeMap<(u64, Bytes), HeldEvidence> = BTreeMap::new();
+    let roster = cluster.roster().await?;
+    let may_run = |node: &&NodeInfo| node.state.may_answer();
+    for node in roster.nodes.iter().filter(may_run) {
+        let Proofs { pieces, members } = match evidence_of(&node.address, cluster.access()).await {
+            Ok(proofs) => proofs,
+            Err(error) => {
+                warn(format!("skipping node {}: {error}", node.id));
+                continue;
+            }
+        };
+        for piece in pieces {
+            match VerifiedEvidence::judge(config, members.clone(), piece.clone()) {
+                Ok(evidence) => {
+                    let key = (evidence.judgement.accused.0, piece);
+                    let held = all.entry(key).or_insert(HeldEvidence { evidence, nodes: Vec::new() });
+                    held.nodes.push(node.id);
+                }
+                Err(why) => warn(format!("node {} returned evidence that proves nothing: {why}", node.id)),
+            }
+        }
+    }
+    Ok(all.into_values().collect())
+}
+
+async fn evidence_of(address: &str, access: &Access) -> std::result::Result<Proofs, client::Error> {
+    access.control_client(address)?.evidence().await
+}

@@ -1,0 +1,154 @@
+//! A piece of evidence as a file: readable JSON, of which a verifier trusts only the signed bytes.
+//!
+//! The file is canonical: everything in it follows from the verifier's own configuration, and the bytes under `proof` and
+//! `later_members`. A verifier builds the file again from these and compares the two byte by byte, so it detects every change.
+
+use bytes::Bytes;
+use consensusctl_core::{FieldValue, Judgement, Keys, NodeId, Statement, TrustedCluster, hex};
+use serde::ser::SerializeMap as _;
+use serde::{Deserialize, Serialize, Serializer};
+use sha2::{Digest as _, Sha256};
+
+use crate::config::ClusterConfig;
+
+/// The value of `format` in every file. The number changes with the format.
+const FORMAT: &str = "consensusctl evidence 1";
+
+/// The largest file that is read: room for the largest piece of evidence, in hexadecimal digits and as readable
+/// messages.
+pub const MAX_EVIDENCE_BYTES: u64 = 128 << 20;
+
+/// A piece of evidence that was verified.
+#[derive(Clone, Debug)]
+pub struct VerifiedEvidence {
+    /// The signed bytes.
+    pub piece: Bytes,
+    /// Proves who the later members are; see [`Proofs`](consensusctl_core::Proofs).
+    pub members: Bytes,
+    /// What they prove.
+    pub judgement: Judgement,
+}
+
+#[derive(Serialize)]
+struct File<'a> {
+    format: &'static str,
+    protocol: &'static str,
+    cluster_id: String,
+    accused: u64,
+    charge: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    provided: Option<&'a str>,
+    messages: Vec<Message<'a>>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    later_members: String,
+    proof: String,
+}
+
+struct Message<'a>(&'a Statement);
+
+/// The fields that a verifier reads. It computes all others, and compares them.
+#[derive(Deserialize)]
+struct Header {
+    format: String,
+    protocol: String,
+    cluster_id: String,
+    #[serde(default)]
+    later_members: String,
+    proof: String,
+}
+
+impl VerifiedEvidence {
+    /// Verifies a piece of evidence, and the proofs of later members, with the keys of a configuration.
+    pub fn judge(config: &ClusterConfig, members: Bytes, piece: Bytes) -> Result<Self, String> {
+        let judgement = (config.entry().judge_evidence)(&trusted_cluster(config), &members, &piece)?;
+        Ok(Self { piece, members, judgement })
+    }
+
+    /// Parses and verifies a file.
+    pub fn read(config: &ClusterConfig, text: &[u8]) -> Result<Self, String> {
+        let header: Header =
+            serde_json::from_slice(text).map_err(|error| format!("it is not an evidence file: {error}"))?;
+        if header.format != FORMAT {
+            return Err(format!("it does not have the format {FORMAT:?}"));
+        }
+        if header.protocol != config.protocol || header.cluster_id != cluster_id(config) {
+            return Err(format!(
+                "it is from the {} cluster {}, but the configuration is for the {} cluster {}",
+                header.protocol,
+                header.cluster_id,
+                config.protocol,
+                cluster_id(config)
+            ));
+        }
+        let piece = unhex(&header.proof).ok_or("its proof is not valid hexadecimal")?;
+        let members = unhex(&header.later_members).ok_or("its list of members is not valid hexadecimal")?;
+        let evidence = Self::judge(config, members, piece)?;
+        if evidence.to_file(config).as_bytes() != text {
+            return Err("its content does not match its proof: the file was changed".to_owned());
+        }
+        Ok(evidence)
+    }
+
+    /// The content of the evidence file.
+    pub fn to_file(&self, config: &ClusterConfig) -> String {
+        let Judgement { accused, charge, provided, statements, .. } = &self.judgement;
+        let file = File {
+            format: FORMAT,
+            protocol: config.protocol,
+            cluster_id: cluster_id(config),
+            accused: accused.0,
+            charge,
+            provided: *provided,
+            messages: statements.iter().map(Message).collect(),
+            later_members: hex(&self.members),
+            proof: hex(&self.piece),
+        };
+        // This cannot fail: there are only strings, numbers and lists of them.
+        let mut text = serde_json::to_string_pretty(&file).unwrap_or_default();
+        text.push('\n');
+        text
+    }
+
+    /// The id of this piece: the first digits of its hash.
+    pub fn id(&self) -> String {
+        hex(&Sha256::digest(&self.piece))[..12].to_owned()
+    }
+}
+
+/// The part of a configuration that a verifier trusts.
+pub(crate) fn trusted_cluster(config: &ClusterConfig) -> TrustedCluster {
+    let keys = config.founding_keys().into_iter().map(|(id, key)| (NodeId(id), key)).collect();
+    TrustedCluster {
+        cluster_id: config.cluster_id,
+        members: config.founding().ids().collect(),
+        keys: Keys::public_only(keys).trusting(config.trusted()),
+    }
+}
+
+fn cluster_id(config: &ClusterConfig) -> String {
+    format!("{:016x}", config.cluster_id)
+}
+
+impl Serialize for Message<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Statement { title, fields } = self.0;
+        let mut map = serializer.serialize_map(Some(fields.len() + 1))?;
+        map.serialize_entry("message", title)?;
+        for (name, words) in fields {
+            match words {
+                FieldValue::One(value) => map.serialize_entry(name, value)?,
+                FieldValue::List(values) => map.serialize_entry(name, values)?,
+            }
+        }
+        map.end()
+    }
+}
+
+fn unhex(text: &str) -> Option<Bytes> {
+    let digits = text.as_bytes();
+    if !digits.len().is_multiple_of(2) || !digits.iter().all(u8::is_ascii_hexdigit) {
+        return None;
+    }
+    let byte = |at: usize| u8::from_str_radix(&text[at..at + 2], 16).ok();
+    (0..digits.len()).step_by(2).map(byte).collect::<Option<Vec<u8>>>().map(Bytes::from)
+}

@@ -1,0 +1,119 @@
+//! [`Condition`]: what `wait` can wait for.
+
+use std::time::Duration;
+
+use super::types::{ClusterStatus, ObservedNode};
+use crate::{Error, Result};
+
+/// How often a condition is checked.
+const POLL: Duration = Duration::from_millis(20);
+
+/// A condition to wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// There is a leader that a quorum follows.
+    Leader,
+    /// See the [module](super).
+    Healthy,
+    /// See the [module](super).
+    Converged,
+    /// All honest nodes that should be running have executed everything up to this index.
+    Applied(u64),
+}
+
+impl std::str::FromStr for Condition {
+    type Err = String;
+
+    fn from_str(text: &str) -> std::result::Result<Self, String> {
+        match text {
+            "leader" | "primary" => Ok(Self::Leader),
+            "healthy" => Ok(Self::Healthy),
+            "converged" => Ok(Self::Converged),
+            _ => text
+                .strip_prefix("applied>=")
+                .and_then(|index| index.trim().parse().ok())
+                .map(Self::Applied)
+                .ok_or_else(|| {
+                    format!("unknown condition `{text}`; use leader, healthy, converged or applied>=N")
+                }),
+        }
+    }
+}
+
+impl Condition {
+    /// What is still missing, or `None` if the condition holds.
+    pub fn missing(self, status: &ClusterStatus) -> Option<String> {
+        let because = |what: &str| {
+            let why =
+                if status.why.is_empty() { String::new() } else { format!(": {}", status.why.join("; ")) };
+            Some(format!("{what}{why}"))
+        };
+        match self {
+            Self::Leader if status.leader.is_none() => {
+                because(&format!("no {}", status.entry().words.leader))
+            }
+            Self::Healthy if !status.healthy => because("not healthy"),
+            Self::Converged => missing_convergence(status),
+            Self::Applied(index) => {
+                let short = |node: &&ObservedNode| node.counts() && node.applied() < Some(index);
+                let nodes: Vec<String> = status.nodes.iter().filter(short).map(applied_of).collect();
+                (!nodes.is_empty())
+                    .then(|| format!("not all nodes have applied {index}: {}", nodes.join(", ")))
+            }
+            Self::Leader | Self::Healthy => None,
+        }
+    }
+}
+
+fn applied_of(node: &ObservedNode) -> String {
+    match node.applied() {
+        Some(applied) => format!("node {} has applied {applied}", node.id),
+        None => format!("node {} does not answer", node.id),
+    }
+}
+
+fn missing_convergence(status: &ClusterStatus) -> Option<String> {
+    let word = status.entry().words.leader;
+    let Some(reference) = status.reference() else { return Some(format!("not converged: no {word}")) };
+    let whose = if status.leader == Some(reference.id) {
+        format!("the {word}'s")
+    } else {
+        format!("node {}'s", reference.id)
+    };
+    let counted: Vec<&ObservedNode> = status.nodes.iter().filter(|node| node.counts()).collect();
+    let there = |node: &&ObservedNode| node.reachable && node.applied() == reference.last();
+    if !counted.iter().all(there) {
+        let all: Vec<String> = counted.into_iter().map(applied_of).collect();
+        let last = reference.last().unwrap_or_default();
+        let index = status.entry().words.index;
+        return Some(format!("not converged: {whose} last {index} is {last}, {}", all.join(", ")));
+    }
+    let differs = counted.iter().find(|node| node.digest() != reference.digest());
+    differs.map(|node| format!("digests differ: node {}'s from {whose}", node.id))
+}
+
+/// Polls until all of `conditions` hold. If they do not within `limit`, the inner error says what is missing.
+pub(crate) async fn until(
+    conditions: &[Condition],
+    limit: Duration,
+    mut ask: impl AsyncFnMut(bool) -> Result<ClusterStatus>,
+) -> Result<Result<ClusterStatus>> {
+    let with_digest = conditions.iter().any(|c| matches!(c, Condition::Converged | Condition::Healthy));
+    let mut missing = "its nodes have not answered".to_owned();
+    let held = async {
+        loop {
+            let status = ask(with_digest).await?;
+            let lacking = conditions.iter().find_map(|condition| condition.missing(&status));
+            match lacking {
+                None => return Ok(status),
+                Some(what) => missing = what,
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    };
+    if let Ok(held) = tokio::time::timeout(limit, held).await {
+        return held.map(Ok);
+    }
+    let limit = humantime::format_duration(limit);
+    Ok(Err(Error::failed(format!("timed out after {limit}: {missing}"))))
+}

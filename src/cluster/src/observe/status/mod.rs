@@ -1,0 +1,282 @@
+//! The status of a cluster, with reasons. It combines what the supervisor knows with what the nodes report.
+//!
+//! A cluster is **healthy** if it has a leader that a quorum follows, and every node that should be running is
+//! reachable and, within two heartbeats, has executed everything that the leader had committed when it was asked. Nodes
+//! at the same index must have the same digest. It is **converged** if it has a leader with nothing left to commit or
+//! execute, and all nodes are at its index with its digest. Nodes that were stopped on purpose are ignored. Paused,
+//! cut-off and failed nodes should be running, so they keep the cluster from being healthy or converged.
+//!
+//! Nodes that were made to lie count neither for nor against the cluster. Quorums are determined among the other nodes,
+//! and if the leader lies, the most advanced honest node replaces it in comparisons. So a cluster is healthy if its
+//! honest nodes are, which is all that the protocol promises. It is not healthy while its leader is a node that
+//! provably lied.
+//!
+//! Outside a laboratory, nobody says who lies. So under BFT, a claim that would make *other* nodes look bad, such as
+//! a higher index, a later view or other members, counts only as far as f + 1 nodes make it: see `vouched`.
+//!
+//! The [headline](ClusterStatus::headline) summarizes this in one line, with the same words for the same situation: the
+//! leader, whether the cluster is healthy, the main causes if it is not, and nodes that are stopped or convicted.
+//! Details are in the status of each node.
+
+mod accusations;
+mod condition;
+mod reasons;
+#[doc(hidden)]
+pub mod samples;
+mod types;
+mod warnings;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub use condition::Condition;
+pub(crate) use condition::until;
+use consensusctl_client::{ControlClient, Error as ClientError};
+use consensusctl_core::text::counted;
+use consensusctl_engine::telemetry::{ConfigurationReport, NodeStatus};
+use consensusctl_server::registry::Entry;
+use types::NOT_A_MEMBER;
+pub use types::{ClusterStatus, ConvictedNode, ObservedNode, SuspectedNode};
+
+use crate::faults::assignment::outside_fault_model;
+use crate::supervisor::rpc::entry_of;
+use crate::{Access, DiskFault, NodeInfo, NodeState, Partition, Roster};
+
+/// How long a healthy node may take to catch up with the leader: about two heartbeats.
+const HEALTHY_LAG: Duration = Duration::from_millis(100);
+/// How often to ask a node that lags behind again within that time.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a node may take to report its status. This is ample, as a node needs neither its disk nor its peers for
+/// that.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Collects the status of nodes. Reuses its connections, so that repeated calls are cheap.
+#[derive(Debug)]
+pub struct StatusCollector {
+    access: Access,
+    clients: BTreeMap<String, ControlClient>,
+}
+
+impl StatusCollector {
+    /// A collector that connects like this.
+    pub fn new(access: Access) -> Self {
+        Self { access, clients: BTreeMap::new() }
+    }
+
+    /// How it connects.
+    pub fn access(&self) -> &Access {
+        &self.access
+    }
+
+    /// Asks all nodes that may be running, in parallel. A node that does not answer in time counts as unreachable.
+    pub async fn collect(&mut self, info: &Roster, with_digest: bool) -> ClusterStatus {
+        let running = |node: &&NodeInfo| node.state.may_answer();
+        let answers = self.ask(info.nodes.iter().filter(running), with_digest).await;
+        let mut answers: Answers =
+            answers.into_iter().map(|(id, answer)| (id, info.recognize(id, answer))).collect();
+        let goal = committed(info, &answers);
+        let mut late = lagging(info, &answers, goal);
+        for _ in 0..HEALTHY_LAG.as_millis() / RETRY_INTERVAL.as_millis() {
+            if late.is_empty() {
+                break;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            let again = self.ask(info.nodes.iter().filter(|node| late.contains(&node.id)), with_digest).await;
+            let again = again.into_iter().map(|(id, answer)| (id, info.recognize(id, answer)));
+            answers.extend(again.filter(|(_, answer)| answer.is_ok()));
+            late = lagging(info, &answers, goal);
+        }
+        assess(entry_of(&info.protocol), info, &answers, goal)
+    }
+
+    async fn ask(&mut self, nodes: impl Iterator<Item = &NodeInfo>, with_digest: bool) -> Answers {
+        let mut asked = Vec::new();
+        for node in nodes {
+            if let Some(client) = self.client(&node.address) {
+                let asking =
+                    async move { client.status(!with_digest).await.map_err(ClientError::of_one_node) };
+                asked.push((node.id, tokio::spawn(asking)));
+            }
+        }
+        let mut answers = Answers::new();
+        for (id, answer) in asked {
+            answers.insert(id, answer.await.unwrap_or_else(|error| Err(error.to_string())));
+        }
+        answers
+    }
+
+    fn client(&mut self, address: &str) -> Option<ControlClient> {
+        if !self.clients.contains_key(address) {
+            let client = self.access.control_client(address).ok()?.with_timeout(ANSWER_TIMEOUT);
+            self.clients.insert(address.to_owned(), client);
+        }
+        self.clients.get(address).cloned()
+    }
+}
+
+/// A node's report, or why there is none.
+type Answer = Result<NodeStatus, String>;
+
+/// The answers of the nodes that were asked.
+type Answers = BTreeMap<u64, Answer>;
+
+/// The highest value that at least one honest node has reached, if `liars` of those who report may lie. With too few reports,
+/// the lowest one.
+pub(crate) fn vouched<T: Ord>(liars: usize, reported: impl Iterator<Item = T>) -> Option<T> {
+    let mut values: Vec<T> = reported.collect();
+    values.sort_unstable_by(|a, b| b.cmp(a));
+    values.into_iter().take(liars + 1).next_back()
+}
+
+/// How many nodes may lie in addition to those that were told to.
+fn unknown_liars(info: &Roster) -> usize {
+    let known = info.nodes.iter().filter(|node| node.malicious.is_some()).count();
+    entry_of(&info.protocol).liars(info.nodes.len()).saturating_sub(known)
+}
+
+/// The committed index reported by the leader, or 0 without a leader. Under BFT, the highest one that an honest node
+/// has reached.
+fn committed(info: &Roster, answers: &Answers) -> u64 {
+    let lies = |id: u64| info.nodes.iter().any(|node| node.id == id && node.malicious.is_some());
+    let reports = || answers.values().filter_map(|answer| answer.as_ref().ok());
+    let leaders = reports().filter(|report| report.replica.leader == Some(report.id));
+    match leaders.max_by_key(|report| report.replica.epoch) {
+        None => 0,
+        Some(leader) if !entry_of(&info.protocol).signs => leader.replica.committed,
+        Some(_) => {
+            let honest = reports().filter(|report| !lies(report.id));
+            vouched(unknown_liars(info), honest.map(|report| report.replica.committed)).unwrap_or(0)
+        }
+    }
+}
+
+/// The newest members that an honest node knows. Of several with that index, those that most nodes report.
+fn newest_members<'a>(entry: &Entry, info: &Roster, answers: &'a Answers) -> Option<&'a ConfigurationReport> {
+    let all = || answers.values().filter_map(|answer| Some(&answer.as_ref().ok()?.configuration));
+    let index = vouched(entry.liars(info.nodes.len()), all().map(|members| members.index))?;
+    let votes = |members: &&ConfigurationReport| {
+        (!members.members.is_empty(), all().filter(|other| other == members).count())
+    };
+    all().filter(|members| members.index == index).max_by_key(votes)
+}
+
+/// The honest nodes that have not executed up to `goal`.
+fn lagging(info: &Roster, answers: &Answers, goal: u64) -> Vec<u64> {
+    let honest = info.nodes.iter().filter(|node| node.malicious.is_none());
+    let lags = |id: &u64| matches!(answers.get(id), Some(Ok(report)) if report.replica.applied < goal);
+    honest.map(|node| node.id).filter(lags).collect()
+}
+
+/// Combines what is known into a status. A node that has not applied everything up to `goal` is behind.
+fn assess(entry: &Entry, info: &Roster, answers: &Answers, goal: u64) -> ClusterStatus {
+    let node = |node: &NodeInfo| of_node(node.clone(), answers.get(&node.id).cloned(), &info.partition);
+    let mut nodes: Vec<ObservedNode> = info.nodes.iter().map(node).collect();
+    let applied = nodes.iter().filter(|node| node.is_honest()).filter_map(ObservedNode::applied);
+    let highest = vouched(unknown_liars(info), applied);
+    let newest = newest_members(entry, info, answers);
+    if let Some(members) = newest.filter(|configuration| !configuration.members.is_empty()) {
+        for node in &mut nodes {
+            let standing = members.get(node.id).map_or(NOT_A_MEMBER, |member| &member.standing);
+            node.standing = Some(standing.to_owned());
+        }
+    }
+    for node in &mut nodes {
+        node.behind = node.applied().and_then(|applied| Some(highest?.saturating_sub(applied)));
+        if node.is_member() && node.applied().is_some_and(|applied| applied < goal) {
+            let behind = counted(node.behind.unwrap_or_default(), "index", "indices");
+            node.why.push(format!("{behind} behind"));
+        }
+    }
+    let liars = nodes.iter().filter(|node| !node.is_honest()).count();
+    let mut status = ClusterStatus {
+        name: info.name.clone(),
+        protocol: info.protocol.clone(),
+        tolerates: entry.max_faults(nodes.iter().filter(|node| node.votes()).count() as u64),
+        leader: reasons::leader_of(entry, &nodes),
+        healthy: false,
+        headline: String::new(),
+        why: Vec::new(),
+        partition: info.partition.clone(),
+        warnings: outside_fault_model(entry, nodes.len(), liars)
+            .into_iter()
+            .chain(info.links.iter().map(|fault| format!("links {fault}")))
+            .chain(warnings::of_nodes(&nodes))
+            .collect(),
+        convicted: accusations::convicted(&nodes),
+        suspicions: accusations::suspected(&nodes),
+        configuration: None,
+        nodes,
+    };
+    if let Some(Ok(leader)) = status.leader.and_then(|id| answers.get(&id)) {
+        if entry.signs {
+            status.configuration = newest.cloned();
+        } else {
+            status.configuration = Some(leader.configuration.clone());
+            reasons::add_leader_reports(&mut status, leader);
+        }
+    }
+    reasons::compare_nodes(entry, &mut status);
+    let causes = reasons::causes(entry, &status);
+    status.why = reasons::all(&status, &causes);
+    status.healthy = status.why.is_empty();
+    name_convicted(&mut status);
+    status.headline = reasons::headline(entry, &status, causes);
+    status
+}
+
+/// Adds convictions to the problems of the convicted nodes. This comes last, as they do not make the cluster unhealthy
+/// unless the leader is convicted.
+fn name_convicted(status: &mut ClusterStatus) {
+    for ConvictedNode { id, newest, .. } in &status.convicted {
+        if let Some(node) = status.nodes.iter_mut().find(|node| node.id == *id) {
+            node.why.insert(0, format!("convicted: {newest}"));
+        }
+    }
+}
+
+fn of_node(node: NodeInfo, answer: Option<Answer>, partition: &Partition) -> ObservedNode {
+    let mut why: Vec<String> = node.why.into_iter().collect();
+    let mut status = ObservedNode {
+        id: node.id,
+        address: node.address,
+        standing: None,
+        pid: node.pid,
+        state: node.state,
+        reachable: false,
+        report: None,
+        behind: None,
+        cut_off_from: partition.blocked(node.id).into_iter().collect(),
+        malicious: node.malicious,
+        misbehaviour: node.misbehaviour,
+        why: Vec::new(),
+        log: node.log,
+    };
+    if node.state == NodeState::Paused {
+        why.push("paused".to_owned());
+    }
+    match answer {
+        None => {}
+        Some(Err(error)) => why.push(format!("does not answer: {error}")),
+        Some(Ok(report)) => {
+            status.reachable = true;
+            status.state = NodeState::Running;
+            status.cut_off_from.extend(&report.blocked);
+            status.cut_off_from.sort_unstable();
+            status.cut_off_from.dedup();
+            status.misbehaviour = status.misbehaviour.or_else(|| report.misbehaviour.clone());
+            status.malicious =
+                status.malicious.or_else(|| Some(report.misbehaviour.as_ref()?.behaviour.clone()));
+            why.extend_from_slice(&report.replica.why);
+            status.report = Some(report);
+        }
+    }
+    match node.disk {
+        DiskFault::Ok => {}
+        fault => why.push(format!("injected disk fault: {fault}")),
+    }
+    status.why = why;
+    status
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,160 @@
+//! Determines the leader, the reasons why a cluster or node is not healthy, and the headline.
+
+use consensusctl_core::Role;
+use consensusctl_engine::telemetry::NodeStatus;
+use consensusctl_server::registry::Entry;
+
+use super::types::{ClusterStatus, ObservedNode};
+use crate::NodeState;
+use crate::faults::list;
+
+/// The number of honest voters that must agree: a quorum, or all of them if fewer are honest.
+fn needed(entry: &Entry, nodes: &[ObservedNode]) -> usize {
+    let voters = || nodes.iter().filter(|node| node.votes());
+    let honest = voters().filter(|node| node.is_honest()).count();
+    (entry.quorum(voters().count() as u64) as usize).min(honest).max(1)
+}
+
+/// The node that claims to lead in the highest epoch, if a quorum of all nodes follows it. Under BFT, a claim
+/// counts only if a quorum follows it. A node that is cut off from the leader does not follow it, even if it says so: in PBFT,
+/// nodes know the leader of an epoch in advance, without hearing from it.
+pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<u64> {
+    let needed = needed(entry, nodes);
+    let is_followed = |leader: &ObservedNode| {
+        let follows = |node: &&ObservedNode| {
+            node.is_honest()
+                && node.votes()
+                && node.leader() == Some(leader.id)
+                && node.epoch() == leader.epoch()
+                && !node.cut_off_from.contains(&leader.id)
+        };
+        nodes.iter().filter(follows).count() >= needed
+    };
+    let claims =
+        nodes.iter().filter(|node| node.leader() == Some(node.id) && node.role() == Some(Role::Leader));
+    let credible = claims.filter(|node| !entry.signs || is_followed(node));
+    credible.max_by_key(|node| node.epoch()).filter(|leader| is_followed(leader)).map(|leader| leader.id)
+}
+
+/// Adds the leader's reports about its peers to their status, except about nodes that do not run, whose reason is known.
+pub(super) fn add_leader_reports(status: &mut ClusterStatus, leader: &NodeStatus) {
+    for peer in &leader.replica.peers {
+        let node = status.nodes.iter_mut().find(|node| node.id == peer.id);
+        if let (Some(node), Some(why)) = (node, &peer.why)
+            && !matches!(node.state, NodeState::Stopped | NodeState::Failed)
+        {
+            node.why.push(why.clone());
+        }
+    }
+}
+
+/// Compares the nodes with the leader, or with the [reference](ClusterStatus::reference) if the leader lies.
+pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
+    let Some(leader) = status.leader else { return };
+    let Some(reference) = status.reference().cloned() else { return };
+    let word = entry.words.leader;
+    let whose =
+        if reference.id == leader { format!("the {word}'s") } else { format!("node {}'s", reference.id) };
+    let others = |node: &&mut ObservedNode| node.reachable && node.is_member() && node.id != leader;
+    for node in status.nodes.iter_mut().filter(others) {
+        if node.leader() != Some(leader) && !node.needs_key() {
+            let follows = node.leader().map_or(format!("no {word}"), |id| format!("node {id}"));
+            node.why.push(format!("follows {follows}, although node {leader} leads"));
+        }
+        let same_index = node.digest_at().is_some() && node.digest_at() == reference.digest_at();
+        if same_index && node.digest() != reference.digest() {
+            let at = node.digest_at().unwrap_or_default();
+            node.why.push(format!("its state differs from {whose} at {} {at}", entry.words.index));
+        }
+    }
+}
+
+/// Why the cluster as a whole is not healthy.
+pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
+    let mut causes = Vec::new();
+    let word = entry.words.leader;
+    let voters = status.nodes.iter().filter(|node| node.votes());
+    let honest: Vec<_> = voters.clone().filter(|node| node.is_honest()).collect();
+    let reachable: Vec<_> = honest.iter().filter(|node| node.reachable).collect();
+    let who = if honest.len() < voters.count() { "honest nodes" } else { "nodes" };
+    let needed = needed(entry, &status.nodes);
+    // The number of nodes that each node can reach.
+    let together = reachable
+        .iter()
+        .map(|node| reachable.iter().filter(|other| !node.cut_off_from.contains(&other.id)).count());
+    if reachable.len() < needed {
+        let (there, all) = (reachable.len(), honest.len());
+        causes.push(format!("no quorum: {there} of {all} {who} reachable, {needed} needed"));
+    } else if status.leader.is_none() && together.max().unwrap_or_default() < needed {
+        causes.push(format!("no quorum: no {needed} {who} can reach each other"));
+    } else if status.leader.is_none() {
+        causes.push(format!("no {word} has a quorum"));
+    }
+    if let Some(liar) = status.convicted.iter().find(|liar| status.leader == Some(liar.id)) {
+        causes.push(format!("{word} {} is convicted", liar.id));
+    }
+    let cut_off: Vec<u64> =
+        status.nodes.iter().filter(|node| !node.cut_off_from.is_empty()).map(|node| node.id).collect();
+    if !status.partition.is_healed() {
+        causes.push(format!("partitioned: {}", status.partition));
+    } else if !cut_off.is_empty() {
+        causes.push(of_nodes(&cut_off, "is cut off from other nodes", "are cut off from other nodes"));
+    }
+    causes
+}
+
+/// All reasons why the cluster is not healthy: those of the cluster as a whole, and those of each node.
+pub(super) fn all(status: &ClusterStatus, causes: &[String]) -> Vec<String> {
+    let mut why = causes.to_vec();
+    for node in status.nodes.iter().filter(|node| node.counts() && !node.why.is_empty()) {
+        why.push(format!("node {}: {}", node.id, node.why.join(", ")));
+    }
+    for node in status.nodes.iter().filter(|node| node.counts() && !node.reachable && node.why.is_empty()) {
+        why.push(format!("node {} is not reachable", node.id));
+    }
+    why
+}
+
+/// The status of the cluster in one line.
+pub(super) fn headline(entry: &Entry, status: &ClusterStatus, causes: Vec<String>) -> String {
+    let word = entry.words.leader;
+    let leads = status.leader.map_or(format!("no {word}"), |id| format!("{word} {id}"));
+    let which = |which: &dyn Fn(&ObservedNode) -> bool| -> Vec<u64> {
+        status.nodes.iter().filter(|node| which(node)).map(|node| node.id).collect()
+    };
+    let silent = |node: &ObservedNode| {
+        node.counts() && !node.reachable && !matches!(node.state, NodeState::Failed | NodeState::Paused)
+    };
+    // Without a leader or when cut off, the problems of a node are already explained by the causes.
+    let explained = |node: &ObservedNode| status.leader.is_none() || !node.cut_off_from.is_empty();
+    let unwell =
+        |node: &ObservedNode| node.counts() && node.reachable && !status.keeps_up(node) && !explained(node);
+    let mut parts = causes;
+    let mut group = |ids: Vec<u64>, one: &str, many: &str| {
+        if !ids.is_empty() {
+            parts.push(of_nodes(&ids, one, many));
+        }
+    };
+    group(which(&|node| node.state == NodeState::Failed), "has failed", "have failed");
+    group(which(&|node| node.state == NodeState::Paused), "is paused", "are paused");
+    group(which(&silent), "does not answer", "do not answer");
+    if !status.healthy {
+        group(which(&unwell), "has problems", "have problems");
+    }
+    let health = if status.healthy { "healthy".to_owned() } else { "not healthy".to_owned() };
+    // These do not make the cluster unhealthy: it works without them.
+    let led = |id: u64| status.leader == Some(id);
+    let convicted = status.convicted.iter().map(|one| one.id).filter(|id| !led(*id)).collect();
+    group(convicted, "is convicted", "are convicted");
+    group(which(&|node| node.state == NodeState::Stopped), "is stopped", "are stopped");
+    let colon = if status.healthy { "; " } else { ": " };
+    let parts = parts.join("; ");
+    format!("{leads}, {health}{}{parts}", if parts.is_empty() { "" } else { colon })
+}
+
+fn of_nodes(ids: &[u64], one: &str, many: &str) -> String {
+    match ids {
+        [id] => format!("node {id} {one}"),
+        _ => format!("nodes {} {many}", list(ids)),
+    }
+}

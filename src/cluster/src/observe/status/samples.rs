@@ -1,0 +1,68 @@
+//! Made-up nodes, for tests of the status and of its display.
+
+use consensusctl_core::{Role, Status};
+use consensusctl_engine::telemetry::NodeStatus;
+use consensusctl_server::registry::Entry;
+
+use super::{Answer, ClusterStatus, assess, committed};
+use crate::supervisor::rpc::{NodeInfo, NodeState};
+use crate::{DiskFault, Partition, Roster};
+
+/// What is known about a node: its info, and its answer if it was asked.
+pub type Known = (NodeInfo, Option<Answer>);
+
+/// The info and report of a running node. It leads if `leader` is its id.
+pub fn node(id: u64, leader: Option<u64>) -> Known {
+    let info = NodeInfo {
+        id,
+        address: format!("127.0.0.1:{}", 5000 + id),
+        pid: Some(100 + id as u32),
+        state: NodeState::Running,
+        since_us: None,
+        why: None,
+        log: Some("node.log".into()),
+        disk: DiskFault::Ok,
+        malicious: None,
+        misbehaviour: None,
+    };
+    let report = NodeStatus {
+        id,
+        replica: Status {
+            role: if leader == Some(id) { Role::Leader } else { Role::Follower },
+            epoch: 3,
+            leader,
+            last: 10,
+            committed: 10,
+            applied: 10,
+            ..Status::default()
+        },
+        digest: Some("ab".to_owned()),
+        digest_at: Some(10),
+        ..NodeStatus::default()
+    };
+    (info, Some(Ok(report)))
+}
+
+pub fn assessed(entry: &Entry, nodes: Vec<Known>, partition: Partition) -> ClusterStatus {
+    let roster = Roster {
+        name: "lab".to_owned(),
+        protocol: entry.name.to_owned(),
+        cluster_id: None,
+        partition,
+        links: Vec::new(),
+        nodes: nodes.iter().map(|(info, _)| info.clone()).collect(),
+    };
+    let answers = nodes.into_iter().filter_map(|(info, answer)| Some((info.id, answer?))).collect();
+    let goal = committed(&roster, &answers);
+    assess(entry, &roster, &answers, goal)
+}
+
+pub fn in_state(id: u64, state: NodeState, why: Option<&str>) -> Known {
+    let (mut info, _) = node(id, None);
+    (info.state, info.why) = (state, why.map(str::to_owned));
+    (info, None)
+}
+
+pub fn report(node: &mut Known) -> &mut NodeStatus {
+    node.1.as_mut().and_then(|answer| answer.as_mut().ok()).expect("the node has answered")
+}

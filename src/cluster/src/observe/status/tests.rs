@@ -1,0 +1,364 @@
+use consensusctl_core::{Conviction, Misbehaviour, PeerStatus, Role, Suspicion};
+use consensusctl_protocols::{pbft, raft};
+
+use super::samples::*;
+use super::*;
+
+fn status_of(nodes: Vec<Known>) -> ClusterStatus {
+    status_under(nodes, Partition::default())
+}
+
+fn status_under(nodes: Vec<Known>, partition: Partition) -> ClusterStatus {
+    assessed(raft(), nodes, partition)
+}
+
+fn holds(condition: &str, status: &ClusterStatus) -> bool {
+    condition.parse::<Condition>().unwrap().missing(status).is_none()
+}
+
+#[test]
+fn a_cluster_without_problems_is_healthy_and_converged() {
+    let status = status_of((1..=5).map(|id| node(id, Some(2))).collect());
+    assert_eq!((status.leader, status.healthy, &status.why), (Some(2), true, &Vec::new()));
+    for condition in ["leader", "healthy", "converged", "applied>=10"] {
+        assert!(holds(condition, &status), "{condition}");
+    }
+    let missing = Condition::Applied(11).missing(&status).unwrap();
+    assert!(missing.contains("node 1 has applied 10"), "{missing}");
+}
+
+#[test]
+fn a_node_that_was_stopped_on_purpose_is_reported_but_not_required() {
+    let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(2))).collect();
+    nodes.push(in_state(5, NodeState::Stopped, Some("stopped by `kill`")));
+    let status = status_of(nodes);
+    assert!(status.healthy && holds("converged", &status));
+    assert_eq!(status.nodes[4].why, ["stopped by `kill`"]);
+}
+
+#[test]
+fn a_failed_or_paused_node_makes_the_cluster_unhealthy_and_is_named_with_its_reason() {
+    let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
+    nodes.push(in_state(4, NodeState::Paused, None));
+    nodes.push(in_state(5, NodeState::Failed, Some("killed by SIGKILL")));
+    let status = status_of(nodes);
+    assert_eq!(status.leader, Some(2));
+    assert_eq!(status.why, ["node 4: paused", "node 5: killed by SIGKILL"]);
+    assert!(!holds("healthy", &status) && !holds("converged", &status) && holds("leader", &status));
+}
+
+#[test]
+fn the_status_does_not_change_when_the_leader_notices_that_a_node_was_stopped() {
+    let mut nodes: Vec<_> = (1..=5).map(|id| node(id, Some(1))).collect();
+    nodes[1] = in_state(2, NodeState::Stopped, Some("stopped by `kill`"));
+    let first = status_of(nodes.clone());
+    let why = Some("has not answered the leader for 2.0 s".to_owned());
+    report(&mut nodes[0]).replica.peers.push(PeerStatus { id: 2, why, ..PeerStatus::default() });
+    let mut later = status_of(nodes.clone());
+    later.nodes[0].report.as_mut().unwrap().replica.peers.clear();
+    assert_eq!(first, later, "the node was stopped on purpose");
+    assert_eq!((&*later.headline, later.healthy), ("leader 1, healthy; node 2 is stopped", true));
+    nodes[1] = node(2, Some(1));
+    let running = status_of(nodes);
+    assert_eq!(running.nodes[1].why, ["has not answered the leader for 2.0 s"]);
+    assert_eq!(running.headline, "leader 1, not healthy: node 2 has problems");
+}
+
+#[test]
+fn cuts_reported_by_nodes_count_even_if_the_supervisor_knows_of_none() {
+    let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(1))).collect();
+    for id in 1..=4 {
+        report(&mut nodes[id - 1]).blocked = if id <= 2 { vec![3, 4] } else { vec![1, 2] };
+    }
+    let status = assessed(pbft(), nodes, Partition::default());
+    let headline = "no primary, not healthy: no quorum: no 3 nodes can reach each other; nodes 1, 2, 3, 4 are cut off from other nodes";
+    assert_eq!((status.leader, &*status.headline), (None, headline));
+}
+
+#[test]
+fn answers_from_other_clusters_or_nodes_are_rejected() {
+    let (info, answer) = node(1, Some(1));
+    let mut roster = Roster::unsupervised(
+        "lab".to_owned(),
+        "raft".to_owned(),
+        7,
+        [(1, info.address.clone()), (2, info.address)],
+    );
+    let other = roster.recognize(1, answer.clone().unwrap()).unwrap_err();
+    assert!(other.starts_with("its address is used by another cluster"), "{other}");
+    roster.cluster_id = Some(0);
+    assert!(roster.recognize(1, answer.clone().unwrap()).is_ok());
+    assert_eq!(roster.recognize(2, answer.unwrap()).unwrap_err(), "its address is used by node 1");
+}
+
+#[test]
+fn a_leader_that_only_a_minority_follows_does_not_lead() {
+    let mut nodes: Vec<_> = (1..=5).map(|id| node(id, None)).collect();
+    for id in [1, 2] {
+        nodes[id - 1] = node(id as u64, Some(1));
+    }
+    let all = (1..=5).collect();
+    let partition = Partition::groups(&all, vec![[1, 2].into()]).unwrap();
+    let status = status_under(nodes, partition);
+    assert_eq!(status.leader, None);
+    assert_eq!(status.why[0], "no leader has a quorum");
+    assert_eq!(status.why[1], "partitioned: 1, 2 | 3, 4, 5");
+}
+
+#[test]
+fn a_node_that_is_cut_off_from_a_primary_does_not_follow_it() {
+    let nodes = || (1..=4).map(|id| node(id, Some(1))).collect::<Vec<_>>();
+    let all = (1..=4).collect();
+    let halves = Partition::groups(&all, vec![[1, 2].into()]).unwrap();
+    let status = assessed(pbft(), nodes(), halves);
+    assert_eq!(status.leader, None, "a view needs a quorum to have a leader");
+    assert_eq!(status.why, ["no quorum: no 3 nodes can reach each other", "partitioned: 1, 2 | 3, 4"]);
+    let one_away = Partition::groups(&all, vec![[4].into()]).unwrap();
+    assert_eq!(assessed(pbft(), nodes(), one_away).leader, Some(1));
+}
+
+#[test]
+fn of_two_nodes_that_claim_to_lead_the_one_in_the_later_epoch_does() {
+    let mut nodes: Vec<_> = (1..=5).map(|id| node(id, Some(2))).collect();
+    nodes[0] = node(1, Some(1));
+    report(&mut nodes[0]).replica.epoch = 2;
+    let status = status_of(nodes);
+    assert_eq!(status.leader, Some(2));
+    assert_eq!(status.nodes[0].why, ["follows node 1, although node 2 leads"]);
+}
+
+#[test]
+fn a_missing_quorum_is_reported_with_numbers() {
+    let mut nodes = vec![node(1, None), node(2, None)];
+    nodes.extend((3..=5).map(|id| in_state(id, NodeState::Stopped, None)));
+    assert_eq!(status_of(nodes).why, ["no quorum: 2 of 5 nodes reachable, 3 needed"]);
+}
+
+#[test]
+fn equal_indices_with_different_digests_are_not_convergence() {
+    let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
+    report(&mut nodes[2]).digest = Some("cd".to_owned());
+    let status = status_of(nodes);
+    assert_eq!(status.nodes[2].why, ["its state differs from the leader's at index 10"]);
+    assert!(Condition::Converged.missing(&status).unwrap().starts_with("digests differ"));
+}
+
+#[test]
+fn a_node_behind_the_commit_index_of_the_leader_is_neither_converged_nor_healthy() {
+    let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
+    report(&mut nodes[0]).replica.applied = 9;
+    report(&mut nodes[0]).digest_at = Some(9);
+    let status = status_of(nodes);
+    assert_eq!(status.nodes[0].behind, Some(1));
+    assert_eq!(status.why, ["node 1: 1 index behind"]);
+    assert!(!holds("healthy", &status) && !holds("converged", &status));
+}
+
+/// After a restart of the whole cluster, all nodes are equal because none has executed anything yet.
+#[test]
+fn nodes_that_are_equal_but_have_not_caught_up_with_the_log_have_not_converged() {
+    let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
+    for node in &mut nodes {
+        (report(node).replica.applied, report(node).replica.committed) = (0, 0);
+    }
+    let missing = Condition::Converged.missing(&status_of(nodes.clone())).unwrap();
+    assert!(missing.contains("last index is 10, node 1 has applied 0"), "{missing}");
+    for node in &mut nodes {
+        (report(node).replica.leader, report(node).replica.last) = (None, 0);
+    }
+    let missing = Condition::Converged.missing(&status_of(nodes)).unwrap();
+    assert!(missing.contains("no leader"), "{missing}");
+}
+
+#[test]
+fn a_node_that_does_not_answer_is_unreachable_with_the_reason() {
+    let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
+    nodes[0].1 = Some(Err("no answer within 500ms".to_owned()));
+    let status = status_of(nodes);
+    assert!(!status.nodes[0].reachable);
+    assert_eq!(status.why, ["node 1: does not answer: no answer within 500ms"]);
+}
+
+#[test]
+fn unknown_conditions_are_refused_with_the_known_ones() {
+    assert!("happy".parse::<Condition>().unwrap_err().contains("applied>=N"));
+}
+
+/// Four nodes of a protocol that tolerates one liar. The liars report that they have done little.
+fn with_liars(leader: u64, liars: &[u64], change: impl Fn(&mut [Known])) -> ClusterStatus {
+    let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(leader))).collect();
+    for liar in liars {
+        let lying = &mut nodes[*liar as usize - 1];
+        lying.0.malicious = Some("silent".to_owned());
+        let report = report(lying);
+        (report.replica.applied, report.replica.committed, report.replica.last, report.digest) =
+            (3, 3, 3, Some("cd".to_owned()));
+    }
+    change(&mut nodes);
+    assessed(pbft(), nodes, Partition::default())
+}
+
+#[test]
+fn a_liar_counts_neither_for_nor_against_the_cluster() {
+    for (leader, liar) in [(1, 4), (1, 1)] {
+        let status = with_liars(leader, &[liar], |_| {});
+        assert_eq!((status.leader, status.healthy, status.tolerates), (Some(leader), true, 1), "{status:#?}");
+        for condition in ["leader", "healthy", "converged", "applied>=10"] {
+            assert!(holds(condition, &status), "{condition} with liar {liar}");
+        }
+        assert_eq!(status.node(liar).unwrap().malicious.as_deref(), Some("silent"));
+        assert_eq!(status.nodes.iter().filter(|node| node.malicious.is_some()).count(), 1);
+        assert!(status.warnings.is_empty());
+    }
+}
+
+#[test]
+fn a_liar_does_not_make_up_for_an_honest_node() {
+    let down = |nodes: &mut [Known]| nodes[1] = in_state(2, NodeState::Failed, Some("killed"));
+    let status = with_liars(1, &[4], down);
+    assert_eq!(status.leader, None, "three of four are a quorum, and only two of them are honest");
+    assert_eq!(status.why[0], "no quorum: 2 of 3 honest nodes reachable, 3 needed");
+    // In a cluster without a liar, three of four suffice.
+    assert_eq!(with_liars(1, &[], down).leader, Some(1));
+}
+
+#[test]
+fn the_claim_of_a_liar_to_lead_is_ignored_without_a_quorum() {
+    let claims = |nodes: &mut [Known]| {
+        let report = report(&mut nodes[3]);
+        (report.replica.leader, report.replica.epoch, report.replica.role) = (Some(4), 9, Role::Leader);
+    };
+    assert_eq!(with_liars(1, &[4], claims).leader, Some(1));
+    assert_eq!(with_liars(1, &[], claims).leader, Some(1), "even if nobody knows that it lies");
+}
+
+#[test]
+fn an_unknown_liar_cannot_make_the_others_look_bad() {
+    for liar in [1, 4] {
+        let status = with_liars(1, &[], |nodes| {
+            let report = report(&mut nodes[liar - 1]);
+            (report.replica.applied, report.replica.committed) = (u64::MAX, u64::MAX);
+            let alone =
+                consensusctl_core::Configuration::without_addresses([consensusctl_core::NodeId(liar as u64)]);
+            report.configuration = ConfigurationReport { index: 99, ..(&alone).into() };
+            report.replica.peers.push(PeerStatus {
+                id: 2,
+                why: Some("slander".into()),
+                ..PeerStatus::default()
+            });
+        });
+        assert_eq!((status.leader, &status.why), (Some(1), &Vec::new()));
+        assert!(status.nodes.iter().all(|node| node.votes() && node.behind == Some(0)), "{status:#?}");
+        assert_eq!(status.configuration.unwrap().index, 0);
+    }
+}
+
+#[test]
+fn honest_nodes_are_compared_with_each_other_when_the_leader_lies() {
+    let differs = |nodes: &mut [Known]| report(&mut nodes[2]).digest = Some("ef".to_owned());
+    let status = with_liars(1, &[1], differs);
+    assert!(!status.healthy && !holds("converged", &status));
+    assert!(status.why.iter().any(|why| why.contains("its state differs from node 4's")), "{:?}", status.why);
+    let trails = |nodes: &mut [Known]| report(&mut nodes[2]).replica.applied = 7;
+    let status = with_liars(1, &[1], trails);
+    assert_eq!(status.why, ["node 3: 3 indices behind"]);
+}
+
+#[test]
+fn too_many_liars_cause_a_warning_and_the_other_nodes_are_still_judged() {
+    let status = with_liars(1, &[3, 4], |_| {});
+    assert_eq!(status.warnings, ["2 of 4 replicas lie: outside the fault model, which tolerates 1"]);
+    assert_eq!((status.leader, status.healthy), (Some(1), true));
+}
+
+#[test]
+fn the_status_includes_what_a_node_reports_about_itself() {
+    let says = |nodes: &mut [Known]| {
+        let report = report(&mut nodes[1]);
+        report.misbehaviour = Some(Misbehaviour::new("equivocate", 7));
+        report.replica.details.insert("low_water_mark".into(), 128);
+    };
+    let status = with_liars(1, &[], says);
+    let json = serde_json::to_value(&status).unwrap();
+    assert_eq!(json["nodes"][1]["malicious"], "equivocate");
+    assert_eq!(json["nodes"][1]["misbehaviour"]["seed"], 7);
+    assert_eq!(json["nodes"][1]["details"]["low_water_mark"], 128);
+    assert!(json["nodes"][0]["malicious"].is_null());
+    assert_eq!(json["nodes"][0]["details"], serde_json::json!({}));
+}
+
+#[test]
+fn in_json_all_nodes_have_the_same_fields_and_each_of_them_once() {
+    let status = status_of(vec![node(1, Some(1)), in_state(2, NodeState::Stopped, None)]);
+    let [up, down] = [0, 1].map(|position| serde_json::to_value(&status.nodes[position]).unwrap());
+    assert!(up.as_object().unwrap().keys().eq(down.as_object().unwrap().keys()));
+    for name in ["role", "epoch", "leader", "last", "committed", "applied", "digest", "digest_at", "counters"]
+    {
+        assert!(!up[name].is_null() && down[name].is_null(), "{name}");
+    }
+    assert_eq!(up["counters"]["messages_sent"], 0);
+    assert!(down["peers"].is_array() && down["details"].is_object());
+    let text = serde_json::to_string(&status.nodes[0]).unwrap();
+    assert_eq!(text.len(), up.to_string().len(), "a field is repeated: {text}");
+}
+
+#[test]
+fn accusations_of_honest_nodes_are_combined_and_those_of_liars_ignored() {
+    let status = with_liars(1, &[4], |nodes| {
+        for (_, answer) in nodes.iter_mut() {
+            let Some(Ok(report)) = answer else { continue };
+            let (accused, what) = if report.id == 4 { (2, "a lie") } else { (4, "two PREPAREs") };
+            let conviction = Conviction { id: accused, pieces: report.id, newest: what.to_owned() };
+            // Each holder counts once.
+            report.replica.convicted.extend([conviction.clone(), conviction]);
+            let (why, times) = ("it sends nothing".to_owned(), report.id);
+            for why in [why, "it was not heard from".to_owned()] {
+                report.replica.suspicions.push(Suspicion { id: accused, what: "silent".into(), why, times });
+            }
+        }
+    });
+    let [convicted] = &status.convicted[..] else { panic!("{:?}", status.convicted) };
+    assert_eq!((convicted.id, convicted.pieces, &convicted.held_by[..]), (4, 3, &[1, 2, 3][..]));
+    assert_eq!(convicted.to_string(), "node 4 is convicted: two PREPAREs (evidence held by nodes 1, 2, 3)");
+    let [suspected] = &status.suspicions[..] else { panic!("{:?}", status.suspicions) };
+    assert_eq!(
+        suspected.to_string(),
+        "node 4 is suspected: silent, it sends nothing (reported by nodes 1, 2, 3)"
+    );
+}
+
+#[test]
+fn deliberate_silence_is_not_suspicious() {
+    let suspect = |nodes: &mut [Known]| {
+        for (_, answer) in nodes.iter_mut() {
+            let Some(Ok(report)) = answer else { continue };
+            if report.id == 2 {
+                continue;
+            }
+            let (what, why) = ("silent".into(), "not heard from for 4 s".to_owned());
+            report.replica.suspicions.push(Suspicion { id: 2, what, why, times: 1 });
+        }
+    };
+    let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(1))).collect();
+    suspect(&mut nodes);
+    assert_eq!(assessed(pbft(), nodes.clone(), Partition::default()).suspicions.len(), 1);
+    let alone = Partition::groups(&(1..=4).collect(), vec![[2].into()]).unwrap();
+    assert_eq!(assessed(pbft(), nodes.clone(), alone).suspicions, []);
+    nodes[1] = in_state(2, NodeState::Stopped, None);
+    assert_eq!(assessed(pbft(), nodes, Partition::default()).suspicions, []);
+}
+
+#[test]
+fn a_convicted_node_is_never_healthy_and_neither_is_a_cluster_that_it_leads() {
+    for (leader, healthy) in [(1, false), (2, true)] {
+        let status = with_liars(leader, &[1], |nodes| {
+            let newest = "two PREPAREs".to_owned();
+            report(&mut nodes[2]).replica.convicted.push(Conviction { id: 1, pieces: 1, newest });
+        });
+        let node = status.node(1).unwrap();
+        assert_eq!(node.why[0], "convicted: two PREPAREs");
+        assert_eq!(status.keeps_up(node), node.why.len() == 1);
+        assert_eq!(status.healthy, healthy, "{:?}", status.why);
+        assert_eq!(status.why.iter().any(|why| why.contains("1 is convicted")), !healthy);
+    }
+}

@@ -1,0 +1,264 @@
+//! What a status contains.
+
+use std::path::PathBuf;
+
+use consensusctl_core::{Misbehaviour, Role, Standing, Status};
+use consensusctl_engine::telemetry::{ConfigurationReport, NodeStatus, is_alarm};
+use consensusctl_server::registry::Entry;
+use serde::ser::Error as _;
+use serde::{Serialize, Serializer};
+use serde_json::Value;
+
+use crate::supervisor::rpc;
+use crate::{NodeState, Partition};
+
+/// The status of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ClusterStatus {
+    /// Its name.
+    pub name: String,
+    /// Its protocol.
+    pub protocol: String,
+    /// How many faulty nodes its protocol tolerates, given the number of nodes.
+    pub tolerates: u64,
+    /// The leader: the node that claims to lead and that a quorum follows.
+    pub leader: Option<u64>,
+    /// Whether it is healthy.
+    pub healthy: bool,
+    /// Its status in one line, without its name: for example `leader 1, healthy; node 2 is stopped`.
+    pub headline: String,
+    /// The reasons why it is not healthy.
+    pub why: Vec<String>,
+    /// The injected partition.
+    pub partition: Partition,
+    /// What an operator should know although the cluster may be healthy, such as link faults or mixed versions.
+    pub warnings: Vec<String>,
+    /// Nodes that provably lied, according to evidence held by honest nodes. Sorted by id.
+    pub convicted: Vec<ConvictedNode>,
+    /// Nodes that honest nodes suspect without proof. Sorted by id.
+    pub suspicions: Vec<SuspectedNode>,
+    /// Its members, as the leader knows them; under BFT, as f + 1 nodes do. They may be others than `nodes` while they are being changed.
+    pub configuration: Option<ConfigurationReport>,
+    /// Its nodes, sorted by id.
+    pub nodes: Vec<ObservedNode>,
+}
+
+/// A node as seen from outside: its own report, and what the supervisor and the other nodes add to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ObservedNode {
+    /// Its id.
+    pub id: u64,
+    /// Where it listens.
+    pub address: String,
+    /// What it is as a member: `voter`, or another name of a [`Standing`]; `none` if it is not a member. `None` if no node
+    /// has said who the members are.
+    pub standing: Option<String>,
+    /// The pid of its process, if it has one.
+    pub pid: Option<u32>,
+    /// Its state as seen from outside.
+    pub state: NodeState,
+    /// Whether it answers.
+    pub reachable: bool,
+    /// What it says about itself, if it answers.
+    #[serde(flatten, serialize_with = "serialize_report")]
+    pub report: Option<NodeStatus>,
+    /// How many indices it is behind the highest one that an honest node has certainly applied.
+    pub behind: Option<u64>,
+    /// The peers from which a partition cuts it off.
+    pub cut_off_from: Vec<u64>,
+    /// The name of its behaviour, if it was made to lie.
+    pub malicious: Option<String>,
+    /// All settings of that behaviour.
+    pub misbehaviour: Option<Misbehaviour>,
+    /// The reasons why it is not healthy.
+    pub why: Vec<String>,
+    /// Its log file, if known.
+    pub log: Option<PathBuf>,
+}
+
+/// The fields of a report for which the observed node or its cluster has a field of its own.
+const SUPERSEDED: [&str; 9] = [
+    "id",
+    "pid",
+    "why",
+    "misbehaviour",
+    "blocked",
+    "cluster_id",
+    "cluster_name",
+    "protocol",
+    "configuration",
+];
+
+/// Writes the fields of a report. Without one, they are null or empty, so that scripts find the same fields in every node.
+#[expect(clippy::ref_option, reason = "the signature that serde expects")]
+fn serialize_report<S: Serializer>(report: &Option<NodeStatus>, serializer: S) -> Result<S::Ok, S::Error> {
+    let json =
+        serde_json::to_value(report.as_ref().unwrap_or(&NodeStatus::default())).map_err(S::Error::custom)?;
+    let is_kept = |value: &Value| {
+        report.is_some() || value.is_array() || value.as_object().is_some_and(serde_json::Map::is_empty)
+    };
+    let fields =
+        json.as_object().into_iter().flatten().filter(|(name, _)| !SUPERSEDED.contains(&name.as_str()));
+    serializer.collect_map(fields.map(|(name, value)| (name, is_kept(value).then_some(value))))
+}
+
+/// A node that provably lied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ConvictedNode {
+    /// Its id.
+    pub id: u64,
+    /// A description of what one of the newest pieces of evidence proves.
+    pub newest: String,
+    /// The largest number of pieces of evidence held by one node.
+    pub pieces: u64,
+    /// The honest nodes that hold evidence.
+    pub held_by: Vec<u64>,
+}
+
+/// A node that is suspected of a fault, without proof.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct SuspectedNode {
+    /// Its id.
+    pub id: u64,
+    /// The suspected fault, for example `silent`.
+    pub what: String,
+    /// A description of what one of the nodes observed.
+    pub why: String,
+    /// The largest number of times that one node observed it.
+    pub times: u64,
+    /// The honest nodes that suspect it.
+    pub by: Vec<u64>,
+}
+
+impl ClusterStatus {
+    /// The registry entry of its protocol.
+    pub fn entry(&self) -> &'static Entry {
+        rpc::entry_of(&self.protocol)
+    }
+
+    /// The node with this id.
+    pub fn node(&self, id: u64) -> Option<&ObservedNode> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// Whether a quorum of the voters can decide without this node. Under BFT, that does not depend on the leader,
+    /// which could deny that it leads.
+    pub fn has_quorum_without(&self, id: u64) -> bool {
+        let entry = self.entry();
+        let voters: Vec<u64> = match &self.configuration {
+            Some(members) => members.voters().collect(),
+            None if entry.signs => {
+                self.nodes.iter().filter(|node| node.votes()).map(|node| node.id).collect()
+            }
+            None => return false,
+        };
+        let follows = |other: &&u64| {
+            let is_connected = |node: &ObservedNode| {
+                self.leader.is_some() || node.cut_off_from.iter().all(|peer| *peer == id)
+            };
+            **other != id
+                && self
+                    .node(**other)
+                    .is_some_and(|node| node.reachable && !node.needs_key() && is_connected(node))
+        };
+        voters.iter().filter(follows).count() as u64 >= entry.quorum(voters.len() as u64)
+    }
+
+    /// Whether a repair of this node is complete: it has no problem apart from a conviction and the cluster's alarms.
+    pub(crate) fn is_ready(&self, node: &ObservedNode) -> bool {
+        let convicted = self.convicted.iter().any(|one| one.id == node.id);
+        node.why.iter().filter(|why| !is_alarm(why)).count() == usize::from(convicted)
+    }
+
+    /// Whether no problem of this node is reported, apart from a conviction.
+    pub(crate) fn keeps_up(&self, node: &ObservedNode) -> bool {
+        let convicted = self.convicted.iter().any(|one| one.id == node.id);
+        node.why.len() == usize::from(convicted)
+    }
+
+    /// The node with which the others are compared: the leader or, if it lies, the most advanced honest node.
+    pub fn reference(&self) -> Option<&ObservedNode> {
+        let leader = self.node(self.leader?)?;
+        if leader.is_honest() {
+            return Some(leader);
+        }
+        let honest = self.nodes.iter().filter(|node| node.is_honest() && node.reachable);
+        honest.max_by_key(|node| (node.last(), node.applied()))
+    }
+}
+
+/// The standing of a node that does not belong to the cluster.
+pub(super) const NOT_A_MEMBER: &str = "none";
+
+impl ObservedNode {
+    /// Its part in the protocol. Like the methods below, returns `None` if the node does not answer.
+    pub fn replica(&self) -> Option<&Status> {
+        Some(&self.report.as_ref()?.replica)
+    }
+
+    /// Its role.
+    pub fn role(&self) -> Option<Role> {
+        Some(self.replica()?.role)
+    }
+
+    /// Its epoch.
+    pub fn epoch(&self) -> Option<u64> {
+        Some(self.replica()?.epoch)
+    }
+
+    /// The node that it follows as leader.
+    pub fn leader(&self) -> Option<u64> {
+        self.replica()?.leader
+    }
+
+    /// The highest index in its log.
+    pub fn last(&self) -> Option<u64> {
+        Some(self.replica()?.last)
+    }
+
+    /// The highest index that it knows is committed.
+    pub fn committed(&self) -> Option<u64> {
+        Some(self.replica()?.committed)
+    }
+
+    /// The highest index that its store has executed.
+    pub fn applied(&self) -> Option<u64> {
+        Some(self.replica()?.applied)
+    }
+
+    /// The digest of its state.
+    pub fn digest(&self) -> Option<&str> {
+        self.report.as_ref()?.digest.as_deref()
+    }
+
+    /// The index to which the digest belongs.
+    pub fn digest_at(&self) -> Option<u64> {
+        self.report.as_ref()?.digest_at
+    }
+
+    /// Whether it votes, as far as known.
+    pub fn votes(&self) -> bool {
+        let voters = [Standing::Voter, Standing::Leaving].map(Standing::name);
+        self.standing.as_ref().is_none_or(|standing| voters.contains(&&**standing))
+    }
+
+    /// Whether it says that it has forgotten what it signed.
+    pub fn needs_key(&self) -> bool {
+        self.replica().is_some_and(|replica| replica.needs_key)
+    }
+
+    /// Whether it belongs to the cluster, as far as known.
+    pub fn is_member(&self) -> bool {
+        self.standing.as_deref() != Some(NOT_A_MEMBER)
+    }
+
+    /// Whether it was not made to lie.
+    pub fn is_honest(&self) -> bool {
+        self.malicious.is_none()
+    }
+
+    /// Whether the cluster should be able to rely on it: it is honest and was not stopped on purpose.
+    pub(super) fn counts(&self) -> bool {
+        self.state != NodeState::Stopped && self.is_honest()
+    }
+}

@@ -1,0 +1,7 @@
+//! Files, locks, ports and processes on this machine.
+
+pub(crate) mod files;
+pub(crate) mod lock;
+pub(crate) mod paths;
+pub(crate) mod ports;
+pub(crate) mod process;

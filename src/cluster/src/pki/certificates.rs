@@ -1,0 +1,204 @@
+//! The certificates of a cluster's nodes, with which they recognize each other.
+//!
+//! They are in the directory `keys` next to the configuration:
+//!
+//! | file | contents | needed by |
+//! |---|---|---|
+//! | `authority.key` | the private key of the cluster's authority | whoever issues certificates |
+//! | `authority.crt` | the authority's certificate, which is public | clients that use TLS |
+//! | `operator.pem` | the operator's private key and certificate, and the authority's | whoever injects faults |
+//! | `client-NAME.pem` | the same for a client | this client |
+//! | `node-N.pem` | the private key and certificate of a node, and the authority's certificate | this node |
+//!
+//! While the authority is being [replaced](rotate), there is also a file for the other one.
+//!
+//! `up` issues all certificates anew, so they always fit the configuration. For clusters that span several hosts,
+//! `cluster new` and `keys certify` do this.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use consensusctl_core::NodeId;
+use consensusctl_core::transport::Subject;
+use consensusctl_net::tls::{Authority, Credentials, Issued, VALIDITY};
+use consensusctl_wal::final_name;
+
+use crate::config::key_file::read_private;
+use crate::config::{ClusterConfig, MemberConfig};
+use crate::os::files::{create_private, remove_if_there, replace};
+use crate::{Error, Result};
+
+/// The directory for keys and certificates, next to the configuration.
+pub const KEYS: &str = "keys";
+/// The private key of the cluster's authority, in this directory.
+pub const AUTHORITY_KEY: &str = "authority.key";
+const AUTHORITY: &str = "authority.crt";
+/// The private key of the authority that will replace the present one.
+const NEXT_KEY: &str = "next-authority.key";
+/// The certificate of the authority that was replaced, while some nodes may still need it.
+const PREVIOUS: &str = "previous-authority.crt";
+/// The beginning of the names of clients' certificates.
+const CLIENT_PREFIX: &str = "client-";
+/// The command that issues certificates.
+const CERTIFY: &str = "consensusctl keys certify";
+
+/// What new certificates should say.
+#[derive(Clone, Debug, Default)]
+pub struct CertificateTerms {
+    /// Further names and addresses under which clients reach the owner.
+    pub hosts: Vec<String>,
+    /// Whether a node keeps the names and addresses of its last certificate.
+    pub keeps_hosts: bool,
+    /// For how long they are valid, instead of [`VALIDITY`].
+    pub validity: Option<Duration>,
+}
+
+/// The file with the certificate of a node. `dir` is the directory of the cluster's configuration.
+pub fn certificate_file(dir: &Path, id: u64) -> PathBuf {
+    dir.join(KEYS).join(format!("node-{id}.pem"))
+}
+
+/// The file with the authority's certificate.
+pub(crate) fn authority_file(dir: &Path) -> PathBuf {
+    dir.join(KEYS).join(AUTHORITY)
+}
+
+/// The file with the operator's certificate.
+pub(crate) fn operator_file(dir: &Path) -> PathBuf {
+    dir.join(KEYS).join("operator.pem")
+}
+
+/// Issues new certificates for all members and the operator, and writes them next to the configuration in `dir`. The
+/// authority is generated if there is none.
+pub fn certify(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<()> {
+    create_private(&dir.join(KEYS))?;
+    if !dir.join(KEYS).join(AUTHORITY_KEY).exists() {
+        generate_authority(&dir.join(KEYS).join(AUTHORITY_KEY))?;
+    }
+    let authority = authority_of(dir, terms)?;
+    replace(&authority_file(dir), authority.trusted())?;
+    let issued = authority.issue_to_operator().map_err(|error| cannot_issue(&error))?;
+    replace(&operator_file(dir), &issued)?;
+    config.members.iter().try_for_each(|member| certify_node(dir, member, terms))
+}
+
+/// Issues a new certificate for one member; see [`certify`].
+pub(crate) fn certify_node(dir: &Path, member: &MemberConfig, terms: &CertificateTerms) -> Result<()> {
+    let last = issued(&certificate_file(dir, member.id)).filter(|_| terms.keeps_hosts);
+    let further = last.iter().flat_map(|last| &last.hosts).chain(&terms.hosts);
+    let hosts = std::iter::once(member.host()).chain(further.map(String::as_str));
+    let certificate = authority_of(dir, terms)?.issue_to_node(NodeId(member.id), hosts);
+    replace(&certificate_file(dir, member.id), &certificate.map_err(|error| cannot_issue(&error))?)
+}
+
+/// A step of replacing the authority of a running cluster. After each, all nodes get their new certificates. Those
+/// that have them and the others recognize each other all the time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rotation {
+    /// Nodes begin to trust the new authority.
+    Introduced,
+    /// Nodes get certificates from the new authority.
+    Switched,
+    /// Nodes no longer trust the old authority.
+    Completed,
+}
+
+/// Whether the authority of the cluster in `dir` is being replaced.
+pub fn is_rotating(dir: &Path) -> bool {
+    [NEXT_KEY, PREVIOUS].iter().any(|name| dir.join(KEYS).join(name).exists())
+}
+
+/// Takes the next step of replacing the authority, and issues new certificates; see [`certify`].
+pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<Rotation> {
+    let (key, next, previous) =
+        (dir.join(KEYS).join(AUTHORITY_KEY), dir.join(KEYS).join(NEXT_KEY), dir.join(KEYS).join(PREVIOUS));
+    let current = authority_of(dir, terms)?;
+    // If this was interrupted between two files, both exist, and the old authority is still in use.
+    let step = if next.exists() {
+        replace(&previous, current.certificate())?;
+        std::fs::rename(&next, &key).map_err(|error| Error::at("cannot rename", &next, &error))?;
+        Rotation::Switched
+    } else if previous.exists() {
+        remove_if_there(&previous)?;
+        Rotation::Completed
+    } else {
+        generate_authority(&next)?;
+        Rotation::Introduced
+    };
+    certify(config, dir, terms)?;
+    Ok(step)
+}
+
+/// Issues a certificate to a client of the cluster, and returns the file. Only a client that also serves others needs hosts.
+pub fn certify_client(dir: &Path, name: &str, terms: &CertificateTerms) -> Result<PathBuf> {
+    let issued = authority_of(dir, terms)?.issue_to_client(name, terms.hosts.clone());
+    let file = dir.join(KEYS).join(format!("{CLIENT_PREFIX}{name}.pem"));
+    replace(&file, &issued.map_err(|error| cannot_issue(&error))?)?;
+    Ok(file)
+}
+
+fn generate_authority(key_file: &Path) -> Result<()> {
+    let authority = Authority::generate().map_err(|error| cannot_issue(&error))?;
+    replace(key_file, &authority.to_pem())
+}
+
+/// The authority of the cluster in `dir`. While it is being replaced, it also trusts the other one.
+fn authority_of(dir: &Path, terms: &CertificateTerms) -> Result<Authority> {
+    let keys = dir.join(KEYS);
+    let (key_file, next, previous) = (keys.join(AUTHORITY_KEY), keys.join(NEXT_KEY), keys.join(PREVIOUS));
+    if !key_file.exists() {
+        return Err(Error::usage(format!("there is no key of an authority {}", key_file.display())).hint(
+            "run this where `cluster new` or `cluster up` has written the configuration and its keys",
+        ));
+    }
+    let authority = open_authority(&key_file)?.valid_for(terms.validity.unwrap_or(VALIDITY));
+    if next.exists() {
+        return Ok(authority.trusting(open_authority(&next)?.certificate()));
+    }
+    if previous.exists() {
+        return Ok(authority.trusting(&read_private(&previous)?));
+    }
+    Ok(authority)
+}
+
+fn open_authority(key_file: &Path) -> Result<Authority> {
+    Authority::from_pem(&read_private(key_file)?).map_err(|error| {
+        let hint = "without it, all nodes need new certificates: move it away and repeat the command";
+        Error::failed(format!("{} is not the key of an authority: {error}", key_file.display())).hint(hint)
+    })
+}
+
+fn cannot_issue(error: &rcgen::Error) -> Error {
+    Error::failed(format!("cannot issue certificates: {error}"))
+}
+
+/// Reads the certificate of a node.
+pub(crate) fn credentials(file: &Path, node: NodeId) -> Result<Credentials> {
+    if let Err(error) = file.metadata()
+        && error.kind() == io::ErrorKind::NotFound
+    {
+        return Err(Error::usage(format!("there is no certificate {}", file.display())).hint(format!(
+            "issue certificates with `{CERTIFY} FILE`, and copy each to the host of its node"
+        )));
+    }
+    let invalid = |why| Error::failed(format!("{}: {why}", file.display()));
+    let credentials = Credentials::of(Subject::Node(node), &read_private(file)?);
+    Ok(credentials.map_err(|error| invalid(error.to_string()))?.stored_in(file))
+}
+
+/// What the certificate in a file says, if it can be read.
+pub(crate) fn issued(file: &Path) -> Option<Issued> {
+    Issued::read(&read_private(file).ok()?)
+}
+
+/// Whether a file in the directory of keys was written by [`certify`].
+pub(crate) fn is_certificate(name: &str) -> bool {
+    let name = final_name(name);
+    let owner = name.strip_suffix(".pem").unwrap_or_default();
+    let id = owner.strip_prefix("node-").map(str::parse::<u64>);
+    [AUTHORITY, AUTHORITY_KEY, NEXT_KEY, PREVIOUS].contains(&name)
+        || owner == "operator"
+        || owner.starts_with(CLIENT_PREFIX)
+        || matches!(id, Some(Ok(_)))
+}

@@ -1,0 +1,224 @@
+//! The lifecycle of a supervisor, from taking the lock until the last node has stopped.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use consensusctl_core::text::counted;
+use consensusctl_net::tls::ClientPolicy;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::operations::Progress;
+use super::socket::Socket;
+use super::{metrics, plan};
+use crate::backup::{RestoreTarget, restore};
+use crate::config::ClusterConfig;
+use crate::faults::assignment;
+use crate::os::files::{remove_if_there, replace};
+use crate::os::process::keep_inherited_files;
+use crate::pki::certificates::{CertificateTerms, certify};
+use crate::pki::keys;
+use crate::pki::renewal::keep_valid;
+use crate::{
+    Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, MaliciousNodes, Result, ServePage, Supervisor,
+    SupervisorSetup, check_free, is_loopback, reap, wipe,
+};
+
+/// How long the supervisor waits before it exits, so that clients can read its last reply.
+const FINAL_REPLY: Duration = Duration::from_millis(50);
+
+/// The parameters with which a supervisor starts. [`up`](super::up()) passes them to the `supervisor` subcommand as JSON.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Boot {
+    /// The cluster's directory. It may not exist yet.
+    pub dir: ClusterDir,
+    /// The options given by the user.
+    pub options: LaunchOptions,
+    /// Whether nodes run as tasks in the supervisor instead of as processes.
+    pub in_process: bool,
+    /// Whether to delete the existing data.
+    pub fresh: bool,
+    /// A backup with whose data a new cluster starts.
+    pub backup: Option<PathBuf>,
+    /// The program that runs supervisors and nodes.
+    pub program: PathBuf,
+    /// The log filter, if it overrides the configuration's.
+    pub log: Option<String>,
+}
+
+/// Brings a cluster up, calls `served`, and supervises it until a shutdown is requested or `interrupted` completes.
+/// `serve_page` is called when someone asks for the page.
+/// When it returns, no node is running, and the lock and the socket are gone.
+pub async fn run(
+    boot: Boot,
+    serve_page: ServePage,
+    interrupted: impl Future<Output = ()>,
+    progress: Progress<'_>,
+    served: impl FnOnce(Info),
+) -> Result<()> {
+    keep_inherited_files();
+    boot.create_dir()?;
+    let lock = match Lock::try_take(&boot.dir.lock())? {
+        Attempt::Locked(lock) => lock,
+        Attempt::Held(holder) => return Err(held(&boot.dir, holder.map(|holder| holder.pid))),
+    };
+    // The supervisor listens nearly as long as it holds the lock. So if the socket is missing, it was deleted.
+    let socket = Socket::bind(&boot.dir.socket()?)?;
+    let listener = boot.options.metrics_port.map(metrics::bind).transpose()?;
+    let supervisor = Supervisor::new(prepare(&boot, serve_page, progress).await?);
+    let metrics = listener.map(|listener| tokio::spawn(metrics::serve(listener, supervisor.clone())));
+    let (down, is_down) = watch::channel(false);
+
+    let life = async {
+        supervisor.bring_up().await?;
+        replace(&boot.dir.served(), "")?;
+        supervisor.set_running();
+        tracing::info!(cluster = boot.dir.name(), "the cluster is up");
+        served(supervisor.info());
+        match keep_valid(&boot.dir).await {}
+    };
+    let ended: Result<()> = tokio::select! {
+        failed = life => failed,
+        () = supervisor.stopping() => Ok(()),
+        () = interrupted => Ok(()),
+        () = socket.serve(&supervisor, &is_down) => Ok(()),
+    };
+    supervisor.stop();
+    if let Some(metrics) = metrics {
+        metrics.abort();
+    }
+    // Keep answering clients until the end, as some of them wait for it.
+    let taken_down = tokio::select! {
+        taken_down = supervisor.take_down() => taken_down,
+        () = socket.serve(&supervisor, &is_down) => Ok(()),
+    };
+    remove_if_there(&boot.dir.children())?;
+    drop(socket);
+    tracing::info!(cluster = boot.dir.name(), "the cluster is down");
+    down.send_replace(true);
+    tokio::time::sleep(FINAL_REPLY).await;
+    drop(lock);
+    ended.and(taken_down)
+}
+
+/// What to run, decided before anything is changed.
+struct Plan {
+    config: ClusterConfig,
+    liars: MaliciousNodes,
+    /// A warning for the user.
+    warning: Option<String>,
+}
+
+impl Boot {
+    /// Creates the cluster's directory. Fails before that if the options are invalid or a port is taken, so that
+    /// nothing is left behind.
+    pub fn create_dir(&self) -> Result<()> {
+        if !self.dir.path().exists() {
+            check_free(&self.plan()?.config.members)?;
+            self.options.metrics_port.map(metrics::bind).transpose()?;
+        }
+        self.dir.create()
+    }
+
+    /// The error for a backup that would replace the data of a cluster.
+    pub fn refuse_existing(&self) -> Error {
+        Error::failed(format!("the cluster {} exists already; nothing was changed", self.dir.name())).hint(
+            format!(
+                "choose another name for the new cluster, or delete the existing one with its data: {}",
+                self.dir.command("cluster down --wipe")
+            ),
+        )
+    }
+
+    /// Decides what to run. Fails on invalid options, before any data is deleted.
+    fn plan(&self) -> Result<Plan> {
+        let Self { dir, options, fresh, .. } = self;
+        let existing = if *fresh { None } else { plan::existing(dir)? };
+        if existing.is_some() && self.backup.is_some() {
+            return Err(self.refuse_existing());
+        }
+        let config = options.plan(dir, existing.as_ref())?;
+        if *fresh {
+            options.check_fresh(dir)?;
+        }
+        let liars = options.liars(dir, &config, *fresh)?;
+        keys::check(&config, dir, *fresh, &options.fresh_command(dir))?;
+        let warning = exposure(&config);
+        Ok(Plan { config, liars, warning })
+    }
+}
+
+/// Cleans up after a killed predecessor, decides what to run, and makes sure that it can run.
+async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> Result<SupervisorSetup> {
+    let dir = &boot.dir;
+    let reaped = reap(dir).await?;
+    if !reaped.is_empty() {
+        let processes = counted(reaped.len() as u64, "process", "processes");
+        progress(format!("killed {processes} left by a killed supervisor"));
+    }
+    let Plan { mut config, liars, warning } = boot.plan()?;
+    check_free(&config.members)?;
+    if let Some(warning) = warning {
+        progress(format!("warning: {warning}"));
+    }
+    if boot.backup.is_some() && !dir.restoring().exists() && plan::has_data(dir)? {
+        return Err(boot.refuse_existing()); // It may belong to a node that runs without a supervisor.
+    }
+    if boot.fresh || boot.backup.is_some() {
+        wipe(dir)?;
+    }
+    if !dir.served().exists() && !plan::has_data(dir)? {
+        config.start_over(); // `wal clean` has left only the configuration.
+        keys::forget_checkpoints(dir)?;
+    }
+    if config.entry().signs {
+        keys::complete(&mut config, dir)?;
+    }
+    certify(&config, dir.path(), &CertificateTerms::default())?;
+    if let Some(backup) = &boot.backup {
+        replace(&dir.restoring(), "")?;
+        let target = |id| RestoreTarget {
+            id,
+            data_dir: dir.node_dir(id),
+            key_file: config.entry().signs.then(|| keys::file_of(&config, dir.path(), id)),
+        };
+        let targets: Vec<_> = config.members.iter().map(|member| target(member.id)).collect();
+        restore(backup, &config, &targets)?;
+    }
+    replace(&dir.config(), &config.to_toml())?;
+    remove_if_there(&dir.restoring())?;
+    liars.save(dir)?;
+    if let Some(warning) =
+        assignment::outside_fault_model(config.entry(), config.members.len(), liars.count())
+    {
+        tracing::warn!("{warning}");
+    }
+    Ok(SupervisorSetup {
+        config,
+        liars,
+        dir: dir.clone(),
+        in_process: boot.in_process,
+        program: boot.program.clone(),
+        log: boot.log.clone(),
+        serve_page,
+    })
+}
+
+/// A warning if other hosts can reach a node.
+fn exposure(config: &ClusterConfig) -> Option<String> {
+    if config.client_tls == ClientPolicy::Certificate {
+        return None;
+    }
+    let member = config.members.iter().find(|member| !is_loopback(&member.address))?;
+    Some(format!(
+        "other hosts can reach node {} at {}, and anyone who can reach it can read and write the store: use a network \
+         that you trust",
+        member.id, member.address
+    ))
+}
+
+fn held(dir: &ClusterDir, pid: Option<u32>) -> Error {
+    let by = pid.map_or(String::new(), |pid| format!(" (supervisor pid {pid})"));
+    Error::failed(format!("the cluster {} is already running{by}", dir.name()))
+        .hint(format!("show its status with: {}", dir.command("status")))
+}

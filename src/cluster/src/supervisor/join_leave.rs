@@ -1,0 +1,201 @@
+//! Starting the nodes that join a cluster, and stopping those that have left. The nodes themselves decide who is a member.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensusctl_core::PublicKey;
+use consensusctl_engine::telemetry::ConfigurationReport;
+use consensusctl_wal::{RealDisk, clean, in_use, is_spent, read_as_far_as_possible};
+use tokio::time::Instant;
+
+use super::operations::{POLL, Progress};
+use crate::config::{ClusterConfig, Draft, MAX_NODES, MemberConfig};
+use crate::faults::node_list;
+use crate::membership::proven::proven_members;
+use crate::os::files::{remove_if_there, replace};
+use crate::os::ports::{check_free, next_free};
+use crate::pki::certificates::{CertificateTerms, certificate_file, certify_node};
+use crate::pki::keys;
+use crate::{ClusterStatus, Error, KillSignal, ObservedNode, Result, Supervisor};
+
+/// How long to wait until the others have elected a leader.
+const ELECTION: Duration = Duration::from_secs(5);
+
+impl Supervisor {
+    /// Starts new nodes with empty data directories, which wait until the cluster adds them. A node without an address gets
+    /// the next free port. Nodes that exist already are started if they are down.
+    pub(crate) async fn add_nodes(
+        self: &Arc<Self>,
+        nodes: BTreeMap<u64, Option<String>>,
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        self.require_changing_members()?;
+        let mut config = self.config()?;
+        config.keep_founders();
+        let mut new: Vec<MemberConfig> = Vec::new();
+        let ids: BTreeSet<u64> = nodes.keys().copied().collect();
+        for (id, address) in nodes.into_iter().filter(|(id, _)| config.member(*id).is_none()) {
+            let taken = || config.members.iter().chain(&new);
+            let address = match address {
+                Some(address) => address,
+                None => next_free(taken())?,
+            };
+            new.push(MemberConfig::new(id, address));
+        }
+        if config.members.len() + new.len() > MAX_NODES {
+            return Err(Error::usage(format!("a cluster can have at most {MAX_NODES} nodes")));
+        }
+        let started: BTreeSet<u64> = new.iter().map(|member| member.id).collect();
+        check_free(&new).map_err(|error| error.hint("choose another address: member add ID=HOST:PORT"))?;
+        if !new.is_empty() {
+            new.iter().try_for_each(|member| {
+                certify_node(self.setup.dir.path(), member, &CertificateTerms::default())
+            })?;
+            config.members.extend(new);
+            config.members.sort_by_key(|member| member.id);
+            if config.entry().signs {
+                keys::complete(&mut config, &self.setup.dir)?;
+            }
+            self.save(&config)?;
+            self.set_members(&config);
+        }
+        let failed = self.start(&ids).await;
+        self.all_started(&failed, ids.len())?;
+        self.has_joined(&ids);
+        if !started.is_empty() {
+            progress(format!("started {}", node_list(&started)));
+        }
+        Ok(())
+    }
+
+    /// Stops nodes that are no longer members, and deletes their data.
+    pub(crate) async fn remove_nodes(&self, ids: &BTreeSet<u64>) -> Result<()> {
+        self.require_changing_members()?;
+        let members = self.members_now().await?;
+        let ids: BTreeSet<u64> = ids.iter().copied().filter(|id| self.ids().contains(id)).collect();
+        if let Some(member) = ids.iter().find(|id| members.get(**id).is_some()) {
+            return Err(Error::failed(format!("node {member} is still a member of the cluster")));
+        }
+        self.end(&ids, KillSignal::Term, "removed from the cluster").await?;
+        let mut config = self.config()?;
+        config.keep_founders();
+        config.members.retain(|member| !ids.contains(&member.id));
+        self.save(&config)?;
+        self.set_members(&config);
+        for id in ids {
+            clean_if_there(&self.setup.dir.node_dir(id))?;
+            remove_if_there(&certificate_file(self.setup.dir.path(), id))?;
+            remove_if_there(&self.setup.dir.node_anchor(id))?;
+            remove_if_there(&self.setup.dir.key(id))?;
+        }
+        Ok(())
+    }
+
+    /// Restarts a node with an empty data directory. The others bring it up to date before they count it again. What was
+    /// in the directory is kept next to it. A node that only lacks a new key keeps its data.
+    pub(crate) async fn recover_node(self: &Arc<Self>, id: u64, progress: Progress<'_>) -> Result<()> {
+        self.require_changing_members()?;
+        let one = BTreeSet::from([id]);
+        let status = self.require_quorum_without(id).await?;
+        self.end(&one, KillSignal::Term, "stopped by `member recover`").await?;
+        let dir = self.setup.dir.node_dir(id);
+        let kept = dir.with_file_name(format!("node-{id}-lost"));
+        let key = self.config()?.member(id).and_then(|member| member.public_key);
+        let keeps_data = status.node(id).is_some_and(ObservedNode::needs_key)
+            || key.is_some_and(|key| is_repaired(&dir, &key));
+        if dir.exists() && !keeps_data {
+            if in_use(&RealDisk, &dir)? {
+                return Err(Error::failed(format!("{} is in use by another process", dir.display())));
+            }
+            clean_if_there(&kept)?;
+            fs::rename(&dir, &kept).map_err(|error| Error::at("cannot rename", &dir, &error))?;
+            progress(format!("moved the old data of node {id} to {}", kept.display()));
+        }
+        if self.setup.config.entry().signs {
+            // It has forgotten what it signed, so it must not sign with the same key again.
+            let mut config = self.config()?;
+            config.keep_founders();
+            let file = self.setup.dir.key(id);
+            let key = keys::create_key(&keys::successor_of(&file), id)?;
+            if let Some(member) = config.members.iter_mut().find(|member| member.id == id) {
+                (member.public_key, member.key_file) = (Some(key), None);
+            }
+            self.save(&config)?;
+            keys::secret_of(&config, id, &file)?;
+            self.set_members(&config);
+        }
+        remove_if_there(&self.setup.dir.node_anchor(id))?;
+        self.let_join(id);
+        let failed = self.start(&one).await;
+        self.all_started(&failed, 1)?;
+        self.has_joined(&one);
+        let with = if keeps_data { "its data and a new key" } else { "an empty data directory" };
+        progress(format!("started node {id} with {with}"));
+        Ok(())
+    }
+
+    /// Replaces the configuration file, unless the new one would not be valid.
+    fn save(&self, config: &ClusterConfig) -> Result<()> {
+        let text = config.to_toml();
+        Draft::parse(&text, &self.setup.dir.config(), None)?;
+        replace(&self.setup.dir.config(), &text)
+    }
+
+    fn require_changing_members(&self) -> Result<()> {
+        let entry = self.setup.config.entry();
+        if entry.members_change {
+            return Ok(());
+        }
+        Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)))
+    }
+
+    /// The members, as the leader knows them, or as they can be proved under BFT.
+    async fn members_now(&self) -> Result<ConfigurationReport> {
+        let status = self.collector().collect(&self.info().into(), false).await;
+        if status.entry().signs {
+            let proven = proven_members(&self.config()?, &self.access(), &status).await;
+            return proven.map(|proven| proven.members).map_err(|why| {
+                Error::unreachable(format!("no quorum can prove who the members are: {why}"))
+                    .hint("start the nodes that are down")
+            });
+        }
+        status.configuration.ok_or_else(|| {
+            Error::unreachable(format!("there is no leader: {}", status.why.join("; ")))
+                .hint("start the nodes that are down")
+        })
+    }
+
+    /// The others must be able to decide that the node no longer counts. If it was the leader, they first elect another one.
+    async fn require_quorum_without(&self, id: u64) -> Result<ClusterStatus> {
+        let mut collector = self.collector();
+        let limit = Instant::now() + ELECTION;
+        loop {
+            let status = collector.collect(&self.info().into(), false).await;
+            if status.has_quorum_without(id) {
+                return Ok(status);
+            }
+            if Instant::now() >= limit {
+                break;
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Err(Error::failed(format!(
+            "node {id} cannot be recovered: the others are no quorum without it, so its data may be the only copy of some \
+             writes"
+        ))
+        .hint(format!("start the other nodes first: {}", self.setup.dir.command("cluster restart"))))
+    }
+}
+
+/// Whether a data directory is intact, but must not be used with this key.
+fn is_repaired(dir: &Path, key: &PublicKey) -> bool {
+    is_spent(&RealDisk, dir, key).unwrap_or(false)
+        && read_as_far_as_possible(&RealDisk, dir).is_ok_and(|found| found.damage.is_none())
+}
+
+fn clean_if_there(dir: &Path) -> Result<()> {
+    if dir.exists() { clean(&RealDisk, dir).map(drop).map_err(Error::from) } else { Ok(()) }
+}

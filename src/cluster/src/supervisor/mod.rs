@@ -1,0 +1,434 @@
+//! The supervisor's state: its nodes, their intended states and their actual states.
+
+pub(crate) mod boot;
+mod join_leave;
+mod metrics;
+pub(crate) mod node_handle;
+mod operations;
+pub(crate) mod plan;
+mod programs;
+pub mod rpc;
+mod socket;
+mod start;
+pub(crate) mod up;
+mod upgrade;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use consensusctl_core::DataId;
+use consensusctl_node::{NodeFailure, new_data_id, unix_micros};
+use node_handle::{Member, MemberState};
+use programs::Programs;
+use tokio::sync::{OnceCell, watch};
+
+use crate::config::{ClusterConfig, MemberConfig};
+use crate::faults::links;
+use crate::node_server::{NodeStart, SupervisedNode};
+use crate::os::files::replace;
+use crate::pki::certificates::certificate_file;
+use crate::pki::keys;
+use crate::{
+    Access, ClusterDir, DiskFault, Error, Info, LinkFault, MaliciousNodes, NodeInfo, NodeState, Partition,
+    Phase, ProcessId, Result, StatusCollector, node_config,
+};
+
+/// What a supervisor runs, and how.
+#[derive(Clone, Debug)]
+pub struct SupervisorSetup {
+    /// The configuration of the cluster.
+    pub config: ClusterConfig,
+    /// The nodes that lie when the cluster comes up.
+    pub liars: MaliciousNodes,
+    /// The cluster's directory.
+    pub dir: ClusterDir,
+    /// Whether nodes run as tasks in the supervisor instead of as processes.
+    pub in_process: bool,
+    /// The program that runs nodes.
+    pub program: PathBuf,
+    /// The nodes' log filter, if it overrides the configuration's.
+    pub log: Option<String>,
+    /// Serves the page.
+    pub serve_page: ServePage,
+}
+
+/// Serves the [page](consensusctl_lab::ui) on behalf of this cluster on this port, or on any if it is 0. Returns its address.
+pub type ServePage = fn(ClusterDir, u16) -> Pin<Box<dyn Future<Output = Result<String>> + Send>>;
+
+/// Runs the nodes of a cluster and injects faults into them.
+#[derive(Debug)]
+pub struct Supervisor {
+    pub(crate) setup: SupervisorSetup,
+    state: Mutex<State>,
+    /// Held by every operation that changes the cluster, so that changes do not overlap. Reading its state does not
+    /// need it.
+    pub(crate) changing: tokio::sync::Mutex<()>,
+    phase: watch::Sender<Phase>,
+    page: OnceCell<String>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The nodes and their addresses, as in the configuration file.
+    members: Vec<MemberConfig>,
+    programs: Programs,
+    slots: BTreeMap<u64, Slot>,
+    partition: Partition,
+    links: Vec<LinkFault>,
+    liars: MaliciousNodes,
+}
+
+/// The place of a member, whether or not it is running.
+#[derive(Debug, Default)]
+struct Slot {
+    member: Option<Member>,
+    /// Why it was stopped on purpose; `None` if it should run.
+    ended_by: Option<String>,
+    /// Why it is not running.
+    why: Option<String>,
+    /// When it last started, stopped, or was paused or resumed, in microseconds since the Unix epoch.
+    since_us: Option<u64>,
+    /// Whether it may start with an empty data directory, because it has joined, or has lost its data.
+    joins: bool,
+    /// Whether it has exited because it is no longer a member. Then it is not started again.
+    is_removed: bool,
+    disk: DiskFault,
+}
+
+impl Supervisor {
+    /// A supervisor whose nodes are all down.
+    pub fn new(setup: SupervisorSetup) -> Arc<Self> {
+        let slots = setup.config.members.iter().map(|member| (member.id, Slot::default())).collect();
+        let liars = setup.liars.clone();
+        let (members, programs) = (setup.config.members.clone(), Programs::new(setup.program.clone()));
+        let (partition, links) = (Partition::default(), Vec::new());
+        let state = Mutex::new(State { members, programs, slots, partition, links, liars });
+        let (phase, _) = watch::channel(Phase::Starting);
+        Arc::new(Self { setup, state, changing: tokio::sync::Mutex::new(()), phase, page: OnceCell::new() })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // The state is plain data, so a panic while it is locked leaves nothing half written.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Collects the status of the nodes.
+    pub(crate) fn collector(&self) -> StatusCollector {
+        StatusCollector::new(self.access())
+    }
+
+    /// How to connect to the nodes. The certificates may have been replaced since the last time.
+    pub(crate) fn access(&self) -> Access {
+        Access::of(&self.setup.config, self.setup.dir.path()).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the operator's certificate");
+            Access::default()
+        })
+    }
+
+    /// Serves the page, unless it is served already. Port 0 stands for any.
+    pub(crate) async fn serve_page(&self, port: u16) -> Result<()> {
+        let serve = || (self.setup.serve_page)(self.setup.dir.clone(), port);
+        let address = self.page.get_or_try_init(serve).await?;
+        if port == 0 || address.contains(&format!(":{port}/")) {
+            return Ok(());
+        }
+        let other = address.split('/').nth(2).unwrap_or_default();
+        Err(Error::usage(format!("the page is already served at {other}")).hint(format!(
+            "use this port, or show its whole address: {}",
+            self.setup.dir.command("ui --no-open")
+        )))
+    }
+
+    /// The phase it is in.
+    pub fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    /// Records that the cluster is serving.
+    pub(crate) fn set_running(&self) {
+        self.phase.send_if_modified(|phase| {
+            let starting = *phase == Phase::Starting;
+            if starting {
+                *phase = Phase::Running;
+            }
+            starting
+        });
+    }
+
+    /// Requests a shutdown of the cluster.
+    pub fn stop(&self) {
+        self.phase.send_replace(Phase::Stopping);
+    }
+
+    /// Waits until a shutdown of the cluster is requested.
+    pub async fn stopping(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Stopping).await;
+    }
+
+    /// The configuration with the current members and keys.
+    pub(crate) fn config(&self) -> Result<ClusterConfig> {
+        Ok(ClusterConfig::load(&self.setup.dir.config())?)
+    }
+
+    /// The programs with which the nodes start.
+    pub(crate) fn programs(&self) -> Programs {
+        self.state().programs.clone()
+    }
+
+    /// Replaces them.
+    pub(crate) fn set_programs(&self, programs: Programs) {
+        self.state().programs = programs;
+    }
+
+    /// Has exactly the nodes of this configuration from now on. New ones may join with an empty data directory. Those that
+    /// have left are down.
+    pub(crate) fn set_members(&self, config: &ClusterConfig) {
+        let mut state = self.state();
+        state.slots.retain(|id, _| config.member(*id).is_some());
+        for member in &config.members {
+            state.slots.entry(member.id).or_insert_with(|| Slot { joins: true, ..Slot::default() });
+        }
+        state.members.clone_from(&config.members);
+    }
+
+    /// Lets a node that has lost its data start with an empty directory.
+    pub(crate) fn let_join(&self, id: u64) {
+        if let Some(slot) = self.state().slots.get_mut(&id) {
+            slot.joins = true;
+        }
+    }
+
+    /// These nodes have a data directory now, which must not get lost unnoticed.
+    pub(crate) fn has_joined(&self, ids: &BTreeSet<u64>) {
+        for (_, slot) in self.state().slots.iter_mut().filter(|(id, _)| ids.contains(id)) {
+            slot.joins = false;
+        }
+    }
+
+    /// The ids of all members.
+    pub fn ids(&self) -> BTreeSet<u64> {
+        self.state().slots.keys().copied().collect()
+    }
+
+    /// What it knows about the cluster.
+    pub fn info(&self) -> Info {
+        let SupervisorSetup { config, dir, in_process, .. } = &self.setup;
+        let state = self.state();
+        let nodes = state.members.iter().filter_map(|member| {
+            let slot = state.slots.get(&member.id)?;
+            let (node_state, pid) = slot.appearance();
+            Some(NodeInfo {
+                id: member.id,
+                address: member.address.clone(),
+                pid,
+                state: node_state,
+                since_us: slot.since_us,
+                why: slot.why.clone().filter(|_| slot.member.is_none()),
+                log: Some(self.log_of(member.id)),
+                disk: slot.disk,
+                malicious: state.liars.misbehaviour(member.id).map(|how| how.behaviour.clone()),
+                misbehaviour: state.liars.misbehaviour(member.id).cloned(),
+            })
+        });
+        Info {
+            name: config.name.clone(),
+            protocol: config.protocol.to_owned(),
+            pid: std::process::id(),
+            phase: self.phase(),
+            in_process: *in_process,
+            directory: dir.path().to_owned(),
+            page: self.page.get().cloned(),
+            partition: state.partition.clone(),
+            links: state.links.clone(),
+            nodes: nodes.collect(),
+        }
+    }
+
+    /// The log file of a node. Tasks share the supervisor's.
+    fn log_of(&self, id: u64) -> PathBuf {
+        let dir = &self.setup.dir;
+        if self.setup.in_process { dir.supervisor_log() } else { dir.node_log(id) }
+    }
+
+    /// Starts a node if it is not running. Does not wait until the node serves; use [`Self::watch`] for that.
+    pub(crate) fn spawn_node(self: &Arc<Self>, id: u64) -> Result<()> {
+        let mut state = self.state();
+        // A shutdown orders nodes to stop under the same lock. So this node is either not started at all, or started in
+        // time to be stopped.
+        if self.phase() == Phase::Stopping {
+            return Err(Error::failed("the cluster is being taken down"));
+        }
+        let (config, dir) = (self.config()?, &self.setup.dir);
+        let founding = (!dir.served().exists()).then_some(DataId::FOUNDING.0);
+        let program = state.programs.of(id).to_owned();
+        let (blocked, malicious) = (state.partition.blocked(id), state.liars.misbehaviour(id).cloned());
+        let links = state.links.clone();
+        let slot = state.slots.get_mut(&id).ok_or_else(|| Error::usage(format!("there is no node {id}")))?;
+        if slot.member.is_some() {
+            return Ok(());
+        }
+        if slot.is_removed {
+            let why = removed(dir, id);
+            (slot.ended_by, slot.why) = (Some(why.clone()), Some(why.clone()));
+            return Err(Error::failed(why));
+        }
+        let start = NodeStart {
+            id,
+            data_dir: dir.node_dir(id),
+            create: if slot.joins { Some(new_data_id().0) } else { founding },
+            anchor: Some(dir.node_anchor(id)),
+            laboratory: true,
+            blocked,
+            links,
+            disk: slot.disk,
+            certificate: certificate_file(dir.path(), id),
+            key_file: config.entry().signs.then(|| keys::file_of(&config, dir.path(), id)),
+            malicious,
+        };
+        let member = match self.spawn_member(&config, &program, start) {
+            Ok(member) => member,
+            Err(error) => {
+                (slot.ended_by, slot.why) = (None, Some(error.message.clone()));
+                return Err(error);
+            }
+        };
+        let watch = member.watch();
+        (slot.member, slot.ended_by, slot.why) = (Some(member), None, None);
+        slot.since_us = Some(unix_micros());
+        self.record_children(&state)?;
+        drop(state);
+        tokio::spawn(Arc::clone(self).notice_end(id, watch));
+        Ok(())
+    }
+
+    fn spawn_member(&self, config: &ClusterConfig, program: &Path, start: NodeStart) -> Result<Member> {
+        let SupervisorSetup { dir, in_process, log, .. } = &self.setup;
+        if *in_process {
+            return Ok(node_handle::spawn_task(config.entry(), node_config(config, start)?));
+        }
+        let log_file = self.log_of(start.id);
+        let node = SupervisedNode { config: dir.config(), log: log.clone(), start };
+        let node = serde_json::to_string(&node)
+            .map_err(|error| Error::failed(format!("cannot pass its options to the node: {error}")))?;
+        node_handle::spawn_process(program, &["supervised-node".to_owned(), node], &log_file)
+    }
+
+    /// Waits until a member has exited, then clears its place and records why.
+    async fn notice_end(self: Arc<Self>, id: u64, watch: watch::Receiver<MemberState>) {
+        let MemberState::Ended(why) = node_handle::wait(watch, |_| false).await else { return };
+        let mut state = self.state();
+        if let Some(slot) = state.slots.get_mut(&id) {
+            slot.member = None;
+            if why == NodeFailure::Removed.to_string() {
+                (slot.is_removed, slot.ended_by) = (true, Some(removed(&self.setup.dir, id)));
+            }
+            slot.since_us = Some(unix_micros());
+            slot.why = Some(slot.ended_by.clone().unwrap_or_else(|| why.clone()));
+            if let Some(by) = &slot.ended_by {
+                tracing::info!(node = id, "node stopped: {by}");
+            } else {
+                tracing::error!(node = id, "node failed: {why}");
+            }
+        }
+        if let Err(error) = self.record_children(&state) {
+            tracing::error!("{error}");
+        }
+    }
+
+    /// Records the child processes on disk, so that they can be cleaned up if this supervisor is killed.
+    fn record_children(&self, state: &State) -> Result<()> {
+        if self.setup.in_process {
+            return Ok(());
+        }
+        let children: Vec<&ProcessId> =
+            state.slots.values().filter_map(|slot| Some(&slot.member.as_ref()?.process)).collect();
+        let text = serde_json::to_string(&children).unwrap_or_default();
+        replace(&self.setup.dir.children(), &text)
+    }
+
+    /// Watches the state of a node; `None` if the node is down.
+    pub(crate) fn watch(&self, id: u64) -> Option<watch::Receiver<MemberState>> {
+        Some(self.state().slots.get(&id)?.member.as_ref()?.watch())
+    }
+
+    /// Gives an order to a node if it is running. `by` is set if the order stops it on purpose, and says what did so.
+    pub(crate) fn order(
+        &self,
+        id: u64,
+        order: node_handle::Order,
+        by: Option<&str>,
+    ) -> Option<watch::Receiver<MemberState>> {
+        let mut state = self.state();
+        let slot = state.slots.get_mut(&id)?;
+        if let Some(by) = by {
+            slot.ended_by = Some(by.to_owned());
+            if slot.member.is_none() {
+                slot.why = Some(by.to_owned());
+            }
+        }
+        slot.since_us = Some(unix_micros());
+        let member = slot.member.as_ref()?;
+        member.order(order);
+        Some(member.watch())
+    }
+
+    /// Replaces the partition.
+    pub(crate) fn set_partition(&self, partition: Partition) {
+        self.state().partition = partition;
+    }
+
+    /// Adds a link fault.
+    pub(crate) fn add_link_fault(&self, fault: LinkFault) {
+        links::add(&mut self.state().links, fault);
+    }
+
+    /// Removes all link faults.
+    pub(crate) fn heal_links(&self) {
+        self.state().links.clear();
+    }
+
+    /// The nodes that lie.
+    pub(crate) fn liars(&self) -> MaliciousNodes {
+        self.state().liars.clone()
+    }
+
+    /// Replaces the set of nodes that lie, and saves it for the next `up`.
+    pub(crate) fn set_liars(&self, liars: MaliciousNodes) -> Result<()> {
+        liars.save(&self.setup.dir)?;
+        self.state().liars = liars;
+        Ok(())
+    }
+
+    /// Replaces the disk fault of a node.
+    pub(crate) fn set_disk(&self, id: u64, fault: DiskFault) {
+        if let Some(slot) = self.state().slots.get_mut(&id) {
+            slot.disk = fault;
+        }
+    }
+}
+
+/// Why a former member does not run.
+fn removed(dir: &ClusterDir, id: u64) -> String {
+    format!("removed from the cluster; delete its data with: {}", dir.command(format!("member remove {id}")))
+}
+
+impl Slot {
+    /// The state and pid of the node, as seen from outside.
+    fn appearance(&self) -> (NodeState, Option<u32>) {
+        let Some(member) = &self.member else {
+            // A node that was never started has no reason to be down, but has not failed either.
+            let failed = self.ended_by.is_none() && self.why.is_some();
+            return (if failed { NodeState::Failed } else { NodeState::Stopped }, None);
+        };
+        let state = match member.state() {
+            MemberState::Starting | MemberState::Running => NodeState::Running,
+            MemberState::Paused => NodeState::Paused,
+            MemberState::Ended(_) if self.ended_by.is_some() => NodeState::Stopped,
+            MemberState::Ended(_) => NodeState::Failed,
+        };
+        (state, Some(member.process.pid))
+    }
+}

@@ -1,0 +1,73 @@
+//! A running node from the view of its supervisor, either a child process or a task.
+//!
+//! Each member has its own task, and only this task signals or reaps it, so a process is never signalled after it was
+//! reaped. Orders reach the task through a channel, and anyone can watch the resulting state.
+
+mod process;
+mod task;
+
+pub(crate) use process::{last_error, spawn as spawn_process};
+pub(crate) use task::spawn as spawn_task;
+use tokio::sync::{mpsc, watch};
+
+use crate::{KillSignal, ProcessId};
+
+/// An order to a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// Freeze.
+    Pause,
+    /// Continue after a pause.
+    Resume,
+    /// Exit.
+    End(KillSignal),
+}
+
+/// The state of a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum MemberState {
+    /// It was started but does not serve yet.
+    Starting,
+    /// It serves.
+    Running,
+    /// It is paused.
+    Paused,
+    /// It has exited, for this reason.
+    Ended(String),
+}
+
+/// A node that was started. Dropping it kills the node.
+#[derive(Debug)]
+pub(crate) struct Member {
+    /// Its process. For a task this is the supervisor's own.
+    pub process: ProcessId,
+    orders: mpsc::UnboundedSender<Order>,
+    state: watch::Receiver<MemberState>,
+}
+
+impl Member {
+    /// Its current state.
+    pub(crate) fn state(&self) -> MemberState {
+        self.state.borrow().clone()
+    }
+
+    /// A channel that watches its state without borrowing the member.
+    pub(crate) fn watch(&self) -> watch::Receiver<MemberState> {
+        self.state.clone()
+    }
+
+    /// Gives an order. To wait for its effect, pass a [`watch`](Self::watch) to [`wait`]. Does nothing if the member
+    /// has exited.
+    pub(crate) fn order(&self, order: Order) {
+        let _ = self.orders.send(order);
+    }
+}
+
+/// Waits until a member has exited or is in a state that `wanted` accepts, and returns that state.
+pub(crate) async fn wait(
+    mut state: watch::Receiver<MemberState>,
+    wanted: impl Fn(&MemberState) -> bool,
+) -> MemberState {
+    let reached = state.wait_for(|state| wanted(state) || matches!(state, MemberState::Ended(_))).await;
+    reached.map_or_else(|_| MemberState::Ended("its watcher has ended".to_owned()), |state| state.clone())
+}

@@ -1,0 +1,59 @@
+//! A node as a task in the supervisor's own runtime.
+
+use consensusctl_node::NodeConfig;
+use consensusctl_server::registry::Entry;
+use tokio::sync::{mpsc, watch};
+
+use super::{Member, MemberState, Order};
+use crate::{KillSignal, NodeServer, ProcessId};
+
+/// Starts a node as a task.
+pub(crate) fn spawn(entry: &'static Entry, config: NodeConfig) -> Member {
+    let (orders, inbox) = mpsc::unbounded_channel();
+    let (report, state) = watch::channel(MemberState::Starting);
+    tokio::spawn(async move {
+        let why = match NodeServer::start(entry, config, None).await {
+            Ok(server) => watch_over(server, inbox, &report).await,
+            Err(error) => error.message,
+        };
+        report.send_replace(MemberState::Ended(why));
+    });
+    Member { process: ProcessId::current(), orders, state }
+}
+
+/// Carries out orders until the node exits, and returns the reason.
+async fn watch_over(
+    mut server: NodeServer,
+    mut inbox: mpsc::UnboundedReceiver<Order>,
+    report: &watch::Sender<MemberState>,
+) -> String {
+    report.send_replace(MemberState::Running);
+    loop {
+        tokio::select! {
+            failure = server.failed() => match server.recover(failure).await {
+                Ok(again) => server = again,
+                Err(error) => return error.message,
+            },
+            order = inbox.recv() => match order {
+                Some(Order::Pause) => {
+                    server.pause();
+                    report.send_replace(MemberState::Paused);
+                }
+                Some(Order::Resume) => {
+                    server.resume();
+                    report.send_replace(MemberState::Running);
+                }
+                Some(Order::End(KillSignal::Term)) => {
+                    server.resume();
+                    server.stop().await;
+                    return "stopped".to_owned();
+                }
+                // `None`: the supervisor has dropped the member, which kills the node.
+                Some(Order::End(KillSignal::Kill)) | None => {
+                    server.kill().await;
+                    return "killed".to_owned();
+                }
+            },
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! The operations of a supervisor on its nodes. Each returns once it has taken effect.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensusctl_core::NodeId;
+use consensusctl_net::transport::Rule;
+
+use super::node_handle;
+use super::node_handle::{MemberState, Order};
+use crate::faults::attack::only_crashes;
+use crate::faults::links::rules_of;
+use crate::faults::{list, node_list};
+use crate::{
+    Access, DiskFault, Error, KillSignal, Lie, LinkFault, NodeInfo, NodeState, Partition, Request, Result,
+    Supervisor,
+};
+
+/// How long a node may take to exit, including the time for a clean shutdown.
+const END: Duration = Duration::from_secs(20);
+/// How long a restarted node may take to catch up before a rolling restart gives up.
+const CATCH_UP: Duration = Duration::from_mins(1);
+/// How long a control call may take.
+const CONTROL: Duration = Duration::from_secs(5);
+/// How often to poll nodes while waiting for them.
+pub(crate) const POLL: Duration = Duration::from_millis(10);
+
+/// Reports the progress of a long operation.
+pub(crate) type Progress<'a> = &'a (dyn Fn(String) + Send + Sync);
+
+impl Supervisor {
+    /// Carries out a request that changes the cluster, unless the cluster is being taken down.
+    pub(crate) async fn change(self: &Arc<Self>, request: Request, progress: Progress<'_>) -> Result<()> {
+        let work = async {
+            let _one_at_a_time = self.changing.lock().await;
+            match request {
+                Request::Kill { ids, signal } => self.end(&ids, signal, "stopped by `kill`").await,
+                Request::Pause { ids } => self.pause(&ids).await,
+                Request::Resume { ids } => self.resume(&ids).await,
+                Request::Restart { ids, rolling: false } => self.restart(&ids, progress).await,
+                Request::Restart { ids, rolling: true } => self.restart_rolling(&ids, progress).await,
+                Request::Upgrade { ids, program, rolling } => {
+                    self.upgrade(&ids, &program, rolling, progress).await
+                }
+                Request::Partition(partition) => self.partition(partition).await,
+                Request::Link(fault) => self.link(fault).await,
+                Request::HealLinks => self.links_healed().await,
+                Request::Disk { ids, fault } => self.disk(&ids, fault).await,
+                Request::Lie { ids, lie } => self.lie(&ids, lie).await,
+                Request::AddNodes { nodes } => self.add_nodes(nodes.into_iter().collect(), progress).await,
+                Request::RemoveNodes { ids } => self.remove_nodes(&ids).await,
+                Request::Recover { id } => self.recover_node(id, progress).await,
+                Request::Info | Request::Page { .. } | Request::Down => Ok(()),
+            }
+        };
+        tokio::select! {
+            done = work => done,
+            () = self.stopping() => {
+                let name = &self.setup.config.name;
+                Err(Error::failed(format!("the cluster {name} is being taken down")))
+            }
+        }
+    }
+
+    /// Stops nodes in parallel, and waits until they have exited.
+    pub(crate) async fn end(&self, ids: &BTreeSet<u64>, signal: KillSignal, by: &str) -> Result<()> {
+        let watches: Vec<_> =
+            ids.iter().filter_map(|id| Some((*id, self.order(*id, Order::End(signal), Some(by))?))).collect();
+        for (id, watch) in watches {
+            let gone = async {
+                node_handle::wait(watch, |_| false).await;
+                // Wait until the supervisor has noticed it, too.
+                while self.watch(id).is_some() {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+            };
+            if tokio::time::timeout(END, gone).await.is_err() {
+                return Err(Error::failed(format!("node {id} does not exit"))
+                    .hint("its process may be stuck in the kernel, for example because of a broken disk"));
+            }
+        }
+        Ok(())
+    }
+
+    async fn pause(&self, ids: &BTreeSet<u64>) -> Result<()> {
+        self.order_and_wait(ids, Order::Pause, &MemberState::Paused, "paused").await
+    }
+
+    async fn resume(&self, ids: &BTreeSet<u64>) -> Result<()> {
+        self.order_and_wait(ids, Order::Resume, &MemberState::Running, "resumed").await?;
+        self.hand_out_faults(ids).await
+    }
+
+    async fn order_and_wait(
+        &self,
+        ids: &BTreeSet<u64>,
+        order: Order,
+        wanted: &MemberState,
+        done: &str,
+    ) -> Result<()> {
+        self.require_running(ids, done)?;
+        for id in ids {
+            let Some(watch) = self.order(*id, order, None) else { continue };
+            let reached = tokio::time::timeout(END, node_handle::wait(watch, |state| state == wanted)).await;
+            if !reached.is_ok_and(|reached| reached == *wanted) {
+                return Err(Error::failed(format!(
+                    "node {id} could not be {done}: it has exited or does not respond"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn require_running(&self, ids: &BTreeSet<u64>, done: &str) -> Result<()> {
+        let down: BTreeSet<u64> = ids.iter().copied().filter(|id| self.watch(*id).is_none()).collect();
+        if down.is_empty() {
+            return Ok(());
+        }
+        let ids = list(&down).replace(", ", ",");
+        let start = self.setup.dir.command(format!("cluster restart {ids}"));
+        let they_are = if down.len() == 1 { "it is" } else { "they are" };
+        Err(Error::failed(format!("{} cannot be {done}: {they_are} not running", node_list(&down)))
+            .hint(format!("first run: {start}")))
+    }
+
+    fn require_not_paused(&self, ids: &BTreeSet<u64>, done: &str) -> Result<()> {
+        let is_paused = |node: &NodeInfo| ids.contains(&node.id) && node.state == NodeState::Paused;
+        let paused: Vec<u64> =
+            self.info().nodes.iter().filter(|node| is_paused(node)).map(|node| node.id).collect();
+        if paused.is_empty() {
+            return Ok(());
+        }
+        let ids = list(&paused).replace(", ", ",");
+        let resume = self.setup.dir.command(format!("resume {ids}"));
+        let they_are = if paused.len() == 1 { "it is" } else { "they are" };
+        Err(Error::failed(format!("{} cannot be {done}: {they_are} paused", node_list(&paused)))
+            .hint(format!("first run: {resume}")))
+    }
+
+    pub(crate) async fn restart(self: &Arc<Self>, ids: &BTreeSet<u64>, progress: Progress<'_>) -> Result<()> {
+        self.end(ids, KillSignal::Term, "stopped by `restart`").await?;
+        progress(format!("stopped {}", node_list(ids)));
+        let failed = self.start(ids).await;
+        let started: BTreeSet<u64> = ids.iter().copied().filter(|id| !failed.contains_key(id)).collect();
+        if !started.is_empty() {
+            progress(format!("started {}", node_list(&started)));
+        }
+        // Not an error: there is no leader if too many nodes are cut off or down on purpose.
+        let _ = self.await_leader(&started, Duration::from_secs(3)).await;
+        self.all_started(&failed, ids.len())
+    }
+
+    pub(crate) async fn restart_rolling(
+        self: &Arc<Self>,
+        ids: &BTreeSet<u64>,
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        for id in ids {
+            let one = BTreeSet::from([*id]);
+            self.hand_over(*id, progress).await;
+            self.end(&one, KillSignal::Term, "stopped by `restart --rolling`").await?;
+            let failed = self.start(&one).await;
+            self.all_started(&failed, ids.len())?;
+            self.await_caught_up(*id).await?;
+            progress(format!("restarted node {id}"));
+        }
+        Ok(())
+    }
+
+    /// Transfers leadership away from a node if it leads. If that fails, the node is restarted anyway, and the others
+    /// elect a new leader.
+    async fn hand_over(&self, id: u64, progress: Progress<'_>) {
+        let status = self.collector().collect(&self.info().into(), false).await;
+        let Some(node) = status.node(id).filter(|_| status.leader == Some(id)) else { return };
+        let Ok(client) = self.access().control_client(&node.address) else { return };
+        match client.with_timeout(CONTROL).transfer_leadership(None).await {
+            Ok(leader) => progress(format!("node {id} transferred leadership to node {leader}")),
+            Err(error) => progress(format!("node {id} could not transfer leadership: {error}")),
+        }
+    }
+
+    async fn await_caught_up(&self, id: u64) -> Result<()> {
+        let mut collector = self.collector();
+        let mut last = String::new();
+        let caught_up = async {
+            loop {
+                let status = collector.collect(&self.info().into(), false).await;
+                let well = status.node(id).is_some_and(|node| {
+                    let well = status.is_ready(node) && node.leader().is_some();
+                    node.reachable && (well || !node.is_honest())
+                });
+                if well && status.leader.is_some() {
+                    return;
+                }
+                last = status.why.join("; ");
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        if tokio::time::timeout(CATCH_UP, caught_up).await.is_err() {
+            let look = self.setup.dir.command("status");
+            return Err(Error::failed(format!(
+                "node {id} did not become healthy within {CATCH_UP:?}: {last}"
+            ))
+            .hint(format!("the remaining nodes were not restarted; show details with: {look}")));
+        }
+        Ok(())
+    }
+
+    /// Stops all nodes.
+    pub(crate) async fn take_down(&self) -> Result<()> {
+        self.end(&self.ids(), KillSignal::Term, "stopped by `down`").await
+    }
+
+    async fn partition(&self, partition: Partition) -> Result<()> {
+        self.set_partition(partition);
+        self.hand_out_faults(&self.ids()).await
+    }
+
+    async fn link(&self, fault: LinkFault) -> Result<()> {
+        let ids = self.ids();
+        fault.check(self.setup.config.entry(), &ids)?;
+        self.add_link_fault(fault);
+        self.hand_out_faults(&ids).await
+    }
+
+    async fn links_healed(&self) -> Result<()> {
+        self.heal_links();
+        self.hand_out_faults(&self.ids()).await
+    }
+
+    async fn disk(&self, ids: &BTreeSet<u64>, fault: DiskFault) -> Result<()> {
+        for id in ids {
+            self.set_disk(*id, fault);
+        }
+        self.hand_out_faults(ids).await
+    }
+
+    /// Makes running nodes lie, or makes any nodes honest. If a node refuses, the change is undone for all of them.
+    async fn lie(&self, ids: &BTreeSet<u64>, lie: Option<Lie>) -> Result<()> {
+        let (entry, cluster_id) = (self.setup.config.entry(), self.setup.config.cluster_id);
+        if entry.behaviours.is_empty() {
+            return Err(only_crashes(entry));
+        }
+        let before = self.liars();
+        let mut after = before.clone();
+        for id in ids {
+            let misbehaviour = lie.as_ref().map(|lie| lie.for_node(entry, cluster_id, *id));
+            after.set(*id, misbehaviour.transpose()?);
+        }
+        if lie.is_some() {
+            self.require_running(ids, "made to lie")?;
+            self.require_not_paused(ids, "made to lie")?;
+        }
+        self.set_liars(after)?;
+        let Err(error) = self.hand_out_faults(ids).await else { return Ok(()) };
+        self.set_liars(before)?;
+        // Undo it on the nodes that accepted it. One that cannot be reached gets the old setting when it starts again.
+        let _ = self.hand_out_faults(ids).await;
+        Err(Error { hint: Some("nothing was changed".to_owned()), ..error })
+    }
+
+    /// Sends the current faults to the running nodes in parallel, and waits until each has confirmed. Nodes that are
+    /// down or paused get them when they start or resume.
+    async fn hand_out_faults(&self, ids: &BTreeSet<u64>) -> Result<()> {
+        let info = self.info();
+        let mut handed = Vec::new();
+        for node in
+            info.nodes.iter().filter(|node| ids.contains(&node.id) && node.state == NodeState::Running)
+        {
+            let blocked: Vec<NodeId> = info.partition.blocked(node.id).into_iter().map(NodeId).collect();
+            let links = rules_of(&info.links, node.id);
+            handed.push((node.id, tokio::spawn(hand_faults(self.access(), node.clone(), blocked, links))));
+        }
+        for (id, handed) in handed {
+            let handed = handed.await.unwrap_or_else(|error| Err(error.to_string()));
+            // A node that has exited in the meantime needs no faults.
+            if let Err(error) = handed
+                && self.watch(id).is_some()
+            {
+                return Err(Error::failed(format!("cannot apply the faults to node {id}: {error}"))
+                    .hint("the node will get them when it is restarted"));
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn hand_faults(
+    access: Access,
+    node: NodeInfo,
+    blocked: Vec<NodeId>,
+    links: Vec<Rule>,
+) -> std::result::Result<(), String> {
+    let client = access.control_client(&node.address);
+    let client = client.map_err(|error| error.to_string())?.with_timeout(CONTROL);
+    client.set_partition(&blocked).await.map_err(|error| error.to_string())?;
+    client.set_link_faults(&links).await.map_err(|error| error.to_string())?;
+    client.set_disk_fault(node.disk.into()).await.map_err(|error| error.to_string())?;
+    client.set_misbehaviour(node.misbehaviour.as_ref()).await.map_err(|error| error.to_string())
+}

@@ -1,0 +1,341 @@
+//! Deciding what to start, and cleaning up what an earlier run left behind.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use consensusctl_core::text::{counted, shell_path, shell_word};
+use consensusctl_server::registry;
+use consensusctl_server::registry::Entry;
+use consensusctl_wal::{RealDisk, WalError, clean, final_name, in_use, list_data_dir};
+use serde::{Deserialize, Serialize};
+
+use crate::config::{ClientConfig, ClusterConfig, ConfigError, Draft, FIRST_CLIENT, MAX_NODES};
+use crate::faults::list;
+use crate::os::files::remove_if_there;
+use crate::pki::keys;
+use crate::{Attempt, ClusterDir, Error, Lock, MaliciousChoice, MaliciousNodes, ProcessId, Result};
+
+/// How long a process may take to exit after SIGKILL.
+const REAP: Duration = Duration::from_secs(10);
+
+/// The options for launching a cluster. Missing ones are taken from the existing data, or else from the defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LaunchOptions {
+    /// The protocol.
+    pub protocol: Option<String>,
+    /// The number of nodes.
+    pub nodes: Option<usize>,
+    /// The port of the first node.
+    pub port: Option<u16>,
+    /// A configuration file.
+    pub config: Option<PathBuf>,
+    /// The nodes that lie. Empty if the option was not given.
+    pub malicious: Vec<MaliciousChoice>,
+    /// The port on which the supervisor serves its metrics.
+    pub metrics_port: Option<u16>,
+}
+
+impl From<ConfigError> for Error {
+    fn from(error: ConfigError) -> Self {
+        let mut usage = Self::usage(error.to_string());
+        usage.hint = error.hint;
+        usage
+    }
+}
+
+impl LaunchOptions {
+    fn entry(&self) -> Result<Option<&'static Entry>> {
+        self.protocol.as_deref().map(registry::named).transpose().map_err(Error::usage)
+    }
+
+    /// The cluster's name if the user chose none: the one in the configuration, or else the protocol's name.
+    pub fn default_name(&self) -> Result<String> {
+        let entry = self.entry()?;
+        Ok(match &self.config {
+            Some(path) => Draft::load(path, entry)?.into_new().name,
+            None => entry.unwrap_or_else(registry::default_protocol).name.to_owned(),
+        })
+    }
+
+    /// The configuration to run in `dir`. `existing` is the configuration of the data in it, if any.
+    pub fn plan(&self, dir: &ClusterDir, existing: Option<&ClusterConfig>) -> Result<ClusterConfig> {
+        let entry = self.entry()?;
+        let mut named_id = None;
+        let mut config = match (&self.config, existing) {
+            (Some(path), _) => {
+                let draft = Draft::load(path, entry)?;
+                named_id = draft.named_id();
+                draft.into_new()
+            }
+            (None, Some(existing)) if entry.is_none_or(|entry| entry.name == existing.protocol) => {
+                existing.clone()
+            }
+            (None, _) => ClusterConfig::defaults(entry.unwrap_or_else(registry::default_protocol)),
+        };
+        dir.name().clone_into(&mut config.name);
+        if self.nodes.is_some() || self.port.is_some() {
+            let nodes = self.nodes.unwrap_or(config.members.len());
+            let first =
+                config.members.first().and_then(|member| member.address.rsplit_once(':')?.1.parse().ok());
+            let port = self.port.or(first).unwrap_or(config.entry().default_port);
+            if !(1..=MAX_NODES).contains(&nodes) {
+                return Err(Error::usage(format!("a cluster can have 1 to {MAX_NODES} nodes, not {nodes}")));
+            }
+            if port == 0 || usize::from(port) + nodes - 1 > usize::from(u16::MAX) {
+                return Err(Error::usage(format!(
+                    "cannot use {} starting at {port}: ports range from 1 to 65535",
+                    counted(nodes as u64, "port", "ports")
+                )));
+            }
+            config.set_local_members(port, nodes);
+        }
+        if let Some(existing) = existing {
+            config.take_member_keys(&existing.members);
+            take_local_client(&mut config, existing);
+            take_history(&mut config, existing);
+            config.cluster_id = named_id.unwrap_or(existing.cluster_id);
+            self.check_same_cluster(dir, existing, &config)?;
+        } else {
+            config.start_over();
+        }
+        Ok(config)
+    }
+
+    /// Refuses to replace a cluster with a new one that has the same id: the two could not be told apart.
+    pub(crate) fn check_fresh(&self, dir: &ClusterDir) -> Result<()> {
+        let Some(file) = &self.config else { return Ok(()) };
+        // Unreadable data can be removed without this check.
+        let Ok(Some(old)) = existing(dir) else { return Ok(()) };
+        if Draft::load(file, self.entry()?)?.named_id() != Some(old.cluster_id) {
+            return Ok(());
+        }
+        let replace = format!("consensusctl cluster new --replace-id {}", shell_path(file));
+        let (id, file) = (old.cluster_id, file.display());
+        Err(Error::failed(format!(
+            "{file} has the cluster_id {id:#018x} of the data that --fresh would delete"
+        ))
+        .hint(format!("give the new cluster its own id first: {replace}")))
+    }
+
+    fn check_same_cluster(
+        &self,
+        dir: &ClusterDir,
+        data: &ClusterConfig,
+        wanted: &ClusterConfig,
+    ) -> Result<()> {
+        let hint = format!(
+            "to keep the data, use the old value or choose another --name; to delete the data: {}",
+            self.fresh_command(dir)
+        );
+        let refused = |what: String| {
+            let place = dir.path().display();
+            Err(Error::failed(format!("the cluster {} in {place} already exists with {what}", dir.name()))
+                .hint(hint.clone()))
+        };
+        if data.protocol != wanted.protocol {
+            return refused(format!("the protocol {}, not {}", data.protocol, wanted.protocol));
+        }
+        if data.cluster_id != wanted.cluster_id {
+            return refused(format!(
+                "the cluster_id {:#018x}, not {:#018x}",
+                data.cluster_id, wanted.cluster_id
+            ));
+        }
+        let ids =
+            |config: &ClusterConfig| config.members.iter().map(|member| member.id).collect::<BTreeSet<_>>();
+        let (has, wants) = (ids(data), ids(wanted));
+        if has.len() != wants.len() {
+            return refused(format!("{}, not {}", counted(has.len() as u64, "node", "nodes"), wants.len()));
+        }
+        if has != wants {
+            return refused(format!("the nodes {}, not {}", list(&has), list(&wants)));
+        }
+        for (has, wants) in data.members.iter().zip(&wanted.members) {
+            // The other nodes' logs contain signatures that only the old key can verify.
+            if let (Some(has_key), Some(key)) = (has.public_key, wants.public_key)
+                && has_key != key
+            {
+                return refused(format!("the public key {has_key} for node {}, not {key}", has.id));
+            }
+        }
+        Ok(())
+    }
+
+    /// The command that deletes the data in `dir` and launches a new cluster with these options.
+    pub(crate) fn fresh_command(&self, dir: &ClusterDir) -> String {
+        let Self { protocol, nodes, port, config, malicious, metrics_port } = self;
+        let options = [
+            ("protocol", protocol.clone()),
+            ("nodes", nodes.map(|nodes| nodes.to_string())),
+            ("port", port.map(|port| port.to_string())),
+            ("metrics-port", metrics_port.map(|port| port.to_string())),
+            ("config", config.as_ref().map(|path| path.to_string_lossy().into_owned())),
+        ];
+        let given = options.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let liars = malicious.iter().map(|malicious| ("malicious", malicious.to_string()));
+        let words = given.chain(liars).map(|(name, value)| format!(" --{name} {}", shell_word(&value)));
+        dir.command(format!("cluster up --fresh{}", words.collect::<String>()))
+    }
+
+    /// The nodes that lie: those in the options, or else those saved in `dir`.
+    pub fn liars(&self, dir: &ClusterDir, config: &ClusterConfig, fresh: bool) -> Result<MaliciousNodes> {
+        if self.malicious.is_empty() {
+            return if fresh { Ok(MaliciousNodes::default()) } else { MaliciousNodes::load(dir) };
+        }
+        MaliciousNodes::choose(&self.malicious, config.entry(), config)
+    }
+}
+
+/// Copies this machine's own client from the existing configuration if the new one lacks it, so that it keeps its key.
+fn take_local_client(config: &mut ClusterConfig, existing: &ClusterConfig) {
+    let local = |client: &&ClientConfig| client.id == FIRST_CLIENT;
+    if config.clients.iter().any(|client| client.id == FIRST_CLIENT) {
+        return;
+    }
+    if let Some(client) = existing.clients.iter().find(local) {
+        config.clients.insert(0, client.clone());
+    }
+}
+
+/// Copies the changes of members and keys from the existing configuration. The nodes' data can be checked only with them.
+fn take_history(config: &mut ClusterConfig, existing: &ClusterConfig) {
+    config.founders.clone_from(&existing.founders);
+    config.first_keys.clone_from(&existing.first_keys);
+    config.checkpoint = existing.checkpoint;
+    if !existing.first_keys.is_empty() {
+        config.clients.clone_from(&existing.clients);
+        config.operator_key = existing.operator_key;
+    }
+}
+
+/// The configuration of the existing data in `dir`, if there is any.
+pub(crate) fn existing(dir: &ClusterDir) -> Result<Option<ClusterConfig>> {
+    let path = dir.config();
+    if !path.exists() {
+        return Ok(None);
+    }
+    Ok(Some(ClusterConfig::load(&path)?))
+}
+
+/// Kills processes left behind by a killed supervisor, and returns them. The caller holds the cluster's lock, so they
+/// cannot belong to a running one.
+pub async fn reap(dir: &ClusterDir) -> Result<Vec<ProcessId>> {
+    let path = dir.children();
+    let Some(text) = read_if_there(&path)? else { return Ok(Vec::new()) };
+    // A file that cannot be parsed is incomplete. Nodes notice by themselves that their supervisor is gone.
+    let children: Vec<ProcessId> = serde_json::from_str(&text).unwrap_or_default();
+    let mut reaped = Vec::new();
+    for child in children.into_iter().filter(ProcessId::is_alive) {
+        if !child.kill(REAP).await {
+            return Err(Error::failed(format!(
+                "the process {}, left by a killed supervisor, does not exit",
+                child.pid
+            ))
+            .hint(format!(
+                "it ignores SIGKILL; inspect it with: ps -o pid,stat,wchan,args -p {}",
+                child.pid
+            )));
+        }
+        reaped.push(child);
+    }
+    remove_if_there(&path)?;
+    Ok(reaped)
+}
+
+fn read_if_there(path: &Path) -> Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::at("cannot read", path, &error)),
+    }
+}
+
+/// Removes all files of a cluster except its lock, which the caller holds, and the supervisor's socket and log, as the
+/// supervisor may be the caller. Removes only files that a supervisor creates. If a node directory contains anything
+/// else or is a symbolic link, this fails before it removes the first file.
+pub fn wipe(dir: &ClusterDir) -> Result<()> {
+    let entries = match fs::read_dir(dir.path()) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(Error::at("cannot list", dir.path(), &error)),
+    };
+    let mut names: Vec<String> =
+        entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
+    // The configuration goes last, so that a partly wiped directory is still recognized as that of a cluster.
+    names.sort_by_key(|name| name == "cluster.toml");
+    let paths = names.iter().filter(|name| is_ours(name)).map(|name| dir.path().join(name));
+    let (nodes, files): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_dir());
+    // Check all directories before removing anything.
+    for node in &nodes {
+        list_data_dir(&RealDisk, node)?;
+        if in_use(&RealDisk, node)? {
+            return Err(WalError::InUse { dir: node.clone() }.into());
+        }
+    }
+    for node in &nodes {
+        clean(&RealDisk, node)?;
+    }
+    for file in &files {
+        fs::remove_file(file).map_err(|error| Error::at("cannot remove", file, &error))?;
+    }
+    keys::wipe(dir)
+}
+
+/// Whether there is data of nodes.
+pub(crate) fn has_data(dir: &ClusterDir) -> Result<bool> {
+    let entries = fs::read_dir(dir.path()).map_err(|error| Error::at("cannot list", dir.path(), &error))?;
+    let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    Ok(names.filter(|name| is_ours(name)).any(|name| dir.path().join(name).is_dir()))
+}
+
+fn is_ours(name: &str) -> bool {
+    let ends = [".log", ".log.1", ".anchor", ".anchor.tmp"];
+    let stem = ends.iter().find_map(|end| name.strip_suffix(end));
+    let fixed = [
+        "cluster.toml",
+        "cluster.change",
+        "children.json",
+        "malicious.json",
+        "served",
+        "restoring",
+        "lesson",
+    ];
+    fixed.contains(&final_name(name)) || is_node(stem.unwrap_or(name))
+}
+
+/// Whether this is `node-N`, or the name of data that was moved away, such as `node-N-lost` or `node-N-lost-2`.
+fn is_node(name: &str) -> bool {
+    let is_number = |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_digit());
+    let Some(id) = name.strip_prefix("node-") else { return false };
+    let (id, lost) = id.split_once("-lost").unwrap_or((id, ""));
+    is_number(id) && (lost.is_empty() || lost.strip_prefix('-').is_some_and(is_number))
+}
+
+/// Removes a cluster that is not running, with its directory. If the user has put other files there, these and the
+/// directory stay.
+pub async fn remove(dir: &ClusterDir) -> Result<()> {
+    let lock = match Lock::try_take(&dir.lock())? {
+        Attempt::Locked(lock) => lock,
+        Attempt::Held(_) => {
+            return Err(Error::failed(format!("the cluster {} is running", dir.name()))
+                .hint(format!("take it down first: {}", dir.command("cluster down"))));
+        }
+    };
+    reap(dir).await?;
+    wipe(dir)?;
+    remove_if_there(&dir.socket()?)?;
+    remove_if_there(&dir.supervisor_log())?;
+    drop(lock);
+    match fs::remove_dir(dir.path()) {
+        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(Error::at("cannot remove", dir.path(), &error))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,31 @@
+//! [`Programs`]: which program each node runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+/// The programs of a cluster's nodes. They differ only during an upgrade.
+#[derive(Clone, Debug)]
+pub(crate) struct Programs {
+    /// For nodes that were not upgraded, and for new ones.
+    usual: PathBuf,
+    upgraded: BTreeMap<u64, PathBuf>,
+}
+
+impl Programs {
+    /// All nodes run this program.
+    pub(crate) fn new(usual: PathBuf) -> Self {
+        Self { usual, upgraded: BTreeMap::new() }
+    }
+
+    /// The program of a node.
+    pub(crate) fn of(&self, id: u64) -> &Path {
+        self.upgraded.get(&id).unwrap_or(&self.usual)
+    }
+
+    /// The programs once the nodes `ids` run another one. When `all` nodes do, new ones will, too.
+    pub(crate) fn with(&self, ids: &BTreeSet<u64>, program: &Path, all: &BTreeSet<u64>) -> Self {
+        let mut next = self.clone();
+        next.upgraded.extend(ids.iter().map(|id| (*id, program.to_owned())));
+        if all.iter().all(|id| next.of(*id) == program) { Self::new(program.to_owned()) } else { next }
+    }
+}

@@ -1,0 +1,140 @@
+//! The supervisor's socket.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensusctl_net::log_throttle::RepeatedWarning;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::unix::OwnedWriteHalf;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use super::rpc::{Call, VERSION};
+use crate::os::files::remove_if_there;
+use crate::{ClusterDir, Error, Reply, Request, Result, Supervisor};
+
+/// The longest request. Even a partition of the largest cluster is much shorter.
+const MAX_REQUEST_BYTES: u64 = 64 << 10;
+
+/// How long to wait after a failure to accept a client.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// A listening socket. Dropping it removes its path.
+#[derive(Debug)]
+pub(crate) struct Socket {
+    listener: UnixListener,
+    path: PathBuf,
+}
+
+impl Socket {
+    /// Listens at `path`, and replaces a socket left by a killed supervisor. The caller holds the lock.
+    pub(crate) fn bind(path: &Path) -> Result<Self> {
+        remove_if_there(path)?;
+        let doing = |error: std::io::Error| Error::io(format!("cannot listen on {}", path.display()), &error);
+        let listener = UnixListener::bind(path).map_err(doing)?;
+        fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map_err(doing)?;
+        Ok(Self { listener, path: path.to_owned() })
+    }
+
+    /// Answers clients forever. `down` becomes true when the cluster is down.
+    pub(crate) async fn serve(&self, supervisor: &Arc<Supervisor>, down: &watch::Receiver<bool>) {
+        let mut warning = RepeatedWarning::default();
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, _)) => {
+                    tokio::spawn(answer(stream, Arc::clone(supervisor), down.clone()));
+                }
+                Err(error) => {
+                    if warning.record(Instant::now()).is_some() {
+                        tracing::warn!("cannot accept clients: {error}");
+                    }
+                    // Most likely the process is out of file descriptors, and must wait until some are closed.
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+async fn answer(stream: UnixStream, supervisor: Arc<Supervisor>, down: watch::Receiver<bool>) {
+    let (read, mut write) = stream.into_split();
+    let mut line = String::new();
+    let read = BufReader::new(read.take(MAX_REQUEST_BYTES)).read_line(&mut line).await;
+    if !read.is_ok_and(|length| length > 0) {
+        return;
+    }
+    let (replies, outbox) = mpsc::unbounded_channel();
+    // In its own task, so that a request is completed even if the client disconnects.
+    tokio::spawn(async move {
+        let done = match parse(&line, &supervisor.setup.dir) {
+            Ok(request) => carry_out(&supervisor, request, &replies, down).await,
+            Err(error) => Err(error),
+        };
+        let _ = replies.send(match done {
+            Ok(()) => Reply::Done { info: supervisor.info() },
+            Err(error) => Reply::Failed { error },
+        });
+    });
+    write_all(outbox, &mut write).await;
+}
+
+async fn write_all(mut outbox: mpsc::UnboundedReceiver<Reply>, write: &mut OwnedWriteHalf) {
+    while let Some(reply) = outbox.recv().await {
+        let mut text = serde_json::to_string(&reply).unwrap_or_default();
+        text.push('\n');
+        if write.write_all(text.as_bytes()).await.is_err() {
+            return;
+        }
+    }
+}
+
+fn parse(line: &str, dir: &ClusterDir) -> Result<Request> {
+    let invalid =
+        |error: serde_json::Error| Error::usage(format!("invalid request to the supervisor: {error}"));
+    let call: Call = serde_json::from_str(line).map_err(invalid)?;
+    if call.version != VERSION {
+        let versions = format!(
+            "the supervisor uses protocol version {VERSION}, but this program uses version {}",
+            call.version
+        );
+        let down = dir.command("cluster down");
+        return Err(Error::failed(versions)
+            .hint(format!("take the cluster down with the version of the program that started it: {down}")));
+    }
+    serde_json::from_value(call.request).map_err(invalid)
+}
+
+async fn carry_out(
+    supervisor: &Arc<Supervisor>,
+    request: Request,
+    replies: &mpsc::UnboundedSender<Reply>,
+    mut down: watch::Receiver<bool>,
+) -> Result<()> {
+    match request {
+        Request::Info => Ok(()),
+        Request::Page { port } => supervisor.serve_page(port).await,
+        Request::Down => {
+            supervisor.stop();
+            // An error means that the supervisor has finished, and with it the whole cluster.
+            let _ = down.wait_for(|down| *down).await;
+            Ok(())
+        }
+        change => {
+            tracing::info!(request = ?change, "received a request");
+            let progress = |text: String| {
+                let _ = replies.send(Reply::Progress { text });
+            };
+            supervisor.change(change, &progress).await
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Replacing the program that the nodes of a running cluster run.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensusctl_engine::telemetry::Version;
+use tokio::process::Command;
+
+use super::operations::Progress;
+use crate::{ClusterStatus, Error, Result, Supervisor};
+
+/// How long a program may take to print its version.
+const ANSWER: Duration = Duration::from_secs(20);
+
+impl Supervisor {
+    /// Restarts nodes with another program. If that fails, those that were just restarted get their old program back.
+    pub(crate) async fn upgrade(
+        self: &Arc<Self>,
+        ids: &BTreeSet<u64>,
+        program: &Path,
+        rolling: bool,
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        if self.setup.in_process {
+            return Err(Error::usage("nodes that run in one process cannot be upgraded on their own")
+                .hint("take the cluster down, and start it with the new program"));
+        }
+        let new = version_of(program).await?;
+        let status = self.collector().collect(&self.info().into(), false).await;
+        check(&status, &new, rolling || *ids != self.ids())?;
+        // The leader comes last, so that the leadership moves only once.
+        let mut order: Vec<u64> = ids.iter().copied().collect();
+        order.sort_by_key(|id| status.leader == Some(*id));
+        for group in order.chunks(if rolling { 1 } else { order.len().max(1) }) {
+            let before = self.programs();
+            let group: BTreeSet<u64> = group.iter().copied().collect();
+            self.set_programs(before.with(&group, program, &self.ids()));
+            let restarted = if rolling {
+                self.restart_rolling(&group, progress).await
+            } else {
+                self.restart(&group, progress).await
+            };
+            if let Err(error) = restarted {
+                progress(format!("{}; going back to the old program", error.message));
+                self.set_programs(before);
+                self.restart(&group, progress).await?;
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Asks a program for its version.
+async fn version_of(program: &Path) -> Result<Version> {
+    let mut command = Command::new(program);
+    let output =
+        command.args(["version", "--output", "json"]).stdin(Stdio::null()).kill_on_drop(true).output();
+    let output = tokio::time::timeout(ANSWER, output).await.ok().transpose();
+    let output =
+        output.map_err(|error| Error::usage(format!("cannot run {}: {error}", program.display())))?;
+    output.and_then(|output| serde_json::from_slice(&output.stdout).ok()).ok_or_else(|| {
+        Error::failed(format!("{} does not say which versions it speaks; nothing was changed", program.display()))
+            .hint("it must be a consensusctl that has the command `version`; older ones cannot be mixed with this one")
+    })
+}
+
+/// Checks that the nodes can change to a new version. If `is_mixed`, both versions will run at the same time.
+fn check(status: &ClusterStatus, new: &Version, is_mixed: bool) -> Result<()> {
+    let refuse =
+        |why: String, hint: &str| Err(Error::failed(format!("{why}; nothing was changed")).hint(hint));
+    for node in &status.nodes {
+        let id = node.id;
+        let Some(old) = node.report.as_ref().map(|report| &report.version) else {
+            return refuse(
+                format!("node {id} does not answer"),
+                "all nodes must run, because each restart takes one more away",
+            );
+        };
+        if old.formats() != new.formats() {
+            return refuse(
+                format!("node {id} has {}, but the new program needs {}", old.formats(), new.formats()),
+                "move the data: run `backup save` with the old program, and `backup restore` with the new one",
+            );
+        }
+        if is_mixed && old.wire.agree(new.wire).is_none() {
+            return refuse(
+                format!("node {id} speaks {}, but the new program speaks {}", old.wire, new.wire),
+                "upgrade one release at a time, or all nodes at once, without --rolling",
+            );
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,94 @@
+//! Evidence that a member lied, as the shared code sees it. Each protocol defines what counts as evidence.
+
+use std::fmt::{self, Write as _};
+
+use bytes::Bytes;
+
+use crate::{Configuration, Keys, NodeId, TrustedCheckpoint};
+
+/// Everything that a verifier of evidence trusts.
+#[derive(Clone, Debug)]
+pub struct TrustedCluster {
+    /// The id of the cluster: part of everything that is signed there.
+    pub cluster_id: u64,
+    /// The members that it started with, in ascending order of ids. They prove who the later ones are.
+    pub members: Vec<NodeId>,
+    /// Their public keys, those of clients, and the checkpoint that later members must agree with.
+    pub keys: Keys,
+}
+
+/// The last configuration of a chain that was verified.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProvenMembers {
+    /// The configuration. The founding one has neither addresses nor keys.
+    pub configuration: Configuration,
+    /// The checkpoint that names it, and accepts no weaker one.
+    pub checkpoint: TrustedCheckpoint,
+}
+
+/// The evidence that a replica holds, in its protocol's encoding.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Proofs {
+    /// The pieces of evidence, by the id of the accused.
+    pub pieces: Vec<Bytes>,
+    /// Proves who became a member later, for pieces from that time. Empty if the members never changed.
+    pub members: Bytes,
+}
+
+/// What a piece of evidence proves. All of it follows from the signed bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Judgement {
+    /// The accused member.
+    pub accused: NodeId,
+    /// What the accused did, such as `two PREPAREs for view 0, sequence 7`.
+    pub charge: String,
+    /// The epoch in question, if any.
+    pub epoch: Option<u64>,
+    /// The index in question, if any.
+    pub index: Option<u64>,
+    /// What the proof assumes in addition to valid signatures.
+    pub provided: Option<&'static str>,
+    /// The signed messages.
+    pub statements: Vec<Statement>,
+}
+
+/// The content of a signed message, for display.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Statement {
+    /// The kind of message, such as `PREPARE`.
+    pub title: &'static str,
+    /// The names and values of its fields, in order.
+    pub fields: Vec<(&'static str, FieldValue)>,
+}
+
+/// The value of a field, for display.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FieldValue {
+    /// One value.
+    One(String),
+    /// A list of values.
+    List(Vec<String>),
+}
+
+impl fmt::Display for FieldValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::One(value) => f.write_str(value),
+            Self::List(values) if values.is_empty() => f.write_str("none"),
+            Self::List(values) => f.write_str(&values.join("; ")),
+        }
+    }
+}
+
+/// Checks an encoded piece of evidence and returns what it proves. The second argument is [`Proofs::members`]. The source of
+/// the bytes need not be trusted.
+pub type JudgeEvidence = fn(&TrustedCluster, &Bytes, &Bytes) -> Result<Judgement, String>;
+
+/// Formats bytes as hexadecimal digits.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut digits, byte| {
+        // Writing to a string cannot fail.
+        let _ = write!(digits, "{byte:02x}");
+        digits
+    })
+}

@@ -1,0 +1,407 @@
+//! Key pairs, signatures, and the keys that a replica knows.
+//!
+//! Signatures are Ed25519 with *strict* verification (no small-order keys, no malleable signatures), one at a time and
+//! never in batches, so that a signature that one honest replica accepts is accepted by all. The simulator may use a
+//! keyed hash instead, [`Scheme::Tag`], where the "public" key equals the secret one: simulated attackers do not forge
+//! signatures, and runs are many times faster. Each key knows its scheme, so the rest of the crate does not need to
+//! distinguish them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
+use bytes::{BufMut, BytesMut};
+use ed25519_dalek::VerifyingKey;
+use zeroize::Zeroizing;
+
+use crate::codec::{Decode, DecodeError, Encode, Reader};
+use crate::membership::trust::TrustedCheckpoint;
+use crate::types::NodeId;
+
+/// A signature scheme.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scheme {
+    /// Ed25519.
+    Ed25519,
+    /// A keyed hash, only for the simulator.
+    Tag,
+}
+
+/// A secret key, for signing. Never printed.
+#[derive(Clone)]
+pub struct SecretKey(Secret);
+
+#[derive(Clone)]
+enum Secret {
+    Ed25519(Arc<SigningKey>),
+    Tag([u8; 32]),
+}
+
+struct SigningKey {
+    seed: Zeroizing<[u8; 32]>,
+    pair: Ed25519KeyPair,
+    public: VerifyingKey,
+}
+
+impl SigningKey {
+    fn new(seed: [u8; 32]) -> Self {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a seed");
+        let public =
+            pair.public_key().as_ref().try_into().expect("the key of a seed is a point of the curve");
+        Self { seed: seed.into(), pair, public }
+    }
+
+    fn sign(&self, bytes: &[u8]) -> [u8; 64] {
+        self.pair.sign(bytes).as_ref().try_into().expect("a signature has 64 bytes")
+    }
+}
+
+/// A public key, for checking signatures.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct PublicKey(Public);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Public {
+    Ed25519(VerifyingKey),
+    Tag([u8; 32]),
+}
+
+const ED25519: u8 = 1;
+const TAG: u8 = 2;
+
+/// A signature: 64 bytes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Signature(pub [u8; 64]);
+
+impl SecretKey {
+    /// Creates a key from 32 secret bytes.
+    pub fn from_seed(scheme: Scheme, seed: [u8; 32]) -> Self {
+        Self(match scheme {
+            Scheme::Ed25519 => Secret::Ed25519(Arc::new(SigningKey::new(seed))),
+            Scheme::Tag => Secret::Tag(seed),
+        })
+    }
+
+    /// The 32 secret bytes.
+    pub fn seed(&self) -> [u8; 32] {
+        match &self.0 {
+            Secret::Ed25519(key) => *key.seed,
+            Secret::Tag(key) => *key,
+        }
+    }
+
+    /// The public key that belongs to this secret key.
+    pub fn public(&self) -> PublicKey {
+        PublicKey(match &self.0 {
+            Secret::Ed25519(key) => Public::Ed25519(key.public),
+            Secret::Tag(key) => Public::Tag(*key),
+        })
+    }
+
+    /// Signs bytes. Deterministic: equal bytes have equal signatures.
+    pub fn sign(&self, bytes: &[u8]) -> Signature {
+        Signature(match &self.0 {
+            Secret::Ed25519(key) => key.sign(bytes),
+            Secret::Tag(key) => tag(key, bytes),
+        })
+    }
+}
+
+impl fmt::Debug for SecretKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the secret key of {}", self.public())
+    }
+}
+
+impl PublicKey {
+    /// Whether `signature` is this key's signature of `bytes`.
+    pub fn verify(&self, bytes: &[u8], signature: &Signature) -> bool {
+        match &self.0 {
+            Public::Ed25519(key) => {
+                let signature = ed25519_dalek::Signature::from_bytes(&signature.0);
+                key.verify_strict(bytes, &signature).is_ok()
+            }
+            Public::Tag(key) => tag(key, bytes) == signature.0,
+        }
+    }
+
+    /// Reads an Ed25519 key.
+    pub fn from_bytes(bytes: &[u8; 32]) -> Result<Self, BadKey> {
+        let key = VerifyingKey::from_bytes(bytes).map_err(|_| BadKey::NotAPoint)?;
+        if key.is_weak() { Err(BadKey::NotAPoint) } else { Ok(Self(Public::Ed25519(key))) }
+    }
+
+    /// Parses an Ed25519 key from 64 hexadecimal digits.
+    pub fn from_hex(text: &str) -> Result<Self, BadKey> {
+        Self::from_bytes(&unhex(text)?)
+    }
+
+    /// The 32 bytes of the key.
+    pub fn to_bytes(&self) -> [u8; 32] {
+        match &self.0 {
+            Public::Ed25519(key) => key.to_bytes(),
+            Public::Tag(key) => *key,
+        }
+    }
+}
+
+impl fmt::Display for PublicKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_bytes().iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl fmt::Debug for PublicKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.to_string()[..8])
+    }
+}
+
+impl fmt::Debug for Signature {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0[..4].iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl Hash for PublicKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.to_bytes().hash(state);
+    }
+}
+
+/// The scheme, and the 32 bytes of the key.
+impl Encode for PublicKey {
+    fn encode(&self, buf: &mut BytesMut) {
+        buf.put_u8(match self.0 {
+            Public::Ed25519(_) => ED25519,
+            Public::Tag(_) => TAG,
+        });
+        buf.put_slice(&self.to_bytes());
+    }
+}
+
+impl Decode for PublicKey {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (scheme, bytes) = (reader.u8()?, reader.array()?);
+        match scheme {
+            ED25519 => Self::from_bytes(&bytes).ok(),
+            TAG => Some(Self(Public::Tag(bytes))),
+            _ => None,
+        }
+        .ok_or(DecodeError::Invalid { what: "the scheme of a public key", value: scheme.into() })
+    }
+}
+
+impl Encode for Signature {
+    fn encode(&self, buf: &mut BytesMut) {
+        buf.put_slice(&self.0);
+    }
+}
+
+impl Decode for Signature {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        reader.array().map(Self)
+    }
+}
+
+/// Why a text is not a valid key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BadKey {
+    /// The text is not 64 hexadecimal digits.
+    #[error("a key must have 64 hexadecimal digits")]
+    NotHex,
+    /// The digits are not a usable Ed25519 key.
+    #[error("not a valid Ed25519 public key")]
+    NotAPoint,
+}
+
+/// Parses 32 bytes from 64 hexadecimal digits.
+pub fn unhex(text: &str) -> Result<[u8; 32], BadKey> {
+    let mut bytes = [0; 32];
+    if text.len() != 64 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return Err(BadKey::NotHex);
+    }
+    for (byte, at) in bytes.iter_mut().zip((0..64).step_by(2)) {
+        *byte = u8::from_str_radix(&text[at..at + 2], 16).map_err(|_| BadKey::NotHex)?;
+    }
+    Ok(bytes)
+}
+
+/// One secret key, and the public keys of all members and clients. Cheap to clone. All clones share the counts of
+/// signatures and verifications; the counts affect no decision.
+#[derive(Clone, Debug, Default)]
+pub struct Keys(Arc<Ring>);
+
+/// New public keys by owner; `None` for an owner who no longer has one.
+pub type KeyChanges = BTreeMap<NodeId, Option<PublicKey>>;
+
+/// How many times keys were used. Signing is most of the cost of tolerating lies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyUses {
+    /// Signatures made.
+    pub signatures: u64,
+    /// Signatures checked, without those remembered from an earlier check.
+    pub verifications: u64,
+}
+
+#[derive(Debug, Default)]
+struct Ring {
+    secret: Option<SecretKey>,
+    public: BTreeMap<NodeId, PublicKey>,
+    checkpoint: TrustedCheckpoint,
+    counts: Arc<Counts>,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    signatures: AtomicU64,
+    verifications: AtomicU64,
+}
+
+impl Keys {
+    /// Creates keys that can sign. `public` must contain the keys of all members and clients, including the owner's.
+    pub fn new(secret: SecretKey, public: BTreeMap<NodeId, PublicKey>) -> Self {
+        Self(Arc::new(Ring { secret: Some(secret), public, ..Ring::default() }))
+    }
+
+    /// Creates keys without a secret key, which can only check signatures.
+    pub fn public_only(public: BTreeMap<NodeId, PublicKey>) -> Self {
+        Self(Arc::new(Ring { public, ..Ring::default() }))
+    }
+
+    /// Keys with the same owner, after these changes.
+    #[must_use]
+    pub fn with(&self, changes: &KeyChanges) -> Self {
+        let mut public = self.0.public.clone();
+        public.retain(|id, _| !changes.contains_key(id));
+        public.extend(changes.iter().filter_map(|(id, key)| Some((*id, (*key)?))));
+        let (secret, counts) = (self.0.secret.clone(), Arc::clone(&self.0.counts));
+        Self(Arc::new(Ring { secret, public, checkpoint: self.0.checkpoint, counts }))
+    }
+
+    /// The same keys, which prove only later ones that agree with this checkpoint. It travels with them so that nobody can check
+    /// a chain of configurations without it.
+    #[must_use]
+    pub fn trusting(&self, checkpoint: TrustedCheckpoint) -> Self {
+        let Ring { secret, public, counts, .. } = &*self.0;
+        Self(Arc::new(Ring {
+            secret: secret.clone(),
+            public: public.clone(),
+            checkpoint,
+            counts: Arc::clone(counts),
+        }))
+    }
+
+    /// See [`trusting`](Self::trusting).
+    pub fn checkpoint(&self) -> TrustedCheckpoint {
+        self.0.checkpoint
+    }
+
+    /// The owner's secret key.
+    pub fn secret(&self) -> Option<&SecretKey> {
+        self.0.secret.as_ref()
+    }
+
+    /// The public key of a member or client.
+    pub fn public(&self, id: NodeId) -> Option<&PublicKey> {
+        self.0.public.get(&id)
+    }
+
+    /// Signs with the owner's secret key; `None` if there is none.
+    pub fn sign(&self, bytes: &[u8]) -> Option<Signature> {
+        let secret = self.secret()?;
+        self.0.counts.signatures.fetch_add(1, Relaxed);
+        Some(secret.sign(bytes))
+    }
+
+    /// Whether `signer` signed these bytes; `false` if its key is unknown.
+    pub fn verify(&self, signer: NodeId, bytes: &[u8], signature: &Signature) -> bool {
+        let Some(key) = self.public(signer) else { return false };
+        self.0.counts.verifications.fetch_add(1, Relaxed);
+        key.verify(bytes, signature)
+    }
+
+    /// How many times these keys were used, through any clone.
+    pub fn uses(&self) -> KeyUses {
+        KeyUses {
+            signatures: self.0.counts.signatures.load(Relaxed),
+            verifications: self.0.counts.verifications.load(Relaxed),
+        }
+    }
+
+    /// The ids that have a public key, in ascending order.
+    pub fn ids(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.0.public.keys().copied()
+    }
+}
+
+/// A fast hash that depends on a key. It is not cryptographic: for the simulator, it is enough that different bytes do
+/// not have equal tags by chance.
+fn tag(key: &[u8; 32], bytes: &[u8]) -> [u8; 64] {
+    const FACTOR: u128 = 0x9e37_79b9_7f4a_7c15;
+    let mut state = bytes.len() as u64;
+    let (words, rest) = bytes.as_chunks();
+    let mut last = [0; 8];
+    last[..rest.len()].copy_from_slice(rest);
+    for word in key.as_chunks().0.iter().chain(words).chain((!rest.is_empty()).then_some(&last)) {
+        let product = u128::from(state.rotate_left(23) ^ u64::from_le_bytes(*word)) * FACTOR;
+        state = (product >> 64) as u64 ^ product as u64;
+    }
+    let mut tag = [0; 64];
+    tag[..8].copy_from_slice(&state.to_le_bytes());
+    tag
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signature_is_valid_only_for_its_bytes_and_its_key() {
+        for scheme in [Scheme::Ed25519, Scheme::Tag] {
+            let key = SecretKey::from_seed(scheme, [7; 32]);
+            let other = SecretKey::from_seed(scheme, [8; 32]);
+            let signature = key.sign(b"promise");
+            assert_eq!(signature, key.sign(b"promise"), "signing is deterministic");
+            assert!(key.public().verify(b"promise", &signature));
+            assert!(!key.public().verify(b"promises", &signature));
+            assert!(!other.public().verify(b"promise", &signature));
+            let mut changed = signature;
+            changed.0[9] ^= 1;
+            assert!(!key.public().verify(b"promise", &changed));
+        }
+    }
+
+    /// A replica signs a statement again after an upgrade, and must get the same bytes.
+    #[test]
+    fn both_libraries_make_the_same_keys_and_signatures() {
+        use ed25519_dalek::Signer as _;
+        for byte in 0..20 {
+            let (seed, text) = ([byte; 32], vec![byte; 50 * usize::from(byte)]);
+            let (key, other) =
+                (SecretKey::from_seed(Scheme::Ed25519, seed), ed25519_dalek::SigningKey::from(seed));
+            assert_eq!((key.seed(), key.public().to_bytes()), (seed, other.verifying_key().to_bytes()));
+            assert_eq!(key.sign(&text).0, other.sign(&text).to_bytes());
+        }
+    }
+
+    #[test]
+    fn a_public_key_survives_a_round_trip() {
+        let key = SecretKey::from_seed(Scheme::Ed25519, [3; 32]).public();
+        assert_eq!(PublicKey::from_hex(&key.to_string()), Ok(key));
+        assert_eq!(PublicKey::from_hex("12"), Err(BadKey::NotHex));
+        assert_eq!(PublicKey::from_hex(&"g".repeat(64)), Err(BadKey::NotHex));
+        // The neutral element: a key of small order, for which one signature is valid for many messages.
+        assert_eq!(PublicKey::from_hex(&format!("01{}", "0".repeat(62))), Err(BadKey::NotAPoint));
+    }
+
+    #[test]
+    fn a_secret_key_is_not_printed() {
+        let key = SecretKey::from_seed(Scheme::Ed25519, [0x5a; 32]);
+        assert!(!format!("{key:?}").contains("5a5a"));
+    }
+}

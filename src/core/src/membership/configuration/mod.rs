@@ -1,0 +1,522 @@
+//! [`Configuration`]: the members of a cluster, and which of them form quorums.
+//!
+//! The configuration is replicated state. This is the only place that counts members: elections, commitment, reads and
+//! `status` all ask it.
+//!
+//! # Changes
+//!
+//! A change of the voters needs *joint consensus* (Ongaro's dissertation, §4.3). Until it is complete, two groups of
+//! voters decide together: the *outgoing* one and the *incoming* one. A member may be in one of them or in both, and the
+//! configuration is joint as long as the groups differ.
+//!
+//! An operator only says what the members should be ([`Change`]). Each member keeps this [`Goal`], and [`next`] leads
+//! there step by step. Goals are part of the configuration, so whoever leads next continues the change.
+//!
+//! 1. A new member is a learner at first: it gets the log but has no vote (§4.2.1).
+//! 2. Once all members that should vote have caught up, the groups change together.
+//! 3. Once this is committed, the outgoing group is dissolved, and members that should leave are gone.
+//!
+//! # Ids are never reused
+//!
+//! A member's id is in its certificate, and in everything that it has promised or signed. A removed process may keep running
+//! with all of that. So the configuration remembers the ids of [removed](Configuration::removed) members, and no change brings
+//! one back.
+//!
+//! # Members that have lost their data
+//!
+//! A member's vote and acknowledgements are promises that are kept in its data directory. If the directory is lost, or
+//! replaced by an older copy, the member no longer knows what it has promised. So a configuration also names the directory
+//! of each member ([`DataId`]), and a member with another one does not count. It leaves the voters, gets the log as a
+//! learner, and votes again once it has caught up, all by the same steps.
+//!
+//! [`next`]: Configuration::next
+
+mod encoding;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::keys::{KeyChanges, PublicKey, SecretKey, Signature};
+use crate::types::{DataId, Index, NodeId};
+
+/// The members of a cluster, and which of them form quorums.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Configuration {
+    /// The position in the order where it begins to apply. Zero for the one that the cluster started with.
+    pub index: Index,
+    /// The index of the configuration before it, if that one has signed it. Otherwise, a chain of configurations could leave
+    /// out one whose voters are the same as before. Zero in the backups of earlier versions.
+    pub previous: Index,
+    members: BTreeMap<NodeId, Member>,
+    /// The ids of all former members.
+    removed: BTreeSet<NodeId>,
+    /// The keys of clients and of the operator that differ from those that the cluster started with.
+    pub keys: KeyChanges,
+}
+
+/// A member of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// The address on which it listens for peers, clients and control, as `host:port`.
+    pub address: String,
+    /// The data directory whose promises count; `None` until the member has been heard for the first time.
+    pub data: Option<DataId>,
+    /// The key that proves its signatures, if the protocol signs and the configuration is not the founding one.
+    pub key: Option<PublicKey>,
+    /// What it should become.
+    pub goal: Goal,
+    /// Whether it is in the outgoing group of voters. Without a change in progress, both groups are the same.
+    outgoing: bool,
+    /// Whether it is in the incoming group of voters.
+    incoming: bool,
+}
+
+/// What a member should become.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Goal {
+    /// A member that votes.
+    Voter,
+    /// A member that gets the log, but does not vote.
+    Learner,
+    /// No longer a member.
+    Gone,
+}
+
+/// What a member currently is, in words.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// It votes.
+    Voter,
+    /// It gets the log, but does not vote.
+    Learner,
+    /// It is catching up, and will vote.
+    Joining,
+    /// It still votes, but is about to leave.
+    Leaving,
+    /// It has lost its data, so its vote does not count for now.
+    Recovering,
+}
+
+impl Standing {
+    /// Its name, as `member list` prints it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Voter => "voter",
+            Self::Learner => "learner",
+            Self::Joining => "joining",
+            Self::Leaving => "leaving",
+            Self::Recovering => "recovering",
+        }
+    }
+}
+
+/// What a leader knows about a member, for [`Configuration::next`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Observed {
+    /// The data directory that the member has named; `None` if it was not heard.
+    pub data: Option<DataId>,
+    /// Whether it has received nearly everything, so that it will not delay the others when it votes.
+    pub caught_up: bool,
+}
+
+/// How many voters agree, in the group that lacks the most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// The number of voters that agree.
+    pub agree: usize,
+    /// The number that is needed.
+    pub needed: usize,
+    /// The number of voters.
+    pub voters: usize,
+}
+
+impl Tally {
+    /// Whether enough voters agree.
+    pub const fn is_quorum(self) -> bool {
+        self.voters > 0 && self.agree >= self.needed
+    }
+}
+
+impl Member {
+    /// What the member currently is.
+    pub const fn standing(&self) -> Standing {
+        match (self.outgoing, self.incoming, self.goal) {
+            (_, _, Goal::Gone) => Standing::Leaving,
+            (true, false, _) => Standing::Recovering,
+            (true, true, _) => Standing::Voter,
+            (false, _, Goal::Voter) => Standing::Joining,
+            (false, _, Goal::Learner) => Standing::Learner,
+        }
+    }
+
+    /// Whether it is in either group of voters.
+    pub const fn votes(&self) -> bool {
+        self.outgoing || self.incoming
+    }
+}
+
+/// Counting.
+impl Configuration {
+    /// The configuration that a cluster starts with: all members vote.
+    pub fn founding(members: impl IntoIterator<Item = (NodeId, String)>) -> Self {
+        let voter = |(id, address)| {
+            let data = Some(DataId::FOUNDING);
+            (id, Member { address, data, key: None, goal: Goal::Voter, outgoing: true, incoming: true })
+        };
+        Self { members: members.into_iter().map(voter).collect(), ..Self::default() }
+    }
+
+    /// Like [`founding`](Self::founding), for clusters without real links.
+    pub fn without_addresses(members: impl IntoIterator<Item = NodeId>) -> Self {
+        Self::founding(members.into_iter().map(|id| (id, String::new())))
+    }
+
+    /// All members, in ascending order of ids.
+    pub fn members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
+        self.members.iter().map(|(id, member)| (*id, member))
+    }
+
+    /// The ids of all members, in ascending order.
+    pub fn ids(&self) -> impl Iterator<Item = NodeId> {
+        self.members.keys().copied()
+    }
+
+    /// A member; `None` if there is none with this id.
+    pub fn get(&self, id: NodeId) -> Option<&Member> {
+        self.members.get(&id)
+    }
+
+    /// The ids of all former members. None of them can become a member again.
+    pub const fn removed(&self) -> &BTreeSet<NodeId> {
+        &self.removed
+    }
+
+    /// The id for the next new member: above those of all present and former members.
+    pub fn next_id(&self) -> NodeId {
+        let highest = self.members.keys().chain(&self.removed).max();
+        NodeId(highest.map_or(1, |id| id.0.saturating_add(1)))
+    }
+
+    /// Whether there is no member at all: a node that has not yet heard of its cluster.
+    pub fn is_empty(&self) -> bool {
+        self.members.is_empty()
+    }
+
+    /// Whether the outgoing and the incoming voters differ, so that both have to agree.
+    pub fn is_joint(&self) -> bool {
+        self.members.values().any(|member| member.outgoing != member.incoming)
+    }
+
+    /// Whether no change is in progress.
+    pub fn is_settled(&self) -> bool {
+        self.members.values().all(|member| matches!(member.standing(), Standing::Voter | Standing::Learner))
+    }
+
+    /// Whether the member is in either group of voters.
+    pub fn is_voter(&self, id: NodeId) -> bool {
+        self.get(id).is_some_and(Member::votes)
+    }
+
+    /// The approximate size of its encoding in bytes.
+    pub fn size(&self) -> usize {
+        const MEMBER_BYTES: usize = 24;
+        const KEY_BYTES: usize = 42;
+        let members: usize = self.members.values().map(|member| MEMBER_BYTES + member.address.len()).sum();
+        members + KEY_BYTES * self.keys.len() + size_of::<NodeId>() * self.removed.len()
+    }
+
+    /// Whether the promises in this data directory are those of the member.
+    pub fn trusts(&self, id: NodeId, data: DataId) -> bool {
+        self.get(id).is_some_and(|member| member.data == Some(data))
+    }
+
+    /// The two groups of voters.
+    fn groups(&self) -> [Vec<NodeId>; 2] {
+        let group = |votes: fn(&Member) -> bool| {
+            let voters = self.members.iter().filter(|(_, member)| votes(member));
+            voters.map(|(id, _)| *id).collect()
+        };
+        [group(|member| member.outgoing), group(|member| member.incoming)]
+    }
+
+    /// The groups of voters that decide together, and the voters once all goals are reached. For checks of other code, which
+    /// must not count by itself.
+    pub fn voters(&self) -> Vec<BTreeSet<NodeId>> {
+        let goal = self.members.iter().filter(|(_, member)| member.goal == Goal::Voter).map(|(id, _)| *id);
+        let groups = self.groups().into_iter().map(BTreeSet::from_iter);
+        groups.chain([goal.collect()]).collect()
+    }
+
+    /// Whether a majority of each group agrees.
+    pub fn has_quorum(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
+        self.tally(agrees).is_quorum()
+    }
+
+    /// Whether every quorum, with or without `id`, includes another member for which `asked` holds. A quorum of only
+    /// one member includes no other.
+    pub fn quorums_include(&self, id: NodeId, asked: impl Fn(NodeId) -> bool) -> bool {
+        self.groups().iter().all(|group| {
+            let others = group.iter().filter(|other| **other != id);
+            others.filter(|other| !asked(**other)).count() <= unasked(id, group)
+        })
+    }
+
+    /// How many others `id` must ask for that, at least.
+    pub fn others_to_ask(&self, id: NodeId) -> usize {
+        let needed = |group: &Vec<NodeId>| {
+            group.iter().filter(|other| **other != id).count().saturating_sub(unasked(id, group))
+        };
+        self.groups().iter().map(needed).max().unwrap_or_default()
+    }
+
+    /// Whether a majority of those agrees who vote once all goals are reached.
+    pub fn will_have_quorum(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
+        let voters = self.members.iter().filter(|(_, member)| member.goal == Goal::Voter);
+        let (agree, others): (Vec<_>, Vec<_>) = voters.partition(|(id, _)| agrees(**id));
+        agree.len() > others.len()
+    }
+
+    /// Counts those who agree, in the group that lacks the most.
+    pub fn tally(&self, agrees: impl Fn(NodeId) -> bool) -> Tally {
+        let count = |group: Vec<NodeId>| Tally {
+            agree: group.iter().filter(|id| agrees(**id)).count(),
+            needed: group.len() / 2 + 1,
+            voters: group.len(),
+        };
+        let [outgoing, incoming] = self.groups().map(count);
+        let lacks = |tally: Tally| tally.needed.saturating_sub(tally.agree);
+        if lacks(incoming) > lacks(outgoing) { incoming } else { outgoing }
+    }
+
+    /// The highest index that a majority of each group has reached.
+    pub fn quorum_index(&self, reached: impl Fn(NodeId) -> Index) -> Index {
+        let of_group = |group: Vec<NodeId>| {
+            let mut indices: Vec<Index> = group.into_iter().map(&reached).collect();
+            indices.sort_unstable_by(|a, b| b.cmp(a));
+            indices.get(indices.len() / 2).copied().unwrap_or_default()
+        };
+        let [outgoing, incoming] = self.groups().map(of_group);
+        outgoing.min(incoming)
+    }
+
+    /// Whether every quorum of this configuration has a member in common with every quorum of `other`, so that one may
+    /// directly follow the other: they share a group of voters.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let (ours, theirs) = (self.groups(), other.groups());
+        ours.iter().any(|group| !group.is_empty() && theirs.contains(group))
+    }
+}
+
+/// How many of these voters a member need not ask: together with it, if it votes, they are no majority.
+fn unasked(id: NodeId, voters: &[NodeId]) -> usize {
+    (voters.len() / 2).saturating_sub(usize::from(voters.contains(&id)))
+}
+
+/// A member as an operator wants it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Seat {
+    /// Its address as `host:port`.
+    pub address: String,
+    /// Whether it should vote.
+    pub votes: bool,
+    /// The key that proves its signatures, if the protocol signs.
+    pub key: Option<PublicKey>,
+}
+
+impl Seat {
+    /// A member of a cluster whose protocol does not sign.
+    pub const fn new(address: String, votes: bool) -> Self {
+        Self { address, votes, key: None }
+    }
+}
+
+/// A change of the members that an operator requests.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Change {
+    /// The index of the configuration that the operator has seen. If there is a newer one, the change is refused.
+    pub base: Index,
+    /// All members as they should be.
+    pub members: BTreeMap<NodeId, Seat>,
+    /// New keys of clients and of the operator, if the protocol signs. Their other keys stay.
+    pub keys: KeyChanges,
+    /// The operator's signature. It is needed where nodes may lie, because any of them could request a change.
+    pub signature: Option<Signature>,
+}
+
+impl Change {
+    /// A change without a signature.
+    pub const fn new(base: Index, members: BTreeMap<NodeId, Seat>) -> Self {
+        Self { base, members, keys: KeyChanges::new(), signature: None }
+    }
+
+    /// Signs the change with the operator's key, for this cluster only.
+    #[must_use]
+    pub fn sign(self, cluster_id: u64, operator: &SecretKey) -> Self {
+        let signature = Some(operator.sign(&self.signed_bytes(cluster_id)));
+        Self { signature, ..self }
+    }
+
+    /// Whether the operator with this key has signed the change.
+    pub fn is_signed(&self, cluster_id: u64, operator: &PublicKey) -> bool {
+        self.signature.is_some_and(|signature| operator.verify(&self.signed_bytes(cluster_id), &signature))
+    }
+}
+
+/// Why a change of the members is refused. Nothing was changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ChangeError {
+    /// The operator has seen an older configuration.
+    #[error("the members have changed in the meantime")]
+    Outdated,
+    /// Two groups of voters are deciding together.
+    #[error("another change of the members is about to be completed")]
+    InProgress,
+    /// Nobody would vote.
+    #[error("a cluster needs at least one member that votes")]
+    NoVoters,
+    /// Those who would vote are no quorum, because too many of them do not respond.
+    #[error("too many of the members that would vote do not respond")]
+    NoQuorum,
+    /// Nothing that the leader has appended itself is committed yet (Ongaro's erratum of 2015).
+    #[error("the leader was elected only just now")]
+    NewLeader,
+    /// A member can only stop voting by leaving the cluster.
+    #[error("a voter cannot become a learner: remove it, and add it again")]
+    Demotion,
+    /// A new member has the id of a former one.
+    #[error("the id of a removed member cannot be used again")]
+    RemovedId,
+}
+
+/// Changing.
+impl Configuration {
+    /// Whether a change would give the id of a former member to a new one.
+    pub fn would_reuse_id(&self, change: &Change) -> bool {
+        change.members.keys().any(|id| self.removed.contains(id))
+    }
+
+    /// The same with other members. Those that are missing count as removed from now on.
+    fn with_members(&self, members: BTreeMap<NodeId, Member>) -> Self {
+        let gone = self.ids().filter(|id| !members.contains_key(id));
+        let removed = self.removed.iter().copied().chain(gone).collect();
+        Self { members, removed, keys: self.keys.clone(), ..*self }
+    }
+
+    /// The configuration after an operator's request, with the new goals. No vote changes yet.
+    pub fn towards(&self, change: &Change) -> Result<Self, ChangeError> {
+        if change.base != self.index {
+            return Err(ChangeError::Outdated);
+        }
+        if self.is_joint() {
+            return Err(ChangeError::InProgress);
+        }
+        if !change.members.values().any(|seat| seat.votes) {
+            return Err(ChangeError::NoVoters);
+        }
+        if self.would_reuse_id(change) {
+            return Err(ChangeError::RemovedId);
+        }
+        let mut members = self.members.clone();
+        members.retain(|id, member| member.votes() || change.members.contains_key(id));
+        for member in members.values_mut() {
+            member.goal = Goal::Gone;
+        }
+        for (id, Seat { address, votes, key }) in &change.members {
+            let newcomer = Member {
+                address: String::new(),
+                data: None,
+                key: *key,
+                goal: Goal::Learner,
+                outgoing: false,
+                incoming: false,
+            };
+            let member = members.entry(*id).or_insert(newcomer);
+            if member.votes() && !votes {
+                return Err(ChangeError::Demotion);
+            }
+            member.address.clone_from(address);
+            member.goal = if *votes { Goal::Voter } else { Goal::Learner };
+        }
+        Ok(self.with_members(members))
+    }
+
+    /// The configuration after a change, for protocols in which all of it applies at once. Such
+    /// protocols know a member by its key, and not by its data.
+    #[must_use]
+    pub fn after(&self, change: &Change, index: Index) -> Self {
+        let member = |(id, Seat { address, votes, key }): (&NodeId, &Seat)| {
+            let goal = if *votes { Goal::Voter } else { Goal::Learner };
+            let (address, outgoing, incoming) = (address.clone(), *votes, *votes);
+            (*id, Member { address, data: None, key: *key, goal, outgoing, incoming })
+        };
+        let keys = self.keys.iter().chain(&change.keys).map(|(id, key)| (*id, *key)).collect();
+        Self {
+            index,
+            previous: self.index,
+            keys,
+            ..self.with_members(change.members.iter().map(member).collect())
+        }
+    }
+
+    /// The next step towards the goals; `None` if there is nothing to do, or not yet. The current configuration must be
+    /// committed.
+    pub fn next(&self, observe: impl Fn(NodeId) -> Observed) -> Option<Self> {
+        let mut next = self.clone();
+        if self.is_joint() {
+            next.dissolve_outgoing(&observe);
+            return Some(next);
+        }
+        if next.learn_directories(&observe) {
+            return Some(next);
+        }
+        let is_ready = |(id, member): (&NodeId, &Member)| {
+            let joins = !member.votes() && member.goal == Goal::Voter;
+            !joins || (member.data.is_some() && observe(*id).caught_up)
+        };
+        if !self.members.iter().all(is_ready) {
+            return None;
+        }
+        for member in next.members.values_mut() {
+            member.incoming = member.goal == Goal::Voter;
+        }
+        next.is_joint().then_some(next)
+    }
+
+    /// Leaves joint consensus.
+    fn dissolve_outgoing(&mut self, observe: impl Fn(NodeId) -> Observed) {
+        for (id, member) in &mut self.members {
+            if member.outgoing && !member.incoming {
+                // It comes back with the directory that it has now.
+                member.data = observe(*id).data;
+            }
+            member.outgoing = member.incoming;
+        }
+        let mut members = self.members.clone();
+        members.retain(|_, member| member.votes() || member.goal != Goal::Gone);
+        *self = self.with_members(members);
+    }
+
+    /// Names the directories of members that were heard for the first time. A voter that has another directory than
+    /// before has lost its data, and leaves the voters, unless nobody would remain. Returns whether anything has changed.
+    fn learn_directories(&mut self, observe: impl Fn(NodeId) -> Observed) -> bool {
+        let voters = self.members.values().filter(|member| member.votes()).count();
+        let differs = |(id, member): &(&NodeId, &mut Member)| {
+            let data = observe(**id).data;
+            data.is_some() && data != member.data
+        };
+        let (lost, new): (Vec<_>, Vec<_>) =
+            self.members.iter_mut().filter(differs).partition(|(_, member)| member.votes());
+        let changed = !new.is_empty() || (!lost.is_empty() && lost.len() < voters);
+        if lost.len() < voters {
+            for (_, member) in lost {
+                member.incoming = false;
+            }
+        }
+        for (id, member) in new {
+            member.data = observe(*id).data;
+        }
+        changed
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,163 @@
+//! Tests of changes of the members.
+
+use bytes::Bytes;
+
+use super::encoding::CHANGE_COMMAND;
+use super::*;
+use crate::codec::{Decode as _, Encode as _};
+use crate::keys::Scheme;
+
+const OLD: DataId = DataId::FOUNDING;
+const NEW: DataId = DataId(7);
+
+fn founding(ids: &[u64]) -> Configuration {
+    Configuration::founding(ids.iter().map(|id| (NodeId(*id), address(*id))))
+}
+
+fn address(id: u64) -> String {
+    format!("127.0.0.1:{}", 5000 + id)
+}
+
+/// Requests that exactly these members vote.
+fn voters(now: &Configuration, ids: &[u64]) -> Configuration {
+    let members = ids.iter().map(|id| (NodeId(*id), Seat::new(address(*id), true))).collect();
+    now.towards(&Change::new(now.index, members)).unwrap()
+}
+
+/// All members in words.
+fn describe(configuration: &Configuration) -> String {
+    let members = configuration.members().map(|(id, member)| format!("{id}:{}", member.standing().name()));
+    let joint = if configuration.is_joint() { " (joint)" } else { "" };
+    members.collect::<Vec<_>>().join(" ") + joint
+}
+
+/// Every step until nothing is left to do. Members above 3 are new. Each step must overlap with the one before.
+fn steps(mut now: Configuration, observe: impl Fn(NodeId) -> Observed) -> Vec<String> {
+    let mut steps = vec![describe(&now)];
+    while let Some(next) = now.next(&observe) {
+        assert!(now.overlaps(&next), "{} has no quorum in common with {}", describe(&now), describe(&next));
+        steps.push(describe(&next));
+        now = next;
+    }
+    assert!(!now.is_joint());
+    steps
+}
+
+fn healthy(id: NodeId) -> Observed {
+    Observed { data: Some(if id.0 > 3 { NEW } else { OLD }), caught_up: true }
+}
+
+#[test]
+fn new_members_learn_before_they_vote_and_all_votes_change_together() {
+    let replaced = voters(&founding(&[1, 2, 3]), &[3, 4, 5]);
+    assert_eq!(
+        steps(replaced, healthy),
+        [
+            "1:leaving 2:leaving 3:voter 4:joining 5:joining",
+            "1:leaving 2:leaving 3:voter 4:joining 5:joining",
+            "1:leaving 2:leaving 3:voter 4:joining 5:joining (joint)",
+            "3:voter 4:voter 5:voter",
+        ]
+    );
+}
+
+#[test]
+fn a_change_waits_until_the_new_members_have_caught_up() {
+    let grown = voters(&founding(&[1, 2, 3]), &[1, 2, 3, 4]);
+    let silent = |id: NodeId| if id.0 == 4 { Observed::default() } else { healthy(id) };
+    assert_eq!(steps(grown.clone(), silent).len(), 1);
+    let behind = |id: NodeId| Observed { caught_up: id.0 != 4, ..healthy(id) };
+    assert_eq!(steps(grown.clone(), behind).len(), 2);
+    // The operator can still give it up.
+    let given_up = voters(&grown, &[1, 2, 3]);
+    assert_eq!(describe(&given_up), "1:voter 2:voter 3:voter");
+}
+
+#[test]
+fn a_member_that_has_lost_its_data_leaves_the_voters_until_it_has_caught_up() {
+    let wiped = |id: NodeId| Observed { data: Some(if id.0 == 2 { NEW } else { OLD }), caught_up: true };
+    assert_eq!(
+        steps(founding(&[1, 2, 3]), wiped),
+        [
+            "1:voter 2:voter 3:voter",
+            "1:voter 2:recovering 3:voter (joint)",
+            "1:voter 2:joining 3:voter",
+            "1:voter 2:joining 3:voter (joint)",
+            "1:voter 2:voter 3:voter",
+        ]
+    );
+    let all = |_| Observed { data: Some(NEW), caught_up: true };
+    assert_eq!(steps(founding(&[1, 2, 3]), all).len(), 1, "nobody would be left to vote");
+}
+
+#[test]
+fn requests_that_cannot_be_met_are_refused() {
+    let now = founding(&[1, 2, 3]);
+    let change = |base, members: &[(u64, bool)]| {
+        let members = members.iter().map(|(id, votes)| (NodeId(*id), Seat::new(address(*id), *votes)));
+        Change::new(Index(base), members.collect())
+    };
+    assert_eq!(now.towards(&change(1, &[(1, true)])), Err(ChangeError::Outdated));
+    assert_eq!(now.towards(&change(0, &[(4, false)])), Err(ChangeError::NoVoters));
+    assert_eq!(now.towards(&change(0, &[(1, true), (2, false)])), Err(ChangeError::Demotion));
+    let joint = voters(&now, &[1, 2]).next(healthy).unwrap();
+    assert_eq!(joint.towards(&change(0, &[(1, true)])), Err(ChangeError::InProgress));
+}
+
+#[test]
+fn both_groups_must_agree_while_a_change_is_in_progress() {
+    let joint = voters(&founding(&[1, 2, 3]), &[1]).next(healthy).unwrap();
+    assert_eq!(describe(&joint), "1:voter 2:leaving 3:leaving (joint)");
+    let agrees = |ids: &'static [u64]| move |id: NodeId| ids.contains(&id.0);
+    assert!(joint.has_quorum(agrees(&[1, 2])));
+    assert!(!joint.has_quorum(agrees(&[2, 3])), "the incoming group does not agree");
+    assert!(!joint.has_quorum(agrees(&[1])), "the outgoing group does not agree");
+    assert_eq!(joint.tally(agrees(&[1])), Tally { agree: 1, needed: 2, voters: 3 });
+    assert_eq!(joint.quorum_index(|id| Index(10 * id.0)), Index(10));
+    assert_eq!(founding(&[1, 2, 3]).quorum_index(|id| Index(10 * id.0)), Index(20));
+    assert_eq!(founding(&[1, 2, 3, 4]).quorum_index(|id| Index(10 * id.0)), Index(20));
+    assert!(!Configuration::default().has_quorum(|_| true), "nobody forms no quorum");
+}
+
+#[test]
+fn configurations_and_changes_survive_encoding() {
+    let joint = voters(&founding(&[1, 2, 3]), &[3, 4]);
+    for configuration in [Configuration::default(), joint.clone(), joint.next(healthy).unwrap()] {
+        assert_eq!(Configuration::from_bytes(configuration.to_bytes()), Ok(configuration));
+    }
+    let operator = SecretKey::from_seed(Scheme::Ed25519, [7; 32]);
+    let key = Some(operator.public());
+    let members = [(4, Seat::new(address(4), false)), (5, Seat { address: address(5), votes: true, key })];
+    let change =
+        Change::new(Index(3), members.map(|(id, seat)| (NodeId(id), seat)).into()).sign(9, &operator);
+    assert!(change.is_signed(9, &operator.public()) && !change.is_signed(8, &operator.public()));
+    let other = Change { base: Index(4), ..change.clone() };
+    assert!(!other.is_signed(9, &operator.public()), "the signature is for another change");
+    let keys = [(NodeId::FIRST_CLIENT, None), (NodeId::OPERATOR, key)].into();
+    let change = Change { keys, ..change };
+    assert!(!change.is_signed(9, &operator.public()), "the signature covers the keys");
+    let whole = Configuration::default().after(&change, Index(7));
+    assert_eq!(Configuration::from_bytes(whole.to_bytes()), Ok(whole));
+    assert_eq!(Change::from_bytes(change.to_bytes()), Ok(change.clone()));
+    let command = Bytes::from([&CHANGE_COMMAND[..], &change.to_bytes()].concat());
+    assert_eq!(Change::in_command(&command), Some(change));
+    assert_eq!(Change::in_command(&Bytes::from_static(&[0, 1])), None);
+}
+
+#[test]
+fn the_id_of_a_removed_member_is_never_used_again() {
+    let change = |ids: &[u64]| {
+        Change::new(Index::ZERO, ids.iter().map(|id| (NodeId(*id), Seat::new(address(*id), true))).collect())
+    };
+    let joint = voters(&founding(&[1, 2, 3]), &[1, 2]).next(healthy).unwrap();
+    assert!(joint.removed().is_empty(), "node 3 still votes");
+    let by_steps = joint.next(healthy).unwrap();
+    let at_once = founding(&[1, 2, 3]).after(&change(&[1, 2]), Index::ZERO);
+    let never_voted = voters(&voters(&founding(&[1, 2]), &[1, 2, 3]), &[1, 2]);
+    for now in [by_steps, at_once, never_voted] {
+        let now = Configuration::from_bytes(now.to_bytes()).unwrap();
+        assert_eq!(now.next_id(), NodeId(4));
+        assert_eq!(now.towards(&change(&[1, 2, 3])), Err(ChangeError::RemovedId));
+        assert!(now.after(&change(&[1, 4]), Index(9)).removed().iter().eq(&[NodeId(2), NodeId(3)]));
+    }
+}

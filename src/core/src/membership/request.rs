@@ -1,0 +1,106 @@
+//! [`MemberChange`]: what an operator wants to change about the members.
+//!
+//! An operator names only what should change, and a [`Change`] names all members. The conversion needs the current
+//! configuration.
+
+use std::collections::BTreeMap;
+
+use super::configuration::{Change, Configuration, Goal, Member, Seat};
+use crate::types::{Index, NodeId};
+
+/// What an operator wants to change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberChange {
+    /// Members to add, or to change.
+    pub set: Vec<WantedMember>,
+    /// Members to remove.
+    pub remove: Vec<NodeId>,
+    /// If given, the change is refused unless the configuration has this index.
+    pub if_index: Option<Index>,
+}
+
+/// A member as it should be.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WantedMember {
+    /// Its id.
+    pub id: NodeId,
+    /// Its address as `host:port`; `None` to keep the one that it has.
+    pub address: Option<String>,
+    /// Whether it should vote.
+    pub votes: bool,
+}
+
+/// Why a change does not go with the current members.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnsuitableChange {
+    /// There is no such member.
+    #[error("node {0} is not a member of the cluster")]
+    NotAMember(NodeId),
+    /// A new member needs an address.
+    #[error("node {0} is new, so its address is needed")]
+    NoAddress(NodeId),
+    /// Two members have the same address.
+    #[error("node {0} already has the address {1}")]
+    AddressInUse(NodeId, String),
+    /// The configuration has another index than the operator expects.
+    #[error("the members have changed: the configuration's index is {0}")]
+    Outdated(Index),
+}
+
+impl MemberChange {
+    /// The change that leads from these members to the wanted ones.
+    pub fn from(&self, now: &Configuration) -> Result<Change, UnsuitableChange> {
+        if self.if_index.is_some_and(|expected| expected != now.index) {
+            return Err(UnsuitableChange::Outdated(now.index));
+        }
+        let stays = |(_, member): &(NodeId, &Member)| member.goal != Goal::Gone;
+        let as_is = |(id, member): (NodeId, &Member)| {
+            (id, Seat::new(member.address.clone(), member.goal == Goal::Voter))
+        };
+        let mut members: BTreeMap<_, _> = now.members().filter(stays).map(as_is).collect();
+        for id in &self.remove {
+            members.remove(id).ok_or(UnsuitableChange::NotAMember(*id))?;
+        }
+        for WantedMember { id, address, votes } in &self.set {
+            let known = members.get(id).map(|seat| seat.address.clone());
+            let address = address.clone().or(known).ok_or(UnsuitableChange::NoAddress(*id))?;
+            let same = |(other, seat): &(&NodeId, &Seat)| *other != id && seat.address == address;
+            if let Some((other, _)) = members.iter().find(same) {
+                return Err(UnsuitableChange::AddressInUse(*other, address));
+            }
+            members.insert(*id, Seat::new(address, *votes));
+        }
+        Ok(Change::new(now.index, members))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set(id: u64, address: &str) -> WantedMember {
+        WantedMember {
+            id: NodeId(id),
+            address: Some(address.to_owned()).filter(|it| !it.is_empty()),
+            votes: true,
+        }
+    }
+
+    #[test]
+    fn a_change_names_all_members() {
+        let now = Configuration::founding([(NodeId(1), "a:1".to_owned()), (NodeId(2), "b:1".to_owned())]);
+        let change = |set, remove: &[u64], if_index| {
+            let remove = remove.iter().copied().map(NodeId).collect();
+            MemberChange { set, remove, if_index }.from(&now).map(|change| change.members)
+        };
+        let members = change(vec![set(3, "c:1"), set(1, "")], &[2], Some(Index(0))).unwrap();
+        assert_eq!(members[&NodeId(1)], Seat::new("a:1".to_owned(), true));
+        assert_eq!(members.keys().map(|id| id.0).collect::<Vec<_>>(), [1, 3]);
+        let refused = |set, remove, if_index| change(set, remove, if_index).unwrap_err().to_string();
+        assert_eq!(refused(vec![], &[7], None), "node 7 is not a member of the cluster");
+        assert_eq!(refused(vec![set(3, "")], &[], None), "node 3 is new, so its address is needed");
+        assert_eq!(refused(vec![set(3, "a:1")], &[], None), "node 1 already has the address a:1");
+        let outdated = refused(vec![], &[2], Some(Index(5)));
+        assert_eq!(outdated, "the members have changed: the configuration's index is 0");
+    }
+}

@@ -1,0 +1,71 @@
+//! [`TrustedCheckpoint`]: which configurations a party believes, where replicas may lie.
+//!
+//! Each configuration proves the next one, so the founding members prove them all. On its own, this chain is only as strong
+//! as its weakest link: whoever was once the only voter can sign any successor, and whoever was one of three can show the
+//! chain up to that time and answer alone. So everybody who checks a chain also has a checkpoint, as light clients do.
+//!
+//! # Rules
+//!
+//! 1. A chain that reaches the checkpoint's index must have the checkpoint's digest there. The digest covers all
+//!    configurations up to it, so no link before it has to be strong.
+//! 2. No answer counts from a configuration before the checkpoint, and the checkpoint never goes back.
+//! 3. A configuration that tolerates fewer faults than [`min_faults`](TrustedCheckpoint::min_faults) is not followed, and proves
+//!    neither an answer nor a successor. Only the operator can lower the limit.
+//! 4. Valid certificates for two different successors of one configuration mean that more than f of its members have lied.
+//!    A client stops if it sees this of the configuration just before its present one.
+
+use crate::types::{Digest, Index};
+
+/// The newest configuration that a party has verified or was given. The default trusts the founding members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TrustedCheckpoint {
+    /// The index of the configuration; zero for the founding one.
+    pub index: Index,
+    /// The digest of all configurations up to it, and of the states with which they begin.
+    pub digest: Digest,
+    /// The least f that is accepted.
+    pub min_faults: usize,
+}
+
+impl TrustedCheckpoint {
+    /// Checks that the members of `proven` may answer for the cluster (rules 2 and 3).
+    pub fn admits(&self, proven: &Self) -> Result<(), Distrust> {
+        if proven.index < self.index {
+            return Err(Distrust::Outdated { index: proven.index, trusted: self.index });
+        }
+        if proven.min_faults < self.min_faults {
+            return Err(Distrust::TooWeak { index: proven.index, min_faults: self.min_faults });
+        }
+        Ok(())
+    }
+}
+
+/// Why a configuration is not trusted, although its signatures are valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Distrust {
+    /// It comes before the checkpoint.
+    #[error("configuration {index} is older than the trusted configuration {trusted}")]
+    Outdated {
+        /// Its index.
+        index: Index,
+        /// The index of the checkpoint.
+        trusted: Index,
+    },
+    /// It tolerates too few faults.
+    #[error(
+        "configuration {index} tolerates fewer faults than the {min_faults} that the trusted checkpoint demands; if the cluster was \
+         made smaller on purpose, use the operator's newest configuration file"
+    )]
+    TooWeak {
+        /// Its index.
+        index: Index,
+        /// The least f of the checkpoint.
+        min_faults: usize,
+    },
+    /// Two histories are both proved.
+    #[error("configuration {index} conflicts with another valid one: more than f replicas have lied")]
+    Conflict {
+        /// The index of one of them.
+        index: Index,
+    },
+}

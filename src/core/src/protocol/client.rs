@@ -1,0 +1,135 @@
+//! [`VotingClient`]: the client's side of a protocol in which clients do not trust individual replicas.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::message::Checked;
+use super::{Proposal, Protocol, Rejection};
+use crate::keys::Keys;
+use crate::membership::configuration::Configuration;
+use crate::membership::trust::{Distrust, TrustedCheckpoint};
+use crate::types::{NodeId, RequestId, Time};
+
+/// The client's part of a protocol with [`Answers::ByVote`](crate::Answers::ByVote): a deterministic state machine
+/// without I/O, like the replica. It signs requests, sends them to the right replicas, retries them, and collects
+/// replies until enough are equal.
+///
+/// The caller has the same duties as a replica's caller: pass a time that never goes backward, call
+/// [`on_timeout`](Self::on_timeout) when [`deadline`](Self::deadline) has passed, and pass only replies that have been
+/// checked. The client may forget everything but its [checkpoint](Self::checkpoint) at a restart,
+/// as long as the next run has a larger incarnation.
+pub trait VotingClient: Sized + Send + 'static {
+    /// The protocol.
+    type Protocol: Protocol;
+
+    /// Creates the client.
+    fn new(setup: ClientSetup) -> Self;
+
+    /// The client's next incarnation. It has no commands, but trusts exactly what this one trusts, and has the same checker.
+    #[must_use]
+    fn next_incarnation(&self, incarnation: u64) -> Self;
+
+    /// The newest configuration that the client has verified or was given.
+    fn checkpoint(&self) -> TrustedCheckpoint {
+        TrustedCheckpoint::default()
+    }
+
+    /// Takes the least f of a checkpoint from the operator, and its configuration unless the client knows a later one.
+    /// It asks `contacts` for the proof of that configuration.
+    fn trust(
+        &mut self,
+        _now: Time,
+        _given: TrustedCheckpoint,
+        _contacts: Vec<NodeId>,
+        _out: &mut ClientOutput<Self::Protocol>,
+    ) {
+    }
+
+    /// Why the client has stopped accepting answers, if it has.
+    fn distrust(&self) -> Option<Distrust> {
+        None
+    }
+
+    /// The checker for replies. It remains valid when the members change.
+    fn checker(&self) -> <Self::Protocol as Protocol>::Checker;
+
+    /// The members as this client currently knows them: whom it needs links to. It returns the same [`Arc`] until this
+    /// changes.
+    fn configuration(&self) -> &Arc<Configuration>;
+
+    /// Proposes these commands. Their ids must contain this client's id and incarnation, and counters that were not
+    /// used before. Each command is answered or rejected.
+    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut ClientOutput<Self::Protocol>);
+
+    /// Handles a message from a replica.
+    fn on_message(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        message: Checked<<Self::Protocol as Protocol>::Message>,
+        out: &mut ClientOutput<Self::Protocol>,
+    );
+
+    /// Asks the replicas whether the members have changed.
+    fn look_for_members(&mut self, _now: Time, _out: &mut ClientOutput<Self::Protocol>) {}
+
+    /// Handles a timeout. An early one does nothing.
+    fn on_timeout(&mut self, now: Time, out: &mut ClientOutput<Self::Protocol>);
+
+    /// When a request must be resent or given up.
+    fn deadline(&self) -> Option<Time>;
+}
+
+/// The setup of a client.
+#[derive(Clone, Debug)]
+pub struct ClientSetup {
+    /// The client's id: a member's id if that node acts for its own callers, otherwise an id above all members'.
+    pub id: NodeId,
+    /// Identifies this run of the client; larger than in every earlier run.
+    pub incarnation: u64,
+    /// The id of the cluster.
+    pub cluster_id: u64,
+    /// The members that it started with. The client follows all later changes, which they prove.
+    pub founding: Configuration,
+    /// Where to ask for later members: replicas to which the client has links.
+    pub contacts: Vec<NodeId>,
+    /// The client's secret key, the public ones of the members that the cluster started with, and its trusted checkpoint.
+    pub keys: Keys,
+    /// How long to wait for enough replies before a request is resent, to all replicas.
+    pub retry: Duration,
+    /// How long to wait before a request is given up.
+    pub request_timeout: Duration,
+}
+
+/// The actions that a client requests.
+#[derive(Debug)]
+pub struct ClientOutput<P: Protocol> {
+    /// Messages to replicas.
+    pub messages: Vec<(NodeId, P::Message)>,
+    /// Proposals with the answer that enough replicas agree on.
+    pub answers: Vec<(RequestId, Bytes)>,
+    /// Proposals that the client gave up.
+    pub rejected: Vec<(RequestId, Rejection)>,
+    /// Set if enough replicas report that they have dropped this client's life, and all others up to this number. They
+    /// reject everything that is proposed in it; a new life needs a higher number.
+    pub ended: Option<u64>,
+    /// Replicas whose answer differs from the accepted one. Honest replicas never do this, but it proves nothing to
+    /// others.
+    pub dissenters: BTreeSet<NodeId>,
+}
+
+impl<P: Protocol> Default for ClientOutput<P> {
+    fn default() -> Self {
+        Self {
+            messages: Vec::new(),
+            answers: Vec::new(),
+            rejected: Vec::new(),
+            ended: None,
+            dissenters: BTreeSet::new(),
+        }
+    }
+}

@@ -1,0 +1,581 @@
+//! [`Protocol`], its inputs and its outputs.
+
+pub(crate) mod client;
+pub(crate) mod message;
+pub(crate) mod pressure;
+pub(crate) mod salvage;
+pub(crate) mod snapshot;
+pub(crate) mod status;
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use message::{Checked, Message, Refused};
+use pressure::Pressure;
+use salvage::{Incomplete, Remains};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece};
+use status::{Status, TraceEvent};
+
+use crate::byzantine::evidence::{Judgement, Proofs, ProvenMembers, TrustedCluster};
+use crate::byzantine::misbehaviour::{Behaviour, Misbehaviour};
+use crate::codec::{Decode, Encode};
+use crate::keys::Keys;
+#[cfg(doc)]
+use crate::membership::configuration::Change;
+use crate::membership::configuration::{ChangeError, Configuration};
+use crate::types::{
+    CommitPoint, DataId, Digest, Epoch, Index, Lsn, NodeId, ReadId, RequestId, Time, WallTime,
+};
+
+/// A consensus protocol: a deterministic state machine (see the [module](crate) for the caller's duty).
+pub trait Protocol: Sized + Send + 'static {
+    /// The messages between replicas.
+    type Message: Message;
+    /// The records that must survive a crash.
+    type Record: Encode + Decode + Clone + Debug + Send + 'static;
+    /// The protocol's own settings: its section of `cluster.toml`.
+    type Options: Clone + Debug + Default + Serialize + DeserializeOwned + Send + Sync + 'static;
+    /// What is needed to check a message: the members, limits and public keys. Cheap to clone, and usable from any
+    /// thread.
+    type Checker: Clone + Send + Sync + 'static;
+
+    /// The protocol's name on the command line and in data directories.
+    const NAME: &'static str;
+
+    /// The protocol's word for an epoch.
+    const EPOCH: &'static str;
+
+    /// The protocol's word for an index.
+    const INDEX: &'static str = "index";
+
+    /// Whether nodes can join and leave a running cluster.
+    const MEMBERS_CHANGE: bool = false;
+
+    /// How clients get their answers.
+    const ANSWERS: Answers;
+
+    /// The ways in which a replica can be made to lie. Empty if the protocol does not tolerate lies.
+    const BEHAVIOURS: &'static [Behaviour] = &[];
+
+    /// Rebuilds the replica from the contents of its disk.
+    fn recover(setup: Setup<Self>, recovered: Recovered<Self::Record>) -> Result<Self, RecoverError>;
+
+    /// The epoch of the state with which a new cluster starts, if it does not start empty.
+    const FIRST_EPOCH: Epoch = Epoch::ZERO;
+
+    /// The records with which the log of a founding member begins, if all of them start with this snapshot.
+    fn founding_records(_founder: &Founder, _snapshot: &SnapshotMeta) -> Vec<Self::Record> {
+        Vec::new()
+    }
+
+    /// For each of these nodes, the slots that follow its snapshot, as far as all their logs tell. They may include slots
+    /// that were never committed. So this is only for saving the data of a cluster that has lost its quorum.
+    fn salvage(
+        _trusted: &TrustedCluster,
+        _remains: Vec<Remains<Self::Record>>,
+    ) -> Vec<Result<Salvaged, RecoverError>> {
+        Vec::new()
+    }
+
+    /// Refuses settings that cannot work.
+    fn check_options(options: &Self::Options) -> Result<(), InvalidOption>;
+
+    /// The approximate size in bytes of the largest record in a cluster of `members` nodes, if it can be larger than a
+    /// command. The log must be able to hold it, or the node would have to stop when such a record is written.
+    fn largest_record(_options: &Self::Options, _members: usize) -> u64 {
+        0
+    }
+
+    /// Whether a node that restarts asks the others what it may have forgotten. Then its disk may be replaced by an
+    /// older copy without anybody noticing it, one node at a time, but nearly all nodes must run.
+    fn restarts_in_doubt(_options: &Self::Options) -> bool {
+        false
+    }
+
+    /// Whether this replica, which has just started, does ask others. If not, it needs the protection that all others have.
+    fn survives_old_copy(&self) -> bool {
+        false
+    }
+
+    /// What the replica knows to be committed, in protocols that trust a leader and do not keep this in their log. The node keeps
+    /// it for the next run.
+    fn commit_point(&self) -> Option<CommitPoint> {
+        None
+    }
+
+    /// Gives a replica that has just started the [`commit_point`](Self::commit_point) of an earlier run. It decides nothing by
+    /// it, but reports a leader that contradicts it: see [`Status::lost`].
+    fn remember(&mut self, _committed: CommitPoint) {}
+
+    /// How many replicas of a cluster may lie without harm.
+    fn most_liars(_members: usize) -> usize {
+        0
+    }
+
+    /// The checker for [`check`](Self::check). It remains valid when the members change.
+    fn checker(&self) -> Self::Checker;
+
+    /// Checks a message from `from`: a pure function, callable from any thread.
+    fn check(
+        checker: &Self::Checker,
+        from: NodeId,
+        message: Self::Message,
+    ) -> Result<Checked<Self::Message>, Refused>;
+
+    /// Handles one input and appends the results to `out`.
+    fn handle(&mut self, now: Time, input: Input<Self::Message>, out: &mut Output<Self>);
+
+    /// When [`Input::Timeout`] is due. An early one does nothing.
+    fn deadline(&self) -> Option<Time>;
+
+    /// Reports that [`check`](Self::check) refused `count` messages from a peer, for protocols that keep statistics
+    /// about it. Has no effect on the protocol itself.
+    fn note_refused(&mut self, _now: Time, _from: NodeId, _count: u64) {}
+
+    /// The members as this replica currently sees them: whom it needs links to. It returns the same [`Arc`] until this
+    /// changes.
+    fn configuration(&self) -> &Arc<Configuration>;
+
+    /// The newest configuration that is decided, as far as this replica knows. Unlike one that is only in its log, it is never
+    /// taken back.
+    fn decided_configuration(&self) -> &Arc<Configuration> {
+        self.configuration()
+    }
+
+    /// How the replica sees itself and the cluster, in neutral terms.
+    fn status(&self) -> Status;
+
+    /// An epoch as the protocol writes it.
+    fn show_epoch(epoch: u64) -> String {
+        epoch.to_string()
+    }
+
+    /// Describes an event in the protocol's own terms, for logs and traces.
+    fn describe_event(event: &TraceEvent) -> String {
+        event.describe(Self::EPOCH, Self::INDEX)
+    }
+
+    /// The evidence that the replica holds against others, for [`judge_evidence`](Self::judge_evidence). Bounded.
+    fn evidence(&self) -> Proofs {
+        Proofs::default()
+    }
+
+    /// The last configuration that the `members` of [`Proofs`] prove. It may be older or weaker than the trusted checkpoint
+    /// [admits](crate::TrustedCheckpoint::admits).
+    fn proven_members(_trusted: &TrustedCluster, _members: &Bytes) -> Result<ProvenMembers, String> {
+        Err(format!("{} does not prove its members", Self::NAME))
+    }
+
+    /// Returns what a piece of evidence proves, or why it proves nothing. `members` are those of [`Proofs`]. Depends only on
+    /// its arguments.
+    fn judge_evidence(
+        _trusted: &TrustedCluster,
+        _members: &Bytes,
+        _piece: &Bytes,
+    ) -> Result<Judgement, String> {
+        Err(format!("{} does not use signatures, so there is no evidence of lies", Self::NAME))
+    }
+
+    /// Refuses a misbehaviour that no replica supports: an unknown behaviour, or an invalid target.
+    fn check_misbehaviour(misbehaviour: &Misbehaviour) -> Result<(), String> {
+        misbehaviour.check(Self::BEHAVIOURS)
+    }
+
+    /// Makes the replica lie from now on; `None` makes it honest again. Refuses whatever
+    /// [`check_misbehaviour`](Self::check_misbehaviour) refuses. For test clusters only; the caller must ensure that.
+    fn misbehave(&mut self, misbehaviour: Option<Misbehaviour>) -> Result<(), String> {
+        match misbehaviour {
+            None => Ok(()),
+            Some(_) => {
+                Err(format!("{} tolerates crashes only: its replicas cannot be made to lie", Self::NAME))
+            }
+        }
+    }
+}
+
+/// How clients get their answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Answers {
+    /// From the store of the node that the client asked: nodes crash, but do not lie. A linearizable read gets a read
+    /// point ([`Input::Read`]) and is served at that point.
+    ByNode,
+    /// From equal replies of enough nodes. The protocol gets the store's answers ([`Input::Applied`]), sends them to
+    /// the client as messages of its own, and reports when enough nodes agree on the answer to a proposal of this node
+    /// ([`Output::answers`]). Linearizable reads are ordered as commands, so there is no [`Input::Read`]. The store
+    /// remembers its answers, so that a repeated request gets the same answer again.
+    ByVote,
+}
+
+/// Everything that a replica needs to know in addition to the contents of its disk.
+#[derive(Debug)]
+pub struct Setup<P: Protocol> {
+    /// This replica.
+    pub id: NodeId,
+    /// The cluster that it belongs to: part of everything that is signed.
+    pub cluster_id: u64,
+    /// This replica's secret key and the public keys of all members and clients. The ids of clients are above the
+    /// members'. Empty if the protocol does not use signatures.
+    pub keys: Keys,
+    /// The members that the cluster started with. Empty on a node that joined later: it learns them from the others.
+    pub configuration: Configuration,
+    /// This replica's data directory.
+    pub data: DataId,
+    /// Identifies this run of the node; larger than in every earlier run.
+    pub incarnation: u64,
+    /// Whether the data directory was used before.
+    pub restarted: bool,
+    /// Whether the replica has forgotten some of what it signed with its key. Then it must not use the key again.
+    pub key_is_spent: bool,
+    /// Seeds the replica's own random numbers, for example for its election timeout.
+    pub seed: u64,
+    /// The node's clock at startup.
+    pub now: Time,
+    /// How long a proposal or read may wait for an answer before it is rejected.
+    pub request_timeout: Duration,
+    /// The protocol's own settings.
+    pub options: P::Options,
+}
+
+impl<P: Protocol> Setup<P> {
+    /// The ids of the members that the cluster started with, in ascending order.
+    pub fn members(&self) -> Vec<NodeId> {
+        self.configuration.ids().collect()
+    }
+}
+
+impl<P: Protocol> Clone for Setup<P> {
+    fn clone(&self) -> Self {
+        Self {
+            id: self.id,
+            cluster_id: self.cluster_id,
+            keys: self.keys.clone(),
+            configuration: self.configuration.clone(),
+            data: self.data,
+            incarnation: self.incarnation,
+            restarted: self.restarted,
+            key_is_spent: self.key_is_spent,
+            seed: self.seed,
+            now: self.now,
+            request_timeout: self.request_timeout,
+            options: self.options.clone(),
+        }
+    }
+}
+
+/// A founding member of a new cluster.
+#[derive(Clone, Debug)]
+pub struct Founder {
+    /// The member.
+    pub id: NodeId,
+    /// The cluster.
+    pub cluster_id: u64,
+    /// As in [`Setup::keys`].
+    pub keys: Keys,
+}
+
+/// The contents of a replica's disk.
+#[derive(Clone, Debug)]
+pub struct Recovered<R> {
+    /// The newest durable snapshot. The store has already been loaded from it.
+    pub snapshot: Option<SnapshotMeta>,
+    /// All records that are still in the log, in order. Some may be older than the snapshot, because the log is only
+    /// cut at segment boundaries.
+    pub records: Vec<(Lsn, R)>,
+    /// The number of the next record.
+    pub next_lsn: Lsn,
+}
+
+/// The slots that follow the snapshot of a node that does not run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Salvaged {
+    /// The slots, in order and without a gap, exactly as a running replica would hand them to its store.
+    pub slots: Vec<Committed>,
+    /// The last slot that is known to be committed.
+    pub committed: Index,
+    /// Why an acknowledged slot may be missing; `None` if that is impossible within the fault model.
+    pub incomplete: Option<Incomplete>,
+}
+
+/// Why a replica cannot be rebuilt: its log contradicts itself or its snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("record {lsn} of the log: {why}")]
+pub struct RecoverError {
+    /// The record that shows the contradiction.
+    pub lsn: Lsn,
+    /// What is wrong.
+    pub why: String,
+}
+
+/// A command on its way to the store. The protocol does not interpret it, unless it is a [`Change`] of the members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Proposal {
+    /// Its unique id.
+    pub id: RequestId,
+    /// The proposer's wall-clock time, for display.
+    pub time: WallTime,
+    /// An encoded command of the store.
+    pub command: Bytes,
+}
+
+/// An input to a replica.
+#[derive(Clone, Debug)]
+pub enum Input<M> {
+    /// A checked message arrived.
+    Message {
+        /// The sender.
+        from: NodeId,
+        /// The message.
+        message: Checked<M>,
+    },
+    /// Clients of this node propose these commands: everything that was waiting, as one batch. Each command ends with
+    /// its execution or with a rejection.
+    Propose(Vec<Proposal>),
+    /// Clients of this node request a linearizable read point, one for all of these ids. Only with [`Answers::ByNode`].
+    Read(Vec<ReadId>),
+    /// The deadline may have passed.
+    Timeout,
+    /// All records up to this one are on disk. The number may be the same as before, if this only answers
+    /// [`Output::probe`].
+    Durable(Lsn),
+    /// The store has executed committed slots.
+    Applied {
+        /// The index executed so far.
+        index: Index,
+        /// Its answer to each proposal executed since the last report, in order. Only with [`Answers::ByVote`].
+        outcomes: Vec<(RequestId, Outcome)>,
+    },
+    /// What the store knows about the requests in [`Output::recall`].
+    Recalled(Vec<(RequestId, Recall)>),
+    /// The digest of a requested checkpoint is ready, and its state is kept in memory.
+    Checkpointed {
+        /// The index of the checkpoint.
+        index: Index,
+        /// The digest of the state.
+        digest: Digest,
+    },
+    /// A kept state has been saved to disk as a snapshot, as requested by [`Output::save`].
+    Saved(SnapshotMeta),
+    /// A piece of a snapshot that the protocol requested.
+    Piece(SnapshotPiece),
+    /// The progress of a snapshot that is being received.
+    Install(InstallProgress),
+    /// The state of the disk has changed.
+    Storage(Pressure),
+    /// The operator requests another leader; `None` leaves the choice to the protocol.
+    TransferLeadership(Option<NodeId>),
+}
+
+/// The actions that a replica requests. Filled by [`Protocol::handle`], emptied by the engine.
+#[derive(Debug)]
+pub struct Output<P: Protocol> {
+    /// Records for the log, in order. The protocol numbers them consecutively.
+    pub records: Vec<(Lsn, P::Record)>,
+    /// The log may delete records below this one, once `records` are durable.
+    pub retain_from: Option<Lsn>,
+    /// Nothing was written for a while: check whether the disk still responds, and answer with [`Input::Durable`]. This
+    /// takes no disk space.
+    pub probe: bool,
+    /// Messages to other replicas.
+    pub messages: Vec<Outgoing<P::Message>>,
+    /// Committed slots for the store, in order.
+    pub committed: Vec<Committed>,
+    /// Answers to [`Input::Read`]: serve each from the store once it has executed up to the index.
+    pub reads: Vec<(ReadId, Result<Index, Rejection>)>,
+    /// Proposals of this node that end without an answer from the store.
+    pub rejected: Vec<(RequestId, Rejection)>,
+    /// Proposals of this node with the answer that enough nodes agree on. Only with [`Answers::ByVote`].
+    pub answers: Vec<(RequestId, Bytes)>,
+    /// Requests whose state in the store the protocol needs to know. Only with [`Answers::ByVote`].
+    pub recall: Vec<RequestId>,
+    /// Compute a digest of the state at this index, the last one in `committed` so far. Keep the state in memory until
+    /// it is released, so that pieces of it can be read and it can be saved. Keeping it takes memory in proportion to
+    /// the writes that follow.
+    pub checkpoint: Option<Index>,
+    /// Save the kept state of this index to disk.
+    pub save: Option<Index>,
+    /// Kept states that may be dropped.
+    pub release: Option<Release>,
+    /// Pieces to read, of kept states or of the newest durable snapshot.
+    pub pieces: Vec<PieceRequest>,
+    /// Pieces of a peer's snapshot to store. After the last one, the snapshot replaces the state.
+    pub install: Vec<Install>,
+    /// Events for traces. Only rare ones, such as role changes and refusals.
+    pub trace: Vec<TraceEvent>,
+}
+
+impl<P: Protocol> Default for Output<P> {
+    fn default() -> Self {
+        Self {
+            records: Vec::new(),
+            retain_from: None,
+            probe: false,
+            messages: Vec::new(),
+            committed: Vec::new(),
+            reads: Vec::new(),
+            rejected: Vec::new(),
+            answers: Vec::new(),
+            recall: Vec::new(),
+            checkpoint: None,
+            save: None,
+            release: None,
+            pieces: Vec::new(),
+            install: Vec::new(),
+            trace: Vec::new(),
+        }
+    }
+}
+
+/// A message to another replica, or to a client where clients take part in the protocol.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Outgoing<M> {
+    /// The receiver.
+    pub to: NodeId,
+    /// The message.
+    pub message: M,
+    /// Send the message once the log is durable up to this record; [`Lsn::ZERO`] if it promises nothing.
+    pub after: Lsn,
+}
+
+/// One slot of the order that the cluster agreed on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Committed {
+    /// Its index.
+    pub index: Index,
+    /// The epoch in which it was first proposed.
+    pub epoch: Epoch,
+    /// The commands to execute; empty for a no-op or a null request.
+    pub proposals: Vec<Proposal>,
+    /// The configuration that applies from this slot on, if it is a new one.
+    pub configuration: Option<Arc<Configuration>>,
+}
+
+impl Committed {
+    /// A slot that does not change the configuration.
+    pub const fn new(index: Index, epoch: Epoch, proposals: Vec<Proposal>) -> Self {
+        Self { index, epoch, proposals, configuration: None }
+    }
+}
+
+/// The store's answer to a proposal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The answer, from now or from an earlier execution of the same request: the same bytes on every honest replica.
+    Answered(Bytes),
+    /// The request was executed before, but its answer is no longer kept; or it is too old to tell.
+    Forgotten,
+    /// The store has dropped the life of the client that sent the request, or its number is below that of a dropped one.
+    /// The store executes nothing more from that life, and cannot tell whether it executed this request earlier.
+    LifeEnded {
+        /// The highest dropped life of that client. A new life needs a higher number.
+        newest: u64,
+    },
+}
+
+impl Outcome {
+    /// The store's answer, if it is known.
+    pub const fn answer(&self) -> Option<&Bytes> {
+        match self {
+            Self::Answered(answer) => Some(answer),
+            Self::Forgotten | Self::LifeEnded { .. } => None,
+        }
+    }
+}
+
+/// What the store knows about a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Recall {
+    /// It has not executed the request yet.
+    NotExecuted,
+    /// It has executed the request, or may have.
+    Executed(Outcome),
+}
+
+/// Why a proposal or read gets no answer from the store.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct Rejection {
+    /// The reason.
+    pub reason: RejectReason,
+    /// If `true`, the request was not executed and never will be. If `false`, it may be executed, now or later.
+    pub never_executed: bool,
+    /// The leader, as far as this replica knows.
+    pub leader: Option<NodeId>,
+}
+
+/// A setting with which a protocol cannot work.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{name} {why}")]
+pub struct InvalidOption {
+    /// Its name.
+    pub name: String,
+    /// What is wrong with it, as the rest of a sentence that begins with the name.
+    pub why: String,
+    /// Another setting that does not go with it.
+    pub other: Option<&'static str>,
+}
+
+impl InvalidOption {
+    /// Creates the error for the setting `name`.
+    pub fn new(name: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { name: name.into(), why: why.into(), other: None }
+    }
+
+    /// Adds the setting that does not go with it.
+    #[must_use]
+    pub fn beside(self, other: &'static str) -> Self {
+        Self { other: Some(other), ..self }
+    }
+}
+
+/// Why a proposal or read was rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RejectReason {
+    /// There was no leader during the whole request timeout.
+    #[error("no leader")]
+    NoLeader,
+    /// There is or was a leader, but no quorum confirmed the request in time.
+    #[error("timed out waiting for a quorum")]
+    TimedOut,
+    /// The limit of waiting requests on this node is reached.
+    #[error("too many requests")]
+    TooManyRequests,
+    /// The command exceeds the size limit.
+    #[error("request is too large")]
+    TooLarge,
+    /// The disk does not keep up.
+    #[error("the disk is too slow: too many writes are waiting")]
+    StorageSlow,
+    /// The disk is full.
+    #[error("the disk is full")]
+    StorageFull,
+    /// The node is stopping.
+    #[error("the node is stopping")]
+    Stopping,
+    /// The members cannot be changed like this, or not now.
+    #[error("{0}")]
+    Change(ChangeError),
+}
+
+impl RejectReason {
+    /// All reasons.
+    pub const ALL: [Self; 14] = [
+        Self::NoLeader,
+        Self::TimedOut,
+        Self::TooManyRequests,
+        Self::TooLarge,
+        Self::StorageSlow,
+        Self::StorageFull,
+        Self::Stopping,
+        Self::Change(ChangeError::Outdated),
+        Self::Change(ChangeError::InProgress),
+        Self::Change(ChangeError::NoVoters),
+        Self::Change(ChangeError::NoQuorum),
+        Self::Change(ChangeError::NewLeader),
+        Self::Change(ChangeError::Demotion),
+        Self::Change(ChangeError::RemovedId),
+    ];
+}

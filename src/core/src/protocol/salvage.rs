@@ -1,0 +1,33 @@
+//! Disaster recovery: what the logs of a stopped cluster say about its order.
+
+use super::snapshot::SnapshotMeta;
+use crate::keys::PublicKey;
+use crate::membership::configuration::Tally;
+use crate::types::{DataId, Index, Lsn, NodeId};
+
+/// What is left on the disk of a node that does not run.
+#[derive(Clone, Debug)]
+pub struct Remains<R> {
+    /// The node.
+    pub id: NodeId,
+    /// The id of its data directory, unless the directory is known to have lost records. Only intact directories count
+    /// towards a quorum.
+    pub intact: Option<DataId>,
+    /// The key whose promises the log records, if the protocol signs.
+    pub key: Option<PublicKey>,
+    /// The newest snapshot.
+    pub snapshot: Option<SnapshotMeta>,
+    /// The records up to the first damage, in order.
+    pub records: Vec<(Lsn, R)>,
+}
+
+/// Why salvaged data may lack an acknowledged write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Incomplete {
+    /// The intact directories are not a quorum, so the others may have gone on without them.
+    NoQuorum(Tally),
+    /// There is proof that the cluster got beyond this slot, but what follows it is missing.
+    After(Index),
+    /// No log proves last members that the trusted checkpoint admits, so it is not known what a quorum is.
+    UnprovenMembers,
+}

@@ -1,0 +1,119 @@
+//! Snapshots of the store's state, as protocols name and transfer them.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::codec::{Decode, DecodeError, Encode, Reader};
+use crate::membership::configuration::Configuration;
+use crate::types::{Digest, Epoch, Index, NodeId};
+
+/// The states in memory that are no longer needed: all below an index, with exceptions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Release {
+    /// The first index whose state stays.
+    pub below: Index,
+    /// The earlier states that stay, because peers are fetching them.
+    pub except: Vec<Index>,
+}
+
+impl Release {
+    /// Releases all states below an index.
+    pub const fn below(below: Index) -> Self {
+        Self { below, except: Vec::new() }
+    }
+
+    /// Whether the state at this index stays.
+    pub fn keeps(&self, index: Index) -> bool {
+        index >= self.below || self.except.contains(&index)
+    }
+}
+
+/// Describes a snapshot, without its content.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotMeta {
+    /// The last index whose execution the snapshot includes.
+    pub index: Index,
+    /// That index's epoch.
+    pub epoch: Epoch,
+    /// The members of the cluster as of that index.
+    pub configuration: Configuration,
+    /// The digest of the state.
+    pub digest: Digest,
+    /// The number of pieces. Piece 0 is the manifest, against which all others are checked.
+    pub pieces: u32,
+}
+
+impl Encode for SnapshotMeta {
+    fn encode(&self, buf: &mut BytesMut) {
+        self.index.encode(buf);
+        self.epoch.encode(buf);
+        self.configuration.encode(buf);
+        self.digest.encode(buf);
+        buf.put_u32_le(self.pieces);
+    }
+}
+
+impl Decode for SnapshotMeta {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            index: Index::decode(reader)?,
+            epoch: Epoch::decode(reader)?,
+            configuration: Configuration::decode(reader)?,
+            digest: Digest::decode(reader)?,
+            pieces: reader.u32()?,
+        })
+    }
+}
+
+/// A request to read a piece, to send it to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PieceRequest {
+    /// The peer that it is for. Returned with the piece.
+    pub to: NodeId,
+    /// The index of the state: one that is kept, or one that was reported as saved and has not been replaced since.
+    pub index: Index,
+    /// The number of the piece.
+    pub number: u32,
+}
+
+/// A piece of a snapshot, on its way to or from a peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotPiece {
+    /// The peer that it is for, or that sent it.
+    pub peer: NodeId,
+    /// The snapshot that it belongs to.
+    pub meta: SnapshotMeta,
+    /// The number of the piece.
+    pub number: u32,
+    /// Its content; `None` if the requested snapshot no longer exists: request a newer one.
+    pub data: Option<Bytes>,
+}
+
+/// A piece of a peer's snapshot to store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Install {
+    /// The piece.
+    pub piece: SnapshotPiece,
+    /// Whether the snapshot replaces the state even if the state is newer, because that state is wrong.
+    pub repair: bool,
+}
+
+/// The progress of a snapshot that is being received.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InstallProgress {
+    /// All pieces below `next` are stored.
+    Stored {
+        /// The snapshot's index.
+        index: Index,
+        /// The next piece needed.
+        next: u32,
+    },
+    /// The snapshot is complete, verified and durable, and has replaced the store's state.
+    Done(SnapshotMeta),
+    /// The snapshot could not be stored or does not match its digest. The received pieces are discarded.
+    Failed {
+        /// The snapshot's index.
+        index: Index,
+        /// The reason.
+        why: String,
+    },
+}

@@ -1,0 +1,212 @@
+//! How a replica describes its state and its events, for `status`, logs and traces.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{Epoch, Index, NodeId};
+
+/// How a replica sees itself and the cluster, in neutral terms.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    /// Its role.
+    pub role: Role,
+    /// Its epoch.
+    pub epoch: u64,
+    /// The leader, as far as the replica knows.
+    pub leader: Option<u64>,
+    /// The highest index in its log, committed or not.
+    pub last: u64,
+    /// The highest index that it knows to be committed.
+    pub committed: u64,
+    /// The highest index that its store has executed.
+    pub applied: u64,
+    /// The index of its newest durable snapshot.
+    pub snapshot: u64,
+    /// Values that only this protocol has, by name, such as `low_water_mark`.
+    pub details: BTreeMap<Cow<'static, str>, u64>,
+    /// How the leader sees its peers; empty on other replicas.
+    pub peers: Vec<PeerStatus>,
+    /// The reasons why it is not healthy; empty if it is.
+    pub why: Vec<String>,
+    /// The replicas that it can prove to lie, in ascending order of ids. Anyone can check the proof.
+    pub convicted: Vec<Conviction>,
+    /// The replicas that it suspects, in ascending order of ids: because of its own observations, which it cannot prove
+    /// to others.
+    pub suspicions: Vec<Suspicion>,
+    /// Whether it has forgotten what it signed, and waits for a new key that the members accept.
+    #[serde(default)]
+    pub needs_key: bool,
+    /// The snapshot that it is receiving.
+    #[serde(default)]
+    pub receiving: Option<Receiving>,
+    /// Set for the rest of the run once it has found that the cluster has lost committed slots. This takes a fault outside the
+    /// fault model, such as an older copy of a data directory that nobody has noticed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost: Option<LostCommit>,
+}
+
+/// Slots that were committed, and that the leader lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostCommit {
+    /// The last one that this replica knows of.
+    pub index: u64,
+    /// Whether its store has executed some of them, so that it differs from the stores of the others.
+    pub is_executed: bool,
+}
+
+/// How much of a snapshot has arrived.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Receiving {
+    /// The snapshot's index.
+    pub index: u64,
+    /// The size of the pieces so far, in bytes.
+    pub bytes: u64,
+    /// Their number.
+    pub pieces: u32,
+    /// The number of all pieces.
+    pub total: u32,
+}
+
+/// Proof that another replica lied: messages with its signature that contradict each other.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conviction {
+    /// The replica that lied.
+    pub id: u64,
+    /// The number of pieces of evidence kept against it.
+    pub pieces: u64,
+    /// What the newest piece proves, such as `two PREPAREs for view 0, sequence 7`.
+    pub newest: String,
+}
+
+/// A suspicion that another replica is faulty. It proves nothing: slow networks and disks can look the same.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Suspicion {
+    /// The suspected replica.
+    pub id: u64,
+    /// The kind of suspicion, such as `silent`.
+    pub what: Cow<'static, str>,
+    /// What was observed, and since when.
+    pub why: String,
+    /// How many times it was observed.
+    pub times: u64,
+}
+
+impl Suspicion {
+    /// The kind of suspicion against a replica that sends nothing.
+    pub const SILENT: &str = "silent";
+}
+
+/// The role of a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Role {
+    /// It orders the commands.
+    Leader,
+    /// It follows a leader, or waits for one.
+    #[default]
+    Follower,
+    /// It asks whether it could win an election, without disturbing the others.
+    PreCandidate,
+    /// It asks for votes.
+    Candidate,
+}
+
+impl Role {
+    /// The role's name, as `status` prints it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Leader => "leader",
+            Self::Follower => "follower",
+            Self::PreCandidate => "pre-candidate",
+            Self::Candidate => "candidate",
+        }
+    }
+}
+
+/// How a leader sees a peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerStatus {
+    /// The peer.
+    pub id: u64,
+    /// The highest index that it is known to have stored.
+    pub matched: u64,
+    /// Whether it sent anything within the last election timeout.
+    pub active: bool,
+    /// What the leader is doing for it, such as `replicating`, `probing` or `sending snapshot`.
+    pub state: Cow<'static, str>,
+    /// Why it is not healthy, as the leader sees it: a sentence without its subject, the peer.
+    pub why: Option<String>,
+}
+
+/// A rare event that is worth recording.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TraceEvent {
+    /// The replica changed its role or epoch.
+    Became {
+        /// The new role.
+        role: Role,
+        /// The new epoch.
+        epoch: Epoch,
+        /// The reason.
+        why: &'static str,
+    },
+    /// The replica learned who the leader is.
+    Follows {
+        /// The leader.
+        leader: NodeId,
+        /// The epoch.
+        epoch: Epoch,
+    },
+    /// A message had no effect.
+    Ignored {
+        /// The sender.
+        from: NodeId,
+        /// The kind of message.
+        kind: &'static str,
+        /// The reason.
+        why: &'static str,
+    },
+    /// The replica obtained proof that another one lied.
+    Convicted {
+        /// The replica that lied.
+        liar: NodeId,
+        /// The replica that sent the proof, or this one if it found the proof itself.
+        from: NodeId,
+        /// What the proof shows, such as `two PREPAREs for view 0, sequence 7`.
+        what: String,
+    },
+    /// Any other event, at an index.
+    Noted {
+        /// What happened, such as `took a snapshot`.
+        what: &'static str,
+        /// The index.
+        index: Index,
+    },
+}
+
+impl TraceEvent {
+    /// The new role, if the replica changes it.
+    pub const fn role(&self) -> Option<Role> {
+        match self {
+            Self::Became { role, .. } => Some(*role),
+            _ => None,
+        }
+    }
+
+    /// Describes the event. The arguments are the protocol's own terms for an epoch and an index.
+    pub fn describe(&self, epoch_word: &str, index_word: &str) -> String {
+        match self {
+            Self::Became { role, epoch, why } => {
+                format!("became {} in {epoch_word} {epoch}: {why}", role.name())
+            }
+            Self::Follows { leader, epoch } => format!("follows node {leader} in {epoch_word} {epoch}"),
+            Self::Ignored { from, kind, why } => format!("ignored {kind} from node {from}: {why}"),
+            Self::Convicted { liar, from, what } => {
+                format!("node {liar} is convicted: it signed {what} (proof from node {from})")
+            }
+            Self::Noted { what, index } => format!("{what} at {index_word} {index}"),
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! What a protocol implements so that the simulator can run it and check its invariants.
+
+mod fingerprint;
+mod rng;
+mod simulated;
+
+pub use fingerprint::Fingerprint;
+pub use rng::Dice;
+pub use simulated::{Checked, Simulated, Violation, Watch};

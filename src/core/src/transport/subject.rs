@@ -1,0 +1,33 @@
+//! [`Subject`]: whom an authority certifies.
+
+use std::fmt;
+
+use crate::NodeId;
+
+/// The domain of the names in certificates. Nobody else can use it, so no host is called like a subject.
+pub const SUBJECT_DOMAIN: &str = ".consensusctl.internal";
+
+/// Who has a certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// A member of the cluster.
+    Node(NodeId),
+    /// Whoever may inject faults.
+    Operator,
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(id) => write!(f, "node-{id}"),
+            Self::Operator => f.write_str("operator"),
+        }
+    }
+}
+
+impl Subject {
+    /// The name in the subject's certificate.
+    pub fn name(self) -> String {
+        format!("{self}{SUBJECT_DOMAIN}")
+    }
+}

@@ -1,0 +1,57 @@
+//! [`Seal`]: the signatures with which replicas vouch for a backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use consensusctl_core::{
+    Decode, DecodeError, Digest, Encode, NodeId, PublicKey, Reader, Signature, put_bytes,
+};
+
+/// Separates the signatures of states from all others.
+const DOMAIN: &[u8] = b"consensusctl backup 1";
+
+/// Signatures of replicas that have had a state. If f + 1 members have signed, one of them is honest, so the state is the
+/// cluster's, no matter who has kept the backup since.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Seal {
+    /// Proves who the members were, like [`Proofs::members`](consensusctl_core::Proofs::members).
+    pub members: Bytes,
+    /// The signatures of the [statement](Self::statement), unchecked.
+    pub signatures: BTreeMap<NodeId, Signature>,
+}
+
+impl Seal {
+    /// What a replica signs about the state with this digest.
+    pub fn statement(cluster_id: u64, state: &Digest) -> Vec<u8> {
+        [DOMAIN, &cluster_id.to_le_bytes(), &state.0].concat()
+    }
+
+    /// The owners of these keys who have signed the statement.
+    pub fn signers(&self, statement: &[u8], keys: &BTreeMap<NodeId, PublicKey>) -> BTreeSet<NodeId> {
+        let has_signed = |(id, key): &(&NodeId, &PublicKey)| {
+            self.signatures.get(id).is_some_and(|signature| key.verify(statement, signature))
+        };
+        keys.iter().filter(has_signed).map(|(id, _)| *id).collect()
+    }
+}
+
+impl Encode for Seal {
+    fn encode(&self, buf: &mut BytesMut) {
+        put_bytes(buf, &self.members);
+        buf.put_u32_le(self.signatures.len() as u32);
+        for (id, signature) in &self.signatures {
+            id.encode(buf);
+            buf.put_slice(&signature.0);
+        }
+    }
+}
+
+impl Decode for Seal {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let mut seal = Self { members: reader.bytes()?, ..Self::default() };
+        for _ in 0..reader.u32()? {
+            seal.signatures.insert(NodeId::decode(reader)?, Signature(reader.array()?));
+        }
+        Ok(seal)
+    }
+}

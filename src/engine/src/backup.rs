@@ -1,0 +1,321 @@
+//! [`Backup`]: the state of a replica in one file, from which a new cluster can start.
+//!
+//! `docs/wal-format.md` describes the format.
+
+use std::io::{self, Read, Write};
+use std::iter;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use consensusctl_core::{
+    Configuration, DataId, Decode, DecodeError, Digest, Encode, Founder, Index, Lsn, Protocol, Reader,
+    SnapshotMeta, WallTime,
+};
+use consensusctl_kv::{Frozen, Restore, RestoreError, Rules, Store};
+use consensusctl_wal::{DataDir, Disk, Identity, WalError, WalOptions};
+use sha2::{Digest as _, Sha256};
+
+use crate::Seal;
+
+/// The first bytes.
+const MAGIC: &[u8; 8] = b"CCTLCOPY";
+/// The version of the format.
+const FORMAT: u32 = 1;
+
+/// The length of everything before the checksum is a multiple of this. etcd's clients check it.
+const SECTOR: usize = 512;
+
+/// The bytes of the header up to the name of the protocol.
+const FIXED_BYTES: u64 = 64;
+
+/// How much to read at once. A damaged length must not reserve much memory.
+const READ_BYTES: u64 = 1 << 20;
+
+/// The maximum size of a seal: enough for thousands of changes of the members.
+const MAX_SEAL_BYTES: u64 = 64 << 20;
+
+/// The state of a replica, read from a backup and checked.
+#[derive(Debug)]
+pub struct Backup {
+    /// Where it comes from.
+    pub origin: BackupOrigin,
+    /// The digest of the state.
+    pub digest: Digest,
+    /// The state.
+    pub store: Store,
+    /// The signatures of replicas, if there are any. They were not checked.
+    pub seal: Option<Seal>,
+}
+
+/// Where a backup comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupOrigin {
+    /// The id of the cluster.
+    pub cluster_id: u64,
+    /// Its protocol. Another one could not use the state, because protocols need different data about past requests.
+    pub protocol: String,
+}
+
+/// Why a file cannot be used as a backup.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// The file cannot be read.
+    #[error("{0}")]
+    Read(#[from] io::Error),
+    /// It begins with something else.
+    #[error("it is not a backup")]
+    NotABackup,
+    /// Another version of this program wrote it.
+    #[error("it has format {found}, but this version reads format {FORMAT}: use the version that wrote it")]
+    OtherFormat {
+        /// The format of the backup.
+        found: u32,
+    },
+    /// This version does not know its protocol.
+    #[error("it is from a cluster with the unknown protocol {0}")]
+    UnknownProtocol(String),
+    /// The file ends early.
+    #[error("it is incomplete")]
+    Incomplete,
+    /// Some of it has changed.
+    #[error("it is damaged: {0}")]
+    Damaged(String),
+}
+
+impl From<RestoreError> for BackupError {
+    fn from(error: RestoreError) -> Self {
+        Self::Damaged(error.to_string())
+    }
+}
+
+/// The parts of a backup of this state, in order, without the checksum at the end.
+pub fn backup_parts<'a>(origin: &BackupOrigin, frozen: &'a Frozen) -> impl Iterator<Item = Bytes> + use<'a> {
+    let mut header = BytesMut::from(&MAGIC[..]);
+    header.put_u32_le(FORMAT);
+    header.put_u64_le(origin.cluster_id);
+    header.put_u64_le(frozen.index().0);
+    header.put_slice(&frozen.digest().0);
+    header.put_u32_le(frozen.pieces());
+    header.put_slice(&with_length(origin.protocol.as_bytes()));
+    let pieces = (0..frozen.pieces()).filter_map(|number| frozen.piece(number));
+    let parts = iter::once(header.freeze()).chain(pieces.map(|piece| with_length(&piece)));
+    let mut bytes = 0;
+    parts.map(Some).chain([None]).map(move |part| {
+        let part = part.unwrap_or_else(|| vec![0; padding(bytes)].into());
+        bytes += part.len();
+        part
+    })
+}
+
+/// Writes a backup of this state.
+pub fn write_backup(origin: &BackupOrigin, frozen: &Frozen, output: &mut dyn Write) -> io::Result<()> {
+    let mut checksum = Sha256::new();
+    for part in backup_parts(origin, frozen) {
+        checksum.update(&part);
+        output.write_all(&part)?;
+    }
+    output.write_all(&checksum.finalize())
+}
+
+/// Appends a seal to a complete backup.
+pub fn write_seal(seal: &Seal, output: &mut dyn Write) -> io::Result<()> {
+    let bytes = seal.to_bytes();
+    output.write_all(&bytes)?;
+    output.write_all(&Sha256::digest(&bytes))
+}
+
+/// How many zeros follow this many bytes.
+fn padding(bytes: usize) -> usize {
+    bytes.next_multiple_of(SECTOR) - bytes
+}
+
+fn with_length(bytes: &[u8]) -> Bytes {
+    let mut all = BytesMut::with_capacity(4 + bytes.len());
+    all.put_u32_le(bytes.len() as u32);
+    all.put_slice(bytes);
+    all.freeze()
+}
+
+impl Backup {
+    /// Reads a backup and checks everything in it. `rules` returns the rules for the store of a protocol, or `None` if
+    /// there is no such protocol.
+    pub fn read(input: impl Read, rules: impl FnOnce(&str) -> Option<Rules>) -> Result<Self, BackupError> {
+        let mut input = Input { file: input, checksum: Sha256::new(), bytes: 0 };
+        let mut head = Reader::new(input.take(FIXED_BYTES).map_err(|error| match error {
+            BackupError::Incomplete => BackupError::NotABackup,
+            error => error,
+        })?);
+        let damaged = |error: DecodeError| BackupError::Damaged(error.to_string());
+        if head.array().map_err(damaged)? != *MAGIC {
+            return Err(BackupError::NotABackup);
+        }
+        let found = head.u32().map_err(damaged)?;
+        if found != FORMAT {
+            return Err(BackupError::OtherFormat { found });
+        }
+        let cluster_id = head.u64().map_err(damaged)?;
+        let index = Index::decode(&mut head).map_err(damaged)?;
+        let digest = Digest::decode(&mut head).map_err(damaged)?;
+        let pieces = head.u32().map_err(damaged)?;
+        let protocol = String::from_utf8_lossy(&input.take_with_length()?).into_owned();
+        let Some(rules) = rules(&protocol) else { return Err(BackupError::UnknownProtocol(protocol)) };
+        let mut restore = Restore::new(rules, index, digest);
+        for number in 0..pieces {
+            restore.add(number, input.take_with_length()?)?;
+        }
+        let seal = input.finish()?;
+        Ok(Self { origin: BackupOrigin { cluster_id, protocol }, digest, store: restore.finish()?, seal })
+    }
+
+    /// Writes the state to a new data directory. Its owner is one of the `founding` members of a new cluster, all of which
+    /// must start with the same state.
+    pub fn found<P: Protocol>(
+        &mut self,
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        (founder, founding): (&Founder, &Configuration),
+        options: WalOptions,
+    ) -> Result<(), WalError> {
+        let Founder { id, cluster_id, .. } = *founder;
+        let owner = Identity { cluster_id, node: id, protocol: P::NAME.to_owned() };
+        let dir = DataDir::open(disk, dir, owner, options, Some(DataId::FOUNDING), WallTime::default())?;
+        let frozen = self.store.freeze();
+        let meta = SnapshotMeta {
+            index: frozen.index(),
+            epoch: P::FIRST_EPOCH,
+            configuration: founding.clone(),
+            digest: frozen.digest(),
+            pieces: frozen.pieces(),
+        };
+        let records = P::founding_records(founder, &meta);
+        let mut writer = dir.open_snapshots()?.begin(meta)?;
+        for (number, piece) in (0..).zip((0..frozen.pieces()).filter_map(|number| frozen.piece(number))) {
+            writer.put(number, &piece)?;
+        }
+        writer.finish()?;
+        if !records.is_empty() {
+            let (mut log, _) = dir.open_wal()?;
+            let records: Vec<_> =
+                (log.next_lsn().0..).map(Lsn).zip(records.iter().map(Encode::to_bytes)).collect();
+            log.write(&records)?;
+            log.sync()?;
+        }
+        Ok(())
+    }
+}
+
+/// A backup that is being read.
+struct Input<R> {
+    file: R,
+    /// Of everything read so far.
+    checksum: Sha256,
+    bytes: usize,
+}
+
+impl<R: Read> Input<R> {
+    fn take(&mut self, count: u64) -> Result<Bytes, BackupError> {
+        let mut bytes = Vec::with_capacity(count.min(READ_BYTES) as usize);
+        self.file.by_ref().take(count).read_to_end(&mut bytes)?;
+        if (bytes.len() as u64) < count {
+            return Err(BackupError::Incomplete);
+        }
+        self.checksum.update(&bytes);
+        self.bytes += bytes.len();
+        Ok(bytes.into())
+    }
+
+    fn take_with_length(&mut self) -> Result<Bytes, BackupError> {
+        let length = self.take(4)?;
+        let length = length.iter().rev().fold(0, |length, byte| length << 8 | u64::from(*byte));
+        self.take(length)
+    }
+
+    /// Checks the end, and returns the seal that follows it.
+    fn finish(mut self) -> Result<Option<Seal>, BackupError> {
+        self.take(padding(self.bytes) as u64)?;
+        let expected = self.checksum.clone().finalize();
+        let found = self.take(expected.len() as u64)?;
+        if found[..] != expected[..] {
+            return Err(BackupError::Damaged("it does not match its checksum".to_owned()));
+        }
+        let mut rest = Vec::new();
+        if self.file.take(MAX_SEAL_BYTES).read_to_end(&mut rest)? == 0 {
+            return Ok(None);
+        }
+        let checksum = rest.split_off(rest.len().saturating_sub(expected.len()));
+        let intact = Some(rest).filter(|seal| Sha256::digest(seal)[..] == checksum[..]);
+        let seal = intact.and_then(|seal| Seal::from_bytes(seal.into()).ok());
+        seal.map(Some)
+            .ok_or_else(|| BackupError::Damaged("what follows its end is not a valid seal".to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::{Keys, NodeId, Signature};
+    use consensusctl_kv::{Op, PutRequest, Retention};
+    use consensusctl_raft::Raft;
+    use consensusctl_wal::FaultyDisk;
+
+    use super::*;
+
+    fn rules(protocol: &str) -> Option<Rules> {
+        (protocol == "known").then(|| Retention::Ids.into())
+    }
+
+    fn backup(protocol: &str) -> (Digest, Vec<u8>) {
+        let mut store = Store::under(Retention::Ids);
+        for key in 0..50_u32 {
+            let put = PutRequest { key: key.to_string().into(), ..PutRequest::default() };
+            store.execute(&Op::Put(put)).unwrap();
+        }
+        let origin = BackupOrigin { cluster_id: 7, protocol: protocol.to_owned() };
+        let frozen = store.freeze();
+        let mut bytes = Vec::new();
+        write_backup(&origin, &frozen, &mut bytes).unwrap();
+        assert_eq!(bytes.len() % SECTOR, 32);
+        (frozen.digest(), bytes)
+    }
+
+    #[test]
+    fn a_backup_has_the_state_and_starts_a_cluster_with_all_its_members() {
+        let (digest, bytes) = backup("known");
+        let mut backup = Backup::read(&bytes[..], rules).unwrap();
+        assert_eq!(backup.origin, BackupOrigin { cluster_id: 7, protocol: "known".to_owned() });
+        assert_eq!(backup.store.digest(), digest);
+        let founder = Founder { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
+        let owner = Identity { cluster_id: 8, node: NodeId(1), protocol: Raft::NAME.to_owned() };
+        let (disk, dir, data) = (Arc::new(FaultyDisk::new()), Path::new("/node"), DataId::FOUNDING);
+        let founding = Configuration::without_addresses([1, 2, 3].map(NodeId));
+        let options = WalOptions::with_segment_bytes(64 << 10);
+        backup.found::<Raft>(disk.clone(), dir, (&founder, &founding), options).unwrap();
+        let opened = DataDir::open(disk, dir, owner, options, None, WallTime::default()).unwrap();
+        let meta = opened.open_snapshots().unwrap().newest().unwrap();
+        assert_eq!((meta.digest, opened.data_id()), (digest, data));
+        assert_eq!(meta.configuration, founding);
+    }
+
+    #[test]
+    fn damaged_and_foreign_files_are_refused() {
+        let (_, mut bytes) = backup("known");
+        let seal = Seal { members: "members".into(), signatures: [(NodeId(2), Signature([7; 64]))].into() };
+        write_seal(&seal, &mut bytes).unwrap();
+        assert_eq!(Backup::read(&bytes[..], rules).unwrap().seal, Some(seal));
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            assert!(Backup::read(&damaged[..], rules).is_err(), "byte {at}");
+        }
+        for length in [0, 3, 70, 600, bytes.len() - 1] {
+            assert!(Backup::read(&bytes[..length], rules).is_err(), "{length} bytes");
+        }
+        assert!(matches!(
+            Backup::read(&[&bytes[..], b"x"].concat()[..], rules),
+            Err(BackupError::Damaged(_))
+        ));
+        assert!(matches!(Backup::read(&[1; 2000][..], rules), Err(BackupError::NotABackup)));
+        let (_, bytes) = backup("other");
+        assert!(matches!(Backup::read(&bytes[..], rules), Err(BackupError::UnknownProtocol(_))));
+    }
+}

@@ -1,0 +1,135 @@
+//! The stage that owns the log: everything that is waiting becomes one batch with one sync.
+
+use bytes::Bytes;
+use consensusctl_core::{Lsn, Pressure};
+use consensusctl_wal::{Counters, Preparation, Prepared, Wal, WalError};
+
+/// Work for the log.
+#[derive(Debug, Default)]
+pub struct LogWork {
+    /// Records to append, in order.
+    pub records: Vec<(Lsn, Bytes)>,
+    /// Records below this one are no longer needed once `records` are durable.
+    pub retain_from: Option<Lsn>,
+    /// Check whether the disk still responds.
+    pub probe: bool,
+}
+
+impl LogWork {
+    /// Whether there is nothing to do.
+    pub fn is_empty(&self) -> bool {
+        self.records.is_empty() && self.retain_from.is_none() && !self.probe
+    }
+}
+
+/// The result of one sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Logged {
+    /// The log is durable up to this record.
+    pub durable: Lsn,
+    /// Whether the disk can take more writes.
+    pub pressure: Pressure,
+}
+
+/// Owns the log. The caller repeats these steps: [`push`](Self::push) everything that is waiting,
+/// [`write`](Self::write), and if that wrote something, [`sync`](Self::sync). Nothing else is written between `write`
+/// and `sync`, so only the last batch can ever be torn.
+#[derive(Debug)]
+pub struct Logger {
+    wal: Wal,
+    waiting: Vec<(Lsn, Bytes)>,
+    retain_from: Option<Lsn>,
+    probe: bool,
+    /// Whether the last preparation found no space, and it is not yet time to retry.
+    out_of_room: bool,
+}
+
+impl Logger {
+    pub(crate) fn new(wal: Wal) -> Self {
+        Self { wal, waiting: Vec::new(), retain_from: None, probe: false, out_of_room: false }
+    }
+
+    /// Queues work for the next batch.
+    pub fn push(&mut self, work: LogWork) {
+        self.waiting.extend(work.records);
+        self.retain_from = self.retain_from.max(work.retain_from);
+        self.probe |= work.probe;
+    }
+
+    /// Whether [`write`](Self::write) has something to write.
+    pub fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.retain_from.is_none() && !self.probe
+    }
+
+    /// Writes everything that is queued as one batch, which is not durable yet. Records that do not fit stay queued
+    /// until the next segment is [`prepared`](Self::prepared). Returns whether a [`sync`](Self::sync) is due. An error
+    /// is final: the node must stop.
+    pub fn write(&mut self) -> Result<bool, WalError> {
+        let before = self.wal.next_lsn();
+        match self.wal.write(&self.waiting) {
+            Ok(()) => self.waiting.clear(),
+            Err(error) if error.shortage().is_some() || matches!(error, WalError::Unprepared) => {
+                let next = self.wal.next_lsn();
+                self.waiting.retain(|(lsn, _)| *lsn >= next);
+            }
+            Err(error) => return Err(error),
+        }
+        self.forget();
+        let mut wrote = self.wal.next_lsn() > before;
+        // Writing a batch tests the disk just as well.
+        if std::mem::take(&mut self.probe) && !wrote {
+            self.wal.probe()?;
+            wrote = true;
+        }
+        Ok(wrote)
+    }
+
+    /// Makes everything written durable with one sync, and deletes records that the protocol no longer needs. An error
+    /// is final.
+    pub fn sync(&mut self) -> Result<Logged, WalError> {
+        let durable = self.wal.sync()?;
+        self.forget();
+        Ok(Logged { durable, pressure: self.wal.pressure() })
+    }
+
+    /// Invariant 5: records that the protocol no longer needs are deleted once everything that it had written by then
+    /// is durable.
+    fn forget(&mut self) {
+        if self.waiting.is_empty()
+            && self.wal.durable().next() == self.wal.next_lsn()
+            && let Some(lsn) = self.retain_from.take()
+        {
+            self.wal.retain_from(lsn);
+        }
+    }
+
+    /// Whether the disk can take more writes.
+    pub fn pressure(&self) -> Pressure {
+        self.wal.pressure()
+    }
+
+    /// The preparation of the next segment, if one is due. Run it elsewhere and pass the result to
+    /// [`prepared`](Self::prepared). If one found no space, none is due until [`retry`](Self::retry), because constant
+    /// attempts would keep the disk busy.
+    pub fn preparation(&mut self) -> Option<Preparation> {
+        if self.out_of_room { None } else { self.wal.preparation() }
+    }
+
+    /// Allows another preparation, because a full disk may have space again.
+    pub fn retry(&mut self) {
+        self.out_of_room = false;
+    }
+
+    /// Takes a prepared segment, or the failure to prepare one. Returns whether the disk can take more writes now. An
+    /// error is final.
+    pub fn prepared(&mut self, prepared: Prepared) -> Result<Pressure, WalError> {
+        self.out_of_room = prepared.failure().is_some_and(|error| error.shortage().is_some());
+        self.wal.prepared(prepared)?;
+        Ok(self.wal.pressure())
+    }
+
+    /// What the log has done since it was opened.
+    pub fn counters(&self) -> Counters {
+        self.wal.counters()
+    }
+}

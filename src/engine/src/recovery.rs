@@ -1,0 +1,281 @@
+//! Opens a data directory and rebuilds the four stages from it.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensusctl_core::text::shell_path;
+use consensusctl_core::{
+    Answers, CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, Index, Keys, Lsn, Member,
+    Misbehaviour, NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, Time, WallTime,
+};
+use consensusctl_kv::{DecodedPiece, Restore, RestoreError, Rules, Store};
+use consensusctl_wal::{
+    Anchor, DataDir, Disk, Identity, Run, SnapshotReader, TornTail, WalError, WalOptions, is_partly_restored,
+    is_spent, mark_spent,
+};
+
+use crate::{Archive, Executor, Logger, Sequencer};
+
+/// The settings for opening a replica.
+#[derive(Clone, Debug)]
+pub struct EngineConfig<P: Protocol> {
+    /// This node.
+    pub id: NodeId,
+    /// The cluster that the data belongs to.
+    pub cluster_id: u64,
+    /// This replica's secret key and the public keys of all members and clients. Empty if the protocol does not use
+    /// signatures.
+    pub keys: Keys,
+    /// The members that the cluster started with.
+    pub configuration: Configuration,
+    /// The data directory.
+    pub data_dir: PathBuf,
+    /// The id of the directory if it is empty and may be initialised.
+    pub create: Option<DataId>,
+    /// How far the node was, as known outside the directory, and the id that the directory gets if it turns out to be an
+    /// older copy.
+    pub known: Option<(Anchor, DataId)>,
+    /// The id of a directory whose log must be set aside.
+    pub set_aside: Option<DataId>,
+    /// What an earlier run knew to be committed.
+    pub committed: Option<CommitPoint>,
+    /// The wall-clock time at startup, or later: above all incarnations of the node that are known outside the directory.
+    pub started: WallTime,
+    /// The seed for the protocol's random numbers.
+    pub seed: u64,
+    /// The node's clock at startup.
+    pub now: Time,
+    /// How long a request may wait for an answer before it is rejected.
+    pub request_timeout: Duration,
+    /// The log's settings.
+    pub wal: WalOptions,
+    /// The approximate size of a snapshot's pieces. Must be the same on all replicas.
+    pub piece_bytes: usize,
+    /// The [number of sessions](Rules::max_sessions) that stores keep. Must be the same on all replicas.
+    pub max_sessions: usize,
+    /// How much work a [step](Rules::compaction_step) of a compaction does. Must be the same on all replicas.
+    pub compaction_step: usize,
+    /// The protocol's settings.
+    pub options: P::Options,
+    /// How the replica misbehaves, in test clusters.
+    pub misbehaviour: Option<Misbehaviour>,
+}
+
+/// A replica that is ready to run.
+#[derive(Debug)]
+pub struct Opened<P: Protocol> {
+    /// The stage that owns the protocol.
+    pub sequencer: Sequencer<P>,
+    /// The stage that owns the log.
+    pub logger: Logger,
+    /// The stage that owns the store.
+    pub executor: Executor,
+    /// The stage that owns the snapshots.
+    pub archive: Archive,
+    /// Checks peers' messages.
+    pub checker: P::Checker,
+    /// Holds the lock on the directory for as long as the node runs.
+    pub data_dir: DataDir,
+    /// What was found on disk.
+    pub recovery: Recovery,
+}
+
+/// What was found on disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recovery {
+    /// Identifies this run of the node.
+    pub incarnation: u64,
+    /// The index of the snapshot from which the store was loaded.
+    pub snapshot: Option<Index>,
+    /// The number of records in the log.
+    pub records: usize,
+    /// The number of the last record.
+    pub last_lsn: Lsn,
+    /// The torn tail that was removed, if there was one.
+    pub torn: Option<TornTail>,
+    /// Whether the directory is an older copy, so that the node has to catch up before it counts again.
+    pub is_old_copy: bool,
+    /// As in [`Setup::key_is_spent`].
+    pub key_is_spent: bool,
+}
+
+/// Why a replica cannot be opened. The failure changed nothing on disk.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The directory, the log or a snapshot is in use, is damaged, or belongs to another node.
+    #[error(transparent)]
+    Wal(#[from] WalError),
+    /// The directory has only a part of a backup.
+    #[error("the restore of a backup to {} was interrupted: repeat it with `node --restore`", .0.display())]
+    PartlyRestored(PathBuf),
+    /// A snapshot passes its checksums but is not a state of the store.
+    #[error("snapshot {index} in {}: {source}", path.display())]
+    Snapshot {
+        /// The index of the snapshot.
+        index: Index,
+        /// The data directory.
+        path: PathBuf,
+        /// What is wrong.
+        source: RestoreError,
+    },
+    /// A record passes its checksum but is not a record of this protocol.
+    #[error("record {lsn} in {}: {source}; see `consensusctl wal inspect {}`", path.display(), shell_path(path))]
+    Record {
+        /// The number of the record.
+        lsn: Lsn,
+        /// The data directory.
+        path: PathBuf,
+        /// What is wrong.
+        source: DecodeError,
+    },
+    /// The protocol does not support this misbehaviour.
+    #[error("{0}")]
+    Misbehaviour(String),
+    /// The log contradicts itself or its snapshot.
+    #[error("{}: {source}; see `consensusctl wal inspect {}`", path.display(), shell_path(path))]
+    Recover {
+        /// The data directory.
+        path: PathBuf,
+        /// What is wrong.
+        source: RecoverError,
+    },
+}
+
+/// Opens the replica whose data is in `config.data_dir`. Initialises the directory if that is allowed.
+pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result<Opened<P>, OpenError> {
+    let identity = Identity { cluster_id: config.cluster_id, node: config.id, protocol: P::NAME.to_owned() };
+    let path = config.data_dir;
+    let key = config.keys.secret().map(SecretKey::public).filter(|_| P::ANSWERS == Answers::ByVote);
+    if is_partly_restored(&*disk, &path)? {
+        return Err(OpenError::PartlyRestored(path));
+    }
+    let mut data_dir = DataDir::open(disk, &path, identity, config.wal, config.create, config.started)?;
+    // A copy that has taken part in decisions may have slots that differ from those of the others although their epoch is
+    // the same, and no protocol could tell. Other copies keep their logs, which `cluster recover` may need.
+    if config.set_aside == Some(data_dir.data_id()) {
+        data_dir.set_aside()?;
+    }
+    let snapshots = data_dir.open_snapshots()?;
+    let (wal, log) = data_dir.open_wal()?;
+    let last_lsn = log.next_lsn.prev();
+    let run = Run::new(&data_dir, last_lsn);
+    // A directory that was just created is no copy: an operator has started over.
+    let newer = config.known.filter(|(anchor, _)| !run.is_first() && run.lacks(anchor));
+    if let Some((_, new_id)) = newer {
+        key.iter().try_for_each(|key| mark_spent(data_dir.disk(), &path, key))?;
+        data_dir.renew(new_id)?;
+    }
+    let key_is_spent = key.map_or(Ok(false), |key| is_spent(data_dir.disk(), &path, &key))?;
+    let incarnation = data_dir.incarnation();
+    // A node that joined later learns the members from the others. Where these may lie, it checks what they say with what it
+    // knows about the founding members.
+    let founding = data_dir.data_id() == DataId::FOUNDING || P::ANSWERS == Answers::ByVote;
+    let configuration = if founding { config.configuration } else { Configuration::default() };
+    let members: Vec<NodeId> = configuration.ids().collect();
+    let rules = rules::<P>(&members, config.max_sessions, config.compaction_step);
+    let (snapshot, store) = restore_snapshot::<P>(snapshots.reader()?, &rules, &path)?;
+    let records = decode::<P>(log.records, &path)?;
+
+    let setup = Setup {
+        id: config.id,
+        cluster_id: config.cluster_id,
+        keys: config.keys,
+        configuration,
+        data: data_dir.data_id(),
+        incarnation,
+        restarted: !data_dir.is_new(),
+        key_is_spent,
+        seed: config.seed,
+        now: config.now,
+        request_timeout: config.request_timeout,
+        options: config.options,
+    };
+    let recovery = Recovery {
+        incarnation,
+        snapshot: snapshot.as_ref().map(|meta| meta.index),
+        records: records.len(),
+        last_lsn,
+        torn: log.torn,
+        is_old_copy: newer.is_some(),
+        key_is_spent,
+    };
+    let epoch = snapshot.as_ref().map_or(Epoch::ZERO, |meta| meta.epoch);
+    let configuration = snapshot.as_ref().map_or(&setup.configuration, |meta| &meta.configuration).clone();
+    let origin = (config.id, incarnation);
+    let executor = Executor::new(
+        store,
+        P::ANSWERS,
+        electorate::<P>,
+        origin,
+        Arc::new(configuration),
+        epoch,
+        config.piece_bytes,
+    );
+    let recovered = Recovered { snapshot, records, next_lsn: log.next_lsn };
+    let mut protocol = P::recover(setup, recovered).map_err(|source| OpenError::Recover { path, source })?;
+    protocol.misbehave(config.misbehaviour).map_err(OpenError::Misbehaviour)?;
+    if let Some(committed) = config.committed.filter(|_| newer.is_none()) {
+        protocol.remember(committed);
+    }
+    let (checker, applied) = (protocol.checker(), executor.store().applied());
+    Ok(Opened {
+        sequencer: Sequencer::new(protocol, config.now, recovery.last_lsn, applied),
+        logger: Logger::new(wal),
+        executor,
+        archive: Archive::new(snapshots, rules),
+        checker,
+        data_dir,
+        recovery,
+    })
+}
+
+/// The rules for the stores of a cluster with these members.
+pub fn rules<P: Protocol>(members: &[NodeId], max_sessions: usize, compaction_step: usize) -> Rules {
+    Rules {
+        retention: P::ANSWERS.into(),
+        members: members.into(),
+        findings: P::most_liars(members.len()) + 1,
+        trusts_nodes: P::ANSWERS == Answers::ByNode,
+        max_sessions,
+        compaction_step,
+    }
+}
+
+/// The members that can find that a lease has expired, and how many of them must.
+pub fn electorate<P: Protocol>(configuration: &Configuration) -> (Vec<NodeId>, usize) {
+    let counts = |member: &Member| P::ANSWERS == Answers::ByNode || member.votes();
+    let members: Vec<_> = configuration.members().filter(|(_, member)| counts(member)).collect();
+    let findings = P::most_liars(members.len()) + 1;
+    (members.into_iter().map(|(id, _)| id).collect(), findings)
+}
+
+/// Loads the store from the newest snapshot, if there is one, checking every piece against the digest.
+pub(crate) fn restore_snapshot<P: Protocol>(
+    reader: Option<SnapshotReader>,
+    rules: &Rules,
+    path: &Path,
+) -> Result<(Option<SnapshotMeta>, Store), OpenError> {
+    let Some(reader) = reader else { return Ok((None, Store::under(rules.clone()))) };
+    let meta = reader.meta().clone();
+    let damaged = |source| OpenError::Snapshot { index: meta.index, path: path.to_owned(), source };
+    let mut restore = Restore::new(rules.clone(), meta.index, meta.digest);
+    let decode = |number, piece| DecodedPiece::new(rules, number, piece);
+    reader.read_all(decode, |piece| restore.add_decoded(piece).map_err(damaged))?;
+    let mut store = restore.finish().map_err(damaged)?;
+    let (members, findings) = electorate::<P>(&meta.configuration);
+    store.set_members(members, findings);
+    store.set_client_keys(&meta.configuration.keys);
+    Ok((Some(meta), store))
+}
+
+pub(crate) fn decode<P: Protocol>(
+    records: Vec<(Lsn, bytes::Bytes)>,
+    path: &Path,
+) -> Result<Vec<(Lsn, P::Record)>, OpenError> {
+    let decode = |(lsn, bytes)| match P::Record::from_bytes(bytes) {
+        Ok(record) => Ok((lsn, record)),
+        Err(source) => Err(OpenError::Record { lsn, path: path.to_owned(), source }),
+    };
+    records.into_iter().map(decode).collect()
+}

@@ -1,0 +1,210 @@
+//! [`Salvage`]: the state of a cluster that does not run, for a new cluster.
+//!
+//! The protocol says which slots follow the snapshot of each node. They go through the same [`Executor`] as in a running
+//! node, so the result is a state that the replicas had, or were about to have.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use consensusctl_core::{
+    Answers, Configuration, Digest, Epoch, Incomplete, Index, NodeId, Protocol, PublicKey, Remains, Salvaged,
+    TrustedCluster,
+};
+use consensusctl_kv::{Rules, Store};
+use consensusctl_wal::{Anchor, Disk, Run, SnapshotReader, WalError, is_spent, read_as_far_as_possible};
+
+use crate::backup::BackupOrigin;
+use crate::executor::{Executed, Executor, ExecutorWork};
+use crate::recovery::{OpenError, decode, electorate, restore_snapshot};
+
+/// Where a node that does not run has its data.
+#[derive(Clone, Debug)]
+pub struct Survivor {
+    /// The node.
+    pub id: NodeId,
+    /// Its data directory.
+    pub dir: PathBuf,
+    /// The file with its [`Anchor`], which need not exist.
+    pub anchor: PathBuf,
+    /// Its current key, if the protocol signs.
+    pub key: Option<PublicKey>,
+}
+
+/// The last state that can be reached from the snapshot of one node.
+#[derive(Debug)]
+pub struct Salvage {
+    /// The node.
+    pub id: NodeId,
+    /// The cluster to which it belonged.
+    pub origin: BackupOrigin,
+    /// The state after the last slot.
+    pub store: Store,
+    /// The digest of that state.
+    pub digest: Digest,
+    /// The epoch and the index of the last slot.
+    pub last: (Epoch, Index),
+    /// The last slot that is known to be committed. Later ones may never have been acknowledged.
+    pub committed: Index,
+    /// Why it may lack an acknowledged write; `None` if it has all of them.
+    pub incomplete: Option<Incomplete>,
+    /// The members as of the last slot.
+    pub configuration: Arc<Configuration>,
+    /// How many nodes' data leads to this state, including this node's.
+    pub agree: usize,
+    /// What is wrong with the node's log. What follows in it is missing.
+    pub damage: Option<WalError>,
+}
+
+/// Is told what the data of each node leads to, or why it cannot be used.
+pub type SalvageReport<'a> = &'a mut dyn FnMut(NodeId, Result<&Salvage, OpenError>);
+
+/// What the protocol does not need of a data directory.
+struct Base<'a> {
+    node: &'a Survivor,
+    cluster_id: u64,
+    snapshot: Option<SnapshotReader>,
+    damage: Option<WalError>,
+}
+
+/// Reads the data of nodes that do not run, without changing it, and returns the best state. `rules` are those of the
+/// cluster's stores.
+pub fn salvage<P: Protocol>(
+    disk: &dyn Disk,
+    survivors: &[Survivor],
+    trusted: &TrustedCluster,
+    rules: &Rules,
+    report: SalvageReport<'_>,
+) -> Option<Salvage> {
+    let (mut bases, mut remains) = (Vec::new(), Vec::new());
+    for node in survivors {
+        match read::<P>(disk, node, trusted) {
+            Ok((base, log)) => {
+                bases.push(base);
+                remains.push(log);
+            }
+            Err(error) => report(node.id, Err(error)),
+        }
+    }
+    let liars = (P::ANSWERS == Answers::ByVote).then(|| trusted.keys.checkpoint().min_faults);
+    // One for each different state.
+    let mut states: Vec<Salvage> = Vec::new();
+    for (base, salvaged) in bases.into_iter().zip(P::salvage(trusted, remains)) {
+        let Survivor { id, dir, .. } = base.node;
+        let salvaged = salvaged.map_err(|source| OpenError::Recover { path: dir.clone(), source });
+        match salvaged.and_then(|salvaged| execute::<P>(base, salvaged, trusted, rules)) {
+            Ok(state) => {
+                report(*id, Ok(&state));
+                keep(&mut states, state, liars);
+            }
+            Err(error) => report(*id, Err(error)),
+        }
+    }
+    states.into_iter().next()
+}
+
+fn read<'a, P: Protocol>(
+    disk: &dyn Disk,
+    node: &'a Survivor,
+    trusted: &TrustedCluster,
+) -> Result<(Base<'a>, Remains<P::Record>), OpenError> {
+    let found = read_as_far_as_possible(disk, &node.dir)?;
+    let is_intact = found.damage.is_none()
+        && (found.identity.cluster_id, found.identity.node) == (trusted.cluster_id, node.id)
+        && node.key.is_none_or(|key| is_spent(disk, &node.dir, &key).is_ok_and(|spent| !spent));
+    let remains = Remains {
+        id: node.id,
+        intact: found
+            .reached
+            .filter(|reached| is_intact && !is_old_copy(disk, &node.anchor, *reached))
+            .map(|it| it.data_id),
+        key: node.key,
+        snapshot: found.snapshot.as_ref().map(|reader| reader.meta().clone()),
+        records: decode::<P>(found.records, &node.dir)?,
+    };
+    let damage = found.damage.map(|damage| damage.error);
+    Ok((Base { node, cluster_id: found.identity.cluster_id, snapshot: found.snapshot, damage }, remains))
+}
+
+/// Whether the node would find at its next start that it once got further than its directory.
+fn is_old_copy(disk: &dyn Disk, anchor: &Path, found: Anchor) -> bool {
+    let run = Run { found, ..Run::default() };
+    Anchor::read(disk, anchor).ok().flatten().is_some_and(|anchor| run.lacks(&anchor))
+}
+
+fn execute<P: Protocol>(
+    base: Base<'_>,
+    Salvaged { slots, committed, incomplete }: Salvaged,
+    trusted: &TrustedCluster,
+    rules: &Rules,
+) -> Result<Salvage, OpenError> {
+    let (meta, store) = restore_snapshot::<P>(base.snapshot, rules, &base.node.dir)?;
+    let founding = || (Epoch::ZERO, Configuration::without_addresses(trusted.members.iter().copied()));
+    let (epoch, configuration) = meta.map_or_else(founding, |meta| (meta.epoch, meta.configuration));
+    let last_epoch = slots.last().map_or(epoch, |slot| slot.epoch);
+    // No client waits here, and no checkpoint is cut into pieces.
+    let (origin, piece_bytes) = ((NodeId::ZERO, 0), usize::MAX);
+    let mut executor = Executor::new(
+        store,
+        P::ANSWERS,
+        electorate::<P>,
+        origin,
+        Arc::new(configuration),
+        epoch,
+        piece_bytes,
+    );
+    for slot in slots {
+        executor.handle(ExecutorWork::Commit(vec![slot]), &mut Executed::default());
+    }
+    let (status, mut store) = (executor.status(false), executor.store().clone());
+    Ok(Salvage {
+        id: base.node.id,
+        origin: BackupOrigin { cluster_id: base.cluster_id, protocol: P::NAME.to_owned() },
+        digest: store.digest(),
+        store,
+        last: (last_epoch, status.applied),
+        committed,
+        incomplete,
+        configuration: status.configuration,
+        agree: 1,
+        damage: base.damage,
+    })
+}
+
+/// How far a state is trusted to which the data of `agree` nodes leads. `liars` is f, if nodes may lie. A liar can make its own
+/// state look complete, so it counts most that an honest node has the state. Among complete ones, the number of nodes decides.
+fn support(agree: usize, is_complete: bool, liars: Option<usize>) -> (bool, Option<usize>) {
+    (liars.is_none_or(|liars| agree > liars), is_complete.then_some(liars.map_or(0, |_| agree)))
+}
+
+/// Adds a state to the others, and puts the best one first: that with the most [`support`], and then with the most slots.
+fn keep(states: &mut Vec<Salvage>, mut new: Salvage, liars: Option<usize>) {
+    let rank = |state: &Salvage| {
+        (support(state.agree, state.incomplete.is_none(), liars), state.last, state.committed)
+    };
+    match states.iter_mut().find(|known| (known.digest, known.last) == (new.digest, new.last)) {
+        Some(known) => {
+            known.agree += 1;
+            new.agree = known.agree;
+            if rank(&new) > rank(known) {
+                *known = new;
+            }
+        }
+        None => states.push(new),
+    }
+    states.sort_by_key(|state| std::cmp::Reverse(rank(state)));
+    if liars.is_none() {
+        states.truncate(1); // The others cannot become the best, and may be large.
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::support;
+
+    #[test]
+    fn a_state_that_an_honest_node_has_beats_one_that_only_looks_complete() {
+        assert!(support(2, false, Some(1)) > support(1, true, Some(1)));
+        assert!(support(2, true, Some(1)) > support(3, false, Some(1)));
+        assert!(support(1, true, None) > support(2, false, None), "where nobody lies, one node is enough");
+    }
+}

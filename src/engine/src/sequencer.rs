@@ -1,0 +1,402 @@
+//! The stage that owns the protocol.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use consensusctl_core::{
+    Checked, Decode, Digest, Encode, Index, Input, InstallProgress, Lsn, Misbehaviour, NodeId, Outcome,
+    Output, Pressure, Proposal, Protocol, ReadId, Recall, Receiving, RejectReason, Rejection, RequestId,
+    SnapshotMeta, SnapshotPiece, Status, Time,
+};
+use consensusctl_kv as kv;
+
+use crate::Ticket;
+use crate::executor::{ExecutorWork, Installed};
+use crate::logger::LogWork;
+use crate::snapshot_store::ArchiveWork;
+
+/// How many bytes of records may wait to become durable before proposals are refused: a few of the largest batches. So
+/// a slow disk causes errors for clients, and does not fill the memory.
+const MAX_UNDURABLE_BYTES: usize = 32 << 20;
+
+/// How many bytes of commands may wait to be executed before proposals are refused.
+const MAX_UNEXECUTED_BYTES: usize = 64 << 20;
+
+/// An input of the sequencer.
+#[derive(Debug)]
+pub enum Event<P: Protocol> {
+    /// A checked message from a peer arrived.
+    Message {
+        /// The sender.
+        from: NodeId,
+        /// The message.
+        message: Checked<P::Message>,
+    },
+    /// Clients propose commands: everything that was waiting.
+    Propose(Vec<Proposal>),
+    /// Clients request linearizable reads: everything that was waiting.
+    Read(Vec<(ReadId, kv::Read)>),
+    /// The deadline may have passed.
+    Timeout,
+    /// The log is durable up to this record.
+    Durable(Lsn),
+    /// The state of the disk has changed.
+    Storage(Pressure),
+    /// The store has executed slots.
+    Applied {
+        /// The index executed so far.
+        index: Index,
+        /// Its answers to the proposals, if clients count votes.
+        outcomes: Vec<(RequestId, Outcome)>,
+    },
+    /// What the store knows about the requests that the protocol asked about.
+    Recalled(Vec<(RequestId, Recall)>),
+    /// The digest of a checkpoint is ready, and the archive keeps its state.
+    Checkpointed {
+        /// The index of the checkpoint.
+        index: Index,
+        /// The digest of the state.
+        digest: Digest,
+    },
+    /// A state of this replica was saved to disk as a snapshot.
+    Saved(SnapshotMeta),
+    /// A requested piece.
+    Piece(SnapshotPiece),
+    /// The progress of a snapshot that is being received, except for its end.
+    Install(InstallProgress),
+    /// A received snapshot has replaced the store's state.
+    Installed(Installed),
+    /// The operator requests another leader.
+    TransferLeadership(Option<NodeId>),
+}
+
+/// The actions that the sequencer requests. The caller empties it; each list is in order.
+#[derive(Debug)]
+pub struct Effects<P: Protocol> {
+    /// Work for the logger.
+    pub log: LogWork,
+    /// Messages to send now.
+    pub send: Vec<(NodeId, P::Message)>,
+    /// Work for the executor.
+    pub execute: Vec<ExecutorWork>,
+    /// Work for the archive.
+    pub archive: Vec<ArchiveWork>,
+    /// Answers that enough nodes agree on, if clients count votes.
+    pub answered: Vec<(Ticket, kv::Reply)>,
+    /// Requests that get no answer.
+    pub rejected: Vec<(Ticket, Rejection)>,
+    /// Events for traces.
+    pub trace: Vec<consensusctl_core::TraceEvent>,
+}
+
+impl<P: Protocol> Default for Effects<P> {
+    fn default() -> Self {
+        Self {
+            log: LogWork::default(),
+            send: Vec::new(),
+            execute: Vec::new(),
+            archive: Vec::new(),
+            answered: Vec::new(),
+            rejected: Vec::new(),
+            trace: Vec::new(),
+        }
+    }
+}
+
+/// Owns the protocol, and everything that waits for the log or for a read point.
+#[derive(Debug)]
+pub struct Sequencer<P: Protocol> {
+    protocol: P,
+    out: Output<P>,
+    /// The latest time seen. The protocol's clock never goes backward.
+    now: Time,
+    /// The last record given to the logger.
+    last_lsn: Lsn,
+    durable: Lsn,
+    /// Messages that wait for the log, by the record that they wait for.
+    held: BTreeMap<Lsn, Vec<(NodeId, P::Message)>>,
+    undurable: Backlog<Lsn>,
+    unexecuted: Backlog<Index>,
+    /// The last slot given to the executor.
+    committed: Index,
+    /// Linearizable reads without a read point yet.
+    reads: BTreeMap<ReadId, kv::Read>,
+    /// The state of the disk as reported by the logger.
+    disk: Pressure,
+    /// The pressure last reported to the protocol.
+    pressure: Pressure,
+    /// The last snapshot of which pieces have arrived.
+    receiving: Receiving,
+}
+
+impl<P: Protocol> Sequencer<P> {
+    /// Wraps a recovered protocol whose log is durable up to `durable` and whose store is at `applied`.
+    pub(crate) fn new(protocol: P, now: Time, durable: Lsn, applied: Index) -> Self {
+        Self {
+            protocol,
+            out: Output::default(),
+            now,
+            last_lsn: durable,
+            durable,
+            held: BTreeMap::new(),
+            undurable: Backlog::default(),
+            unexecuted: Backlog::default(),
+            committed: applied,
+            reads: BTreeMap::new(),
+            disk: Pressure::Ok,
+            pressure: Pressure::Ok,
+            receiving: Receiving::default(),
+        }
+    }
+
+    /// When [`Event::Timeout`] is due if nothing else happens first.
+    pub fn deadline(&self) -> Option<Time> {
+        self.protocol.deadline()
+    }
+
+    /// The replica's view of itself and the cluster.
+    pub fn status(&self) -> Status {
+        let receiving = Some(self.receiving).filter(|snapshot| snapshot.index > self.committed.0);
+        Status { receiving, ..self.protocol.status() }
+    }
+
+    /// The state of the disk, as the protocol knows it.
+    pub fn pressure(&self) -> Pressure {
+        self.pressure
+    }
+
+    /// Makes the replica lie from its next event on, or makes it honest again. If the protocol refuses, nothing
+    /// changes.
+    pub fn misbehave(&mut self, misbehaviour: Option<Misbehaviour>) -> Result<(), String> {
+        self.protocol.misbehave(misbehaviour)
+    }
+
+    /// The protocol, for invariants and tests.
+    pub fn protocol(&self) -> &P {
+        &self.protocol
+    }
+
+    /// The log is durable up to this record, as far as this stage knows.
+    pub fn durable(&self) -> Lsn {
+        self.durable
+    }
+
+    /// Reports that `count` messages from a peer were refused before they reached this stage.
+    pub fn note_refused(&mut self, now: Time, from: NodeId, count: u64) {
+        self.now = self.now.max(now);
+        self.protocol.note_refused(self.now, from, count);
+    }
+
+    /// Handles one event and appends the results to `effects`.
+    pub fn handle(&mut self, now: Time, event: Event<P>, effects: &mut Effects<P>) {
+        self.now = self.now.max(now);
+        let input = match event {
+            Event::Message { from, message } => Input::Message { from, message },
+            Event::Propose(proposals) => Input::Propose(proposals),
+            Event::Read(reads) => self.on_read(reads),
+            Event::Timeout => Input::Timeout,
+            Event::Durable(lsn) => self.on_durable(lsn, effects),
+            Event::Storage(disk) => {
+                self.disk = disk;
+                return self.update_pressure(effects);
+            }
+            Event::Applied { index, outcomes } => {
+                self.unexecuted.settle(index);
+                Input::Applied { index, outcomes }
+            }
+            Event::Recalled(requests) => Input::Recalled(requests),
+            Event::Checkpointed { index, digest } => Input::Checkpointed { index, digest },
+            Event::Saved(meta) => Input::Saved(meta),
+            Event::Piece(piece) => Input::Piece(piece),
+            Event::Install(progress) => Input::Install(progress),
+            Event::Installed(installed) => self.on_installed(installed),
+            Event::TransferLeadership(to) => Input::TransferLeadership(to),
+        };
+        self.feed(input, effects);
+        self.update_pressure(effects);
+    }
+
+    fn on_read(&mut self, reads: Vec<(ReadId, kv::Read)>) -> Input<P::Message> {
+        let ids = reads.iter().map(|(id, _)| *id).collect();
+        self.reads.extend(reads);
+        Input::Read(ids)
+    }
+
+    /// Invariant 1: only messages that waited for records up to `lsn` leave now.
+    fn on_durable(&mut self, lsn: Lsn, effects: &mut Effects<P>) -> Input<P::Message> {
+        assert!(
+            self.durable <= lsn && lsn <= self.last_lsn,
+            "the log cannot be durable up to {lsn}: it was durable up to {}, and the last record is {}",
+            self.durable,
+            self.last_lsn
+        );
+        self.durable = lsn;
+        self.undurable.settle(lsn);
+        let later = self.held.split_off(&lsn.next());
+        effects.send.extend(std::mem::replace(&mut self.held, later).into_values().flatten());
+        Input::Durable(lsn)
+    }
+
+    /// A snapshot that replaced the store covers the slots up to its index. After a repair, the protocol commits the
+    /// slots beyond it again, too.
+    fn on_installed(&mut self, Installed { meta, repair }: Installed) -> Input<P::Message> {
+        if repair {
+            self.committed = meta.index;
+            self.unexecuted = Backlog::default();
+        } else {
+            self.committed = self.committed.max(meta.index);
+            self.unexecuted.settle(meta.index);
+        }
+        Input::Install(InstallProgress::Done(meta))
+    }
+
+    fn feed(&mut self, input: Input<P::Message>, effects: &mut Effects<P>) {
+        self.protocol.handle(self.now, input, &mut self.out);
+        self.take_records(effects);
+        self.take_messages(effects);
+        self.take_committed(effects);
+        self.take_recalls(effects);
+        self.take_reads(effects);
+        self.take_snapshots(effects);
+        self.take_answers(effects);
+        effects.rejected.extend(self.out.rejected.drain(..).map(|(id, why)| (Ticket::Command(id), why)));
+        effects.trace.append(&mut self.out.trace);
+    }
+
+    /// Invariant 3, for records; invariant 5.
+    fn take_records(&mut self, effects: &mut Effects<P>) {
+        for (lsn, record) in self.out.records.drain(..) {
+            assert_eq!(lsn, self.last_lsn.next(), "invariant 3: records are numbered without gaps");
+            self.last_lsn = lsn;
+            let bytes = record.to_bytes();
+            self.undurable.add(lsn, bytes.len());
+            effects.log.records.push((lsn, bytes));
+        }
+        if let Some(retain_from) = self.out.retain_from.take() {
+            effects.log.retain_from = Some(retain_from);
+        }
+        effects.log.probe |= std::mem::take(&mut self.out.probe);
+    }
+
+    /// Invariant 1.
+    fn take_messages(&mut self, effects: &mut Effects<P>) {
+        for outgoing in self.out.messages.drain(..) {
+            assert!(outgoing.after <= self.last_lsn, "a message waits for a record that was never written");
+            if outgoing.after <= self.durable {
+                effects.send.push((outgoing.to, outgoing.message));
+            } else {
+                self.held.entry(outgoing.after).or_default().push((outgoing.to, outgoing.message));
+            }
+        }
+    }
+
+    /// Invariant 3, for slots.
+    fn take_committed(&mut self, effects: &mut Effects<P>) {
+        if self.out.committed.is_empty() {
+            return;
+        }
+        let slots = std::mem::take(&mut self.out.committed);
+        for slot in &slots {
+            assert_eq!(slot.index, self.committed.next(), "invariant 3: slots are committed without gaps");
+            self.committed = slot.index;
+            self.unexecuted
+                .add(slot.index, slot.proposals.iter().map(|proposal| proposal.command.len()).sum());
+        }
+        effects.execute.push(ExecutorWork::Commit(slots));
+    }
+
+    /// Comes after the slots of the same output, so that the answer takes them into account.
+    fn take_recalls(&mut self, effects: &mut Effects<P>) {
+        if !self.out.recall.is_empty() {
+            effects.execute.push(ExecutorWork::Recall(std::mem::take(&mut self.out.recall)));
+        }
+    }
+
+    fn take_reads(&mut self, effects: &mut Effects<P>) {
+        for (id, point) in self.out.reads.drain(..) {
+            let Some(read) = self.reads.remove(&id) else { continue };
+            match point {
+                Ok(at) => effects.execute.push(ExecutorWork::Read { id, read, at }),
+                Err(rejection) => effects.rejected.push((Ticket::Read(id), rejection)),
+            }
+        }
+    }
+
+    fn take_snapshots(&mut self, effects: &mut Effects<P>) {
+        if let Some(index) = self.out.checkpoint.take() {
+            assert_eq!(index, self.committed, "a checkpoint is taken at the last committed slot");
+            effects.execute.push(ExecutorWork::Checkpoint(index));
+        }
+        effects.archive.extend(self.out.save.take().map(ArchiveWork::Save));
+        effects.archive.extend(self.out.release.take().map(ArchiveWork::Release));
+        effects.archive.extend(self.out.pieces.drain(..).map(ArchiveWork::Read));
+        for install in self.out.install.drain(..) {
+            count_piece(&mut self.receiving, &install.piece);
+            effects.archive.push(ArchiveWork::Receive(install));
+        }
+    }
+
+    /// Passes on the answers that enough nodes agree on. Bytes that are not a valid reply only prove that the command
+    /// was executed, so the client learns that its outcome is unknown.
+    fn take_answers(&mut self, effects: &mut Effects<P>) {
+        for (id, bytes) in self.out.answers.drain(..) {
+            let ticket = Ticket::Command(id);
+            if let Ok(reply) = kv::Reply::from_bytes(bytes) {
+                effects.answered.push((ticket, reply));
+            } else {
+                let (reason, leader) = (RejectReason::TimedOut, None);
+                effects.rejected.push((ticket, Rejection { reason, never_executed: false, leader }));
+            }
+        }
+    }
+
+    /// Reports to the protocol when the state of the disk has changed.
+    fn update_pressure(&mut self, effects: &mut Effects<P>) {
+        let behind =
+            self.undurable.bytes > MAX_UNDURABLE_BYTES || self.unexecuted.bytes > MAX_UNEXECUTED_BYTES;
+        let pressure = match self.disk {
+            Pressure::Ok if behind => Pressure::Slow,
+            disk => disk,
+        };
+        if pressure != self.pressure {
+            self.pressure = pressure;
+            self.feed(Input::Storage(pressure), effects);
+        }
+    }
+}
+
+/// Counts a piece if it is the next one, or the first of a snapshot.
+fn count_piece(receiving: &mut Receiving, SnapshotPiece { meta, number, data, .. }: &SnapshotPiece) {
+    if *number == 0 && receiving.index != meta.index.0 {
+        *receiving = Receiving { index: meta.index.0, total: meta.pieces, ..Receiving::default() };
+    }
+    if (receiving.index, receiving.pieces) == (meta.index.0, *number) {
+        receiving.pieces += 1;
+        receiving.bytes += data.as_ref().map_or(0, |data| data.len() as u64);
+    }
+}
+
+/// Work that was passed on and is not finished yet, in bytes.
+#[derive(Debug)]
+struct Backlog<K> {
+    items: VecDeque<(K, usize)>,
+    bytes: usize,
+}
+
+impl<K> Default for Backlog<K> {
+    fn default() -> Self {
+        Self { items: VecDeque::new(), bytes: 0 }
+    }
+}
+
+impl<K: Ord + Copy> Backlog<K> {
+    fn add(&mut self, key: K, bytes: usize) {
+        self.items.push_back((key, bytes));
+        self.bytes += bytes;
+    }
+
+    fn settle(&mut self, up_to: K) {
+        while self.items.front().is_some_and(|(key, _)| *key <= up_to) {
+            self.bytes -= self.items.pop_front().map_or(0, |(_, bytes)| bytes);
+        }
+    }
+}

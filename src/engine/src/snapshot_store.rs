@@ -1,0 +1,402 @@
+//! The stage that owns the snapshots: states of this replica kept in memory, snapshots of them on disk, and snapshots
+//! that a peer sends.
+//!
+//! The protocol decides which states to keep, which to save, and when to drop them. A kept state takes memory: it
+//! shares unchanged data with the store, and holds the data that the store has overwritten since. The protocol limits
+//! the number of kept states by releasing them.
+//!
+//! Snapshots are written to disk one piece per [`step`](Archive::step), so that a peer that requests a piece of the
+//! previous snapshot never waits for a large one to be saved. The manifest of a received snapshot is checked against
+//! the digest in its description, and each piece against the manifest. So a wrong piece is refused on its own, and only
+//! matching data reaches the store.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consensusctl_core::{
+    Configuration, Digest, Epoch, Index, Install, InstallProgress, NodeId, PieceRequest, Release,
+    SnapshotMeta, SnapshotPiece,
+};
+use consensusctl_kv::{Frozen, Restore, Rules, Store};
+use consensusctl_wal::{SnapshotReader, SnapshotWriter, Snapshots, WalError};
+
+/// Work for the archive.
+#[derive(Debug)]
+pub enum ArchiveWork {
+    /// Keep this state of the replica in memory until it is released.
+    Keep(Kept),
+    /// Save the kept state at this index to disk. If it is not kept, a peer's snapshot has overtaken it, and nothing is
+    /// done.
+    Save(Index),
+    /// Drop kept states.
+    Release(Release),
+    /// Drop all kept states, because the store that they came from was wrong.
+    Discard,
+    /// Read a piece for a peer.
+    Read(PieceRequest),
+    /// Store a piece that a peer sent.
+    Receive(Install),
+}
+
+/// A state kept in memory. It shares data with the store, so it takes up only as much memory as has been overwritten
+/// since.
+#[derive(Clone, Debug)]
+pub struct Kept {
+    /// The epoch of the last executed slot.
+    pub epoch: Epoch,
+    /// The members of the cluster as of that slot.
+    pub configuration: Arc<Configuration>,
+    /// The state.
+    pub frozen: Arc<Frozen>,
+}
+
+impl Kept {
+    /// Describes the state. The first call walks over the whole state to count the pieces, so it is made here and not
+    /// in the executor, where it would delay writes.
+    fn meta(&self) -> SnapshotMeta {
+        SnapshotMeta {
+            index: self.frozen.index(),
+            epoch: self.epoch,
+            configuration: Configuration::clone(&self.configuration),
+            digest: self.frozen.digest(),
+            pieces: self.frozen.pieces(),
+        }
+    }
+}
+
+/// The result of a [`step`](Archive::step).
+#[derive(Debug)]
+pub enum Archived {
+    /// A snapshot of this replica's state is durable.
+    Saved(SnapshotMeta),
+    /// A requested piece.
+    Piece(SnapshotPiece),
+    /// The progress of a snapshot that is being received.
+    Progress(InstallProgress),
+    /// A received snapshot is durable and verified, and should replace the store.
+    Received {
+        /// Describes the snapshot.
+        meta: SnapshotMeta,
+        /// The store that was restored from it.
+        store: Box<Store>,
+        /// Whether it replaces the store even if the store has executed more slots.
+        repair: bool,
+    },
+    /// The disk is full. Saving the snapshot was abandoned until the next [`Archive::retry`].
+    Full,
+}
+
+/// Writes, reads and receives snapshots.
+#[derive(Debug)]
+pub struct Archive {
+    snapshots: Snapshots,
+    /// What a restored store remembers about requests.
+    rules: Rules,
+    waiting: VecDeque<ArchiveWork>,
+    /// The states in memory. The protocol limits their number.
+    kept: BTreeMap<Index, Kept>,
+    /// The state to save after the current one. A newer one replaces it.
+    to_save: Option<Kept>,
+    saving: Option<Saving>,
+    /// Whether a piece was read for a peer since the last one was saved.
+    has_read: bool,
+    /// A state that could not be saved because the disk was full.
+    given_up: Option<Kept>,
+    receiving: Option<Receiving>,
+    /// The snapshot on disk that each peer is reading. It stays readable after a newer one has replaced it.
+    reading: BTreeMap<NodeId, Reading>,
+}
+
+#[derive(Debug)]
+struct Saving {
+    meta: SnapshotMeta,
+    kept: Kept,
+    writer: SnapshotWriter,
+    next: u32,
+}
+
+#[derive(Debug)]
+struct Reading {
+    snapshot: SnapshotReader,
+    /// Whether a piece was read since the last snapshot was saved.
+    recently_used: bool,
+}
+
+#[derive(Debug)]
+struct Receiving {
+    meta: SnapshotMeta,
+    from: NodeId,
+    writer: SnapshotWriter,
+    restore: Restore,
+    repair: bool,
+    next: u32,
+}
+
+impl Archive {
+    pub(crate) fn new(snapshots: Snapshots, rules: Rules) -> Self {
+        Self {
+            snapshots,
+            rules,
+            waiting: VecDeque::new(),
+            kept: BTreeMap::new(),
+            to_save: None,
+            saving: None,
+            has_read: false,
+            given_up: None,
+            receiving: None,
+            reading: BTreeMap::new(),
+        }
+    }
+
+    /// Queues work. The callers limit it: they request few states at a time, and a window of pieces for each peer.
+    pub fn push(&mut self, work: ArchiveWork) {
+        self.waiting.push_back(work);
+    }
+
+    /// The newest durable snapshot.
+    pub fn newest(&self) -> Option<SnapshotMeta> {
+        self.snapshots.newest()
+    }
+
+    /// The number of states of this replica that are kept in memory.
+    pub fn kept(&self) -> usize {
+        self.kept.len()
+    }
+
+    /// Whether [`step`](Self::step) has nothing to do.
+    pub fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.saving.is_none() && self.to_save.is_none()
+    }
+
+    /// Whether the next [`step`](Self::step) neither reads nor writes a piece, and so takes no time worth mentioning.
+    pub fn is_next_quick(&self) -> bool {
+        !matches!(self.waiting.front(), None | Some(ArchiveWork::Read(_) | ArchiveWork::Receive(_)))
+    }
+
+    /// Tries again to save a snapshot that failed because the disk was full, unless a newer one is waiting.
+    pub fn retry(&mut self) {
+        let given_up = self.given_up.take();
+        self.to_save = self.to_save.take().or(given_up);
+    }
+
+    /// Whether a snapshot is waiting for [`retry`](Self::retry).
+    pub fn wants_retry(&self) -> bool {
+        self.given_up.is_some()
+    }
+
+    /// Does one unit of work. Queued work comes first, then the next piece of this replica's own snapshot. Reads for
+    /// peers take turns with it: otherwise, the log would fill up during a long transfer, and writes would be refused.
+    pub fn step(&mut self) -> Result<Option<Archived>, WalError> {
+        let is_saving = self.saving.is_some() || self.to_save.is_some();
+        if is_saving && self.has_read && matches!(self.waiting.front(), Some(ArchiveWork::Read(_))) {
+            return self.save();
+        }
+        match self.waiting.pop_front() {
+            Some(ArchiveWork::Keep(kept)) => {
+                self.kept.insert(kept.frozen.index(), kept);
+                Ok(None)
+            }
+            Some(ArchiveWork::Save(index)) => {
+                self.to_save = self.kept.get(&index).cloned().or(self.to_save.take());
+                Ok(None)
+            }
+            Some(ArchiveWork::Release(release)) => {
+                self.kept.retain(|index, _| release.keeps(*index));
+                Ok(None)
+            }
+            Some(ArchiveWork::Discard) => {
+                self.kept.clear();
+                Ok(None)
+            }
+            Some(ArchiveWork::Read(request)) => {
+                self.has_read = true;
+                self.read(request).map(Some)
+            }
+            Some(ArchiveWork::Receive(install)) => self.receive(install),
+            None => self.save(),
+        }
+    }
+
+    /// Writes the next piece of the current snapshot, or starts the next snapshot. A snapshot is always finished before
+    /// the next one starts. Otherwise, a slow disk that gets one request after another would never finish any.
+    fn save(&mut self) -> Result<Option<Archived>, WalError> {
+        self.has_read = false;
+        match (self.saving.take(), self.to_save.take()) {
+            (Some(saving), waiting) => {
+                self.to_save = waiting;
+                self.save_piece(saving)
+            }
+            (None, Some(kept)) => self.begin_saving(kept),
+            (None, None) => Ok(None),
+        }
+    }
+
+    fn begin_saving(&mut self, kept: Kept) -> Result<Option<Archived>, WalError> {
+        self.given_up = None;
+        let meta = kept.meta();
+        match self.snapshots.begin(meta.clone()) {
+            Ok(writer) => {
+                self.saving = Some(Saving { meta, kept, writer, next: 0 });
+                Ok(None)
+            }
+            Err(error) => self.give_up(kept, error),
+        }
+    }
+
+    fn save_piece(&mut self, mut saving: Saving) -> Result<Option<Archived>, WalError> {
+        if saving.next < saving.meta.pieces {
+            let piece = saving.kept.frozen.piece(saving.next).expect("a frozen state has all its pieces");
+            if let Err(error) = saving.writer.put(saving.next, &piece) {
+                return self.give_up(saving.kept, error);
+            }
+            saving.next += 1;
+            self.saving = Some(saving);
+            return Ok(None);
+        }
+        match saving.writer.finish() {
+            Ok(meta) => {
+                // A peer that has read nothing since the previous snapshot was saved has stopped reading: its file can
+                // go.
+                self.reading.retain(|_, reading| std::mem::take(&mut reading.recently_used));
+                Ok(Some(Archived::Saved(meta)))
+            }
+            Err(error) => self.give_up(saving.kept, error),
+        }
+    }
+
+    /// A full disk is not a failure: everything durable stays, and saving the snapshot is retried when there is space.
+    fn give_up(&mut self, kept: Kept, error: WalError) -> Result<Option<Archived>, WalError> {
+        if matches!(error, WalError::StaleSnapshot { .. }) {
+            return Ok(None); // A snapshot from a peer has overtaken it.
+        }
+        if error.shortage().is_none() {
+            return Err(error);
+        }
+        self.given_up = Some(kept);
+        Ok(Some(Archived::Full))
+    }
+
+    /// Reads a piece of a kept state, or of the newest snapshot on disk if the state is not kept.
+    fn read(&mut self, request: PieceRequest) -> Result<Archived, WalError> {
+        let (meta, data) = match self.kept.get(&request.index) {
+            Some(kept) => (kept.meta(), kept.frozen.piece(request.number)),
+            None => match self.read_from_disk(request) {
+                // The peer will request the piece again.
+                Err(error) if error.shortage().is_some() => (missing(request.index), None),
+                read => read?,
+            },
+        };
+        Ok(Archived::Piece(SnapshotPiece { peer: request.to, meta, number: request.number, data }))
+    }
+
+    fn read_from_disk(&mut self, request: PieceRequest) -> Result<(SnapshotMeta, Option<Bytes>), WalError> {
+        let of = |snapshot: &SnapshotReader| snapshot.meta().index == request.index;
+        if !self.reading.get(&request.to).is_some_and(|reading| of(&reading.snapshot)) {
+            let open = self.reading.values().map(|reading| &reading.snapshot).find(|snapshot| of(snapshot));
+            let snapshot = match open.cloned() {
+                Some(snapshot) => Some(snapshot),
+                None => self.snapshots.reader()?.filter(of),
+            };
+            let Some(snapshot) = snapshot else { return Ok((missing(request.index), None)) };
+            self.reading.insert(request.to, Reading { snapshot, recently_used: true });
+        }
+        let Some(reading) = self.reading.get_mut(&request.to) else {
+            return Ok((missing(request.index), None));
+        };
+        reading.recently_used = true;
+        let meta = reading.snapshot.meta().clone();
+        let known = request.number < meta.pieces;
+        let data = if known { Some(reading.snapshot.piece(request.number)?) } else { None };
+        Ok((meta, data))
+    }
+
+    fn receive(&mut self, install: Install) -> Result<Option<Archived>, WalError> {
+        let Install { piece, repair } = install;
+        let Some(data) = piece.data else { return Ok(None) };
+        // The first piece starts over: a leader that sends it again does not know which pieces arrived before.
+        if piece.number == 0 {
+            match self.begin_receiving(piece.meta.clone(), piece.peer) {
+                Ok(()) => {}
+                Err(error) => return failed(piece.meta.index, error),
+            }
+        }
+        match self.receiving.as_mut() {
+            Some(receiving) if receiving.meta == piece.meta => {
+                receiving.from = piece.peer;
+                receiving.repair = repair;
+                self.store_piece(piece.number, &data)
+            }
+            _ => Ok(Some(stored(piece.meta.index, 0))),
+        }
+    }
+
+    fn begin_receiving(&mut self, meta: SnapshotMeta, from: NodeId) -> Result<(), WalError> {
+        self.receiving = None;
+        let writer = self.snapshots.begin(meta.clone())?;
+        let restore = Restore::new(self.rules.clone(), meta.index, meta.digest);
+        self.receiving = Some(Receiving { meta, from, writer, restore, repair: false, next: 0 });
+        Ok(())
+    }
+
+    /// Stores the piece if it is the next one, and reports which one is needed next.
+    fn store_piece(&mut self, number: u32, data: &Bytes) -> Result<Option<Archived>, WalError> {
+        let Some(mut receiving) = self.receiving.take() else { return Ok(None) };
+        let index = receiving.meta.index;
+        if number == receiving.next {
+            if let Err(error) = receiving.restore.add(number, data.clone()) {
+                let why = format!("{error} (sent by node {})", receiving.from);
+                return Ok(Some(Archived::Progress(InstallProgress::Failed { index, why })));
+            }
+            if let Err(error) = receiving.writer.put(number, data) {
+                return failed(index, error);
+            }
+            receiving.next += 1;
+        }
+        if receiving.next == receiving.meta.pieces {
+            return Self::finish_receiving(receiving);
+        }
+        let next = receiving.next;
+        self.receiving = Some(receiving);
+        Ok(Some(stored(index, next)))
+    }
+
+    fn finish_receiving(receiving: Receiving) -> Result<Option<Archived>, WalError> {
+        let Receiving { meta, from, writer, restore, repair, .. } = receiving;
+        let store = match restore.finish() {
+            Ok(store) => store,
+            Err(error) => {
+                let why = format!("{error} (sent by node {from})");
+                return Ok(Some(Archived::Progress(InstallProgress::Failed { index: meta.index, why })));
+            }
+        };
+        match writer.finish() {
+            Ok(meta) => Ok(Some(Archived::Received { meta, store: Box::new(store), repair })),
+            Err(error) => failed(meta.index, error),
+        }
+    }
+}
+
+fn stored(index: Index, next: u32) -> Archived {
+    Archived::Progress(InstallProgress::Stored { index, next })
+}
+
+/// If the disk is full or there is a newer snapshot, only the receiving ends. Any other error stops the node.
+fn failed(index: Index, error: WalError) -> Result<Option<Archived>, WalError> {
+    if error.shortage().is_some() || matches!(error, WalError::StaleSnapshot { .. }) {
+        Ok(Some(Archived::Progress(InstallProgress::Failed { index, why: error.to_string() })))
+    } else {
+        Err(error)
+    }
+}
+
+/// Describes a snapshot that does not exist.
+fn missing(index: Index) -> SnapshotMeta {
+    SnapshotMeta {
+        index,
+        epoch: Epoch::ZERO,
+        configuration: Configuration::default(),
+        digest: Digest::default(),
+        pieces: 0,
+    }
+}

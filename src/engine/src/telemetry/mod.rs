@@ -1,0 +1,43 @@
+//! The state of a node, as one [structure](NodeStatus), and what happens in a cluster, as one stream of [events](Event).
+//!
+//! Real nodes and the simulator produce the same events: messages with an id that pairs sending with arrival, decisions of
+//! the protocol, durable writes, commits, requests of clients, faults. Everything that shows a run is made from them: the
+//! live page, the diagram of a simulated failure, and files for other programs.
+//!
+//! ```text
+//!  core, links, handle ── record ──► Recorder (a ring in each node) ──► Event ──┐
+//!                                                                               ├─► Clocks ──► page, picture, export
+//!  simulator ───────────────────────────────────────────────────────► Event ────┘
+//! ```
+//!
+//! A node records its events all the time, so that one can also see what has just happened. That must cost next to
+//! nothing: recording copies a few numbers into a [`Recorder`], without a lock or an allocation. They become text only when
+//! someone reads them.
+//!
+//! The nodes of a cluster have clocks of their own. [`Clocks`] moves their events until no message arrives before it was
+//! sent.
+//!
+//! # Invariants
+//!
+//! 1. A message has the same [id](MessageId) where it is sent and where it arrives, and no other message on that link has
+//!    it.
+//! 2. A recorder never waits, and its size is fixed: the newest events replace the oldest.
+//! 3. After [`Clocks`], no arrow runs backwards in time.
+
+mod clocks;
+mod event;
+mod export;
+mod histogram;
+mod raw_event;
+mod recorder;
+mod status;
+mod version;
+
+pub use clocks::Clocks;
+pub use event::{Event, EventKind, MessageId};
+pub use export::{jsonl, mermaid, perfetto, read_jsonl, svg};
+pub use histogram::Histogram;
+pub use raw_event::{Happening, MessageRecord, Request, Terms};
+pub use recorder::{Position, Recorded, Recorder};
+pub use status::{ALARM, ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Totals, is_alarm};
+pub use version::{Version, WireVersions};

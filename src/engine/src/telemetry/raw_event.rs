@@ -1,0 +1,278 @@
+//! [`Happening`]: what a node records, and how it becomes an [`Event`].
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core::{Decode as _, Index, Lsn, NodeId, Outline, ReadId, RequestId, Scope, TraceEvent};
+use consensusctl_kv::Payload;
+
+use super::event::{Event, EventKind, MessageId};
+
+/// Something that happened at a node, as it is recorded: mostly numbers.
+#[derive(Clone, Debug)]
+pub enum Happening {
+    /// A message was passed to the connection.
+    Sent(MessageRecord),
+    /// The protocol handles a message.
+    Received(MessageRecord),
+    /// An injected fault dropped a message, before it was sent or after it arrived.
+    Lost {
+        /// The message.
+        message: MessageRecord,
+        /// Whether it had arrived.
+        arrived: bool,
+    },
+    /// A decision of the protocol.
+    Decided {
+        /// The decision.
+        event: TraceEvent,
+        /// The message that led to it, if any.
+        cause: Option<(NodeId, MessageId)>,
+    },
+    /// A client's command was accepted.
+    Proposed {
+        /// Its id.
+        id: RequestId,
+        /// The command, unless it is long.
+        command: Bytes,
+    },
+    /// A client's read was accepted: its id, and what it reads, in words.
+    Read(ReadId, Box<str>),
+    /// Records up to this one are durable.
+    Durable {
+        /// The last record.
+        up_to: Lsn,
+        /// How long the sync took.
+        took: Duration,
+    },
+    /// Slots are decided.
+    Committed {
+        /// The first slot.
+        first: Index,
+        /// The last slot.
+        last: Index,
+    },
+    /// The slot of a command of this node's clients is known.
+    Ordered {
+        /// The command.
+        id: RequestId,
+        /// Its slot.
+        index: Index,
+    },
+    /// The store has executed everything up to this slot.
+    Executed(Index),
+    /// A client gets its answer.
+    Answered {
+        /// The client's request.
+        request: Request,
+        /// Whether it was accepted. The store may still have refused it.
+        accepted: bool,
+    },
+    /// The node starts, or a fault begins or ends.
+    Noted(EventKind, String),
+}
+
+/// A client's request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// A command.
+    Command(RequestId),
+    /// A read.
+    Read(ReadId),
+}
+
+/// A message, as it is recorded.
+#[derive(Clone, Copy, Debug)]
+pub struct MessageRecord {
+    /// The node or client at the other end.
+    pub peer: NodeId,
+    /// Identifies it on its link.
+    pub id: MessageId,
+    /// Its type.
+    pub kind: &'static str,
+    /// What it says.
+    pub outline: Outline,
+}
+
+impl MessageRecord {
+    /// Describes a message from or to `peer`.
+    pub fn of(peer: NodeId, id: MessageId, message: &impl consensusctl_core::Message) -> Self {
+        Self { peer, id, kind: message.kind(), outline: message.outline() }
+    }
+}
+
+/// A protocol's words, which turn numbers into text.
+#[derive(Clone, Copy)]
+pub struct Terms {
+    /// Its word for an epoch.
+    pub epoch: &'static str,
+    /// Its word for an index.
+    pub index: &'static str,
+    /// How it writes an epoch.
+    pub show_epoch: fn(u64) -> String,
+    /// How it describes its decisions.
+    pub describe: fn(&TraceEvent) -> String,
+}
+
+impl Terms {
+    /// Describes what happened at `node`. The time is in microseconds since the Unix epoch.
+    pub(super) fn event(&self, node: NodeId, at_us: u64, happening: Happening) -> Event {
+        let event = |kind, text: String| Event {
+            node: Some(node.0),
+            ..Event::new(at_us, Event::place_of(node), kind, text)
+        };
+        let message = |kind, arrow: &str, message: MessageRecord| {
+            let MessageRecord { peer, id, kind: name, outline } = message;
+            let peer = Event::place_of(peer);
+            Event {
+                message: Some(name.into()),
+                id: Some(id),
+                slots: outline.slots(),
+                ..Event {
+                    peer: Some(peer.clone()),
+                    ..event(kind, format!("{arrow} {peer} {name}{}", self.words(&outline)))
+                }
+            }
+        };
+        let index = |first: Index, last: Index| {
+            let word = self.index;
+            if first == last { format!("{word} {first}") } else { format!("{word} {first}–{last}") }
+        };
+        match happening {
+            Happening::Sent(record) => message(EventKind::Send, "→", record),
+            Happening::Received(record) => message(EventKind::Receive, "←", record),
+            Happening::Lost { message: record, arrived } => {
+                let kind = if arrived { EventKind::Receive } else { EventKind::Send };
+                let arrow = if arrived { "←" } else { "→" };
+                let event = message(kind, arrow, record);
+                Event {
+                    id: event.id.filter(|_| arrived),
+                    lost: Some("an injected fault".into()),
+                    text: format!("{}, lost", event.text),
+                    ..event
+                }
+            }
+            Happening::Decided { event: decided, cause } => Event {
+                message: match &decided {
+                    TraceEvent::Ignored { kind, .. } => Some((*kind).into()),
+                    _ => None,
+                },
+                role: decided.role().map(|role| role.name().into()),
+                id: cause.map(|(_, id)| id),
+                peer: cause.map(|(from, _)| Event::place_of(from)),
+                ..event(EventKind::Protocol, (self.describe)(&decided))
+            },
+            Happening::Proposed { id, command } => {
+                let text = match Payload::from_bytes(command) {
+                    Ok(payload) => format!("accepts command {id}: {payload}"),
+                    Err(_) => format!("accepts command {id}, which is long"),
+                };
+                Event { commands: vec![id.to_string()], ..event(EventKind::Request, text) }
+            }
+            Happening::Read(id, what) => Event {
+                commands: vec![read_name(node, id)],
+                ..event(EventKind::Request, format!("accepts {}: {what}", read_name(node, id)))
+            },
+            Happening::Durable { up_to, took } => event(
+                EventKind::Disk,
+                format!("record {up_to} is durable; the sync took {:.2} ms", took.as_secs_f64() * 1e3),
+            ),
+            Happening::Committed { first, last } => Event {
+                slots: Some((first.0, last.0)),
+                ..event(EventKind::Store, format!("{} committed", index(first, last)))
+            },
+            Happening::Ordered { id, index: at } => Event {
+                slots: Some((at.0, at.0)),
+                commands: vec![id.to_string()],
+                ..event(EventKind::Store, format!("command {id} has {}", index(at, at)))
+            },
+            Happening::Executed(up_to) => Event {
+                slots: Some((0, up_to.0)),
+                ..event(EventKind::Store, format!("executed up to {}", index(up_to, up_to)))
+            },
+            Happening::Answered { request, accepted } => {
+                let verb = if accepted { "answers" } else { "rejects" };
+                let (name, text) = match request {
+                    Request::Command(id) => (id.to_string(), format!("{verb} command {id}")),
+                    Request::Read(id) => (read_name(node, id), format!("{verb} {}", read_name(node, id))),
+                };
+                Event { commands: vec![name], ..event(EventKind::Client, text) }
+            }
+            Happening::Noted(kind, text) => event(kind, text),
+        }
+    }
+
+    /// What a message says, after its name.
+    fn words(&self, outline: &Outline) -> String {
+        let Terms { epoch, index, show_epoch, .. } = *self;
+        let mut text =
+            outline.epoch.map_or_else(String::new, |value| format!(" of {epoch} {}", show_epoch(value)));
+        let what = match outline.number {
+            Some(number) => format!("{} {number}", outline.what),
+            None => outline.what.to_owned(),
+        };
+        let digest = outline
+            .digest
+            .map_or_else(String::new, |[a, b, c, d]| format!(" ({a:02x}{b:02x}{c:02x}{d:02x})"));
+        let parts = match outline.scope {
+            Scope::None => vec![what],
+            Scope::Slots(first, last) if first == last => vec![format!("{index} {first}{digest}"), what],
+            Scope::Slots(first, last) => vec![format!("{index} {first}–{last}"), what],
+            Scope::UpTo(last) => vec![format!("{what} up to {index} {last}{digest}").trim_start().to_owned()],
+        };
+        let parts: Vec<String> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+        if !parts.is_empty() {
+            text.push_str(": ");
+            text.push_str(&parts.join(", "));
+        }
+        text
+    }
+}
+
+/// Reads share the field with commands, whose ids have two dots.
+fn read_name(node: NodeId, id: ReadId) -> String {
+    format!("read {node}.{id}")
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use consensusctl_core::Message as _;
+    use consensusctl_core::testing::ToyMessage;
+
+    use super::*;
+
+    pub(crate) fn terms() -> Terms {
+        Terms {
+            epoch: "term",
+            index: "index",
+            show_epoch: |epoch| epoch.to_string(),
+            describe: |event| event.describe("term", "index"),
+        }
+    }
+
+    #[test]
+    fn messages_are_described_by_their_outline() {
+        let outline = |outline| MessageRecord { peer: NodeId(2), id: MessageId(7), kind: "Kind", outline };
+        let digest = consensusctl_core::Digest([0xab; 32]);
+        let texts: Vec<_> = [
+            outline(Outline::new("granted").of(3)),
+            outline(Outline::new("commit").number(4).of(3).about(Scope::Slots(5, 7))),
+            outline(Outline::new("stored").about(Scope::UpTo(9))),
+            outline(Outline::new("").about(Scope::Slots(5, 5)).with(&digest)),
+            MessageRecord::of(NodeId(1001), MessageId(8), &ToyMessage::ask(1)),
+        ]
+        .map(|record| terms().event(NodeId(1), 0, Happening::Sent(record)).text)
+        .into();
+        assert_eq!(
+            texts,
+            [
+                "→ n2 Kind of term 3: granted",
+                "→ n2 Kind of term 3: index 5–7, commit 4",
+                "→ n2 Kind: stored up to index 9",
+                "→ n2 Kind: index 5 (abababab)",
+                "→ client 1001 Ask: number 1",
+            ]
+        );
+        assert_eq!(ToyMessage::ask(1).outline().slots(), None);
+    }
+}

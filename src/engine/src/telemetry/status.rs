@@ -1,0 +1,233 @@
+//! [`NodeStatus`]: what a node says about itself.
+//!
+//! The node fills in this structure, and `status`, `top`, the page and the metrics read it. It travels as JSON instead of as
+//! a protobuf message, so that a new field needs no conversions. Readers ignore fields that they do not know.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::{
+    Behaviour, Configuration, Conviction, Member, Misbehaviour, NodeId, Role, Standing, Status,
+};
+use serde::{Deserialize, Serialize};
+
+use super::version::Version;
+
+/// How a node's reason begins if it only repeats an alarm of the cluster.
+pub const ALARM: &str = "an alarm refuses writes";
+
+/// Whether a reason is an alarm. All nodes report the same ones, so they say nothing about how far a node is, and a repair that
+/// waited for their end could wait forever.
+pub fn is_alarm(why: &str) -> bool {
+    why.starts_with(ALARM)
+}
+
+/// How a node sees itself and the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeStatus {
+    /// The node's id.
+    pub id: u64,
+    /// The id of its cluster.
+    pub cluster_id: u64,
+    /// The name of its cluster.
+    pub cluster_name: String,
+    /// Its protocol.
+    pub protocol: String,
+    /// Increases with every start of the node.
+    pub incarnation: u64,
+    /// The version of its program.
+    pub version: Version,
+    /// For how many more whole days its certificate is valid.
+    pub certificate_days: Option<u64>,
+    /// Its process id.
+    pub pid: u32,
+    /// Whether it runs in laboratory mode, in which faults can be injected.
+    pub laboratory: bool,
+    /// Its part in the protocol. The reasons also cover its links, disk and store.
+    #[serde(flatten)]
+    pub replica: Status,
+    /// The digest of its state, in hexadecimal; `None` if it was not requested, or the store was busy.
+    pub digest: Option<String>,
+    /// The index to which `digest` belongs.
+    pub digest_at: Option<u64>,
+    /// The store's revision.
+    pub revision: i64,
+    /// The size of all keys and values in bytes, including old revisions.
+    pub store_bytes: u64,
+    /// Whether its disk is full, so that it refuses writes.
+    pub disk_full: bool,
+    /// The members, as of the last slot that it has executed.
+    pub configuration: ConfigurationReport,
+    /// What it has done since it started.
+    pub counters: Totals,
+    /// The peers that a partition cuts it off from.
+    pub blocked: Vec<u64>,
+    /// How it was told to lie; `None` if it is honest.
+    pub misbehaviour: Option<Misbehaviour>,
+}
+
+impl NodeStatus {
+    /// The status that the node reports: this one, unless it was told to [falsify](Behaviour::FALSE_STATUS) it.
+    #[must_use]
+    pub fn reported(mut self) -> Self {
+        const FAR: u64 = 1_000_000_000;
+        let lies = |how: &Misbehaviour| {
+            how.behaviour == Behaviour::FALSE_STATUS.name && how.from_epoch <= self.replica.epoch
+        };
+        if !self.misbehaviour.as_ref().is_some_and(lies) {
+            return self;
+        }
+        let (replica, members) = (&mut self.replica, &mut self.configuration);
+        for number in [
+            &mut replica.last,
+            &mut replica.committed,
+            &mut replica.applied,
+            &mut replica.epoch,
+            &mut members.index,
+        ] {
+            *number = number.saturating_add(FAR);
+        }
+        (replica.role, replica.leader) = (Role::Leader, Some(self.id));
+        let others = members.members.extract_if(.., |member| member.id != self.id);
+        replica.convicted = others
+            .map(|other| Conviction { id: other.id, pieces: 1, newest: "made up".to_owned() })
+            .collect();
+        self
+    }
+}
+
+/// What a node has done since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Totals {
+    /// Syncs of the log.
+    pub fsyncs: u64,
+    /// Batches written to the log.
+    pub wal_batches: u64,
+    /// Records in them.
+    pub wal_records: u64,
+    /// Bytes in them.
+    pub wal_bytes: u64,
+    /// Commands that this node's clients asked to execute.
+    pub proposals: u64,
+    /// Commands that the store executed.
+    pub applied_commands: u64,
+    /// Requests of this node's clients that were answered.
+    pub answered: u64,
+    /// How long they took in total, in microseconds.
+    pub answered_us: u64,
+    /// Requests of this node's clients that were rejected.
+    pub rejected: u64,
+    /// How many times it has seen a new leader.
+    pub leader_changes: u64,
+    /// The longest sync, in microseconds.
+    pub fsync_max_us: u64,
+    /// The last sync, in microseconds.
+    pub fsync_last_us: u64,
+    /// Signatures made.
+    pub signatures: u64,
+    /// Signatures verified, without those whose result was cached.
+    pub verifications: u64,
+    /// The traffic on its links.
+    #[serde(flatten)]
+    pub links: LinkCounters,
+}
+
+/// Counts since the links were started. Bytes are as given by [`consensusctl_core::Message::size`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkCounters {
+    /// Messages passed to connections.
+    pub messages_sent: u64,
+    /// Bytes in these messages.
+    pub bytes_sent: u64,
+    /// Messages that arrived and were not dropped by a fault.
+    pub messages_received: u64,
+    /// Bytes in these messages.
+    pub bytes_received: u64,
+    /// Messages dropped by injected faults, outgoing or incoming.
+    pub dropped_by_fault: u64,
+    /// Messages not sent because the lane's queue was full.
+    pub dropped_by_full_queue: u64,
+    /// Messages not sent because the peer was not connected.
+    pub dropped_unconnected: u64,
+    /// Messages refused because they were malformed or failed the protocol's check, and refused streams.
+    pub refused: u64,
+    /// Connections made to peers.
+    pub connected: u64,
+}
+
+/// The members of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfigurationReport {
+    /// The index from which on it applies.
+    pub index: u64,
+    /// Whether two groups of voters currently decide together.
+    pub joint: bool,
+    /// The members, sorted by id.
+    pub members: Vec<MemberReport>,
+    /// The ids of former members, which are never used again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed: BTreeSet<u64>,
+    /// The public keys that changes have set, in hexadecimal: those of members, clients and the operator. `None` for a client
+    /// whose key was revoked.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub keys: BTreeMap<u64, Option<String>>,
+}
+
+/// A member of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberReport {
+    /// Its id.
+    pub id: u64,
+    /// Where it listens.
+    pub address: String,
+    /// `voter`, or another name of a [`Standing`].
+    pub standing: String,
+}
+
+impl ConfigurationReport {
+    /// The members with this standing.
+    pub fn with(&self, standing: Standing) -> impl Iterator<Item = u64> {
+        self.members.iter().filter(move |member| member.standing == standing.name()).map(|member| member.id)
+    }
+
+    /// The members that vote now.
+    pub fn voters(&self) -> impl Iterator<Item = u64> {
+        [Standing::Voter, Standing::Leaving].into_iter().flat_map(|standing| self.with(standing))
+    }
+
+    /// Whether no change is in progress.
+    pub fn is_settled(&self) -> bool {
+        let settled = [Standing::Voter, Standing::Learner].map(Standing::name);
+        !self.joint && self.members.iter().all(|member| settled.contains(&&*member.standing))
+    }
+
+    /// A member; `None` if there is none with this id.
+    pub fn get(&self, id: u64) -> Option<&MemberReport> {
+        self.members.iter().find(|member| member.id == id)
+    }
+}
+
+impl From<&Configuration> for ConfigurationReport {
+    fn from(configuration: &Configuration) -> Self {
+        let member = |(id, member): (NodeId, &Member)| MemberReport {
+            id: id.0,
+            address: member.address.clone(),
+            standing: member.standing().name().to_owned(),
+        };
+        let members = configuration.members().map(member).collect();
+        let of_members = configuration.members().filter_map(|(id, member)| Some((id, Some(member.key?))));
+        let keys = of_members
+            .chain(configuration.keys.clone())
+            .map(|(id, key)| (id.0, key.map(|key| key.to_string())));
+        let removed = configuration.removed().iter().map(|id| id.0).collect();
+        Self {
+            index: configuration.index.0,
+            joint: configuration.is_joint(),
+            members,
+            removed,
+            keys: keys.collect(),
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Executes the operations, like etcd's `apply.go`.
+
+pub(crate) mod txn;
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+
+use crate::codec::own;
+use crate::config::Rules;
+use crate::mvcc::{Mvcc, Writer};
+use crate::types::error::KvError;
+use crate::types::interval::Interval;
+use crate::types::request::{
+    CompareResult, DeleteRangeRequest, Finding, LeaseOp, PutRequest, RangeRequest, SortOrder, SortTarget,
+};
+use crate::types::response::{
+    Budget, CompactionResponse, DeleteRangeResponse, KeyValue, LeaseInfo, LeaseResponse, LeaseResult,
+    PutResponse, RangeResponse, Response,
+};
+
+/// Reads while the store is at revision `current`.
+pub(crate) fn range(
+    mvcc: &Mvcc,
+    request: &RangeRequest,
+    current: i64,
+    budget: &mut Budget,
+) -> Result<RangeResponse, KvError> {
+    let revision = mvcc.read_revision(request.revision, current)?;
+    let interval = Interval::new(&request.key, &request.range_end);
+    // No more is read than it takes to find out that the result is too large.
+    let limit = usize::try_from(request.limit).ok().filter(|&limit| limit > 0).unwrap_or(usize::MAX);
+    let limit = limit.min(budget.too_many());
+    // The limit ends the scan early only if no filter or sort follows. One more key is read to find out whether there
+    // are more.
+    let wanted = if request.count_only {
+        0
+    } else if is_filtered(request) || request.sort_order != SortOrder::None {
+        usize::MAX
+    } else {
+        limit + 1
+    };
+    // Unless a sort decides which keys are left out, the first ones that are found are all part of the result.
+    let is_sorted = request.sort_order == SortOrder::Descend || request.sort_target != SortTarget::Key;
+    let certain = if is_sorted && request.limit > 0 { 0 } else { limit };
+    let (mut kvs, mut scanned, mut left) = (Vec::new(), 0, *budget);
+    for kv in mvcc.scan(interval, revision).take(wanted).filter_map(|history| history.at(revision)) {
+        scanned += 1;
+        if !passes(request, &kv) {
+            continue;
+        }
+        if kvs.len() < certain {
+            left.count(&kv, !request.keys_only)?;
+        }
+        kvs.push(kv);
+        if kvs.len() > 2 * (limit + 1) {
+            sort(request, &mut kvs);
+            kvs.truncate(limit + 1);
+        }
+    }
+    budget.examine(scanned)?;
+    let count = if scanned < wanted { scanned } else { mvcc.count(interval, revision) } as i64;
+    sort(request, &mut kvs);
+    let more = kvs.len() > limit;
+    let result = |kv| if request.keys_only { KeyValue { value: Bytes::new(), ..kv } } else { kv };
+    let kvs = kvs.into_iter().take(limit).map(|kv| budget.spend(result(kv))).collect::<Result<_, _>>()?;
+    Ok(RangeResponse { revision: current, kvs, more, count })
+}
+
+fn is_filtered(request: &RangeRequest) -> bool {
+    request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0
+}
+
+fn passes(request: &RangeRequest, kv: &KeyValue) -> bool {
+    let within = |value, min, max| (min == 0 || value >= min) && (max == 0 || value <= max);
+    within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
+        && within(kv.create_revision, request.min_create_revision, request.max_create_revision)
+}
+
+/// Sorts keys that were read in key order. Without a sort order, this sorts in ascending order, but after the limit was
+/// applied, as in etcd. Entries that compare equal stay in key order (etcd does not define their order).
+fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
+    let by_target = |a: &KeyValue, b: &KeyValue| match request.sort_target {
+        SortTarget::Key => a.key.cmp(&b.key),
+        SortTarget::Version => a.version.cmp(&b.version),
+        SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+        SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
+        SortTarget::Value => a.value.cmp(&b.value),
+    };
+    match request.sort_order {
+        SortOrder::Descend => kvs.sort_by(|a, b| by_target(b, a)),
+        SortOrder::None | SortOrder::Ascend => kvs.sort_by(by_target),
+    }
+}
+
+pub(crate) fn put(
+    writer: &mut Writer<'_>,
+    request: &PutRequest,
+    budget: &mut Budget,
+) -> Result<PutResponse, KvError> {
+    writer.mvcc().check_lease(request.lease)?;
+    let keeps = request.ignore_value || request.ignore_lease;
+    let previous =
+        if keeps || request.prev_kv { writer.mvcc().get(&request.key, writer.current()) } else { None };
+    let value = match &previous {
+        None if keeps => return Err(KvError::KeyNotFound),
+        Some(previous) if request.ignore_value => &previous.value,
+        _ => &request.value,
+    };
+    let lease = previous.as_ref().filter(|_| request.ignore_lease).map_or(request.lease, |kv| kv.lease);
+    let prev_kv = previous.clone().filter(|_| request.prev_kv).map(|kv| budget.spend(kv)).transpose()?;
+    writer.put(&request.key, value, lease);
+    Ok(PutResponse { revision: writer.current(), prev_kv })
+}
+
+pub(crate) fn delete_range(
+    writer: &mut Writer<'_>,
+    request: &DeleteRangeRequest,
+    budget: &mut Budget,
+) -> Result<DeleteRangeResponse, KvError> {
+    let interval = Interval::new(&request.key, &request.range_end);
+    let current = writer.current();
+    let prev_kvs = if request.prev_kv {
+        let found = writer.mvcc().scan(interval, current).filter_map(|history| history.at(current));
+        found.map(|kv| budget.spend(kv)).collect::<Result<_, _>>()?
+    } else {
+        Vec::new()
+    };
+    let deleted = writer.delete(interval);
+    Ok(DeleteRangeResponse { revision: writer.current(), deleted, prev_kvs })
+}
+
+pub(crate) fn lease(mvcc: &mut Mvcc, op: &LeaseOp) -> Result<Response, KvError> {
+    let result = match op {
+        LeaseOp::Grant { id, ttl } => LeaseResult::Granted { id: *id, ttl: mvcc.leases.grant(*id, *ttl)? },
+        LeaseOp::Revoke(id) => {
+            let mut writer = mvcc.write();
+            if !writer.revoke(*id) {
+                return Err(KvError::LeaseNotFound);
+            }
+            writer.finish();
+            LeaseResult::Revoked
+        }
+        LeaseOp::KeepAlive(ids) => {
+            LeaseResult::KeptAlive(ids.iter().map(|id| mvcc.leases.renew(*id)).collect())
+        }
+        LeaseOp::Show { id, keys } => LeaseResult::Shown(mvcc.leases.get(*id).map(|(renewal, attached)| {
+            let keys = attached.keys().take_while(|_| *keys).map(|key| own(key)).collect();
+            LeaseInfo { ttl: renewal.ttl, renewal: renewal.number, keys }
+        })),
+        LeaseOp::List => LeaseResult::Listed(mvcc.leases.ids().collect()),
+    };
+    Ok(Response::Lease(LeaseResponse { revision: mvcc.revision, result }))
+}
+
+/// Records the findings of the member at this position, and ends the leases that enough members have found expired.
+pub(crate) fn expire(mvcc: &mut Mvcc, rules: &Rules, place: usize, findings: &[Finding]) -> Response {
+    let mut expired = Vec::new();
+    for finding in findings {
+        // As in etcd, each lease ends at a revision of its own.
+        let mut writer = mvcc.write();
+        if writer.found(*finding, place) >= rules.findings && writer.revoke(finding.lease) {
+            expired.push(finding.lease);
+        }
+        writer.finish();
+    }
+    Response::Lease(LeaseResponse { revision: mvcc.revision, result: LeaseResult::Expired(expired) })
+}
+
+pub(crate) fn continue_compaction(mvcc: &mut Mvcc, rules: &Rules) -> Response {
+    mvcc.continue_compaction(rules.compaction_step);
+    Response::Compact(CompactionResponse { revision: mvcc.revision, pending: mvcc.sweep.left > 0 })
+}
+
+/// Whether `ordering`, the result of comparing a property with its target, satisfies the required relation.
+pub(crate) fn holds(result: CompareResult, ordering: Ordering) -> bool {
+    match result {
+        CompareResult::Equal => ordering.is_eq(),
+        CompareResult::NotEqual => ordering.is_ne(),
+        CompareResult::Greater => ordering.is_gt(),
+        CompareResult::Less => ordering.is_lt(),
+    }
+}

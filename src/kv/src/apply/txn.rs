@@ -1,0 +1,129 @@
+//! Transactions: all comparisons come first, then all checks, then the writes, so that a refused transaction changes
+//! nothing.
+
+use super::{delete_range, holds, put, range};
+use crate::mvcc::{Mvcc, Writer};
+use crate::types::error::KvError;
+use crate::types::interval::Interval;
+use crate::types::request::{
+    Compare, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, TxnOp, TxnRequest,
+};
+use crate::types::response::{Budget, KeyValue, Response, TxnOpResponse, TxnResponse};
+
+/// The branch that a transaction takes. It is selected before anything is written.
+struct Branch<'a> {
+    succeeded: bool,
+    steps: Vec<Step<'a>>,
+}
+
+/// An operation of a branch.
+enum Step<'a> {
+    Range(&'a RangeRequest),
+    Put(&'a PutRequest),
+    DeleteRange(&'a DeleteRangeRequest),
+    Txn(Branch<'a>),
+}
+
+/// Executes a transaction that [`check`](crate::types::validate::check) accepted. If it exceeds its [`Budget`], the
+/// caller must undo its writes.
+pub(crate) fn txn(mvcc: &mut Mvcc, request: &TxnRequest) -> Result<Response, KvError> {
+    let mut budget = Budget::default();
+    let branch = decide(mvcc, request, &mut budget)?;
+    branch.check_puts(mvcc)?;
+    branch.check_ranges(mvcc)?;
+    let mut writer = mvcc.write();
+    let responses = branch.run(&mut writer, &mut budget);
+    assert!(
+        matches!(responses, Ok(_) | Err(KvError::ResultTooLarge | KvError::TooManyOps)),
+        "invariant 4: no operation of a checked transaction fails, because no put follows a delete of its key"
+    );
+    let responses = responses?;
+    let revision = writer.finish();
+    Ok(Response::Txn(TxnResponse { revision, succeeded: branch.succeeded, responses }))
+}
+
+fn decide<'a>(mvcc: &Mvcc, request: &'a TxnRequest, budget: &mut Budget) -> Result<Branch<'a>, KvError> {
+    let mut succeeded = true;
+    for compare in &request.compare {
+        succeeded = succeeded && compares(mvcc, compare, budget)?;
+    }
+    let ops = if succeeded { &request.success } else { &request.failure };
+    let steps = ops.iter().map(|op| match op {
+        TxnOp::Range(range) => Ok(Step::Range(range)),
+        TxnOp::Put(put) => Ok(Step::Put(put)),
+        TxnOp::DeleteRange(delete) => Ok(Step::DeleteRange(delete)),
+        TxnOp::Txn(nested) => decide(mvcc, nested, budget).map(Step::Txn),
+    });
+    Ok(Branch { succeeded, steps: steps.collect::<Result<_, _>>()? })
+}
+
+fn compares(mvcc: &Mvcc, compare: &Compare, budget: &mut Budget) -> Result<bool, KvError> {
+    let interval = Interval::new(&compare.key, &compare.range_end);
+    let mut examined = 0;
+    let found = mvcc.scan(interval, mvcc.revision).filter_map(|history| history.at(mvcc.revision));
+    let holds = found.inspect(|_| examined += 1).all(|kv| compares_key(compare, &kv));
+    budget.examine(examined)?;
+    if examined > 0 {
+        return Ok(holds);
+    }
+    // A missing key has no value, which is different from an empty value.
+    Ok(!matches!(compare.target, CompareTarget::Value(_)) && compares_key(compare, &KeyValue::default()))
+}
+
+fn compares_key(compare: &Compare, kv: &KeyValue) -> bool {
+    let ordering = match &compare.target {
+        CompareTarget::Version(version) => kv.version.cmp(version),
+        CompareTarget::Create(revision) => kv.create_revision.cmp(revision),
+        CompareTarget::Mod(revision) => kv.mod_revision.cmp(revision),
+        CompareTarget::Value(value) => kv.value.cmp(value),
+        CompareTarget::Lease(lease) => kv.lease.cmp(lease),
+    };
+    holds(compare.result, ordering)
+}
+
+impl Branch<'_> {
+    /// Refuses a put that should keep the value or lease of a missing key, or that attaches a key to a missing lease.
+    fn check_puts(&self, mvcc: &Mvcc) -> Result<(), KvError> {
+        self.steps.iter().try_for_each(|step| match step {
+            Step::Put(put) => {
+                if put.ignore_value || put.ignore_lease {
+                    mvcc.get(&put.key, mvcc.revision).ok_or(KvError::KeyNotFound)?;
+                }
+                mvcc.check_lease(put.lease)
+            }
+            Step::Txn(nested) => nested.check_puts(mvcc),
+            _ => Ok(()),
+        })
+    }
+
+    /// Refuses a read of a revision that was compacted, or that does not exist before the transaction.
+    fn check_ranges(&self, mvcc: &Mvcc) -> Result<(), KvError> {
+        self.steps.iter().try_for_each(|step| match step {
+            Step::Range(range) if range.revision == 0 => Ok(()),
+            Step::Range(range) if range.revision > mvcc.revision => Err(KvError::FutureRevision),
+            Step::Range(range) if range.revision < mvcc.compacted => Err(KvError::Compacted),
+            Step::Txn(nested) => nested.check_ranges(mvcc),
+            _ => Ok(()),
+        })
+    }
+
+    fn run(&self, writer: &mut Writer<'_>, budget: &mut Budget) -> Result<Vec<TxnOpResponse>, KvError> {
+        let run_step = |step: &Step<'_>| {
+            Ok(match step {
+                Step::Range(request) => {
+                    TxnOpResponse::Range(range(writer.mvcc(), request, writer.current(), budget)?)
+                }
+                Step::Put(request) => TxnOpResponse::Put(put(writer, request, budget)?),
+                Step::DeleteRange(request) => {
+                    TxnOpResponse::DeleteRange(delete_range(writer, request, budget)?)
+                }
+                Step::Txn(nested) => {
+                    let (succeeded, responses) = (nested.succeeded, nested.run(writer, budget)?);
+                    // In etcd, only the outermost transaction has a revision.
+                    TxnOpResponse::Txn(TxnResponse { revision: 0, succeeded, responses })
+                }
+            })
+        };
+        self.steps.iter().map(run_step).collect()
+    }
+}

@@ -1,0 +1,168 @@
+//! [`authorize`]: the one table that decides who may do what while auth is enabled.
+//!
+//! | principal | proves it with | may |
+//! |---|---|---|
+//! | anonymous | | ask whether the cluster responds, and begin a login |
+//! | user | a [`Credential`](crate::Credential) | what [`authorize`] allows |
+//! | member | being the origin of a proposal; its TLS certificate | [`Maintenance`](crate::Maintenance); what [`Action::is_open_to`] says |
+//! | operator | its TLS certificate | what [`Action::is_open_to`] says |
+//!
+//! Each `match` is exhaustive and has no default arm, so a new operation does not compile until it has a row. The time that
+//! a check takes is O(n log n) in the size of the request, plus the keys of the leases that it names.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use super::Auth;
+use super::request::{Access, Action, AuthOp, ROOT};
+use crate::mvcc::lease::Leases;
+use crate::types::error::KvError;
+use crate::types::interval::{Interval, KeySet};
+use crate::types::request::{
+    AlarmOp, DeleteRangeRequest, LeaseOp, Op, PutRequest, RangeRequest, TxnOp, TxnRequest,
+};
+
+/// Refuses an operation that `user` may not execute. `None` is an anonymous caller.
+pub(crate) fn authorize(auth: &Auth, leases: &Leases, user: Option<&str>, op: &Op) -> Result<(), KvError> {
+    if !auth.enabled || op.is_public() {
+        return Ok(());
+    }
+    let name = user.ok_or(KvError::UserEmpty)?;
+    let roles = auth.roles_of(name).ok_or(KvError::PermissionDenied)?;
+    if roles.contains(ROOT) {
+        return Ok(());
+    }
+    let [readable, writable] = [Access::Read, Access::Write].map(|access| auth.keys_of(roles, access));
+    let may = Permissions { readable, writable, leases, usable_leases: RefCell::default() };
+    let is_allowed = match op {
+        Op::Range(range) => may.range(range),
+        Op::Put(put) => may.put(put),
+        Op::DeleteRange(delete) => may.delete(delete),
+        Op::Txn(txn) => may.txn(txn),
+        Op::Lease(LeaseOp::Revoke(id)) => may.use_lease(*id),
+        Op::Lease(LeaseOp::KeepAlive(ids)) => ids.iter().all(|id| may.use_lease(*id)),
+        Op::Lease(LeaseOp::Show { id, keys }) => may.read_lease(*id) || (!keys && may.use_lease(*id)),
+        Op::Lease(LeaseOp::List) => leases.ids().all(|id| may.read_lease(id)),
+        Op::Auth(AuthOp::ShowUser(shown)) => shown == name,
+        Op::Auth(AuthOp::ShowRole(role)) => roles.contains(role),
+        Op::Auth(AuthOp::Check(Action::Watch(ranges))) => {
+            ranges.iter().all(|keys| may.read(&keys.key, &keys.range_end))
+        }
+        // Every user.
+        Op::OpenSession
+        | Op::Lease(LeaseOp::Grant { .. })
+        | Op::Alarm(AlarmOp::List)
+        | Op::Auth(AuthOp::Status | AuthOp::Challenge(_) | AuthOp::Check(Action::LogIn | Action::Inspect)) => {
+            true
+        }
+        // Only the role `root`.
+        Op::Compact(_)
+        | Op::ContinueCompaction
+        | Op::Freeze
+        | Op::Alarm(AlarmOp::Raise(_) | AlarmOp::Disarm(_))
+        | Op::Auth(
+            AuthOp::Enable
+            | AuthOp::Disable
+            | AuthOp::AddUser { .. }
+            | AuthOp::DeleteUser(_)
+            | AuthOp::SetPassword { .. }
+            | AuthOp::ListUsers
+            | AuthOp::GrantRole { .. }
+            | AuthOp::RevokeRole { .. }
+            | AuthOp::AddRole(_)
+            | AuthOp::DeleteRole(_)
+            | AuthOp::ListRoles
+            | AuthOp::GrantPermission { .. }
+            | AuthOp::RevokePermission { .. }
+            | AuthOp::Check(Action::Hash | Action::Snapshot | Action::Administer | Action::SetPassword),
+        ) => false,
+    };
+    if is_allowed { Ok(()) } else { Err(KvError::PermissionDenied) }
+}
+
+impl Op {
+    /// Whether anonymous callers may execute it while auth is enabled. These reads show no data.
+    pub fn is_public(&self) -> bool {
+        match self {
+            Self::Range(range) => *range == RangeRequest::only_revision(),
+            op => matches!(op, Self::Auth(AuthOp::Status | AuthOp::Challenge(_))),
+        }
+    }
+}
+
+/// A principal that is not a user. The cluster's CA has certified it, so a node knows it without any replicated state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SystemPrincipal {
+    /// A current member of a cluster whose nodes are trusted.
+    Member,
+    /// The operator.
+    Operator,
+}
+
+impl Action {
+    /// Whether a principal that is not a user may do this.
+    pub fn is_open_to(&self, principal: SystemPrincipal) -> bool {
+        match self {
+            // The leader compares the data of the members.
+            Self::Hash => true,
+            Self::Inspect | Self::Snapshot | Self::Administer => principal == SystemPrincipal::Operator,
+            Self::LogIn | Self::Watch(_) | Self::SetPassword => false,
+        }
+    }
+}
+
+/// What a user without the role `root` may do with keys.
+struct Permissions<'a> {
+    readable: KeySet<'a>,
+    writable: KeySet<'a>,
+    leases: &'a Leases,
+    /// The leases that were found to be usable. A request may name a lease with many keys many times.
+    usable_leases: RefCell<BTreeSet<i64>>,
+}
+
+impl Permissions<'_> {
+    fn read(&self, key: &[u8], range_end: &[u8]) -> bool {
+        self.readable.covers(Interval::new(key, range_end))
+    }
+
+    fn write(&self, key: &[u8], range_end: &[u8]) -> bool {
+        self.writable.covers(Interval::new(key, range_end))
+    }
+
+    fn range(&self, range: &RangeRequest) -> bool {
+        self.read(&range.key, &range.range_end)
+    }
+
+    fn put(&self, put: &PutRequest) -> bool {
+        self.write(&put.key, &[]) && (!put.prev_kv || self.read(&put.key, &[])) && self.use_lease(put.lease)
+    }
+
+    fn delete(&self, DeleteRangeRequest { key, range_end, prev_kv }: &DeleteRangeRequest) -> bool {
+        self.write(key, range_end) && (!prev_kv || self.read(key, range_end))
+    }
+
+    /// Both branches must be allowed, whichever is taken.
+    fn txn(&self, txn: &TxnRequest) -> bool {
+        txn.compare.iter().all(|compare| self.read(&compare.key, &compare.range_end))
+            && txn.success.iter().chain(&txn.failure).all(|op| match op {
+                TxnOp::Range(range) => self.range(range),
+                TxnOp::Put(put) => self.put(put),
+                TxnOp::DeleteRange(delete) => self.delete(delete),
+                TxnOp::Txn(nested) => self.txn(nested),
+            })
+    }
+
+    /// Whoever renews or revokes a lease decides how long all of its keys exist, so they must be writable.
+    fn use_lease(&self, id: i64) -> bool {
+        // A refusal ends the whole check, so a lease that was seen before has passed.
+        id == 0 || !self.usable_leases.borrow_mut().insert(id) || self.covers_lease(&self.writable, id)
+    }
+
+    fn read_lease(&self, id: i64) -> bool {
+        self.covers_lease(&self.readable, id)
+    }
+
+    fn covers_lease(&self, allowed: &KeySet<'_>, id: i64) -> bool {
+        self.leases.get(id).is_none_or(|(_, keys)| keys.keys().all(|key| allowed.covers(Interval::One(key))))
+    }
+}

@@ -1,0 +1,289 @@
+//! [`Auth`]: users, roles and permissions, as in etcd.
+//!
+//! Users have roles, and roles have permissions for keys. While this is enabled, every command is checked when it is
+//! executed, so a right that was taken away ends at the same point of the order on every replica.
+
+pub(crate) mod authorize;
+mod codec;
+pub(crate) mod request;
+pub(crate) mod token;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use consensusctl_core::{Decode, DecodeError, Digest, Encode, Index, Reader, put_bytes};
+use request::{
+    Access, AuthOp, AuthResult, AuthStatus, Challenge, MAX_AUTH_BYTES, Password, Permission, ROOT, Validity,
+};
+
+use crate::codec::{invalid, put_text, text};
+use crate::mvcc::hash::{Domain, Hasher};
+use crate::types::error::KvError;
+use crate::types::interval::{Interval, KeyRange, KeySet};
+
+/// Users, roles and permissions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Auth {
+    pub(crate) enabled: bool,
+    /// The number of changes, including the one that created this; 1 at first, as in etcd.
+    revision: u64,
+    users: BTreeMap<String, User>,
+    roles: BTreeMap<String, Role>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct User {
+    /// `None` for a user who is known only by a certificate.
+    password: Option<Password>,
+    roles: BTreeSet<String>,
+}
+
+/// The permissions of a role, by key and end of the range.
+type Role = BTreeMap<KeyRange, Access>;
+
+impl Default for Auth {
+    fn default() -> Self {
+        Self { enabled: false, revision: 1, users: BTreeMap::new(), roles: BTreeMap::new() }
+    }
+}
+
+impl Auth {
+    /// The status, if this is the state after the slot `applied`.
+    pub(crate) fn status(&self, applied: Index) -> AuthStatus {
+        AuthStatus { enabled: self.enabled, revision: self.revision, applied }
+    }
+
+    /// The password of a user, if there is such a user, and they have one.
+    pub(crate) fn password_of(&self, name: &str) -> Option<Password> {
+        self.users.get(name)?.password
+    }
+
+    /// The roles of a user, if there is such a user.
+    pub(crate) fn roles_of(&self, name: &str) -> Option<&BTreeSet<String>> {
+        self.users.get(name).map(|user| &user.roles)
+    }
+
+    /// The keys to which these roles together give an access.
+    pub(crate) fn keys_of(&self, roles: &BTreeSet<String>, access: Access) -> KeySet<'_> {
+        let permissions = roles.iter().filter_map(|role| self.roles.get(role)).flatten();
+        let granted = permissions.filter(|(_, granted)| granted.includes(access));
+        granted.map(|(keys, _)| Interval::new(&keys.key, &keys.range_end)).collect()
+    }
+
+    /// Identifies a user as the owner of sessions. It changes with their password.
+    pub(crate) fn owner(&self, name: &str) -> Digest {
+        let salt = self.password_of(name).map_or([0; 16], |password| password.salt);
+        Hasher::new(Domain::Owner).bytes(&salt).bytes(name.as_bytes()).finish()
+    }
+
+    /// Executes an operation that may write.
+    pub(crate) fn execute(&mut self, op: &AuthOp) -> Result<AuthResult, KvError> {
+        let before = self.clone();
+        if !self.change(op)? {
+            return Ok(AuthResult::Done);
+        }
+        if self.to_bytes().len() > MAX_AUTH_BYTES {
+            *self = before;
+            return Err(KvError::TooManyUsers);
+        }
+        self.revision += 1;
+        Ok(AuthResult::Done)
+    }
+
+    /// Returns whether anything has changed. As in etcd, the last check that fails first determines the error.
+    fn change(&mut self, op: &AuthOp) -> Result<bool, KvError> {
+        let enabled = self.enabled;
+        let protects = |user: &str, role: &str| enabled && (user, role) == (ROOT, ROOT);
+        match op {
+            AuthOp::Enable => {
+                let root = self.users.get(ROOT).ok_or(KvError::RootUserMissing)?;
+                if !root.roles.contains(ROOT) {
+                    return Err(KvError::RootRoleMissing);
+                }
+                // As in etcd, this is not a change of the users and roles.
+                self.enabled = true;
+                return Ok(false);
+            }
+            AuthOp::Disable => return Ok(std::mem::replace(&mut self.enabled, false)),
+            AuthOp::AddUser { name, password } => {
+                if name.is_empty() {
+                    return Err(KvError::UserEmpty);
+                }
+                if self.users.contains_key(name) {
+                    return Err(KvError::UserExists);
+                }
+                self.users.insert(name.clone(), User { password: *password, roles: BTreeSet::new() });
+            }
+            AuthOp::DeleteUser(name) if protects(name, ROOT) => return Err(KvError::InvalidAuthMgmt),
+            AuthOp::DeleteUser(name) => {
+                self.users.remove(name).ok_or(KvError::UserNotFound)?;
+            }
+            AuthOp::SetPassword { name, password } => {
+                let user = self.user(name)?;
+                // A user who is known by a certificate has no password.
+                if user.password.is_some() {
+                    user.password = Some(*password);
+                }
+            }
+            AuthOp::GrantRole { user, role } => {
+                if !self.users.contains_key(user) {
+                    return Err(KvError::UserNotFound);
+                }
+                if role != ROOT && !self.roles.contains_key(role) {
+                    return Err(KvError::RoleNotFound);
+                }
+                return Ok(self.user(user)?.roles.insert(role.clone()));
+            }
+            AuthOp::RevokeRole { user, role } if protects(user, role) => {
+                return Err(KvError::InvalidAuthMgmt);
+            }
+            AuthOp::RevokeRole { user, role } => {
+                if !self.user(user)?.roles.remove(role) {
+                    return Err(KvError::RoleNotGranted);
+                }
+            }
+            AuthOp::AddRole(name) => {
+                if name.is_empty() {
+                    return Err(KvError::RoleEmpty);
+                }
+                if self.roles.contains_key(name) {
+                    return Err(KvError::RoleExists);
+                }
+                self.roles.insert(name.clone(), Role::new());
+            }
+            AuthOp::DeleteRole(name) if protects(ROOT, name) => return Err(KvError::InvalidAuthMgmt),
+            AuthOp::DeleteRole(name) => {
+                self.roles.remove(name).ok_or(KvError::RoleNotFound)?;
+                self.users.values_mut().for_each(|user| {
+                    user.roles.remove(name);
+                });
+            }
+            AuthOp::GrantPermission { role, permission: Permission { keys, access } } => {
+                self.roles.get_mut(role).ok_or(KvError::RoleNotFound)?.insert(keys.clone(), *access);
+            }
+            AuthOp::RevokePermission { role, keys } => {
+                let permissions = self.roles.get_mut(role).ok_or(KvError::RoleNotFound)?;
+                permissions.remove(keys).ok_or(KvError::PermissionNotGranted)?;
+            }
+            AuthOp::Status
+            | AuthOp::ShowUser(_)
+            | AuthOp::ListUsers
+            | AuthOp::ShowRole(_)
+            | AuthOp::ListRoles
+            | AuthOp::Challenge(_)
+            | AuthOp::Check(_) => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn user(&mut self, name: &str) -> Result<&mut User, KvError> {
+        self.users.get_mut(name).ok_or(KvError::UserNotFound)
+    }
+
+    /// Answers an operation that does not write.
+    pub(crate) fn read(
+        &self,
+        op: &AuthOp,
+        applied: Index,
+        validity: Validity,
+    ) -> Result<AuthResult, KvError> {
+        let names = |names: Vec<&String>| AuthResult::Names(names.into_iter().cloned().collect());
+        Ok(match op {
+            AuthOp::Status => AuthResult::Status(self.status(applied)),
+            AuthOp::ShowUser(name) => {
+                names(self.users.get(name).ok_or(KvError::UserNotFound)?.roles.iter().collect())
+            }
+            AuthOp::ListUsers => names(self.users.keys().collect()),
+            AuthOp::ListRoles => names(self.roles.keys().collect()),
+            AuthOp::ShowRole(name) => {
+                let role = self.roles.get(name).ok_or(KvError::RoleNotFound)?;
+                let of =
+                    |(keys, access): (&KeyRange, &Access)| Permission { keys: keys.clone(), access: *access };
+                AuthResult::Permissions(if name == ROOT {
+                    let keys = KeyRange { key: Bytes::new(), range_end: Bytes::from_static(b"\0") };
+                    vec![Permission { keys, access: Access::ReadWrite }]
+                } else {
+                    role.iter().map(of).collect()
+                })
+            }
+            AuthOp::Challenge(_) if !self.enabled => return Err(KvError::AuthNotEnabled),
+            AuthOp::Challenge(name) => {
+                // Anyone may ask, so nothing in the answer may depend on a password: it would let them test guesses offline.
+                let salt = self.password_of(name).map_or([0; 16], |known| known.salt);
+                AuthResult::Challenge(Challenge { salt, validity })
+            }
+            _ => AuthResult::Done,
+        })
+    }
+
+    /// The digest of the users, roles and permissions.
+    pub(crate) fn digest(&self) -> Digest {
+        Hasher::new(Domain::Auth).bytes(&self.to_bytes()).finish()
+    }
+}
+
+impl Encode for Auth {
+    fn encode(&self, buf: &mut BytesMut) {
+        buf.put_u8(self.enabled.into());
+        buf.put_u64_le(self.revision);
+        buf.put_u32_le(self.users.len() as u32);
+        for (name, User { password, roles }) in &self.users {
+            put_text(buf, name);
+            buf.put_u8(password.is_some().into());
+            if let Some(password) = password {
+                password.encode(buf);
+            }
+            buf.put_u32_le(roles.len() as u32);
+            for role in roles {
+                put_text(buf, role);
+            }
+        }
+        buf.put_u32_le(self.roles.len() as u32);
+        for (name, permissions) in &self.roles {
+            put_text(buf, name);
+            buf.put_u32_le(permissions.len() as u32);
+            for (keys, access) in permissions {
+                put_bytes(buf, &keys.key);
+                put_bytes(buf, &keys.range_end);
+                access.encode(buf);
+            }
+        }
+    }
+}
+
+impl Decode for Auth {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (enabled, revision) = (reader.bool()?, reader.u64()?);
+        let users = ascending(reader, |reader| {
+            let name = text(reader)?;
+            let password = if reader.bool()? { Some(Password::decode(reader)?) } else { None };
+            let roles = ascending(reader, |reader| Ok((text(reader)?, ())))?;
+            Ok((name, User { password, roles: roles.into_keys().collect() }))
+        })?;
+        let roles = ascending(reader, |reader| {
+            let name = text(reader)?;
+            let permission = |reader: &mut Reader| {
+                let Permission { keys, access } = Permission::decode(reader)?;
+                Ok((keys, access))
+            };
+            Ok((name, ascending(reader, permission)?))
+        })?;
+        Ok(Self { enabled, revision, users, roles })
+    }
+}
+
+/// Takes a map. Its keys must ascend, so that each state has only one encoding.
+fn ascending<K: Ord, V>(
+    reader: &mut Reader,
+    mut entry: impl FnMut(&mut Reader) -> Result<(K, V), DecodeError>,
+) -> Result<BTreeMap<K, V>, DecodeError> {
+    let mut entries = BTreeMap::new();
+    for number in 0..reader.u32()? {
+        let (key, value) = entry(reader)?;
+        if entries.last_key_value().is_some_and(|(last, _)| *last >= key) {
+            return Err(invalid("the order of users and roles", number));
+        }
+        entries.insert(key, value);
+    }
+    Ok(entries)
+}

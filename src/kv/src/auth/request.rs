@@ -1,0 +1,243 @@
+//! The requests and results of etcd's `Auth`.
+
+use consensusctl_core::{Index, SecretKey};
+
+use crate::mvcc::hash::{Domain, Hasher};
+use crate::types::interval::KeyRange;
+
+/// The user and the role that may do everything; the same as in etcd.
+pub const ROOT: &str = "root";
+
+/// The maximum size of all users, roles and permissions together, in bytes. They are part of a snapshot's first piece.
+pub(crate) const MAX_AUTH_BYTES: usize = 512 << 10;
+
+/// The replicated state that decides which tokens are valid.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Validity {
+    /// Only tokens of this epoch are valid. It changes with `auth disable`, and when a backup is restored.
+    pub epoch: u64,
+    /// The cluster's clock, in seconds since 1970. It advances in steps, and only while auth is enabled.
+    pub clock: u64,
+}
+
+impl Validity {
+    /// Ends all tokens. Clusters that have the same history but different `salt`s get different epochs.
+    pub(crate) fn next_epoch(self, salt: u64) -> Self {
+        Self { epoch: Hasher::new(Domain::TokenEpoch).u64(self.epoch).u64(salt).number(), clock: 0 }
+    }
+}
+
+/// What a user needs to know in order to make a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Challenge {
+    /// The salt of their password.
+    pub salt: [u8; 16],
+    /// Which tokens are valid.
+    pub validity: Validity,
+}
+
+/// What the store keeps of a password.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Password {
+    /// Makes equal passwords give different keys.
+    pub salt: [u8; 16],
+    /// The public key that belongs to the password and the salt.
+    pub key: [u8; 32],
+}
+
+impl Password {
+    /// What to keep of a password, given the private key that was derived from it.
+    pub fn new(salt: [u8; 16], key: &SecretKey) -> Self {
+        Self { salt, key: key.public().to_bytes() }
+    }
+}
+
+/// What a command does with users, roles and permissions.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum AuthOp {
+    /// From now on, everyone needs the permission for what they do. There must be a user `root` with the role `root`.
+    Enable,
+    /// Everyone may do everything again, and all tokens end.
+    Disable,
+    /// Reads whether permissions are needed.
+    Status,
+    /// Creates a user.
+    AddUser {
+        /// The name.
+        name: String,
+        /// The password; `None` for a user who is known only by a certificate.
+        password: Option<Password>,
+    },
+    /// Deletes a user.
+    DeleteUser(String),
+    /// Replaces a user's password, which makes all their tokens invalid.
+    SetPassword {
+        /// The user.
+        name: String,
+        /// The new password.
+        password: Password,
+    },
+    /// Reads the roles of a user.
+    ShowUser(String),
+    /// Reads the names of all users.
+    ListUsers,
+    /// Gives a role to a user.
+    GrantRole {
+        /// The user.
+        user: String,
+        /// The role.
+        role: String,
+    },
+    /// Takes a role from a user.
+    RevokeRole {
+        /// The user.
+        user: String,
+        /// The role.
+        role: String,
+    },
+    /// Creates a role.
+    AddRole(String),
+    /// Deletes a role, and takes it from all users.
+    DeleteRole(String),
+    /// Reads the permissions of a role.
+    ShowRole(String),
+    /// Reads the names of all roles.
+    ListRoles,
+    /// Gives a permission to a role. Replaces one for the same keys.
+    GrantPermission {
+        /// The role.
+        role: String,
+        /// The permission.
+        permission: Permission,
+    },
+    /// Takes a permission from a role.
+    RevokePermission {
+        /// The role.
+        role: String,
+        /// The keys, exactly as in the permission.
+        keys: KeyRange,
+    },
+    /// Reads what a user needs to log in. There is an answer for every name, so that this does not show who exists.
+    Challenge(String),
+    /// Checks that the caller may do something that a server does by itself.
+    Check(Action),
+}
+
+/// What a server does for a caller without executing a command.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Action {
+    /// Accepts a credential.
+    LogIn,
+    /// Sends the changes of these keys.
+    Watch(Vec<KeyRange>),
+    /// Shows its status, or the members.
+    Inspect,
+    /// Hashes its data.
+    Hash,
+    /// Sends its whole state.
+    Snapshot,
+    /// Defragments, transfers leadership, or begins a membership change.
+    Administer,
+    /// Derives the key of a new password, which is a lot of work.
+    SetPassword,
+}
+
+impl Action {
+    /// Whether it changes nothing.
+    pub fn is_read_only(&self) -> bool {
+        match self {
+            Self::LogIn | Self::Watch(_) | Self::Inspect | Self::Hash | Self::Snapshot => true,
+            Self::Administer | Self::SetPassword => false,
+        }
+    }
+}
+
+impl AuthOp {
+    /// Whether the operation cannot change anything.
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(
+            self,
+            Self::Status
+                | Self::ShowUser(_)
+                | Self::ListUsers
+                | Self::ShowRole(_)
+                | Self::ListRoles
+                | Self::Challenge(_)
+                | Self::Check(_)
+        )
+    }
+}
+
+/// What a role may do with some keys.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Permission {
+    /// The keys, selected as in [`RangeRequest`](crate::RangeRequest).
+    pub keys: KeyRange,
+    /// What is allowed.
+    pub access: Access,
+}
+
+/// Whether keys may be read or written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Access {
+    /// They may be read.
+    Read,
+    /// They may be written and deleted.
+    Write,
+    /// Both.
+    ReadWrite,
+}
+
+impl Access {
+    /// Whether this includes another access.
+    pub(crate) fn includes(self, wanted: Self) -> bool {
+        self == wanted || self == Self::ReadWrite
+    }
+}
+
+/// The result of an operation on users, roles and permissions.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum AuthResult {
+    /// It is done, or the check has succeeded.
+    Done,
+    /// Whether permissions are needed.
+    Status(AuthStatus),
+    /// The names of users or roles, in order.
+    Names(Vec<String>),
+    /// The permissions of a role, in the order of keys.
+    Permissions(Vec<Permission>),
+    /// What a login needs.
+    Challenge(Challenge),
+}
+
+/// Whether permissions are needed, as of a slot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct AuthStatus {
+    /// Whether they are.
+    pub enabled: bool,
+    /// How often users, roles and permissions have changed.
+    pub revision: u64,
+    /// The slot.
+    pub applied: Index,
+}
+
+impl AuthStatus {
+    /// A number that grows with each change of who may do what. As in etcd, enabling auth does not count as a revision.
+    pub fn version(&self) -> u64 {
+        2 * self.revision + u64::from(self.enabled)
+    }
+}
+
+impl AuthResult {
+    /// The maximum size in any encoding, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::Done | Self::Status(_) | Self::Challenge(_) => 48,
+            Self::Names(names) => names.iter().map(|name| 8 + name.len()).sum(),
+            Self::Permissions(permissions) => {
+                let bytes = |keys: &KeyRange| 24 + keys.key.len() + keys.range_end.len();
+                permissions.iter().map(|permission| bytes(&permission.keys)).sum()
+            }
+        }
+    }
+}

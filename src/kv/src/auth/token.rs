@@ -1,0 +1,242 @@
+//! Tokens: how a user proves who they are, without any secret entering the log.
+//!
+//! ```text
+//!  password ─Argon2id─► user's key ─signs─► Certificate of a fresh key ─┬─► Token: certificate and private key
+//!                                                                       └─► Delegation: that key's signature of an origin
+//! ```
+//!
+//! The store has only the public key of each user. A [`Token`] is a secret between a user and the servers that they call.
+//! A server does not pass it on: it signs a [`Delegation`] to itself, and orders commands with that.
+//!
+//! # Invariants
+//!
+//! 1. A delegation is valid only in commands of the origin that it names. Under BFT, a request is signed by its origin, so
+//!    a replica can use none of the delegations in its log but its own.
+//! 2. A token is valid at every server of its cluster, and in no other cluster, not even one restored from a backup.
+//! 3. A token ends with its user's password, with `auth disable`, and when the cluster's clock reaches its expiry. That
+//!    clock is replicated state (see [`Maintenance::Time`](crate::Maintenance::Time)), so all replicas agree.
+//!
+//! A delegation is signed once for each token and origin, not once for each request, which would add a signature check to
+//! the execution of every command. The price: processes that share a client key are one origin, and must trust each other.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::{BufMut, BytesMut};
+use consensusctl_core::{
+    Decode, DecodeError, Digest, Encode, NodeId, PublicKey, Reader, Scheme, SecretKey, Signature,
+};
+
+use super::request::Validity;
+use crate::codec::{put_text, text};
+use crate::mvcc::hash::{Domain, Hasher};
+
+/// How long a token is valid, in seconds.
+pub const TOKEN_LIFETIME: u64 = 24 * 60 * 60;
+
+/// Separate these signatures from all others of the same keys.
+const CERTIFICATE_DOMAIN: &[u8] = b"consensusctl token 2\0";
+const DELEGATION_DOMAIN: &[u8] = b"consensusctl delegation\0";
+
+/// How many verified delegations are remembered, with 32 bytes each.
+const MAX_VERIFIED: usize = 65_536;
+
+/// A user's statement that the holder of a key may act for them.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Certificate {
+    user: String,
+    epoch: u64,
+    /// In seconds since 1970.
+    expires: u64,
+    /// The public key of the token.
+    key: [u8; 32],
+    /// The user's signature of everything above.
+    signature: Signature,
+}
+
+impl Certificate {
+    fn signed_bytes(&self) -> Vec<u8> {
+        let (epoch, expires) = (self.epoch.to_le_bytes(), self.expires.to_le_bytes());
+        [CERTIFICATE_DOMAIN, &epoch, &expires, &self.key, self.user.as_bytes()].concat()
+    }
+
+    fn delegated_bytes(&self, origin: NodeId) -> Vec<u8> {
+        [DELEGATION_DOMAIN, &origin.0.to_le_bytes(), &self.signed_bytes()].concat()
+    }
+}
+
+/// The secret with which a user who has logged in makes calls. Whoever has it can act as that user.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token {
+    certificate: Certificate,
+    /// The private key of the token.
+    seed: [u8; 32],
+}
+
+impl Token {
+    /// Certifies the key with this random `seed`. `now` is the time in seconds since 1970.
+    pub fn new(user: String, user_key: &SecretKey, validity: Validity, now: u64, seed: [u8; 32]) -> Self {
+        let mut certificate = Certificate {
+            user,
+            epoch: validity.epoch,
+            // A clock that is behind the cluster's must not make tokens that have already expired.
+            expires: now.max(validity.clock).saturating_add(TOKEN_LIFETIME),
+            key: SecretKey::from_seed(Scheme::Ed25519, seed).public().to_bytes(),
+            signature: Signature([0; 64]),
+        };
+        certificate.signature = user_key.sign(&certificate.signed_bytes());
+        Self { certificate, seed }
+    }
+
+    /// Lets `origin`, a node or a client with a key, order commands for the user.
+    pub fn delegate_to(&self, origin: NodeId) -> Delegation {
+        let key = SecretKey::from_seed(Scheme::Ed25519, self.seed);
+        let signature = key.sign(&self.certificate.delegated_bytes(origin));
+        Delegation { certificate: self.certificate.clone(), origin, signature }
+    }
+
+    /// A proof for replicas that may lie. It names no origin, so it orders no command, and never enters the log. It lets
+    /// its holder read, which every replica can do anyway.
+    pub fn read_only(&self) -> Delegation {
+        self.delegate_to(NodeId::ZERO)
+    }
+}
+
+impl fmt::Debug for Token {
+    /// Without the private key.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Token").field("user", &self.certificate.user).finish_non_exhaustive()
+    }
+}
+
+/// The proof that an origin may act for a user. It is no secret, unless it is [read-only](Token::read_only).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Delegation {
+    certificate: Certificate,
+    origin: NodeId,
+    /// The token's signature of the certificate and the origin.
+    signature: Signature,
+}
+
+impl Delegation {
+    /// The user that it claims to be from.
+    pub fn user(&self) -> &str {
+        &self.certificate.user
+    }
+
+    /// When it expires, in seconds since 1970.
+    pub fn expires(&self) -> u64 {
+        self.certificate.expires
+    }
+
+    /// Whether it was made by [`Token::read_only`].
+    pub fn is_read_only(&self) -> bool {
+        self.origin == NodeId::ZERO
+    }
+
+    /// Whether it may be used now in a command of `origin`, or in a node's read of its own state if that is `None`.
+    /// Checks no signature.
+    pub(crate) fn applies(&self, origin: Option<NodeId>, validity: Validity) -> bool {
+        origin.is_none_or(|origin| origin == self.origin)
+            && self.certificate.epoch == validity.epoch
+            && validity.clock < self.certificate.expires
+    }
+
+    fn is_signed_by(&self, user_key: &[u8; 32]) -> bool {
+        let verify = |key, bytes: Vec<u8>, signature| {
+            PublicKey::from_bytes(key).is_ok_and(|key| key.verify(&bytes, signature))
+        };
+        let Self { certificate, origin, signature } = self;
+        verify(user_key, certificate.signed_bytes(), &certificate.signature)
+            && verify(&certificate.key, certificate.delegated_bytes(*origin), signature)
+    }
+}
+
+/// Checks the signatures of delegations, and remembers the valid ones, because a check takes longer than most commands.
+/// The result does not depend on what is remembered, so this is not part of the state, and all clones of a store share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Verifier(Arc<Mutex<BTreeSet<Digest>>>);
+
+impl Verifier {
+    /// Whether the user with this public key has signed the delegation's certificate, and its key the delegation.
+    pub(crate) fn verify(&self, delegation: &Delegation, user_key: &[u8; 32]) -> bool {
+        let digest = Hasher::new(Domain::Delegation).bytes(user_key).bytes(&delegation.to_bytes()).finish();
+        let verified = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if verified().contains(&digest) {
+            return true;
+        }
+        if !delegation.is_signed_by(user_key) {
+            return false;
+        }
+        let mut verified = verified();
+        if verified.len() >= MAX_VERIFIED {
+            verified.clear();
+        }
+        verified.insert(digest);
+        true
+    }
+}
+
+impl Encode for Validity {
+    fn encode(&self, buf: &mut BytesMut) {
+        buf.put_u64_le(self.epoch);
+        buf.put_u64_le(self.clock);
+    }
+}
+
+impl Decode for Validity {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { epoch: reader.u64()?, clock: reader.u64()? })
+    }
+}
+
+impl Encode for Certificate {
+    fn encode(&self, buf: &mut BytesMut) {
+        put_text(buf, &self.user);
+        buf.put_u64_le(self.epoch);
+        buf.put_u64_le(self.expires);
+        buf.put_slice(&self.key);
+        self.signature.encode(buf);
+    }
+}
+
+impl Decode for Certificate {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            user: text(reader)?,
+            epoch: reader.u64()?,
+            expires: reader.u64()?,
+            key: reader.array()?,
+            signature: Signature::decode(reader)?,
+        })
+    }
+}
+
+impl Encode for Token {
+    fn encode(&self, buf: &mut BytesMut) {
+        self.certificate.encode(buf);
+        buf.put_slice(&self.seed);
+    }
+}
+
+impl Decode for Token {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { certificate: Certificate::decode(reader)?, seed: reader.array()? })
+    }
+}
+
+impl Encode for Delegation {
+    fn encode(&self, buf: &mut BytesMut) {
+        self.certificate.encode(buf);
+        self.origin.encode(buf);
+        self.signature.encode(buf);
+    }
+}
+
+impl Decode for Delegation {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (certificate, origin) = (Certificate::decode(reader)?, NodeId::decode(reader)?);
+        Ok(Self { certificate, origin, signature: Signature::decode(reader)? })
+    }
+}

@@ -1,0 +1,278 @@
+//! [`Lives`]: the executed requests of every life of every origin, with their replies.
+//!
+//! If clients sign their requests, an origin is a key, and several processes can share it. Each process is a separate
+//! life, identified by its incarnation. The store keeps the most recently used lives, and a new life does not end
+//! another, so that processes with the same key do not affect each other.
+//!
+//! What is kept belongs to the key, not to the id. A thief of the key can use up all incarnations, so an origin starts over when
+//! its key is replaced. Nothing is executed twice because of that: requests with the old key are no longer ordered.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use consensusctl_core::{
+    Decode, DecodeError, Digest, Encode, KeyChanges, NodeId, Outcome, Reader, Recall, RequestId,
+};
+use imbl::OrdMap;
+
+use super::reply_cache::{Lookup, Replies, ReplyLimits};
+use super::session::SESSION_REPLY_BYTES;
+use crate::codec::ascending;
+use crate::mvcc::hash::{Domain, Hasher};
+
+/// How far a counter may lag behind its life's newest executed one and still be executed, or answered again. This
+/// limits the number of requests that a client may have in flight.
+pub const REPLY_WINDOW: u64 = 1024;
+
+/// How many lives of an origin are kept: more than there are processes that share a key at a time. If there is one
+/// more, the life that was idle the longest is dropped.
+pub const REPLY_LIVES: usize = 32;
+
+/// How many bytes of encoded replies a life keeps; the oldest are dropped first. This is ten times what a window of
+/// plain writes needs. An origin can therefore use up to 32 MiB. Only the owner of a key can use the space of its
+/// origin, and there are only as many origins as keys.
+pub const LIFE_REPLY_BYTES: usize = 1024 * 1024;
+
+/// How much a life keeps.
+const LIMITS: ReplyLimits =
+    ReplyLimits { window: REPLY_WINDOW, reply_bytes: SESSION_REPLY_BYTES, total_bytes: LIFE_REPLY_BYTES };
+
+/// The executed requests of every origin. There are only as many origins as client keys, because a protocol orders no
+/// other requests.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Lives {
+    origins: OrdMap<NodeId, Origin>,
+    /// The clients' keys in the present configuration. Not part of the state: a snapshot has its configuration.
+    pub(crate) keys: Arc<KeyChanges>,
+}
+
+/// The executed requests of one origin.
+#[derive(Clone, Debug, Default)]
+struct Origin {
+    /// The highest life that was dropped. If a life up to this number is not kept, the store does not know what it had
+    /// executed.
+    dropped: Option<u64>,
+    /// The number of executions, used as a clock to find the life that was idle the longest.
+    uses: u64,
+    lives: OrdMap<u64, Life>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Life {
+    last_use: u64,
+    replies: Replies,
+    /// `None` if it must be recomputed.
+    digest: Option<Digest>,
+}
+
+impl Lives {
+    pub(crate) fn recall(&self, id: RequestId) -> Recall {
+        let origin = self.origins.get(&id.origin);
+        origin.map_or(Recall::NotExecuted, |origin| origin.recall(id.incarnation, id.counter))
+    }
+
+    /// Marks a request as executed, with its reply.
+    pub(crate) fn executed(&mut self, id: RequestId, reply: Bytes) {
+        let origin = self.origins.entry(id.origin).or_default();
+        origin.executed(id.incarnation, id.counter, reply);
+    }
+
+    /// A configuration with these keys begins: forgets the origins whose keys were others before.
+    pub(crate) fn change_keys(&mut self, keys: &KeyChanges) {
+        for (id, _) in keys.iter().filter(|(id, key)| self.keys.get(id) != Some(key)) {
+            self.origins.remove(id);
+        }
+        self.keys = Arc::new(keys.clone());
+    }
+
+    /// The digest of each origin, numbered in the order of ids.
+    pub(crate) fn section_digests(&mut self) -> BTreeMap<u32, Digest> {
+        let ids: Vec<_> = self.origins.keys().copied().collect();
+        let mut digests = BTreeMap::new();
+        for (number, id) in (0..).zip(ids) {
+            if self.origins.get(&id).is_some_and(Origin::is_stale)
+                && let Some(origin) = self.origins.get_mut(&id)
+            {
+                origin.rehash();
+            }
+            let origin = &self.origins[&id];
+            digests.insert(number, digest(id, origin.dropped, origin.uses, origin.digests()));
+        }
+        digests
+    }
+
+    /// Encodes one origin for a snapshot, with the digests of its lives instead of the lives.
+    pub(crate) fn encode_section(&self, number: u32, buf: &mut BytesMut) {
+        let (id, origin) = self.at(number);
+        buf.put_u64_le(id.0);
+        buf.put_u8(origin.dropped.is_some().into());
+        if let Some(dropped) = origin.dropped {
+            buf.put_u64_le(dropped);
+        }
+        buf.put_u64_le(origin.uses);
+        buf.put_u32_le(origin.lives.len() as u32);
+        for (incarnation, digest) in origin.digests() {
+            buf.put_u64_le(incarnation);
+            digest.encode(buf);
+        }
+    }
+
+    /// Encodes one life of an origin for a snapshot.
+    pub(crate) fn encode_life(&self, number: u32, incarnation: u64, buf: &mut BytesMut) {
+        self.at(number).1.lives[&incarnation].encode(buf);
+    }
+
+    fn at(&self, number: u32) -> (&NodeId, &Origin) {
+        self.origins.iter().nth(number as usize).expect("the layout lists existing origins")
+    }
+
+    /// Adds an origin from a snapshot, without its lives. Its digest was verified.
+    pub(crate) fn restore_origin(&mut self, header: &OriginHeader) {
+        let OriginHeader { id, dropped, uses, .. } = *header;
+        self.origins.insert(id, Origin { dropped, uses, lives: OrdMap::new() });
+    }
+
+    /// Adds a life of such an origin. Its digest was verified.
+    pub(crate) fn restore_life(&mut self, id: NodeId, incarnation: u64, life: Life) {
+        self.origins.entry(id).or_default().lives.insert(incarnation, life);
+    }
+
+    /// The approximate size of each origin in a snapshot, and of each of its lives, in bytes.
+    pub(crate) fn weights(&self) -> impl Iterator<Item = (usize, Vec<(u64, usize)>)> {
+        self.origins.values().map(|origin| {
+            let lives = origin.lives.iter().map(|(life, of)| (*life, 16 + of.replies.weight()));
+            (32 + 40 * origin.lives.len(), lives.collect())
+        })
+    }
+}
+
+/// An origin in a snapshot, without its lives.
+#[derive(Debug)]
+pub(crate) struct OriginHeader {
+    pub(crate) id: NodeId,
+    dropped: Option<u64>,
+    uses: u64,
+    /// The digest of each life.
+    pub(crate) lives: Vec<(u64, Digest)>,
+}
+
+impl OriginHeader {
+    /// The origin's digest, as in [`Lives::section_digests`].
+    pub(crate) fn digest(&self) -> Digest {
+        let lives = self.lives.iter().map(|(incarnation, digest)| (*incarnation, digest));
+        digest(self.id, self.dropped, self.uses, lives)
+    }
+}
+
+impl Decode for OriginHeader {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let id = NodeId::decode(reader)?;
+        let dropped = if reader.bool()? { Some(reader.u64()?) } else { None };
+        let (uses, count) = (reader.u64()?, reader.u32()?);
+        let mut lives: Vec<(u64, Digest)> = Vec::new();
+        for _ in 0..count {
+            let incarnation = reader.u64()?;
+            ascending("the number of a life", incarnation, lives.last().map(|(last, _)| *last))?;
+            lives.push((incarnation, Digest::decode(reader)?));
+        }
+        Ok(Self { id, dropped, uses, lives })
+    }
+}
+
+/// Computes the digest of an origin from the digests of its lives.
+fn digest<'a>(
+    id: NodeId,
+    dropped: Option<u64>,
+    uses: u64,
+    lives: impl Iterator<Item = (u64, &'a Digest)>,
+) -> Digest {
+    let hasher = Hasher::new(Domain::Origin)
+        .u64(id.0)
+        .u64(dropped.is_some().into())
+        .u64(dropped.unwrap_or_default())
+        .u64(uses);
+    lives.fold(hasher, |hasher, (incarnation, digest)| hasher.u64(incarnation).digest(digest)).finish()
+}
+
+impl Origin {
+    fn recall(&self, incarnation: u64, counter: u64) -> Recall {
+        let Some(life) = self.lives.get(&incarnation) else {
+            return match self.dropped {
+                Some(newest) if incarnation <= newest => Recall::Executed(Outcome::LifeEnded { newest }),
+                _ => Recall::NotExecuted,
+            };
+        };
+        match life.replies.find(counter, LIMITS) {
+            Lookup::New => Recall::NotExecuted,
+            Lookup::Reply(reply) => Recall::Executed(Outcome::Answered(reply)),
+            Lookup::Lost | Lookup::TooOld => Recall::Executed(Outcome::Forgotten),
+        }
+    }
+
+    fn executed(&mut self, incarnation: u64, counter: u64, reply: Bytes) {
+        self.uses += 1;
+        let life = self.lives.entry(incarnation).or_default();
+        life.last_use = self.uses;
+        life.digest = None;
+        life.replies.executed(counter, reply, LIMITS);
+        if self.lives.len() > REPLY_LIVES {
+            self.drop_idlest_life();
+        }
+    }
+
+    fn drop_idlest_life(&mut self) {
+        let idlest = self.lives.iter().min_by_key(|(_, life)| life.last_use).map(|(life, _)| *life);
+        let idlest = idlest.expect("there is one life too many");
+        self.lives.remove(&idlest);
+        self.dropped = self.dropped.max(Some(idlest));
+    }
+
+    fn is_stale(&self) -> bool {
+        self.lives.values().any(|life| life.digest.is_none())
+    }
+
+    fn rehash(&mut self) {
+        let stale: Vec<u64> =
+            self.lives.iter().filter(|(_, life)| life.digest.is_none()).map(|(life, _)| *life).collect();
+        for incarnation in stale {
+            if let Some(life) = self.lives.get_mut(&incarnation) {
+                life.digest = Some(life.compute_digest());
+            }
+        }
+    }
+
+    /// The digests of all lives.
+    fn digests(&self) -> impl Iterator<Item = (u64, &Digest)> {
+        self.lives.iter().map(|(incarnation, life)| {
+            (*incarnation, life.digest.as_ref().expect("stale digests are recomputed first"))
+        })
+    }
+}
+
+impl Life {
+    fn compute_digest(&mut self) -> Digest {
+        Hasher::new(Domain::Life).u64(self.last_use).digest(&self.replies.digest()).finish()
+    }
+
+    /// Decodes a life from a snapshot, and returns it with its digest.
+    pub(crate) fn decode_with_digest(reader: &mut Reader) -> Result<(Self, Digest), DecodeError> {
+        let mut life = Self::decode(reader)?;
+        let digest = life.compute_digest();
+        life.digest = Some(digest);
+        Ok((life, digest))
+    }
+}
+
+impl Encode for Life {
+    fn encode(&self, buf: &mut BytesMut) {
+        buf.put_u64_le(self.last_use);
+        self.replies.encode(buf);
+    }
+}
+
+impl Decode for Life {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { last_use: reader.u64()?, replies: Replies::decode(reader)?, digest: None })
+    }
+}

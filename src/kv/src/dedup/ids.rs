@@ -1,0 +1,156 @@
+//! [`Ids`]: the ids of executed requests, without the replies.
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, BytesMut};
+use consensusctl_core::{Decode, DecodeError, Digest, Encode, NodeId, Reader, RequestId};
+use imbl::OrdMap;
+
+use crate::codec::ascending;
+use crate::mvcc::hash::{Domain, Hasher};
+
+/// How far a counter may lag behind its origin's newest executed one and still be executed. This is more than a node
+/// keeps in flight, because older requests are refused: the store no longer knows whether they were executed.
+pub const REQUEST_WINDOW: u64 = 65_536;
+
+/// The executed requests of every origin.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Ids {
+    origins: OrdMap<NodeId, Window>,
+}
+
+/// The executed requests of one origin.
+#[derive(Clone, Debug, Default)]
+struct Window {
+    /// The newest life of the origin from which a request was executed. Requests of older lives are no longer executed.
+    incarnation: u64,
+    /// The executed counters within the window, as runs from first to last that do not touch. Usually there is one run;
+    /// gaps are lost proposals.
+    runs: OrdMap<u64, u64>,
+}
+
+impl Window {
+    /// Whether a counter was executed earlier, or may have been.
+    fn has(&self, counter: u64) -> bool {
+        let before = self.runs.get_prev(&counter);
+        before.is_some_and(|(_, last)| counter <= *last) || too_old(counter, self.newest())
+    }
+
+    /// Marks a counter as executed. Returns `false` if it was already, or may have been.
+    fn admit(&mut self, counter: u64) -> bool {
+        if self.has(counter) {
+            return false;
+        }
+        let before = self.runs.get_prev(&counter).map(|(&first, &last)| (first, last));
+        let mut run = (counter, counter);
+        if let Some((first, _)) = before.filter(|(_, last)| last + 1 == counter) {
+            run.0 = first;
+        }
+        if let Some(last) = counter.checked_add(1).and_then(|next| self.runs.remove(&next)) {
+            run.1 = last;
+        }
+        self.runs.insert(run.0, run.1);
+        self.forget_old();
+        true
+    }
+
+    fn newest(&self) -> u64 {
+        self.runs.get_max().map_or(0, |(_, last)| *last)
+    }
+
+    /// Drops the runs below the window: these counters count as executed anyway.
+    fn forget_old(&mut self) {
+        let newest = self.newest();
+        while let Some((first, _)) = self.runs.get_min().copied().filter(|(_, last)| too_old(*last, newest)) {
+            self.runs.remove(&first);
+        }
+    }
+}
+
+/// Whether a counter is below the window that ends at the newest one.
+fn too_old(counter: u64, newest: u64) -> bool {
+    counter.checked_add(REQUEST_WINDOW).is_some_and(|edge| edge <= newest)
+}
+
+impl Ids {
+    /// Marks a request as executed. Returns `false` if it must not be executed, because it already was or may have
+    /// been.
+    pub(crate) fn admit(&mut self, id: RequestId) -> bool {
+        let window = self.origins.entry(id.origin).or_default();
+        if id.incarnation < window.incarnation {
+            return false;
+        }
+        if id.incarnation > window.incarnation {
+            *window = Window { incarnation: id.incarnation, runs: OrdMap::new() };
+        }
+        window.admit(id.counter)
+    }
+
+    /// The newest life of an origin from which a request was executed.
+    pub(crate) fn newest_life(&self, origin: NodeId) -> Option<u64> {
+        self.origins.get(&origin).map(|window| window.incarnation)
+    }
+
+    /// Whether a request was executed earlier, or may have been.
+    pub(crate) fn has(&self, id: RequestId) -> bool {
+        self.origins.get(&id.origin).is_some_and(|window| {
+            id.incarnation < window.incarnation
+                || (id.incarnation == window.incarnation && window.has(id.counter))
+        })
+    }
+}
+
+/// Sections of a snapshot: one for each origin, numbered in the order of ids.
+impl Ids {
+    /// The digest of each section.
+    pub(crate) fn section_digests(&self) -> BTreeMap<u32, Digest> {
+        let digest = |(id, window): (&NodeId, &Window)| digest(*id, window);
+        (0..).zip(self.origins.iter().map(digest)).collect()
+    }
+
+    /// Encodes one section.
+    pub(crate) fn encode_section(&self, number: u32, buf: &mut BytesMut) {
+        let (id, window) =
+            self.origins.iter().nth(number as usize).expect("the layout lists existing origins");
+        encode(*id, window, buf);
+    }
+
+    /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`].
+    pub(crate) fn decode_section(reader: &mut Reader) -> Result<(Self, Digest), DecodeError> {
+        let (origin, incarnation) = (NodeId::decode(reader)?, reader.u64()?);
+        let mut window = Window { incarnation, ..Window::default() };
+        for _ in 0..reader.u32()? {
+            let first = reader.u64()?;
+            ascending("the start of a run", first, window.runs.get_max().map(|(last, _)| *last))?;
+            window.runs.insert(first, reader.u64()?);
+        }
+        let digest = digest(origin, &window);
+        Ok((Self { origins: OrdMap::unit(origin, window) }, digest))
+    }
+
+    /// Adds a section whose digest was verified.
+    pub(crate) fn restore_section(&mut self, section: Self) {
+        self.origins.extend(section.origins);
+    }
+
+    /// The size of each section in a snapshot, in bytes.
+    pub(crate) fn weights(&self) -> impl Iterator<Item = usize> {
+        self.origins.values().map(|window| 20 + 16 * window.runs.len())
+    }
+}
+
+fn encode(origin: NodeId, window: &Window, buf: &mut BytesMut) {
+    origin.encode(buf);
+    buf.put_u64_le(window.incarnation);
+    buf.put_u32_le(window.runs.len() as u32);
+    for (first, last) in &window.runs {
+        buf.put_u64_le(*first);
+        buf.put_u64_le(*last);
+    }
+}
+
+fn digest(origin: NodeId, window: &Window) -> Digest {
+    let mut buf = BytesMut::new();
+    encode(origin, window, &mut buf);
+    Hasher::new(Domain::Requests).bytes(&buf).finish()
+}

@@ -1,0 +1,206 @@
+//! [`Replies`]: the numbers of a counter that were executed last, with the replies.
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader, put_bytes};
+use imbl::OrdMap;
+
+use crate::codec::{ascending, own};
+use crate::mvcc::hash::{Domain, Hasher};
+
+/// How many consecutive numbers are hashed together. After a few executions, only the blocks at both ends of the window
+/// are hashed again, not up to a megabyte of replies.
+const BLOCK: u64 = 32;
+
+/// How much is kept.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplyLimits {
+    /// The size of the window, which ends at the newest executed number. Nothing is known about older numbers.
+    pub(crate) window: u64,
+    /// The maximum size of a kept reply. If a reply is larger, only the fact of its execution is kept.
+    pub(crate) reply_bytes: usize,
+    /// The maximum total size of the kept replies. If they exceed it, the oldest are dropped first.
+    pub(crate) total_bytes: usize,
+}
+
+/// The executed numbers within the window, with their encoded replies; `None` if a reply is not kept.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Replies {
+    kept: OrdMap<u64, Option<Bytes>>,
+    bytes: usize,
+    /// The digests of the blocks that have not changed since they were hashed.
+    hashed: BTreeMap<u64, Digest>,
+}
+
+/// What is known about a number.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Lookup {
+    /// It was not executed.
+    New,
+    /// It was executed, with this reply.
+    Reply(Bytes),
+    /// It was executed, but the reply is not kept.
+    Lost,
+    /// It is behind the window.
+    TooOld,
+}
+
+impl Replies {
+    pub(crate) fn find(&self, number: u64, limits: ReplyLimits) -> Lookup {
+        match self.kept.get(&number) {
+            Some(Some(reply)) => Lookup::Reply(reply.clone()),
+            Some(None) => Lookup::Lost,
+            None if self.is_too_old(number, limits) => Lookup::TooOld,
+            None => Lookup::New,
+        }
+    }
+
+    fn is_too_old(&self, number: u64, limits: ReplyLimits) -> bool {
+        let newest = self.kept.get_max().map_or(0, |(newest, _)| *newest);
+        number.checked_add(limits.window).is_some_and(|edge| edge <= newest)
+    }
+
+    /// Marks a number as executed, with its reply.
+    pub(crate) fn executed(&mut self, number: u64, reply: Bytes, limits: ReplyLimits) {
+        let reply = Some(reply).filter(|reply| reply.len() <= limits.reply_bytes);
+        self.bytes += reply.as_ref().map_or(0, Bytes::len);
+        self.kept.insert(number, reply);
+        self.hashed.remove(&(number / BLOCK));
+        while let Some((oldest, reply)) =
+            self.kept.get_min().cloned().filter(|(oldest, _)| self.is_too_old(*oldest, limits))
+        {
+            self.bytes -= reply.map_or(0, |reply| reply.len());
+            self.kept.remove(&oldest);
+            self.hashed.remove(&(oldest / BLOCK));
+        }
+        while self.bytes > limits.total_bytes {
+            self.forget_oldest_reply();
+        }
+    }
+
+    fn forget_oldest_reply(&mut self) {
+        let oldest = self.kept.iter().find(|(_, reply)| reply.is_some()).map(|(number, _)| *number);
+        let oldest = oldest.expect("`bytes` is the total size of the kept replies");
+        let reply = self.kept.insert(oldest, None).flatten();
+        self.bytes -= reply.map_or(0, |reply| reply.len());
+        self.hashed.remove(&(oldest / BLOCK));
+    }
+
+    /// The digest of the numbers and replies. Hashes only the blocks that have changed since the last call.
+    pub(crate) fn digest(&mut self) -> Digest {
+        let mut hasher = Hasher::new(Domain::Replies);
+        let mut next = self.kept.get_min().map(|(number, _)| number / BLOCK);
+        while let Some(block) = next {
+            let numbers = block * BLOCK..=block * BLOCK + (BLOCK - 1);
+            let digest = self.hashed.entry(block).or_insert_with(|| {
+                let mut buf = BytesMut::new();
+                for (number, reply) in self.kept.range(numbers.clone()) {
+                    encode_reply(*number, reply.as_ref(), &mut buf);
+                }
+                Hasher::new(Domain::ReplyBlock).bytes(&buf).finish()
+            });
+            hasher = hasher.u64(block).digest(digest);
+            let after = numbers.end().checked_add(1);
+            next = after.and_then(|after| self.kept.range(after..).next()).map(|(number, _)| number / BLOCK);
+        }
+        hasher.finish()
+    }
+
+    /// The approximate size in a snapshot, in bytes.
+    pub(crate) fn weight(&self) -> usize {
+        self.bytes + 16 * self.kept.len()
+    }
+}
+
+fn encode_reply(number: u64, reply: Option<&Bytes>, buf: &mut BytesMut) {
+    buf.put_u64_le(number);
+    buf.put_u8(reply.is_some().into());
+    if let Some(reply) = reply {
+        put_bytes(buf, reply);
+    }
+}
+
+impl Encode for Replies {
+    fn encode(&self, buf: &mut BytesMut) {
+        buf.put_u32_le(self.kept.len() as u32);
+        for (number, reply) in &self.kept {
+            encode_reply(*number, reply.as_ref(), buf);
+        }
+    }
+}
+
+impl Decode for Replies {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let mut replies = Self::default();
+        for _ in 0..reader.u32()? {
+            let number = reader.u64()?;
+            ascending("the number of a reply", number, replies.kept.get_max().map(|(last, _)| *last))?;
+            let reply = if reader.bool()? { Some(own(&reader.bytes()?)) } else { None };
+            replies.bytes += reply.as_ref().map_or(0, Bytes::len);
+            replies.kept.insert(number, reply);
+        }
+        Ok(replies)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const SMALL: ReplyLimits = ReplyLimits { window: 100, reply_bytes: 50, total_bytes: 1000 };
+
+    proptest! {
+        /// A replica that executed the requests and one that got the state in a snapshot compute the same digest.
+        #[test]
+        fn the_digest_depends_only_on_the_content(steps in prop::collection::vec((0_u64..400, 0_usize..80, any::<bool>()), 1..80)) {
+            let mut replies = Replies::default();
+            for (number, length, hash) in steps {
+                if matches!(replies.find(number, SMALL), Lookup::New) {
+                    replies.executed(number, vec![number as u8; length].into(), SMALL);
+                }
+                if hash {
+                    replies.digest();
+                }
+            }
+            let mut decoded = Replies::from_bytes(replies.to_bytes()).unwrap();
+            prop_assert_eq!(replies.digest(), decoded.digest());
+            let blocks = replies.kept.keys().map(|number| number / BLOCK).collect::<std::collections::BTreeSet<_>>();
+            prop_assert_eq!(replies.hashed.len(), blocks.len(), "digests of blocks that are gone are dropped");
+
+            let (number, reply) = replies.kept.get_max().cloned().unwrap();
+            let changed = match reply {
+                Some(_) => None,
+                None => Some(Bytes::new()),
+            };
+            decoded.kept.insert(number, changed);
+            let mut decoded = Replies::from_bytes(decoded.to_bytes()).unwrap();
+            prop_assert_ne!(replies.digest(), decoded.digest());
+        }
+    }
+
+    /// The decoded value must match the hashed bytes. If a later entry could replace an earlier one, the earlier one
+    /// would be hashed and counted, but not kept.
+    #[test]
+    fn numbers_out_of_order_cannot_be_decoded() {
+        let encoded = |numbers: &[u64]| {
+            let mut buf = BytesMut::new();
+            buf.put_u32_le(numbers.len() as u32);
+            for number in numbers {
+                buf.put_u64_le(*number);
+                buf.put_u8(1);
+                put_bytes(&mut buf, b"reply");
+            }
+            buf.freeze()
+        };
+        assert_eq!(Replies::from_bytes(encoded(&[3, 5])).unwrap().bytes, 10);
+        for wrong in [[5, 5], [5, 3]] {
+            assert_eq!(
+                Replies::from_bytes(encoded(&wrong)).unwrap_err(),
+                DecodeError::Invalid { what: "the number of a reply", value: wrong[1] }
+            );
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! Sessions: the executed commands of clients, with their replies.
+//!
+//! A session belongs to the principal that opened it. For everyone else it does not exist, so they can neither read its
+//! replies nor use up its sequence numbers. Whoever opens too many sessions evicts their own.
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, BytesMut};
+use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader};
+use imbl::OrdMap;
+
+use super::reply_cache::{Lookup, Replies, ReplyLimits};
+use crate::mvcc::hash::{Domain, Hasher};
+use crate::types::error::KvError;
+use crate::types::request::SessionTag;
+use crate::types::response::Reply;
+
+/// How many sessions are usually [kept](crate::Rules::max_sessions).
+pub const MAX_SESSIONS: usize = 10_000;
+
+/// How far a sequence number may lag behind its session's newest executed one and still be executed, or answered again.
+/// This limits the number of commands that a client may have in flight.
+pub const SESSION_WINDOW: u64 = 256;
+
+/// How many bytes of encoded replies a session keeps; the oldest are dropped first. This is enough for a window of
+/// plain writes, and limits all sessions together to 160 MB.
+pub const SESSION_REPLY_BYTES: usize = 16 * 1024;
+
+/// How much a session keeps.
+const LIMITS: ReplyLimits = ReplyLimits {
+    window: SESSION_WINDOW,
+    reply_bytes: SESSION_REPLY_BYTES,
+    total_bytes: SESSION_REPLY_BYTES,
+};
+
+/// How many consecutive session ids share a section. A snapshot transfers a section as a whole.
+const SECTION: u64 = 64;
+
+/// The user who opened a session; `None` if auth was not enabled.
+pub(crate) type Owner = Option<Digest>;
+
+/// All sessions.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sessions {
+    /// The id of the newest session; 0 before the first.
+    pub(crate) opened: u64,
+    /// The number of uses of any session, used as a clock to find the least recently used one.
+    pub(crate) uses: u64,
+    table: OrdMap<u64, Session>,
+    /// The sessions of each owner that has any, by their last use, oldest first.
+    by_use: OrdMap<Owner, OrdMap<u64, u64>>,
+}
+
+/// One session.
+#[derive(Clone, Debug)]
+struct Session {
+    owner: Owner,
+    last_use: u64,
+    replies: Replies,
+    /// `None` if it must be recomputed.
+    digest: Option<Digest>,
+}
+
+/// What to do with a command of a session.
+pub(crate) enum Admission {
+    /// Execute it, then call [`Sessions::executed`].
+    Execute,
+    /// It was executed earlier: return the same reply again.
+    Duplicate(Reply),
+}
+
+impl Sessions {
+    /// Opens a session and returns its id. If there are then more than `most` sessions, the owner who had the most loses
+    /// the least recently used one. The log determines the order of uses.
+    ///
+    /// Ids count on from the `seed` of the first session, so that those of different clusters do not overlap: a client
+    /// may outlive a cluster, and meet another one at the same addresses.
+    pub(crate) fn open(&mut self, owner: Owner, seed: u64, most: usize) -> u64 {
+        if self.table.len() >= most {
+            self.evict();
+        }
+        self.opened = 1 + if self.opened == 0 { seed >> 2 } else { self.opened };
+        self.uses += 1;
+        let session = Session { owner, last_use: self.uses, replies: Replies::default(), digest: None };
+        self.table.insert(self.opened, session);
+        self.by_use.entry(owner).or_default().insert(self.uses, self.opened);
+        self.opened
+    }
+
+    fn evict(&mut self) {
+        let Some((&owner, _)) = self.by_use.iter().max_by_key(|(_, sessions)| sessions.len()) else { return };
+        let sessions = self.by_use.entry(owner).or_default();
+        if let Some((last_use, id)) = sessions.get_min().copied() {
+            sessions.remove(&last_use);
+            self.table.remove(&id);
+        }
+        if sessions.is_empty() {
+            self.by_use.remove(&owner);
+        }
+    }
+
+    /// Closes all sessions of an owner.
+    pub(crate) fn close_all(&mut self, owner: Owner) {
+        for id in self.by_use.remove(&owner).unwrap_or_default().values() {
+            self.table.remove(id);
+        }
+    }
+
+    /// The number of sessions.
+    pub(crate) fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    /// Decides what to do with a command of `sender`. It counts as a use of their session in any case.
+    pub(crate) fn admit(&mut self, tag: SessionTag, sender: Owner) -> Result<Admission, KvError> {
+        let session = self.table.get_mut(&tag.session).filter(|session| session.owner == sender);
+        let session = session.ok_or(KvError::SessionExpired)?;
+        self.uses += 1;
+        let by_use = self.by_use.entry(sender).or_default();
+        by_use.remove(&session.last_use);
+        by_use.insert(self.uses, tag.session);
+        session.last_use = self.uses;
+        session.digest = None;
+        session.admit(tag.sequence)
+    }
+
+    /// Keeps the reply of a command that was executed.
+    pub(crate) fn executed(&mut self, tag: SessionTag, reply: &Reply) {
+        if let Some(session) = self.table.get_mut(&tag.session) {
+            session.replies.executed(tag.sequence, reply.to_bytes(), LIMITS);
+        }
+    }
+
+    /// The digests of the sections that are not empty, by section number.
+    pub(crate) fn section_digests(&mut self) -> BTreeMap<u64, Digest> {
+        let stale: Vec<u64> =
+            self.table.iter().filter(|(_, session)| session.digest.is_none()).map(|(id, _)| *id).collect();
+        for id in stale {
+            if let Some(session) = self.table.get_mut(&id) {
+                session.digest = Some(session.compute_digest(id));
+            }
+        }
+        let mut sections: BTreeMap<u64, Hasher> = BTreeMap::new();
+        for (id, session) in &self.table {
+            let number = id / SECTION;
+            let hasher = sections.remove(&number).unwrap_or_else(|| Hasher::new(Domain::SessionSection));
+            let digest = session.digest.as_ref().expect("stale digests were computed above");
+            sections.insert(number, hasher.digest(digest));
+        }
+        sections.into_iter().map(|(number, hasher)| (number, hasher.finish())).collect()
+    }
+
+    /// Encodes one section.
+    pub(crate) fn encode_section(&self, number: u64, buf: &mut BytesMut) {
+        let first = number * SECTION;
+        let sessions = || self.table.range(first..=first + (SECTION - 1));
+        buf.put_u32_le(sessions().count() as u32);
+        for (id, session) in sessions() {
+            buf.put_u64_le(*id);
+            buf.put_u8(session.owner.is_some().into());
+            session.owner.iter().for_each(|owner| owner.encode(buf));
+            session.encode(buf);
+        }
+    }
+
+    /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`]. Sessions
+    /// had no owners in the previous format.
+    pub(crate) fn decode_section(
+        reader: &mut Reader,
+        has_owners: bool,
+    ) -> Result<(Section, Digest), DecodeError> {
+        let (mut sessions, mut hasher) = (Vec::new(), Hasher::new(Domain::SessionSection));
+        for _ in 0..reader.u32()? {
+            let id = reader.u64()?;
+            let owner = if has_owners && reader.bool()? { Some(Digest::decode(reader)?) } else { None };
+            let mut session = Session { owner, ..Session::decode(reader)? };
+            let digest = session.compute_digest(id);
+            session.digest = Some(digest);
+            hasher = hasher.digest(&digest);
+            sessions.push((id, session));
+        }
+        Ok((Section(sessions), hasher.finish()))
+    }
+
+    /// Adds a section whose digest was verified.
+    pub(crate) fn restore_section(&mut self, section: Section) {
+        for (id, session) in section.0 {
+            self.by_use.entry(session.owner).or_default().insert(session.last_use, id);
+            self.table.insert(id, session);
+        }
+    }
+
+    /// The approximate size of each section in a snapshot, in bytes.
+    pub(crate) fn weights(&self) -> BTreeMap<u64, usize> {
+        let mut weights = BTreeMap::new();
+        for (id, session) in &self.table {
+            *weights.entry(id / SECTION).or_default() += 64 + session.replies.weight();
+        }
+        weights
+    }
+}
+
+/// The sessions of one section of a snapshot.
+#[derive(Debug)]
+pub(crate) struct Section(Vec<(u64, Session)>);
+
+impl Session {
+    fn admit(&self, sequence: u64) -> Result<Admission, KvError> {
+        match self.replies.find(sequence, LIMITS) {
+            Lookup::Reply(reply) => {
+                let reply = Reply::from_bytes(reply).expect("a kept reply was encoded by this store");
+                Ok(Admission::Duplicate(reply))
+            }
+            Lookup::Lost => Err(KvError::SessionReplyLost),
+            Lookup::TooOld => Err(KvError::SessionSequenceTooOld),
+            // Sequence numbers start at 1.
+            Lookup::New if sequence == 0 => Err(KvError::SessionSequenceTooOld),
+            Lookup::New => Ok(Admission::Execute),
+        }
+    }
+
+    fn compute_digest(&mut self, id: u64) -> Digest {
+        let hasher = Hasher::new(Domain::Session).u64(id).u64(self.last_use).digest(&self.replies.digest());
+        self.owner.iter().fold(hasher, Hasher::digest).finish()
+    }
+}
+
+impl Encode for Session {
+    fn encode(&self, buf: &mut BytesMut) {
+        buf.put_u64_le(self.last_use);
+        self.replies.encode(buf);
+    }
+}
+
+impl Decode for Session {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { owner: None, last_use: reader.u64()?, replies: Replies::decode(reader)?, digest: None })
+    }
+}

@@ -1,0 +1,145 @@
+//! The deterministic store that the cluster replicates: keys with revisions, transactions, sessions, snapshots, and a
+//! digest that lets replicas compare their states.
+//!
+//! # The idea
+//!
+//! A [`Store`] is a value. [`Store::apply`] executes the slots that a protocol has ordered, and returns the answers to
+//! their commands. It uses no clock, disk or random numbers, so equal slots produce equal stores. It behaves like etcd
+//! (revisions, ranges, transactions, compaction, error texts), with its own types that map one to one to etcd's
+//! messages: [`Op`], [`Response`], [`KvError`].
+//!
+//! All large data is in persistent structures whose nodes are shared between clones. So a snapshot is a clone
+//! ([`Store::freeze`]) that another thread can write out while the store continues, and a model checker can keep
+//! thousands of stores that differ only slightly.
+//!
+//! ```text
+//! state digest ─┬─ applied index, revision, compacted, progress of the compaction, counters of sessions and leases, alarms
+//!               ├─ users, roles and permissions, the validity of tokens, the votes of the members
+//!               ├─ requests: a section for each origin ── its ids, or its lives ── replies
+//!               ├─ sections of 64 sessions ── session ── replies
+//!               ├─ 64 sections of leases
+//!               └─ root ── 64 groups ── 64 buckets each: hash chain over blocks of 64 histories
+//!                                       └─ history of a key: hash chain over its versions
+//! ```
+//!
+//! # Exactly once
+//!
+//! A command can appear in the order twice for two reasons, and the store handles each in its own way:
+//!
+//! - **The same proposal twice**: a node forwarded it again because it got no answer. Both copies carry the same
+//!   [`RequestId`](consensusctl_core::RequestId). The [`Retention`] determines how much the store remembers about these
+//!   ids:
+//!   - [`Retention::Ids`], where a client trusts the answer of the node that it asked: for each origin, which counters
+//!     of its newest life were executed, within [`REQUEST_WINDOW`]. The second copy gets no answer, because the first
+//!     one had it. A request behind the window or from an older life is not executed, because the store no longer knows
+//!     whether it already was.
+//!   - [`Retention::Replies`], where clients count equal answers: for each origin up to [`REPLY_LIVES`] lives, and for
+//!     each life, which of the last [`REPLY_WINDOW`] counters were executed and what the replies were. The second copy
+//!     gets the same reply, byte for byte, even after a restart or a snapshot. Lives are processes that share a
+//!     client's key, and they do not affect each other. If there is one life too many, the store drops the one that was
+//!     idle the longest. From then on, it accepts no new life with a number up to the dropped one, because it no longer
+//!     knows what such a life had executed. Replies above [`SESSION_REPLY_BYTES`], and the oldest ones beyond
+//!     [`LIFE_REPLY_BYTES`] per life, are not kept; the store then only remembers that the request was executed. This
+//!     limits an origin to 32 MiB of replies and 1 MiB of ids. There are only as many origins as client keys, because a
+//!     protocol orders no other requests.
+//! - **A new proposal for the same command**: a client retried, perhaps at another node. Both proposals carry the same
+//!   [`SessionTag`]. For each session, the store remembers which sequence numbers within [`SESSION_WINDOW`] were
+//!   executed and what the replies were. A retry gets the same reply.
+//!
+//! A session is opened by a command of its own, [`Op::OpenSession`], and its id is never used again. If a session began
+//! implicitly with its first command, this would save a command. But then a late retry of the first command of an
+//! expired session would look like a new session, and be executed again. With explicit sessions, the id shows that the
+//! session is gone, and the store refuses the command ([`KvError::SessionExpired`]). A client that opens a session
+//! twice because an answer was lost leaves an unused session behind, which eventually expires.
+//!
+//! Sessions expire in log order: if there are more than [`MAX_SESSIONS`], the user who has the most loses the least
+//! recently used one. If a reply is no longer kept (see [`SESSION_REPLY_BYTES`]), a retry gets [`KvError::SessionReplyLost`]: the command was
+//! executed, but its reply is gone.
+//!
+//! # Leases
+//!
+//! Time is not part of the state. The replicas measure it, and use commands to [report](Maintenance::ExpireLeases) expired
+//! leases. A lease ends when [enough](Rules::findings) of them agree; see [`Leases`].
+//!
+//! # Who may do what
+//!
+//! A proposal carries a [`Payload`]: the command of a client with its [`Credential`], or the [`Maintenance`] that a member
+//! asks for. The store authenticates and authorizes each command when it executes it, before it looks at its session.
+//! A session belongs to the user who opened it. See also [`Token`], and the table in `authorize.rs`.
+//!
+//! # Invariants
+//!
+//! 1. Slots are executed in order, each once. [`Store::applied`] is the last one.
+//! 2. Any bytes have a defined effect: a command is executed or refused, and never causes a panic. A refused command
+//!    changes no key and no revision.
+//! 3. A revision identifies one state. All writes of a command share a revision. Anything that changes no key (reads,
+//!    no-ops, sessions, duplicates, refusals, compactions) does not change the revision.
+//! 4. A transaction that has passed its checks cannot fail halfway, unless its result is too large: no put follows a
+//!    delete of its key, so a value that a put should keep still exists when the put is executed.
+//! 5. Equal states have equal digests, whether they were reached by commands or from a snapshot, and no matter when
+//!    digests were computed. Different states have different digests, even if an attacker chooses the keys and values:
+//!    hashes are chained and listed, never summed.
+//! 6. Parts that match a manifest, and a manifest that matches a state digest, form the state with that digest.
+//! 7. No piece of a snapshot is larger than [`MAX_PIECE_BYTES`], whatever the state, as long as no request exceeds the
+//!    API's size limit.
+//! 8. The writes from the compacted revision on are in an index, each with its version in the history of its key. So a
+//!    watch can start at any revision that can be read, on every replica alike, even on one that installed a snapshot.
+//!
+//! # Deviations from etcd
+//!
+//! - A put of a key that is covered by a delete *from a key on* (the range end is one zero byte) in the same branch is
+//!   refused as a duplicate key, as with any other delete. etcd accepts it, because it looks up the key in an interval
+//!   that ends before it starts.
+//! - Entries that compare equal in a sort stay in key order, even if the sort is descending. etcd does not define their
+//!   order.
+//! - A command whose result exceeds [`MAX_RESULT_BYTES`] is refused, and changes nothing ([`KvError::ResultTooLarge`]).
+//!   Under BFT, the commands of a slot share this limit.
+//! - A transaction is refused if it examines more than 384 ranges, or more than a million keys apart from its largest range.
+//!   etcd has no such limit.
+
+mod apply;
+mod auth;
+mod codec;
+mod config;
+mod dedup;
+mod maintenance;
+mod model;
+mod mvcc;
+mod snapshot;
+mod store;
+mod types;
+mod watch;
+
+pub use auth::authorize::SystemPrincipal;
+pub use auth::request::{
+    Access, Action, AuthOp, AuthResult, AuthStatus, Challenge, Password, Permission, ROOT, Validity,
+};
+pub use auth::token::{Delegation, TOKEN_LIFETIME, Token};
+pub use codec::MAX_TXN_DEPTH;
+pub use config::{COMPACTION_STEP, Rules};
+pub use dedup::client_table::{LIFE_REPLY_BYTES, REPLY_LIVES, REPLY_WINDOW};
+pub use dedup::ids::REQUEST_WINDOW;
+pub use dedup::session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
+pub use dedup::{Answered, Retention};
+pub use maintenance::auto_compaction::HistoryLimits;
+pub use maintenance::expiry::Expiry;
+pub use maintenance::voter::Upkeep;
+pub use maintenance::votes::Vote;
+pub use model::Model;
+pub use mvcc::lease::{Leases, MAX_LEASE_TTL, MIN_LEASE_TTL, Renewal};
+pub use snapshot::restore::{DecodedPiece, Restore, RestoreError};
+pub use snapshot::{FORMAT as SNAPSHOT_FORMAT, Frozen, MAX_PIECE_BYTES, PIECE_BYTES};
+pub use store::Store;
+pub use types::changes::{Change, Changes, Compacted};
+pub use types::error::{ErrorClass, KvError};
+pub use types::interval::KeyRange;
+pub use types::payload::{Credential, Maintenance, Payload, Read};
+pub use types::request::*;
+pub use types::response::*;
+pub use types::validate::{Limits, validate};
+pub use watch::event_buffer::{Recent, Update};
+pub use watch::response::{Lacking, Notice, NoticeKind, WatchError, WatchRequest};
+pub use watch::stream::{NOTICE_BYTES, Watches};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,82 @@
+//! [`Alarms`]: problems that an operator should know about, as in etcd.
+//!
+//! An alarm that concerns the whole cluster makes the store refuse writes until it is disarmed. One that concerns a single
+//! node refuses nothing, because the others can continue.
+
+use std::collections::BTreeSet;
+
+use consensusctl_core::NodeId;
+
+use crate::config::Rules;
+use crate::types::error::KvError;
+use crate::types::request::{Alarm, AlarmKind, AlarmOp, LeaseOp, Op};
+
+/// The alarms that were raised and not yet disarmed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Alarms(pub(crate) BTreeSet<Alarm>);
+
+impl Alarms {
+    /// Executes an operation, and returns the alarms that it concerned.
+    pub(crate) fn execute(&mut self, rules: &Rules, op: AlarmOp) -> Result<Vec<Alarm>, KvError> {
+        match op {
+            AlarmOp::Raise(alarm) => {
+                let is_known = alarm.member == NodeId::ZERO || rules.members.contains(&alarm.member);
+                if !is_known {
+                    return Err(KvError::MemberNotFound);
+                }
+                self.0.insert(alarm);
+                Ok(vec![alarm])
+            }
+            AlarmOp::Disarm(alarm) => Ok(self.0.take(&alarm).into_iter().collect()),
+            AlarmOp::List => Ok(self.0.iter().copied().collect()),
+        }
+    }
+
+    /// The error for writes that add data, if there is a reason to refuse them.
+    pub(crate) fn refusal(&self) -> Option<KvError> {
+        let has = |kind| self.0.contains(&Alarm { kind, member: NodeId::ZERO });
+        if has(AlarmKind::Corrupt) {
+            Some(KvError::Corrupt)
+        } else if has(AlarmKind::NoSpace) {
+            Some(KvError::NoSpace)
+        } else {
+            None
+        }
+    }
+
+    /// Refuses an operation if there is a reason.
+    pub(crate) fn check(&self, op: &Op) -> Result<(), KvError> {
+        match self.refusal() {
+            Some(KvError::Corrupt) if changes_data(op) => Err(KvError::Corrupt),
+            Some(KvError::NoSpace) if adds_data(op) => Err(KvError::NoSpace),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Whether an operation may change keys, leases or the history. Leases still expire.
+fn changes_data(op: &Op) -> bool {
+    match op {
+        Op::Put(_)
+        | Op::DeleteRange(_)
+        | Op::Compact(_)
+        | Op::Lease(LeaseOp::Grant { .. } | LeaseOp::Revoke(_)) => true,
+        Op::Txn(txn) => !txn.is_read_only(),
+        Op::Range(_)
+        | Op::ContinueCompaction
+        | Op::OpenSession
+        | Op::Lease(_)
+        | Op::Alarm(_)
+        | Op::Auth(_)
+        | Op::Freeze => false,
+    }
+}
+
+/// Whether an operation may need more space. Deletions do, too, but only until the next compaction.
+fn adds_data(op: &Op) -> bool {
+    match op {
+        Op::Put(_) | Op::Lease(LeaseOp::Grant { .. }) => true,
+        Op::Txn(txn) => txn.puts(),
+        _ => false,
+    }
+}

@@ -1,0 +1,97 @@
+//! [`AutoCompaction`]: decides when old revisions may be compacted.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use consensusctl_core::Time;
+
+/// How much of the history is kept. If there are several limits, the history is kept for as long as any of them asks for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HistoryLimits {
+    /// The number of revisions.
+    pub revisions: Option<u64>,
+    /// How long old revisions stay readable.
+    pub time: Option<Duration>,
+}
+
+/// A compaction waits until a tenth more than the limit has accumulated, so that each discards many revisions.
+const SLACK: u32 = 10;
+
+/// Knows when the latest revisions were reached.
+#[derive(Clone, Debug)]
+pub(crate) struct AutoCompaction {
+    limits: HistoryLimits,
+    /// Times and the revisions that the store had reached by then, the oldest first.
+    reached: VecDeque<(Time, i64)>,
+}
+
+impl AutoCompaction {
+    /// Keeps the history within these limits.
+    pub(crate) fn new(limits: HistoryLimits) -> Self {
+        Self { limits, reached: VecDeque::new() }
+    }
+
+    /// Returns the revision to compact at, if it is time to. Must be called regularly.
+    pub(crate) fn check(&mut self, now: Time, revision: i64, compacted: i64) -> Option<i64> {
+        let by_number = self.limits.revisions.map(|kept| {
+            let slack = (kept / u64::from(SLACK)).max(1) as i64;
+            let oldest = revision.saturating_sub_unsigned(kept);
+            if oldest - compacted.max(1) >= slack { oldest } else { 0 }
+        });
+        let by_time = self.limits.time.map(|time| self.reached_before(now, time, revision));
+        let oldest = by_number.into_iter().chain(by_time).min()?;
+        (oldest > compacted.max(1)).then_some(oldest)
+    }
+
+    /// The revision that the store had reached this long ago; 0 if that is unknown.
+    fn reached_before(&mut self, now: Time, time: Duration, revision: i64) -> i64 {
+        if self.reached.back().is_none_or(|(last, _)| now.since(*last) >= time / SLACK) {
+            self.reached.push_back((now, revision));
+        }
+        let is_old = |(at, _): &(Time, i64)| now.since(*at) >= time;
+        while self.reached.get(1).is_some_and(is_old) {
+            self.reached.pop_front();
+        }
+        self.reached.front().filter(|reached| is_old(reached)).map_or(0, |(_, revision)| *revision)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Time {
+        Time::from_origin(Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn a_number_of_revisions_is_kept() {
+        let mut auto = AutoCompaction::new(HistoryLimits { revisions: Some(100), time: None });
+        assert_eq!(auto.check(at(0), 100, -1), None);
+        assert_eq!(auto.check(at(0), 110, -1), None, "too few to be worth it");
+        assert_eq!(auto.check(at(0), 111, -1), Some(11));
+        assert_eq!(auto.check(at(0), 120, 11), None);
+        assert_eq!(auto.check(at(0), 121, 11), Some(21));
+    }
+
+    #[test]
+    fn revisions_are_kept_for_a_time() {
+        let limits = HistoryLimits { revisions: None, time: Some(Duration::from_secs(100)) };
+        let mut auto = AutoCompaction::new(limits);
+        let compactions: Vec<(u64, i64)> = (0..=130)
+            .filter_map(|second| Some((second, auto.check(at(second), 10 * second as i64, -1)?)))
+            .filter(|(second, _)| second % 10 == 0)
+            .collect();
+        assert_eq!(compactions, [(110, 100), (120, 200), (130, 300)], "after 100 s, as far as it is known");
+        assert_eq!(auto.check(at(131), 1310, 300), None, "nothing new is old enough");
+    }
+
+    #[test]
+    fn the_more_generous_limit_counts() {
+        let limits = HistoryLimits { revisions: Some(10), time: Some(Duration::from_secs(100)) };
+        let mut auto = AutoCompaction::new(limits);
+        assert_eq!(auto.check(at(0), 50, -1), None);
+        assert_eq!(auto.check(at(100), 1000, -1), Some(50));
+        assert_eq!(auto.check(at(100), 55, -1), Some(45));
+    }
+}

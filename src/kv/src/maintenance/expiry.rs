@@ -1,0 +1,163 @@
+//! [`Expiry`]: measures the time since leases were renewed, and finds those that have expired.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use consensusctl_core::Time;
+
+use crate::{Finding, Leases, Renewal};
+
+/// How long to wait before a finding is returned again, if its lease still exists: other replicas may not agree yet, or
+/// the report may be lost.
+const REPEAT: Duration = Duration::from_secs(1);
+
+/// The maximum number of findings returned at once, so that no command takes long.
+const MAX_FINDINGS: usize = 1000;
+
+/// A replica's measure of the time since each renewal.
+///
+/// The time of a renewal starts when the replica first [sees](Self::check) it, which is after it was executed. So a
+/// finding may be late, but never early. After a restart of the node, all leases get their full time again. After the
+/// replica has fetched a state, so do leases with renewals that it had not seen.
+#[derive(Clone, Debug, Default)]
+pub struct Expiry {
+    /// All renewals up to this one have been seen.
+    seen: u64,
+    /// The latest renewal seen of each lease, and when it expires.
+    timers: BTreeMap<i64, (u64, Time)>,
+    /// The same leases, ordered by when they expire.
+    due: BTreeSet<(Time, i64)>,
+}
+
+impl Expiry {
+    /// Gives all leases their full time again, for example because a new leader does not know how much has passed.
+    pub fn restart(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Takes new renewals into account, and returns the leases that have expired.
+    pub fn check(&mut self, now: Time, leases: &Leases) -> Vec<Finding> {
+        if leases.latest_renewal() < self.seen {
+            self.restart(); // The state was wrong and was replaced by an older one.
+        }
+        leases.renewed_after(self.seen).for_each(|renewal| self.start(renewal, now));
+        self.seen = leases.latest_renewal();
+        if self.timers.len() != leases.len() {
+            self.reconcile(now, leases);
+        }
+        let mut findings = Vec::new();
+        while findings.len() < MAX_FINDINGS
+            && let Some((at, lease)) = self.due.first().copied().filter(|(at, _)| *at <= now)
+        {
+            self.due.remove(&(at, lease));
+            let Some((renewal, due)) = self.timers.get_mut(&lease) else { continue };
+            let finding = Finding { lease, renewal: *renewal };
+            if !leases.is_current(finding) {
+                self.reconcile(now, leases);
+                continue;
+            }
+            *due = now + REPEAT;
+            self.due.insert((*due, lease));
+            findings.push(finding);
+        }
+        findings
+    }
+
+    /// How much of a renewal's time is left.
+    pub fn remaining(&self, renewal: Renewal, now: Time) -> Duration {
+        match self.timers.get(&renewal.lease) {
+            Some((number, due)) if *number == renewal.number => due.since(now),
+            _ => time_of(renewal),
+        }
+    }
+
+    fn start(&mut self, renewal: Renewal, now: Time) {
+        let due = now + time_of(renewal);
+        if let Some((_, before)) = self.timers.insert(renewal.lease, (renewal.number, due)) {
+            self.due.remove(&(before, renewal.lease));
+        }
+        self.due.insert((due, renewal.lease));
+    }
+
+    /// Forgets leases that have ended, and starts timers for unknown leases with old renewals, which appear when the
+    /// state is replaced. If the number of leases happens to be the same, this is noticed when one of the old ones is
+    /// due.
+    fn reconcile(&mut self, now: Time, leases: &Leases) {
+        let due = &mut self.due;
+        self.timers.retain(|lease, (renewal, at)| {
+            let is_current = leases.is_current(Finding { lease: *lease, renewal: *renewal });
+            if !is_current {
+                due.remove(&(*at, *lease));
+            }
+            is_current
+        });
+        for renewal in leases.renewed_after(0) {
+            if !self.timers.contains_key(&renewal.lease) {
+                self.start(renewal, now);
+            }
+        }
+    }
+}
+
+fn time_of(renewal: Renewal) -> Duration {
+    Duration::from_secs(renewal.ttl.unsigned_abs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{LeaseOp, Op, Store};
+
+    fn at(seconds: u64) -> Time {
+        Time::from_origin(Duration::from_secs(seconds))
+    }
+
+    fn lease(store: &mut Store, op: LeaseOp) {
+        store.execute(&Op::Lease(op)).unwrap();
+    }
+
+    fn over(expiry: &mut Expiry, seconds: u64, store: &Store) -> Vec<i64> {
+        expiry.check(at(seconds), store.leases()).into_iter().map(|finding| finding.lease).collect()
+    }
+
+    #[test]
+    fn a_lease_is_over_when_its_time_has_passed_since_the_last_renewal() {
+        let (mut store, mut expiry) = (Store::new(), Expiry::default());
+        lease(&mut store, LeaseOp::Grant { id: 1, ttl: 10 });
+        lease(&mut store, LeaseOp::Grant { id: 2, ttl: 10 });
+        assert!(over(&mut expiry, 5, &store).is_empty());
+        assert!(over(&mut expiry, 14, &store).is_empty());
+        lease(&mut store, LeaseOp::KeepAlive(vec![1]));
+        assert_eq!(over(&mut expiry, 15, &store), [2]);
+        assert!(over(&mut expiry, 15, &store).is_empty(), "it was just reported");
+        assert_eq!(over(&mut expiry, 16, &store), [2], "the report had no effect");
+        lease(&mut store, LeaseOp::Revoke(2));
+        assert!(over(&mut expiry, 24, &store).is_empty());
+        assert_eq!(over(&mut expiry, 25, &store), [1]);
+    }
+
+    #[test]
+    fn after_a_restart_leases_get_their_whole_time_again() {
+        let (mut store, mut expiry) = (Store::new(), Expiry::default());
+        lease(&mut store, LeaseOp::Grant { id: 1, ttl: 10 });
+        assert!(over(&mut expiry, 0, &store).is_empty());
+        expiry.restart();
+        assert!(over(&mut expiry, 9, &store).is_empty());
+        assert!(over(&mut expiry, 18, &store).is_empty());
+        assert_eq!(over(&mut expiry, 19, &store), [1]);
+    }
+
+    #[test]
+    fn the_leases_of_a_state_that_replaced_a_wrong_one_are_found() {
+        let (mut wrong, mut right, mut expiry) = (Store::new(), Store::new(), Expiry::default());
+        lease(&mut wrong, LeaseOp::Grant { id: 1, ttl: 10 });
+        lease(&mut right, LeaseOp::Grant { id: 2, ttl: 10 });
+        lease(&mut right, LeaseOp::Grant { id: 3, ttl: 10 });
+        assert!(over(&mut expiry, 0, &wrong).is_empty());
+        assert!(over(&mut expiry, 1, &right).is_empty());
+        assert_eq!(over(&mut expiry, 11, &right), [3], "lease 2 is noticed now");
+        lease(&mut right, LeaseOp::Revoke(3));
+        assert!(over(&mut expiry, 20, &right).is_empty());
+        assert_eq!(over(&mut expiry, 21, &right), [2]);
+    }
+}

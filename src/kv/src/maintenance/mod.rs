@@ -1,0 +1,7 @@
+//! What members ask of the store by vote: lease expiry, compaction, alarms and the time.
+
+pub(crate) mod alarm;
+pub(crate) mod auto_compaction;
+pub(crate) mod expiry;
+pub(crate) mod voter;
+pub(crate) mod votes;

@@ -1,0 +1,298 @@
+//! [`Bucket`]: the histories of the keys whose hashes begin alike.
+
+use std::ops::Range;
+use std::sync::OnceLock;
+
+use consensusctl_core::Digest;
+
+use super::hash::{Domain, EMPTY, Hasher};
+use super::history::{Compaction, History, Size};
+use super::version::{Content, Moment, Version};
+use crate::types::key::Key;
+
+/// How many histories of a bucket are hashed together. A snapshot transfers such a block as a whole, unless it is too
+/// large.
+pub(crate) const BLOCK: usize = 64;
+
+/// The number of bits in a [`Name`] that follow the number of its bucket.
+const PLACE_BITS: u32 = 52;
+
+/// The first bytes of a key's hash. They determine its place in the tree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Name(u64);
+
+impl Name {
+    /// A key's full hash, which is the start of its history's chain.
+    pub(crate) fn hash(key: &[u8]) -> Digest {
+        Hasher::new(Domain::Key).bytes(key).finish()
+    }
+
+    pub(crate) fn from_hash(hash: &Digest) -> Self {
+        let mut front = [0; 8];
+        front.copy_from_slice(&hash.0[..8]);
+        Self(u64::from_be_bytes(front))
+    }
+
+    pub(crate) fn of(key: &[u8]) -> Self {
+        Self::from_hash(&Self::hash(key))
+    }
+
+    pub(crate) fn bucket(self) -> usize {
+        (self.0 >> PLACE_BITS) as usize
+    }
+
+    /// How many of a bucket's `count` names are expected before this one.
+    fn expected_position(self, count: usize) -> usize {
+        let place = self.0 & ((1 << PLACE_BITS) - 1);
+        ((u128::from(place) * count as u128) >> PLACE_BITS) as usize
+    }
+}
+
+/// What was done to compact a bucket.
+#[derive(Debug)]
+pub(crate) struct Compacted {
+    /// One for the bucket, one for each key in it, and one for each version of the keys that were compacted.
+    pub(crate) work: usize,
+    /// The keys that no longer have a history.
+    pub(crate) removed: Vec<Key>,
+    /// The size of what was dropped.
+    pub(crate) freed: Size,
+}
+
+/// A history and its place in the bucket. The name and the chain are copies that avoid reading the key and the history,
+/// which are elsewhere in memory.
+#[derive(Clone, Debug)]
+pub(crate) struct Slot {
+    name: Name,
+    /// The history's [chain](History::chain).
+    pub(crate) chain: Digest,
+    pub(crate) history: History,
+}
+
+impl Slot {
+    /// A history from a snapshot.
+    pub(crate) fn new(history: History) -> Self {
+        let hash = Name::hash(history.key());
+        let (name, chain) = (Name::from_hash(&hash), history.chain(&hash));
+        Self { name, chain, history }
+    }
+
+    /// A history whose chain is known.
+    pub(crate) fn with_chain(history: History, chain: Digest) -> Self {
+        Self { name: Name::of(history.key()), chain, history }
+    }
+
+    fn push(&mut self, content: &Content<&[u8]>) {
+        self.chain = content.link(&self.chain);
+        self.history.push(Version::new(self.history.key().clone(), content));
+    }
+}
+
+/// A part of the histories, sorted by name, or by key if names collide.
+#[derive(Clone, Debug)]
+pub(crate) struct Bucket {
+    /// Computed when it is needed, by whichever clone of the store needs it first.
+    digest: OnceLock<Digest>,
+    slots: Vec<Slot>,
+}
+
+impl Bucket {
+    pub(crate) fn new() -> Self {
+        Self { digest: EMPTY.into(), slots: Vec::new() }
+    }
+
+    /// The slots, in the order in which they are hashed.
+    pub(crate) fn slots(&self) -> &[Slot] {
+        &self.slots
+    }
+
+    /// The digest of everything that precedes each block.
+    pub(crate) fn before_blocks(&self) -> Vec<Digest> {
+        // The digest after the last block is that of the bucket, and is not needed.
+        let blocks = self.slots.len().div_ceil(BLOCK);
+        let later = self.slots.chunks(BLOCK).scan(EMPTY, |before, block| {
+            *before = block_digest(before, chains(block));
+            Some(*before)
+        });
+        std::iter::once(EMPTY).chain(later).take(blocks).collect()
+    }
+
+    pub(crate) fn histories(&self) -> impl ExactSizeIterator<Item = (Name, &History)> {
+        self.slots.iter().map(|slot| (slot.name, &slot.history))
+    }
+
+    /// The bucket's digest.
+    pub(crate) fn digest(&self) -> &Digest {
+        self.digest.get_or_init(|| digest_of(&self.slots))
+    }
+
+    fn find(&self, name: Name, key: &[u8]) -> Result<usize, usize> {
+        let Range { start, end } = self.around(name);
+        let order = |slot: &Slot| slot.name.cmp(&name).then_with(|| slot.history.key()[..].cmp(key));
+        self.slots[start..end].binary_search_by(order).map(|at| start + at).map_err(|at| start + at)
+    }
+
+    /// A few slots, before which all names are lower than this one, and after which all are higher.
+    ///
+    /// In a large store, nearly every step of a binary search would wait for memory. Names are spread evenly, so interpolation
+    /// gets close in three steps. If someone has chosen keys whose names are not, the time is still logarithmic.
+    fn around(&self, name: Name) -> Range<usize> {
+        let count = self.slots.len();
+        let expected = name.expected_position(count);
+        let correct = |at: usize| {
+            let expected_there = self.slots.get(at).map_or(count, |slot| slot.name.expected_position(count));
+            (at + expected).saturating_sub(expected_there).min(count)
+        };
+        let guess = correct(correct(expected));
+        let (mut start, mut end) = (guess, guess);
+        while start > 0 && self.slots[start - 1].name >= name {
+            start = start.saturating_sub(guess - start + 2);
+        }
+        while end < count && self.slots[end].name <= name {
+            end = count.min(end + (end - guess + 2));
+        }
+        start..end
+    }
+
+    /// The history of a key.
+    pub(crate) fn get(&self, name: Name, key: &[u8]) -> Option<&History> {
+        self.find(name, key).ok().map(|at| &self.slots[at].history)
+    }
+
+    /// Whether the digest has been computed.
+    pub(crate) fn is_hashed(&self) -> bool {
+        self.digest.get().is_some()
+    }
+
+    /// Inserts slots from a snapshot before the existing ones. Their order is not checked: if it is wrong, so is the
+    /// digest.
+    pub(crate) fn restore(&mut self, slots: Vec<Slot>) {
+        self.digest.take();
+        self.make_room(slots.len());
+        self.slots.splice(0..0, slots);
+    }
+
+    /// Grows in small steps. All buckets have about the same size, so doubling would waste half of all their memory at once.
+    fn make_room(&mut self, slots: usize) {
+        if self.slots.capacity() - self.slots.len() < slots {
+            self.slots.reserve_exact(slots.max(self.slots.len() / 16));
+        }
+    }
+
+    /// Appends a version to a key's history, or starts the history if there is none. `version` creates it from the last
+    /// version. Returns the key in the history's own allocation, and the size that was added.
+    pub(crate) fn push<'a>(
+        &mut self,
+        hash: &Digest,
+        key: &[u8],
+        version: impl FnOnce(Option<&Version>) -> Content<&'a [u8]>,
+    ) -> (Key, Size) {
+        self.digest.take();
+        let name = Name::from_hash(hash);
+        match self.find(name, key) {
+            Ok(at) => {
+                let slot = &mut self.slots[at];
+                slot.push(&version(Some(slot.history.last())));
+                (slot.history.key().clone(), Size::of(slot.history.last()))
+            }
+            Err(at) => {
+                let (key, version) = (Key::from(key), version(None));
+                let chain = version.link(hash);
+                let history = History::new(Version::new(key.clone(), &version));
+                let added = history.size();
+                self.make_room(1);
+                self.slots.insert(at, Slot { name, chain, history });
+                (key, added)
+            }
+        }
+    }
+
+    /// Appends a tombstone to the history of a key that exists.
+    pub(crate) fn delete(&mut self, name: Name, key: &[u8], at: Moment) {
+        self.digest.take();
+        let found = self.find(name, key).expect("a key that exists has a history");
+        self.slots[found].push(&Content { at, create: 0, count: 0, value: None, lease: 0 });
+    }
+
+    /// Whether there is anything that is not needed to read the keys at `revision` or later.
+    pub(crate) fn can_compact(&self, revision: i64) -> bool {
+        self.slots.iter().any(|slot| slot.history.compaction(revision) != Compaction::Nothing)
+    }
+
+    /// Drops what is not needed to read the keys at `revision` or later.
+    pub(crate) fn compact(&mut self, revision: i64) -> Compacted {
+        self.digest.take();
+        let mut compacted =
+            Compacted { work: 1 + self.slots.len(), removed: Vec::new(), freed: Size::default() };
+        self.slots.retain_mut(|slot| {
+            let compaction = slot.history.compaction(revision);
+            if compaction == Compaction::Nothing {
+                return true;
+            }
+            // The versions that stay are copied and hashed again.
+            compacted.work += slot.history.len();
+            compacted.freed += slot.history.size();
+            if let Compaction::Oldest(count) = compaction {
+                slot.history.drop_oldest(count);
+                slot.chain = slot.history.chain(&Name::hash(slot.history.key()));
+                compacted.freed -= slot.history.size();
+                return true;
+            }
+            compacted.removed.push(Key::clone(slot.history.key()));
+            false
+        });
+        compacted
+    }
+}
+
+/// The digests are hashed in order, not summed, because an attacker who can choose keys could otherwise forge a state
+/// with the same digest. Each block is chained to the ones before it, so that any block can be verified without the
+/// others.
+fn digest_of(slots: &[Slot]) -> Digest {
+    slots.chunks(BLOCK).fold(EMPTY, |before, block| block_digest(&before, chains(block)))
+}
+
+fn chains(slots: &[Slot]) -> impl Iterator<Item = &Digest> {
+    slots.iter().map(|slot| &slot.chain)
+}
+
+/// Computes the digest of a bucket up to the end of a block, from the digest of what precedes the block and the chains
+/// of its histories.
+pub(crate) fn block_digest<'a>(before: &Digest, chains: impl Iterator<Item = &'a Digest>) -> Digest {
+    let hasher = Hasher::new(Domain::Bucket).digest(before);
+    chains.fold(hasher, Hasher::digest).finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// With `bits` near their limit, names are spread evenly. With few, they are crowded and collide.
+        #[test]
+        fn keys_are_found_however_their_names_are_spread(
+            numbers in proptest::collection::vec(any::<u64>(), 0..300),
+            bits in prop_oneof![Just(PLACE_BITS), 0..PLACE_BITS],
+            base in any::<u64>(),
+        ) {
+            let mut bucket = Bucket::new();
+            let mut expected: Vec<(Name, [u8; 8])> = Vec::new();
+            for number in numbers {
+                let (name, key) = (Name(base ^ (number & ((1 << bits) - 1))), number.to_be_bytes());
+                let found = expected.binary_search(&(name, key));
+                prop_assert_eq!(bucket.find(name, &key), found);
+                let Err(at) = found else { continue };
+                let mut hash = Digest::default();
+                hash.0[..8].copy_from_slice(&name.0.to_be_bytes());
+                let first = Moment { revision: 1, sub: 0 };
+                bucket.push(&hash, &key, |_| Content { at: first, create: 1, count: 1, value: Some(&[]), lease: 0 });
+                expected.insert(at, (name, key));
+            }
+            for (at, (name, key)) in expected.iter().enumerate() {
+                prop_assert_eq!(bucket.find(*name, key), Ok(at));
+            }
+        }
+    }
+}

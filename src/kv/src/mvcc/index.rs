@@ -1,0 +1,225 @@
+//! [`Index`]: all keys in order, with fast counts.
+//!
+//! The keys are in leaves, and each leaf knows how many of its keys exist. So a count examines only the keys of two
+//! leaves, and adds up those in between: a million keys take about a tenth of a millisecond.
+
+use std::ops::Bound;
+
+use imbl::OrdMap;
+
+use super::leaf::{Entry, LEAF, Leaf, Positions};
+use crate::types::interval::Bounds;
+use crate::types::key::Key;
+
+/// Keys in order: all that have a history, or those of a lease.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Index {
+    /// A leaf has the keys from its name on, up to the name of the next one. The first leaf may have a name that is
+    /// lower than all keys.
+    leaves: OrdMap<Key, Leaf>,
+}
+
+impl Index {
+    /// The leaves that may have keys within these bounds.
+    fn leaves(&self, bounds: Bounds<'_>) -> impl DoubleEndedIterator<Item = &Leaf> {
+        self.named_leaves(bounds).map(|(_, leaf)| leaf)
+    }
+
+    fn named_leaves(&self, (start, end): Bounds<'_>) -> impl DoubleEndedIterator<Item = (&Key, &Leaf)> {
+        let first = match start {
+            Bound::Included(key) | Bound::Excluded(key) => self.leaves.get_prev(key),
+            Bound::Unbounded => None,
+        };
+        let start = first.map_or(start, |(name, _)| Bound::Included(&name[..]));
+        self.leaves.range::<_, [u8]>((start, end))
+    }
+
+    /// The keys that exist, in order.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.leaves.values().flat_map(Leaf::existing).map(|(_, entry)| &entry.key)
+    }
+
+    /// All leaves.
+    pub(crate) fn into_leaves(self) -> impl Iterator<Item = Leaf> {
+        self.leaves.into_iter().map(|(_, leaf)| leaf)
+    }
+
+    /// The entries within these bounds, in order, and whether each key exists.
+    pub(crate) fn range<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = (&'a Entry, bool)> {
+        self.leaves(bounds).flat_map(move |leaf| leaf.range(bounds))
+    }
+
+    /// How many keys within these bounds exist.
+    pub(crate) fn count(&self, bounds: Bounds<'_>) -> usize {
+        let mut leaves = self.leaves(bounds);
+        let part = |leaf: &Leaf| leaf.existing_within(bounds).count_ones() as usize;
+        let (first, last) = (leaves.next().map_or(0, part), leaves.next_back().map_or(0, part));
+        first + leaves.map(Leaf::count).sum::<usize>() + last
+    }
+
+    /// Whether a key exists.
+    pub(crate) fn exists(&self, key: &[u8]) -> bool {
+        self.leaves.get_prev(key).is_some_and(|(_, leaf)| leaf.exists(key))
+    }
+
+    /// Notes that a key exists now.
+    pub(crate) fn insert(&mut self, entry: Entry) {
+        let Some((_, leaf)) = self.leaves.get_prev_mut(&entry.key[..]) else {
+            self.leaves.insert(Key::from(&[][..]), Leaf::from_iter([(entry, true)]));
+            return;
+        };
+        if let Some(upper) = leaf.insert(entry) {
+            self.leaves.insert(Key::clone(upper.first()), upper);
+        }
+    }
+
+    /// The leaf of a key that is in the index.
+    fn leaf_mut(&mut self, key: &[u8]) -> &mut Leaf {
+        self.leaves.get_prev_mut(key).expect("the key is in the index").1
+    }
+
+    /// Marks the keys within these bounds as deleted. Returns those that existed, in order.
+    pub(crate) fn delete(&mut self, bounds: Bounds<'_>) -> Vec<Leaf> {
+        let select = |leaf: &Leaf| {
+            let positions = leaf.existing_within(bounds);
+            (positions != 0).then(|| (Key::clone(leaf.first()), positions))
+        };
+        let selected: Vec<(Key, Positions)> = self.leaves(bounds).filter_map(select).collect();
+        selected.into_iter().map(|(first, positions)| self.leaf_mut(&first).delete(positions)).collect()
+    }
+
+    /// Like [`delete`](Self::delete), for the keys of a lease. `keys` must be all of them, in order.
+    pub(crate) fn delete_attached<'a>(
+        &mut self,
+        lease: i64,
+        mut keys: impl Iterator<Item = &'a Key>,
+    ) -> Vec<Leaf> {
+        let (mut deleted, mut next) = (Vec::new(), keys.next());
+        while let Some(key) = next {
+            let leaf = self.leaf_mut(key);
+            let taken = leaf.delete(leaf.attached_to(lease));
+            let others = taken.count().checked_sub(1).expect("the index knows the lease of each key");
+            next = keys.nth(others);
+            deleted.push(taken);
+        }
+        deleted
+    }
+
+    /// Removes the keys within these bounds, and returns them.
+    pub(crate) fn cut(&mut self, bounds: Bounds<'_>) -> Vec<Leaf> {
+        let names: Vec<Key> = self.named_leaves(bounds).map(|(name, _)| Key::clone(name)).collect();
+        let cut = |name: Key| {
+            let leaf = self.leaf_mut(&name);
+            let cut = leaf.cut(bounds);
+            if leaf.is_empty() {
+                self.leaves.remove(&name);
+            }
+            cut
+        };
+        names.into_iter().map(cut).collect()
+    }
+
+    /// Removes a key.
+    pub(crate) fn remove(&mut self, key: &[u8]) {
+        let Some((name, leaf)) = self.leaves.get_prev_mut(key) else { return };
+        leaf.remove(key);
+        if leaf.is_empty() {
+            let name = Key::clone(name);
+            self.leaves.remove(&name);
+        }
+    }
+}
+
+impl FromIterator<(Entry, bool)> for Index {
+    /// Builds the index from entries that are in order, each with whether its key exists.
+    fn from_iter<I: IntoIterator<Item = (Entry, bool)>>(entries: I) -> Self {
+        let mut entries = entries.into_iter();
+        let leaves = std::iter::repeat_with(|| entries.by_ref().take(LEAF / 2).collect::<Leaf>());
+        let leaves = leaves.take_while(|leaf| !leaf.is_empty());
+        Self { leaves: leaves.map(|leaf| (Key::clone(leaf.first()), leaf)).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::mvcc::bucket::Name;
+    use crate::types::interval::Interval;
+
+    /// Keys that fill several leaves.
+    const KEYS: u16 = 2 * LEAF as u16;
+
+    fn key(number: u16) -> Key {
+        Key::from(&number.to_be_bytes()[..])
+    }
+
+    fn entry(number: u16) -> Entry {
+        Entry { key: key(number), name: Name::of(&key(number)), lease: 0 }
+    }
+
+    #[derive(Clone, Copy, Debug)]
+    enum Step {
+        Insert(u16),
+        Delete(u16, u16),
+        Remove(u16),
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        prop_oneof![
+            8 => (0..KEYS).prop_map(Step::Insert),
+            1 => (0..KEYS, 0..KEYS).prop_map(|(first, end)| Step::Delete(first, end)),
+            4 => (0..KEYS).prop_map(Step::Remove),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn ranges_and_counts_are_those_of_an_ordered_map(
+            kept in 0..KEYS,
+            steps in proptest::collection::vec(step(), 0..400),
+            first in 0..KEYS,
+            end in 0..KEYS,
+        ) {
+            let mut expected: BTreeMap<u16, bool> = (0..kept).map(|number| (number, number % 3 > 0)).collect();
+            let mut index: Index = expected.iter().map(|(number, exists)| (entry(*number), *exists)).collect();
+            for step in steps {
+                match step {
+                    Step::Insert(number) => {
+                        index.insert(entry(number));
+                        expected.insert(number, true);
+                    }
+                    Step::Delete(first, end) => {
+                        let found = expected.iter_mut().filter(|(number, exists)| **exists && (first..end).contains(number));
+                        let deleted: Vec<Key> = found.map(|(number, exists)| { *exists = false; key(*number) }).collect();
+                        let (low, high) = (key(first), key(end));
+                        let bounds = Interval::Between(&low, &high).bounds();
+                        let leaves = bounds.map(|bounds| index.delete(bounds)).unwrap_or_default();
+                        let found: Vec<Key> = leaves.iter().flat_map(Leaf::existing).map(|(_, entry)| entry.key.clone()).collect();
+                        prop_assert_eq!(found, deleted);
+                    }
+                    Step::Remove(number) => {
+                        index.remove(&key(number));
+                        expected.remove(&number);
+                    }
+                }
+            }
+            let (low, high) = (key(first), key(end));
+            for interval in [Interval::From(&low), Interval::Between(&low, &high), Interval::One(&low)] {
+                let inside: Vec<(Key, bool)> = expected
+                    .iter()
+                    .map(|(number, exists)| (key(*number), *exists))
+                    .filter(|(key, _)| interval.contains(key))
+                    .collect();
+                let Some(bounds) = interval.bounds() else { continue };
+                let found: Vec<(Key, bool)> = index.range(bounds).map(|(entry, exists)| (entry.key.clone(), exists)).collect();
+                prop_assert_eq!(&found, &inside);
+                prop_assert_eq!(index.count(bounds), inside.iter().filter(|(_, exists)| *exists).count());
+            }
+            prop_assert_eq!(index.exists(&low), expected.get(&first) == Some(&true));
+        }
+    }
+}

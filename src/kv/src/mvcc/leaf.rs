@@ -1,0 +1,199 @@
+//! [`Leaf`]: consecutive keys of the index, and [`Deleted`]: those of them that one command has deleted.
+//!
+//! Which keys exist is a set of bits next to the entries. So a deletion neither changes nor copies the entries, and
+//! everything that needs to know the deleted keys later shares them with the index.
+
+use std::ops::{Bound, Range};
+use std::sync::Arc;
+
+use super::bucket::Name;
+use super::version::Moment;
+use crate::types::interval::Bounds;
+use crate::types::key::Key;
+
+/// A set of positions in a leaf, a bit for each.
+pub(crate) type Positions = u128;
+
+/// A leaf with this many keys is split. A write that creates a key copies a leaf if it is shared with a clone.
+pub(crate) const LEAF: usize = Positions::BITS as usize;
+
+/// By how many entries a leaf grows. Doubling would leave much of the index's memory unused.
+const GROWTH: usize = 16;
+
+/// What the index knows about a key.
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    pub(crate) key: Key,
+    /// Where its history is.
+    pub(crate) name: Name,
+    /// The lease that it is attached to, while it exists; 0 if there is none.
+    pub(crate) lease: i64,
+}
+
+/// Fewer than [`LEAF`] keys, in order.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Leaf {
+    entries: Arc<Vec<Entry>>,
+    /// The keys whose last version is not a tombstone.
+    existing: Positions,
+}
+
+/// The positions before this one.
+const fn below(position: usize) -> Positions {
+    (1 << position) - 1
+}
+
+impl Leaf {
+    /// How many of the keys exist.
+    pub(crate) fn count(&self) -> usize {
+        self.existing.count_ones() as usize
+    }
+
+    /// Whether it has no keys, not even deleted ones.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// The lowest key. The leaf must not be empty.
+    pub(crate) fn first(&self) -> &Key {
+        &self.entries[0].key
+    }
+
+    fn find(&self, key: &[u8]) -> Result<usize, usize> {
+        self.entries.binary_search_by(|entry| entry.key[..].cmp(key))
+    }
+
+    fn exists_at(&self, position: usize) -> bool {
+        self.existing >> position & 1 == 1
+    }
+
+    /// Whether a key exists.
+    pub(crate) fn exists(&self, key: &[u8]) -> bool {
+        self.find(key).is_ok_and(|at| self.exists_at(at))
+    }
+
+    /// The positions of the keys within these bounds.
+    fn within(&self, (start, end): Bounds<'_>) -> Range<usize> {
+        let before = |bound: Bound<&[u8]>, included: usize, unbounded: usize| match bound {
+            Bound::Included(key) => self.find(key).map_or_else(|at| at, |at| at + included),
+            Bound::Excluded(key) => self.find(key).map_or_else(|at| at, |at| at + 1 - included),
+            Bound::Unbounded => unbounded,
+        };
+        before(start, 0, 0)..before(end, 1, self.entries.len())
+    }
+
+    /// The entries within these bounds, and whether each key exists.
+    pub(crate) fn range<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = (&'a Entry, bool)> {
+        self.within(bounds).map(|at| (&self.entries[at], self.exists_at(at)))
+    }
+
+    /// The keys that exist, with their positions.
+    pub(crate) fn existing(&self) -> impl Iterator<Item = (usize, &Entry)> {
+        self.entries.iter().enumerate().filter(|(at, _)| self.exists_at(*at))
+    }
+
+    /// The positions of the keys that exist within these bounds.
+    pub(crate) fn existing_within(&self, bounds: Bounds<'_>) -> Positions {
+        let Range { start, end } = self.within(bounds);
+        self.existing & below(end) & !below(start)
+    }
+
+    /// The positions of the keys that are attached to a lease.
+    pub(crate) fn attached_to(&self, lease: i64) -> Positions {
+        self.existing().filter(|(_, entry)| entry.lease == lease).map(|(at, _)| 1 << at).sum()
+    }
+
+    /// Notes that a key exists now. If this fills the leaf, splits off its upper half and returns it.
+    pub(crate) fn insert(&mut self, entry: Entry) -> Option<Self> {
+        let found = self.find(&entry.key);
+        let (Ok(at) | Err(at)) = found;
+        let entries = Arc::make_mut(&mut self.entries);
+        if found.is_ok() {
+            entries[at] = entry;
+        } else {
+            if entries.len() == entries.capacity() {
+                entries.reserve_exact(GROWTH);
+            }
+            entries.insert(at, entry);
+            self.existing = self.existing & below(at) | (self.existing & !below(at)) << 1;
+        }
+        self.existing |= 1 << at;
+        if entries.len() < LEAF {
+            return None;
+        }
+        let upper =
+            Self { entries: Arc::new(entries.split_off(LEAF / 2)), existing: self.existing >> (LEAF / 2) };
+        // A new allocation, because allocators do not move one that shrinks only by half.
+        *entries = entries.drain(..LEAF / 2).collect();
+        self.existing &= below(LEAF / 2);
+        Some(upper)
+    }
+
+    /// Marks existing keys as deleted. Returns a leaf in which exactly these keys exist.
+    pub(crate) fn delete(&mut self, positions: Positions) -> Self {
+        self.existing &= !positions;
+        let deleted = Self { entries: Arc::clone(&self.entries), existing: positions };
+        if 4 * deleted.count() >= self.entries.len() {
+            return deleted;
+        }
+        // A few keys must not keep all the other entries in memory.
+        deleted.existing().map(|(_, entry)| (entry.clone(), true)).collect()
+    }
+
+    /// Removes the keys within these bounds, and returns them.
+    pub(crate) fn cut(&mut self, bounds: Bounds<'_>) -> Self {
+        self.drain(self.within(bounds))
+    }
+
+    fn drain(&mut self, Range { start, end }: Range<usize>) -> Self {
+        if end - start == self.entries.len() {
+            return std::mem::take(self);
+        }
+        let entries = Arc::make_mut(&mut self.entries);
+        let cut = Self {
+            entries: Arc::new(entries.drain(start..end).collect()),
+            existing: (self.existing & below(end)) >> start,
+        };
+        if entries.len() < entries.capacity() / 4 {
+            entries.shrink_to_fit();
+        }
+        self.existing = self.existing & below(start) | self.existing >> end << start;
+        cut
+    }
+
+    /// Removes a key, if it is here.
+    pub(crate) fn remove(&mut self, key: &[u8]) {
+        if let Ok(at) = self.find(key) {
+            self.drain(at..at + 1);
+        }
+    }
+}
+
+impl FromIterator<(Entry, bool)> for Leaf {
+    /// Builds a leaf from entries that are in order, each with whether its key exists.
+    fn from_iter<I: IntoIterator<Item = (Entry, bool)>>(entries: I) -> Self {
+        let mut existing = 0;
+        let entries = entries.into_iter().enumerate().map(|(at, (entry, exists))| {
+            existing |= Positions::from(exists) << at;
+            entry
+        });
+        Self { entries: Arc::new(entries.collect()), existing }
+    }
+}
+
+/// Keys of one leaf that were deleted one after the other, in the same revision.
+#[derive(Debug)]
+pub(crate) struct Deleted {
+    /// When the first one was deleted.
+    pub(crate) at: Moment,
+    /// The result of [`Leaf::delete`].
+    pub(crate) keys: Leaf,
+}
+
+impl Deleted {
+    /// The key at a position, and when it was deleted.
+    pub(crate) fn get(&self, position: usize) -> (&Entry, Moment) {
+        let before = (self.keys.existing & below(position)).count_ones();
+        (&self.keys.entries[position], Moment { sub: self.at.sub + before, ..self.at })
+    }
+}

@@ -1,0 +1,297 @@
+//! [`Leases`]: when a lease ends, the keys that are attached to it are deleted.
+//!
+//! The store has no clock. Each grant and each keep-alive is a *renewal* and gets the next number. Each replica
+//! measures the time since it executed a renewal, and reports the leases that have expired as [`Finding`]s, in
+//! commands. A lease ends once [enough](crate::Rules::findings) replicas have found that its latest renewal has
+//! expired. So if replicas may lie, no lying replica or fast clock can end a lease alone. A finding that is ordered
+//! after a keep-alive has no effect.
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, BytesMut};
+use consensusctl_core::{DecodeError, Digest, NodeId, Reader};
+use imbl::{OrdMap, Vector};
+
+use super::hash::{Domain, Hasher};
+use super::index::Index;
+use super::leaf::{Entry, Leaf};
+use crate::codec::i64;
+use crate::types::error::KvError;
+use crate::types::interval::Bounds;
+use crate::types::key::Key;
+use crate::types::request::{Finding, MAX_LEASES};
+
+/// The shortest time to live, in seconds. A lease with a shorter one gets this one: it must outlast an election. The
+/// same as in etcd with its default settings.
+pub const MIN_LEASE_TTL: i64 = 2;
+
+/// The longest time to live, in seconds: the same as in etcd.
+pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
+
+/// How many sections the leases form. A lease's id determines its section, which is hashed and transferred as a whole.
+const SECTIONS: u64 = 64;
+
+/// The size of an encoded lease.
+const LEASE_BYTES: usize = 32;
+
+/// All leases. A clone shares its data with the original.
+#[derive(Clone, Debug, Default)]
+pub struct Leases {
+    /// The number of the latest renewal.
+    pub(crate) renewals: u64,
+    table: OrdMap<i64, Lease>,
+    /// The leases by their latest renewal.
+    by_renewal: OrdMap<u64, i64>,
+    /// The digests of sections that have not changed since they were computed.
+    digests: OrdMap<u64, Digest>,
+    /// Keys that were detached together. Dropping a million at once would hold up other commands.
+    detached: Vector<Leaf>,
+}
+
+/// One lease.
+#[derive(Clone, Debug)]
+struct Lease {
+    terms: Terms,
+    /// The keys that are attached to it. Not part of the digest, because it follows from the histories.
+    keys: Index,
+}
+
+/// The part of a lease that is hashed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Terms {
+    /// The time to live, in seconds.
+    ttl: i64,
+    /// The number of the latest renewal.
+    renewal: u64,
+    /// The replicas that have found it expired: a bit for each position among the members.
+    found_by: u64,
+}
+
+/// The latest renewal of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Renewal {
+    /// The number of the renewal, which is higher than all earlier ones.
+    pub number: u64,
+    /// The lease.
+    pub lease: i64,
+    /// How long the renewal lasts, in seconds.
+    pub ttl: i64,
+}
+
+impl Leases {
+    /// The renewals after the one with this number that are still the latest of their lease, in order.
+    pub fn renewed_after(&self, number: u64) -> impl Iterator<Item = Renewal> {
+        let later = self.by_renewal.range(number.saturating_add(1)..);
+        later.map(|(number, lease)| Renewal {
+            number: *number,
+            lease: *lease,
+            ttl: self.table[lease].terms.ttl,
+        })
+    }
+
+    /// Whether this renewal is still the latest of its lease.
+    pub fn is_current(&self, finding: Finding) -> bool {
+        self.by_renewal.get(&finding.renewal) == Some(&finding.lease)
+    }
+
+    /// The number of the latest renewal of any lease.
+    pub fn latest_renewal(&self) -> u64 {
+        self.renewals
+    }
+
+    /// The number of leases.
+    pub fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.table.is_empty()
+    }
+
+    pub(crate) fn contains(&self, id: i64) -> bool {
+        self.table.contains_key(&id)
+    }
+
+    pub(crate) fn ids(&self) -> impl Iterator<Item = i64> {
+        self.table.keys().copied()
+    }
+
+    /// The latest renewal of a lease, and its keys.
+    pub(crate) fn get(&self, id: i64) -> Option<(Renewal, &Index)> {
+        let Lease { terms, keys } = self.table.get(&id)?;
+        Some((Renewal { number: terms.renewal, lease: id, ttl: terms.ttl }, keys))
+    }
+
+    /// Creates a lease, and returns its time to live.
+    pub(crate) fn grant(&mut self, id: i64, ttl: i64) -> Result<i64, KvError> {
+        if id == 0 {
+            return Err(KvError::LeaseNotFound);
+        }
+        if ttl > MAX_LEASE_TTL {
+            return Err(KvError::LeaseTtlTooLarge);
+        }
+        if self.contains(id) {
+            return Err(KvError::LeaseExists);
+        }
+        if self.table.len() >= MAX_LEASES {
+            return Err(KvError::TooManyLeases);
+        }
+        let ttl = ttl.max(MIN_LEASE_TTL);
+        let terms = Terms { ttl, renewal: 0, found_by: 0 };
+        self.table.insert(id, Lease { terms, keys: Index::default() });
+        self.renew(id);
+        Ok(ttl)
+    }
+
+    /// Renews a lease, and returns its time to live; 0 if it does not exist.
+    pub(crate) fn renew(&mut self, id: i64) -> i64 {
+        let Some(Lease { terms, .. }) = self.table.get_mut(&id) else { return 0 };
+        self.renewals += 1;
+        self.by_renewal.remove(&terms.renewal);
+        self.by_renewal.insert(self.renewals, id);
+        (terms.renewal, terms.found_by) = (self.renewals, 0);
+        self.digests.remove(&section_of(id));
+        terms.ttl
+    }
+
+    /// Records that the replica at a position among the members has found a lease expired. Returns how many replicas
+    /// have found this; 0 if the lease was renewed since.
+    pub(crate) fn found(&mut self, finding: Finding, place: usize) -> usize {
+        if !self.is_current(finding) {
+            return 0;
+        }
+        let Some(Lease { terms, .. }) = self.table.get_mut(&finding.lease) else { return 0 };
+        terms.found_by |= 1 << place;
+        self.digests.remove(&section_of(finding.lease));
+        terms.found_by.count_ones() as usize
+    }
+
+    /// The members have changed, and so have their positions. What those found who remain still counts.
+    pub(crate) fn change_members(&mut self, before: &[NodeId], now: &[NodeId]) {
+        let found: Vec<i64> =
+            self.table.iter().filter(|(_, lease)| lease.terms.found_by != 0).map(|(id, _)| *id).collect();
+        for id in found {
+            let Some(Lease { terms, .. }) = self.table.get_mut(&id) else { continue };
+            let finders = before.iter().enumerate().filter(|(place, _)| terms.found_by & 1 << place != 0);
+            let places = finders.filter_map(|(_, finder)| now.binary_search(finder).ok());
+            terms.found_by = places.map(|place| 1 << place).sum();
+            self.digests.remove(&section_of(id));
+        }
+    }
+
+    /// Removes a lease, and returns the keys that were attached to it.
+    pub(crate) fn remove(&mut self, id: i64) -> Option<Index> {
+        let Lease { terms, keys } = self.table.remove(&id)?;
+        self.by_renewal.remove(&terms.renewal);
+        self.digests.remove(&section_of(id));
+        self.detached.extend(keys.clone().into_leaves());
+        Some(keys)
+    }
+
+    /// Attaches a key to its lease, if it has one.
+    pub(crate) fn attach(&mut self, entry: &Entry) {
+        if let Some(lease) = self.table.get_mut(&entry.lease) {
+            lease.keys.insert(entry.clone());
+            // So keys are dropped at least as fast as they are attached, however busy the store is.
+            self.settle(1);
+        }
+    }
+
+    /// Detaches a key from its lease, if it has one.
+    pub(crate) fn detach(&mut self, id: i64, key: &Key) {
+        if let Some(lease) = self.table.get_mut(&id) {
+            lease.keys.remove(key);
+        }
+    }
+
+    /// Detaches all keys of a lease within these bounds.
+    pub(crate) fn detach_within(&mut self, id: i64, bounds: Bounds<'_>) {
+        if let Some(lease) = self.table.get_mut(&id) {
+            self.detached.extend(lease.keys.cut(bounds));
+        }
+    }
+
+    /// Whether all keys that were detached have been dropped.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.detached.is_empty()
+    }
+
+    /// Drops about as many keys that were detached.
+    pub(crate) fn settle(&mut self, mut keys: usize) {
+        while keys > 0
+            && let Some(leaf) = self.detached.pop_back()
+        {
+            keys = keys.saturating_sub(leaf.count());
+        }
+    }
+
+    /// The digests of the sections that are not empty, by section number.
+    pub(crate) fn section_digests(&mut self) -> BTreeMap<u64, Digest> {
+        let mut stale: BTreeMap<u64, Hasher> = BTreeMap::new();
+        for (id, lease) in &self.table {
+            let number = section_of(*id);
+            if !self.digests.contains_key(&number) {
+                let hasher = stale.remove(&number).unwrap_or_else(|| Hasher::new(Domain::LeaseSection));
+                stale.insert(number, lease.terms.hash(*id, hasher));
+            }
+        }
+        self.digests.extend(stale.into_iter().map(|(number, hasher)| (number, hasher.finish())));
+        self.digests.iter().map(|(number, digest)| (*number, *digest)).collect()
+    }
+
+    /// Encodes one section.
+    pub(crate) fn encode_section(&self, number: u64, buf: &mut BytesMut) {
+        let leases = || self.table.iter().filter(|(id, _)| section_of(**id) == number);
+        buf.put_u32_le(leases().count() as u32);
+        for (id, Lease { terms, .. }) in leases() {
+            buf.put_i64_le(*id);
+            buf.put_i64_le(terms.ttl);
+            buf.put_u64_le(terms.renewal);
+            buf.put_u64_le(terms.found_by);
+        }
+    }
+
+    /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`].
+    pub(crate) fn decode_section(reader: &mut Reader) -> Result<(Section, Digest), DecodeError> {
+        let (mut leases, mut hasher) = (Vec::new(), Hasher::new(Domain::LeaseSection));
+        for _ in 0..reader.u32()? {
+            let id = i64(reader)?;
+            let terms = Terms { ttl: i64(reader)?, renewal: reader.u64()?, found_by: reader.u64()? };
+            hasher = terms.hash(id, hasher);
+            leases.push((id, terms));
+        }
+        Ok((Section(leases), hasher.finish()))
+    }
+
+    /// Adds a section whose digest was verified. The keys are attached later.
+    pub(crate) fn restore_section(&mut self, section: Section) {
+        for (id, terms) in section.0 {
+            self.by_renewal.insert(terms.renewal, id);
+            self.table.insert(id, Lease { terms, keys: Index::default() });
+        }
+    }
+
+    /// The size of each section in a snapshot, in bytes.
+    pub(crate) fn weights(&self) -> BTreeMap<u64, usize> {
+        let mut weights = BTreeMap::new();
+        for id in self.ids() {
+            *weights.entry(section_of(id)).or_default() += LEASE_BYTES;
+        }
+        weights
+    }
+}
+
+/// The leases of one section of a snapshot.
+#[derive(Debug)]
+pub(crate) struct Section(Vec<(i64, Terms)>);
+
+fn section_of(id: i64) -> u64 {
+    id as u64 % SECTIONS
+}
+
+impl Terms {
+    fn hash(&self, id: i64, hasher: Hasher) -> Hasher {
+        hasher.u64(id as u64).u64(self.ttl as u64).u64(self.renewal).u64(self.found_by)
+    }
+}

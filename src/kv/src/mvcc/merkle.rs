@@ -1,0 +1,302 @@
+//! The Merkle tree of histories: 64 groups of 64 buckets. A key's hash determines its bucket.
+//!
+//! Every node keeps its digest until something below it changes. Clones share all nodes, and a node is copied when it
+//! is written. So a clone costs 64 reference counts, and the first write after it copies one path.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use consensusctl_core::Digest;
+
+use super::bucket::{Bucket, Compacted, Name, Slot};
+use super::hash::{Domain, EMPTY, Hasher};
+use super::history::{History, Size};
+use super::leaf::Deleted;
+use super::version::{Content, Version};
+use crate::types::key::Key;
+
+/// The number of children of the root and of each group. With a million keys, a bucket holds 250. This is few enough to
+/// rehash the bucket for a single write (8 KB of digests), and to copy it for the first write after a snapshot.
+const FANOUT: usize = 64;
+
+/// The number of buckets.
+pub(crate) const BUCKETS: usize = FANOUT * FANOUT;
+
+/// Hashing this many keys of a bucket takes as long as carrying out one deletion.
+const HASHED_PER_DELETION: usize = 8;
+
+/// A bucket, and deletions that are not in its histories yet.
+///
+/// A request can delete a million keys. To append as many tombstones, and to hash them, would hold up other commands for
+/// a second. So the deletions are only noted at first, and carried out [in steps](Tree::settle), or when the bucket is
+/// needed. Whoever uses the bucket cannot tell the difference.
+#[derive(Clone, Debug)]
+struct Place {
+    bucket: Arc<Bucket>,
+    noted: Option<Arc<Noted>>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Noted {
+    /// The bucket's part of each command's deletions.
+    deletions: Vec<(Arc<Deletions>, Range<usize>)>,
+    /// The bucket after the deletions, once somebody has read it.
+    after: OnceLock<Arc<Bucket>>,
+}
+
+/// The keys that one command has deleted.
+#[derive(Debug)]
+struct Deletions {
+    leaves: Vec<Arc<Deleted>>,
+    /// Sorted by bucket.
+    keys: Vec<DeletedKey>,
+}
+
+/// One of these keys. Small, because there can be millions, and other commands wait while they are sorted.
+#[derive(Clone, Copy, Debug)]
+struct DeletedKey {
+    bucket: u16,
+    leaf: u32,
+    position: u8,
+}
+
+impl Deletions {
+    fn new(leaves: Vec<Arc<Deleted>>) -> Self {
+        let mut keys = Vec::with_capacity(leaves.iter().map(|deleted| deleted.keys.count()).sum());
+        for (leaf, deleted) in (0..).zip(&leaves) {
+            for (position, entry) in deleted.keys.existing() {
+                keys.push(DeletedKey { bucket: entry.name.bucket() as u16, leaf, position: position as u8 });
+            }
+        }
+        keys.sort_unstable_by_key(|key| key.bucket);
+        Self { leaves, keys }
+    }
+}
+
+impl Noted {
+    fn count(&self) -> usize {
+        self.deletions.iter().map(|(_, part)| part.len()).sum()
+    }
+
+    fn carry_out(&self, bucket: &mut Bucket) {
+        for (deletions, part) in &self.deletions {
+            for key in &deletions.keys[part.clone()] {
+                let (entry, at) = deletions.leaves[key.leaf as usize].get(key.position.into());
+                bucket.delete(entry.name, &entry.key, at);
+            }
+        }
+    }
+
+    fn after(&self, before: &Bucket) -> &Arc<Bucket> {
+        self.after.get_or_init(|| {
+            let mut bucket = before.clone();
+            self.carry_out(&mut bucket);
+            Arc::new(bucket)
+        })
+    }
+}
+
+impl Place {
+    fn bucket(&self) -> &Bucket {
+        self.noted.as_ref().map_or(&self.bucket, |noted| noted.after(&self.bucket))
+    }
+
+    /// Notes the deletion of keys that exist. Returns whether no others are noted.
+    fn note(&mut self, deletions: &Arc<Deletions>, part: Range<usize>) -> bool {
+        let noted = Arc::make_mut(self.noted.get_or_insert_default());
+        // Only now, because a clone on another thread may read the bucket as long as it shares `noted`.
+        if let Some(after) = noted.after.take() {
+            self.bucket = after;
+            noted.deletions.clear();
+        }
+        noted.deletions.push((Arc::clone(deletions), part));
+        noted.deletions.len() == 1
+    }
+
+    /// Carries out the deletions, and returns their number.
+    fn settle(&mut self) -> usize {
+        let Some(noted) = self.noted.take() else { return 0 };
+        // Clones share the result, so that the work is done only once.
+        if noted.after.get().is_some() || Arc::strong_count(&noted) > 1 {
+            self.bucket = Arc::clone(noted.after(&self.bucket));
+        } else {
+            noted.carry_out(Arc::make_mut(&mut self.bucket));
+        }
+        noted.count()
+    }
+
+    /// Computes the bucket's digest. Returns how much work that was, counted in deletions.
+    fn hash(&self) -> usize {
+        let bucket = self.bucket();
+        if bucket.is_hashed() {
+            return 0;
+        }
+        bucket.digest();
+        let deletions = self.noted.as_ref().map_or(0, |noted| noted.count());
+        deletions + bucket.slots().len().div_ceil(HASHED_PER_DELETION)
+    }
+
+    fn bucket_mut(&mut self) -> &mut Bucket {
+        self.settle();
+        Arc::make_mut(&mut self.bucket)
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Group {
+    digest: OnceLock<Digest>,
+    places: Vec<Place>,
+}
+
+impl Group {
+    fn digest(&self) -> Digest {
+        *self.digest.get_or_init(|| group_digest(self.places.iter().map(|place| *place.bucket().digest())))
+    }
+}
+
+fn group_digest(buckets: impl Iterator<Item = Digest>) -> Digest {
+    let (mut hasher, mut empty) = (Hasher::new(Domain::Group), true);
+    for digest in buckets {
+        empty &= digest == EMPTY;
+        hasher = hasher.digest(&digest);
+    }
+    if empty { EMPTY } else { hasher.finish() }
+}
+
+fn root_digest(groups: impl Iterator<Item = Digest>) -> Digest {
+    groups.fold(Hasher::new(Domain::Root), |hasher, group| hasher.digest(&group)).finish()
+}
+
+/// Computes the digest of a tree from the digests of all its buckets.
+pub(crate) fn digest_from_buckets(buckets: &[Digest]) -> Digest {
+    root_digest(buckets.chunks(FANOUT).map(|group| group_digest(group.iter().copied())))
+}
+
+/// All histories.
+#[derive(Clone, Debug)]
+pub(crate) struct Tree {
+    groups: Vec<Arc<Group>>,
+    /// The size of all histories. Not part of the digest, because it follows from them.
+    size: Size,
+    /// The buckets with deletions that were noted and not yet carried out. Some may have been carried out since.
+    unsettled: Vec<usize>,
+}
+
+impl Tree {
+    pub(crate) fn new() -> Self {
+        // All empty nodes are the same allocation until they are written.
+        let place = Place { bucket: Arc::new(Bucket::new()), noted: None };
+        let group = Arc::new(Group { digest: EMPTY.into(), places: vec![place; FANOUT] });
+        Self { groups: vec![group; FANOUT], size: Size::default(), unsettled: Vec::new() }
+    }
+
+    /// The size of all histories.
+    pub(crate) fn size(&self) -> Size {
+        self.size
+    }
+
+    pub(crate) fn bucket(&self, number: usize) -> &Bucket {
+        self.groups[number / FANOUT].places[number % FANOUT].bucket()
+    }
+
+    /// The buckets that are not empty, with their numbers.
+    pub(crate) fn filled_buckets(&self) -> impl Iterator<Item = (u32, &Bucket)> {
+        let groups = (0..).step_by(FANOUT).zip(&self.groups);
+        let filled = groups.filter(|(_, group)| group.digest.get() != Some(&EMPTY));
+        let buckets = filled.flat_map(|(first, group)| (first..).zip(group.places.iter().map(Place::bucket)));
+        buckets.filter(|(_, bucket)| !bucket.slots().is_empty())
+    }
+
+    /// Returns a bucket's place for writing, and marks the digests above it as outdated.
+    fn place_mut(&mut self, number: usize) -> &mut Place {
+        let group = Arc::make_mut(&mut self.groups[number / FANOUT]);
+        group.digest.take();
+        &mut group.places[number % FANOUT]
+    }
+
+    /// Inserts slots from a snapshot before the existing ones of a bucket.
+    pub(crate) fn restore(&mut self, number: usize, slots: Vec<Slot>) {
+        for slot in &slots {
+            self.size += slot.history.size();
+        }
+        self.place_mut(number).bucket_mut().restore(slots);
+    }
+
+    pub(crate) fn get(&self, name: Name, key: &[u8]) -> Option<&History> {
+        self.bucket(name.bucket()).get(name, key)
+    }
+
+    /// Drops what is not needed to read the keys of a bucket at `revision` or later.
+    pub(crate) fn compact(&mut self, number: usize, revision: i64) -> Compacted {
+        if self.groups[number / FANOUT].places[number % FANOUT].noted.is_some() {
+            self.place_mut(number).settle();
+        }
+        let bucket = self.bucket(number);
+        if !bucket.can_compact(revision) {
+            return Compacted { work: 1 + bucket.slots().len(), removed: Vec::new(), freed: Size::default() };
+        }
+        let compacted = self.place_mut(number).bucket_mut().compact(revision);
+        self.size -= compacted.freed;
+        compacted
+    }
+
+    /// Appends a version to a key's history, or starts the history if there is none. `version` creates it from the last
+    /// version. Returns the key's name, and the key in the history's own allocation.
+    pub(crate) fn push<'a>(
+        &mut self,
+        key: &[u8],
+        version: impl FnOnce(Option<&Version>) -> Content<&'a [u8]>,
+    ) -> (Name, Key) {
+        let hash = Name::hash(key);
+        let name = Name::from_hash(&hash);
+        let (key, added) = self.place_mut(name.bucket()).bucket_mut().push(&hash, key, version);
+        self.size += added;
+        (name, key)
+    }
+
+    /// Deletes keys that exist. Takes effect at once, but most of the work is left to [`settle`](Self::settle).
+    pub(crate) fn delete(&mut self, leaves: Vec<Arc<Deleted>>) {
+        let (deletions, mut start) = (Arc::new(Deletions::new(leaves)), 0);
+        for part in deletions.keys.chunk_by(|a, b| a.bucket == b.bucket) {
+            let number = part[0].bucket.into();
+            if self.place_mut(number).note(&deletions, start..start + part.len()) {
+                self.unsettled.push(number);
+            }
+            start += part.len();
+        }
+    }
+
+    /// Whether deletions have left no work.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.unsettled.is_empty()
+    }
+
+    /// Does the work that deletions have left, up to about as many keys.
+    pub(crate) fn settle(&mut self, mut keys: usize) {
+        while keys > 0
+            && let Some(number) = self.unsettled.pop()
+        {
+            keys = keys.saturating_sub(self.place_mut(number).settle());
+        }
+    }
+
+    /// Computes missing digests, for about as long as `work` deletions take. Returns whether none is missing any more.
+    pub(crate) fn hash_some(&self, mut work: usize) -> bool {
+        for group in self.groups.iter().filter(|group| group.digest.get().is_none()) {
+            for place in &group.places {
+                if work == 0 {
+                    return false;
+                }
+                work = work.saturating_sub(place.hash());
+            }
+            group.digest();
+        }
+        true
+    }
+
+    /// Updates all digests, and returns the digest of the root.
+    pub(crate) fn rehash(&mut self) -> Digest {
+        self.settle(usize::MAX);
+        root_digest(self.groups.iter().map(|group| group.digest()))
+    }
+}

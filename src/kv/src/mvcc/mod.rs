@@ -1,0 +1,329 @@
+//! The keys with their revisions: etcd's `mvcc` package, but without disk and locks.
+
+pub(crate) mod bucket;
+pub(crate) mod hash;
+pub(crate) mod history;
+mod index;
+mod leaf;
+pub(crate) mod lease;
+pub(crate) mod merkle;
+pub(crate) mod version;
+mod writes;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bucket::Name;
+use history::History;
+use index::Index;
+use leaf::{Deleted, Entry, Leaf};
+use lease::Leases;
+use merkle::{BUCKETS, Tree};
+use version::{Content, Moment, Version};
+use writes::Writes;
+
+use crate::types::changes::{Changes, Compacted};
+use crate::types::error::KvError;
+use crate::types::interval::{Interval, KeyRange};
+use crate::types::key::Key;
+use crate::types::request::Finding;
+use crate::types::response::KeyValue;
+
+/// How many writes are examined before a partial result is returned, if few of them are selected.
+const MAX_VISITED: usize = 50_000;
+
+/// The keys, all their versions since the last compaction, and the revision.
+#[derive(Clone, Debug)]
+pub(crate) struct Mvcc {
+    /// The number of the last change. A fresh store is at 1, as in etcd, so that 0 can mean "now".
+    pub(crate) revision: i64,
+    /// The oldest revision that can be read; -1 before the first compaction, as in etcd.
+    pub(crate) compacted: i64,
+    pub(crate) tree: Tree,
+    pub(crate) leases: Leases,
+    /// How far the latest compaction has come.
+    pub(crate) sweep: Sweep,
+    /// Every key that has a history, in order.
+    index: Index,
+    /// The revision of the last write. From there on, the index alone shows which keys exist.
+    last_write: i64,
+    /// All writes from the compacted revision on. There may be some older ones that were not removed yet.
+    pub(crate) writes: Writes,
+}
+
+/// How far a compaction has come. It takes effect at once, but drops old versions bucket by bucket, a
+/// [step](crate::Rules::compaction_step) at a time, so that it never delays other commands for long. This is part
+/// of the state, because replicas must drop the same versions at the same time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Sweep {
+    /// The next bucket to compact.
+    pub(crate) next: u32,
+    /// How many buckets are left.
+    pub(crate) left: u32,
+}
+
+impl Mvcc {
+    pub(crate) fn new() -> Self {
+        Self {
+            revision: 1,
+            compacted: -1,
+            tree: Tree::new(),
+            leases: Leases::default(),
+            sweep: Sweep::default(),
+            index: Index::default(),
+            last_write: 0,
+            writes: Writes::default(),
+        }
+    }
+
+    /// The key as of `revision`.
+    pub(crate) fn get(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
+        self.tree.get(Name::of(key), key)?.at(revision)
+    }
+
+    /// The histories of the interval's keys that existed as of `revision`, in the order of keys.
+    pub(crate) fn scan<'a>(
+        &'a self,
+        interval: Interval<'a>,
+        revision: i64,
+    ) -> impl Iterator<Item = &'a History> {
+        let one = match interval {
+            Interval::One(key) => self.tree.get(Name::of(key), key),
+            Interval::From(_) | Interval::Between(..) => None,
+        };
+        let many = self.candidates(interval, revision);
+        let many = many.filter_map(|entry| self.tree.get(entry.name, &entry.key));
+        one.into_iter().chain(many).filter(move |history| history.exists_at(revision))
+    }
+
+    /// How many keys of the interval existed as of `revision`. Examines the keys that were written since then, or all
+    /// keys of the interval if these are fewer.
+    pub(crate) fn count(&self, interval: Interval<'_>, revision: i64) -> usize {
+        let Some(bounds) = interval.bounds() else { return 0 };
+        let now = self.index.count(bounds);
+        if self.writes.exceed(revision + 1, now) {
+            return self.scan(interval, revision).count();
+        }
+        let later = self.writes.since(revision + 1).map(|(_, key)| key);
+        let changed: BTreeSet<&Key> = later.filter(|key| interval.contains(key)).collect();
+        let exists_now = changed.iter().filter(|key| self.index.exists(key)).count();
+        let history = |key: &&&Key| self.tree.get(Name::of(key), key);
+        let existed =
+            changed.iter().filter(|key| history(key).is_some_and(|history| history.exists_at(revision)));
+        now - exists_now + existed.count()
+    }
+
+    /// The keys of a range that may have existed as of `revision`; exactly those that did if nothing was written since.
+    fn candidates<'a>(&'a self, interval: Interval<'a>, revision: i64) -> impl Iterator<Item = &'a Entry> {
+        let bounds = match interval {
+            Interval::One(_) => None,
+            Interval::From(_) | Interval::Between(..) => interval.bounds(),
+        };
+        let is_present = revision >= self.last_write;
+        let entries = bounds.into_iter().flat_map(|bounds| self.index.range(bounds));
+        entries.filter(move |(_, exists)| *exists || !is_present).map(|(entry, _)| entry)
+    }
+
+    /// The revision that a read at `requested` sees while the store is at `current`.
+    pub(crate) fn read_revision(&self, requested: i64, current: i64) -> Result<i64, KvError> {
+        if requested > current {
+            return Err(KvError::FutureRevision);
+        }
+        let revision = if requested <= 0 { current } else { requested };
+        if revision < self.compacted { Err(KvError::Compacted) } else { Ok(revision) }
+    }
+
+    /// Refuses a lease that does not exist. 0 stands for none.
+    pub(crate) fn check_lease(&self, lease: i64) -> Result<(), KvError> {
+        if lease == 0 || self.leases.contains(lease) { Ok(()) } else { Err(KvError::LeaseNotFound) }
+    }
+
+    /// Starts writes that will share one revision.
+    pub(crate) fn write(&mut self) -> Writer<'_> {
+        Writer { mvcc: self, changes: 0 }
+    }
+
+    /// Begins to discard the versions that are not needed to read at `revision` or later.
+    pub(crate) fn compact(&mut self, revision: i64) -> Result<(), KvError> {
+        if revision <= self.compacted {
+            return Err(KvError::Compacted);
+        }
+        if revision > self.revision {
+            return Err(KvError::FutureRevision);
+        }
+        self.compacted = revision;
+        // A compaction in progress need not start again: the buckets that it has not reached are visited only once.
+        self.sweep.left = BUCKETS as u32;
+        Ok(())
+    }
+
+    /// Continues a compaction, if there is one, with about this much work; see [`Compacted::work`](bucket::Compacted).
+    pub(crate) fn continue_compaction(&mut self, mut work: usize) {
+        // This is much less work than anything else.
+        self.writes.drop_before(self.compacted, 10 * work);
+        while self.sweep.left > 0 && work > 0 {
+            let Sweep { next, left } = self.sweep;
+            let compacted = self.tree.compact(next as usize, self.compacted);
+            compacted.removed.iter().for_each(|key| self.index.remove(key));
+            self.sweep = Sweep { next: (next + 1) % BUCKETS as u32, left: left - 1 };
+            work = work.saturating_sub(compacted.work);
+        }
+    }
+
+    /// Does a part of the work that deletions have left, up to about as many keys.
+    pub(crate) fn settle(&mut self, keys: usize) {
+        self.tree.settle(keys);
+        self.leases.settle(keys);
+    }
+
+    /// The changes of the selected keys from revision `from` on, up to about `max_bytes`.
+    pub(crate) fn changes(&self, keys: &KeyRange, from: i64, max_bytes: usize) -> Result<Changes, Compacted> {
+        if from < self.compacted {
+            return Err(Compacted { revision: self.compacted });
+        }
+        let (mut changes, mut bytes, mut last) = (Vec::new(), 0, from);
+        for (visited, (at, key)) in self.writes.since(from).enumerate() {
+            if at.revision > last && (bytes >= max_bytes || visited >= MAX_VISITED) {
+                return Ok(Changes { through: last, changes });
+            }
+            last = at.revision;
+            if keys.contains(key) {
+                let history = self.tree.get(Name::of(key), key);
+                let change = history.and_then(|history| history.change(at));
+                let change =
+                    change.expect("invariant 8: the index of writes contains no write without its version");
+                bytes += change.bytes();
+                changes.push(change);
+            }
+        }
+        Ok(Changes { through: self.revision, changes })
+    }
+
+    /// Completes a restoration, which fills only the tree: builds the index and the list of writes.
+    pub(crate) fn index_restored_tree(&mut self) {
+        let histories = || self.tree.filled_buckets().flat_map(|(_, bucket)| bucket.histories());
+        let mut entries = Vec::with_capacity(histories().count());
+        let mut writes = Vec::with_capacity(entries.capacity());
+        for (name, history) in histories() {
+            let (key, last) = (history.key(), history.last().content());
+            entries.push((
+                front(key),
+                Entry { key: key.clone(), name, lease: last.lease },
+                last.value.is_some(),
+            ));
+            let kept = history.versions().map(Version::at).filter(|at| at.revision >= self.compacted);
+            writes.extend(kept.map(|at| (at, key.clone())));
+        }
+        // This is several times as fast as to insert them one by one.
+        entries.sort_unstable_by(|(a, of_a, _), (b, of_b, _)| a.cmp(b).then_with(|| of_a.key.cmp(&of_b.key)));
+        writes.sort_unstable_by_key(|(at, _)| *at);
+        for (_, entry, _) in &entries {
+            self.leases.attach(entry);
+        }
+        self.index = entries.into_iter().map(|(_, entry, exists)| (entry, exists)).collect();
+        self.last_write = self.revision;
+        self.writes = writes.into_iter().collect();
+    }
+}
+
+/// The first bytes of a key, as numbers that are in the same order as the keys. If these differ, a sort need not read the
+/// keys themselves, which are all over the memory.
+fn front(key: &[u8]) -> [u64; 3] {
+    let mut words = [[0; 8]; 3];
+    words.as_flattened_mut().iter_mut().zip(key).for_each(|(to, from)| *to = *from);
+    words.map(u64::from_be_bytes)
+}
+
+/// Writes that share one revision. They take effect immediately, and [`finish`](Self::finish) advances the revision.
+#[derive(Debug)]
+pub(crate) struct Writer<'a> {
+    mvcc: &'a mut Mvcc,
+    changes: u32,
+}
+
+impl Writer<'_> {
+    pub(crate) fn mvcc(&self) -> &Mvcc {
+        self.mvcc
+    }
+
+    /// The revision as these writes see it: from the first one on, it is one higher.
+    pub(crate) fn current(&self) -> i64 {
+        self.mvcc.revision + i64::from(self.changes > 0)
+    }
+
+    /// Numbers the next writes, and returns the moment of the first.
+    fn moment(&mut self, writes: usize) -> Moment {
+        let moment = Moment { revision: self.mvcc.revision + 1, sub: self.changes };
+        self.changes += writes as u32;
+        self.mvcc.last_write = moment.revision;
+        moment
+    }
+
+    /// Writes a key, and attaches it to this lease only; to none if it is 0.
+    pub(crate) fn put(&mut self, key: &[u8], value: &[u8], lease: i64) {
+        let at = self.moment(1);
+        let (mut existed, mut lease_before) = (false, 0);
+        let (name, key) = self.mvcc.tree.push(key, |last| {
+            let last = last.map(Version::content).filter(|last| last.value.is_some());
+            existed = last.is_some();
+            lease_before = last.map_or(0, |last| last.lease);
+            let (create, count) = last.map_or((at.revision, 1), |last| (last.create, last.count + 1));
+            Content { at, create, count, value: Some(value), lease }
+        });
+        let entry = || Entry { key: Key::clone(&key), name, lease };
+        if lease != lease_before {
+            self.mvcc.leases.detach(lease_before, &key);
+            self.mvcc.leases.attach(&entry());
+        }
+        if !existed || lease != lease_before {
+            self.mvcc.index.insert(entry());
+        }
+        self.mvcc.writes.push(at, key);
+    }
+
+    /// Deletes the keys in the interval, and returns their number.
+    pub(crate) fn delete(&mut self, interval: Interval<'_>) -> i64 {
+        let Some(bounds) = interval.bounds() else { return 0 };
+        let leaves = self.mvcc.index.delete(bounds);
+        let mut attached_to = BTreeSet::new();
+        let entries = leaves.iter().flat_map(Leaf::existing);
+        attached_to.extend(entries.map(|(_, entry)| entry.lease).filter(|id| *id != 0));
+        for lease in attached_to {
+            self.mvcc.leases.detach_within(lease, bounds);
+        }
+        self.record_deleted(leaves)
+    }
+
+    /// Records the deletion of keys that the index has marked, and returns their number.
+    fn record_deleted(&mut self, leaves: Vec<Leaf>) -> i64 {
+        let before = self.changes;
+        let record = |keys: Leaf| {
+            let deleted = Arc::new(Deleted { at: self.moment(keys.count()), keys });
+            self.mvcc.writes.push_deleted(Arc::clone(&deleted));
+            deleted
+        };
+        let deleted = leaves.into_iter().map(record).collect();
+        self.mvcc.tree.delete(deleted);
+        i64::from(self.changes - before)
+    }
+
+    /// Records a finding of the replica at this position; see [`Leases::found`].
+    pub(crate) fn found(&mut self, finding: Finding, place: usize) -> usize {
+        self.mvcc.leases.found(finding, place)
+    }
+
+    /// Ends a lease and deletes its keys. Returns whether there was one.
+    pub(crate) fn revoke(&mut self, lease: i64) -> bool {
+        let Some(keys) = self.mvcc.leases.remove(lease) else { return false };
+        let leaves = self.mvcc.index.delete_attached(lease, keys.keys());
+        self.record_deleted(leaves);
+        true
+    }
+
+    /// Ends the writes, and returns the store's new revision.
+    pub(crate) fn finish(self) -> i64 {
+        let current = self.current();
+        self.mvcc.revision = current;
+        current
+    }
+}

@@ -1,0 +1,152 @@
+//! [`Version`]: the state of a key from one write to the next.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader, put_bytes};
+use triomphe::ThinArc;
+
+use super::hash::{Domain, Hasher};
+use crate::codec::{i64, own};
+use crate::types::key::Key;
+use crate::types::response::KeyValue;
+
+/// When a version was written: the revision, and its position among the writes of that revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Moment {
+    pub(crate) revision: i64,
+    pub(crate) sub: u32,
+}
+
+/// What a version consists of, apart from its key. `V` is the value, or a reference to it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Content<V> {
+    pub(crate) at: Moment,
+    /// The revision that created the key; zero in a tombstone.
+    pub(crate) create: i64,
+    /// The number of writes since then; zero in a tombstone.
+    pub(crate) count: i64,
+    /// `None` is a tombstone: the key was deleted.
+    pub(crate) value: Option<V>,
+    /// The lease that the key was attached to; 0 if there was none.
+    pub(crate) lease: i64,
+}
+
+/// A version as the store keeps it: in one allocation with its value, which all clones share.
+#[derive(Clone, Debug)]
+pub(crate) struct Version(ThinArc<Header, u8>);
+
+/// What precedes the value. The moment is taken apart, so that the flag fits into its padding.
+#[derive(Debug)]
+struct Header {
+    key: Key,
+    revision: i64,
+    sub: u32,
+    has_value: bool,
+    create: i64,
+    count: i64,
+    lease: i64,
+}
+
+/// Lends a version's value to a reply.
+struct Value(Version);
+
+impl AsRef<[u8]> for Value {
+    fn as_ref(&self) -> &[u8] {
+        self.0.value().unwrap_or_default()
+    }
+}
+
+impl Version {
+    /// Copies the value. A slice would keep the whole message that contains it in memory.
+    pub(crate) fn new(key: Key, content: &Content<impl AsRef<[u8]>>) -> Self {
+        let Content { at: Moment { revision, sub }, create, count, lease, .. } = *content;
+        let header = Header { key, revision, sub, has_value: content.value.is_some(), create, count, lease };
+        Self(ThinArc::from_header_and_slice(header, content.bytes()))
+    }
+
+    pub(crate) fn key(&self) -> &Key {
+        &self.0.header.header.key
+    }
+
+    pub(crate) fn content(&self) -> Content<&[u8]> {
+        let Header { revision, sub, has_value, create, count, lease, .. } = self.0.header.header;
+        Content {
+            at: Moment { revision, sub },
+            create,
+            count,
+            value: has_value.then_some(&self.0.slice),
+            lease,
+        }
+    }
+
+    pub(crate) fn at(&self) -> Moment {
+        self.content().at
+    }
+
+    /// `None` for a tombstone.
+    pub(crate) fn value(&self) -> Option<&[u8]> {
+        self.content().value
+    }
+
+    /// The key as of this version; `None` for a tombstone.
+    pub(crate) fn key_value(&self) -> Option<KeyValue> {
+        let Content { at, create, count, value, lease } = self.content();
+        value.map(|_| KeyValue {
+            key: own(self.key()),
+            create_revision: create,
+            mod_revision: at.revision,
+            version: count,
+            value: Bytes::from_owner(Value(self.clone())),
+            lease,
+        })
+    }
+
+    /// The size of the version in a snapshot, in bytes.
+    pub(crate) fn weight(&self) -> usize {
+        37 + self.value().map_or(0, |value| 4 + value.len())
+    }
+}
+
+impl<V: AsRef<[u8]>> Content<V> {
+    /// The value, which is empty in a tombstone.
+    fn bytes(&self) -> &[u8] {
+        self.value.as_ref().map_or(&[], V::as_ref)
+    }
+
+    /// Links the version to the chain of those before it.
+    pub(crate) fn link(&self, chain: &Digest) -> Digest {
+        let mut fixed = [0; 37];
+        fixed[..8].copy_from_slice(&self.at.revision.to_le_bytes());
+        fixed[8..12].copy_from_slice(&self.at.sub.to_le_bytes());
+        fixed[12..20].copy_from_slice(&self.create.to_le_bytes());
+        fixed[20..28].copy_from_slice(&self.count.to_le_bytes());
+        fixed[28] = self.value.is_some().into();
+        fixed[29..].copy_from_slice(&self.lease.to_le_bytes());
+        Hasher::new(Domain::Version).digest(chain).bytes(&fixed).bytes(self.bytes()).finish()
+    }
+}
+
+impl Encode for Content<&[u8]> {
+    fn encode(&self, buf: &mut BytesMut) {
+        buf.put_i64_le(self.at.revision);
+        buf.put_u32_le(self.at.sub);
+        buf.put_i64_le(self.create);
+        buf.put_i64_le(self.count);
+        buf.put_u8(self.value.is_some().into());
+        if let Some(value) = self.value {
+            put_bytes(buf, value);
+        }
+        buf.put_i64_le(self.lease);
+    }
+}
+
+impl Decode for Content<Bytes> {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            at: Moment { revision: i64(reader)?, sub: reader.u32()? },
+            create: i64(reader)?,
+            count: i64(reader)?,
+            value: if reader.bool()? { Some(reader.bytes()?) } else { None },
+            lease: i64(reader)?,
+        })
+    }
+}

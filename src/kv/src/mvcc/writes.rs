@@ -1,0 +1,170 @@
+//! [`Writes`]: which keys were written at each revision.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+
+use imbl::Vector;
+
+use super::leaf::Deleted;
+use super::version::Moment;
+use crate::types::key::Key;
+
+/// Writes in the order in which they were made, for watches. Not part of the digest, because it follows from the
+/// histories.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Writes(Vector<Write>);
+
+#[derive(Clone, Debug)]
+enum Write {
+    Run(Arc<Run>),
+    Deletions(Arc<Deleted>),
+}
+
+/// Writes that follow each other directly, so that a bit for each is enough to know its moment.
+#[derive(Clone, Debug)]
+struct Run {
+    first: Moment,
+    last: Moment,
+    /// Which writes begin the next revision. The others belong to the revision of the write before them.
+    steps: u64,
+    keys: Vec<Key>,
+}
+
+/// The moment of the write after the one `at` this moment.
+fn following(at: Moment, is_step: bool) -> Moment {
+    if is_step { Moment { revision: at.revision + 1, sub: 0 } } else { Moment { sub: at.sub + 1, ..at } }
+}
+
+impl Run {
+    fn can_take(&self, at: Moment) -> bool {
+        self.keys.len() < u64::BITS as usize && at == following(self.last, at.sub == 0)
+    }
+
+    fn push(&mut self, at: Moment, key: Key) {
+        self.steps |= u64::from(at.sub == 0) << self.keys.len();
+        self.last = at;
+        self.keys.push(key);
+    }
+
+    fn keys(&self) -> impl Iterator<Item = (Moment, &Key)> {
+        self.keys.iter().enumerate().scan(self.first, |at, (number, key)| {
+            if number > 0 {
+                *at = following(*at, self.steps >> number & 1 == 1);
+            }
+            Some((*at, key))
+        })
+    }
+}
+
+impl Write {
+    /// The revision of the last key.
+    fn revision(&self) -> i64 {
+        match self {
+            Self::Run(run) => run.last.revision,
+            Self::Deletions(deleted) => deleted.at.revision,
+        }
+    }
+
+    fn count(&self) -> usize {
+        match self {
+            Self::Run(run) => run.keys.len(),
+            Self::Deletions(deleted) => deleted.keys.count(),
+        }
+    }
+
+    fn keys(&self) -> impl Iterator<Item = (Moment, &Key)> {
+        let (run, many) = match self {
+            Self::Run(run) => (Some(run.keys()), None),
+            Self::Deletions(deleted) => (None, Some(deleted)),
+        };
+        let many =
+            many.into_iter().flat_map(|deleted| deleted.keys.existing().map(|(at, _)| deleted.get(at)));
+        run.into_iter().flatten().chain(many.map(|(entry, at)| (at, &entry.key)))
+    }
+}
+
+impl Writes {
+    /// Appends a write.
+    pub(crate) fn push(&mut self, at: Moment, key: Key) {
+        match self.0.back_mut() {
+            Some(Write::Run(run)) if run.can_take(at) => Arc::make_mut(run).push(at, key),
+            _ => {
+                let run = Run { first: at, last: at, steps: 0, keys: vec![key] };
+                self.0.push_back(Write::Run(Arc::new(run)));
+            }
+        }
+    }
+
+    /// Appends deletions.
+    pub(crate) fn push_deleted(&mut self, deleted: Arc<Deleted>) {
+        let write = Write::Deletions(deleted);
+        if write.count() > 1 {
+            self.0.push_back(write);
+        } else {
+            // The usual case, which takes much less memory this way.
+            write.keys().for_each(|(at, key)| self.push(at, Key::clone(key)));
+        }
+    }
+
+    fn entries_from(&self, revision: i64) -> impl Iterator<Item = &Write> {
+        // No write compares as equal, so the result is always the position at which such a write would be inserted.
+        let side =
+            |write: &Write| if write.revision() < revision { Ordering::Less } else { Ordering::Greater };
+        let (Ok(first) | Err(first)) = self.0.binary_search_by(side);
+        self.0.focus().narrow(first..).into_iter()
+    }
+
+    /// The writes from a revision on.
+    pub(crate) fn since(&self, revision: i64) -> impl Iterator<Item = (Moment, &Key)> {
+        self.entries_from(revision).flat_map(Write::keys).skip_while(move |(at, _)| at.revision < revision)
+    }
+
+    /// Whether there are more than `limit` writes from a revision on.
+    pub(crate) fn exceed(&self, revision: i64, limit: usize) -> bool {
+        self.since(revision).nth(limit).is_some()
+    }
+
+    /// Drops writes before a revision, up to about `limit` of them.
+    pub(crate) fn drop_before(&mut self, revision: i64, mut limit: usize) {
+        while limit > 0
+            && let Some(write) = self.0.front().filter(|write| write.revision() < revision)
+        {
+            limit = limit.saturating_sub(write.count());
+            self.0.pop_front();
+        }
+    }
+}
+
+impl FromIterator<(Moment, Key)> for Writes {
+    /// Collects writes that are in order.
+    fn from_iter<I: IntoIterator<Item = (Moment, Key)>>(writes: I) -> Self {
+        let mut all = Self::default();
+        for (at, key) in writes {
+            all.push(at, key);
+        }
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn writes_keep_their_moments(steps in proptest::collection::vec(0..100, 0..300), from in 0..200_i64) {
+            let moments = steps.iter().scan(Moment { revision: 1, sub: 0 }, |at, step| {
+                // Deletions of many keys leave gaps.
+                *at = if *step == 0 { Moment { sub: at.sub + 5, ..*at } } else { following(*at, *step > 40) };
+                Some(*at)
+            });
+            let mut expected: Vec<_> = moments.map(|at| (at, Key::from(format!("{at:?}").as_bytes()))).collect();
+            let mut writes: Writes = expected.iter().cloned().collect();
+            writes.drop_before(from, usize::MAX);
+            expected.retain(|(at, _)| at.revision >= from);
+            prop_assert_eq!(writes.since(from).map(|(at, key)| (at, key.clone())).collect::<Vec<_>>(), expected);
+        }
+    }
+}

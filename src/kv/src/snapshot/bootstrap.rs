@@ -1,0 +1,79 @@
+//! The first states of new clusters that take over the data of another one.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::Index;
+
+use crate::config::Rules;
+use crate::mvcc::version::{Content, Moment};
+use crate::store::Store;
+use crate::types::error::KvError;
+use crate::types::interval::Interval;
+use crate::types::response::KeyValue;
+
+impl Store {
+    /// The same data for a new cluster with this id and these rules, as its state after the slot `index`. What concerned
+    /// only the old cluster is left out: the requests that it has executed, its sessions, tokens and alarms, and its members'
+    /// votes and findings.
+    #[must_use]
+    pub fn for_new_cluster(mut self, cluster_id: u64, rules: impl Into<Rules>, index: Index) -> Self {
+        self.mvcc.leases.change_members(&[], &[]);
+        let validity = self.validity.next_epoch(cluster_id);
+        Self { applied: index, mvcc: self.mvcc, auth: self.auth, validity, ..Self::under(rules) }
+    }
+
+    /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys are
+    /// left out.
+    #[must_use]
+    pub fn begun_anew(&self) -> Self {
+        const FIRST_WRITE: i64 = 2;
+        let now = self.revision();
+        let kept = self
+            .mvcc
+            .scan(Interval::From(&[]), now)
+            .filter_map(|history| history.at(now))
+            .filter(|kv| kv.lease == 0);
+        let keys = kept.map(|kv| KeyValue {
+            create_revision: FIRST_WRITE,
+            mod_revision: FIRST_WRITE,
+            version: 1,
+            ..kv
+        });
+        let new = Self::with_keys(FIRST_WRITE, keys, []).expect("no key has a lease");
+        Self { auth: self.auth.clone(), ..new }.for_new_cluster(0, self.rules.clone(), self.applied)
+    }
+
+    /// A store at `revision` with these keys, and leases with these ids and times to live in seconds. Earlier revisions
+    /// cannot be read.
+    ///
+    /// # Errors
+    /// If a lease is not valid, or a key is attached to one that is missing.
+    pub fn with_keys(
+        revision: i64,
+        keys: impl IntoIterator<Item = KeyValue>,
+        leases: impl IntoIterator<Item = (i64, i64)>,
+    ) -> Result<Self, KvError> {
+        let mut store = Self::new();
+        (store.mvcc.revision, store.mvcc.compacted) = (revision, revision);
+        for (id, ttl) in leases {
+            store.mvcc.leases.grant(id, ttl)?;
+        }
+        // The order of writes within a revision is not known.
+        let mut writes: BTreeMap<i64, u32> = BTreeMap::new();
+        for KeyValue { key, create_revision, mod_revision, version, value, lease } in keys {
+            store.mvcc.check_lease(lease)?;
+            let sub = writes.entry(mod_revision).or_default();
+            let at = Moment { revision: mod_revision, sub: *sub };
+            *sub += 1;
+            store.mvcc.tree.push(&key, |_| Content {
+                at,
+                create: create_revision,
+                count: version,
+                value: Some(&value),
+                lease,
+            });
+        }
+        store.mvcc.index_restored_tree();
+        Ok(store)
+    }
+}

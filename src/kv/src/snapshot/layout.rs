@@ -1,0 +1,247 @@
+//! [`Layout`]: how a snapshot of a store is split into pieces, and what the pieces contain.
+//!
+//! The state is a Merkle DAG with nodes of limited size. The pieces contain this DAG in depth-first order, split
+//! between nodes, so a reader always knows the digest of a node before the node arrives. Hash chains (the blocks of a
+//! bucket, the versions of a key) are stored from their end: each part contains the digest of what precedes it.
+
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use consensusctl_core::{Digest, Encode, put_bytes};
+
+use crate::dedup::Part;
+use crate::mvcc::bucket::{BLOCK, Bucket, Name, Slot};
+use crate::mvcc::history::History;
+use crate::mvcc::version::Version;
+use crate::store::Store;
+
+/// The kinds of nodes in a piece.
+pub(crate) mod kind {
+    pub(crate) const ORIGIN: u8 = 0;
+    pub(crate) const LIFE: u8 = 1;
+    pub(crate) const SESSIONS_WITHOUT_OWNERS: u8 = 2;
+    pub(crate) const BLOCK: u8 = 3;
+    pub(crate) const OUTLINE: u8 = 4;
+    pub(crate) const FIRST_RUN: u8 = 5;
+    pub(crate) const RUN: u8 = 6;
+    pub(crate) const LEASES: u8 = 7;
+    pub(crate) const SESSIONS: u8 = 8;
+}
+
+/// A part of the state that is transferred and checked as a whole.
+#[derive(Debug)]
+enum Node {
+    /// Executed requests.
+    Requests(Part),
+    /// A section of sessions.
+    Sessions(u64),
+    /// A section of leases.
+    Leases(u64),
+    /// A block of a bucket with its histories, and the digest of what precedes it.
+    Block(Place, Digest),
+    /// The same with only the chains of the histories. The histories follow as nodes of their own.
+    Outline(Place, Digest),
+    /// Versions of one key, with the chain of the versions before them; `None` if there are none.
+    Run { place: Place, versions: Range<usize>, before: Option<Digest> },
+}
+
+/// Some slots of a bucket.
+#[derive(Clone, Debug)]
+struct Place {
+    bucket: u32,
+    slots: Range<usize>,
+}
+
+/// The nodes of each piece after the manifest.
+#[derive(Debug)]
+pub(crate) struct Layout(Vec<Piece>);
+
+#[derive(Debug, Default)]
+struct Piece {
+    nodes: Vec<Node>,
+    /// Their approximate size.
+    bytes: usize,
+}
+
+impl Layout {
+    /// Splits a store into pieces of about `bytes`. A piece is larger only if it contains a single version or part that
+    /// is.
+    pub(crate) fn of(store: &Store, bytes: usize) -> Self {
+        let mut builder = LayoutBuilder { limit: bytes, pieces: Vec::new(), piece: Piece::default() };
+        for (part, weight) in store.requests.parts() {
+            builder.add(Node::Requests(part), weight);
+        }
+        for (number, weight) in store.sessions.weights() {
+            builder.add(Node::Sessions(number), weight);
+        }
+        for (number, weight) in store.mvcc.leases.weights() {
+            builder.add(Node::Leases(number), weight);
+        }
+        store.mvcc.tree.filled_buckets().for_each(|(number, bucket)| builder.add_bucket(number, bucket));
+        builder.finish()
+    }
+
+    /// The number of pieces after the manifest.
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Encodes a piece of `store`, which must be the store of this layout. Piece 0 is the first after the manifest.
+    pub(crate) fn encode(&self, store: &Store, number: usize) -> Option<Bytes> {
+        let Piece { nodes, bytes } = self.0.get(number)?;
+        let mut buf = BytesMut::with_capacity(bytes + bytes / 8);
+        buf.put_u32_le(nodes.len() as u32);
+        for node in nodes {
+            node.encode(store, &mut buf);
+        }
+        Some(buf.freeze())
+    }
+}
+
+struct LayoutBuilder {
+    limit: usize,
+    pieces: Vec<Piece>,
+    piece: Piece,
+}
+
+impl LayoutBuilder {
+    fn add(&mut self, node: Node, weight: usize) {
+        if self.piece.bytes + weight > self.limit && !self.piece.nodes.is_empty() {
+            self.pieces.push(std::mem::take(&mut self.piece));
+        }
+        self.piece.nodes.push(node);
+        self.piece.bytes += weight;
+    }
+
+    /// Adds a bucket's blocks, the last one first.
+    fn add_bucket(&mut self, number: u32, bucket: &Bucket) {
+        for (block, before) in bucket.before_blocks().into_iter().enumerate().rev() {
+            let first = block * BLOCK;
+            let slots = first..bucket.slots().len().min(first + BLOCK);
+            let content = &bucket.slots()[slots.clone()];
+            let weight = 40 + content.iter().map(|slot| slot.history.weight()).sum::<usize>();
+            let place = Place { bucket: number, slots: slots.clone() };
+            if weight <= self.limit {
+                self.add(Node::Block(place, before), weight);
+                continue;
+            }
+            self.add(Node::Outline(place, before), 40 + 32 * content.len());
+            for (at, slot) in slots.zip(content).rev() {
+                self.add_history(&Place { bucket: number, slots: at..at + 1 }, &slot.history);
+            }
+        }
+    }
+
+    /// Adds a key's versions in runs, the newest first.
+    fn add_history(&mut self, place: &Place, history: &History) {
+        let starts = starts_of_runs(history, self.limit);
+        let chains = chains_at(history, &starts);
+        let mut end = history.len();
+        for (start, before) in starts.into_iter().zip(chains).rev() {
+            let weight = (start..end).map(|version| history.version(version).weight()).sum::<usize>();
+            let weight = weight + if before.is_some() { 40 } else { 12 + history.key().len() };
+            self.add(Node::Run { place: place.clone(), versions: start..end, before }, weight);
+            end = start;
+        }
+    }
+
+    fn finish(mut self) -> Layout {
+        if !self.piece.nodes.is_empty() {
+            self.pieces.push(self.piece);
+        }
+        Layout(self.pieces)
+    }
+}
+
+/// Returns the first version of each run, the oldest run first. Runs are filled from the newest version on, up to
+/// `limit` bytes.
+fn starts_of_runs(history: &History, limit: usize) -> Vec<usize> {
+    let (mut starts, mut bytes) = (Vec::new(), 0);
+    for number in (0..history.len()).rev() {
+        let weight = history.version(number).weight();
+        if bytes + weight > limit && bytes > 0 {
+            starts.push(number + 1);
+            bytes = 0;
+        }
+        bytes += weight;
+    }
+    starts.push(0);
+    starts.reverse();
+    starts
+}
+
+/// Returns the chain of the versions before each of these; `None` for the first.
+fn chains_at(history: &History, starts: &[usize]) -> Vec<Option<Digest>> {
+    let (mut chain, mut done) = (Name::hash(history.key()), 0);
+    let mut chain_at = |start: usize| {
+        chain = (done..start).fold(chain, |chain, number| history.version(number).content().link(&chain));
+        done = start;
+        (start > 0).then_some(chain)
+    };
+    starts.iter().map(|start| chain_at(*start)).collect()
+}
+
+impl Node {
+    fn encode(&self, store: &Store, buf: &mut BytesMut) {
+        match self {
+            Self::Requests(Part::Section(number)) => {
+                buf.put_u8(kind::ORIGIN);
+                store.requests.encode_section(*number, buf);
+            }
+            Self::Requests(Part::Life(number, life)) => {
+                buf.put_u8(kind::LIFE);
+                store.requests.encode_life(*number, *life, buf);
+            }
+            Self::Sessions(number) => {
+                buf.put_u8(kind::SESSIONS);
+                store.sessions.encode_section(*number, buf);
+            }
+            Self::Leases(number) => {
+                buf.put_u8(kind::LEASES);
+                store.mvcc.leases.encode_section(*number, buf);
+            }
+            Self::Block(place, before) => {
+                place.encode_head(kind::BLOCK, before, buf);
+                place.slots(store).iter().for_each(|slot| slot.history.encode(buf));
+            }
+            Self::Outline(place, before) => {
+                place.encode_head(kind::OUTLINE, before, buf);
+                place.slots(store).iter().for_each(|slot| slot.chain.encode(buf));
+            }
+            Self::Run { place, versions, before } => {
+                let history = &place.slots(store)[0].history;
+                let run = versions.clone().map(|number| history.version(number));
+                encode_run(history.key(), before.as_ref(), run, buf);
+            }
+        }
+    }
+}
+
+impl Place {
+    fn slots<'a>(&self, store: &'a Store) -> &'a [Slot] {
+        &store.mvcc.tree.bucket(self.bucket as usize).slots()[self.slots.clone()]
+    }
+
+    fn encode_head(&self, kind: u8, before: &Digest, buf: &mut BytesMut) {
+        buf.put_u8(kind);
+        before.encode(buf);
+        buf.put_u32_le(self.slots.len() as u32);
+    }
+}
+
+fn encode_run<'a>(
+    key: &[u8],
+    before: Option<&Digest>,
+    versions: impl ExactSizeIterator<Item = &'a Version>,
+    buf: &mut BytesMut,
+) {
+    if let Some(before) = before {
+        buf.put_u8(kind::RUN);
+        before.encode(buf);
+    } else {
+        buf.put_u8(kind::FIRST_RUN);
+        put_bytes(buf, key);
+    }
+    buf.put_u32_le(versions.len() as u32);
+    versions.for_each(|version| version.content().encode(buf));
+}

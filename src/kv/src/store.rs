@@ -1,0 +1,621 @@
+//! [`Store`]: the state that the cluster replicates.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use consensusctl_core::{
+    Committed, Decode, Digest, Encode, Index, KeyChanges, NodeId, Proposal, Recall, RequestId,
+};
+
+use crate::apply;
+use crate::apply::txn;
+use crate::auth::Auth;
+use crate::auth::authorize::authorize;
+use crate::auth::request::{AuthOp, AuthResult, AuthStatus, Validity};
+use crate::auth::token::Verifier;
+use crate::config::Rules;
+use crate::dedup::session::{Admission, Sessions};
+use crate::dedup::{Answered, Requests};
+use crate::maintenance::alarm::Alarms;
+use crate::maintenance::votes::{Vote, Votes};
+use crate::mvcc::hash::{Domain, Hasher, digest_of_sections};
+use crate::mvcc::history::Size;
+use crate::mvcc::lease::Leases;
+use crate::mvcc::{Mvcc, Sweep};
+use crate::snapshot::{Frozen, PIECE_BYTES};
+use crate::types::changes::{Changes, Compacted};
+use crate::types::error::KvError;
+use crate::types::interval::{Interval, KeyRange};
+use crate::types::payload::{Credential, Maintenance, Payload, Read};
+use crate::types::request::{Alarm, AlarmKind, AlarmOp, Command, Op, RangeRequest};
+use crate::types::response::{
+    AlarmResponse, AuthResponse, Budget, ChangeResponse, FreezeResponse, KeyValue, MAX_RESULT_BYTES,
+    OpenSessionResponse, RangeResponse, Reply, Response,
+};
+use crate::types::validate::check;
+
+/// How many slots later a kept state is dropped, if it has not been replaced. A large state takes minutes to download, and
+/// everything that is overwritten in the meantime stays in memory.
+const FROZEN_SLOTS: u64 = 1_000_000;
+
+/// What a value takes in addition to its content, in bytes.
+const VALUE_MEMORY: u64 = 256;
+
+/// Results up to this size are possible however large the others of their slot are.
+const SMALL_RESULT_BYTES: usize = 64 << 10;
+
+/// The state that the cluster replicates; see [the module](crate).
+///
+/// A clone shares all its data with the original and takes a few microseconds. After that, a write to either of them
+/// copies only the small part that it changes.
+#[derive(Clone, Debug)]
+pub struct Store {
+    pub(crate) applied: Index,
+    pub(crate) mvcc: Mvcc,
+    pub(crate) sessions: Sessions,
+    pub(crate) requests: Requests,
+    pub(crate) alarms: Alarms,
+    pub(crate) auth: Arc<Auth>,
+    pub(crate) validity: Validity,
+    pub(crate) votes: Votes,
+    pub(crate) rules: Rules,
+    pub(crate) verifier: Verifier,
+    /// The state that the last [`Op::Freeze`] kept. Not part of the state itself.
+    pub(crate) frozen: Option<Arc<Frozen>>,
+    /// The size of the encoded replies in the slot that is being executed; otherwise zero. Under BFT, every replica holds them all.
+    pub(crate) slot_bytes: usize,
+}
+
+impl Default for Store {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Store {
+    /// An empty store at revision 1 with the default rules.
+    pub fn new() -> Self {
+        Self::under(Rules::default())
+    }
+
+    /// An empty store at revision 1 of a cluster with these rules.
+    pub fn under(rules: impl Into<Rules>) -> Self {
+        let rules = rules.into();
+        Self {
+            applied: Index::ZERO,
+            mvcc: Mvcc::new(),
+            sessions: Sessions::default(),
+            requests: Requests::new(rules.retention),
+            alarms: Alarms::default(),
+            auth: Arc::default(),
+            validity: Validity::default(),
+            votes: Votes::default(),
+            verifier: Verifier::default(),
+            rules,
+            frozen: None,
+            slot_bytes: 0,
+        }
+    }
+
+    /// The last index that was executed.
+    pub fn applied(&self) -> Index {
+        self.applied
+    }
+
+    /// The number of the last change.
+    pub fn revision(&self) -> i64 {
+        self.mvcc.revision
+    }
+
+    /// The oldest revision that can be read; -1 before the first compaction.
+    pub fn compacted(&self) -> i64 {
+        self.mvcc.compacted
+    }
+
+    /// The leases.
+    pub fn leases(&self) -> &Leases {
+        &self.mvcc.leases
+    }
+
+    /// The alarms that were raised and not yet disarmed.
+    pub fn alarms(&self) -> impl Iterator<Item = Alarm> {
+        self.alarms.0.iter().copied()
+    }
+
+    /// The error for writes that add data, if the store refuses them because of an alarm.
+    pub fn refusal(&self) -> Option<KvError> {
+        self.alarms.refusal()
+    }
+
+    /// Whether permissions are needed.
+    pub fn auth_status(&self) -> AuthStatus {
+        self.auth.status(self.applied)
+    }
+
+    /// The latest votes of a member.
+    pub fn vote_of(&self, member: NodeId) -> Vote {
+        self.votes.0.get(&member).copied().unwrap_or_default()
+    }
+
+    /// Whether this member's requests for maintenance count.
+    pub fn has_member(&self, member: NodeId) -> bool {
+        self.rules.members.contains(&member)
+    }
+
+    /// Whether a compaction still has to drop old versions.
+    pub fn is_compacting(&self) -> bool {
+        self.mvcc.sweep.left > 0
+    }
+
+    /// The number of sessions.
+    pub fn sessions(&self) -> usize {
+        self.sessions.len()
+    }
+
+    /// The size of all keys and values in bytes, including old revisions, but without the store's own bookkeeping.
+    pub fn bytes(&self) -> u64 {
+        self.mvcc.tree.size().bytes
+    }
+
+    /// The approximate memory that all keys and values take, in bytes, including old revisions. Deletions do not count:
+    /// they take memory until the next compaction, but must always be possible.
+    pub fn memory(&self) -> u64 {
+        let Size { bytes, values } = self.mvcc.tree.size();
+        bytes + VALUE_MEMORY * values
+    }
+
+    /// Executes the commands of one slot, in order, and returns the result of each. A request whose id was executed
+    /// earlier is not executed again.
+    ///
+    /// Never fails: any bytes have a defined effect, which is the same on every replica.
+    pub fn apply(&mut self, committed: &Committed) -> Vec<(RequestId, Answered)> {
+        self.apply_each(committed, |_, _| {})
+    }
+
+    /// Like [`apply`](Self::apply). After each command, calls `executed` with the store and its revision before the
+    /// command. So the changes of one command can be read before the next one compacts them.
+    pub fn apply_each(
+        &mut self,
+        committed: &Committed,
+        mut executed: impl FnMut(&Self, i64),
+    ) -> Vec<(RequestId, Answered)> {
+        assert_eq!(
+            committed.index,
+            self.applied.next(),
+            "invariant 1: slots are executed in order, each once"
+        );
+        self.applied = committed.index;
+        self.frozen.take_if(|frozen| frozen.index().0 + FROZEN_SLOTS < committed.index.0);
+        let apply = |proposal: &Proposal| {
+            let before = self.mvcc.revision;
+            let answered = self.apply_request(proposal);
+            if let Answered::Now { encoded: Some(reply), .. } = &answered {
+                self.slot_bytes += reply.len();
+            }
+            executed(self, before);
+            (proposal.id, answered)
+        };
+        let answered = committed.proposals.iter().map(apply).collect();
+        self.slot_bytes = 0;
+        // Only now, because the slot that replaces a key can still contain requests with the old one.
+        if let (Some(next), Requests::Replies(lives)) = (&committed.configuration, &mut self.requests) {
+            lives.change_keys(&next.keys);
+        }
+        self.mvcc.continue_compaction(self.rules.compacted_after_slot());
+        answered
+    }
+
+    /// Whether large deletions have left no work for [`settle`](Self::settle).
+    pub fn is_settled(&self) -> bool {
+        self.mvcc.tree.is_settled() && self.mvcc.leases.is_settled()
+    }
+
+    /// Does a step of the work that large deletions have left. This changes no answer and no digest, so each replica
+    /// does it when it has time.
+    pub fn settle(&mut self) {
+        self.mvcc.settle(self.rules.compaction_step);
+    }
+
+    fn apply_request(&mut self, proposal: &Proposal) -> Answered {
+        if let Some(answered) = self.requests.answer(proposal.id) {
+            return answered;
+        }
+        let reply = self.apply_payload(proposal);
+        self.requests.executed(proposal.id, reply)
+    }
+
+    /// If no further request of this incarnation would be executed: the number that a new incarnation must exceed.
+    pub fn superseding(&self, origin: NodeId, incarnation: u64) -> Option<u64> {
+        self.requests.superseding(origin, incarnation)
+    }
+
+    /// What is known about a request: whether it was executed, and its reply if that is kept.
+    pub fn recall(&self, id: RequestId) -> Recall {
+        self.requests.recall(id)
+    }
+
+    fn apply_payload(&mut self, proposal: &Proposal) -> Reply {
+        match Payload::from_bytes(proposal.command.clone()).map_err(|_| KvError::Malformed)? {
+            Payload::Client(credential, command) => self.apply_command(proposal, &credential, &command),
+            Payload::Maintenance(maintenance) => self.maintain(proposal.id.origin, &maintenance),
+            // The protocol decides about the change. Under BFT, it accepts only what the operator has signed.
+            Payload::Change(change) if self.rules.trusts_nodes || change.signature.is_some() => {
+                Ok(Response::Change(ChangeResponse { revision: self.mvcc.revision }))
+            }
+            Payload::Change(_) => Err(KvError::Malformed),
+        }
+    }
+
+    /// The order is: authentication, authorization, reply cache, validation, execution. Nothing expensive and nothing
+    /// revealing comes before authorization.
+    fn apply_command(&mut self, proposal: &Proposal, credential: &Credential, command: &Command) -> Reply {
+        let owner =
+            self.admit(credential, Some(proposal.id.origin), &command.op)?.map(|user| self.auth.owner(user));
+        if let Some(tag) = command.session
+            && let Admission::Duplicate(reply) = self.sessions.admit(tag, owner)?
+        {
+            return reply;
+        }
+        let reply = match &command.op {
+            Op::OpenSession => Ok(self.open_session(owner, session_seed(proposal))),
+            op => self.execute_admitted(op),
+        };
+        if let Some(tag) = command.session {
+            self.sessions.executed(tag, &reply);
+        }
+        reply
+    }
+
+    /// Authenticates and authorizes the sender of an operation. Returns their user, if auth is enabled and they have one.
+    /// `origin` has proposed the operation; `None` if a node reads its own state.
+    fn admit<'a>(
+        &self,
+        credential: &'a Credential,
+        origin: Option<NodeId>,
+        op: &Op,
+    ) -> Result<Option<&'a str>, KvError> {
+        let is_vouched = || origin.is_none_or(|origin| self.rules.trusts_nodes && self.has_member(origin));
+        let user = match credential {
+            _ if !self.auth.enabled || op.is_public() => None,
+            Credential::Anonymous => None,
+            Credential::Certificate(name) if is_vouched() => Some(name.as_str()),
+            Credential::Delegation(delegation)
+                if delegation.applies(origin, self.validity)
+                    && let Some(password) = self.auth.password_of(delegation.user())
+                    && self.verifier.verify(delegation, &password.key) =>
+            {
+                Some(delegation.user())
+            }
+            Credential::Certificate(_) | Credential::Delegation(_) => return Err(KvError::InvalidAuthToken),
+        };
+        authorize(&self.auth, &self.mvcc.leases, user, op).map(|()| user)
+    }
+
+    fn open_session(&mut self, owner: Option<Digest>, seed: u64) -> Response {
+        let session = self.sessions.open(owner, seed, self.rules.max_sessions);
+        Response::OpenSession(OpenSessionResponse { revision: self.mvcc.revision, session })
+    }
+
+    /// Executes what a member asks for.
+    pub fn maintain(&mut self, member: NodeId, maintenance: &Maintenance) -> Reply {
+        let place = self.rules.members.binary_search(&member).map_err(|_| KvError::PermissionDenied)?;
+        let (needed, revision) = (self.rules.votes(), self.mvcc.revision);
+        match *maintenance {
+            Maintenance::ExpireLeases(ref findings) => {
+                let was_settled = self.is_settled();
+                let response = apply::expire(&mut self.mvcc, &self.rules, place, findings);
+                self.settle_own_deletions(was_settled);
+                Ok(response)
+            }
+            Maintenance::Compact(_) if self.refusal() == Some(KvError::Corrupt) => Err(KvError::Corrupt),
+            Maintenance::Compact(before) => {
+                let agreed = self.votes.cast(member, |vote| &mut vote.compact, before.min(revision), needed);
+                if agreed > self.mvcc.compacted.max(0) {
+                    self.compact(agreed)?;
+                }
+                Ok(apply::continue_compaction(&mut self.mvcc, &self.rules))
+            }
+            Maintenance::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.rules)),
+            Maintenance::NoSpace => {
+                if !self.votes.cast(member, |vote| &mut vote.no_space, true, needed) {
+                    return Ok(Response::Alarm(AlarmResponse { revision, alarms: Vec::new() }));
+                }
+                self.votes.withdraw(|vote| &mut vote.no_space);
+                self.alarm(AlarmOp::Raise(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO }))
+            }
+            Maintenance::Raise(alarm) if self.rules.trusts_nodes => self.alarm(AlarmOp::Raise(alarm)),
+            Maintenance::Raise(_) => Err(KvError::PermissionDenied),
+            Maintenance::Withdraw => {
+                self.votes.0.remove(&member);
+                Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }))
+            }
+            Maintenance::Time(now) => {
+                // The clock never goes back, so that no token becomes valid again.
+                let agreed = self.votes.cast(member, |vote| &mut vote.time, now, needed);
+                self.validity.clock = self.validity.clock.max(agreed);
+                Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }))
+            }
+        }
+    }
+
+    fn compact(&mut self, revision: i64) -> Result<(), KvError> {
+        self.mvcc.compact(revision)?;
+        // There may be space now.
+        self.votes.withdraw(|vote| &mut vote.no_space);
+        Ok(())
+    }
+
+    fn alarm(&mut self, op: AlarmOp) -> Reply {
+        let alarms = self.alarms.execute(&self.rules, op)?;
+        Ok(Response::Alarm(AlarmResponse { revision: self.mvcc.revision, alarms }))
+    }
+
+    /// The members of the cluster change: these, in ascending order, can find that a lease has expired, and so many of them
+    /// must.
+    pub fn change_members(&mut self, members: Vec<NodeId>, findings: usize) {
+        self.mvcc.leases.change_members(&self.rules.members, &members);
+        self.votes.0.retain(|member, _| members.contains(member));
+        self.set_members(members, findings);
+    }
+
+    /// Like [`change_members`](Self::change_members), for a store that was loaded: it contains the state of these members.
+    pub fn set_members(&mut self, members: Vec<NodeId>, findings: usize) {
+        (self.rules.members, self.rules.findings) = (members.into(), findings);
+    }
+
+    /// Tells a store that was loaded the clients' keys in the configuration of its snapshot.
+    pub fn set_client_keys(&mut self, keys: &KeyChanges) {
+        if let Requests::Replies(lives) = &mut self.requests {
+            lives.keys = Arc::new(keys.clone());
+        }
+    }
+
+    /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does not
+    /// change.
+    pub fn execute(&mut self, op: &Op) -> Reply {
+        self.admit(&Credential::Anonymous, None, op)?;
+        self.execute_admitted(op)
+    }
+
+    fn execute_admitted(&mut self, op: &Op) -> Reply {
+        check(op)?;
+        self.alarms.check(op)?;
+        // A refused command must change nothing, so a write whose result is too large is undone.
+        let before = op.may_write_and_return_much().then(|| self.mvcc.clone());
+        let was_settled = self.is_settled();
+        let can_be_refused = before.is_some() || op.is_read_only();
+        let room = MAX_RESULT_BYTES.saturating_sub(self.slot_bytes).max(SMALL_RESULT_BYTES);
+        let fitting = |response: Response| match response.bytes() {
+            bytes if bytes > MAX_RESULT_BYTES => Err(KvError::ResultTooLarge),
+            bytes if bytes > room && can_be_refused => Err(KvError::SlotResultsTooLarge),
+            _ => Ok(response),
+        };
+        let reply = self.execute_checked(op).and_then(fitting);
+        match (&reply, before) {
+            (Ok(_), _) => self.settle_own_deletions(was_settled),
+            (Err(_), Some(before)) => self.mvcc = before,
+            (Err(_), None) => {}
+        }
+        reply
+    }
+
+    /// Completes some of a command's deletions, unless others were still pending: it does not pay for those.
+    fn settle_own_deletions(&mut self, was_settled: bool) {
+        if was_settled {
+            self.mvcc.settle(self.rules.settled_at_once());
+        }
+    }
+
+    fn execute_checked(&mut self, op: &Op) -> Reply {
+        match op {
+            Op::Range(request) => self.range(request).map(Response::Range),
+            Op::Put(request) => {
+                let mut writer = self.mvcc.write();
+                let response = apply::put(&mut writer, request, &mut Budget::default())?;
+                writer.finish();
+                Ok(Response::Put(response))
+            }
+            Op::DeleteRange(request) => {
+                let mut writer = self.mvcc.write();
+                let response = apply::delete_range(&mut writer, request, &mut Budget::default())?;
+                writer.finish();
+                Ok(Response::DeleteRange(response))
+            }
+            Op::Txn(request) => txn::txn(&mut self.mvcc, request),
+            Op::Compact(request) => {
+                self.compact(request.revision)?;
+                Ok(apply::continue_compaction(&mut self.mvcc, &self.rules))
+            }
+            Op::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.rules)),
+            Op::OpenSession => Ok(self.open_session(None, 0)),
+            Op::Lease(op) => apply::lease(&mut self.mvcc, op),
+            Op::Alarm(op) => self.alarm(*op),
+            Op::Auth(op) => {
+                if *op == AuthOp::Disable && self.auth.enabled {
+                    self.validity = self.validity.next_epoch(0);
+                    self.votes.withdraw(|vote| &mut vote.time);
+                }
+                let result = if op.is_read_only() {
+                    self.auth.read(op, self.applied, self.validity)?
+                } else {
+                    Arc::make_mut(&mut self.auth).execute(op)?
+                };
+                if let AuthOp::AddUser { name, .. } = op {
+                    // Those of an earlier user with this name, if neither has a password.
+                    self.sessions.close_all(Some(self.auth.owner(name)));
+                }
+                Ok(Response::Auth(AuthResponse { revision: self.mvcc.revision, result }))
+            }
+            Op::Freeze => {
+                // Otherwise, each state would keep the one before it.
+                self.frozen = None;
+                let frozen = self.freeze();
+                let response = FreezeResponse { revision: self.mvcc.revision, digest: frozen.digest() };
+                self.frozen = Some(Arc::new(frozen));
+                Ok(Response::Freeze(response))
+            }
+        }
+    }
+
+    /// The state with this digest, if an [`Op::Freeze`] has kept it.
+    pub fn frozen(&self, digest: &Digest) -> Option<Arc<Frozen>> {
+        self.frozen.clone().filter(|frozen| frozen.digest() == *digest)
+    }
+
+    /// Reads from the current state, without checking any permission.
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, KvError> {
+        if request.key.is_empty() {
+            return Err(KvError::EmptyKey);
+        }
+        apply::range(&self.mvcc, request, self.mvcc.revision, &mut Budget::default())
+    }
+
+    /// Answers an operation that does not write from the current state.
+    pub fn query(&self, Read { credential, op }: &Read) -> Reply {
+        self.admit(credential, None, op)?;
+        match op {
+            Op::Range(range) => self.range(range).map(Response::Range),
+            op if op.is_read_only() => self.clone().execute_admitted(op),
+            _ => Err(KvError::Malformed),
+        }
+    }
+
+    /// The changes of the selected keys from revision `from` on, up to about `max_bytes`. The result
+    /// [tells](Changes::through) where to continue.
+    pub fn changes(&self, keys: &KeyRange, from: i64, max_bytes: usize) -> Result<Changes, Compacted> {
+        self.mvcc.changes(keys, from, max_bytes)
+    }
+
+    /// Whether there are more than `limit` changes from a revision on.
+    pub fn changes_exceed(&self, from: i64, limit: usize) -> bool {
+        self.mvcc.writes.exceed(from, limit)
+    }
+
+    /// Answers an operation from the current state. If it writes, it is answered as if it were executed, but nothing
+    /// changes.
+    pub fn peek(&self, op: &Op) -> Reply {
+        self.clone().execute(op)
+    }
+
+    /// A hash of all keys and values as of a revision, or as of the current one if `revision` is 0. Visits every key.
+    pub fn hash_kv(&self, revision: i64) -> Result<Digest, KvError> {
+        let revision = self.mvcc.read_revision(revision, self.mvcc.revision)?;
+        let all = Interval::From(&[]);
+        let keys = self.mvcc.scan(all, revision).filter_map(|history| history.at(revision));
+        let add = |hasher: Hasher, kv: KeyValue| {
+            let numbers = [kv.key.len() as i64, kv.value.len() as i64, kv.create_revision, kv.mod_revision];
+            let hasher = numbers.into_iter().fold(hasher, |hasher, number| hasher.u64(number as u64));
+            hasher.u64(kv.version as u64).u64(kv.lease as u64).bytes(&kv.key).bytes(&kv.value)
+        };
+        Ok(keys.fold(Hasher::new(Domain::KeyValues), add).finish())
+    }
+
+    /// The digest of the whole replicated state. It is the root of a Merkle tree, of which only the parts that have
+    /// changed since the last call are hashed again.
+    pub fn digest(&mut self) -> Digest {
+        let tree = self.mvcc.tree.rehash();
+        self.summary().digest(&tree)
+    }
+
+    /// Does a step of the work for the [digest](Self::digest). Returns whether the rest takes no time worth mentioning.
+    pub fn prepare_digest(&self) -> bool {
+        self.mvcc.tree.hash_some(self.rules.compaction_step)
+    }
+
+    /// A clone whose digest will be needed. Hashes everything but the keys first, because clones do not share these
+    /// digests once they have parted.
+    #[must_use]
+    pub fn clone_for_digest(&mut self) -> Self {
+        self.summary();
+        self.clone()
+    }
+
+    /// Everything that the state digest covers in addition to the keys. Hashes only what has changed since the last
+    /// call.
+    pub(crate) fn summary(&mut self) -> Summary {
+        Summary {
+            applied: self.applied,
+            revision: self.mvcc.revision,
+            compacted: self.mvcc.compacted,
+            sweep: self.mvcc.sweep,
+            alarms: self.alarms.clone(),
+            auth: Arc::clone(&self.auth),
+            validity: self.validity,
+            votes: self.votes.clone(),
+            sessions_opened: self.sessions.opened,
+            session_uses: self.sessions.uses,
+            lease_renewals: self.mvcc.leases.renewals,
+            requests: self.requests.section_digests(),
+            sessions: self.sessions.section_digests(),
+            leases: self.mvcc.leases.section_digests(),
+        }
+    }
+
+    /// The current state, to be written to disk or sent while this store continues. Takes the time of a
+    /// [digest](Self::digest) and a clone. It is split into pieces of about [`PIECE_BYTES`].
+    pub fn freeze(&mut self) -> Frozen {
+        self.freeze_in(PIECE_BYTES)
+    }
+
+    /// Like [`freeze`](Self::freeze), but with pieces of about `piece_bytes`, which must be the same on all replicas.
+    pub fn freeze_in(&mut self, piece_bytes: usize) -> Frozen {
+        let digest = self.digest();
+        Frozen::new(self.clone(), digest, piece_bytes)
+    }
+}
+
+/// A number that differs between clusters, from the proposal that opens a session.
+fn session_seed(Proposal { id, time, .. }: &Proposal) -> u64 {
+    let numbers = [id.origin.0, id.incarnation, id.counter, time.0];
+    numbers.into_iter().fold(Hasher::new(Domain::FirstSession), Hasher::u64).number()
+}
+
+/// The part of the state that is in a snapshot's manifest: counters, and the digests of larger parts, except for the
+/// buckets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Summary {
+    pub(crate) applied: Index,
+    pub(crate) revision: i64,
+    pub(crate) compacted: i64,
+    pub(crate) sweep: Sweep,
+    pub(crate) alarms: Alarms,
+    pub(crate) auth: Arc<Auth>,
+    pub(crate) validity: Validity,
+    pub(crate) votes: Votes,
+    pub(crate) sessions_opened: u64,
+    pub(crate) session_uses: u64,
+    pub(crate) lease_renewals: u64,
+    pub(crate) requests: BTreeMap<u32, Digest>,
+    pub(crate) sessions: BTreeMap<u64, Digest>,
+    pub(crate) leases: BTreeMap<u64, Digest>,
+}
+
+impl Summary {
+    /// Computes the digest of the whole state, given the digest of the tree.
+    pub(crate) fn digest(&self, tree: &Digest) -> Digest {
+        let alarms = self.alarms.0.iter().fold(Hasher::new(Domain::Alarms), |hasher, alarm| {
+            hasher.u64(alarm.kind as u64).u64(alarm.member.0)
+        });
+        let hasher = Hasher::new(Domain::State)
+            .u64(self.applied.0)
+            .u64(self.revision as u64)
+            .u64(self.compacted as u64)
+            .u64(self.sweep.next.into())
+            .u64(self.sweep.left.into())
+            .digest(&alarms.finish())
+            .digest(&self.auth.digest())
+            .u64(self.sessions_opened)
+            .u64(self.session_uses)
+            .u64(self.lease_renewals)
+            .digest(&digest_of_sections(Domain::RequestSections, &self.requests))
+            .digest(&digest_of_sections(Domain::Sessions, &self.sessions))
+            .digest(&digest_of_sections(Domain::Leases, &self.leases))
+            .digest(tree);
+        // States of the previous format, which lacks these, keep their digests: replicas have signed them in backups.
+        if self.validity == Validity::default() && self.votes.0.is_empty() {
+            return hasher.finish();
+        }
+        let votes = Hasher::new(Domain::Votes).bytes(&self.validity.to_bytes()).bytes(&self.votes.to_bytes());
+        hasher.digest(&votes.finish()).finish()
+    }
+}

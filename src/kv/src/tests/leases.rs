@@ -1,0 +1,93 @@
+//! Leases: the rules that the model cannot show, because it knows no origins and no limits.
+
+use consensusctl_core::NodeId;
+
+use super::{bytes, get, put};
+use crate::*;
+
+fn execute(store: &mut Store, op: LeaseOp) -> Result<LeaseResult, KvError> {
+    match store.execute(&Op::Lease(op))? {
+        Response::Lease(lease) => Ok(lease.result),
+        other => panic!("an unexpected answer: {other:?}"),
+    }
+}
+
+fn renewal(store: &mut Store, id: i64) -> u64 {
+    match execute(store, LeaseOp::Show { id, keys: false }) {
+        Ok(LeaseResult::Shown(Some(lease))) => lease.renewal,
+        other => panic!("an unexpected answer: {other:?}"),
+    }
+}
+
+fn expire(store: &mut Store, by: u64, lease: i64, renewal: u64) -> Result<LeaseResult, KvError> {
+    match store.maintain(NodeId(by), &Maintenance::ExpireLeases(vec![Finding { lease, renewal }]))? {
+        Response::Lease(lease) => Ok(lease.result),
+        other => panic!("an unexpected answer: {other:?}"),
+    }
+}
+
+/// A store of four replicas, of which one may lie.
+fn store() -> Store {
+    let members = [1, 2, 3, 4].map(NodeId).into();
+    let mut store = Store::under(Rules { members, findings: 2, ..Rules::default() });
+    execute(&mut store, LeaseOp::Grant { id: 7, ttl: 10 }).unwrap();
+    store.execute(&Op::Put(PutRequest { lease: 7, ..put("a", "x") })).unwrap();
+    store
+}
+
+#[test]
+fn a_lease_ends_when_enough_replicas_agree_and_not_when_one_repeats_itself() {
+    let mut store = store();
+    let latest = renewal(&mut store, 7);
+    for by in [1, 1, 1] {
+        assert_eq!(expire(&mut store, by, 7, latest), Ok(LeaseResult::Expired(vec![])));
+    }
+    assert_eq!(expire(&mut store, 5, 7, latest), Err(KvError::PermissionDenied), "not a member");
+    assert_eq!(expire(&mut store, 2, 7, latest), Ok(LeaseResult::Expired(vec![7])));
+    assert_eq!(store.range(&get("a")).unwrap().kvs, []);
+}
+
+#[test]
+fn a_keep_alive_makes_earlier_findings_void() {
+    let mut store = store();
+    let latest = renewal(&mut store, 7);
+    expire(&mut store, 1, 7, latest).unwrap();
+    assert_eq!(execute(&mut store, LeaseOp::KeepAlive(vec![7, 8])), Ok(LeaseResult::KeptAlive(vec![10, 0])));
+    for by in [2, 3, 4] {
+        assert_eq!(expire(&mut store, by, 7, latest), Ok(LeaseResult::Expired(vec![])));
+    }
+    assert_eq!(store.range(&get("a")).unwrap().kvs[0].lease, 7);
+    let latest = renewal(&mut store, 7);
+    assert_eq!(expire(&mut store, 2, 7, latest), Ok(LeaseResult::Expired(vec![])));
+    assert_eq!(expire(&mut store, 3, 7, latest), Ok(LeaseResult::Expired(vec![7])));
+}
+
+#[test]
+fn a_key_belongs_to_the_lease_of_its_last_write() {
+    let mut store = store();
+    execute(&mut store, LeaseOp::Grant { id: 8, ttl: 10 }).unwrap();
+    let keys = |store: &mut Store, id| match execute(store, LeaseOp::Show { id, keys: true }) {
+        Ok(LeaseResult::Shown(Some(lease))) => lease.keys,
+        other => panic!("an unexpected answer: {other:?}"),
+    };
+    store.execute(&Op::Put(PutRequest { lease: 8, ..put("a", "y") })).unwrap();
+    assert_eq!((keys(&mut store, 7), keys(&mut store, 8)), (vec![], vec![bytes("a")]));
+    store.execute(&Op::Put(PutRequest { ignore_lease: true, ..put("a", "z") })).unwrap();
+    execute(&mut store, LeaseOp::Revoke(7)).unwrap();
+    assert_eq!(store.range(&get("a")).unwrap().kvs[0].lease, 8);
+    store.execute(&Op::Put(put("a", "free"))).unwrap();
+    execute(&mut store, LeaseOp::Revoke(8)).unwrap();
+    assert_eq!(store.range(&get("a")).unwrap().kvs[0].value, "free");
+}
+
+#[test]
+fn the_number_of_leases_is_limited() {
+    let mut store = Store::new();
+    for id in 1..=MAX_LEASES as i64 {
+        // All in one section, which a snapshot transfers as a whole.
+        execute(&mut store, LeaseOp::Grant { id: id * 64, ttl: 10 }).unwrap();
+    }
+    assert_eq!(execute(&mut store, LeaseOp::Grant { id: 1, ttl: 10 }), Err(KvError::TooManyLeases));
+    let frozen = store.freeze();
+    assert!((0..frozen.pieces()).all(|number| frozen.piece(number).unwrap().len() <= MAX_PIECE_BYTES));
+}

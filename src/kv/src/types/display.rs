@@ -1,0 +1,74 @@
+//! Operations in words, for traces and events.
+
+use std::fmt;
+
+use consensusctl_core::text::counted;
+
+use super::request::Op;
+
+/// How many characters of a key or value are shown.
+const SHOWN: usize = 40;
+
+/// Describes the operation in a line, with long keys and values cut short. Says nothing about passwords and users.
+impl fmt::Display for Op {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Range(range) if range.range_end.is_empty() => write!(f, "get {}", Short(&range.key))?,
+            Self::Range(range) => write!(f, "range from {}", Short(&range.key))?,
+            Self::Put(put) => write!(f, "put {} {}", Short(&put.key), Short(&put.value))?,
+            Self::DeleteRange(delete) => write!(f, "delete {}", Short(&delete.key))?,
+            Self::Txn(txn) => {
+                let compared = counted(txn.compare.len() as u64, "comparison", "comparisons");
+                let failure = counted(txn.failure.len() as u64, "operation", "operations");
+                write!(f, "transaction of {compared}, {} and {failure}", txn.success.len())?;
+            }
+            Self::Compact(compact) => write!(f, "compact at {}", compact.revision)?,
+            Self::OpenSession => f.write_str("open a session")?,
+            Self::ContinueCompaction => f.write_str("continue the compaction")?,
+            Self::Lease(op) => write!(f, "{op:?}")?,
+            Self::Alarm(op) => write!(f, "{op:?}")?,
+            Self::Auth(_) => f.write_str("a request about users or roles")?,
+            Self::Freeze => f.write_str("keep this state for a download")?,
+        }
+        match self {
+            Self::Range(range) if range.revision > 0 => write!(f, " at revision {}", range.revision),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A key or value without control characters, cut short.
+struct Short<'a>(&'a [u8]);
+
+impl fmt::Display for Short<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A character has at most four bytes.
+        let text = String::from_utf8_lossy(&self.0[..self.0.len().min(4 * SHOWN)]);
+        for character in text.chars().take(SHOWN) {
+            if character.is_control() {
+                write!(f, "{}", character.escape_default())?;
+            } else {
+                write!(f, "{character}")?;
+            }
+        }
+        if text.chars().count() > SHOWN { f.write_str("…") } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PutRequest;
+
+    #[test]
+    fn long_and_unprintable_values_are_shown_safely() {
+        let put = |value: &[u8]| {
+            let value = bytes::Bytes::copy_from_slice(value);
+            Op::Put(PutRequest { key: "k".into(), value, ..PutRequest::default() }).to_string()
+        };
+        assert_eq!(put(b"blue"), "put k blue");
+        assert_eq!(put(b"a\x1b[2J\n"), "put k a\\u{1b}[2J\\n");
+        assert_eq!(put("ä".repeat(50).as_bytes()), format!("put k {}…", "ä".repeat(40)));
+        assert_eq!(put(&[0xff]), "put k \u{fffd}");
+    }
+}

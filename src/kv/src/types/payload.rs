@@ -1,0 +1,199 @@
+//! [`Payload`]: what a proposal carries.
+//!
+//! A client can send only a [`Command`]. The server that receives it adds the [`Credential`], and the commands of the
+//! cluster itself are other types. So no API for clients can carry an internal command, or a claim about who is calling.
+//!
+//! ```text
+//! 0 or 1   the command of an anonymous client, which begins with this byte
+//! 2        delegation | command
+//! 3        name in a certificate | command
+//! 4        maintenance
+//! 11       membership change
+//! ```
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+use consensusctl_core::{Change, Decode, DecodeError, Encode, Reader, put_list};
+
+use super::request::{Alarm, Command, Finding, Op};
+use crate::auth::token::Delegation;
+use crate::codec::{command, i64, invalid, put_tagged, put_text, text};
+
+/// What is proposed, ordered and logged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Payload {
+    /// The command of a client, and the proof of who sent it.
+    Client(Credential, Command),
+    /// A request of the member that proposes it.
+    Maintenance(Maintenance),
+    /// A membership change. The protocol carries it out, and the store only answers.
+    Change(Change),
+}
+
+/// The proof of who makes a request.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Credential {
+    /// Unauthenticated.
+    #[default]
+    Anonymous,
+    /// A user who has logged in with a password.
+    Delegation(Arc<Delegation>),
+    /// The name in a client's TLS certificate, for which the proposing member vouches. Valid only where
+    /// [nodes are trusted](crate::Rules::trusts_nodes).
+    Certificate(String),
+}
+
+/// A read that a node answers from its own state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Read {
+    /// The proof of who reads.
+    pub credential: Credential,
+    /// An operation that does not write.
+    pub op: Op,
+}
+
+/// All that a member may ask of the store. No member decides alone what its own settings or its own clock suggest: most
+/// of these are votes, which take effect once [enough members](crate::Rules::votes) agree.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Maintenance {
+    /// Reports that leases have expired. If [enough members](crate::Rules::findings) agree, they end like revoked ones.
+    ExpireLeases(Vec<Finding>),
+    /// Votes that the history before this revision may be compacted.
+    Compact(i64),
+    /// Continues a compaction that has already taken effect.
+    ContinueCompaction,
+    /// Votes that the store has reached its quota.
+    NoSpace,
+    /// Raises an alarm at once. Only where [nodes are trusted](crate::Rules::trusts_nodes).
+    Raise(Alarm),
+    /// Votes that it is at least this late, in seconds since 1970. Tokens expire by the resulting clock.
+    Time(u64),
+    /// Withdraws all of the member's votes.
+    Withdraw,
+}
+
+impl From<Command> for Payload {
+    fn from(command: Command) -> Self {
+        Self::Client(Credential::Anonymous, command)
+    }
+}
+
+impl From<Op> for Read {
+    fn from(op: Op) -> Self {
+        Self { credential: Credential::Anonymous, op }
+    }
+}
+
+/// Describes the payload in a line, without the credential.
+impl fmt::Display for Payload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Client(_, command) => command.op.fmt(f),
+            Self::Maintenance(maintenance) => write!(f, "{maintenance:?}"),
+            Self::Change(_) => f.write_str("change the members"),
+        }
+    }
+}
+
+impl Encode for Payload {
+    fn encode(&self, buf: &mut BytesMut) {
+        match self {
+            Self::Client(credential, command) => {
+                match credential {
+                    Credential::Anonymous => {}
+                    Credential::Delegation(delegation) => put_tagged(buf, 2, &**delegation),
+                    Credential::Certificate(name) => {
+                        buf.put_u8(3);
+                        put_text(buf, name);
+                    }
+                }
+                command.encode(buf);
+            }
+            Self::Maintenance(maintenance) => put_tagged(buf, 4, maintenance),
+            Self::Change(change) => put_tagged(buf, Change::COMMAND, change),
+        }
+    }
+}
+
+impl Decode for Payload {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let credential = match reader.u8()? {
+            has_session @ (0 | 1) => return command(reader, has_session == 1).map(Self::from),
+            2 => Credential::Delegation(Arc::new(Delegation::decode(reader)?)),
+            3 => Credential::Certificate(text(reader)?),
+            4 => return Maintenance::decode(reader).map(Self::Maintenance),
+            Change::COMMAND => return Change::decode(reader).map(Self::Change),
+            other => return Err(invalid("the kind of a payload", other)),
+        };
+        Ok(Self::Client(credential, Command::decode(reader)?))
+    }
+}
+
+impl Encode for Maintenance {
+    fn encode(&self, buf: &mut BytesMut) {
+        match self {
+            Self::ExpireLeases(findings) => {
+                buf.put_u8(0);
+                put_list(buf, findings);
+            }
+            Self::Compact(revision) => {
+                buf.put_u8(1);
+                buf.put_i64_le(*revision);
+            }
+            Self::ContinueCompaction => buf.put_u8(2),
+            Self::NoSpace => buf.put_u8(3),
+            Self::Raise(alarm) => put_tagged(buf, 4, alarm),
+            Self::Time(seconds) => {
+                buf.put_u8(5);
+                buf.put_u64_le(*seconds);
+            }
+            Self::Withdraw => buf.put_u8(6),
+        }
+    }
+}
+
+impl Decode for Maintenance {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match reader.u8()? {
+            0 => Self::ExpireLeases(reader.list()?),
+            1 => Self::Compact(i64(reader)?),
+            2 => Self::ContinueCompaction,
+            3 => Self::NoSpace,
+            4 => Self::Raise(Alarm::decode(reader)?),
+            5 => Self::Time(reader.u64()?),
+            6 => Self::Withdraw,
+            other => return Err(invalid("the kind of maintenance", other)),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{AlarmKind, AuthOp, Op};
+
+    /// That adversary cannot use this module, and would be harmless if its commands could not be decoded.
+    #[test]
+    fn the_commands_of_the_adversary_usurp_keep_their_encoding() {
+        let disable = Command { session: None, op: Op::Auth(AuthOp::Disable) };
+        let corrupt = Alarm { kind: AlarmKind::Corrupt, member: consensusctl_core::NodeId::ZERO };
+        let commands: [(Payload, &[u8]); 5] = [
+            (
+                Payload::Client(Credential::Certificate("root".to_owned()), disable),
+                b"\x03\x04\0\0\0root\0\x09\x01",
+            ),
+            (
+                Payload::Maintenance(Maintenance::Compact(i64::MAX)),
+                b"\x04\x01\xff\xff\xff\xff\xff\xff\xff\x7f",
+            ),
+            (Payload::Maintenance(Maintenance::NoSpace), b"\x04\x03"),
+            (Payload::Maintenance(Maintenance::Raise(corrupt)), b"\x04\x04\x01\0\0\0\0\0\0\0\0"),
+            (Payload::Maintenance(Maintenance::Time(u64::MAX)), b"\x04\x05\xff\xff\xff\xff\xff\xff\xff\xff"),
+        ];
+        for (payload, bytes) in commands {
+            assert_eq!(payload.to_bytes(), bytes);
+        }
+    }
+}

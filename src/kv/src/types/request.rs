@@ -1,0 +1,386 @@
+//! The store's requests, with the same fields as in etcd's `rpc.proto`.
+//!
+//! Revisions, versions and limits are `i64`, as in etcd. Negative ones are valid there and have a defined answer, so
+//! they must reach the store unchanged.
+
+use bytes::Bytes;
+use consensusctl_core::NodeId;
+
+use super::interval::KeyRange;
+use crate::auth::request::{Action, AuthOp};
+
+/// The command of a client. It is ordered as part of a [`Payload`](crate::Payload).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Command {
+    /// Makes the command safe to retry; see [the module](crate).
+    pub session: Option<SessionTag>,
+    /// What to do.
+    pub op: Op,
+}
+
+/// Identifies a command of a session. All retries of a command carry the same tag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SessionTag {
+    /// The session's id, as returned by [`Op::OpenSession`].
+    pub session: u64,
+    /// The command's number in the session, starting at 1. Commands may overtake each other within
+    /// [`SESSION_WINDOW`](crate::SESSION_WINDOW).
+    pub sequence: u64,
+}
+
+/// What a command does.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Op {
+    /// Reads at its place in the order of writes.
+    Range(RangeRequest),
+    /// Writes one key.
+    Put(PutRequest),
+    /// Deletes a key or a range of keys.
+    DeleteRange(DeleteRangeRequest),
+    /// Evaluates comparisons, then executes one of two lists of operations atomically.
+    Txn(TxnRequest),
+    /// Removes the versions that are not needed to read at a revision or later.
+    Compact(CompactionRequest),
+    /// Continues a compaction that is still [pending](crate::CompactionResponse::pending), for a caller who waits until the
+    /// old versions are gone.
+    ContinueCompaction,
+    /// Opens a session and returns its id. Changes no key and no revision.
+    OpenSession,
+    /// Manages leases.
+    Lease(LeaseOp),
+    /// Manages alarms.
+    Alarm(AlarmOp),
+    /// Manages users, roles and permissions.
+    Auth(AuthOp),
+    /// Keeps the present state in memory for a while, so that it can be [downloaded](crate::Store::frozen), and returns its
+    /// digest. This is how clients who do not trust a single replica get a whole state.
+    Freeze,
+}
+
+impl Op {
+    /// Whether the operation cannot change anything, whatever the state.
+    pub fn is_read_only(&self) -> bool {
+        match self {
+            Self::Range(_) => true,
+            Self::Txn(txn) => txn.is_read_only(),
+            Self::Lease(op) => op.is_read_only(),
+            Self::Alarm(op) => *op == AlarmOp::List,
+            Self::Auth(op) => op.is_read_only(),
+            Self::Put(_)
+            | Self::DeleteRange(_)
+            | Self::Compact(_)
+            | Self::ContinueCompaction
+            | Self::Freeze
+            | Self::OpenSession => false,
+        }
+    }
+
+    /// Whether the operation reads a single key or none, and is therefore fast in any state.
+    pub fn reads_one_key(&self) -> bool {
+        match self {
+            Self::Range(range) => range.range_end.is_empty(),
+            op => matches!(op, Self::Auth(AuthOp::Status | AuthOp::Challenge(_) | AuthOp::Check(_))),
+        }
+    }
+
+    /// The memory that its lists take, in bytes. This can be thirty times the size of its encoding.
+    pub fn list_bytes(&self) -> usize {
+        match self {
+            Self::Txn(txn) => txn.list_bytes(),
+            Self::Auth(AuthOp::Check(Action::Watch(ranges))) => ranges.capacity() * size_of::<KeyRange>(),
+            _ => 0,
+        }
+    }
+
+    /// Whether the operation may both change something and return a large result.
+    pub fn may_write_and_return_much(&self) -> bool {
+        match self {
+            Self::DeleteRange(delete) => delete.prev_kv,
+            Self::Txn(txn) => !txn.is_read_only() && txn.may_return_much(),
+            _ => false,
+        }
+    }
+}
+
+/// An alarm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Alarm {
+    /// What is wrong.
+    pub kind: AlarmKind,
+    /// The node that it concerns; 0 for the whole cluster.
+    pub member: NodeId,
+}
+
+/// What is wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum AlarmKind {
+    /// The store has reached its quota, or a node's disk is full. For the whole cluster, everything that adds data is
+    /// refused.
+    NoSpace,
+    /// A state is not the one that the log leads to. For the whole cluster, all writes are refused, so that nothing more is
+    /// lost.
+    Corrupt,
+}
+
+/// What a command does with alarms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum AlarmOp {
+    /// Raises an alarm, unless it is already there.
+    Raise(Alarm),
+    /// Withdraws an alarm.
+    Disarm(Alarm),
+    /// Reads all alarms.
+    List,
+}
+
+/// The maximum number of leases. A section of a snapshot could hold all of them.
+pub const MAX_LEASES: usize = 50_000;
+
+/// What a command does with leases.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum LeaseOp {
+    /// Creates a lease.
+    Grant {
+        /// Its id, which must not be 0 or in use.
+        id: i64,
+        /// Its time to live in seconds; at least [`MIN_LEASE_TTL`](crate::MIN_LEASE_TTL), which replaces lower values.
+        ttl: i64,
+    },
+    /// Ends a lease, and deletes all keys that are attached to it.
+    Revoke(i64),
+    /// Renews these leases.
+    KeepAlive(Vec<i64>),
+    /// Reads a lease.
+    Show {
+        /// Its id.
+        id: i64,
+        /// Return the keys that are attached to it.
+        keys: bool,
+    },
+    /// Reads the ids of all leases.
+    List,
+}
+
+impl LeaseOp {
+    fn is_read_only(&self) -> bool {
+        matches!(self, Self::Show { .. } | Self::List)
+    }
+}
+
+/// A replica's finding that a lease has expired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Finding {
+    /// The lease.
+    pub lease: i64,
+    /// The number of its latest renewal. Once it is renewed again, the finding has no effect.
+    pub renewal: u64,
+}
+
+/// Reads one key or a range of keys.
+///
+/// If `range_end` is empty, this selects only `key`. If it is a single zero byte, this selects all keys from `key` on.
+/// Otherwise, it selects the keys from `key` up to, but not including, `range_end`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct RangeRequest {
+    /// The first key.
+    pub key: Bytes,
+    /// The end of the range.
+    pub range_end: Bytes,
+    /// The maximum number of keys to return; no limit if zero or less.
+    pub limit: i64,
+    /// The revision to read at; the current one if zero or less.
+    pub revision: i64,
+    /// The direction in which the result is sorted.
+    pub sort_order: SortOrder,
+    /// The field by which the result is sorted.
+    pub sort_target: SortTarget,
+    /// Omit the values.
+    pub keys_only: bool,
+    /// Return only the count.
+    pub count_only: bool,
+    /// Omit keys last modified before this revision; ignored if zero.
+    pub min_mod_revision: i64,
+    /// Omit keys last modified after this revision; ignored if zero.
+    pub max_mod_revision: i64,
+    /// Omit keys created before this revision; ignored if zero.
+    pub min_create_revision: i64,
+    /// Omit keys created after this revision; ignored if zero.
+    pub max_create_revision: i64,
+}
+
+impl RangeRequest {
+    /// A read that returns nothing but the revision.
+    pub fn only_revision() -> Self {
+        Self { key: Bytes::from_static(b"\0"), limit: 1, count_only: true, ..Self::default() }
+    }
+}
+
+/// The direction of a sort.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum SortOrder {
+    /// Smallest first, but without a filter, the limit is applied before the sort.
+    #[default]
+    None,
+    /// Smallest first.
+    Ascend,
+    /// Largest first.
+    Descend,
+}
+
+/// The field by which a result is sorted. Entries that are equal in it stay in key order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum SortTarget {
+    /// The key.
+    #[default]
+    Key,
+    /// The number of writes since the key was created.
+    Version,
+    /// The revision that created the key.
+    Create,
+    /// The revision of the last write.
+    Mod,
+    /// The value.
+    Value,
+}
+
+/// Writes one key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct PutRequest {
+    /// The key.
+    pub key: Bytes,
+    /// Its new value.
+    pub value: Bytes,
+    /// The lease that the key is attached to from now on; 0 for none.
+    pub lease: i64,
+    /// Return the key's previous version.
+    pub prev_kv: bool,
+    /// Keep the key's current value. Refused if the key does not exist.
+    pub ignore_value: bool,
+    /// Keep the key's current lease. Refused if the key does not exist.
+    pub ignore_lease: bool,
+}
+
+/// Deletes a key or a range of keys, selected as in [`RangeRequest`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct DeleteRangeRequest {
+    /// The first key.
+    pub key: Bytes,
+    /// The end of the range.
+    pub range_end: Bytes,
+    /// Return the deleted keys.
+    pub prev_kv: bool,
+}
+
+/// Evaluates comparisons, then executes one of two lists of operations atomically.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct TxnRequest {
+    /// The conditions. If all hold, `success` is executed, otherwise `failure`.
+    pub compare: Vec<Compare>,
+    /// Executed if all comparisons hold.
+    pub success: Vec<TxnOp>,
+    /// Executed if a comparison does not hold.
+    pub failure: Vec<TxnOp>,
+}
+
+impl TxnRequest {
+    fn list_bytes(&self) -> usize {
+        let ops = self.success.iter().chain(&self.failure);
+        let nested: usize =
+            ops.map(|op| if let TxnOp::Txn(nested) = op { nested.list_bytes() } else { 0 }).sum();
+        let own = (self.success.capacity() + self.failure.capacity()) * size_of::<TxnOp>();
+        nested + own + self.compare.capacity() * size_of::<Compare>()
+    }
+
+    /// Whether it may return more data than the request contains.
+    fn may_return_much(&self) -> bool {
+        self.success.iter().chain(&self.failure).any(|op| match op {
+            TxnOp::Range(range) => !range.count_only,
+            TxnOp::Put(put) => put.prev_kv,
+            TxnOp::DeleteRange(delete) => delete.prev_kv,
+            TxnOp::Txn(nested) => nested.may_return_much(),
+        })
+    }
+
+    /// Whether a branch contains a put, including nested ones.
+    pub(crate) fn puts(&self) -> bool {
+        self.success.iter().chain(&self.failure).any(|op| match op {
+            TxnOp::Put(_) => true,
+            TxnOp::Range(_) | TxnOp::DeleteRange(_) => false,
+            TxnOp::Txn(nested) => nested.puts(),
+        })
+    }
+
+    /// Whether no branch contains a write, including nested ones.
+    pub fn is_read_only(&self) -> bool {
+        self.success.iter().chain(&self.failure).all(|op| match op {
+            TxnOp::Range(_) => true,
+            TxnOp::Put(_) | TxnOp::DeleteRange(_) => false,
+            TxnOp::Txn(nested) => nested.is_read_only(),
+        })
+    }
+}
+
+/// One operation of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum TxnOp {
+    /// Reads, including what the transaction has written so far.
+    Range(RangeRequest),
+    /// Writes.
+    Put(PutRequest),
+    /// Deletes.
+    DeleteRange(DeleteRangeRequest),
+    /// A nested transaction. Its comparisons see the store as it was before the outermost transaction.
+    Txn(TxnRequest),
+}
+
+/// A condition on one key, or on every key of a range, selected as in [`RangeRequest`].
+///
+/// If the key does not exist or the range is empty, version and revisions compare as zero, and a comparison of the
+/// value fails.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Compare {
+    /// The required relation between the key's property and the target.
+    pub result: CompareResult,
+    /// The property to compare, and the value to compare it with.
+    pub target: CompareTarget,
+    /// The first key.
+    pub key: Bytes,
+    /// The end of the range.
+    pub range_end: Bytes,
+}
+
+/// A relation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum CompareResult {
+    /// The property equals the target.
+    #[default]
+    Equal,
+    /// It is greater.
+    Greater,
+    /// It is less.
+    Less,
+    /// It differs.
+    NotEqual,
+}
+
+/// A property of a key, and the value to compare it with.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum CompareTarget {
+    /// The number of writes since the key was created; zero if the key does not exist.
+    Version(i64),
+    /// The revision that created the key.
+    Create(i64),
+    /// The revision of the last write.
+    Mod(i64),
+    /// The value.
+    Value(Bytes),
+    /// The lease that the key is attached to; 0 if there is none.
+    Lease(i64),
+}
+
+/// Removes the versions that are not needed to read at a revision or later.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct CompactionRequest {
+    /// The oldest revision that stays readable.
+    pub revision: i64,
+}

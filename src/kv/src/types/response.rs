@@ -1,0 +1,330 @@
+//! The store's answers, with the same fields as in etcd's `rpc.proto`. Of the headers, they contain only the revision,
+//! the only field that honest replicas agree on.
+
+use bytes::Bytes;
+use consensusctl_core::Digest;
+
+use super::error::KvError;
+use super::request::Alarm;
+use crate::auth::request::AuthResult;
+
+/// The maximum size of a result in bytes. It must fit into a message, including the fields around it, or no client
+/// could ever receive it.
+pub const MAX_RESULT_BYTES: usize = 60 << 20;
+
+/// The answer to a command.
+pub type Reply = Result<Response, KvError>;
+
+/// The answer to an executed command.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Response {
+    /// The answer to [`Op::Range`](crate::Op::Range).
+    Range(RangeResponse),
+    /// The answer to [`Op::Put`](crate::Op::Put).
+    Put(PutResponse),
+    /// The answer to [`Op::DeleteRange`](crate::Op::DeleteRange).
+    DeleteRange(DeleteRangeResponse),
+    /// The answer to [`Op::Txn`](crate::Op::Txn).
+    Txn(TxnResponse),
+    /// The answer to [`Op::Compact`](crate::Op::Compact) and [`Op::ContinueCompaction`](crate::Op::ContinueCompaction).
+    Compact(CompactionResponse),
+    /// The answer to [`Op::OpenSession`](crate::Op::OpenSession).
+    OpenSession(OpenSessionResponse),
+    /// The answer to [`Op::Lease`](crate::Op::Lease).
+    Lease(LeaseResponse),
+    /// The answer to [`Op::Alarm`](crate::Op::Alarm).
+    Alarm(AlarmResponse),
+    /// The answer to [`Op::Auth`](crate::Op::Auth).
+    Auth(AuthResponse),
+    /// The answer to [`Op::Freeze`](crate::Op::Freeze).
+    Freeze(FreezeResponse),
+    /// The answer to [`Payload::Change`](crate::Payload::Change).
+    Change(ChangeResponse),
+}
+
+impl Response {
+    /// The revision in the answer's header.
+    pub fn revision(&self) -> i64 {
+        match self {
+            Self::Range(response) => response.revision,
+            Self::Put(response) => response.revision,
+            Self::DeleteRange(response) => response.revision,
+            Self::Txn(response) => response.revision,
+            Self::Compact(response) => response.revision,
+            Self::OpenSession(response) => response.revision,
+            Self::Lease(response) => response.revision,
+            Self::Alarm(response) => response.revision,
+            Self::Auth(response) => response.revision,
+            Self::Freeze(response) => response.revision,
+            Self::Change(response) => response.revision,
+        }
+    }
+}
+
+impl Response {
+    /// The maximum size of the answer in any encoding, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::Range(range) => bytes_of(&range.kvs),
+            Self::Put(put) => bytes_of(put.prev_kv.as_slice()),
+            Self::DeleteRange(delete) => bytes_of(&delete.prev_kvs),
+            Self::Txn(txn) => txn.bytes(),
+            Self::Lease(lease) => lease.result.bytes(),
+            Self::Alarm(alarm) => FIXED_BYTES + 16 * alarm.alarms.len(),
+            Self::Auth(auth) => FIXED_BYTES + auth.result.bytes(),
+            Self::Compact(_) | Self::OpenSession(_) | Self::Freeze(_) | Self::Change(_) => FIXED_BYTES,
+        }
+    }
+}
+
+impl TxnResponse {
+    fn bytes(&self) -> usize {
+        let responses = self.responses.iter().map(|response| match response {
+            TxnOpResponse::Range(range) => bytes_of(&range.kvs),
+            TxnOpResponse::Put(put) => bytes_of(put.prev_kv.as_slice()),
+            TxnOpResponse::DeleteRange(delete) => bytes_of(&delete.prev_kvs),
+            TxnOpResponse::Txn(nested) => nested.bytes(),
+        });
+        FIXED_BYTES + responses.sum::<usize>()
+    }
+}
+
+/// An upper bound for the fields around keys and values: numbers, lengths, tags.
+const FIXED_BYTES: usize = 64;
+
+fn bytes_of(kvs: &[KeyValue]) -> usize {
+    FIXED_BYTES + kvs.iter().map(KeyValue::bytes).sum::<usize>()
+}
+
+impl KeyValue {
+    fn bytes(&self) -> usize {
+        FIXED_BYTES + self.key.len() + self.value.len()
+    }
+}
+
+/// How many keys a transaction may examine, apart from those of its largest range. About as many fit into the largest result.
+const MAX_EXAMINED: usize = 1_000_000;
+
+/// What a command may still cost, so that a result that is too large is never built, and no command scans the store many times.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Budget {
+    /// What is left of [`MAX_RESULT_BYTES`].
+    bytes: usize,
+    /// The keys of the largest range so far, and those of all others.
+    largest: usize,
+    examined: usize,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self { bytes: MAX_RESULT_BYTES, largest: 0, examined: 0 }
+    }
+}
+
+impl Budget {
+    /// Counts the keys that a range or a comparison has examined.
+    pub(crate) fn examine(&mut self, keys: usize) -> Result<(), KvError> {
+        self.examined += keys.min(self.largest);
+        self.largest = keys.max(self.largest);
+        if self.examined > MAX_EXAMINED { Err(KvError::TooManyOps) } else { Ok(()) }
+    }
+
+    /// Counts a key-value pair that becomes part of the result.
+    pub(crate) fn spend(&mut self, kv: KeyValue) -> Result<KeyValue, KvError> {
+        self.count(&kv, true).map(|()| kv)
+    }
+
+    /// Counts a key, with or without its value.
+    pub(crate) fn count(&mut self, kv: &KeyValue, with_value: bool) -> Result<(), KvError> {
+        let bytes = kv.bytes() - if with_value { 0 } else { kv.value.len() };
+        self.bytes = self.bytes.checked_sub(bytes).ok_or(KvError::ResultTooLarge)?;
+        Ok(())
+    }
+
+    /// The number of key-value pairs that can no longer fit, however small they are.
+    pub(crate) fn too_many(self) -> usize {
+        self.bytes / FIXED_BYTES + 1
+    }
+}
+
+/// A key with its value, revisions and version.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct KeyValue {
+    /// The key.
+    pub key: Bytes,
+    /// The revision that created the key.
+    pub create_revision: i64,
+    /// The revision of the last write.
+    pub mod_revision: i64,
+    /// The number of writes since the key was created, including the first.
+    pub version: i64,
+    /// The value.
+    pub value: Bytes,
+    /// The lease that the key is attached to; 0 if there is none.
+    pub lease: i64,
+}
+
+/// The answer to a read.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct RangeResponse {
+    /// The store's revision at the time of the read.
+    pub revision: i64,
+    /// The selected keys.
+    pub kvs: Vec<KeyValue>,
+    /// Whether the limit omitted any keys.
+    pub more: bool,
+    /// The number of keys in the range, ignoring the limit and the filters.
+    pub count: i64,
+}
+
+/// The answer to a write.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct PutResponse {
+    /// The revision of the write.
+    pub revision: i64,
+    /// The key's previous version, if it was requested and exists.
+    pub prev_kv: Option<KeyValue>,
+}
+
+/// The answer to a deletion.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct DeleteRangeResponse {
+    /// The revision of the deletion, or the current one if nothing was deleted.
+    pub revision: i64,
+    /// The number of deleted keys.
+    pub deleted: i64,
+    /// The deleted keys, if they were requested.
+    pub prev_kvs: Vec<KeyValue>,
+}
+
+/// The answer to a transaction.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct TxnResponse {
+    /// The store's revision after the transaction; zero in a nested one, as in etcd.
+    pub revision: i64,
+    /// Whether the comparisons held.
+    pub succeeded: bool,
+    /// The answers to the operations of the executed branch.
+    pub responses: Vec<TxnOpResponse>,
+}
+
+/// The answer to one operation of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum TxnOpResponse {
+    /// The answer to a read.
+    Range(RangeResponse),
+    /// The answer to a write.
+    Put(PutResponse),
+    /// The answer to a deletion.
+    DeleteRange(DeleteRangeResponse),
+    /// The answer to a nested transaction.
+    Txn(TxnResponse),
+}
+
+/// The answer to a compaction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct CompactionResponse {
+    /// The store's revision.
+    pub revision: i64,
+    /// Whether there are old versions that still have to be dropped. Nobody can read them any more.
+    pub pending: bool,
+}
+
+/// The answer to a request to keep the present state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct FreezeResponse {
+    /// The store's revision.
+    pub revision: i64,
+    /// The digest of the state.
+    pub digest: Digest,
+}
+
+/// The answer to a change of the members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ChangeResponse {
+    /// The store's revision.
+    pub revision: i64,
+}
+
+/// The answer to the opening of a session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct OpenSessionResponse {
+    /// The store's revision.
+    pub revision: i64,
+    /// The session's id, which is never used again.
+    pub session: u64,
+}
+
+/// The answer to an operation on alarms.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct AlarmResponse {
+    /// The store's revision.
+    pub revision: i64,
+    /// The alarms that were raised, disarmed or listed.
+    pub alarms: Vec<Alarm>,
+}
+
+/// The answer to an operation on users, roles and permissions.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct AuthResponse {
+    /// The store's revision.
+    pub revision: i64,
+    /// The result of the operation.
+    pub result: AuthResult,
+}
+
+/// The answer to an operation on leases.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct LeaseResponse {
+    /// The store's revision.
+    pub revision: i64,
+    /// The result of the operation.
+    pub result: LeaseResult,
+}
+
+/// The result of an operation on leases.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum LeaseResult {
+    /// The lease exists now.
+    Granted {
+        /// Its id.
+        id: i64,
+        /// Its time to live, in seconds.
+        ttl: i64,
+    },
+    /// The lease has ended, and its keys are deleted.
+    Revoked,
+    /// The time to live of each lease, in seconds; 0 for those that do not exist.
+    KeptAlive(Vec<i64>),
+    /// The leases that have ended.
+    Expired(Vec<i64>),
+    /// A lease, if it exists.
+    Shown(Option<LeaseInfo>),
+    /// The ids of all leases, in ascending order.
+    Listed(Vec<i64>),
+}
+
+/// What the store knows about a lease.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct LeaseInfo {
+    /// Its time to live, in seconds.
+    pub ttl: i64,
+    /// The number of its latest renewal.
+    pub renewal: u64,
+    /// The keys that are attached to it, in ascending order, if they were requested.
+    pub keys: Vec<Bytes>,
+}
+
+impl LeaseResult {
+    /// The maximum size in any encoding, in bytes.
+    fn bytes(&self) -> usize {
+        FIXED_BYTES
+            + match self {
+                Self::Granted { .. } | Self::Revoked | Self::Shown(None) => 0,
+                Self::KeptAlive(numbers) | Self::Expired(numbers) | Self::Listed(numbers) => {
+                    16 * numbers.len()
+                }
+                Self::Shown(Some(lease)) => lease.keys.iter().map(|key| 8 + key.len()).sum(),
+            }
+    }
+}

@@ -1,0 +1,148 @@
+//! The checks that do not need the store: etcd's API layer does them before it proposes anything.
+
+use std::collections::BTreeSet;
+
+use super::error::KvError;
+use super::interval::{Interval, KeySet};
+use super::request::{Op, PutRequest, TxnOp, TxnRequest};
+use crate::codec::MAX_TXN_DEPTH;
+
+/// How many comparisons and operations of a transaction may examine a range of keys, at all levels together: as many as one
+/// without nesting can have in etcd. Each can take time in proportion to the store.
+const MAX_SCANS: usize = 3 * 128;
+
+/// The limits for requests to a node. Only the API applies them, before it proposes anything, so nodes can have
+/// different limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// The maximum number of comparisons, or of operations in one branch, of a transaction. A nested transaction gets
+    /// what its parent does not use.
+    pub max_txn_ops: usize,
+}
+
+impl Default for Limits {
+    /// etcd's defaults.
+    fn default() -> Self {
+        Self { max_txn_ops: 128 }
+    }
+}
+
+/// Checks an operation before it is proposed. The checks have the same order as in etcd, so that the first error is the
+/// same.
+pub fn validate(op: &Op, limits: &Limits) -> Result<(), KvError> {
+    check_within(op, limits.max_txn_ops, MAX_TXN_DEPTH)
+}
+
+/// The checks that do not depend on a node's configuration. The store repeats them when it executes a command, so that
+/// it does not have to trust the proposer.
+pub(crate) fn check(op: &Op) -> Result<(), KvError> {
+    check_within(op, usize::MAX, usize::MAX)
+}
+
+fn check_within(op: &Op, ops: usize, depth: usize) -> Result<(), KvError> {
+    match op {
+        Op::Range(range) => check_key(&range.key),
+        Op::Put(put) => check_put(put),
+        Op::DeleteRange(delete) => check_key(&delete.key),
+        Op::Txn(txn) => {
+            check_txn(txn, ops, depth)?;
+            if scans(txn) > MAX_SCANS {
+                return Err(KvError::TooManyOps);
+            }
+            check_overlaps(&txn.success)?;
+            check_overlaps(&txn.failure).map(|_| ())
+        }
+        Op::Compact(_)
+        | Op::ContinueCompaction
+        | Op::OpenSession
+        | Op::Lease(_)
+        | Op::Alarm(_)
+        | Op::Auth(_)
+        | Op::Freeze => Ok(()),
+    }
+}
+
+fn check_key(key: &[u8]) -> Result<(), KvError> {
+    if key.is_empty() { Err(KvError::EmptyKey) } else { Ok(()) }
+}
+
+fn check_put(put: &PutRequest) -> Result<(), KvError> {
+    check_key(&put.key)?;
+    if put.ignore_value && !put.value.is_empty() {
+        return Err(KvError::ValueProvided);
+    }
+    if put.ignore_lease && put.lease != 0 { Err(KvError::LeaseProvided) } else { Ok(()) }
+}
+
+/// Checks everything except conflicts between operations: counts and keys, level by level, in the order in which they
+/// are written.
+fn check_txn(txn: &TxnRequest, ops: usize, depth: usize) -> Result<(), KvError> {
+    let count = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
+    if count > ops || depth == 0 {
+        return Err(KvError::TooManyOps);
+    }
+    txn.compare.iter().try_for_each(|compare| check_key(&compare.key))?;
+    txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
+        TxnOp::Range(range) => check_key(&range.key),
+        TxnOp::Put(put) => check_put(put),
+        TxnOp::DeleteRange(delete) => check_key(&delete.key),
+        TxnOp::Txn(nested) => check_txn(nested, ops - count, depth - 1),
+    })
+}
+
+fn scans(txn: &TxnRequest) -> usize {
+    let of_ops = txn.success.iter().chain(&txn.failure).map(|op| match op {
+        TxnOp::Range(range) => usize::from(!range.range_end.is_empty()),
+        TxnOp::DeleteRange(delete) => usize::from(delete.prev_kv && !delete.range_end.is_empty()),
+        TxnOp::Put(_) => 0,
+        TxnOp::Txn(nested) => scans(nested),
+    });
+    txn.compare.iter().filter(|compare| !compare.range_end.is_empty()).count() + of_ops.sum::<usize>()
+}
+
+/// The keys that a list of operations may write.
+struct Writes<'a> {
+    puts: BTreeSet<&'a [u8]>,
+    deletes: KeySet<'a>,
+}
+
+impl<'a> Writes<'a> {
+    /// Adds the puts of a nested branch. Fails if one of them conflicts with a write of this list. Puts in `exclusive`,
+    /// the other branch of the same transaction, do not count, because only one of the branches is executed.
+    fn add_puts(&mut self, puts: &BTreeSet<&'a [u8]>, exclusive: &BTreeSet<&'a [u8]>) -> Result<(), KvError> {
+        for key in puts {
+            let taken = self.puts.contains(key) && !exclusive.contains(key);
+            if taken || self.deletes.covers(Interval::One(key)) {
+                return Err(KvError::DuplicateKey);
+            }
+            self.puts.insert(key);
+        }
+        Ok(())
+    }
+}
+
+/// Refuses a list in which two operations may put the same key, or one may put a key that another deletes. Deletes may
+/// overlap. As in etcd, a put in a nested transaction does not conflict with deletes in later nested transactions.
+///
+/// Takes O(n log n) time for each level of nesting, of which there are at most [`MAX_TXN_DEPTH`].
+fn check_overlaps(ops: &[TxnOp]) -> Result<Writes<'_>, KvError> {
+    let deletes = ops.iter().filter_map(|op| match op {
+        TxnOp::DeleteRange(delete) => Some(Interval::new(&delete.key, &delete.range_end)),
+        _ => None,
+    });
+    let mut writes = Writes { puts: BTreeSet::new(), deletes: deletes.collect() };
+    for op in ops {
+        let TxnOp::Txn(nested) = op else { continue };
+        let (success, failure) = (check_overlaps(&nested.success)?, check_overlaps(&nested.failure)?);
+        writes.add_puts(&success.puts, &BTreeSet::new())?;
+        writes.add_puts(&failure.puts, &success.puts)?;
+        writes.deletes.merge(success.deletes);
+        writes.deletes.merge(failure.deletes);
+    }
+    for op in ops {
+        if let TxnOp::Put(put) = op {
+            writes.add_puts(&BTreeSet::from([&put.key[..]]), &BTreeSet::new())?;
+        }
+    }
+    Ok(writes)
+}

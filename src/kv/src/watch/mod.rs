@@ -1,0 +1,5 @@
+//! Watches: which events each one is sent next. No I/O, so nodes, gateways and the simulator run the same code.
+
+pub(crate) mod event_buffer;
+pub(crate) mod response;
+pub(crate) mod stream;

@@ -1,0 +1,107 @@
+//! Requests for watches, and the notices that their clients get.
+
+use std::sync::Arc;
+
+use crate::{Change, Compacted, ErrorClass, KeyRange, KvError};
+
+/// How many watches a stream may have.
+pub(crate) const MAX_WATCHES_PER_STREAM: usize = 10_000;
+
+/// What a client wants to watch.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent, as in etcd's API")]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WatchRequest {
+    /// The id that the client has chosen; 0 to have one assigned.
+    pub id: i64,
+    /// The keys.
+    pub keys: KeyRange,
+    /// The first revision; 0 for the next one.
+    pub start_revision: i64,
+    /// Also send the previous key-value pairs.
+    pub prev_kv: bool,
+    /// Leave out writes.
+    pub no_put: bool,
+    /// Leave out deletions.
+    pub no_delete: bool,
+    /// Regularly send the revision if there are no changes.
+    pub progress_notify: bool,
+    /// Split notices that are large.
+    pub fragment: bool,
+}
+
+/// A message to a client about a watch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notice {
+    /// The watch.
+    pub id: i64,
+    /// All changes up to this revision have been sent.
+    pub revision: i64,
+    /// What the notice says.
+    pub what: NoticeKind,
+}
+
+/// The kinds of notices.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NoticeKind {
+    /// The watch exists now.
+    Created,
+    /// The watch was not created.
+    Refused(WatchError),
+    /// The client has cancelled the watch.
+    Cancelled,
+    /// The watch has ended, because changes that it has not sent yet were compacted.
+    Compacted(Compacted),
+    /// The watch has ended, because changes that it has not sent yet cannot be read, for this reason.
+    Failed(String),
+    /// Changes.
+    Changes {
+        /// In order.
+        changes: Vec<Arc<Change>>,
+        /// Whether to send the previous key-value pairs, too.
+        prev_kv: bool,
+        /// Whether there are more changes of the same revision.
+        more: bool,
+    },
+    /// There were no changes up to the notice's revision.
+    Progress,
+}
+
+/// Why a watch is not created. Where etcd has the same error, the text is the same, too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WatchError {
+    /// The range ends before it begins.
+    #[error("mvcc: watcher range is empty")]
+    EmptyRange,
+    /// There is already a watch with this id.
+    #[error("mvcc: duplicate watch ID provided on the WatchStream")]
+    DuplicateId,
+    /// The watches of all clients take too much memory.
+    #[error("the node's watches have reached their memory limit: cancel some, or use another node")]
+    NoMemory,
+    /// The caller may not read the keys.
+    #[error("rpc error: code = {} desc = {}", code_of(*.0), .0)]
+    Denied(KvError),
+    /// The stream has too many watches.
+    #[error(
+        "this stream has {MAX_WATCHES_PER_STREAM} watches, which is the limit: cancel some, or open another stream"
+    )]
+    TooMany,
+}
+
+/// The changes that a watch has to read from the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Lacking {
+    /// The keys.
+    pub keys: KeyRange,
+    /// The first revision.
+    pub from: i64,
+}
+
+/// The name of an error's code, as etcd writes it here.
+fn code_of(error: KvError) -> &'static str {
+    match error.class() {
+        ErrorClass::PermissionDenied => "PermissionDenied",
+        ErrorClass::Unauthenticated => "Unauthenticated",
+        _ => "InvalidArgument",
+    }
+}

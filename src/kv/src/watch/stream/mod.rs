@@ -1,0 +1,382 @@
+//! [`Watches`]: the watches of one stream, as a state machine without I/O.
+//!
+//! A watch that keeps up gets its changes from [`Recent`], which all streams of a node share. A new watch that starts
+//! at an earlier revision, or one whose client was too slow, first reads the missing changes from the store. The caller
+//! passes on the recent changes, carries out the reads, and sends the notices. It asks for the next notice only when
+//! the last one has been sent, so a client that does not read takes up no more memory than one notice.
+//!
+//! # Invariants
+//!
+//! 1. A watch is sent each change of its keys from its first revision on, once, in order of revision.
+//! 2. The changes of a revision are in one notice, or in consecutive fragments if the client asked for these.
+//! 3. The revision of a notice never exceeds what the watch has been sent.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::event_buffer::Recent;
+use super::response::{Lacking, MAX_WATCHES_PER_STREAM, Notice, NoticeKind, WatchError, WatchRequest};
+use crate::{Change, Changes, Compacted, KeyRange};
+
+/// The approximate size of a node's notices, in bytes. A notice is larger only if a single revision is.
+pub const NOTICE_BYTES: usize = 128 << 10;
+
+/// The size above which a notice is split, if the client accepts fragments, as in etcd.
+const FRAGMENT_BYTES: usize = 3 << 19;
+
+/// How many changes may be queued for a stream at a time. A change counts for each watch that gets it.
+const MAX_QUEUED: usize = 50_000;
+
+/// How many changes are compared with the ranges of watches at a time, counted for each range. This takes about a
+/// millisecond.
+const MAX_COMPARED: usize = 20_000;
+
+/// The id in a notice about all watches of a stream.
+const ALL_WATCHES: i64 = -1;
+
+/// The watches of one stream.
+#[derive(Debug)]
+pub struct Watches {
+    by_id: BTreeMap<i64, Watch>,
+    /// The watches of each key, and those of each range.
+    by_key: BTreeMap<Bytes, BTreeSet<i64>>,
+    by_range: BTreeMap<KeyRange, BTreeSet<i64>>,
+    /// The watches that are not in `behind` have been sent everything up to this revision.
+    position: i64,
+    /// The watches that lack older changes, in the order in which they read.
+    behind: VecDeque<i64>,
+    /// Whether changes are being read from the store, and for which watch, unless it was cancelled since then.
+    is_reading: bool,
+    reader: Option<i64>,
+    next_id: i64,
+    notices: VecDeque<Notice>,
+    progress_requested: bool,
+    notice_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Watch {
+    request: WatchRequest,
+    /// Changes before this revision are not sent to it.
+    next: i64,
+    /// Whether it first needs older changes from the store.
+    is_behind: bool,
+    /// Whether it has been sent nothing since the last [`Watches::notify_progress`].
+    is_quiet: bool,
+}
+
+impl Watch {
+    fn wants(&self, change: &Change) -> bool {
+        let filtered = if change.is_deletion { self.request.no_delete } else { self.request.no_put };
+        change.revision() >= self.next && !filtered
+    }
+}
+
+impl Default for Watches {
+    fn default() -> Self {
+        Self::new(NOTICE_BYTES)
+    }
+}
+
+impl Watches {
+    /// A stream without watches, with notices of about `notice_bytes`.
+    pub fn new(notice_bytes: usize) -> Self {
+        Self {
+            by_id: BTreeMap::new(),
+            by_key: BTreeMap::new(),
+            by_range: BTreeMap::new(),
+            position: 0,
+            behind: VecDeque::new(),
+            is_reading: false,
+            reader: None,
+            next_id: 0,
+            notices: VecDeque::new(),
+            progress_requested: false,
+            notice_bytes,
+        }
+    }
+
+    /// Creates a watch, and returns its id unless it was refused. `recent` must include everything that the client may
+    /// know about.
+    pub fn create(&mut self, request: WatchRequest, recent: &Recent) -> Option<i64> {
+        let revision = recent.through();
+        if self.by_id.is_empty() {
+            self.position = revision;
+        }
+        let id = self.admit(&request).map_err(|error| self.refuse(error, recent)).ok()?;
+        self.notices.push_back(Notice { id, revision, what: NoticeKind::Created });
+        self.add(id, request, revision);
+        Some(id)
+    }
+
+    /// The keys of all watches.
+    pub fn keys(&self) -> impl Iterator<Item = &KeyRange> {
+        self.by_id.values().map(|watch| &watch.request.keys)
+    }
+
+    /// Refuses to create a watch.
+    pub fn refuse(&mut self, error: WatchError, recent: &Recent) {
+        let what = NoticeKind::Refused(error);
+        self.notices.push_back(Notice { id: ALL_WATCHES, revision: recent.through(), what });
+    }
+
+    /// Checks a request, and returns the id of the watch.
+    fn admit(&mut self, request: &WatchRequest) -> Result<i64, WatchError> {
+        if request.keys.is_empty() {
+            return Err(WatchError::EmptyRange);
+        }
+        if self.by_id.len() >= MAX_WATCHES_PER_STREAM {
+            return Err(WatchError::TooMany);
+        }
+        if request.id != 0 {
+            let is_taken = self.by_id.contains_key(&request.id);
+            return if is_taken { Err(WatchError::DuplicateId) } else { Ok(request.id) };
+        }
+        while self.by_id.contains_key(&self.next_id) {
+            self.next_id += 1;
+        }
+        self.next_id += 1;
+        Ok(self.next_id - 1)
+    }
+
+    fn add(&mut self, id: i64, request: WatchRequest, revision: i64) {
+        let next = if request.start_revision > 0 { request.start_revision } else { revision + 1 };
+        // Only the store knows whether earlier changes were compacted.
+        let is_behind = next <= self.position;
+        if is_behind {
+            self.behind.push_back(id);
+        }
+        if request.keys.range_end.is_empty() {
+            self.by_key.entry(request.keys.key.clone()).or_default().insert(id);
+        } else {
+            self.by_range.entry(request.keys.clone()).or_default().insert(id);
+        }
+        self.by_id.insert(id, Watch { request, next, is_behind, is_quiet: true });
+    }
+
+    /// Cancels a watch. An unknown id has no effect, as in etcd.
+    pub fn cancel(&mut self, id: i64) {
+        if self.remove(id) {
+            self.notices.push_back(Notice { id, revision: self.position, what: NoticeKind::Cancelled });
+        }
+    }
+
+    fn remove(&mut self, id: i64) -> bool {
+        let Some(watch) = self.by_id.remove(&id) else { return false };
+        if watch.is_behind {
+            self.behind.retain(|behind| *behind != id);
+        }
+        self.reader.take_if(|reader| *reader == id);
+        let keys = &watch.request.keys;
+        if keys.range_end.is_empty() {
+            remove_from(&mut self.by_key, &keys.key, id);
+        } else {
+            remove_from(&mut self.by_range, keys, id);
+        }
+        true
+    }
+
+    /// Handles a request for the revision up to which the client has seen everything. The answer follows once no watch
+    /// is behind.
+    pub fn request_progress(&mut self) {
+        self.progress_requested = true;
+    }
+
+    /// Sends a progress notice for each watch that asked for them and has been sent nothing since the last call.
+    pub fn notify_progress(&mut self) {
+        for (id, watch) in &mut self.by_id {
+            let is_quiet = std::mem::replace(&mut watch.is_quiet, true);
+            let has_begun = !watch.is_behind && watch.next <= self.position + 1;
+            if watch.request.progress_notify && is_quiet && has_begun {
+                let (id, revision) = (*id, self.position);
+                self.notices.push_back(Notice { id, revision, what: NoticeKind::Progress });
+            }
+        }
+    }
+
+    /// The next notice to send.
+    pub fn next_notice(&mut self) -> Option<Notice> {
+        self.notices.pop_front()
+    }
+
+    /// The changes to read from the store next, if any watch is behind and no read is in progress.
+    pub fn next_read(&mut self) -> Option<Lacking> {
+        if self.is_reading {
+            return None;
+        }
+        let id = self.behind.pop_front()?;
+        let watch = self.by_id.get(&id)?;
+        (self.is_reading, self.reader) = (true, Some(id));
+        Some(Lacking { keys: watch.request.keys.clone(), from: watch.next })
+    }
+
+    /// Whether the store has gone back to a revision before changes that these watches were sent, because its state was
+    /// wrong. If so, the watches must not continue.
+    pub fn are_ahead_of(&self, recent: &Recent) -> bool {
+        self.position > recent.through()
+    }
+
+    /// Handles the next changes, up to about the size of a notice. Returns whether there are more.
+    pub fn advance(&mut self, recent: &Recent) -> bool {
+        if recent.through() > self.position {
+            if recent.has_all_from(self.position + 1) {
+                self.pass_on(recent);
+            } else {
+                self.fall_behind(recent);
+            }
+        }
+        let is_done = recent.through() <= self.position;
+        if is_done && self.progress_requested && self.is_caught_up() {
+            self.progress_requested = false;
+            let (id, revision) = (ALL_WATCHES, self.position);
+            self.notices.push_back(Notice { id, revision, what: NoticeKind::Progress });
+        }
+        !is_done
+    }
+
+    fn is_caught_up(&self) -> bool {
+        self.behind.is_empty() && self.reader.is_none()
+    }
+
+    /// Passes on the next changes to the watches that are not behind.
+    fn pass_on(&mut self, recent: &Recent) {
+        let mut selected: BTreeMap<i64, Vec<Arc<Change>>> = BTreeMap::new();
+        let (mut bytes, mut compared, mut queued) = (0, 0, 0);
+        let mut through = recent.through();
+        for change in recent.from(self.position + 1) {
+            let is_enough = bytes > self.notice_bytes || compared > MAX_COMPARED || queued > MAX_QUEUED;
+            if is_enough && change.revision() > through {
+                break; // `through` is complete.
+            }
+            through = change.revision();
+            bytes += change.bytes();
+            compared += self.by_range.len();
+            let of_key = self.by_key.get(&change.kv.key);
+            let ranges = self.by_range.iter().filter(|(keys, _)| keys.contains(&change.kv.key));
+            for id in of_key.into_iter().chain(ranges.map(|(_, ids)| ids)).flatten() {
+                let watch = self.by_id.get_mut(id).expect("watches are removed from all maps together");
+                if watch.is_behind || !watch.wants(change) {
+                    continue;
+                }
+                if queued > 2 * MAX_QUEUED {
+                    // A huge revision for many watches: this watch reads its changes separately, once there is room.
+                    queued -= selected.remove(id).map_or(0, |changes| changes.len());
+                    watch.next = watch.next.max(self.position + 1);
+                    watch.is_behind = true;
+                    self.behind.push_back(*id);
+                } else {
+                    selected.entry(*id).or_default().push(change.clone());
+                    queued += 1;
+                }
+            }
+        }
+        if through < recent.through() && recent.from(through + 1).next().is_none() {
+            through = recent.through();
+        }
+        self.position = through;
+        for (id, changes) in selected {
+            self.send(id, through, changes);
+        }
+    }
+
+    /// Marks the watches as behind, because the stream was too slow: the missing changes are now only in the store.
+    fn fall_behind(&mut self, recent: &Recent) {
+        for (id, watch) in self.by_id.iter_mut().filter(|(_, watch)| !watch.is_behind) {
+            watch.next = watch.next.max(self.position + 1);
+            if watch.next <= recent.through() {
+                watch.is_behind = true;
+                self.behind.push_back(*id);
+            }
+        }
+        self.position = recent.through();
+    }
+
+    /// Handles the changes that were read from the store for a watch that is behind.
+    pub fn on_read(&mut self, result: Result<Changes, Compacted>, recent: &Recent) {
+        self.is_reading = false;
+        let Some(id) = self.reader.take() else { return };
+        let Changes { through, mut changes } = match result {
+            Ok(changes) => changes,
+            Err(compacted) => return self.end(id, NoticeKind::Compacted(compacted)),
+        };
+        let Some(watch) = self.by_id.get_mut(&id) else { return };
+        // Changes after `position` are passed on to all watches together.
+        let mut through = through.min(self.position);
+        changes.retain(|change| change.revision() <= through && watch.wants(change));
+        let mut changes: Vec<_> = changes.into_iter().map(Arc::new).collect();
+        watch.next = watch.next.max(through + 1);
+        if through < self.position && recent.has_all_from(through + 1) {
+            let later = recent.from(through + 1).take_while(|change| change.revision() <= self.position);
+            let wanted =
+                |change: &&Arc<Change>| watch.request.keys.contains(&change.kv.key) && watch.wants(change);
+            let later: Vec<_> = later.filter(wanted).cloned().collect();
+            // If there are too many for one notice, the watch reads them next.
+            if later.iter().map(|change| change.bytes()).sum::<usize>() <= self.notice_bytes {
+                changes.extend(later);
+                through = self.position;
+            }
+        }
+        watch.is_behind = through < self.position;
+        if watch.is_behind {
+            self.behind.push_back(id);
+            if changes.is_empty() && self.progress_requested {
+                // Reading can take a long time, and the client should see progress.
+                self.notices.push_back(Notice { id, revision: through, what: NoticeKind::Progress });
+            }
+        }
+        self.send(id, through, changes);
+    }
+
+    /// Ends a watch whose missing changes cannot be read.
+    pub fn on_failed_read(&mut self, reason: String) {
+        self.is_reading = false;
+        if let Some(id) = self.reader.take() {
+            self.end(id, NoticeKind::Failed(reason));
+        }
+    }
+
+    fn end(&mut self, id: i64, why: NoticeKind) {
+        self.remove(id);
+        self.notices.push_back(Notice { id, revision: self.position, what: why });
+    }
+
+    /// Sends changes, as several notices if they are large and the client wants fragments.
+    fn send(&mut self, id: i64, revision: i64, changes: Vec<Arc<Change>>) {
+        let Some(watch) = self.by_id.get_mut(&id).filter(|_| !changes.is_empty()) else { return };
+        watch.is_quiet = false;
+        let WatchRequest { prev_kv, fragment, .. } = watch.request;
+        if !fragment {
+            let what = NoticeKind::Changes { changes, prev_kv, more: false };
+            return self.notices.push_back(Notice { id, revision, what });
+        }
+        let mut parts = vec![Vec::new()];
+        let mut bytes = 0;
+        for change in changes {
+            bytes += change.bytes();
+            if bytes > FRAGMENT_BYTES && parts.last().is_some_and(|part| !part.is_empty()) {
+                parts.push(Vec::new());
+                bytes = change.bytes();
+            }
+            parts.last_mut().expect("there is always a part").push(change);
+        }
+        let last = parts.len() - 1;
+        for (number, changes) in parts.into_iter().enumerate() {
+            let what = NoticeKind::Changes { changes, prev_kv, more: number < last };
+            self.notices.push_back(Notice { id, revision, what });
+        }
+    }
+}
+
+fn remove_from<K: Ord>(index: &mut BTreeMap<K, BTreeSet<i64>>, key: &K, id: i64) {
+    if let Some(ids) = index.get_mut(key) {
+        ids.remove(&id);
+        if ids.is_empty() {
+            index.remove(key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,297 @@
+//! Watches of a real store, with clients of all speeds.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::{CompactionRequest, DeleteRangeRequest, KeyValue, Op, PutRequest, Store, Update};
+
+const ALL: usize = usize::MAX;
+
+/// A store with the changes that it has reported.
+#[derive(Default)]
+struct Node {
+    store: Store,
+    recent: Recent,
+}
+
+impl Node {
+    fn execute(&mut self, op: &Op) {
+        let after = self.store.revision();
+        let _ = self.store.execute(op);
+        let changes = self.store.changes(&KeyRange::ALL, after + 1, ALL).unwrap();
+        self.recent.push(Update::Changes(changes));
+    }
+
+    fn put(&mut self, key: &'static str, value: &str) {
+        let value = Bytes::copy_from_slice(value.as_bytes());
+        self.execute(&Op::Put(PutRequest { key: key.into(), value, ..PutRequest::default() }));
+    }
+
+    fn delete(&mut self, key: &'static str) {
+        self.execute(&Op::DeleteRange(DeleteRangeRequest {
+            key: key.into(),
+            ..DeleteRangeRequest::default()
+        }));
+    }
+
+    fn compact(&mut self, revision: i64) {
+        self.execute(&Op::Compact(CompactionRequest { revision }));
+    }
+
+    /// As after the installation of a snapshot: the changes in between are not reported.
+    fn jump(&mut self) {
+        self.recent.push(Update::Jump(self.store.revision()));
+    }
+
+    /// Runs a stream until it has nothing left to do, and returns its notices.
+    fn serve(&self, watches: &mut Watches) -> Vec<Notice> {
+        let mut notices = Vec::new();
+        loop {
+            let more = watches.advance(&self.recent);
+            let read = watches.next_read();
+            if let Some(Lacking { keys, from }) = &read {
+                watches.on_read(self.store.changes(keys, *from, 500), &self.recent);
+            }
+            notices.extend(std::iter::from_fn(|| watches.next_notice()));
+            if !more && read.is_none() {
+                return notices;
+            }
+        }
+    }
+}
+
+fn keys(key: &'static str, range_end: &'static str) -> KeyRange {
+    KeyRange { key: key.into(), range_end: range_end.into() }
+}
+
+fn watch(keys: KeyRange, start_revision: i64) -> WatchRequest {
+    WatchRequest { keys, start_revision, ..WatchRequest::default() }
+}
+
+/// The changes in notices as text, such as `5 a=1` for a write and `6 a` for a deletion.
+fn changes(notices: &[Notice]) -> Vec<String> {
+    let texts = |notice: &Notice| match &notice.what {
+        NoticeKind::Changes { changes, .. } => {
+            assert!(changes.iter().all(|change| change.revision() <= notice.revision), "{notice:?}");
+            changes.iter().map(|change| text(change)).collect()
+        }
+        _ => Vec::new(),
+    };
+    notices.iter().flat_map(texts).collect()
+}
+
+fn text(change: &Change) -> String {
+    let KeyValue { mod_revision, key, value, .. } = &change.kv;
+    let value = if change.is_deletion { String::new() } else { format!("={}", value.escape_ascii()) };
+    format!("{mod_revision} {}{value}", key.escape_ascii())
+}
+
+#[test]
+fn a_new_watch_is_sent_what_happens_after_it_was_created() {
+    let (mut node, mut watches) = (Node::default(), Watches::default());
+    node.put("a", "1");
+    watches.create(watch(keys("a", ""), 0), &node.recent);
+    watches.create(watch(keys("a", "c"), 0), &node.recent);
+    node.put("a", "2");
+    node.put("b", "3");
+    node.delete("a");
+    let notices = node.serve(&mut watches);
+    let of = |id| changes(&notices.iter().filter(|notice| notice.id == id).cloned().collect::<Vec<_>>());
+    assert_eq!(of(0), ["3 a=2", "5 a"]);
+    assert_eq!(of(1), ["3 a=2", "4 b=3", "5 a"]);
+    assert!(notices.iter().all(|notice| notice.what != NoticeKind::Created || notice.revision == 2));
+}
+
+#[test]
+fn a_watch_from_an_earlier_revision_reads_what_it_lacks_and_then_continues_with_the_others() {
+    let (mut node, mut watches) = (Node::default(), Watches::default());
+    (0..100).for_each(|number| node.put("a", &number.to_string()));
+    node.jump();
+    watches.create(watch(KeyRange::ALL, 2), &node.recent);
+    let notices = node.serve(&mut watches);
+    assert_eq!(changes(&notices).len(), 100);
+    node.put("b", "new");
+    assert_eq!(changes(&node.serve(&mut watches)), ["102 b=new"]);
+}
+
+#[test]
+fn a_watch_whose_start_was_compacted_ends_with_the_oldest_revision() {
+    let (mut node, mut watches) = (Node::default(), Watches::default());
+    node.put("a", "1");
+    node.put("a", "2");
+    node.delete("a");
+    node.compact(4);
+    for start_revision in [3, 4] {
+        watches.create(watch(keys("a", ""), start_revision), &node.recent);
+    }
+    let notices = node.serve(&mut watches);
+    let compacted = NoticeKind::Compacted(Compacted { revision: 4 });
+    assert!(notices.contains(&Notice { id: 0, revision: 4, what: compacted }));
+    assert_eq!(changes(&notices), ["4 a"], "the changes of the compacted revision itself are kept");
+}
+
+#[test]
+fn ids_are_assigned_unless_the_client_chooses_them() {
+    let (node, mut watches) = (Node::default(), Watches::default());
+    for id in [0, 2, 0, 0, 2] {
+        watches.create(WatchRequest { id, ..watch(keys("a", ""), 0) }, &node.recent);
+    }
+    watches.create(watch(keys("b", "a"), 0), &node.recent);
+    let notices = node.serve(&mut watches);
+    assert_eq!(notices.iter().map(|notice| notice.id).collect::<Vec<_>>(), [0, 2, 1, 3, -1, -1]);
+    assert_eq!(notices[4].what, NoticeKind::Refused(WatchError::DuplicateId));
+    assert_eq!(notices[5].what, NoticeKind::Refused(WatchError::EmptyRange));
+}
+
+#[test]
+fn a_new_watch_does_not_get_what_was_read_for_a_cancelled_one_with_the_same_id() {
+    let (mut node, mut watches) = (Node::default(), Watches::default());
+    node.put("a", "1");
+    node.put("b", "2");
+    watches.create(WatchRequest { id: 7, ..watch(keys("a", ""), 1) }, &node.recent);
+    let read = watches.next_read().unwrap();
+    watches.cancel(7);
+    watches.create(WatchRequest { id: 7, ..watch(keys("b", ""), 1) }, &node.recent);
+    watches.on_read(node.store.changes(&read.keys, read.from, ALL), &node.recent);
+    assert_eq!(changes(&node.serve(&mut watches)), ["3 b=2"]);
+}
+
+#[test]
+fn progress_is_reported_only_when_everything_was_sent() {
+    let (mut node, mut watches) = (Node::default(), Watches::default());
+    node.put("a", "1");
+    watches.create(WatchRequest { progress_notify: true, ..watch(KeyRange::ALL, 1) }, &node.recent);
+    watches.request_progress();
+    watches.notify_progress();
+    assert!(!watches.advance(&node.recent));
+    let kinds =
+        |notices: &[Notice]| notices.iter().map(|notice| (notice.id, notice.revision)).collect::<Vec<_>>();
+    let before: Vec<_> = std::iter::from_fn(|| watches.next_notice()).collect();
+    assert_eq!(before.len(), 1, "it was only created: {before:?}");
+    let notices = node.serve(&mut watches);
+    assert_eq!(kinds(&notices), [(0, 2), (-1, 2)], "first the change, then the progress");
+    watches.notify_progress();
+    watches.notify_progress();
+    let notices = node.serve(&mut watches);
+    assert_eq!(kinds(&notices), [(0, 2)], "not after the interval with the change, but after the next one");
+}
+
+#[test]
+fn a_large_revision_is_split_only_if_the_client_accepts_fragments() {
+    use crate::{TxnOp, TxnRequest};
+    let (mut node, mut watches) = (Node::default(), Watches::default());
+    for fragment in [true, false] {
+        watches.create(WatchRequest { fragment, ..watch(KeyRange::ALL, 0) }, &node.recent);
+    }
+    let put = |number: u8| {
+        let (key, value) = (Bytes::from(vec![number]), Bytes::from(vec![0; 1 << 20]));
+        TxnOp::Put(PutRequest { key, value, ..PutRequest::default() })
+    };
+    node.execute(&Op::Txn(TxnRequest { success: (0..3).map(put).collect(), ..TxnRequest::default() }));
+    let notices = node.serve(&mut watches);
+    let parts = notices.iter().filter_map(|notice| match &notice.what {
+        NoticeKind::Changes { changes, more, .. } => Some((notice.id, changes.len(), *more)),
+        _ => None,
+    });
+    assert_eq!(parts.collect::<Vec<_>>(), [(0, 1, true), (0, 1, true), (0, 1, false), (1, 3, false)]);
+}
+
+#[test]
+fn a_huge_revision_for_many_watches_is_queued_for_only_some_of_them_at_a_time() {
+    use crate::{TxnOp, TxnRequest};
+    let (mut node, mut watches) = (Node::default(), Watches::default());
+    let ids: Vec<i64> =
+        (0..500).filter_map(|_| watches.create(watch(KeyRange::ALL, 0), &node.recent)).collect();
+    std::iter::from_fn(|| watches.next_notice()).for_each(drop);
+    let put =
+        |number: u32| TxnOp::Put(PutRequest { key: number.to_string().into(), ..PutRequest::default() });
+    node.execute(&Op::Txn(TxnRequest { success: (0..1000).map(put).collect(), ..TxnRequest::default() }));
+    watches.advance(&node.recent);
+    let mut sent = BTreeMap::new();
+    let mut count = |notices: &[Notice]| {
+        for notice in notices {
+            *sent.entry(notice.id).or_default() += changes(std::slice::from_ref(notice)).len();
+        }
+        notices.len()
+    };
+    let at_once: Vec<Notice> = std::iter::from_fn(|| watches.next_notice()).collect();
+    assert!(count(&at_once) < 200, "{}", at_once.len());
+    count(&node.serve(&mut watches));
+    assert_eq!(sent, ids.into_iter().map(|id| (id, 1000)).collect());
+}
+
+#[test]
+fn a_watch_that_joins_the_others_gets_no_notice_above_the_usual_size() {
+    let (mut node, mut watches) = (Node::default(), Watches::new(1000));
+    (0..50).for_each(|number| node.put("a", &number.to_string()));
+    watches.create(watch(KeyRange::ALL, 2), &node.recent);
+    let notices = node.serve(&mut watches);
+    assert_eq!(changes(&notices).len(), 50);
+    assert!(notices.iter().all(|notice| changes(std::slice::from_ref(notice)).len() < 12), "{notices:?}");
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Put(usize),
+    Delete(usize),
+    Compact(u8),
+    Jump,
+    Serve,
+    Watch { keys: usize, back: i64 },
+}
+
+const KEYS: [&str; 3] = ["a", "b", "c"];
+const RANGES: [(&str, &str); 4] = [("a", ""), ("c", ""), ("a", "c"), ("a", "\0")];
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        6 => (0..3_usize).prop_map(Step::Put),
+        2 => (0..3_usize).prop_map(Step::Delete),
+        1 => any::<u8>().prop_map(Step::Compact),
+        1 => Just(Step::Jump),
+        3 => Just(Step::Serve),
+        2 => (0..4_usize, 0..20_i64).prop_map(|(keys, back)| Step::Watch { keys, back }),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn each_watch_is_sent_each_change_of_its_keys_once_and_in_order(steps in prop::collection::vec(step(), 1..120)) {
+        let (mut node, mut watches) = (Node::default(), Watches::default());
+        let (mut all, mut wanted, mut sent) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let mut collect = |notices: Vec<Notice>| {
+            for notice in notices {
+                let sent: &mut Vec<Notice> = sent.entry(notice.id).or_default();
+                sent.push(notice);
+            }
+        };
+        for (number, step) in steps.into_iter().enumerate() {
+            let before = node.store.revision();
+            match step {
+                Step::Put(key) => node.put(KEYS[key], &number.to_string()),
+                Step::Delete(key) => node.delete(KEYS[key]),
+                Step::Compact(part) => node.compact(before * i64::from(part) / 255),
+                Step::Jump => node.jump(),
+                Step::Serve => collect(node.serve(&mut watches)),
+                Step::Watch { keys: range, back } => {
+                    let (start, keys) = ((before + 1 - back).max(1), keys(RANGES[range].0, RANGES[range].1));
+                    wanted.insert(wanted.len() as i64, (start, keys.clone()));
+                    watches.create(watch(keys, start), &node.recent);
+                }
+            }
+            all.extend(node.store.changes(&KeyRange::ALL, before + 1, ALL).unwrap().changes);
+        }
+        collect(node.serve(&mut watches));
+        for (id, (start, keys)) in wanted {
+            let notices = &sent[&id];
+            let expected = all.iter().filter(|change| change.revision() >= start && keys.contains(&change.kv.key));
+            let expected: Vec<String> = expected.map(text).collect();
+            let changes = changes(notices);
+            if matches!(notices.last().unwrap().what, NoticeKind::Compacted(_)) {
+                prop_assert!(expected.starts_with(&changes), "{changes:?} of {expected:?}");
+            } else {
+                prop_assert_eq!(changes, expected);
+            }
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! [`compare()`]: measures several protocols and other systems in turn, each on its own clusters.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{
+    Cluster, Condition, Connector, Error, KillSignal, Target, TemporaryCluster, wait_for_interrupt,
+};
+use consensusctl_core::text::counted;
+use consensusctl_server::registry::Entry;
+use serde::Serialize;
+use tokio::sync::watch;
+
+use super::echo::Echo;
+use super::etcd::Etcd;
+use super::{BenchTarget, Fault, Figures, Load, measure};
+
+/// How long to wait for a cluster's leader before a measurement.
+const LEADER_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// A system that can be measured.
+#[derive(Clone, Debug)]
+pub enum System {
+    /// A cluster of this program that runs a protocol.
+    Protocol(&'static Entry),
+    /// A cluster of etcd, with the path of its program.
+    Etcd(PathBuf),
+    /// A server that only answers, as a limit for all others.
+    Echo,
+}
+
+impl System {
+    /// The name in results.
+    pub fn name(&self) -> String {
+        match self {
+            Self::Protocol(protocol) => protocol.name.to_owned(),
+            Self::Etcd(program) => program.display().to_string(),
+            Self::Echo => "echo".to_owned(),
+        }
+    }
+
+    /// Whether its program can be run.
+    pub fn is_installed(&self) -> bool {
+        let Self::Etcd(program) = self else { return true };
+        Command::new(program).arg("--version").stdin(Stdio::null()).output().is_ok()
+    }
+}
+
+/// How many nodes a cluster of etcd has, unless the plan says something else.
+const ETCD_NODES: u64 = 3;
+
+/// What to compare, and how.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// The systems, in the order in which they are measured.
+    pub systems: Vec<System>,
+    /// The number of nodes of each cluster. `None` for the smallest cluster that tolerates one fault.
+    pub nodes: Option<u64>,
+    /// The faults, which are measured one after the other. Other systems than protocols are measured only without a fault.
+    pub faults: Vec<Fault>,
+    /// How many times everything is repeated.
+    pub rounds: u32,
+    /// The load. Its number of callers is ignored in favour of `concurrency`.
+    pub load: Load,
+    /// The numbers of callers, which are measured one after the other.
+    pub concurrency: Vec<usize>,
+    /// Run nodes as tasks of a supervisor instead of processes.
+    pub in_process: bool,
+    /// The binary that runs supervisors and nodes.
+    pub program: PathBuf,
+    /// Which events are logged, in place of the configuration's setting.
+    pub log: Option<String>,
+}
+
+/// One measurement of a cluster.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Measurement {
+    /// The cluster's protocol, or the [name](System::name) of another system.
+    pub protocol: String,
+    /// How many nodes it has.
+    pub nodes: usize,
+    /// How many of them were down.
+    pub fault: Fault,
+    /// How many callers there were.
+    pub concurrency: usize,
+    /// The round, starting at 1.
+    pub round: u32,
+    /// The results.
+    #[serde(flatten)]
+    pub figures: Figures,
+}
+
+/// The progress of a comparison.
+#[derive(Debug)]
+pub enum Update<'a> {
+    /// A description of the next step.
+    Progress(String),
+    /// A finished measurement.
+    Measured(&'a Measurement),
+}
+
+impl Plan {
+    /// The total number of measurements.
+    pub fn measurements(&self) -> usize {
+        self.concurrency.len() * self.rounds as usize * count_runs(&self.systems, &self.faults)
+    }
+}
+
+/// The number of systems, each counted once for each fault under which it is measured.
+pub fn count_runs(systems: &[System], faults: &[Fault]) -> usize {
+    systems.iter().map(|system| faults_of(system, faults).count()).sum()
+}
+
+/// The faults under which a system is measured.
+fn faults_of<'a>(system: &System, faults: &'a [Fault]) -> impl Iterator<Item = Fault> + use<'a> {
+    let can_fail = matches!(system, System::Protocol(_));
+    faults.iter().copied().filter(move |fault| can_fail || *fault == Fault::None)
+}
+
+/// Runs a plan round by round, and in each round one system after the other. Every second round has the opposite
+/// order, so that none is always first. Stops when `interrupted` turns true. Each measurement is passed to
+/// `on_update` as soon as it is finished.
+pub async fn compare(
+    plan: &Plan,
+    interrupted: watch::Receiver<bool>,
+    mut on_update: impl FnMut(Update<'_>),
+) -> Result<(), Error> {
+    for round in 1..=plan.rounds {
+        let mut systems = plan.systems.clone();
+        if round % 2 == 0 {
+            systems.reverse();
+        }
+        for system in systems {
+            if *interrupted.borrow() {
+                return Ok(());
+            }
+            if faults_of(&system, &plan.faults).next().is_none() {
+                continue;
+            }
+            on_update(Update::Progress(format!("round {round}: starting {}", system.name())));
+            match &system {
+                System::Protocol(protocol) => {
+                    measure_protocol(plan, protocol, round, &interrupted, &mut on_update).await?;
+                }
+                System::Etcd(program) => {
+                    let nodes = plan.nodes.unwrap_or(ETCD_NODES);
+                    let mut interrupt = interrupted.clone();
+                    let etcd = tokio::select! {
+                        etcd = Etcd::start(program, nodes as u16) => etcd?,
+                        () = wait_for_interrupt(&mut interrupt) => return Ok(()),
+                    };
+                    let run = Run { system: system.name(), nodes: nodes as usize, round, fault: Fault::None };
+                    measure_other(plan, &etcd.target(), &run, &interrupted, &mut on_update).await?;
+                }
+                System::Echo => {
+                    let echo = Echo::start().await?;
+                    let run = Run { system: system.name(), nodes: 1, round, fault: Fault::None };
+                    measure_other(plan, &echo.target(), &run, &interrupted, &mut on_update).await?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// What is measured at the moment.
+struct Run {
+    system: String,
+    nodes: usize,
+    round: u32,
+    fault: Fault,
+}
+
+/// Measures a system that is not a cluster of this program, with all numbers of callers of the plan.
+async fn measure_other(
+    plan: &Plan,
+    target: &BenchTarget,
+    run: &Run,
+    interrupted: &watch::Receiver<bool>,
+    on_update: &mut impl FnMut(Update<'_>),
+) -> Result<(), Error> {
+    for &concurrency in &plan.concurrency {
+        if *interrupted.borrow() {
+            return Ok(());
+        }
+        measure_load(plan, target, run, concurrency, interrupted, on_update).await?;
+    }
+    Ok(())
+}
+
+/// Makes one measurement.
+async fn measure_load(
+    plan: &Plan,
+    target: &BenchTarget,
+    run: &Run,
+    concurrency: usize,
+    interrupted: &watch::Receiver<bool>,
+    on_update: &mut impl FnMut(Update<'_>),
+) -> Result<(), Error> {
+    let Run { system, nodes, round, fault } = run;
+    let callers = counted(concurrency as u64, "caller", "callers");
+    on_update(Update::Progress(format!("round {round}: {system}, fault {fault}, {callers}")));
+    let load = Load { concurrency, ..plan.load.clone() };
+    let figures = measure(target, &load, interrupted.clone()).await;
+    let figures = figures.map_err(|error| Error::failed(format!("{system}: {error}")))?;
+    let (protocol, nodes, round, fault) = (system.clone(), *nodes, *round, *fault);
+    on_update(Update::Measured(&Measurement { protocol, nodes, fault, concurrency, round, figures }));
+    Ok(())
+}
+
+/// Measures one protocol in one round. The cluster exists only for this.
+async fn measure_protocol(
+    plan: &Plan,
+    protocol: &'static Entry,
+    round: u32,
+    interrupted: &watch::Receiver<bool>,
+    on_update: &mut impl FnMut(Update<'_>),
+) -> Result<(), Error> {
+    let mut config = ClusterConfig::defaults(protocol);
+    "bench".clone_into(&mut config.name);
+    let temporary = TemporaryCluster::new(
+        "consensusctl-bench-",
+        config,
+        plan.nodes.unwrap_or_else(|| protocol.nodes_for(1)),
+    )?;
+    let mut boot = temporary.boot(&plan.program, plan.in_process);
+    boot.log.clone_from(&plan.log);
+    let measured = match temporary.up(&boot, interrupted.clone()).await {
+        Ok(cluster) => measure_cluster(plan, cluster, (protocol, round), interrupted, on_update).await,
+        Err(_) if *interrupted.borrow() => Ok(()),
+        Err(error) => Err(error),
+    };
+    temporary.down().await?;
+    if measured.is_err() {
+        let kept = temporary.keep();
+        return measured
+            .map_err(|error| error.hint(format!("the cluster's files are in {}", kept.display())));
+    }
+    Ok(())
+}
+
+/// Measures a cluster under all faults of the plan, with all its numbers of callers.
+async fn measure_cluster(
+    plan: &Plan,
+    mut cluster: Cluster,
+    (protocol, round): (&Entry, u32),
+    interrupted: &watch::Receiver<bool>,
+    on_update: &mut impl FnMut(Update<'_>),
+) -> Result<(), Error> {
+    let nodes = cluster.info().await?.nodes;
+    let connector = Connector::to_local(cluster.dir())?;
+    let mut down = BTreeSet::new();
+    for &fault in &plan.faults {
+        if fault == Fault::One && down.is_empty() {
+            down = cluster.resolve(&[Target::Follower]).await?;
+            cluster.kill(down.clone(), KillSignal::Kill).await?;
+        }
+        let running = nodes.iter().filter(|node| !down.contains(&node.id));
+        let target = BenchTarget {
+            endpoints: running.clone().map(|node| node.address.clone()).collect(),
+            connector: connector.clone(),
+            processes: running.filter_map(|node| node.pid).collect(),
+        };
+        let run = Run { system: protocol.name.to_owned(), nodes: nodes.len(), round, fault };
+        for &concurrency in &plan.concurrency {
+            if *interrupted.borrow() {
+                return Ok(());
+            }
+            cluster.wait(&[Condition::Leader], LEADER_TIMEOUT).await?;
+            measure_load(plan, &target, &run, concurrency, interrupted, on_update).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,97 @@
+//! [`Echo`]: a server that answers every call immediately.
+//!
+//! It shows what the gRPC library, the network and the load generator can do on a machine, if nothing is replicated or
+//! stored. No cluster can be faster.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use consensusctl_cluster::{Access, Connector, Error};
+use consensusctl_net::ProstCodec;
+use consensusctl_node::CLIENT_THREADS;
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::server::{Grpc, UnaryService};
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+use tonic::{Request, Response, Status};
+
+use super::BenchTarget;
+
+/// What the paths of etcd's `KV` service begin with.
+const KV: &str = "/etcdserverpb.KV/";
+
+/// A running server. It stops when this is dropped.
+pub(super) struct Echo {
+    address: String,
+    server: JoinHandle<Result<(), tonic::transport::Error>>,
+}
+
+impl Drop for Echo {
+    fn drop(&mut self) {
+        self.server.abort();
+    }
+}
+
+impl Echo {
+    /// Starts the server in this process, on the same kind of threads on which a node serves its clients.
+    pub(super) async fn start() -> Result<Self, Error> {
+        let failed =
+            |error: &std::io::Error| Error::failed(format!("the echo server does not start: {error}"));
+        let listener = TcpListener::bind("127.0.0.1:0").await.map_err(|error| failed(&error))?;
+        let address = listener.local_addr().map_err(|error| failed(&error))?.to_string();
+        let connections = TcpIncoming::from(listener).with_nodelay(Some(true));
+        let never = std::future::pending::<()>();
+        let server = CLIENT_THREADS.spawn(Server::builder().serve_with_incoming_shutdown(
+            EchoService,
+            connections,
+            never,
+        ));
+        Ok(Self { address, server })
+    }
+
+    /// The server as a target for a load.
+    pub(super) fn target(&self) -> BenchTarget {
+        let endpoints = vec![self.address.clone()];
+        let connector = Connector::to_any_node(endpoints.clone(), Access::default());
+        BenchTarget { endpoints, connector, processes: BTreeSet::new() }
+    }
+}
+
+/// Reads any message, and responds with an empty one. To clients of etcd, that is a response whose fields all have their
+/// default values.
+#[derive(Clone)]
+struct EchoService;
+
+impl UnaryService<()> for EchoService {
+    type Response = ();
+    type Future = Ready<Result<Response<()>, Status>>;
+
+    fn call(&mut self, _request: Request<()>) -> Self::Future {
+        ready(Ok(Response::new(())))
+    }
+}
+
+impl Service<http::Request<Body>> for EchoService {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        if !request.uri().path().starts_with(KV) {
+            return Box::pin(ready(
+                Ok(Status::unimplemented("only etcd's KV service is echoed").into_http()),
+            ));
+        }
+        Box::pin(async { Ok(Grpc::new(ProstCodec::<(), ()>::default()).unary(Self, request).await) })
+    }
+}

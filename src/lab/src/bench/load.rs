@@ -1,0 +1,101 @@
+//! [`Load`]: what a benchmark does to a cluster.
+
+use std::time::Duration;
+
+use consensusctl_client::Consistency;
+use serde::Serialize;
+
+/// How long a call may take before it counts as an error.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The largest number of callers: half of what a node admits concurrently, so that it refuses no call because of that
+/// limit.
+pub const MAX_CONCURRENCY: usize = 8192;
+/// The largest value. A request may have 1.5 MiB, including its key and the overhead of its encoding.
+pub const MAX_VALUE_BYTES: usize = 1 << 20;
+
+/// The smallest value that can be watched: it contains the time at which it was sent.
+pub const MIN_WATCHED_BYTES: usize = 8;
+
+/// What the callers do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Operation {
+    /// Write one key.
+    Put,
+    /// Read one key.
+    Get,
+    /// Read and write in turn.
+    Mixed,
+    /// Look whether a key exists, and write it, in one transaction.
+    Txn,
+}
+
+impl Operation {
+    /// The name on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Get => "get",
+            Self::Mixed => "mixed",
+            Self::Txn => "txn",
+        }
+    }
+
+    /// Whether it reads keys, which must be written first.
+    pub fn reads(self) -> bool {
+        matches!(self, Self::Get | Self::Mixed)
+    }
+}
+
+/// How callers connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Api {
+    /// Each through the etcd API of one node, whose answers it trusts.
+    Etcd,
+    /// Through the protocol's own client.
+    Client,
+}
+
+/// What the callers do, and how many there are.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Load {
+    /// What the callers do.
+    pub operation: Operation,
+    /// How they connect.
+    pub api: Api,
+    /// Use serializable reads, which may be stale, instead of linearizable ones.
+    pub serializable: bool,
+    /// The number of callers. Each makes one call at a time.
+    pub concurrency: usize,
+    /// How many calls all callers together make per second. Without a rate, each caller makes its next call when the last
+    /// one is answered.
+    pub rate: Option<f64>,
+    /// The number of connections that the callers share. There are never more connections than callers.
+    pub connections: usize,
+    /// The length of the measurement window, in seconds.
+    pub seconds: f64,
+    /// The length of the warm-up before it, in seconds.
+    pub warm_up_seconds: f64,
+    /// The size of values, in bytes.
+    pub value_size: usize,
+    /// The number of keys. Callers use them in turn.
+    pub keys: u64,
+    /// How many watches of all keys there are in the meantime. If there are any, values must have at least
+    /// [`MIN_WATCHED_BYTES`].
+    pub watchers: usize,
+    /// How many commands a call contains. More than one only for puts through [`Api::Client`].
+    pub batch: usize,
+    /// Whether to count the [system calls](super::SystemCalls) of the nodes.
+    pub system_calls: bool,
+}
+
+impl Load {
+    pub(super) fn connections(&self) -> usize {
+        self.connections.min(self.concurrency).max(1)
+    }
+
+    pub(super) fn consistency(&self) -> Consistency {
+        if self.serializable { Consistency::Serializable } else { Consistency::Linearizable }
+    }
+}

@@ -1,0 +1,127 @@
+//! [`Meter`]: measures what a load costs the nodes, using their own counters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::time::Duration;
+
+use consensusctl_client::{ControlClient, Error};
+use consensusctl_cluster::Access;
+use consensusctl_engine::telemetry::Totals;
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+/// How long a node may take to report its counters while it is under load.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reads the counters of a set of nodes.
+#[derive(Debug)]
+pub struct Meter {
+    nodes: Vec<ControlClient>,
+}
+
+/// The counters of all nodes at one time, by address. Each comes with the incarnation of the node, since a restart
+/// resets them.
+pub(super) type Reading = BTreeMap<String, (u64, Totals)>;
+
+/// What one command cost all nodes together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+pub struct Costs {
+    /// Messages sent between nodes, and to clients that use the same links.
+    pub messages: f64,
+    /// Bytes in these messages.
+    pub message_bytes: f64,
+    /// Signatures made.
+    pub signatures: f64,
+    /// Signatures checked.
+    pub verifications: f64,
+    /// Syncs of the logs.
+    pub fsyncs: f64,
+    /// Bytes written to logs.
+    pub wal_bytes: f64,
+}
+
+impl Meter {
+    /// Creates a meter for the nodes at these addresses. Must be called within a tokio runtime.
+    pub fn new(addresses: &[String], access: &Access) -> Result<Self, Error> {
+        let client = |address: &String| Ok(access.control_client(address)?.with_timeout(REPORT_TIMEOUT));
+        Ok(Self { nodes: addresses.iter().map(client).collect::<Result<_, Error>>()? })
+    }
+
+    /// Reads the counters of all nodes in parallel. Nodes that do not report any are left out.
+    pub(super) async fn read(&self) -> Reading {
+        let mut asked = JoinSet::new();
+        for node in &self.nodes {
+            let node = node.clone();
+            asked.spawn(async move {
+                let report = node.status(true).await.ok()?;
+                Some((node.address().to_owned(), (report.incarnation, report.counters)))
+            });
+        }
+        asked.join_all().await.into_iter().flatten().collect()
+    }
+}
+
+/// How many clock ticks Linux reports per second, whatever its own clock does.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// The processor time that these processes have used so far. `None` if there are none, or the system does not say.
+pub(super) fn processor_time(processes: &BTreeSet<u32>) -> Option<Duration> {
+    let ticks = |pid: &u32| {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        // The name of the program, in parentheses, may contain spaces. Fields 14 and 15 follow it: user and system time.
+        let fields = stat.rsplit_once(')')?.1.split_whitespace();
+        fields.skip(11).take(2).map(|field| field.parse::<u64>().ok()).sum::<Option<u64>>()
+    };
+    let all = processes.iter().map(ticks).sum::<Option<u64>>()?;
+    (!processes.is_empty()).then(|| Duration::from_secs_f64(all as f64 / TICKS_PER_SECOND))
+}
+
+/// The cost of one command, if `commands` were executed between two readings (invariant 3).
+pub(super) fn costs(before: &Reading, after: &Reading, commands: u64) -> Option<Costs> {
+    let incarnations = |reading: &Reading| {
+        reading.iter().map(|(address, (incarnation, _))| (address.clone(), *incarnation)).collect::<Vec<_>>()
+    };
+    if commands == 0 || before.is_empty() || incarnations(before) != incarnations(after) {
+        return None;
+    }
+    let each = |counter: fn(&Totals) -> u64| {
+        let sum = |reading: &Reading| reading.values().map(|(_, counters)| counter(counters)).sum::<u64>();
+        sum(after).saturating_sub(sum(before)) as f64 / commands as f64
+    };
+    Some(Costs {
+        messages: each(|counters| counters.links.messages_sent),
+        message_bytes: each(|counters| counters.links.bytes_sent),
+        signatures: each(|counters| counters.signatures),
+        verifications: each(|counters| counters.verifications),
+        fsyncs: each(|counters| counters.fsyncs),
+        wal_bytes: each(|counters| counters.wal_bytes),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reading(incarnation: u64, fsyncs: [u64; 2], signatures: u64) -> Reading {
+        let counters = |fsyncs| Totals { fsyncs, signatures, ..Totals::default() };
+        let [one, two] = fsyncs.map(counters);
+        [("a:1".to_owned(), (1, one)), ("a:2".to_owned(), (incarnation, two))].into()
+    }
+
+    #[test]
+    fn the_cost_of_a_command_is_the_sum_over_all_nodes() {
+        let costs = costs(&reading(1, [10, 20], 5), &reading(1, [14, 26], 5), 5).unwrap();
+        assert_eq!(costs, Costs { fsyncs: 2.0, ..Costs::default() });
+    }
+
+    #[test]
+    fn there_are_no_costs_if_they_cannot_be_known() {
+        let (before, after) = (reading(1, [10, 20], 5), reading(1, [14, 26], 5));
+        assert_eq!(costs(&before, &after, 0), None, "no command was answered");
+        assert_eq!(costs(&before, &reading(2, [14, 0], 5), 5), None, "a node was restarted");
+        assert_eq!(costs(&Reading::new(), &Reading::new(), 5), None, "no node reports counters");
+        let mut fewer = after;
+        fewer.pop_last();
+        assert_eq!(costs(&before, &fewer, 5), None, "a node is gone");
+    }
+}

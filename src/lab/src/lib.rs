@@ -1,0 +1,6 @@
+//! Experiments on real clusters.
+
+pub mod bench;
+pub mod lessons;
+pub mod scenario;
+pub mod ui;

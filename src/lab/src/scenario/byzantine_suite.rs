@@ -1,0 +1,138 @@
+//! The suite `byzantine`. It is generated from the protocols' table of behaviours: one scenario for each behaviour,
+//! which also checks that there is evidence if the table says that proof is due, and none if it says that there cannot
+//! be any.
+
+use std::collections::BTreeSet;
+
+use consensusctl_core::{Behaviour, Proof};
+use consensusctl_server::registry::protocols;
+
+use super::Scenario;
+use super::scripts::byzantine;
+
+/// The suite's name.
+const SUITE: &str = "byzantine";
+
+/// The scenarios of the suite.
+pub(super) fn scenarios() -> Vec<Scenario> {
+    // These behaviours need an occasion, so they have scenarios of their own.
+    let mut seen = BTreeSet::from(WITH_OCCASION.map(|scenario| scenario.name));
+    let behaviours = protocols().flat_map(|entry| entry.behaviours);
+    let mut scenarios: Vec<Scenario> =
+        behaviours.clone().filter(|behaviour| seen.insert(behaviour.name)).map(for_behaviour).collect();
+    // This scenario needs a behaviour that can be aimed at the writes of one client.
+    if behaviours.clone().any(byzantine::can_target_keys) {
+        scenarios.push(NEGLECTED_CLIENT);
+    }
+    scenarios.extend(WITH_OCCASION);
+    scenarios.extend([COMES_AND_GOES, FAULTY_CLIENTS, TWO_LIARS]);
+    scenarios
+}
+
+/// The scenario for one behaviour, first of the first primary and then of a backup. It leaks its texts, which is fine
+/// because it is created only once.
+fn for_behaviour(behaviour: &Behaviour) -> Scenario {
+    let result = match behaviour.proof {
+        Proof::Due => "tolerated and convicted",
+        Proof::Possible => "tolerated",
+        Proof::Never => "tolerated, without proof",
+    };
+    let shows = format!("{result}, as the first primary and as a backup: {}", behaviour.summary);
+    Scenario {
+        suite: SUITE,
+        name: behaviour.name,
+        shows: shows.leak(),
+        faults: 1,
+        spare_nodes: 0,
+        settings: &[],
+        liars: Some(vec![(1, behaviour.name)].leak()),
+        script: |cluster| Box::pin(byzantine::one_behaviour(cluster)),
+    }
+}
+
+const WITH_OCCASION: [Scenario; 4] = [
+    Scenario {
+        suite: SUITE,
+        name: "forge-members",
+        shows: "a replica that once was the only voter cannot make up members for clients, new replicas or the operator",
+        faults: 1,
+        spare_nodes: 0,
+        settings: &[],
+        liars: Some(&[]),
+        script: |cluster| Box::pin(byzantine::false_members(cluster, "forge-members")),
+    },
+    Scenario {
+        suite: SUITE,
+        name: "stale-members",
+        shows: "a replica cannot lead clients back to a time when its answer alone was enough",
+        faults: 1,
+        spare_nodes: 0,
+        settings: &[],
+        liars: Some(&[]),
+        script: |cluster| Box::pin(byzantine::false_members(cluster, "stale-members")),
+    },
+    Scenario {
+        suite: SUITE,
+        name: Behaviour::FALSE_STATUS.name,
+        shows: "a primary that lies about its status cannot prevent its own replacement",
+        faults: 1,
+        spare_nodes: 0,
+        settings: &[],
+        liars: Some(&[]),
+        script: |cluster| Box::pin(byzantine::false_status(cluster)),
+    },
+    Scenario {
+        suite: SUITE,
+        name: "usurp",
+        shows: "a replica is not root: alone, it cannot disable auth, compact the history, raise alarms or end tokens",
+        faults: 1,
+        spare_nodes: 0,
+        settings: &[],
+        liars: Some(&[(2, "usurp")]),
+        script: |cluster| Box::pin(byzantine::usurp(cluster)),
+    },
+];
+
+const NEGLECTED_CLIENT: Scenario = Scenario {
+    suite: SUITE,
+    name: "neglected-client",
+    shows: "if the primary ignores one client and serves all others, the next primary serves that client too",
+    faults: 1,
+    spare_nodes: 0,
+    settings: &[],
+    liars: Some(&[]),
+    script: |cluster| Box::pin(byzantine::neglected_client(cluster)),
+};
+
+const COMES_AND_GOES: Scenario = Scenario {
+    suite: SUITE,
+    name: "comes-and-goes",
+    shows: "a replica that starts to lie under load does no harm, and works normally again once it stops",
+    faults: 1,
+    spare_nodes: 0,
+    settings: &[],
+    liars: Some(&[]),
+    script: |cluster| Box::pin(byzantine::comes_and_goes(cluster)),
+};
+
+const FAULTY_CLIENTS: Scenario = Scenario {
+    suite: SUITE,
+    name: "faulty-clients",
+    shows: "clients that equivocate, forge signatures or are unknown do not affect other clients",
+    faults: 1,
+    spare_nodes: 0,
+    settings: &[],
+    liars: Some(&[]),
+    script: |cluster| Box::pin(byzantine::faulty_clients(cluster)),
+};
+
+const TWO_LIARS: Scenario = Scenario {
+    suite: SUITE,
+    name: "two-liars",
+    shows: "the status warns that two liars of four are outside the fault model, where nothing is guaranteed",
+    faults: 1,
+    spare_nodes: 0,
+    settings: &[],
+    liars: Some(&[(1, "equivocate"), (2, "accomplice")]),
+    script: |cluster| Box::pin(byzantine::two_liars(cluster)),
+};

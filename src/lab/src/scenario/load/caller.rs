@@ -1,0 +1,202 @@
+//! [`Caller`]: a client whose calls are recorded.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_check as check;
+use consensusctl_check::Call;
+use consensusctl_client::{Client, Consistency, Error, Options};
+use consensusctl_cluster::Connector;
+use consensusctl_core::text::lease_name;
+use consensusctl_kv::{
+    DeleteRangeRequest, DeleteRangeResponse, LeaseOp, LeaseResult, Op, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, Response, TxnRequest, TxnResponse,
+};
+use consensusctl_server::HeldLock;
+
+use super::{Journal, Watcher};
+
+/// A node and its address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Address {
+    /// The node's id.
+    pub id: u64,
+    /// Its `host:port`.
+    pub address: String,
+}
+
+/// Long enough to outlast a fault and the election after it, so that few outcomes stay unknown.
+const PATIENT: Options = Options {
+    timeout: Duration::from_secs(20),
+    attempt_timeout: Duration::from_millis(500),
+    ..Options::DEFAULT
+};
+/// A client of a single node has no other node to turn to, and should not wait long for a dead one.
+const BRIEF: Options = Options {
+    timeout: Duration::from_millis(500),
+    attempt_timeout: Duration::from_millis(500),
+    sessions: false,
+    ..Options::DEFAULT
+};
+
+/// How long a caller retries a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetryPolicy {
+    /// For 20 seconds, in a session, so that writes can be repeated safely.
+    Patient,
+    /// For at most this long, without a session. A write is repeated only if it was certainly not executed.
+    UpTo(Duration),
+}
+
+/// A client that makes one call at a time and records each in the journal.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    id: u64,
+    /// The node that it uses, if it uses only one.
+    node: Option<u64>,
+    client: Client,
+    journal: Arc<Journal>,
+}
+
+impl Caller {
+    /// Creates a client of the whole cluster, which works like the protocol's own clients.
+    pub async fn for_cluster(id: u64, connector: &Connector, journal: &Arc<Journal>) -> Result<Self, Error> {
+        let client = connector.connect(PATIENT).await?;
+        Ok(Self { id, node: None, client, journal: Arc::clone(journal) })
+    }
+
+    /// Creates a client of one node.
+    pub async fn for_node(id: u64, node: &Address, journal: &Arc<Journal>) -> Result<Self, Error> {
+        Self::for_node_with(id, node, journal, RetryPolicy::UpTo(BRIEF.timeout)).await
+    }
+
+    /// Creates a client of one node with this retry policy.
+    pub async fn for_node_with(
+        id: u64,
+        node: &Address,
+        journal: &Arc<Journal>,
+        retry: RetryPolicy,
+    ) -> Result<Self, Error> {
+        let options = match retry {
+            RetryPolicy::Patient => PATIENT,
+            RetryPolicy::UpTo(timeout) => Options { timeout, ..BRIEF },
+        };
+        let client = Client::connect(&[&node.address], options).await?;
+        Ok(Self { id, node: Some(node.id), client, journal: Arc::clone(journal) })
+    }
+
+    /// Creates a client of a gateway. It makes a single long attempt, since there is no other address to try and the
+    /// gateway itself retries.
+    pub async fn for_gateway(id: u64, address: &str, journal: &Arc<Journal>) -> Result<Self, Error> {
+        let options = Options { attempt_timeout: PATIENT.timeout, ..PATIENT };
+        let client = Client::connect(&[address], options).await?;
+        Ok(Self { id, node: None, client, journal: Arc::clone(journal) })
+    }
+
+    /// Its client id in the history.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// The journal, which all clients share.
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// Reads a key or a range.
+    pub async fn get(&self, range: RangeRequest, consistency: Consistency) -> Result<RangeResponse, Error> {
+        let recorded = match consistency {
+            Consistency::Linearizable => check::Consistency::Linearizable,
+            Consistency::Serializable => check::Consistency::Serializable,
+        };
+        let asked = self.client.get(range.clone(), consistency);
+        self.call(Op::Range(range), recorded, asked, Response::Range).await
+    }
+
+    /// Writes a key.
+    pub async fn put(&self, put: PutRequest) -> Result<PutResponse, Error> {
+        let asked = self.client.put(put.clone());
+        self.call(Op::Put(put), check::Consistency::Linearizable, asked, Response::Put).await
+    }
+
+    /// Deletes a key or a range.
+    pub async fn delete(&self, delete: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
+        let asked = self.client.delete(delete.clone());
+        let linearizable = check::Consistency::Linearizable;
+        self.call(Op::DeleteRange(delete), linearizable, asked, Response::DeleteRange).await
+    }
+
+    /// Executes a transaction.
+    pub async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
+        let asked = self.client.txn(txn.clone());
+        self.call(Op::Txn(txn), check::Consistency::Linearizable, asked, Response::Txn).await
+    }
+
+    /// Creates a lease.
+    pub async fn grant(&self, ttl: Duration) -> Result<i64, Error> {
+        let id = rand::random_range(1..=i64::MAX);
+        self.client.lease(LeaseOp::Grant { id, ttl: ttl.as_secs() as i64 }).await?;
+        Ok(id)
+    }
+
+    /// Renews a lease. Returns whether it still exists.
+    pub async fn keep_alive(&self, lease: i64) -> Result<bool, Error> {
+        let result = self.client.lease(LeaseOp::KeepAlive(vec![lease])).await?;
+        Ok(!matches!(result, LeaseResult::KeptAlive(ttls) if ttls == [0]))
+    }
+
+    /// Ends a lease.
+    pub async fn revoke(&self, lease: i64) -> Result<(), Error> {
+        self.client.lease(LeaseOp::Revoke(lease)).await.map(drop)
+    }
+
+    /// The number of leases.
+    pub async fn leases(&self) -> Result<usize, Error> {
+        match self.client.lease(LeaseOp::List).await? {
+            LeaseResult::Listed(ids) => Ok(ids.len()),
+            _ => Ok(0),
+        }
+    }
+
+    /// Waits until this client has the lock, and returns the lock's key, which exists for as long as the lock is held.
+    pub async fn lock(&self, name: &'static str, lease: i64) -> Result<Bytes, Error> {
+        let key = Bytes::from(format!("{name}/{}", lease_name(lease)));
+        let create = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
+        let linearizable = check::Consistency::Linearizable;
+        self.journal.attempt(Call {
+            client: self.id,
+            session: None,
+            op: Op::Put(create),
+            consistency: linearizable,
+        });
+        let held = HeldLock::acquire(self.client.clone(), name.as_bytes(), lease).await;
+        held.map_err(|status| Error::Unknown { message: status.message().to_owned() })?;
+        Ok(key)
+    }
+
+    /// Watches all keys.
+    pub fn watch(&self) -> Watcher {
+        Watcher::start(&self.client)
+    }
+
+    async fn call<T: Clone>(
+        &self,
+        op: Op,
+        consistency: check::Consistency,
+        response: impl Future<Output = Result<T, Error>>,
+        to_recorded: impl FnOnce(T) -> Response,
+    ) -> Result<T, Error> {
+        // The history needs no session: to it, all attempts of a call are one call.
+        let call = Call { client: self.id, session: None, op, consistency };
+        let mut answer = None;
+        let recorded = async {
+            let response = response.await?;
+            answer = Some(response.clone());
+            Ok(to_recorded(response))
+        };
+        self.journal.call(call, self.node, recorded).await?;
+        answer.ok_or_else(|| Error::Unknown { message: "the answer was lost in this process".to_owned() })
+    }
+}

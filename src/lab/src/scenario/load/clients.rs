@@ -1,0 +1,241 @@
+//! The clients of the load. Each is a loop of steps.
+
+use std::future::Future;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_client::{Consistency, Error};
+use consensusctl_kv::{
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, TxnOp, TxnRequest,
+};
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use tokio::sync::watch;
+
+use super::Caller;
+
+/// How many keys the writers share. Few keys mean many conflicts.
+const SHARED_KEYS: u32 = 8;
+const SHARED_PREFIX: &str = "shared/";
+/// The end of the range of shared keys: `0` comes right after `/`.
+const SHARED_END: &str = "shared0";
+/// The counter's key.
+pub(super) const COUNTER: &str = "counter";
+/// The key that is written with each row of the ledger.
+pub(super) const TALLY: &str = "tally";
+/// The prefix of the keys of the ledger's rows.
+pub(super) const LEDGER_PREFIX: &str = "ledger/";
+/// The minimum length of values. A few hundred writes then fill a log that a scenario keeps short.
+const VALUE_BYTES: usize = 96;
+/// The longest pause between two steps of a client. It leaves most of a small machine to the nodes.
+const MAX_PAUSE_US: u64 = 4_000;
+
+/// A client of the load.
+pub(super) trait LoadClient: Send {
+    /// Sends one or two requests. The journal records the results, so an error only ends the step.
+    fn step(&mut self, rng: &mut ChaCha8Rng) -> impl Future<Output = Result<(), Error>> + Send;
+
+    /// Its id, which also gives it a random sequence of its own.
+    fn id(&self) -> u64;
+}
+
+/// Runs a client until it is stopped.
+pub(super) async fn run_client(mut client: impl LoadClient, stopped: watch::Receiver<bool>, seed: u64) {
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    rng.set_stream(client.id());
+    while !*stopped.borrow() {
+        // Errors are normal during faults, and the journal records them.
+        let _ = client.step(&mut rng).await;
+        tokio::time::sleep(Duration::from_micros(rng.random_range(0..MAX_PAUSE_US))).await;
+    }
+}
+
+/// Parses a value as a decimal number.
+pub(super) fn number_in(value: &[u8]) -> Option<i64> {
+    std::str::from_utf8(value).ok()?.parse().ok()
+}
+
+pub(super) fn one(key: impl Into<Bytes>) -> RangeRequest {
+    RangeRequest { key: key.into(), ..RangeRequest::default() }
+}
+
+pub(super) fn put(key: Bytes, value: Bytes) -> PutRequest {
+    PutRequest { key, value, ..PutRequest::default() }
+}
+
+fn unchanged(key: Bytes, revision: i64) -> Compare {
+    Compare {
+        result: CompareResult::Equal,
+        target: CompareTarget::Mod(revision),
+        key,
+        range_end: Bytes::new(),
+    }
+}
+
+fn all_shared() -> RangeRequest {
+    RangeRequest { key: SHARED_PREFIX.into(), range_end: SHARED_END.into(), ..RangeRequest::default() }
+}
+
+/// Puts, deletes, swaps and reads keys that it shares with other writers.
+pub(super) struct Writer {
+    caller: Caller,
+    written: u64,
+    /// The run's seed, which is part of each value, so that different runs write different values.
+    run: u64,
+}
+
+impl Writer {
+    pub(super) fn new(caller: Caller, run: u64) -> Self {
+        Self { caller, written: 0, run }
+    }
+
+    /// A value that is never written twice.
+    fn value(&mut self) -> Bytes {
+        self.written += 1;
+        format!("{:.<VALUE_BYTES$}", format!("{}.{} of {}", self.caller.id(), self.written, self.run)).into()
+    }
+
+    async fn swap(&mut self, key: Bytes) -> Result<(), Error> {
+        let found = self.caller.get(one(key.clone()), Consistency::Linearizable).await?;
+        let revision = found.kvs.first().map_or(0, |kv| kv.mod_revision);
+        let txn = TxnRequest {
+            compare: vec![unchanged(key.clone(), revision)],
+            success: vec![TxnOp::Put(put(key.clone(), self.value())), TxnOp::Range(one(key.clone()))],
+            failure: vec![TxnOp::Range(one(key))],
+        };
+        self.caller.txn(txn).await.map(drop)
+    }
+}
+
+impl LoadClient for Writer {
+    async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
+        let key = Bytes::from(format!("{SHARED_PREFIX}{}", rng.random_range(0..SHARED_KEYS)));
+        match rng.random_range(0..10) {
+            0..5 => {
+                let prev_kv = rng.random();
+                let put = PutRequest { prev_kv, ..put(key, self.value()) };
+                self.caller.put(put).await.map(drop)
+            }
+            5 => {
+                let delete = DeleteRangeRequest { key, prev_kv: true, ..DeleteRangeRequest::default() };
+                self.caller.delete(delete).await.map(drop)
+            }
+            6..9 => self.swap(key).await,
+            _ => self.caller.get(one(key), Consistency::Linearizable).await.map(drop),
+        }
+    }
+
+    fn id(&self) -> u64 {
+        self.caller.id()
+    }
+}
+
+/// Adds rows to the ledger. Each transaction also writes the tally, so the tally's version is the number of rows.
+pub(super) struct LedgerWriter {
+    caller: Caller,
+    rows: u64,
+}
+
+impl LedgerWriter {
+    pub(super) fn new(caller: Caller) -> Self {
+        Self { caller, rows: 0 }
+    }
+}
+
+impl LoadClient for LedgerWriter {
+    async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
+        self.rows += 1;
+        let key = Bytes::from(format!("{LEDGER_PREFIX}{:06}", self.rows));
+        let value = Bytes::from(format!("{:.<VALUE_BYTES$}", rng.random::<u64>()));
+        let success =
+            vec![TxnOp::Put(put(key.clone(), value.clone())), TxnOp::Put(put(TALLY.into(), key.clone()))];
+        self.caller.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+        self.caller.journal().observations().rows.insert(key, value);
+        Ok(())
+    }
+
+    fn id(&self) -> u64 {
+        self.caller.id()
+    }
+}
+
+/// Increments the counter, unless another client was faster.
+pub(super) struct Counter {
+    caller: Caller,
+}
+
+impl Counter {
+    pub(super) fn new(caller: Caller) -> Self {
+        Self { caller }
+    }
+}
+
+impl LoadClient for Counter {
+    async fn step(&mut self, _: &mut ChaCha8Rng) -> Result<(), Error> {
+        let key = Bytes::from(COUNTER);
+        let found = self.caller.get(one(key.clone()), Consistency::Linearizable).await?;
+        let found = found.kvs.first();
+        let next = found.and_then(|kv| number_in(&kv.value)).unwrap_or(0) + 1;
+        let txn = TxnRequest {
+            compare: vec![unchanged(key.clone(), found.map_or(0, |kv| kv.mod_revision))],
+            success: vec![TxnOp::Put(put(key.clone(), next.to_string().into()))],
+            failure: vec![TxnOp::Range(one(key))],
+        };
+        let answer = self.caller.txn(txn).await;
+        let mut observations = self.caller.journal().observations();
+        match answer {
+            Ok(answer) if answer.succeeded => observations.increments += 1,
+            Err(Error::Unknown { .. }) => observations.unknown_increments += 1,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn id(&self) -> u64 {
+        self.caller.id()
+    }
+}
+
+/// Reads the writers' keys with linearizable reads.
+pub(super) struct LinearizableReader {
+    caller: Caller,
+}
+
+impl LinearizableReader {
+    pub(super) fn new(caller: Caller) -> Self {
+        Self { caller }
+    }
+}
+
+impl LoadClient for LinearizableReader {
+    async fn step(&mut self, _: &mut ChaCha8Rng) -> Result<(), Error> {
+        self.caller.get(all_shared(), Consistency::Linearizable).await.map(drop)
+    }
+
+    fn id(&self) -> u64 {
+        self.caller.id()
+    }
+}
+
+/// Reads the writers' keys from single nodes, with serializable reads.
+pub(super) struct SerializableReader {
+    /// One for each node. They share an id, since only one call is made at a time.
+    callers: Vec<Caller>,
+}
+
+impl SerializableReader {
+    pub(super) fn new(callers: Vec<Caller>) -> Self {
+        Self { callers }
+    }
+}
+
+impl LoadClient for SerializableReader {
+    async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
+        let caller = &self.callers[rng.random_range(0..self.callers.len())];
+        caller.get(all_shared(), Consistency::Serializable).await.map(drop)
+    }
+
+    fn id(&self) -> u64 {
+        self.callers.first().map_or(0, Caller::id)
+    }
+}

@@ -1,0 +1,120 @@
+//! [`Journal`]: records what the clients observe, as a history for the checker and as a few sums for the final audit.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use consensusctl_check::{Call, CallOutcome, Header, History, Recorder};
+use consensusctl_client::Error;
+use consensusctl_kv::Response;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The record of all calls. All clients of a test cluster share it.
+#[derive(Debug)]
+pub struct Journal {
+    recorder: Recorder,
+    started: Instant,
+    observations: Mutex<Observations>,
+    acknowledged: watch::Sender<u64>,
+}
+
+/// What the clients' answers say about the store, for the final audit.
+#[derive(Clone, Debug, Default)]
+pub struct Observations {
+    /// The rows of the ledger whose writes were acknowledged.
+    pub rows: BTreeMap<Bytes, Bytes>,
+    /// How many increments of the counter were acknowledged.
+    pub increments: i64,
+    /// How many increments of the counter have an unknown outcome.
+    pub unknown_increments: i64,
+    /// The increments that clients made while they had the lock.
+    pub guarded: Increments,
+    /// A lease that ended early, or did not end.
+    pub broken_lease: Option<String>,
+    /// The error of the last call that failed.
+    pub last_error: Option<String>,
+}
+
+/// Increments of a number.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Increments {
+    /// How many were acknowledged.
+    pub increments: i64,
+    /// How many have an unknown outcome.
+    pub unknown: i64,
+}
+
+impl Journal {
+    /// Starts a history, and its clock.
+    pub fn new(header: Header) -> Self {
+        Self {
+            recorder: Recorder::new(header),
+            started: Instant::now(),
+            observations: Mutex::default(),
+            acknowledged: watch::channel(0).0,
+        }
+    }
+
+    fn now(&self) -> u64 {
+        self.started.elapsed().as_micros() as u64
+    }
+
+    /// Makes a call and records its outcome. `node` is set if only one node is asked.
+    pub async fn call(
+        &self,
+        call: Call,
+        node: Option<u64>,
+        answer: impl Future<Output = Result<Response, Error>>,
+    ) -> Result<Response, Error> {
+        let writes = !call.op.is_read_only();
+        let ticket = self.recorder.invoke(self.now(), call);
+        let answer = answer.await;
+        let outcome = match &answer {
+            Ok(response) => CallOutcome::Ok(response.clone()),
+            Err(Error::Unknown { message }) => CallOutcome::Unknown(message.clone()),
+            Err(error) => CallOutcome::Refused(error.to_string()),
+        };
+        self.recorder.complete(self.now(), ticket, node, outcome);
+        match &answer {
+            Ok(_) if writes => self.acknowledged.send_modify(|count| *count += 1),
+            Ok(_) => {}
+            Err(error) => self.observations().last_error = Some(error.to_string()),
+        }
+        answer
+    }
+
+    /// Records a call whose answer the client does not learn.
+    pub fn attempt(&self, call: Call) {
+        // A call that never returns is recorded as unknown.
+        let _ = self.recorder.invoke(self.now(), call);
+    }
+
+    /// Records that something was done to the cluster.
+    pub fn fact(&self, what: &str) {
+        self.recorder.fact(self.now(), what);
+    }
+
+    /// The observations, for reading or updating.
+    pub fn observations(&self) -> MutexGuard<'_, Observations> {
+        // A panic elsewhere cannot leave plain sums inconsistent.
+        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The number of writes that were acknowledged so far.
+    pub fn acknowledged(&self) -> u64 {
+        *self.acknowledged.borrow()
+    }
+
+    /// Waits until a total of `total` writes have been acknowledged.
+    pub async fn wait_for_writes(&self, total: u64) {
+        // This cannot fail: `self` owns the sender.
+        let _ = self.acknowledged.subscribe().wait_for(|count| *count >= total).await;
+    }
+
+    /// Ends the recording, and returns the history.
+    pub fn finish(self) -> History {
+        self.recorder.finish()
+    }
+}

@@ -1,0 +1,143 @@
+//! Clients that use leases and locks.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_client::{Consistency, Error};
+use consensusctl_kv::{Compare, CompareResult, CompareTarget, PutRequest, TxnOp, TxnRequest};
+use rand::RngExt;
+use rand_chacha::ChaCha8Rng;
+use tokio::time::{Instant, sleep};
+
+use super::Caller;
+use super::clients::{LoadClient, number_in, one, put};
+use crate::scenario::STEP_TIMEOUT;
+
+/// The time to live of all leases: long enough to outlast an election.
+const TTL: Duration = Duration::from_secs(3);
+/// The pause between two keep-alives.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a client looks whether a key is gone.
+const POLL: Duration = Duration::from_millis(100);
+
+/// The lock's name.
+const LOCK: &str = "lock";
+/// A number that only the holder of the lock writes.
+pub(super) const GUARDED: &str = "guarded";
+
+/// Takes a lock again and again. While it has the lock, it reads a number and writes the next one. If two clients had the
+/// lock at the same time, one of their increments would be lost.
+pub(super) struct LockUser {
+    caller: Caller,
+}
+
+impl LockUser {
+    pub(super) fn new(caller: Caller) -> Self {
+        Self { caller }
+    }
+
+    async fn increment(&self, lease: i64) -> Result<(), Error> {
+        let lock = self.caller.lock(LOCK, lease).await?;
+        let found = self.caller.get(one(GUARDED), Consistency::Linearizable).await?;
+        let next = found.kvs.first().and_then(|kv| number_in(&kv.value)).unwrap_or(0) + 1;
+        // The lease may have ended unnoticed. So the write has the condition that the lock's key still exists.
+        let has_lock = Compare {
+            result: CompareResult::Greater,
+            target: CompareTarget::Create(0),
+            key: lock,
+            range_end: Bytes::new(),
+        };
+        let write = TxnOp::Put(put(GUARDED.into(), next.to_string().into()));
+        let txn = TxnRequest { compare: vec![has_lock], success: vec![write], failure: Vec::new() };
+        // Until there is an answer, the outcome is unknown: this may be interrupted at any time.
+        self.caller.journal().observations().guarded.unknown += 1;
+        let answer = self.caller.txn(txn).await;
+        if !matches!(answer, Err(Error::Unknown { .. })) {
+            let mut observations = self.caller.journal().observations();
+            observations.guarded.unknown -= 1;
+            observations.guarded.increments += i64::from(answer.is_ok_and(|answer| answer.succeeded));
+        }
+        Ok(())
+    }
+}
+
+impl LoadClient for LockUser {
+    async fn step(&mut self, _: &mut ChaCha8Rng) -> Result<(), Error> {
+        let lease = self.caller.grant(TTL).await?;
+        let done = tokio::select! {
+            done = self.increment(lease) => done,
+            () = until_lost(&self.caller, lease) => Ok(()),
+        };
+        // This releases the lock. If it fails, the lease ends by itself.
+        let _ = self.caller.revoke(lease).await;
+        done
+    }
+
+    fn id(&self) -> u64 {
+        self.caller.id()
+    }
+}
+
+/// Keeps a lease alive until it has ended.
+async fn until_lost(caller: &Caller, lease: i64) {
+    loop {
+        sleep(KEEP_ALIVE_INTERVAL).await;
+        if let Ok(false) = caller.keep_alive(lease).await {
+            return;
+        }
+    }
+}
+
+/// Keeps a lease alive for a while, and then waits until it ends. A key that is attached to it must exist until the time
+/// to live has passed since the last keep-alive was sent, and must be deleted some time after that.
+pub(super) struct LeaseHolder {
+    caller: Caller,
+}
+
+impl LeaseHolder {
+    pub(super) fn new(caller: Caller) -> Self {
+        Self { caller }
+    }
+}
+
+impl LoadClient for LeaseHolder {
+    async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
+        let mut renewed = Instant::now();
+        let lease = self.caller.grant(TTL).await?;
+        let key = Bytes::from(format!("held/{lease}"));
+        self.caller.put(PutRequest { lease, ..put(key.clone(), Bytes::new()) }).await?;
+        let keep_alives = rng.random_range(0..8);
+        let mut sent = 0;
+        while renewed.elapsed() < TTL + STEP_TIMEOUT {
+            let asked = Instant::now();
+            if sent < keep_alives {
+                sent += 1;
+                if let Ok(true) = self.caller.keep_alive(lease).await {
+                    renewed = asked;
+                }
+            }
+            let exists = !self.caller.get(one(key.clone()), Consistency::Linearizable).await?.kvs.is_empty();
+            let age = renewed.elapsed();
+            if !exists {
+                if age < TTL {
+                    self.report(format!("a lease of {TTL:?} ended {age:?} after it was last kept alive"));
+                }
+                return Ok(());
+            }
+            sleep(if sent < keep_alives { KEEP_ALIVE_INTERVAL } else { POLL }).await;
+        }
+        self.report(format!("a lease of {TTL:?} that nobody kept alive did not end within {STEP_TIMEOUT:?}"));
+        Ok(())
+    }
+
+    fn id(&self) -> u64 {
+        self.caller.id()
+    }
+}
+
+impl LeaseHolder {
+    fn report(&self, what: String) {
+        let mut observations = self.caller.journal().observations();
+        observations.broken_lease.get_or_insert(what);
+    }
+}

@@ -1,0 +1,54 @@
+//! The suites `lease` and `lock`: leases last while they are kept alive, and a lock has one holder.
+
+use consensusctl_cluster::Lie;
+
+use crate::scenario::{StepResult, TestCluster};
+
+/// How many times a lock must be taken after each fault.
+const TURNS: i64 = 8;
+
+pub(crate) async fn lifetime(cluster: &mut TestCluster) -> StepResult {
+    cluster.add_lease_holders(6).await?;
+    cluster.add_lock_users(1).await?;
+    lose_leaders(cluster).await
+}
+
+pub(crate) async fn exclusion(cluster: &mut TestCluster) -> StepResult {
+    cluster.add_lock_users(4).await?;
+    lose_leaders(cluster).await
+}
+
+/// One leader is killed, the next one paused, and the next one cut off. After each fault, the lock goes on being taken.
+async fn lose_leaders(cluster: &mut TestCluster) -> StepResult {
+    cluster.wait_for_locks(TURNS).await?;
+    let leader = cluster.wait_for_leader().await?;
+    cluster.kill(&[leader]).await?;
+    cluster.wait_for_locks(TURNS).await?;
+    cluster.restart(&[leader]).await?;
+    cluster.wait_until_caught_up(&[leader]).await?;
+
+    let leader = cluster.wait_for_leader().await?;
+    cluster.pause(&[leader]).await?;
+    cluster.wait_for_locks(TURNS).await?;
+    cluster.resume(&[leader]).await?;
+    cluster.wait_until_caught_up(&[leader]).await?;
+
+    let leader = cluster.wait_for_leader().await?;
+    cluster.connect_only(&[vec![leader], cluster.others(&[leader])]).await?;
+    cluster.wait_for_locks(TURNS).await?;
+    cluster.heal().await?;
+    cluster.wait_until_caught_up(&[leader]).await
+}
+
+/// The liar is the first primary, and tries all behaviours in turn.
+pub(crate) async fn liar(cluster: &mut TestCluster) -> StepResult {
+    cluster.add_lock_users(2).await?;
+    cluster.add_lease_holders(3).await?;
+    let liars = cluster.liars();
+    for behaviour in cluster.protocol().behaviours {
+        cluster.make_lie(&liars, Lie::always(Some(behaviour.name.to_owned()))).await?;
+        cluster.wait_for_locks(TURNS / 2).await?;
+    }
+    let honest = cluster.honest();
+    cluster.wait_until_caught_up(&honest).await
+}

@@ -1,0 +1,141 @@
+//! The faults that scripts inject into the cluster, and their repair.
+
+use std::collections::BTreeSet;
+
+use consensusctl_client::Consistency;
+use consensusctl_cluster::{DiskFault, KillSignal, Lie, LinkEffect, LinkFault, Partition};
+use tokio::time::{Instant, sleep};
+
+use super::{Failure, NO_QUORUM_TIMEOUT, POLL, StepResult, TestCluster, everything, may_convict};
+use crate::scenario::STEP_TIMEOUT;
+use crate::scenario::load::RetryPolicy;
+
+/// How many reads are pending when a paused node resumes.
+const PENDING_READS: usize = 4;
+
+impl TestCluster {
+    /// Kills nodes, as a crash would.
+    pub async fn kill(&mut self, ids: &[u64]) -> StepResult {
+        let what = self.record_action(&format!("kill nodes {ids:?}"));
+        self::done(&what, self.cluster.kill(set(ids), KillSignal::Kill).await)
+    }
+
+    /// Starts nodes. Running ones are stopped first.
+    pub async fn restart(&mut self, ids: &[u64]) -> StepResult {
+        let what = self.record_action(&format!("restart nodes {ids:?}"));
+        self::done(&what, self.cluster.restart(set(ids), false, |_| {}).await)
+    }
+
+    /// Restarts all nodes one after the other. A leader hands over leadership first.
+    pub async fn rolling_restart(&mut self) -> StepResult {
+        let what = self.record_action("restart all nodes, one at a time");
+        self::done(&what, self.cluster.restart(set(&self.nodes()), true, |_| {}).await)
+    }
+
+    /// Freezes nodes.
+    pub async fn pause(&mut self, ids: &[u64]) -> StepResult {
+        let what = self.record_action(&format!("pause nodes {ids:?}"));
+        self::done(&what, self.cluster.pause(set(ids)).await)
+    }
+
+    /// Resumes paused nodes.
+    pub async fn resume(&mut self, ids: &[u64]) -> StepResult {
+        let what = self.record_action(&format!("resume nodes {ids:?}"));
+        let done = retry(async || self.cluster.resume(set(ids)).await).await;
+        self::done(&what, done)
+    }
+
+    /// Resumes a paused node that has linearizable reads pending, so that it handles them first. They may fail. If they
+    /// are answered, the checker sees whether they were stale.
+    pub async fn resume_with_pending_reads(&mut self, id: u64) -> StepResult {
+        let mut pending = Vec::new();
+        for _ in 0..PENDING_READS {
+            let caller = self.caller_for(id, RetryPolicy::UpTo(NO_QUORUM_TIMEOUT)).await?;
+            let read = async move { caller.get(everything(), Consistency::Linearizable).await };
+            pending.push(tokio::spawn(read));
+        }
+        // Lets the tasks send their reads.
+        tokio::task::yield_now().await;
+        self.resume(&[id]).await?;
+        for read in pending {
+            let _ = read.await;
+        }
+        Ok(())
+    }
+
+    /// Cuts all links except those within these groups, which may overlap.
+    pub async fn connect_only(&mut self, groups: &[Vec<u64>]) -> StepResult {
+        let partition = Partition::overlapping(groups.iter().map(|group| set(group)).collect());
+        let what = self.record_action(&format!("keep only the links within {partition}"));
+        let done = retry(async || self.cluster.partition(partition.clone()).await).await;
+        self::done(&what, done)
+    }
+
+    /// Restores all links.
+    pub async fn heal(&mut self) -> StepResult {
+        let what = self.record_action("restore all links");
+        let done = retry(async || self.cluster.partition(Partition::default()).await).await;
+        self::done(&what, done)?;
+        let done = retry(async || self.cluster.heal_links().await).await;
+        self::done(&what, done)
+    }
+
+    /// Adds a fault to the links from `from` to `to`. Earlier faults stay.
+    pub async fn add_link_fault(&mut self, from: &[u64], to: &[u64], effect: LinkEffect) -> StepResult {
+        let fault = LinkFault { from: set(from), to: set(to), kinds: BTreeSet::new(), effect };
+        let what = self.record_action(&format!("add a fault to the links {fault}"));
+        let done = retry(async || self.cluster.link(fault.clone()).await).await;
+        self::done(&what, done)
+    }
+
+    /// Makes nodes lie.
+    pub async fn make_lie(&mut self, ids: &[u64], lie: Lie) -> StepResult {
+        let behaviour = lie.behaviour.as_deref().unwrap_or("the default");
+        let what = self.record_action(&format!("make nodes {ids:?} lie: {behaviour}"));
+        if may_convict(self.protocol, lie.behaviour.as_deref()) {
+            self.may_be_convicted.extend(ids);
+        }
+        let done = retry(async || self.cluster.lie(set(ids), Some(lie.clone())).await).await;
+        self.liars.retain(|id| !ids.contains(id));
+        self.liars.extend(ids);
+        self::done(&what, done)
+    }
+
+    /// Makes all nodes honest.
+    pub async fn make_all_honest(&mut self) -> StepResult {
+        let what = self.record_action("make all nodes honest");
+        let ids = self.nodes();
+        let done = retry(async || self.cluster.lie(set(&ids), None).await).await;
+        self.liars.clear();
+        self::done(&what, done)
+    }
+
+    /// Sets the fault of a node's disk. [`DiskFault::Ok`] repairs it.
+    pub async fn set_disk_fault(&mut self, id: u64, fault: DiskFault) -> StepResult {
+        let what = self.record_action(&format!("set the disk of node {id} to {fault}"));
+        let done = retry(async || self.cluster.disk(set(&[id]), fault).await).await;
+        self::done(&what, done)
+    }
+}
+
+fn set(ids: &[u64]) -> BTreeSet<u64> {
+    ids.iter().copied().collect()
+}
+
+/// Retries a request that is safe to repeat until [`STEP_TIMEOUT`] has passed. On a machine whose disk is busy with
+/// other work, a node may not answer for seconds.
+async fn retry<T>(
+    mut ask: impl AsyncFnMut() -> consensusctl_cluster::Result<T>,
+) -> consensusctl_cluster::Result<T> {
+    let started = Instant::now();
+    loop {
+        match ask().await {
+            Err(_) if started.elapsed() < STEP_TIMEOUT => sleep(POLL).await,
+            answer => return answer,
+        }
+    }
+}
+
+pub(super) fn done<T>(what: &str, result: consensusctl_cluster::Result<T>) -> StepResult {
+    result.map(drop).map_err(|error| Failure::new(format!("this step succeeds: {what}"), error.to_string()))
+}

@@ -1,0 +1,216 @@
+//! What the page can do: everything that breaks or heals a cluster, single reads and writes, and a few [commands](PageCommand).
+
+use std::time::Duration;
+
+use consensusctl_client::{Consistency, Options};
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{
+    AnyCluster, Cluster, Connector, Error, HeldEvidence, Request, Result, collect_evidence,
+};
+use consensusctl_core::NodeId;
+use consensusctl_core::text::shell_word;
+use consensusctl_kv::{DeleteRangeRequest, PutRequest, RangeRequest};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use tokio::time::Instant;
+
+use super::commands::PageCommand;
+
+/// How long a read or write may take.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Requests that the supervisor does not know.
+#[derive(Deserialize)]
+#[serde(tag = "do", rename_all = "kebab-case")]
+enum Own {
+    /// Write a key through a node.
+    Put { node: u64, key: String, value: String },
+    /// Read a key through a node.
+    Get { node: u64, key: String },
+    /// Delete a key through a node.
+    Delete { node: u64, key: String },
+    /// Hand leadership to a node.
+    Lead { id: u64 },
+    /// End all faults and lies, and let all nodes run.
+    Heal,
+}
+
+/// What was done.
+#[derive(Default, Serialize)]
+pub(super) struct Done {
+    /// The commands that do the same.
+    commands: Vec<String>,
+    /// The result, in words.
+    text: Option<String>,
+}
+
+/// Carries out a request.
+pub(super) async fn act(cluster: &Cluster, body: &[u8]) -> Result<Done> {
+    let invalid = |error: serde_json::Error| Error::usage(format!("invalid request: {error}"));
+    let body: &RawValue = serde_json::from_slice(body).map_err(invalid)?;
+    if let Ok(own) = serde_json::from_str(body.get()) {
+        return act_alone(cluster, own).await;
+    }
+    if let Ok(command) = serde_json::from_str::<PageCommand>(body.get()) {
+        let (line, said) = command.run(cluster.dir()).await?;
+        return Ok(Done { commands: vec![line], text: Some(said) });
+    }
+    let request: Request = serde_json::from_str(body.get()).map_err(invalid)?;
+    request_all(cluster, vec![request]).await
+}
+
+/// The requests that the page may pass to the supervisor: faults, and their repair. Anything else is refused.
+const fn is_allowed(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Kill { .. }
+            | Request::Pause { .. }
+            | Request::Resume { .. }
+            | Request::Restart { .. }
+            | Request::Partition(_)
+            | Request::Link(_)
+            | Request::HealLinks
+            | Request::Disk { .. }
+            | Request::Lie { .. }
+    )
+}
+
+async fn request_all(cluster: &Cluster, requests: Vec<Request>) -> Result<Done> {
+    let mut done = Done::default();
+    for request in requests {
+        let command = cluster
+            .dir()
+            .command_for(&request)
+            .filter(|_| is_allowed(&request))
+            .ok_or_else(|| Error::usage("the page cannot do this: use the command line"))?;
+        cluster.call(request, |_| {}).await?;
+        done.commands.push(command);
+    }
+    Ok(done)
+}
+
+async fn act_alone(cluster: &Cluster, request: Own) -> Result<Done> {
+    match request {
+        Own::Heal => heal(cluster).await,
+        Own::Lead { id } => {
+            // Only the leader can hand over.
+            let status = Cluster::open(cluster.dir().clone()).await?.status(false).await?;
+            let leader = status.nodes.iter().find(|node| Some(node.id) == status.leader);
+            let leader = leader.ok_or_else(|| Error::failed("no node leads that could hand over"))?;
+            let client = cluster.access().control_client(&leader.address).map_err(failed)?;
+            let leader = client.transfer_leadership(Some(NodeId(id))).await.map_err(failed)?;
+            Ok(Done { commands: Vec::new(), text: Some(format!("node {leader} leads")) })
+        }
+        Own::Put { node, key, value } => {
+            let command = ("kv put", vec![key.clone(), value.clone()]);
+            let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
+            let (client, began) = (client(cluster, node).await?, Instant::now());
+            let revision = explained(cluster, client.put(put).await).await?.revision;
+            Ok(done(cluster, command, began, &format!("written at revision {revision}")))
+        }
+        Own::Get { node, key } => {
+            let command = ("kv get", vec![key.clone()]);
+            let range = RangeRequest { key: key.into(), ..RangeRequest::default() };
+            let (client, began) = (client(cluster, node).await?, Instant::now());
+            let range = explained(cluster, client.get(range, Consistency::Linearizable).await).await?;
+            let text = match range.kvs.first() {
+                Some(kv) => String::from_utf8_lossy(&kv.value).into_owned(),
+                None => "no such key".to_owned(),
+            };
+            Ok(done(cluster, command, began, &text))
+        }
+        Own::Delete { node, key } => {
+            let command = ("kv del", vec![key.clone()]);
+            let delete = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
+            let (client, began) = (client(cluster, node).await?, Instant::now());
+            let deleted = explained(cluster, client.delete(delete).await).await?.deleted;
+            Ok(done(cluster, command, began, if deleted > 0 { "deleted" } else { "no such key" }))
+        }
+    }
+}
+
+fn done(cluster: &Cluster, (command, words): (&str, Vec<String>), began: Instant, text: &str) -> Done {
+    let took = began.elapsed().as_secs_f64() * 1e3;
+    let quoted = words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
+    // What begins with a dash is not an option, if it follows two dashes.
+    let command = if words.iter().any(|word| word.starts_with('-')) {
+        format!("{} -- {quoted}", cluster.dir().command(command))
+    } else {
+        cluster.dir().command(format!("{command} {quoted}"))
+    };
+    Done { commands: vec![command], text: Some(format!("{text} ({took:.1} ms)")) }
+}
+
+/// A client that asks only this node, so that one can see what it does.
+async fn client(cluster: &Cluster, node: u64) -> Result<consensusctl_client::Client> {
+    let info = cluster.info().await?;
+    let node = info.nodes.iter().find(|info| info.id == node);
+    let node = node.ok_or_else(|| Error::usage("there is no such node"))?;
+    let connector = Connector::to_any_node(vec![node.address.clone()], cluster.access().clone());
+    connector.connect(Options { timeout: TIMEOUT, ..Options::default() }).await.map_err(failed)
+}
+
+/// Says whether a failed request had an effect, and how the cluster is.
+async fn explained<T>(
+    cluster: &Cluster,
+    result: std::result::Result<T, consensusctl_client::Error>,
+) -> Result<T> {
+    let error = match result {
+        Ok(done) => return Ok(done),
+        Err(error) => error,
+    };
+    let effect = if error.never_executed() {
+        "nothing was done"
+    } else {
+        "it may have been done, or may still be: read the key before you try again"
+    };
+    let cluster = Cluster::open(cluster.dir().clone()).await?.status(false).await?;
+    Err(Error::failed(format!("{effect} ({})", error.of_one_node()))
+        .hint(format!("the cluster: {}", cluster.headline)))
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "the signature that map_err expects")]
+fn failed(error: consensusctl_client::Error) -> Error {
+    Error::failed(error.to_string())
+}
+
+async fn heal(cluster: &Cluster) -> Result<Done> {
+    let done = request_all(cluster, cluster.info().await?.healing()).await?;
+    let text = done.commands.is_empty().then(|| "there was nothing to heal".to_owned());
+    Ok(Done { text, ..done })
+}
+
+/// A conviction, with the messages that contradict each other.
+#[derive(Serialize)]
+pub(super) struct Conviction {
+    accused: u64,
+    charge: String,
+    held_by: Vec<u64>,
+    messages: Vec<Message>,
+}
+
+#[derive(Serialize)]
+struct Message {
+    title: &'static str,
+    fields: Vec<(&'static str, String)>,
+}
+
+/// The evidence that the nodes hold, verified.
+pub(super) async fn evidence(cluster: Cluster) -> Result<Vec<Conviction>> {
+    let config = ClusterConfig::load(&cluster.dir().config())?;
+    let held = collect_evidence(&config, &AnyCluster::Supervised(cluster), |_| {}).await?;
+    let conviction = |HeldEvidence { evidence, nodes }: HeldEvidence| {
+        let judgement = evidence.judgement;
+        let message = |statement: consensusctl_core::Statement| Message {
+            title: statement.title,
+            fields: statement.fields.into_iter().map(|(name, value)| (name, value.to_string())).collect(),
+        };
+        Conviction {
+            accused: judgement.accused.0,
+            charge: judgement.charge,
+            held_by: nodes,
+            messages: judgement.statements.into_iter().map(message).collect(),
+        }
+    };
+    Ok(held.into_iter().map(conviction).collect())
+}

@@ -1,0 +1,72 @@
+//! Changes of the members, and backups. The page runs this program for them, so they have the command line's checks and errors.
+
+use std::process::Stdio;
+use std::time::SystemTime;
+
+use consensusctl_cluster::{ClusterDir, Error, Result, this_program};
+use consensusctl_core::text::shell_word;
+use serde::Deserialize;
+use tokio::process::Command;
+
+/// How long the page waits for a change of the members. Without a quorum, it would never end.
+const CHANGE_TIMEOUT: &str = "5m";
+
+/// A command that the page can run. It supplies only numbers, and so cannot choose options or files.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(tag = "do", rename_all = "kebab-case")]
+pub(super) enum PageCommand {
+    AddMember { learner: bool },
+    PromoteMember { id: u64 },
+    RemoveMember { id: u64 },
+    ReplaceMember { id: u64 },
+    RecoverMember { id: u64 },
+    SaveBackup,
+}
+
+impl PageCommand {
+    /// Runs the command. Returns its command line, and what it said.
+    pub(super) async fn run(self, dir: &ClusterDir) -> Result<(String, String)> {
+        let (program, words) = (this_program()?, self.words(dir));
+        let mut command = Command::new(&program);
+        command.args(&words).args(["--cluster", dir.name(), "--state-dir"]).arg(dir.state_dir().path());
+        let is_backup = matches!(self, Self::SaveBackup);
+        if !is_backup {
+            command.args(["--timeout", CHANGE_TIMEOUT]);
+        }
+        command.env_remove("RUST_LOG").stdin(Stdio::null());
+        // If the page is closed, the command goes on: half a change is worse than a whole one.
+        let output = command.output().await;
+        let output =
+            output.map_err(|error| Error::io(format!("cannot run {}", program.display()), &error))?;
+        if !output.status.success() {
+            let messages = String::from_utf8_lossy(&output.stderr);
+            return Err(Error::failed(match messages.split_once("error: ") {
+                Some((_, error)) => error.trim().to_owned(),
+                None => format!("the command failed: {}", output.status),
+            }));
+        }
+        // The result of a change is the list of members, which the page shows anyway.
+        let said = String::from_utf8_lossy(if is_backup { &output.stdout } else { &output.stderr });
+        let quoted: Vec<_> = words.iter().map(|word| shell_word(word)).collect();
+        Ok((dir.command(quoted.join(" ")), said.trim().to_owned()))
+    }
+
+    fn words(self, dir: &ClusterDir) -> Vec<String> {
+        let (command, argument) = match self {
+            Self::AddMember { learner } => ("member add", learner.then(|| "--learner".to_owned())),
+            Self::PromoteMember { id } => ("member promote", Some(id.to_string())),
+            Self::RemoveMember { id } => ("member remove", Some(id.to_string())),
+            Self::ReplaceMember { id } => ("member replace", Some(id.to_string())),
+            Self::RecoverMember { id } => ("member recover", Some(id.to_string())),
+            Self::SaveBackup => ("backup save", Some(backup_file(dir))),
+        };
+        command.split(' ').map(str::to_owned).chain(argument).collect()
+    }
+}
+
+/// A new file next to the cluster's directory, where `cluster down --wipe` leaves it alone.
+#[expect(clippy::disallowed_methods, reason = "the name tells people when the backup was saved")]
+fn backup_file(dir: &ClusterDir) -> String {
+    let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string().replace(':', "");
+    format!("{}-{time}.backup", dir.path().display())
+}

@@ -1,0 +1,115 @@
+//! [`Live`]: what one open page is told.
+
+use std::time::Duration;
+
+use consensusctl_cluster::{
+    Cluster, ClusterDir, ClusterStatus, Error, EventCollector, EventLimits, Info, Result, Roster,
+};
+use serde::Serialize;
+use serde_json::json;
+use tokio::time::{Interval, MissedTickBehavior, interval};
+
+use super::sample::sample;
+
+/// How often the page gets new events.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// The page gets a status after this many intervals.
+const STATUS_EVERY: u64 = 2;
+
+/// How many events of a node the page gets at once: as many as a browser can draw.
+const EVENTS: EventLimits = EventLimits { first: 1500, later: 100 };
+
+/// If nodes had more events than that in this many intervals in a row, the page gets only a [`sample`]. Short bursts stay as they are.
+const BUSY_INTERVALS: u32 = 3;
+
+/// The most events in one message. A browser needs several times the size of a message to read it.
+const MESSAGE_EVENTS: usize = 250;
+
+/// A message to the page.
+pub(super) struct Update {
+    pub(super) name: &'static str,
+    /// As JSON.
+    pub(super) data: String,
+}
+
+impl Update {
+    fn new(name: &'static str, data: &impl Serialize) -> Self {
+        Self { name, data: serde_json::to_string(data).unwrap_or_default() }
+    }
+}
+
+/// Follows a cluster for one open page.
+pub(super) struct Live {
+    dir: ClusterDir,
+    /// The cluster, if it is running.
+    cluster: Option<Followed>,
+    interval: Interval,
+    ticks: u64,
+    /// In how many intervals in a row events were left out.
+    busy: u32,
+}
+
+struct Followed {
+    cluster: Cluster,
+    events: EventCollector,
+    /// As of the last status.
+    roster: Option<Roster>,
+}
+
+impl Followed {
+    async fn open(dir: ClusterDir) -> Result<Self> {
+        let cluster = Cluster::open(dir).await?;
+        let events = EventCollector::new(cluster.access().clone());
+        Ok(Self { cluster, events, roster: None })
+    }
+
+    async fn status(&mut self) -> Result<(Info, ClusterStatus)> {
+        let info = self.cluster.info().await?;
+        self.roster = Some(info.clone().into());
+        Ok((info, self.cluster.status(false).await?))
+    }
+}
+
+impl Live {
+    pub(super) fn new(dir: ClusterDir) -> Self {
+        let mut interval = interval(INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self { dir, cluster: None, interval, ticks: 0, busy: 0 }
+    }
+
+    /// Waits for the next interval, and returns what is new.
+    pub(super) async fn next(&mut self) -> Vec<Update> {
+        self.interval.tick().await;
+        let mut updates = Vec::new();
+        if self.ticks.is_multiple_of(STATUS_EVERY) {
+            updates.push(match self.status().await {
+                Ok((info, status)) => {
+                    let leads = self.cluster.as_ref().map(|cluster| cluster.events.clocks().leads());
+                    Update::new("status", &json!({"status": status, "info": info, "clock_leads_us": leads}))
+                }
+                Err(Error { message, hint, .. }) => {
+                    self.cluster = None;
+                    Update::new("down", &json!({"error": message, "hint": hint}))
+                }
+            });
+        }
+        self.ticks += 1;
+        if let Some(Followed { events, roster: Some(roster), .. }) = &mut self.cluster {
+            let (events, skipped) = events.collect(roster, EVENTS).await;
+            self.busy = if skipped > 0 { self.busy.saturating_add(1) } else { 0 };
+            let shown = if self.busy < BUSY_INTERVALS { events.iter().collect() } else { sample(&events) };
+            for part in shown.chunks(MESSAGE_EVENTS) {
+                updates.push(Update::new("events", &json!({"events": part, "incomplete": skipped > 0})));
+            }
+        }
+        updates
+    }
+
+    async fn status(&mut self) -> Result<(Info, ClusterStatus)> {
+        match &mut self.cluster {
+            Some(cluster) => cluster.status().await,
+            none => none.insert(Followed::open(self.dir.clone()).await?).status().await,
+        }
+    }
+}

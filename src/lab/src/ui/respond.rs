@@ -1,0 +1,27 @@
+//! Responses of the page's API.
+
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use consensusctl_cluster::{Error, Result};
+use serde::Serialize;
+use serde_json::json;
+
+/// A result, or an error in the form of the command line's JSON.
+pub(super) fn respond<T: Serialize>(result: Result<T>) -> Response {
+    match result {
+        Ok(value) => document(&value),
+        Err(error) => refusal(&error),
+    }
+}
+
+fn document(value: &impl Serialize) -> Response {
+    // This cannot fail: there are only strings, numbers, and lists and maps of them.
+    let text = serde_json::to_string(value).unwrap_or_default();
+    ([(CONTENT_TYPE, "application/json")], text).into_response()
+}
+
+fn refusal(error: &Error) -> Response {
+    let body = document(&json!({"error": error.message, "hint": error.hint}));
+    (StatusCode::CONFLICT, body).into_response()
+}

@@ -1,0 +1,139 @@
+//! The page's port.
+
+use std::convert::Infallible;
+use std::net::Ipv4Addr;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::{Path, State};
+use axum::middleware::from_fn;
+use axum::response::sse::{self, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{Cluster, ClusterDir, Error, Lock, Result, StateDir};
+use consensusctl_server::registry::{Entry, protocols};
+use futures_util::stream::{self, Stream, StreamExt};
+use serde::Serialize;
+use serde_json::json;
+use tokio::net::TcpListener;
+
+use super::caller::Caller;
+use super::live::{Live, Update};
+use super::respond::respond;
+use super::{actions, assets, guard, lessons};
+
+/// Serves the page until the runtime ends, on behalf of this cluster but for all in its state directory. Port 0 picks a free
+/// one. Returns the address to open, which contains the token.
+pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
+    let failed = |error: std::io::Error| {
+        Error::io(format!("cannot serve the page on port {port}"), &error)
+            .hint("choose another port with --port N")
+    };
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
+    let port = listener.local_addr().map_err(failed)?.port();
+    let is_lesson = dir.lesson().exists();
+    let token = format!("{:032x}", rand::random::<u128>());
+    let path = |path: &str| format!("/{token}/{path}");
+    let routes = Router::new()
+        .route(&path(""), get(assets::index))
+        .route(&path("{file}"), get(assets::file))
+        .route(&path("api/clusters"), get(clusters))
+        .route(&path("api/clusters/{name}/live"), get(live))
+        .route(&path("api/clusters/{name}/do"), post(act))
+        .route(&path("api/clusters/{name}/evidence"), get(evidence))
+        .route(&path("api/lessons"), get(move || async move { lessons::list(is_lesson) }))
+        .route(&path("api/lessons/{name}"), post(lessons::begin))
+        .route(&path("api/classes/{cluster}/end"), post(lessons::end))
+        .route(&path("api/classes/{cluster}/{name}/{step}"), post(lessons::run))
+        .route(&path("api/classes/{cluster}/{name}/{step}/answer"), post(lessons::answer))
+        .with_state(dir.state_dir())
+        .fallback(guard::without_token)
+        .layer(from_fn(move |request, next| guard::guard(port, request, next)));
+    tokio::spawn(async move {
+        let routes = routes.into_make_service_with_connect_info::<Caller>();
+        if let Err(error) = axum::serve(listener, routes).await {
+            tracing::warn!(%error, "the page is no longer served");
+        }
+    });
+    Ok(format!("http://127.0.0.1:{port}/{token}/"))
+}
+
+/// A cluster in the page's list.
+#[derive(Serialize)]
+struct ClusterRow {
+    name: String,
+    protocol: String,
+    running: bool,
+}
+
+/// What the page needs to know about a protocol.
+#[derive(Serialize)]
+struct ProtocolRow {
+    name: &'static str,
+    leader: &'static str,
+    follower: &'static str,
+    candidate: &'static str,
+    epoch: &'static str,
+    index: &'static str,
+    tolerates: &'static str,
+    nodes_per_fault: u64,
+    messages: &'static [&'static str],
+    /// Names and summaries.
+    behaviours: Vec<(&'static str, &'static str)>,
+}
+
+impl From<&'static Entry> for ProtocolRow {
+    fn from(entry: &'static Entry) -> Self {
+        let words = entry.words;
+        Self {
+            name: entry.name,
+            leader: words.leader,
+            follower: words.follower,
+            candidate: words.candidate,
+            epoch: words.epoch,
+            index: words.index,
+            tolerates: entry.tolerates,
+            nodes_per_fault: entry.nodes_per_fault,
+            messages: entry.message_kinds,
+            behaviours: entry.behaviours.iter().map(|one| (one.name, one.summary)).collect(),
+        }
+    }
+}
+
+async fn clusters(State(state): State<StateDir>) -> Response {
+    let row = |dir: ClusterDir| ClusterRow {
+        name: dir.name().to_owned(),
+        protocol: ClusterConfig::load(&dir.config())
+            .map_or_else(|_| String::new(), |config| config.protocol.to_owned()),
+        running: Lock::holder(&dir.lock()).is_ok_and(|holder| holder.is_some()),
+    };
+    let protocols: Vec<ProtocolRow> = protocols().map(Into::into).collect();
+    let clusters = state.clusters().map(|dirs| dirs.into_iter().map(row).collect::<Vec<_>>());
+    respond(clusters.map(|clusters| json!({"clusters": clusters, "protocols": protocols})))
+}
+
+async fn live(State(state): State<StateDir>, Path(name): Path<String>) -> Response {
+    match state.cluster(&name) {
+        Ok(dir) => Sse::new(updates(dir)).keep_alive(KeepAlive::default()).into_response(),
+        Err(error) => respond::<()>(Err(error)),
+    }
+}
+
+fn updates(dir: ClusterDir) -> impl Stream<Item = std::result::Result<sse::Event, Infallible>> {
+    let batches = stream::unfold(Live::new(dir), |mut live| async {
+        let updates = live.next().await;
+        Some((stream::iter(updates), live))
+    });
+    batches.flatten().map(|Update { name, data }| Ok(sse::Event::default().event(name).data(data)))
+}
+
+async fn act(State(state): State<StateDir>, Path(name): Path<String>, body: Bytes) -> Response {
+    let done = async { actions::act(&Cluster::open(state.cluster(&name)?).await?, &body).await }.await;
+    respond(done)
+}
+
+async fn evidence(State(state): State<StateDir>, Path(name): Path<String>) -> Response {
+    let found = async { actions::evidence(Cluster::open(state.cluster(&name)?).await?).await }.await;
+    respond(found)
+}

@@ -1,0 +1,125 @@
+//! [`RequestSpan`]: the span of one request, and its phases.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::SystemTime;
+
+use opentelemetry::context::FutureExt as _;
+use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator as _};
+use opentelemetry::trace::{self, Span as _, SpanBuilder, SpanKind, TraceContextExt as _};
+use opentelemetry::{Context, KeyValue};
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::trace::SdkTracer;
+use tonic::metadata::{AsciiMetadataKey, MetadataMap};
+use tonic::{Code, Status};
+
+use super::export::TRACER;
+
+/// Longer trace headers are ignored, because they would stay in the queue with their spans. The W3C asks for at least this
+/// much of `tracestate`.
+const MAX_HEADER_BYTES: usize = 512;
+
+/// The span of a request. It ends when it is dropped, which also covers callers that give up.
+pub struct RequestSpan {
+    tracer: &'static SdkTracer,
+    context: Context,
+    began: SystemTime,
+    outcome: Code,
+}
+
+impl RequestSpan {
+    /// Begins the span of a request with this metadata, unless spans are not exported.
+    pub fn begin(
+        metadata: &MetadataMap,
+        describe: impl FnOnce() -> (&'static str, Vec<KeyValue>),
+    ) -> Option<Box<Self>> {
+        let tracer = TRACER.get()?;
+        let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &Headers(metadata));
+        let ((name, attributes), began) = (describe(), now());
+        let span = SpanBuilder::from_name(name)
+            .with_kind(SpanKind::Server)
+            .with_start_time(began)
+            .with_attributes(attributes)
+            .start_with_context(tracer, &parent);
+        let context = if span.is_recording() { parent.with_value(Phases::default()) } else { parent };
+        Some(Box::new(Self { tracer, context: context.with_span(span), began, outcome: Code::Cancelled }))
+    }
+
+    /// Runs the request. Within it, [`Phases::current`] and [`propagate`] refer to this span.
+    pub async fn run<T>(mut self, request: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let result = request.with_context(self.context.clone()).await;
+        self.outcome = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
+        result
+    }
+}
+
+impl Drop for RequestSpan {
+    fn drop(&mut self) {
+        let mut began = self.began;
+        for (name, ended) in self.context.get::<Phases>().map(Phases::take).unwrap_or_default() {
+            let phase = SpanBuilder::from_name(name).with_start_time(began);
+            phase.start_with_context(self.tracer, &self.context).end_with_timestamp(ended);
+            began = ended;
+        }
+        let span = self.context.span();
+        span.set_attribute(KeyValue::new("rpc.grpc.status_code", self.outcome as i64));
+        if self.outcome != Code::Ok {
+            // The error's own text might name a key.
+            span.set_status(trace::Status::error(format!("{:?}", self.outcome)));
+        }
+        span.end();
+    }
+}
+
+/// When the phases of a request ended. Each begins where the previous one ends. Clones share the list.
+#[derive(Clone, Debug, Default)]
+pub struct Phases(Arc<Mutex<Vec<(&'static str, SystemTime)>>>);
+
+impl Phases {
+    /// The phases of the request that this task is running, if its span is exported.
+    pub fn current() -> Option<Self> {
+        TRACER.get()?;
+        Context::map_current(|context| context.get::<Self>().cloned())
+    }
+
+    /// Notes that a phase ends now.
+    pub fn end(&self, name: &'static str) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((name, now()));
+    }
+
+    fn take(&self) -> Vec<(&'static str, SystemTime)> {
+        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Makes an outgoing call part of the trace of the request that this task is running, if any.
+pub fn propagate(metadata: &mut MetadataMap) {
+    if TRACER.get().is_some() {
+        TraceContextPropagator::new().inject(&mut Headers(metadata));
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "collectors compare the times of different hosts")]
+fn now() -> SystemTime {
+    SystemTime::now()
+}
+
+/// The metadata of a call, as the library reads and writes it.
+struct Headers<M>(M);
+
+impl Extractor for Headers<&MetadataMap> {
+    fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(key)?.to_str().ok().filter(|value| value.len() <= MAX_HEADER_BYTES)
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        self.0.as_ref().keys().map(AsRef::as_ref).collect()
+    }
+}
+
+impl Injector for Headers<&mut MetadataMap> {
+    fn set(&mut self, key: &str, value: String) {
+        if let (Ok(key), Ok(value)) = (key.parse::<AsciiMetadataKey>(), value.parse()) {
+            self.0.insert(key, value);
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! [`Authority`]: issues the certificates of one cluster.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use consensusctl_core::NodeId;
+use consensusctl_core::transport::{SUBJECT_DOMAIN, Subject};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+};
+use time::OffsetDateTime;
+
+/// For how long certificates are valid by default: five years. That of the authority does not expire.
+pub const VALIDITY: Duration = Duration::from_hours(5 * 365 * 24);
+
+/// The names of this machine, for certificates of nodes that only it can reach.
+const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// Generates a key. A node signs with its key whenever someone begins a handshake, which anyone can do again and again.
+/// With this algorithm, that costs forty times less processor time than with the library's default, P-384.
+fn new_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+}
+
+/// A cluster's certificate authority. Only its private key is stored; its certificate is derived from it.
+pub struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    certificate: String,
+    /// The certificates of all authorities that whoever gets a certificate should trust, with this one first.
+    trusted: String,
+    validity: Duration,
+}
+
+impl Authority {
+    /// Generates a new one.
+    pub fn generate() -> Result<Self, Error> {
+        Self::new(new_key()?)
+    }
+
+    /// Reads the private key of one.
+    pub fn from_pem(key: &str) -> Result<Self, Error> {
+        Self::new(KeyPair::from_pem(key)?)
+    }
+
+    fn new(key: KeyPair) -> Result<Self, Error> {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        // Different authorities need different names: tools choose the one to check a certificate with by its name.
+        let id = params.key_identifier(&key).first_chunk().copied().map_or(0, u32::from_be_bytes);
+        params.distinguished_name.push(DnType::CommonName, format!("consensusctl authority {id:08x}"));
+        let certificate = params.self_signed(&key)?.pem();
+        Ok(Self {
+            issuer: Issuer::new(params, key),
+            trusted: certificate.clone(),
+            certificate,
+            validity: VALIDITY,
+        })
+    }
+
+    /// The same authority, but whoever gets a certificate from it also trusts these other ones.
+    #[must_use]
+    pub fn trusting(mut self, others: &str) -> Self {
+        self.trusted.push_str(others);
+        self
+    }
+
+    /// The same authority, but the certificates that it issues are valid for this long.
+    #[must_use]
+    pub fn valid_for(self, validity: Duration) -> Self {
+        Self { validity, ..self }
+    }
+
+    /// The certificates of this authority and of the others that are [trusted](Self::trusting), as a PEM file.
+    pub fn trusted(&self) -> &str {
+        &self.trusted
+    }
+
+    /// The private key, as a PEM file.
+    pub fn to_pem(&self) -> String {
+        self.issuer.key().serialize_pem()
+    }
+
+    /// The authority's own certificate, as a PEM file. It is public: clients use it to check nodes.
+    pub fn certificate(&self) -> &str {
+        &self.certificate
+    }
+
+    /// Issues a certificate for a new key of a node. `hosts` are the names and addresses under which clients reach the node.
+    /// Returns a PEM file with the key, the certificate and the authority's own, which
+    /// [`Credentials`](super::Credentials) reads.
+    pub fn issue_to_node<'a>(
+        &self,
+        node: NodeId,
+        hosts: impl IntoIterator<Item = &'a str>,
+    ) -> Result<String, Error> {
+        let mut names = BTreeSet::new();
+        for host in hosts {
+            let host = host.trim_matches(['[', ']']);
+            let ip = host.parse::<IpAddr>();
+            if host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified()) {
+                names.extend(LOCAL_NAMES.map(str::to_owned));
+            }
+            // A host that is called like another node must not get the rights of that node.
+            if !is_subject(host) {
+                names.insert(host.to_owned());
+            }
+        }
+        self.issue_to(Subject::Node(node), names.into_iter().collect())
+    }
+
+    /// The same for the operator.
+    pub fn issue_to_operator(&self) -> Result<String, Error> {
+        self.issue_to(Subject::Operator, Vec::new())
+    }
+
+    /// The same for a client with this name. It can also serve others, as a gateway does, if `hosts` are the names and
+    /// addresses under which they reach it.
+    pub fn issue_to_client(&self, name: &str, mut hosts: Vec<String>) -> Result<String, Error> {
+        // Only members and the operator have names in this domain.
+        hosts.retain(|host| !is_subject(host));
+        self.issue(name, hosts)
+    }
+
+    fn issue_to(&self, subject: Subject, mut names: Vec<String>) -> Result<String, Error> {
+        names.push(subject.name());
+        self.issue(&subject.to_string(), names)
+    }
+
+    fn issue(&self, common_name: &str, names: Vec<String>) -> Result<String, Error> {
+        let key = new_key()?;
+        let mut params = CertificateParams::new(names)?;
+        params.distinguished_name.push(DnType::CommonName, common_name);
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.not_after =
+            OffsetDateTime::now_utc().saturating_add(self.validity.try_into().unwrap_or(time::Duration::MAX));
+        params.use_authority_key_identifier_extension = true;
+        let certificate = params.signed_by(&key, &self.issuer)?.pem();
+        Ok([key.serialize_pem(), certificate, self.trusted.clone()].concat())
+    }
+}
+
+/// Whether a host is called like a member or the operator. It must not get their rights.
+fn is_subject(host: &str) -> bool {
+    host.to_ascii_lowercase().trim_end_matches('.').ends_with(SUBJECT_DOMAIN)
+}

@@ -1,0 +1,95 @@
+//! [`ClientTls`]: what a client uses for TLS. [`ClientPolicy`]: which clients a port accepts.
+
+use std::fmt;
+
+use rustls::RootCertStore;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tonic::transport::{Certificate, ClientTlsConfig, Identity};
+
+use super::Caller;
+use super::credentials::{HANDSHAKE_TIMEOUT, InvalidCredentials, split};
+
+/// The authority whose nodes a client accepts, and the client's own certificate if it has one.
+#[derive(Clone)]
+pub struct ClientTls(ClientTlsConfig);
+
+impl fmt::Debug for ClientTls {
+    /// Without the private key.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientTls").finish_non_exhaustive()
+    }
+}
+
+impl ClientTls {
+    /// Reads PEM files: the certificate of an authority, and a private key with its certificate.
+    pub fn new(authority: &str, own: Option<&str>) -> Result<Self, InvalidCredentials> {
+        let (mut roots, mut any) = (RootCertStore::empty(), false);
+        for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
+            roots.add(certificate?)?;
+            any = true;
+        }
+        if !any {
+            return Err(InvalidCredentials::NoCertificate);
+        }
+        let config = ClientTlsConfig::new()
+            .ca_certificate(Certificate::from_pem(authority))
+            .timeout(HANDSHAKE_TIMEOUT);
+        let Some(own) = own else { return Ok(Self(config)) };
+        PrivateKeyDer::from_pem_slice(own.as_bytes())?;
+        CertificateDer::from_pem_slice(own.as_bytes())?;
+        Ok(Self(config.identity(Identity::from_pem(own, own))))
+    }
+
+    /// Reads a file that an [`Authority`](super::Authority) has issued. It also contains the authority's certificate.
+    pub fn issued(text: &str) -> Result<Self, InvalidCredentials> {
+        let (own, authority) = split(text)?;
+        Self::new(authority, Some(own))
+    }
+
+    /// The settings for connecting to a host. Its certificate must name the host, which can be an address.
+    pub fn to_host(&self, host: &str) -> ClientTlsConfig {
+        self.0.clone().domain_name(host.trim_matches(['[', ']']))
+    }
+}
+
+/// Which clients a node accepts. Members of the cluster always use TLS, with a certificate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ClientPolicy {
+    /// With and without TLS.
+    #[default]
+    Optional,
+    /// Only with TLS.
+    Required,
+    /// Only with a certificate that the cluster's authority has issued.
+    Certificate,
+}
+
+impl ClientPolicy {
+    /// All policies.
+    pub const ALL: [Self; 3] = [Self::Optional, Self::Required, Self::Certificate];
+
+    /// The name in the configuration.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Optional => "optional",
+            Self::Required => "required",
+            Self::Certificate => "certificate",
+        }
+    }
+
+    /// Checks a caller. The error says what it needs.
+    pub fn check(self, caller: &Caller) -> Result<(), &'static str> {
+        match self {
+            Self::Required | Self::Certificate if !caller.is_encrypted => Err(
+                "this port accepts only clients that use TLS: connect to https://, and check the node with the \
+                 certificate of the cluster's authority, keys/authority.crt",
+            ),
+            Self::Certificate if !caller.has_certificate() => Err(
+                "this port accepts only clients with a certificate from the cluster's authority: `consensusctl keys \
+                 certify --client` issues them",
+            ),
+            _ => Ok(()),
+        }
+    }
+}

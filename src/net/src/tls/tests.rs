@@ -1,0 +1,130 @@
+use consensusctl_core::NodeId;
+use consensusctl_core::transport::Subject;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tonic::transport::server::Connected as _;
+use tonic::transport::{ClientTlsConfig, Endpoint};
+
+use super::*;
+
+fn credentials(authority: &Authority, id: u64) -> Credentials {
+    Credentials::of(Subject::Node(NodeId(id)), &authority.issue_to_node(NodeId(id), ["127.0.0.1"]).unwrap())
+        .unwrap()
+}
+
+/// Connects to a port that uses `server`. Returns what each end finds out.
+async fn connect(
+    server: &Credentials,
+    client: ClientTlsConfig,
+) -> (Result<Caller, String>, Result<(), String>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = format!("https://{}", listener.local_addr().unwrap());
+    let endpoint = Endpoint::from_shared(address).unwrap().tls_config(client).unwrap();
+    let accepted = async {
+        let (stream, _) = listener.accept().await.unwrap();
+        let mut stream = accept(stream, &server.server()).await.map_err(|error| problem(&error).unwrap())?;
+        // In TLS 1.3, the caller sends its certificate after it has accepted the other one.
+        let _ = stream.write_all(b"").await;
+        Ok(stream.connect_info())
+    };
+    let (accepted, connected) = tokio::join!(accepted, endpoint.connect());
+    (accepted, connected.map(drop).map_err(|error| problem(&error).unwrap()))
+}
+
+#[tokio::test]
+async fn nodes_of_one_authority_recognize_each_other() {
+    let authority = Authority::generate().unwrap();
+    // As after a restart.
+    let authority = Authority::from_pem(&authority.to_pem()).unwrap();
+    let (one, two) = (credentials(&authority, 1), credentials(&authority, 12));
+    let (caller, connected) = connect(&one, two.to_node(NodeId(1))).await;
+    assert_eq!(connected, Ok(()));
+    let caller = caller.unwrap();
+    assert!(caller.is(Subject::Node(NodeId(12))));
+    assert!(![1, 2, 121].iter().any(|id| caller.is(Subject::Node(NodeId(*id)))));
+
+    let (caller, connected) = connect(&one, two.to_node(NodeId(2))).await;
+    assert_eq!(caller.unwrap_err(), "it does not accept this node's certificate");
+    assert_eq!(connected.unwrap_err(), "its certificate is that of node-1: check the members' addresses");
+}
+
+/// A host can have any name, even that of another node or of the operator.
+#[tokio::test]
+async fn the_name_of_a_host_gives_its_node_no_rights() {
+    let authority = Authority::generate().unwrap();
+    let one = credentials(&authority, 1);
+    for host in [
+        "node-3",
+        "operator",
+        "operator.consensusctl.internal",
+        "Node-3.ConsensusCtl.internal.",
+        "*.consensusctl.internal",
+    ] {
+        let issued = authority.issue_to_node(NodeId(2), [host]).unwrap();
+        let two = Credentials::of(Subject::Node(NodeId(2)), &issued).unwrap();
+        let caller = connect(&one, two.to_node(NodeId(1))).await.0.unwrap();
+        assert!(caller.is(Subject::Node(NodeId(2))));
+        assert!(!caller.is(Subject::Node(NodeId(3))) && !caller.is(Subject::Operator), "{host}");
+    }
+}
+
+#[tokio::test]
+async fn another_authority_is_refused_by_both_ends() {
+    let [ours, theirs] = [(); 2].map(|()| Authority::generate().unwrap());
+    let (one, two) = (credentials(&ours, 1), credentials(&theirs, 2));
+    let (caller, connected) = connect(&one, two.to_node(NodeId(1))).await;
+    assert_eq!(caller.unwrap_err(), "it does not accept this node's certificate");
+    assert_eq!(connected.unwrap_err(), "its certificate is from the authority of another cluster");
+
+    // A caller that trusts the port, but has a certificate of its own making.
+    let trusting = ClientTlsConfig::new()
+        .ca_certificate(tonic::transport::Certificate::from_pem(ours.certificate()))
+        .domain_name("node-1.consensusctl.internal");
+    let forged = theirs.issue_to_node(NodeId(2), ["127.0.0.1"]).unwrap();
+    let identity = tonic::transport::Identity::from_pem(&forged, &forged);
+    let (caller, _) = connect(&one, trusting.clone().identity(identity)).await;
+    assert_eq!(caller.unwrap_err(), "its certificate is from the authority of another cluster");
+
+    // Without a certificate, it is a client.
+    let (caller, connected) = connect(&one, trusting).await;
+    assert_eq!(connected, Ok(()));
+    assert!(!caller.unwrap().is(Subject::Node(NodeId(2))));
+}
+
+#[tokio::test]
+async fn a_connection_without_tls_is_accepted_unchanged() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    client.write_all(b"GET").await.unwrap();
+    let (stream, _) = listener.accept().await.unwrap();
+    let mut stream = accept(stream, &credentials(&Authority::generate().unwrap(), 1).server()).await.unwrap();
+    let mut read = [0; 3];
+    stream.read_exact(&mut read).await.unwrap();
+    assert_eq!(&read, b"GET");
+    assert!(!stream.connect_info().is(Subject::Node(NodeId(1))));
+}
+
+#[test]
+fn incomplete_credentials_are_refused() {
+    let authority = Authority::generate().unwrap();
+    let (one, two) = (
+        authority.issue_to_node(NodeId(1), ["host-1"]).unwrap(),
+        authority.issue_to_node(NodeId(2), ["[::1]"]).unwrap(),
+    );
+    let key = |text: &str| text.split_at(text.find("-----BEGIN CERT").unwrap()).0.to_owned();
+    for text in ["", "-----BEGIN", &authority.to_pem(), authority.certificate(), &key(&one)] {
+        assert!(
+            matches!(Credentials::of(Subject::Node(NodeId(1)), text), Err(InvalidCredentials::Incomplete)),
+            "{text}"
+        );
+    }
+    assert!(matches!(
+        Credentials::of(Subject::Node(NodeId(1)), &two),
+        Err(InvalidCredentials::OtherSubject(_))
+    ));
+    let mixed = one.replace(&key(&one), &key(&two));
+    assert!(
+        matches!(Credentials::of(Subject::Node(NodeId(1)), &mixed), Err(InvalidCredentials::Tls(_))),
+        "another node's key"
+    );
+}

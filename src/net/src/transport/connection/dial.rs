@@ -1,0 +1,246 @@
+//! The task that keeps this replica connected to one peer.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use consensusctl_core::NodeId;
+use consensusctl_core::transport::{Identity, Lane, Wire};
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+use tokio_stream::StreamExt;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
+use tonic::{Code, Request, Status};
+
+use super::coalescing::Connector;
+use super::endpoint::{self, CONNECT_TIMEOUT, MAX_MESSAGE_BYTES};
+use crate::tls::{self, Credentials};
+use crate::transport::codec::LaneCodec;
+use crate::transport::handshake::metadata::{is_removal, write_stream_number};
+use crate::transport::handshake::probe::Prober;
+use crate::transport::handshake::{Greeter, introduce};
+use crate::transport::streams::peer::Peer;
+
+/// The pause before the next attempt doubles from the first value to the last. The last value is short, because a
+/// cluster that has just restarted has to wait for it, and an attempt costs little.
+const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const LAST_PAUSE: Duration = Duration::from_millis(250);
+
+/// After a connection that lasted at least this long, the pauses start from the first value again.
+const GOOD_CONNECTION: Duration = Duration::from_secs(1);
+
+/// A member's address is not valid.
+#[derive(Debug, thiserror::Error)]
+#[error("the address of node {node}, {address:?}, is not a valid host and port: {error}")]
+pub struct BadAddress {
+    /// The member.
+    pub node: NodeId,
+    /// The address as configured.
+    pub address: String,
+    /// What is wrong with it.
+    pub error: tonic::transport::Error,
+}
+
+/// A task that connects to a replica, until this is dropped.
+pub(crate) struct Dialing(AbortHandle);
+
+impl Dialing {
+    /// Must be called within a tokio runtime.
+    pub(crate) fn start(dialer: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(tokio::spawn(dialer).abort_handle())
+    }
+}
+
+impl Drop for Dialing {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Keeps a connection to a peer open for as long as the task runs.
+pub(crate) struct Dialer<P: Wire> {
+    peer: Arc<Peer<P>>,
+    identity: Identity,
+    /// The addresses to try, beginning with the first.
+    addresses: VecDeque<(String, Endpoint)>,
+    pause: Duration,
+    rng: ChaCha8Rng,
+    /// What only replicas have.
+    replica: Option<(Arc<Greeter>, Credentials)>,
+}
+
+/// Creates the dialer for a peer at one of these addresses.
+pub(crate) fn dialer<P: Wire>(
+    peer: &Arc<Peer<P>>,
+    identity: Identity,
+    addresses: &[&str],
+    tls: Option<&ClientTlsConfig>,
+) -> Result<Dialer<P>, BadAddress> {
+    let endpoint = |address: &&str| match endpoint::dialing(address, tls.cloned()) {
+        Ok(endpoint) => Ok(((*address).to_owned(), endpoint)),
+        Err(error) => Err(BadAddress { node: peer.context().peer, address: (*address).to_owned(), error }),
+    };
+    let addresses = addresses.iter().map(endpoint).collect::<Result<_, _>>()?;
+    Ok(Dialer::new(Arc::clone(peer), identity, addresses))
+}
+
+impl<P: Wire> Dialer<P> {
+    fn new(peer: Arc<Peer<P>>, identity: Identity, addresses: VecDeque<(String, Endpoint)>) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(peer.context().faults.seed() ^ identity.me.0);
+        rng.set_stream(peer.context().peer.0);
+        Self { peer, identity, addresses, pause: FIRST_PAUSE, rng, replica: None }
+    }
+
+    /// Connects as a replica: with its newest credentials, with a greeting, and with probes.
+    pub(crate) fn of_replica(self, greeter: Arc<Greeter>, credentials: Credentials) -> Self {
+        Self { replica: Some((greeter, credentials)), ..self }
+    }
+
+    /// Connects, and reconnects whenever the connection is lost. Returns only when the links have stopped.
+    pub(crate) async fn run(mut self) {
+        loop {
+            if !self.peer.context().run_state.wait_until_running().await {
+                return;
+            }
+            let began = Instant::now();
+            let (Ok(why) | Err(why)) = self.connect().await;
+            if began.elapsed() >= GOOD_CONNECTION {
+                self.pause = FIRST_PAUSE;
+            }
+            self.peer.reports_removal.fetch_or(is_removal(&why), Ordering::Relaxed);
+            self.report(&why);
+            self.addresses.rotate_left(1);
+            self.wait().await;
+        }
+    }
+
+    /// Runs one connection until it ends, and returns the reason; as an error if it never worked. If one lane fails, all of them are closed: a peer
+    /// that is only partly connected is harder to understand than one that is not connected.
+    async fn connect(&self) -> Result<Status, Status> {
+        let (peer, (address, endpoint)) = (self.peer.context().peer, &self.addresses[0]);
+        let Some((greeter, credentials)) = &self.replica else {
+            return Ok(self.run_lanes(&self.open(endpoint).await?).await);
+        };
+        let distrusted = credentials.authority_dropped();
+        let endpoint = endpoint
+            .clone()
+            .tls_config(credentials.to_node(peer))
+            .map_err(|error| Status::internal(explain(&error)))?;
+        let (channel, host) = (self.open(&endpoint).await?, endpoint.uri().host().unwrap_or(address));
+        let prober = Prober::greet(channel.clone(), host, self.identity.introduce(peer), greeter).await;
+        // With TLS 1.3, a caller learns only now that its certificate was refused.
+        let prober = prober.map_err(|why| tls::problem(&why).map_or(why, Status::unauthenticated))?;
+        // Otherwise, the lies of different peers at different times would add up.
+        self.peer.reports_removal.store(false, Ordering::Relaxed);
+        Ok(tokio::select! {
+            biased;
+            () = distrusted => Status::unavailable("the peer's certificate must be checked again"),
+            why = self.run_lanes(&channel) => why,
+            why = prober.measure(self.peer.context(), &self.peer.round_trips) => why,
+        })
+    }
+
+    async fn open(&self, endpoint: &Endpoint) -> Result<Channel, Status> {
+        let channel = endpoint.connect_with_connector(Connector::new(CONNECT_TIMEOUT)).await;
+        let channel = channel.map_err(|error| {
+            tls::problem(&error).map_or_else(|| Status::unavailable(explain(&error)), Status::unauthenticated)
+        })?;
+        tracing::debug!(target: crate::transport::LOG, peer = %self.peer.context().peer, address = %endpoint.uri(), "connected");
+        self.peer.counters().connected();
+        Ok(channel)
+    }
+
+    /// Runs all lanes until one of them ends, and returns the reason.
+    async fn run_lanes(&self, channel: &Channel) -> Status {
+        let mut lanes = JoinSet::new();
+        for number in self.peer.lanes.iter().copied() {
+            lanes.spawn(run_lane(Arc::clone(&self.peer), self.identity.clone(), channel.clone(), number));
+        }
+        match lanes.join_next().await {
+            Some(Ok(why)) if why.code() == Code::Unimplemented => {
+                Status::unimplemented(format!("the peer does not run {}", P::NAME))
+            }
+            Some(Ok(why)) => why,
+            Some(Err(failure)) => Status::internal(failure.to_string()),
+            None => Status::unimplemented("the protocol has no RPCs"),
+        }
+    }
+
+    /// Logs why a connection ended: as a warning if one end refuses the other, which an operator must fix, and otherwise
+    /// for debugging.
+    fn report(&mut self, why: &Status) {
+        let (peer, address, reason) = (self.peer.context().peer, &self.addresses[0].0, why.message());
+        let problem = match why.code() {
+            Code::Unauthenticated => format!("the node at {address} is not trusted: {reason}"),
+            Code::FailedPrecondition | Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented => {
+                format!("node {peer} at {address} refuses links from this node: {reason}")
+            }
+            _ => {
+                tracing::debug!(target: crate::transport::LOG, %peer, address, reason, "no connection");
+                return;
+            }
+        };
+        if self.peer.refusals.outgoing(peer, problem) {
+            tracing::warn!(target: crate::transport::LOG, %peer, address, reason, "a link was refused");
+        }
+    }
+
+    /// Waits before the next attempt; less if the peer has just connected to this replica, since it must be back up.
+    async fn wait(&mut self) {
+        let jitter = self.rng.random_range(0.5..1.0);
+        let pause = self.pause.mul_f64(jitter);
+        self.pause = (self.pause * 2).min(LAST_PAUSE);
+        tokio::select! {
+            () = sleep(pause) => {}
+            () = async {
+                sleep(FIRST_PAUSE).await;
+                self.peer.retry_now.notified().await;
+            } => {}
+        }
+    }
+}
+
+/// Runs one stream until it ends, and returns the reason.
+async fn run_lane<P: Wire>(
+    peer: Arc<Peer<P>>,
+    identity: Identity,
+    channel: Channel,
+    number: usize,
+) -> Status {
+    let stream = rand::random();
+    let (outgoing, _guard) = peer.open(Lane::Request(number), stream);
+    let mut request = Request::new(outgoing.map_while(Result::ok));
+    introduce(&identity.introduce(peer.context().peer), request.metadata_mut());
+    write_stream_number(stream, request.metadata_mut());
+    let path = format!("/{}/{}", P::SERVICE, P::LANES[number]);
+    let path = PathAndQuery::try_from(path).expect("the names of a service and its RPCs make a path");
+    let incoming = Lane::Response(number);
+    let codec = LaneCodec::<P>::new(incoming, Arc::clone(peer.counters()));
+    let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    if let Err(error) = client.ready().await {
+        return Status::unavailable(explain(&error));
+    }
+    match client.streaming(request, path, codec).await {
+        Ok(response) => {
+            peer.refusals.accepted_by(peer.context().peer);
+            let _open = peer.count_open_lane();
+            peer.receiver.read_stream(response.into_inner(), incoming, stream).await
+        }
+        Err(status) => status,
+    }
+}
+
+/// Formats an error with its causes, since tonic's own message is only "transport error".
+fn explain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        text = format!("{text}: {error}");
+        cause = error.source();
+    }
+    text
+}

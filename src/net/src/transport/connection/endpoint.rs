@@ -1,0 +1,41 @@
+//! Connection settings for both ends.
+
+use std::time::Duration;
+
+use tonic::transport::{ClientTlsConfig, Endpoint, Error};
+
+/// The largest message that is accepted. This is far above what protocols send in one message, and limits how much
+/// memory a forged length can make a replica reserve.
+pub const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
+
+/// How much a peer may send before it is read, on one stream and on the whole connection: a full second on a fast link.
+const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
+
+/// How long a host that does not answer delays the next attempt.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a connection may be silent before it is probed, and how long to wait for the reply before closing it. This
+/// matters only for hosts that vanish; the end of a process is noticed immediately.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether this is a host and port to which a node could connect.
+pub fn is_valid_address(address: &str) -> bool {
+    let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
+    port.is_some_and(|port| port.parse::<u16>().is_ok_and(|port| port > 0)) && dialing(address, None).is_ok()
+}
+
+/// The endpoint of a peer at `address`, a host and port.
+pub(crate) fn dialing(address: &str, tls: Option<ClientTlsConfig>) -> Result<Endpoint, Error> {
+    let endpoint = match tls {
+        Some(tls) => Endpoint::from_shared(format!("https://{address}"))?.tls_config(tls)?,
+        None => Endpoint::from_shared(format!("http://{address}"))?,
+    };
+    let endpoint = endpoint
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT);
+    Ok(endpoint)
+}

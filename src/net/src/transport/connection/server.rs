@@ -1,0 +1,270 @@
+//! The service that peers connect to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use consensusctl_core::NodeId;
+use consensusctl_core::transport::{Identity, Introduction, Lane, Subject, Wire};
+use tokio::task::AbortHandle;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::server::{Grpc, NamedService, StreamingService};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::endpoint::MAX_MESSAGE_BYTES;
+use crate::tls;
+use crate::transport::codec::LaneCodec;
+use crate::transport::handshake::metadata::{read_introduction, read_stream_number, refusal, removal};
+use crate::transport::handshake::{Greeter, UNVERSIONED, greets};
+use crate::transport::streams::clients::{ClientProcess, Clients};
+use crate::transport::streams::peer::{Outgoing, Peer};
+use crate::transport::streams::peers::Peers;
+
+/// State shared by all tasks of a replica's links.
+pub(crate) struct Shared<P: Wire> {
+    pub(crate) identity: Identity,
+    pub(crate) peers: Peers<P>,
+    pub(crate) clients: Arc<Clients<P>>,
+    pub(crate) greeter: Arc<Greeter>,
+}
+
+impl<P: Wire> Shared<P> {
+    /// Identifies the peer that makes a call.
+    pub(crate) fn peer<T>(&self, request: &Request<T>) -> Result<Arc<Peer<P>>, Status> {
+        match self.caller(request)? {
+            Caller::Peer(peer) => Ok(peer),
+            Caller::Client(ClientProcess { id, .. }) => {
+                Err(refusal(format!("{id} is a client, but this is only for replicas")))
+            }
+        }
+    }
+
+    /// Identifies who makes a call.
+    fn caller<T>(&self, request: &Request<T>) -> Result<Caller<P>, Status> {
+        let caller = read_introduction(request.metadata()).and_then(|said| self.admit(request, &said));
+        caller.inspect_err(|status| {
+            self.peers.counters.refused();
+            tracing::debug!(target: crate::transport::LOG, from = host_of(request), reason = status.message(), "refused a stream");
+        })
+    }
+
+    fn admit<T>(&self, request: &Request<T>, said: &Introduction) -> Result<Caller<P>, Status> {
+        let (me, id) = (self.identity.me, said.caller);
+        let refuse = |why: &str| {
+            self.report_refusal(request, id, why);
+            refusal(why)
+        };
+        let proved = request.extensions().get::<tls::Caller>().and_then(tls::Caller::subject);
+        let is_new = P::MEMBERS_CHANGE && proved == Some(Subject::Node(id)) && id != me;
+        let is_peer = is_new || self.peers.get(id).is_some();
+        let identity =
+            Identity { keys: self.identity.keys.with(&self.clients.key_changes()), ..self.identity };
+        identity.admit(said, proved, is_peer).map_err(|why| refuse(&why))?;
+        if is_peer {
+            // Not reported: nothing is wrong with this replica.
+            if self.peers.is_removed(id) {
+                return Err(removal(id));
+            }
+            if !greets(request.metadata()) {
+                return Err(refuse(UNVERSIONED));
+            }
+            return Ok(Caller::Peer(self.peers.add(id)));
+        }
+        if self.clients.knows(id) {
+            return Ok(Caller::Client(ClientProcess { id, instance: said.instance }));
+        }
+        Err(refusal(if self.clients.is_empty() {
+            format!("replica {id} is not a peer of replica {me}")
+        } else {
+            format!("{id} is neither a peer of replica {me} nor a client with a key")
+        }))
+    }
+
+    /// Records and logs that a caller was refused although it takes this node for a replica of its own cluster. A caller
+    /// without a certificate is a stranger and no misconfigured member: it must not be able to make this node report a
+    /// problem.
+    pub(crate) fn report_refusal<T>(&self, request: &Request<T>, claimed: NodeId, why: &str) {
+        if !request.extensions().get::<tls::Caller>().is_some_and(tls::Caller::has_certificate) {
+            return;
+        }
+        let caller = format!("{}, which claims to be node {claimed}", host_of(request));
+        if self.peers.refusals.refused(caller.clone(), why) {
+            tracing::warn!(target: crate::transport::LOG, from = caller, reason = why, "refused a link");
+        }
+    }
+}
+
+/// The receiving end of a replica's links: accepts the streams that peers and clients open. Cheap to clone.
+pub struct PeerServer<P: Wire> {
+    shared: Arc<Shared<P>>,
+    readers: Arc<Mutex<Readers>>,
+}
+
+/// The tasks that read the streams opened by peers, by peer and lane.
+type Readers = BTreeMap<(NodeId, usize), AbortHandle>;
+
+impl<P: Wire> Clone for PeerServer<P> {
+    fn clone(&self) -> Self {
+        Self { shared: Arc::clone(&self.shared), readers: Arc::clone(&self.readers) }
+    }
+}
+
+impl<P: Wire> PeerServer<P> {
+    pub(crate) fn new(shared: Arc<Shared<P>>) -> Self {
+        Self { shared, readers: Arc::default() }
+    }
+
+    /// Accepts a stream. A task reads the incoming messages; the returned stream carries the outgoing ones. A new
+    /// stream ends the old one.
+    async fn accept(
+        self,
+        lane: usize,
+        request: Request<Streaming<P::Message>>,
+    ) -> Result<Response<Outgoing<P::Message>>, Status> {
+        self.shared.peers.run_state.wait_until_running().await;
+        let peer = match self.shared.caller(&request)? {
+            Caller::Peer(peer) => peer,
+            Caller::Client(client) => return self.accept_client(client, lane, request),
+        };
+        let mut readers = self.readers.lock().expect("no panic while the lock is held");
+        if self.shared.peers.run_state.is_stopped() {
+            return Err(Status::unavailable("the replica has stopped"));
+        }
+        // `cut_off` takes the same lock, and may have run since the caller was admitted.
+        if self.shared.peers.is_removed(peer.context().peer) {
+            return Err(removal(peer.context().peer));
+        }
+        let stream = read_stream_number(request.metadata());
+        let (outgoing, guard) = peer.open(Lane::Response(lane), stream);
+        let reader = Arc::clone(&peer);
+        let task = tokio::spawn(async move {
+            let why = reader.receiver.read_stream(request.into_inner(), Lane::Request(lane), stream).await;
+            tracing::debug!(target: crate::transport::LOG, peer = %reader.context().peer, rpc = P::LANES[lane], reason = why.message(), "stream ended");
+            guard.end(why);
+        });
+        let older = readers.insert((peer.context().peer, lane), task.abort_handle());
+        if let Some(older) = older {
+            older.abort();
+        }
+        peer.retry_now.notify_one();
+        Ok(Response::new(outgoing))
+    }
+
+    fn accept_client(
+        &self,
+        client: ClientProcess,
+        lane: usize,
+        request: Request<Streaming<P::Message>>,
+    ) -> Result<Response<Outgoing<P::Message>>, Status> {
+        if !P::CLIENT_LANES.contains(&lane) {
+            self.shared.peers.counters.refused();
+            return Err(refusal(format!(
+                "{} is a client, but {} is only for replicas",
+                client.id,
+                P::LANES[lane]
+            )));
+        }
+        // `close` takes the same lock, so no stream can be opened after it.
+        let _readers = self.readers.lock().expect("no panic while the lock is held");
+        if self.shared.peers.run_state.is_stopped() {
+            return Err(Status::unavailable("the replica has stopped"));
+        }
+        let stream = read_stream_number(request.metadata());
+        Ok(Response::new(self.shared.clients.accept(client, lane, (request.into_inner(), stream))))
+    }
+
+    /// Ends the streams of former members, and accepts no new ones from them.
+    pub(crate) fn cut_off(&self, removed: &BTreeSet<NodeId>) {
+        let mut readers = self.readers.lock().expect("no panic while the lock is held");
+        self.shared.peers.note_removed(removed);
+        for (_, reader) in readers.extract_if(.., |(peer, _), _| removed.contains(peer)) {
+            reader.abort();
+        }
+    }
+
+    /// Ends all streams and accepts no new ones.
+    pub(crate) fn close(&self) {
+        let mut readers = self.readers.lock().expect("no panic while the lock is held");
+        self.shared.peers.run_state.stop();
+        self.shared.clients.close();
+        for reader in std::mem::take(&mut *readers).into_values() {
+            reader.abort();
+        }
+    }
+}
+
+/// The host that a request came from.
+pub(crate) fn host_of<T>(request: &Request<T>) -> String {
+    let caller = request.extensions().get::<tls::Caller>();
+    let address = caller.and_then(|caller| caller.addresses.remote_addr());
+    address.map_or_else(|| "an unknown address".to_owned(), |address| address.ip().to_string())
+}
+
+/// The peer or client that opened a stream.
+enum Caller<P: Wire> {
+    Peer(Arc<Peer<P>>),
+    Client(ClientProcess),
+}
+
+/// [`PeerServer`] as the gRPC service of its protocol.
+pub(crate) struct PeerService<P: Wire>(PeerServer<P>);
+
+impl<P: Wire> PeerService<P> {
+    pub(crate) fn new(server: PeerServer<P>) -> Self {
+        Self(server)
+    }
+}
+
+impl<P: Wire> Clone for PeerService<P> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<P: Wire> NamedService for PeerService<P> {
+    const NAME: &'static str = P::SERVICE;
+}
+
+impl<P: Wire> Service<http::Request<Body>> for PeerService<P> {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let rpc = request.uri().path().rsplit('/').next().unwrap_or_default();
+        let Some(number) = P::LANES.iter().position(|lane| *lane == rpc) else {
+            let status = Status::unimplemented(format!("{} has no RPC {rpc:?}", P::SERVICE));
+            return Box::pin(async move { Ok(status.into_http()) });
+        };
+        let server = self.0.clone();
+        let codec = LaneCodec::<P>::new(Lane::Request(number), Arc::clone(&server.shared.peers.counters));
+        Box::pin(async move {
+            let mut grpc = Grpc::new(codec).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            Ok(grpc.streaming(Rpc { server, number }, request).await)
+        })
+    }
+}
+
+/// One call of an RPC.
+struct Rpc<P: Wire> {
+    server: PeerServer<P>,
+    number: usize,
+}
+
+impl<P: Wire> StreamingService<P::Message> for Rpc<P> {
+    type Response = P::Message;
+    type ResponseStream = Outgoing<P::Message>;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Self::ResponseStream>, Status>> + Send>>;
+
+    fn call(&mut self, request: Request<Streaming<P::Message>>) -> Self::Future {
+        Box::pin(self.server.clone().accept(self.number, request))
+    }
+}

@@ -1,0 +1,237 @@
+//! [`Filtered`]: applies the gate and the faults to one stream, outgoing or incoming.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use consensusctl_core::{Message, NodeId};
+use consensusctl_engine::telemetry::{Happening, MessageId, MessageRecord, Recorder};
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+use tokio::time::{Instant, Sleep};
+use tokio_stream::Stream;
+use tonic::Status;
+
+use super::{Direction, FaultState, LinkFaults, MessageInfo};
+use crate::transport::connection::run_state::RunState;
+use crate::transport::counters::Counters;
+
+/// How many delayed messages a stream holds. When it is full, the stream takes no more until one is due, and the queue
+/// before it fills up.
+const MAX_DELAYED_MESSAGES: usize = 4096;
+/// How many bytes of delayed messages a stream holds.
+const MAX_DELAYED_BYTES: usize = 64 * 1024 * 1024;
+
+/// State shared by all streams of one peer.
+#[derive(Clone)]
+pub(crate) struct LinkContext {
+    pub(crate) peer: NodeId,
+    pub(crate) run_state: RunState,
+    pub(crate) faults: LinkFaults,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) recorder: Recorder,
+}
+
+/// The messages of a stream that the faults let through, at the time when they do.
+pub(crate) struct Filtered<S, M> {
+    inner: S,
+    context: LinkContext,
+    direction: Direction,
+    fault_state: FaultState,
+    delayed: DelayedMessages<M>,
+    /// The number of the stream, which both ends know, and the messages on it so far.
+    stream: u32,
+    messages: u32,
+    /// The message that was let through last.
+    last: MessageId,
+    /// Set while the gate is paused.
+    paused: Option<Pin<Box<dyn Future<Output = bool> + Send>>>,
+}
+
+/// Messages are never pinned.
+impl<S: Unpin, M> Unpin for Filtered<S, M> {}
+
+impl<S, M> Filtered<S, M> {
+    /// Filters the messages of the stream with this number. `lane` makes its random choices differ from those of the peer's
+    /// other streams.
+    pub(crate) fn new(
+        inner: S,
+        context: LinkContext,
+        direction: Direction,
+        lane: usize,
+        stream: u32,
+    ) -> Self {
+        let choices = context.peer.0 << 8 | (lane as u64) << 1 | u64::from(direction == Direction::In);
+        let mut rng = ChaCha8Rng::seed_from_u64(context.faults.seed());
+        rng.set_stream(choices);
+        let fault_state = FaultState { rng, free_at: None };
+        let (delayed, last) = (DelayedMessages::default(), MessageId::default());
+        Self { inner, context, direction, fault_state, delayed, stream, messages: 0, last, paused: None }
+    }
+
+    /// The message that was let through last.
+    pub(crate) fn last(&self) -> MessageId {
+        self.last
+    }
+
+    /// The id of the next message that the connection carries.
+    fn next_id(&mut self) -> MessageId {
+        self.messages = self.messages.wrapping_add(1);
+        MessageId::on_stream(self.stream, self.messages)
+    }
+
+    /// Ready when the gate is open. The result is whether the stream continues.
+    fn poll_gate(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        while self.paused.is_some() || self.context.run_state.is_paused() {
+            let run_state = self.context.run_state.clone();
+            let paused = self
+                .paused
+                .get_or_insert_with(|| Box::pin(async move { run_state.wait_until_running().await }));
+            let goes_on = ready!(paused.as_mut().poll(cx));
+            self.paused = None;
+            if !goes_on {
+                return Poll::Ready(false);
+            }
+        }
+        Poll::Ready(true)
+    }
+}
+
+impl<S, M: Message> Filtered<S, M> {
+    /// Lets a message through. `arrived` is its id if it came from the connection.
+    fn pass(&mut self, message: M, arrived: Option<MessageId>) -> Poll<Option<Result<M, Status>>> {
+        self.last = arrived.unwrap_or_else(|| self.next_id());
+        match self.direction {
+            Direction::Out => {
+                self.context.counters.sent(message.size());
+                let (peer, id) = (self.context.peer, self.last);
+                self.context.recorder.record(|| Happening::Sent(MessageRecord::of(peer, id, &message)));
+            }
+            Direction::In => self.context.counters.received(message.size()),
+        }
+        Poll::Ready(Some(Ok(message)))
+    }
+
+    /// A fault drops a message.
+    fn drop_message(&self, message: &M, id: Option<MessageId>) {
+        self.context.counters.dropped_by_fault();
+        self.context.recorder.record(|| Happening::Lost {
+            message: MessageRecord::of(self.context.peer, id.unwrap_or_default(), message),
+            arrived: self.direction == Direction::In,
+        });
+    }
+
+    /// Applies the faults to a message: drops it, or puts it into [`DelayedMessages`] until it is due.
+    fn apply_faults(&mut self, message: M, id: Option<MessageId>, now: Instant) {
+        let size = message.size();
+        let info =
+            MessageInfo { peer: self.context.peer, direction: self.direction, kind: message.kind(), size };
+        let delivery = self.context.faults.delivery(info, now, &mut self.fault_state);
+        if delivery.copies == 0 {
+            return self.drop_message(&message, id);
+        }
+        for _ in 1..delivery.copies {
+            self.delayed.push(delivery.at, (message.clone(), id));
+        }
+        self.delayed.push(delivery.at, (message, id));
+    }
+
+    /// The next delayed message that is due. Messages whose peer was cut off in the meantime are dropped.
+    fn next_due(&mut self) -> Option<(M, Option<MessageId>)> {
+        while let Some((message, id)) = self.delayed.pop_due() {
+            if !self.context.faults.is_blocked(self.context.peer) {
+                return Some((message, id));
+            }
+            self.drop_message(&message, id);
+        }
+        None
+    }
+}
+
+impl<S, M> Stream for Filtered<S, M>
+where
+    S: Stream<Item = Result<M, Status>> + Unpin,
+    M: Message,
+{
+    type Item = Result<M, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = &mut *self;
+        loop {
+            if !ready!(this.poll_gate(cx)) {
+                return Poll::Ready(Some(Err(Status::unavailable("the replica has stopped"))));
+            }
+            if let Some((message, id)) = this.next_due() {
+                return this.pass(message, id);
+            }
+            if this.delayed.is_full() {
+                ready!(this.delayed.poll_due(cx));
+                continue;
+            }
+            match Pin::new(&mut this.inner).poll_next(cx) {
+                Poll::Ready(Some(Ok(message))) => {
+                    let id = (this.direction == Direction::In).then(|| this.next_id());
+                    if this.context.faults.are_clear() {
+                        return this.pass(message, id);
+                    }
+                    this.apply_faults(message, id, Instant::now());
+                }
+                Poll::Ready(end) => return Poll::Ready(end),
+                Poll::Pending => ready!(this.delayed.poll_due(cx)),
+            }
+        }
+    }
+}
+
+/// Delayed messages, with their ids if they have arrived, ordered by when they are due and then by arrival.
+struct DelayedMessages<M> {
+    messages: BTreeMap<(Instant, u64), (M, Option<MessageId>)>,
+    bytes: usize,
+    pushed: u64,
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl<M> Default for DelayedMessages<M> {
+    fn default() -> Self {
+        Self { messages: BTreeMap::new(), bytes: 0, pushed: 0, timer: None }
+    }
+}
+
+impl<M: Message> DelayedMessages<M> {
+    fn push(&mut self, at: Instant, message: (M, Option<MessageId>)) {
+        self.bytes += message.0.size();
+        self.pushed += 1;
+        self.messages.insert((at, self.pushed), message);
+    }
+
+    fn pop_due(&mut self) -> Option<(M, Option<MessageId>)> {
+        let first = self.messages.first_entry()?;
+        if first.key().0 > Instant::now() {
+            return None;
+        }
+        let message = first.remove();
+        self.bytes -= message.0.size();
+        Some(message)
+    }
+
+    fn is_full(&self) -> bool {
+        self.messages.len() >= MAX_DELAYED_MESSAGES || self.bytes >= MAX_DELAYED_BYTES
+    }
+
+    /// Ready when the first message is due; pending forever if there is none.
+    fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(((at, _), _)) = self.messages.first_key_value() else { return Poll::Pending };
+        let timer = match &mut self.timer {
+            Some(timer) => {
+                if timer.deadline() != *at {
+                    timer.as_mut().reset(*at);
+                }
+                timer
+            }
+            unset => unset.insert(Box::pin(tokio::time::sleep_until(*at))),
+        };
+        timer.as_mut().poll(cx)
+    }
+}

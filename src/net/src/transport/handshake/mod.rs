@@ -1,0 +1,314 @@
+//! [`Greeter`]: decides whether two nodes can work together.
+//!
+//! Nodes greet each other before they open streams, and again with each probe. Both ends judge the other's greeting by the
+//! same rules:
+//!
+//! 1. **Versions.** The nodes must have a wire version in common.
+//! 2. **Older copies.** Each node says how far it is, and its peers remember this on disk. A greeting returns what the sender
+//!    remembers about the receiver. If no run of the receiver's data directory got that far, the directory is an older
+//!    copy, and the receiver refuses all links. Under BFT, it believes only what it has signed itself. A peer takes
+//!    note of a run only after it has passed this check, so a lost answer never makes the peer forget the evidence.
+//! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the other
+//!    does not know of. The one that was started earlier is refused for as long as the other one is heard. After that, it is an
+//!    older copy.
+//! 4. **Wrong clocks.** Incarnations and the ids of directories follow the clock, but must grow even if it is wrong. A node that is
+//!    not above what a peer remembers of an earlier run refuses all links, and starts again above it.
+//! 5. **One first state.** Founding members must all have started empty, or all with the same backup.
+
+pub(crate) mod metadata;
+mod pb;
+pub(crate) mod probe;
+pub(crate) mod refusals;
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use consensusctl_core::transport::Introduction;
+use consensusctl_core::{DataId, Lsn, NodeId, SecretKey, Signature};
+use consensusctl_engine::telemetry::WireVersions;
+use consensusctl_wal::{Anchor, PeerAnchors, Run, SignedAnchor};
+use metadata::write_introduction;
+use pb::Greeting;
+use tokio::time::Instant;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+
+/// A process that has not greeted for this long, a few probes, has probably ended.
+const RECENT: Duration = Duration::from_secs(3);
+
+/// Separates the signatures of anchors from all others.
+const DOMAIN: &[u8] = b"consensusctl anchor 1";
+
+/// Why a node with an older copy refuses links.
+const OLD_COPY: &str = "a peer remembers more about this replica than its data directory does";
+
+/// Why a node refuses links until it has a higher incarnation.
+const SUPERSEDED: &str = "a peer remembers a higher incarnation of this replica";
+
+/// The metadata key for the newest wire version of a caller.
+const VERSION: &str = "wire-version";
+
+/// Why a node that does not greet is refused.
+pub(super) const UNVERSIONED: &str = "it runs a program from before wire versions, which cannot be mixed with this one: move \
+                                      the data with `backup save` and `backup restore`";
+
+/// Writes the metadata of a call.
+pub(super) fn introduce(introduction: &Introduction, metadata: &mut MetadataMap) {
+    write_introduction(introduction, metadata);
+    metadata.insert(VERSION, AsciiMetadataValue::from(WireVersions::OURS.newest));
+}
+
+/// Whether a caller greets before it opens streams.
+pub(super) fn greets(metadata: &MetadataMap) -> bool {
+    metadata.contains_key(VERSION)
+}
+
+/// What a [`Greeter`] needs to know about its node.
+pub struct GreeterSetup {
+    /// The cluster's id.
+    pub cluster_id: u64,
+    /// The node's private key, if the protocol signs.
+    pub key: Option<SecretKey>,
+    /// Whether the node knows that it has forgotten what it signed with that key.
+    pub key_is_spent: bool,
+    /// What the node found when it started.
+    pub run: Run,
+    /// For a founding member: the digest of the backup that it started with, or an empty string.
+    pub first_state: Option<String>,
+    /// Returns the last durable record of its log.
+    pub durable: Box<dyn Fn() -> Lsn + Send + Sync>,
+    /// The node's address.
+    pub address: String,
+    /// Whether the protocol deals with an older copy of this directory by itself.
+    pub survives_old_copy: bool,
+    /// Called with the peer that has shown that the node must start again. [`Greeter::remembered`] says why.
+    pub on_outdated: Box<dyn Fn(NodeId) + Send + Sync>,
+}
+
+/// Makes a node's greetings, and judges those of its peers.
+pub struct Greeter {
+    setup: GreeterSetup,
+    instance: u64,
+    known: Mutex<Known>,
+}
+
+struct Known {
+    anchors: PeerAnchors,
+    /// The process that last greeted as each peer.
+    processes: BTreeMap<NodeId, Process>,
+}
+
+struct Process {
+    instance: u64,
+    incarnation: u64,
+    /// Its pid and host, in words.
+    name: String,
+    heard: Instant,
+}
+
+impl Known {
+    fn running(&self, peer: NodeId, now: Instant) -> Option<&Process> {
+        self.processes.get(&peer).filter(|process| now < process.heard + RECENT)
+    }
+}
+
+impl Greeter {
+    /// Starts with what earlier runs have remembered about the peers, and with the lineage that ends with this run.
+    pub fn new(setup: GreeterSetup, PeerAnchors { of, runs, .. }: PeerAnchors) -> Self {
+        let known =
+            Known { anchors: PeerAnchors { of, runs, ..PeerAnchors::default() }, processes: BTreeMap::new() };
+        Self { setup, instance: rand::random(), known: Mutex::new(known) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How far the node is. With a spent key it promises nothing, and leaves no trace: its newest data may yet be put back.
+    pub fn anchor(&self) -> Option<Anchor> {
+        (!self.setup.key_is_spent).then(|| self.setup.run.anchor((self.setup.durable)()))
+    }
+
+    /// What the node should keep on disk.
+    pub fn remembered(&self) -> PeerAnchors {
+        self.lock().anchors.clone()
+    }
+
+    /// The greeting for a peer.
+    pub(super) fn greeting(&self, peer: NodeId, now: Instant) -> Greeting {
+        let sign = |anchor| SignedAnchor {
+            anchor,
+            signature: self.setup.key.as_ref().map(|key| key.sign(&self.signed(&anchor))),
+        };
+        let reached = self.anchor().map(sign);
+        let known = self.lock();
+        Greeting {
+            oldest_version: WireVersions::OURS.oldest,
+            newest_version: WireVersions::OURS.newest,
+            instance: self.instance,
+            process_id: std::process::id(),
+            reached: reached.as_ref().map(pack),
+            remembered: known.anchors.of.get(&peer).map(pack),
+            is_recent: known.running(peer, now).is_some(),
+            address: self.setup.address.clone(),
+            first_state: self.setup.first_state.clone(),
+            is_first: false,
+        }
+    }
+
+    /// The greeting that asks what a peer remembers, and does not replace it.
+    pub(super) fn first_greeting(&self, peer: NodeId, now: Instant) -> Greeting {
+        Greeting { is_first: true, ..self.greeting(peer, now) }
+    }
+
+    /// Judges the greeting of a peer on `host`, and remembers how far the peer is.
+    pub(super) fn judge(
+        &self,
+        peer: NodeId,
+        host: &str,
+        greeting: &Greeting,
+        now: Instant,
+    ) -> Result<(), String> {
+        let (ours, theirs) = (
+            WireVersions::OURS,
+            WireVersions { oldest: greeting.oldest_version, newest: greeting.newest_version },
+        );
+        if ours.agree(theirs).is_none() {
+            return Err(format!(
+                "node {peer} speaks {theirs}, but this replica speaks {ours}: upgrade one release at a time"
+            ));
+        }
+        if let Some((ours, theirs)) = self.setup.first_state.as_ref().zip(greeting.first_state.as_ref())
+            && ours != theirs
+        {
+            return Err(format!(
+                "node {peer} started {}, but this replica {}: empty the data directory that is wrong, and start that node as \
+                 the others were started",
+                first_state(theirs),
+                first_state(ours)
+            ));
+        }
+        if !self.setup.key_is_spent {
+            self.judge_own_data(peer, greeting)?;
+        }
+        let Some(reached) = greeting.reached.as_ref().map(unpack) else { return Ok(()) };
+        let incarnation = reached.anchor.incarnation;
+        let name = format!("pid {} on {host}", greeting.process_id);
+        let mut known = self.lock();
+        if let Some(other) = known.running(peer, now)
+            && other.instance != greeting.instance
+            && other.incarnation >= incarnation
+        {
+            return Err(format!(
+                "two processes are running as node {peer}: {} is younger and stays; stop {name}",
+                other.name
+            ));
+        }
+        if !greeting.is_first {
+            known.anchors.of.insert(peer, reached);
+            known
+                .processes
+                .insert(peer, Process { instance: greeting.instance, incarnation, name, heard: now });
+        }
+        Ok(())
+    }
+
+    /// Compares this node's data with what a peer remembers.
+    fn judge_own_data(&self, peer: NodeId, greeting: &Greeting) -> Result<(), String> {
+        let GreeterSetup { key, run, on_outdated, .. } = &self.setup;
+        let is_credible = |SignedAnchor { anchor, signature }: &SignedAnchor| {
+            key.as_ref().is_none_or(|key| {
+                signature.is_some_and(|signature| key.public().verify(&self.signed(anchor), &signature))
+            })
+        };
+        // With a clock that is behind, a copy repeats the incarnations of the original.
+        let own = run.anchor((self.setup.durable)());
+        let is_of_this_run = |last: &Anchor| {
+            (last.data_id, last.incarnation) == (own.data_id, own.incarnation)
+                && last.last_lsn <= own.last_lsn
+        };
+        let of_other_run =
+            greeting.remembered.as_ref().map(unpack).filter(|last| !is_of_this_run(&last.anchor));
+        if let Some(SignedAnchor { anchor, .. }) = of_other_run.filter(is_credible) {
+            // A directory that was replaced must not displace its successor, for example when an old host is switched on.
+            if greeting.is_recent
+                && (anchor.incarnation > run.incarnation || anchor.data_id > run.found.data_id)
+            {
+                return Err("a younger process runs as this replica".to_owned());
+            }
+            if let Some(why) = self.outdated_by(&anchor) {
+                let anchors = &mut self.lock().anchors;
+                anchors.floor = anchors.floor.max(Some(anchor.incarnation));
+                if why == Outdated::OldCopy {
+                    anchors.old_copy = Some(run.found.data_id);
+                }
+                on_outdated(peer);
+            }
+        }
+        match self.lock().anchors {
+            PeerAnchors { old_copy: Some(_), .. } => Err(OLD_COPY.to_owned()),
+            PeerAnchors { floor: Some(_), .. } => Err(SUPERSEDED.to_owned()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Compares this run with an anchor of another run of the node.
+    fn outdated_by(&self, last: &Anchor) -> Option<Outdated> {
+        let GreeterSetup { key, run, survives_old_copy, .. } = &self.setup;
+        let is_old_copy = if last.data_id == run.found.data_id {
+            !survives_old_copy && (run.lacks(last) || !self.lock().anchors.runs.includes(last))
+        } else {
+            // A key belongs to one directory, because only that knows what was signed with it.
+            key.is_some() || run.lacks(last)
+        };
+        if is_old_copy {
+            return Some(Outdated::OldCopy);
+        }
+        (last.incarnation >= run.incarnation).then_some(Outdated::Superseded)
+    }
+
+    /// The bytes that a signature of an anchor covers.
+    fn signed(&self, anchor: &Anchor) -> Vec<u8> {
+        let numbers = [self.setup.cluster_id, anchor.data_id.0, anchor.incarnation, anchor.last_lsn.0];
+        DOMAIN.iter().copied().chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
+    }
+}
+
+/// Why a run must not continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outdated {
+    /// It lacks promises of another run, or its directory has a lower id than an earlier one. It needs a new id.
+    OldCopy,
+    /// It needs a higher incarnation.
+    Superseded,
+}
+
+/// How a founding member has started, in words. The digest may come from a liar.
+fn first_state(digest: &str) -> String {
+    match digest.chars().filter(char::is_ascii_hexdigit).take(16).collect::<String>() {
+        short if short.is_empty() => "without a backup".to_owned(),
+        short => format!("with the backup of state {short}"),
+    }
+}
+
+fn pack(SignedAnchor { anchor, signature }: &SignedAnchor) -> pb::Anchor {
+    let signature = signature.map(|signature| signature.0.to_vec().into()).unwrap_or_default();
+    pb::Anchor {
+        data_id: anchor.data_id.0,
+        incarnation: anchor.incarnation,
+        record: anchor.last_lsn.0,
+        signature,
+    }
+}
+
+fn unpack(packed: &pb::Anchor) -> SignedAnchor {
+    let anchor = Anchor {
+        data_id: DataId(packed.data_id),
+        incarnation: packed.incarnation,
+        last_lsn: Lsn(packed.record),
+    };
+    SignedAnchor { anchor, signature: packed.signature[..].try_into().ok().map(Signature) }
+}
+
+#[cfg(test)]
+mod tests;

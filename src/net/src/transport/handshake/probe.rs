@@ -1,0 +1,153 @@
+//! Exchanges greetings between peers, and measures their round trips.
+//!
+//! A probe is a small call on the connection that carries the protocol's messages. The answers of the protocol itself would
+//! not do: they wait for the disk, and followers do not talk to each other. Faults for all kinds of messages also delay and
+//! lose probes, so that an injected delay looks like a real one. Probes are neither counted nor recorded as messages.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensusctl_core::NodeId;
+use consensusctl_core::transport::{Introduction, Wire};
+use consensusctl_engine::telemetry::Histogram;
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+use super::metadata::refusal;
+use super::pb::Greeting;
+use super::pb::link_service_client::LinkServiceClient;
+use super::pb::link_service_server::{LinkService, LinkServiceServer};
+use super::{Greeter, UNVERSIONED, introduce};
+use crate::transport::connection::server::{Shared, host_of};
+use crate::transport::faults::filter::LinkContext;
+use crate::transport::faults::{Direction, FaultState, MessageInfo};
+
+/// The pause before each probe: a minute has enough of them for a percentile.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// After this time, a probe counts as lost. It is above the last bucket of the histogram.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The size limit for probes, which leaves room for fields of later versions.
+const MAX_BYTES: usize = 1024;
+
+/// The calling end of a link between peers. If this end does not accept the other, its errors have the code `Unauthenticated`.
+pub(crate) struct Prober<'a> {
+    client: LinkServiceClient<Channel>,
+    introduction: Introduction,
+    greeter: &'a Greeter,
+    /// The peer's host.
+    host: &'a str,
+}
+
+impl<'a> Prober<'a> {
+    /// Greets a peer on a new connection.
+    pub(crate) async fn greet(
+        channel: Channel,
+        host: &'a str,
+        introduction: Introduction,
+        greeter: &'a Greeter,
+    ) -> Result<Self, Status> {
+        let client = LinkServiceClient::new(channel).max_decoding_message_size(MAX_BYTES);
+        let mut prober = Self { client, introduction, greeter, host };
+        for greeting in [Greeter::first_greeting, Greeter::greeting] {
+            let answer = match prober.client.greet(prober.request(greeting)).await {
+                Err(status) if status.code() == Code::Unimplemented => {
+                    Err(Status::unauthenticated(UNVERSIONED))
+                }
+                answer => answer,
+            };
+            prober.judge(answer?)?;
+        }
+        Ok(prober)
+    }
+
+    /// Probes the link until one end no longer accepts the other, and returns the reason. Probes that fail are left out.
+    pub(crate) async fn measure(mut self, link: &LinkContext, round_trips: &Histogram) -> Status {
+        loop {
+            sleep(INTERVAL).await;
+            link.run_state.wait_until_running().await;
+            let began = Instant::now();
+            let probe = async {
+                apply_faults(link, Direction::Out).await?;
+                let answer = self.client.probe(self.request(Greeter::greeting)).await?;
+                apply_faults(link, Direction::In).await.map(|()| answer)
+            };
+            let answer = match timeout(TIMEOUT, probe).await {
+                Ok(Ok(answer)) => answer,
+                Ok(Err(refusal)) if refusal.code() == Code::FailedPrecondition => return refusal,
+                _ => continue,
+            };
+            round_trips.add(began.elapsed());
+            if let Err(refusal) = self.judge(answer) {
+                return refusal;
+            }
+        }
+    }
+
+    fn request(&self, greeting: fn(&Greeter, NodeId, Instant) -> Greeting) -> Request<Greeting> {
+        let mut request = Request::new(greeting(self.greeter, self.introduction.callee, Instant::now()));
+        introduce(&self.introduction, request.metadata_mut());
+        request
+    }
+
+    fn judge(&self, answer: Response<Greeting>) -> Result<(), Status> {
+        self.greeter
+            .judge(self.introduction.callee, self.host, &answer.into_inner(), Instant::now())
+            .map_err(Status::unauthenticated)
+    }
+}
+
+/// Waits as long as injected faults delay a probe, and fails if they lose it.
+async fn apply_faults(link: &LinkContext, direction: Direction) -> Result<(), Status> {
+    let (info, now) = (MessageInfo { peer: link.peer, direction, kind: "Probe", size: 0 }, Instant::now());
+    let mut state = FaultState { rng: ChaCha8Rng::seed_from_u64(rand::random()), free_at: None };
+    let delivery = link.faults.delivery(info, now, &mut state);
+    if delivery.copies == 0 {
+        return Err(Status::unavailable("lost because of an injected fault"));
+    }
+    // Timers round up to a millisecond, which is more than many round trips take.
+    if delivery.at > now {
+        sleep_until(delivery.at).await;
+    }
+    Ok(())
+}
+
+/// Answers the greetings of peers.
+pub(crate) struct ProbeService<P: Wire>(Arc<Shared<P>>);
+
+impl<P: Wire> ProbeService<P> {
+    pub(crate) fn server(shared: Arc<Shared<P>>) -> LinkServiceServer<Self> {
+        LinkServiceServer::new(Self(shared)).max_decoding_message_size(MAX_BYTES)
+    }
+
+    fn answer(&self, peer: NodeId, request: &Request<Greeting>) -> Result<Response<Greeting>, String> {
+        let (greeter, now) = (&self.0.greeter, Instant::now());
+        // With what this node remembered before the call.
+        let answer = greeter.greeting(peer, now);
+        greeter.judge(peer, &host_of(request), request.get_ref(), now)?;
+        self.0.peers.add(peer).replace_address(Some(request.get_ref().address.clone()));
+        Ok(Response::new(answer))
+    }
+}
+
+#[tonic::async_trait]
+impl<P: Wire> LinkService for ProbeService<P> {
+    async fn greet(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
+        let peer = self.0.peer(&request)?.context().peer;
+        self.answer(peer, &request)
+            .inspect_err(|why| self.0.report_refusal(&request, peer, why))
+            .map_err(refusal)
+    }
+
+    async fn probe(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
+        let peer = self.0.peer(&request)?;
+        apply_faults(peer.context(), Direction::In).await?;
+        apply_faults(peer.context(), Direction::Out).await?;
+        // A refusal is not reported, because the last probe of a process can arrive after the first one of its successor.
+        self.answer(peer.context().peer, &request).map_err(refusal)
+    }
+}

@@ -1,0 +1,176 @@
+use consensusctl_core::Scheme;
+
+use super::*;
+
+const NODE: NodeId = NodeId(1);
+const WITNESS: NodeId = NodeId(2);
+
+/// A run that found this incarnation and this last record in a directory, and has got to record 50.
+fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnation: u64) -> Greeter {
+    let setup = GreeterSetup {
+        key_is_spent: false,
+        cluster_id: 7,
+        first_state: None,
+        key: key.map(|seed| SecretKey::from_seed(Scheme::Ed25519, [seed; 32])),
+        run: Run { incarnation, found: Anchor { data_id, incarnation: previous, last_lsn: Lsn(last) } },
+        durable: Box::new(|| Lsn(50)),
+        address: String::new(),
+        survives_old_copy: false,
+        on_outdated: Box::new(drop),
+    };
+    let mut known = PeerAnchors::default();
+    known.runs.begin(&setup.run);
+    Greeter::new(setup, known)
+}
+
+/// The node calls the witness, whose answer is lost.
+fn greet_in_vain(node: &Greeter, witness: &Greeter, now: Instant) {
+    witness.judge(NODE, "a", &node.first_greeting(WITNESS, now), now).unwrap();
+}
+
+/// The node calls the witness.
+fn greet(node: &Greeter, witness: &Greeter, now: Instant) -> Result<(), String> {
+    [Greeter::first_greeting, Greeter::greeting].iter().try_for_each(|greeting| {
+        let answer = witness.greeting(NODE, now);
+        witness.judge(NODE, "a", &greeting(node, WITNESS, now), now)?;
+        node.judge(WITNESS, "b", &answer, now)
+    })
+}
+
+/// A peer that has seen run 20 of the node.
+fn witness(key: Option<u8>, now: Instant) -> Greeter {
+    let witness = run(None, DataId::FOUNDING, (0, 0), 10);
+    greet(&run(key, DataId::FOUNDING, (10, 40), 20), &witness, now).unwrap();
+    witness
+}
+
+#[test]
+fn a_node_that_comes_back_with_less_finds_out() {
+    let now = Instant::now();
+    for key in [None, Some(1)] {
+        for (found, is_old) in
+            [((20, 50), false), ((25, 60), false), ((20, 49), true), ((10, 50), true), ((0, 0), true)]
+        {
+            let (node, witness) = (run(key, DataId::FOUNDING, found, 30), witness(key, now));
+            greet_in_vain(&node, &witness, now);
+            assert_eq!(greet(&node, &witness, now).is_err(), is_old, "{found:?}");
+            assert_eq!(node.remembered().old_copy.is_some(), is_old, "{found:?}");
+        }
+    }
+}
+
+#[test]
+fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts() {
+    let now = Instant::now();
+    // The incarnation of each run, and the last record that it found.
+    for (runs, is_old) in [
+        ([(10, 0), (20, 40), (30, 50), (40, 90)], false),
+        ([(25, 50), (30, 60), (35, 70), (40, 90)], false),
+        ([(10, 0), (25, 40), (30, 80), (40, 90)], true),
+        ([(10, 0), (20, 40), (30, 49), (40, 90)], true),
+    ] {
+        let (mut known, setup) = (PeerAnchors::default(), run(None, DataId::FOUNDING, (30, 90), 40).setup);
+        for (incarnation, last) in runs {
+            known
+                .runs
+                .begin(&Run { incarnation, found: Anchor { last_lsn: Lsn(last), ..Anchor::default() } });
+        }
+        let (node, witness) = (Greeter::new(setup, known), witness(None, now));
+        greet_in_vain(&node, &witness, now);
+        assert_eq!(greet(&node, &witness, now).err().as_deref(), is_old.then_some(OLD_COPY), "{runs:?}");
+    }
+}
+
+#[test]
+fn founding_members_need_the_same_first_state() {
+    let greet = |ours: Option<&str>, theirs: Option<&str>| {
+        let [node, witness] = [theirs, ours].map(|state| {
+            let mut greeter = run(None, DataId::FOUNDING, (0, 0), 10);
+            greeter.setup.first_state = state.map(str::to_owned);
+            greeter
+        });
+        greet(&node, &witness, Instant::now())
+    };
+    assert_eq!(greet(Some("ab"), Some("ab")).and(greet(Some("ab"), None)), Ok(()));
+    assert!(greet(Some("ab"), Some("cd")).is_err());
+    let refusal = greet(Some("ab"), Some("")).unwrap_err();
+    assert!(
+        refusal.starts_with("node 1 started without a backup, but this replica with the backup of state ab:")
+    );
+}
+
+#[test]
+fn a_new_directory_needs_a_new_key() {
+    let now = Instant::now();
+    for (before, after, is_accepted) in
+        [(None, None, true), (Some(1), Some(2), true), (Some(1), Some(1), false)]
+    {
+        let node = run(after, DataId::new(30, 1), (30, 0), 31);
+        assert_eq!(greet(&node, &witness(before, now), now).is_ok(), is_accepted);
+    }
+}
+
+#[test]
+fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
+    let later = Instant::now() + RECENT;
+    let told = |node: Greeter, witness: Greeter| {
+        greet_in_vain(&node, &witness, later);
+        assert!(greet(&node, &witness, later).is_err());
+        (node.remembered().floor, node.remembered().old_copy.is_some())
+    };
+    let witness = || witness(None, later - RECENT);
+    assert_eq!(told(run(None, DataId::new(14, 1), (14, 0), 15), witness()), (Some(20), false), "it joins");
+
+    let mut copy = run(None, DataId::FOUNDING, (10, 40), 11);
+    copy.setup.survives_old_copy = true;
+    assert_eq!(told(copy, witness()), (Some(20), false), "an older copy");
+
+    let mut copy = run(None, DataId::FOUNDING, (19, 40), 20);
+    copy.setup.durable = Box::new(|| Lsn(41));
+    assert_eq!(told(copy, witness()), (Some(20), true), "a copy repeats the incarnation");
+
+    let witness = witness();
+    greet(&run(None, DataId::new(90, 1), (90, 0), 91), &witness, later - RECENT).unwrap();
+    assert_eq!(told(run(None, DataId::new(30, 1), (30, 0), 31), witness), (Some(91), true), "it joins again");
+}
+
+#[test]
+fn only_a_node_that_asks_others_may_have_an_older_copy() {
+    let now = Instant::now();
+    for survives_old_copy in [false, true] {
+        let (mut node, mut witness) = (run(None, DataId::FOUNDING, (0, 0), 30), witness(None, now));
+        (node.setup.survives_old_copy, witness.setup.survives_old_copy) = (survives_old_copy, true);
+        greet_in_vain(&node, &witness, now);
+        assert_eq!(greet(&node, &witness, now).is_ok(), survives_old_copy);
+    }
+}
+
+#[test]
+fn a_liar_cannot_stop_a_node() {
+    let (node, now) = (run(Some(1), DataId::FOUNDING, (20, 50), 30), Instant::now());
+    let mut greeting = witness(Some(1), now).greeting(NODE, now);
+    greeting.remembered.as_mut().unwrap().record += 1;
+    assert_eq!(node.judge(WITNESS, "b", &greeting, now), Ok(()));
+}
+
+#[test]
+fn of_two_processes_the_younger_stays() {
+    let now = Instant::now();
+    let (older, witness) = (run(None, DataId::FOUNDING, (5, 30), 10), witness(None, now));
+    assert!(greet(&older, &witness, now).unwrap_err().starts_with("two processes are running as node 1"));
+    assert!(older.judge(WITNESS, "b", &witness.greeting(NODE, now), now).is_err());
+    assert_eq!(older.remembered().old_copy, None, "it would start again, and be the younger one");
+    assert_eq!(greet(&older, &witness, now + RECENT).unwrap_err(), OLD_COPY);
+}
+
+#[test]
+fn nodes_need_a_common_version() {
+    let now = Instant::now();
+    let judge = |version| {
+        let greeting = Greeting { oldest_version: version, newest_version: version, ..Greeting::default() };
+        witness(None, now).judge(NODE, "a", &greeting, now)
+    };
+    assert_eq!(judge(consensusctl_engine::telemetry::WireVersions::OURS.oldest), Ok(()));
+    assert!(judge(2).is_err(), "it would execute commands differently");
+    assert!(judge(99).unwrap_err().starts_with("node 1 speaks wire version 99, but this replica speaks "));
+}

@@ -1,0 +1,211 @@
+//! [`Links`]: a replica's links to its peers and clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use consensusctl_core::transport::{Identity, Lane, Wire};
+use consensusctl_core::{KeyChanges, Keys, NodeId};
+use consensusctl_engine::telemetry::{Histogram, LinkCounters, Recorder};
+use tonic::service::Routes;
+
+use super::connection::acceptor::Acceptor;
+use super::connection::dial::{BadAddress, Dialing, dialer};
+use super::connection::run_state::RunState;
+use super::connection::server::{PeerServer, PeerService, Shared};
+use super::counters::Counters;
+use super::faults::LinkFaults;
+use super::faults::gate::Gate;
+use super::handshake::Greeter;
+use super::handshake::probe::ProbeService;
+use super::streams::clients::Clients;
+use super::streams::inbox::InboxSender;
+use super::streams::peers::Peers;
+use crate::tls::Credentials;
+
+/// The settings of [`Links`].
+pub struct LinkSetup<P: Wire> {
+    /// This replica.
+    pub me: NodeId,
+    /// The cluster's id, as in the nodes' data directories.
+    pub cluster_id: u64,
+    /// The addresses of members (host and port) according to this replica's own configuration. They are tried when
+    /// a peer does not answer at the address that [`Links::set_peers`] names.
+    pub hints: BTreeMap<NodeId, String>,
+    /// This replica's credentials for TLS.
+    pub credentials: Credentials,
+    /// The keys for signing and verifying streams; empty if the protocol does not use keys.
+    pub keys: Keys,
+    /// The clients that have a key. Like peers, they may open [`Wire::CLIENT_LANES`].
+    pub clients: BTreeSet<NodeId>,
+    /// Greets the peers.
+    pub greeter: Arc<Greeter>,
+    /// Checks incoming messages.
+    pub checker: P::Checker,
+    /// The faults to inject on these links.
+    pub faults: LinkFaults,
+    /// Records the messages.
+    pub recorder: Recorder,
+    /// Stops the links while the node is paused.
+    pub gate: Gate,
+    /// Receives the checked messages. Its limits are the limits for messages that have arrived but are not yet handled.
+    pub inbox: InboxSender<P::Message>,
+}
+
+/// A replica's links to its peers and clients. Dropping it stops all of them immediately.
+pub struct Links<P: Wire> {
+    shared: Arc<Shared<P>>,
+    server: PeerServer<P>,
+    acceptor: Acceptor,
+    identity: Identity,
+    credentials: Credentials,
+    hints: BTreeMap<NodeId, String>,
+    /// For each peer: its address, and the task that connects to it.
+    dialers: BTreeMap<NodeId, (String, Dialing)>,
+}
+
+impl<P: Wire> Links<P> {
+    /// Starts accepting links. There are no peers yet: see [`set_peers`](Self::set_peers).
+    pub fn start(setup: LinkSetup<P>) -> Self {
+        let LinkSetup {
+            me,
+            cluster_id,
+            hints,
+            credentials,
+            keys,
+            clients,
+            greeter,
+            checker,
+            faults,
+            recorder,
+            gate,
+            inbox,
+        } = setup;
+        let identity = Identity { cluster_id, me, protocol: P::NAME, instance: rand::random(), keys };
+        let counters = Arc::new(Counters::default());
+        let run_state = RunState::new(gate);
+        let clients = Arc::new(Clients::new(clients, &run_state, (&counters, &recorder), &checker, &inbox));
+        let shared = Arc::new(Shared {
+            identity: identity.clone(),
+            peers: Peers::new(run_state, faults, (counters, recorder), checker, inbox),
+            clients,
+            greeter,
+        });
+        let (server, acceptor) = (PeerServer::new(Arc::clone(&shared)), Acceptor::new(credentials.server()));
+        Self { shared, server, acceptor, identity, credentials, hints, dialers: BTreeMap::new() }
+    }
+
+    /// Connects to these peers, given with their addresses, and to no others from now on. An entry for this replica is
+    /// ignored. Must be called within a tokio runtime. Peers whose address is not valid get no connection.
+    pub fn set_peers<'a>(
+        &mut self,
+        peers: impl IntoIterator<Item = (NodeId, &'a str)>,
+    ) -> Result<(), BadAddress> {
+        let mut before = std::mem::take(&mut self.dialers);
+        let mut result = Ok(());
+        for (id, address) in peers.into_iter().filter(|(id, _)| *id != self.identity.me) {
+            if let Some(unchanged) = before.remove(&id).filter(|(old, _)| old == address) {
+                self.dialers.insert(id, unchanged);
+                continue;
+            }
+            match self.dial(id, address) {
+                Ok(dialing) => drop(self.dialers.insert(id, (address.to_owned(), dialing))),
+                Err(error) => result = Err(error),
+            }
+        }
+        result
+    }
+
+    /// Ends all links with these former members, for good. When they call, they are told that they were removed.
+    pub fn cut_off(&mut self, removed: &BTreeSet<NodeId>) {
+        self.dialers.retain(|id, _| !removed.contains(id));
+        self.server.cut_off(removed);
+    }
+
+    /// The peers that have told this replica that it was removed. Each has proved who it is, but may lie.
+    pub fn reporting_removal(&self) -> BTreeSet<NodeId> {
+        self.shared.peers.reporting_removal()
+    }
+
+    /// Connects to the members in this replica's own configuration, as long as it knows no others.
+    pub fn set_peers_from_hints(&mut self) -> Result<(), BadAddress> {
+        let hints = self.hints.clone();
+        self.set_peers(hints.iter().map(|(id, address)| (*id, &**address)))
+    }
+
+    /// Accepts clients with these keys from now on, instead of those that the cluster started with.
+    pub fn set_key_changes(&self, changes: &KeyChanges) {
+        self.shared.clients.set_key_changes(changes);
+    }
+
+    fn dial(&self, id: NodeId, address: &str) -> Result<Dialing, BadAddress> {
+        let hint = self.hints.get(&id).filter(|hint| *hint != address);
+        let addresses: Vec<&str> = std::iter::once(address).chain(hint.map(String::as_str)).collect();
+        let tls = Some(self.credentials.to_node(id));
+        let dialer = dialer(&self.shared.peers.add(id), self.identity.clone(), &addresses, tls.as_ref())?;
+        Ok(Dialing::start(
+            dialer.of_replica(Arc::clone(&self.shared.greeter), self.credentials.clone()).run(),
+        ))
+    }
+
+    /// Makes sure that a request can reach a node that has called this replica without being among its peers, such as a member that
+    /// it has not heard of yet. The link lasts until the peers are set again. Must be called within a tokio runtime.
+    pub fn call_back(&mut self, to: NodeId, message: &P::Message) {
+        if self.dialers.contains_key(&to) || matches!(P::lane(message), Lane::Response(_)) {
+            return;
+        }
+        let peers = &self.shared.peers;
+        if let Some(address) = peers.get(to).and_then(|peer| peer.replace_address(None))
+            && !peers.is_removed(to)
+            && let Ok(dialing) = self.dial(to, &address)
+        {
+            self.dialers.insert(to, (address, dialing));
+        }
+    }
+
+    /// Sends a message without waiting. The message is dropped if the receiver is unknown, is not connected, or does
+    /// not read fast enough. A client gets it on every stream that it has open. Meant for the core task.
+    pub fn send(&self, to: NodeId, message: P::Message) {
+        match self.shared.peers.get(to) {
+            Some(peer) => peer.send(message),
+            None => self.shared.clients.send(to, &message),
+        }
+    }
+
+    /// The services for peers, to be served on this replica's port.
+    pub fn routes(&self) -> Routes {
+        Routes::new(PeerService::new(self.server.clone()))
+            .add_service(ProbeService::server(Arc::clone(&self.shared)))
+    }
+
+    /// Accepts the connections to this replica's port.
+    pub fn acceptor(&self) -> Acceptor {
+        self.acceptor.clone()
+    }
+
+    /// The traffic on these links so far.
+    pub fn counters(&self) -> LinkCounters {
+        self.shared.peers.counters.read()
+    }
+
+    /// How long round trips to each peer took. Former members are left out, so the list does not grow.
+    pub fn round_trips(&self) -> Vec<(NodeId, Arc<Histogram>)> {
+        let of = |id: &NodeId| Some((*id, Arc::clone(&self.shared.peers.get(*id)?.round_trips)));
+        self.dialers.keys().filter_map(of).collect()
+    }
+
+    /// The links that are currently refused, by a peer or by this replica, and why: one sentence each.
+    pub fn refusals(&self) -> Vec<String> {
+        self.shared.peers.refusals.descriptions()
+    }
+
+    /// The peers to which all of this replica's streams are open, in ascending order. A partition does not affect this.
+    pub fn connected(&self) -> Vec<NodeId> {
+        self.shared.peers.connected()
+    }
+}
+
+impl<P: Wire> Drop for Links<P> {
+    fn drop(&mut self) {
+        self.server.close();
+    }
+}

@@ -1,0 +1,232 @@
+//! [`Clients`]: the streams that clients open to this replica.
+//!
+//! Unlike peers, clients come and go, and a replica never connects to them. Messages to a client are sent on the
+//! streams that it has open at that moment.
+//!
+//! Several processes may share a client's key. If all of them got every reply, the work for each would grow with their number.
+//! So a reply goes only to the processes whose last request was from the same [incarnation](Wire::incarnation). If there is
+//! none, all get it, and recognise their own by the request ids.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use consensusctl_core::transport::{Lane, Wire};
+use consensusctl_core::{KeyChanges, NodeId};
+use consensusctl_engine::telemetry::Recorder;
+use tokio::task::AbortHandle;
+use tokio_stream::StreamExt as _;
+use tonic::{Status, Streaming};
+
+use super::inbox::InboxSender;
+use super::peer::Outgoing;
+use super::queue::{Bounds, Queue};
+use super::receiver::MessageReceiver;
+use crate::transport::connection::run_state::RunState;
+use crate::transport::counters::Counters;
+use crate::transport::faults::filter::{Filtered, LinkContext};
+use crate::transport::faults::{Direction, LinkFaults};
+
+/// How many streams a client may have open on one lane: more than the number of processes that share a key in practice.
+/// One more ends the oldest.
+const CLIENT_STREAMS: usize = 64;
+
+/// The queue of a stream whose client reads slowly or not at all: one window of replies. A client that stopped reading
+/// asks again. A single reply may exceed the limit in bytes. The streams of one client share the memory of their
+/// replies.
+const CLIENT_QUEUE: Bounds = Bounds { messages: 4096, bytes: 4 * 1024 * 1024 };
+
+/// One of the processes that have a client's key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClientProcess {
+    pub(crate) id: NodeId,
+    /// The random number with which it opens all its streams.
+    pub(crate) instance: u64,
+}
+
+/// All clients that have a key, and their streams.
+pub(crate) struct Clients<P: Wire> {
+    /// The clients that the cluster started with.
+    founding: BTreeSet<NodeId>,
+    /// What the links of all clients share.
+    context: LinkContext,
+    checker: P::Checker,
+    inbox: InboxSender<P::Message>,
+    streams: Mutex<Streams<P>>,
+}
+
+struct Streams<P: Wire> {
+    /// The keys that have changed since the cluster started.
+    key_changes: KeyChanges,
+    receivers: BTreeMap<NodeId, Arc<MessageReceiver<P>>>,
+    /// How many streams were ever opened.
+    opened: u64,
+    /// Open streams by client, lane and number, so that the oldest of each client and lane comes first.
+    open: BTreeMap<(NodeId, usize, u64), OpenStream<P::Message>>,
+}
+
+struct OpenStream<M> {
+    queue: Queue<M>,
+    reader: AbortHandle,
+    /// The process that opened it.
+    instance: u64,
+    /// The last incarnation that a message on it has named; 0 if there was none.
+    incarnation: Arc<AtomicU64>,
+}
+
+impl<P: Wire> Clients<P> {
+    /// Accepts the clients `ids`. Their messages are checked by `checker` and put into `inbox`. Link faults do not
+    /// apply to clients, only to members.
+    pub(crate) fn new(
+        ids: BTreeSet<NodeId>,
+        run_state: &RunState,
+        (counters, recorder): (&Arc<Counters>, &Recorder),
+        checker: &P::Checker,
+        inbox: &InboxSender<P::Message>,
+    ) -> Self {
+        let (run_state, faults, counters) = (run_state.clone(), LinkFaults::default(), Arc::clone(counters));
+        let context =
+            LinkContext { peer: NodeId::ZERO, run_state, faults, counters, recorder: recorder.clone() };
+        let streams = Streams {
+            key_changes: KeyChanges::new(),
+            receivers: BTreeMap::new(),
+            opened: 0,
+            open: BTreeMap::new(),
+        };
+        Self {
+            founding: ids,
+            context,
+            checker: checker.clone(),
+            inbox: inbox.clone(),
+            streams: Mutex::new(streams),
+        }
+    }
+
+    /// The keys that have changed since the cluster started.
+    pub(crate) fn key_changes(&self) -> KeyChanges {
+        self.lock().key_changes.clone()
+    }
+
+    /// Replaces them. Streams that were opened with an earlier key end, or its holder would still get the client's replies.
+    pub(crate) fn set_key_changes(&self, changes: &KeyChanges) {
+        let mut streams = self.lock();
+        let before = std::mem::replace(&mut streams.key_changes, changes.clone());
+        for (_, stream) in streams.open.extract_if(.., |(id, ..), _| before.get(id) != changes.get(id)) {
+            stream.end(Status::failed_precondition("the client's key was replaced or revoked"));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Streams<P>> {
+        self.streams.lock().expect("no panic while the lock is held")
+    }
+
+    /// Whether the cluster started without clients that have a key.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.founding.is_empty()
+    }
+
+    /// Whether `id` is a client that has a key. The operator is one, too.
+    pub(crate) fn knows(&self, id: NodeId) -> bool {
+        self.lock().key_changes.get(&id).map_or_else(|| self.founding.contains(&id), Option::is_some)
+    }
+
+    /// Sends a message on the streams that the client has open on the message's lane, or drops it if there is none.
+    pub(crate) fn send(&self, to: NodeId, message: &P::Message) {
+        let Lane::Response(lane) = P::lane(message) else {
+            return self.context.counters.dropped_unconnected(1);
+        };
+        let streams = self.lock();
+        let recipients = streams.recipients(to, lane, P::incarnation(message));
+        for stream in &recipients {
+            stream.queue.push(message.clone());
+        }
+        if recipients.is_empty() {
+            self.context.counters.dropped_unconnected(1);
+        }
+    }
+
+    /// Accepts a stream, with its number, from a known client. A task reads the incoming messages; the returned stream carries the
+    /// outgoing ones.
+    pub(crate) fn accept(
+        self: &Arc<Self>,
+        ClientProcess { id: client, instance }: ClientProcess,
+        lane: usize,
+        (arriving, stream): (Streaming<P::Message>, u32),
+    ) -> Outgoing<P::Message> {
+        let mut streams = self.lock();
+        let receiver = Arc::clone(streams.receivers.entry(client).or_insert_with(|| {
+            let context = LinkContext { peer: client, ..self.context.clone() };
+            Arc::new(MessageReceiver::new(context, self.checker.clone(), self.inbox.clone()))
+        }));
+        let queue = Queue::new(Arc::clone(&self.context.counters), CLIENT_QUEUE);
+        let (drain, guard) = queue.open();
+        let outgoing = Filtered::new(drain, receiver.context.clone(), Direction::Out, lane, stream);
+        streams.opened += 1;
+        let key = (client, lane, streams.opened);
+        let incarnation = Arc::new(AtomicU64::new(0));
+        let last = Arc::clone(&incarnation);
+        let arriving = arriving.map(move |message| {
+            if let Some(named) = message.as_ref().ok().and_then(P::incarnation) {
+                last.store(named, Ordering::Relaxed);
+            }
+            message
+        });
+        let clients = Arc::clone(self);
+        let task = tokio::spawn(async move {
+            let why = receiver.read_stream(arriving, Lane::Request(lane), stream).await;
+            tracing::debug!(target: crate::transport::LOG, %client, rpc = P::LANES[lane], reason = why.message(), "a client's stream ended");
+            guard.end(why);
+            clients.lock().open.remove(&key);
+        });
+        streams.open.insert(key, OpenStream { queue, reader: task.abort_handle(), instance, incarnation });
+        streams.end_oldest(client, lane);
+        outgoing
+    }
+
+    /// Ends all streams.
+    pub(crate) fn close(&self) {
+        for stream in std::mem::take(&mut self.lock().open).into_values() {
+            stream.reader.abort();
+        }
+    }
+}
+
+impl<M: consensusctl_core::Message> OpenStream<M> {
+    fn end(self, why: Status) {
+        self.queue.close(why);
+        self.reader.abort();
+    }
+}
+
+impl<P: Wire> Streams<P> {
+    /// A client's streams on a lane. If some are from processes that are known to have this incarnation, only those.
+    fn recipients(
+        &self,
+        client: NodeId,
+        lane: usize,
+        incarnation: Option<u64>,
+    ) -> Vec<&OpenStream<P::Message>> {
+        let on = |first, last| {
+            self.open.range((client, first, 0)..=(client, last, u64::MAX)).map(|(_, stream)| stream)
+        };
+        let asking = on(0, usize::MAX)
+            .filter(|stream| Some(stream.incarnation.load(Ordering::Relaxed)) == incarnation);
+        let instances: Vec<u64> = asking.map(|stream| stream.instance).collect();
+        let known: Vec<_> = on(lane, lane).filter(|stream| instances.contains(&stream.instance)).collect();
+        if known.is_empty() { on(lane, lane).collect() } else { known }
+    }
+
+    /// Ends the oldest stream on a client's lane if there are too many.
+    fn end_oldest(&mut self, client: NodeId, lane: usize) {
+        let mut keys = self.open.range((client, lane, 0)..=(client, lane, u64::MAX)).map(|(key, _)| *key);
+        let oldest = keys.next();
+        if keys.count() < CLIENT_STREAMS {
+            return;
+        }
+        if let Some(oldest) = oldest.and_then(|oldest| self.open.remove(&oldest)) {
+            oldest.end(Status::resource_exhausted(format!(
+                "closed for a newer stream: a client may have at most {CLIENT_STREAMS} streams for each RPC"
+            )));
+        }
+    }
+}

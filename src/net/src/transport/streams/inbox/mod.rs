@@ -1,0 +1,253 @@
+//! Messages that have arrived but are not yet handled: one queue for each sender, emptied in turn.
+//!
+//! With a single queue, the fastest sender would delay all others: the votes of the other replicas would wait behind a
+//! thousand messages from one that floods. So each sender has its own queue with its own limit, and the reader takes a
+//! few messages from each in turn. While a sender's queue is full, its streams are not read, and HTTP/2 holds back that
+//! sender only.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use consensusctl_core::{Checked, Message, NodeId};
+use consensusctl_engine::telemetry::MessageId;
+use tokio::sync::Notify;
+
+use crate::transport::connection::endpoint::MAX_MESSAGE_BYTES;
+
+/// How many bytes one sender may have waiting, unless a single message is larger. The same as the limit of its queue at
+/// the other end.
+const SENDER_BYTES: usize = MAX_MESSAGE_BYTES;
+
+/// How many messages are taken from one sender before it is the next one's turn. This fits the votes for a slot and
+/// what comes with them, and limits how long a sender with a full queue can make the others wait.
+const MESSAGES_PER_TURN: usize = 16;
+
+/// How many messages of one sender a single call of [`Inbox::recv_many`] takes. Messages that arrive in the meantime
+/// have to wait until these are handled.
+const MAX_PER_SENDER: usize = 128;
+
+/// A checked message and its sender.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Received<M> {
+    /// The sender.
+    pub from: NodeId,
+    /// Identifies the message on its link.
+    pub id: MessageId,
+    /// The message.
+    pub message: Checked<M>,
+}
+
+/// Creates an inbox in which up to `messages` messages of each sender may wait.
+pub fn inbox<M: Message>(messages: usize) -> (InboxSender<M>, Inbox<M>) {
+    let state = State { queues: BTreeMap::new(), turns: VecDeque::new(), senders: 1, closed: false };
+    let shared = Arc::new(Shared { state: Mutex::new(state), arrived: Notify::new(), messages });
+    (InboxSender(Arc::clone(&shared)), Inbox(shared))
+}
+
+/// The sending half of an inbox. Cheap to clone; when the last clone is dropped, the inbox ends.
+#[derive(Debug)]
+pub struct InboxSender<M>(Arc<Shared<M>>);
+
+/// The receiving half.
+#[derive(Debug)]
+pub struct Inbox<M>(Arc<Shared<M>>);
+
+/// The receiving half of the inbox was dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Closed;
+
+#[derive(Debug)]
+struct Shared<M> {
+    state: Mutex<State<M>>,
+    arrived: Notify,
+    messages: usize,
+}
+
+#[derive(Debug)]
+struct State<M> {
+    /// One queue for each sender so far. There are few, since all are members or clients with keys.
+    queues: BTreeMap<NodeId, SenderQueue<M>>,
+    /// The senders whose queue is not empty, in the order of their turns.
+    turns: VecDeque<NodeId>,
+    senders: usize,
+    closed: bool,
+}
+
+/// The waiting messages of one sender.
+#[derive(Debug)]
+struct SenderQueue<M> {
+    waiting: VecDeque<Received<M>>,
+    bytes: usize,
+    /// Refused messages that were not yet reported.
+    refused: u64,
+    room: Arc<Notify>,
+}
+
+impl<M> Default for SenderQueue<M> {
+    fn default() -> Self {
+        Self { waiting: VecDeque::new(), bytes: 0, refused: 0, room: Arc::default() }
+    }
+}
+
+impl<M> Shared<M> {
+    fn lock(&self) -> MutexGuard<'_, State<M>> {
+        self.state.lock().expect("no panic while the lock is held")
+    }
+}
+
+impl<M> Clone for InboxSender<M> {
+    fn clone(&self) -> Self {
+        self.0.lock().senders += 1;
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<M> Drop for InboxSender<M> {
+    fn drop(&mut self) {
+        let mut state = self.0.lock();
+        state.senders -= 1;
+        if state.senders == 0 {
+            self.0.arrived.notify_one();
+        }
+    }
+}
+
+impl<M> Drop for Inbox<M> {
+    fn drop(&mut self) {
+        let mut state = self.0.lock();
+        state.closed = true;
+        state.queues.values().for_each(|queue| queue.room.notify_waiters());
+    }
+}
+
+impl<M: Message> InboxSender<M> {
+    /// Puts a message into its sender's queue. Waits while the queue is full.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the receiving half was dropped.
+    pub async fn send(&self, received: Received<M>) -> Result<(), Closed> {
+        let mut received = Some(received);
+        loop {
+            let room = match self.try_send(&mut received) {
+                Ok(()) => return Ok(()),
+                Err(SendFailure::Closed) => return Err(Closed),
+                Err(SendFailure::Full(room)) => room,
+            };
+            let mut freed = std::pin::pin!(room.notified());
+            freed.as_mut().enable();
+            // There may have been room before this task registered for the notification.
+            match self.try_send(&mut received) {
+                Ok(()) => return Ok(()),
+                Err(SendFailure::Closed) => return Err(Closed),
+                Err(SendFailure::Full(_)) => freed.await,
+            }
+        }
+    }
+
+    fn try_send(&self, received: &mut Option<Received<M>>) -> Result<(), SendFailure> {
+        let mut state = self.0.lock();
+        if state.closed {
+            return Err(SendFailure::Closed);
+        }
+        let Some(message) = received.take() else { return Ok(()) };
+        let (from, size) = (message.from, message.message.get().size());
+        let queue = state.queues.entry(from).or_default();
+        let full = queue.waiting.len() >= self.0.messages || queue.bytes + size > SENDER_BYTES;
+        if full && !queue.waiting.is_empty() {
+            *received = Some(message);
+            return Err(SendFailure::Full(Arc::clone(&queue.room)));
+        }
+        queue.bytes += size;
+        queue.waiting.push_back(message);
+        if queue.waiting.len() == 1 {
+            state.turns.push_back(from);
+        }
+        drop(state);
+        self.0.arrived.notify_one();
+        Ok(())
+    }
+
+    /// Counts a refused message, for [`Inbox::take_refused`].
+    pub(crate) fn refused(&self, from: NodeId) {
+        let mut state = self.0.lock();
+        let queue = state.queues.entry(from).or_default();
+        queue.refused = queue.refused.saturating_add(1);
+    }
+}
+
+/// Why a message was not accepted.
+enum SendFailure {
+    /// The sender's queue is full. The notification comes when it has room.
+    Full(Arc<Notify>),
+    Closed,
+}
+
+impl<M: Message> Inbox<M> {
+    /// Takes up to `limit` messages, from all senders in turn, and waits until there is at least one. Returns their
+    /// number: 0 if there will be no more.
+    pub async fn recv_many(&mut self, into: &mut Vec<Received<M>>, limit: usize) -> usize {
+        loop {
+            let count = self.take(into, limit);
+            if count > 0 || self.is_ended() {
+                return count;
+            }
+            self.0.arrived.notified().await;
+        }
+    }
+
+    /// Takes the next message. Waits until there is one; returns `None` if there will be no more.
+    pub async fn recv(&mut self) -> Option<Received<M>> {
+        let mut one = Vec::with_capacity(1);
+        self.recv_many(&mut one, 1).await;
+        one.pop()
+    }
+
+    /// Takes a message if one has already arrived.
+    pub fn try_recv(&mut self) -> Option<Received<M>> {
+        let mut one = Vec::with_capacity(1);
+        self.take(&mut one, 1);
+        one.pop()
+    }
+
+    /// Takes the messages that have already arrived: up to `limit`, and up to `MAX_PER_SENDER` of each sender.
+    pub fn take(&mut self, into: &mut Vec<Received<M>>, limit: usize) -> usize {
+        let mut state = self.0.lock();
+        let State { queues, turns, .. } = &mut *state;
+        let mut taken: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let (before, mut passed) = (into.len(), 0);
+        while into.len() - before < limit && passed < turns.len() {
+            let Some(from) = turns.pop_front() else { break };
+            let Some(queue) = queues.get_mut(&from) else { continue };
+            let from_sender = taken.entry(from).or_default();
+            let count =
+                MESSAGES_PER_TURN.min(limit - (into.len() - before)).min(MAX_PER_SENDER - *from_sender);
+            *from_sender += count;
+            passed = if count == 0 { passed + 1 } else { 0 };
+            for received in queue.waiting.drain(..count.min(queue.waiting.len())) {
+                queue.bytes -= received.message.get().size();
+                into.push(received);
+            }
+            queue.room.notify_waiters();
+            if !queue.waiting.is_empty() {
+                turns.push_back(from);
+            }
+        }
+        into.len() - before
+    }
+
+    /// How many messages of each sender were refused since the last call.
+    pub fn take_refused(&mut self) -> Vec<(NodeId, u64)> {
+        let mut state = self.0.lock();
+        let refused = |(id, queue): (&NodeId, &mut SenderQueue<M>)| (*id, std::mem::take(&mut queue.refused));
+        state.queues.iter_mut().map(refused).filter(|(_, count)| *count > 0).collect()
+    }
+
+    fn is_ended(&self) -> bool {
+        let state = self.0.lock();
+        state.senders == 0 && state.turns.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests;

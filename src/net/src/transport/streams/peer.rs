@@ -1,0 +1,122 @@
+//! The state that a replica keeps for one peer.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use consensusctl_core::transport::{Lane, Wire};
+use consensusctl_engine::telemetry::Histogram;
+use tokio::sync::Notify;
+
+use super::inbox::InboxSender;
+use super::queue::{Drain, PEER_QUEUE, Queue, StreamGuard};
+use super::receiver::MessageReceiver;
+use crate::transport::counters::Counters;
+use crate::transport::faults::Direction;
+use crate::transport::faults::filter::{Filtered, LinkContext};
+use crate::transport::handshake::refusals::Refusals;
+
+/// One peer: its queues, and what its streams share.
+pub(crate) struct Peer<P: Wire> {
+    pub(crate) receiver: MessageReceiver<P>,
+    /// The lanes that this side opens.
+    pub(crate) lanes: Vec<usize>,
+    /// One queue for each of [`Wire::LANES`], for the streams that this replica opens.
+    requests: Vec<Queue<P::Message>>,
+    /// The same for the streams that the peer opens.
+    responses: Vec<Queue<P::Message>>,
+    /// Notified when the peer has opened a stream: it is up, so the next attempt to connect can start now.
+    pub(crate) retry_now: Notify,
+    /// How many of the streams that this replica opened are up.
+    open_lanes: AtomicUsize,
+    pub(crate) refusals: Arc<Refusals>,
+    /// Whether it has said that this replica was removed from the cluster.
+    pub(crate) reports_removal: AtomicBool,
+    /// The address in its last greeting, until that is used.
+    address: Mutex<Option<String>>,
+    /// How long probes took to the peer and back.
+    pub(crate) round_trips: Arc<Histogram>,
+}
+
+/// The outgoing messages of one stream.
+pub(crate) type Outgoing<M> = Filtered<Drain<M>, M>;
+
+impl<P: Wire> Peer<P> {
+    pub(crate) fn new(
+        context: LinkContext,
+        lanes: Vec<usize>,
+        checker: P::Checker,
+        inbox: InboxSender<P::Message>,
+        refusals: Arc<Refusals>,
+    ) -> Self {
+        let queues =
+            || P::LANES.iter().map(|_| Queue::new(Arc::clone(&context.counters), PEER_QUEUE)).collect();
+        Self {
+            requests: queues(),
+            responses: queues(),
+            retry_now: Notify::new(),
+            open_lanes: AtomicUsize::new(0),
+            refusals,
+            reports_removal: AtomicBool::new(false),
+            address: Mutex::default(),
+            round_trips: Arc::default(),
+            lanes,
+            receiver: MessageReceiver::new(context, checker, inbox),
+        }
+    }
+
+    pub(crate) fn counters(&self) -> &Arc<Counters> {
+        self.receiver.counters()
+    }
+
+    pub(crate) fn context(&self) -> &LinkContext {
+        &self.receiver.context
+    }
+
+    /// Replaces the address that the peer has named, and returns the previous one.
+    pub(crate) fn replace_address(&self, address: Option<String>) -> Option<String> {
+        std::mem::replace(&mut self.address.lock().unwrap_or_else(PoisonError::into_inner), address)
+    }
+
+    fn queue(&self, lane: Lane) -> &Queue<P::Message> {
+        match lane {
+            Lane::Request(number) => &self.requests[number],
+            Lane::Response(number) => &self.responses[number],
+        }
+    }
+
+    pub(crate) fn send(&self, message: P::Message) {
+        self.queue(P::lane(&message)).push(message);
+    }
+
+    /// Whether messages are queued for a stream that is up.
+    pub(crate) fn is_sending(&self) -> bool {
+        self.is_connected() && self.requests.iter().any(|queue| !queue.is_empty())
+    }
+
+    /// Opens the outgoing half of a stream, which ends any older one. It lasts as long as the [`StreamGuard`].
+    /// `stream` is its number.
+    pub(crate) fn open(&self, lane: Lane, stream: u32) -> (Outgoing<P::Message>, StreamGuard<P::Message>) {
+        let (drain, guard) = self.queue(lane).open();
+        (Filtered::new(drain, self.context().clone(), Direction::Out, lane.number(), stream), guard)
+    }
+
+    /// Whether all streams that this replica opens are up.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.open_lanes.load(Ordering::Acquire) == self.lanes.len()
+    }
+
+    /// Counts a stream as up until the guard is dropped.
+    pub(crate) fn count_open_lane(&self) -> OpenLane<'_> {
+        self.open_lanes.fetch_add(1, Ordering::AcqRel);
+        OpenLane(&self.open_lanes)
+    }
+}
+
+/// A stream that is up.
+pub(crate) struct OpenLane<'a>(&'a AtomicUsize);
+
+impl Drop for OpenLane<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}

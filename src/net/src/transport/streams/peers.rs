@@ -1,0 +1,91 @@
+//! [`Peers`]: the peers of a replica. They change with the members of the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use consensusctl_core::NodeId;
+use consensusctl_core::transport::Wire;
+use consensusctl_engine::telemetry::Recorder;
+
+use super::inbox::InboxSender;
+use super::peer::Peer;
+use crate::transport::connection::run_state::RunState;
+use crate::transport::counters::Counters;
+use crate::transport::faults::LinkFaults;
+use crate::transport::faults::filter::LinkContext;
+use crate::transport::handshake::refusals::Refusals;
+
+/// Everyone who is or was a peer since the replica started, and what their links share.
+pub(crate) struct Peers<P: Wire> {
+    /// Locked only for a look-up, and to add a peer.
+    known: RwLock<BTreeMap<NodeId, Arc<Peer<P>>>>,
+    /// The former members.
+    removed: RwLock<BTreeSet<NodeId>>,
+    pub(crate) run_state: RunState,
+    pub(crate) faults: LinkFaults,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) recorder: Recorder,
+    pub(crate) refusals: Arc<Refusals>,
+    pub(crate) checker: P::Checker,
+    pub(crate) inbox: InboxSender<P::Message>,
+}
+
+impl<P: Wire> Peers<P> {
+    pub(crate) fn new(
+        run_state: RunState,
+        faults: LinkFaults,
+        (counters, recorder): (Arc<Counters>, Recorder),
+        checker: P::Checker,
+        inbox: InboxSender<P::Message>,
+    ) -> Self {
+        let (known, removed, refusals) = (RwLock::default(), RwLock::default(), Arc::default());
+        Self { known, removed, run_state, faults, counters, recorder, refusals, checker, inbox }
+    }
+
+    pub(crate) fn get(&self, id: NodeId) -> Option<Arc<Peer<P>>> {
+        self.known.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+    }
+
+    /// The peer with this id, which is added if it is new.
+    pub(crate) fn add(&self, id: NodeId) -> Arc<Peer<P>> {
+        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let peer = known.entry(id).or_insert_with(|| {
+            let context = LinkContext {
+                peer: id,
+                run_state: self.run_state.clone(),
+                faults: self.faults.clone(),
+                counters: Arc::clone(&self.counters),
+                recorder: self.recorder.clone(),
+            };
+            let lanes = (0..P::LANES.len()).collect();
+            let (checker, inbox) = (self.checker.clone(), self.inbox.clone());
+            Arc::new(Peer::new(context, lanes, checker, inbox, Arc::clone(&self.refusals)))
+        });
+        Arc::clone(peer)
+    }
+
+    pub(crate) fn is_removed(&self, id: NodeId) -> bool {
+        self.removed.read().unwrap_or_else(PoisonError::into_inner).contains(&id)
+    }
+
+    pub(crate) fn note_removed(&self, ids: &BTreeSet<NodeId>) {
+        self.removed.write().unwrap_or_else(PoisonError::into_inner).extend(ids);
+    }
+
+    /// The peers that have said that this replica was removed.
+    pub(crate) fn reporting_removal(&self) -> BTreeSet<NodeId> {
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        known
+            .iter()
+            .filter(|(_, peer)| peer.reports_removal.load(Ordering::Relaxed))
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    /// The peers to which all of this replica's streams are open, in ascending order.
+    pub(crate) fn connected(&self) -> Vec<NodeId> {
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        known.iter().filter(|(_, peer)| peer.is_connected()).map(|(id, _)| *id).collect()
+    }
+}

@@ -1,0 +1,123 @@
+//! Requests and answers change threads in batches.
+//!
+//! Waking another thread takes longer than most of what that thread then does for a request. It also makes batches small:
+//! the core would begin with the first call of a packet while the others are still being decoded, and send, sync and sign
+//! for each of them separately. So requests gather on the threads that serve clients, until the other tasks there have had
+//! a turn. Answers return to these threads together. Nothing waits for a timer.
+
+use std::collections::BTreeMap;
+use std::sync::mpsc;
+
+use consensusctl_engine::{ExecutorWork, Ticket};
+use consensusctl_kv as kv;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::task::yield_now;
+
+use crate::messages::{Call, Request, ToStore};
+use crate::reply::{Answer, NodeError, Reply};
+use crate::runtime::CLIENT_THREADS;
+
+/// The largest batch. This limits how long the receiver's other work waits for it.
+const MAX_BATCH: usize = 256;
+
+/// Passes items to another thread. The permits of requests limit how many can wait.
+#[derive(Debug)]
+pub(crate) struct Batcher<R: Receiver> {
+    receiver: R,
+    waiting: UnboundedSender<R::Item>,
+}
+
+/// Where batches go.
+pub(crate) trait Receiver: Clone + Send + 'static {
+    type Item: Send;
+
+    fn take(&self, batch: Vec<Self::Item>) -> Result<(), NodeError>;
+}
+
+impl Receiver for UnboundedSender<Request> {
+    type Item = Call;
+
+    fn take(&self, batch: Vec<Call>) -> Result<(), NodeError> {
+        self.send(Request::Calls(batch)).map_err(|_| NodeError::Stopped)
+    }
+}
+
+impl Receiver for mpsc::Sender<ToStore> {
+    type Item = (ExecutorWork, Reply);
+
+    fn take(&self, batch: Vec<Self::Item>) -> Result<(), NodeError> {
+        self.send(ToStore::Reads(batch)).map_err(|_| NodeError::Stopped)
+    }
+}
+
+impl<R: Receiver> Batcher<R> {
+    /// Starts a task that runs until this is dropped, or the receiver has stopped.
+    pub(crate) fn start(receiver: R) -> Self {
+        let (waiting, mut arrived) = unbounded_channel();
+        let batcher = Self { receiver: receiver.clone(), waiting };
+        CLIENT_THREADS.spawn(async move {
+            while let Some(first) = arrived.recv().await {
+                if arrived.len() < MAX_BATCH {
+                    yield_now().await;
+                }
+                let others = std::iter::from_fn(|| arrived.try_recv().ok());
+                if receiver.take(std::iter::once(first).chain(others).take(MAX_BATCH).collect()).is_err() {
+                    return;
+                }
+            }
+        });
+        batcher
+    }
+
+    /// Passes an item on: immediately if it `is_alone` at the node, because then there is nothing to wait for.
+    pub(crate) fn send(&self, item: R::Item, is_alone: bool) -> Result<(), NodeError> {
+        if is_alone {
+            return self.receiver.take(vec![item]);
+        }
+        self.waiting.send(item).map_err(|_| NodeError::Stopped)
+    }
+}
+
+/// Sends answers to those of their callers that are `waiting`.
+pub(crate) fn answer_all(
+    answers: &mut Vec<(Ticket, kv::Reply)>,
+    waiting: &mut BTreeMap<Ticket, Reply>,
+    epoch: u64,
+) {
+    let with_caller = |(ticket, reply)| Some((waiting.remove(&ticket)?, Answer { reply, epoch }));
+    let answers: Vec<_> = answers.drain(..).filter_map(with_caller).collect();
+    let are_several = answers.len() > 1;
+    let send = move || answers.into_iter().for_each(|(reply, answer)| reply.send(Ok(answer)));
+    if are_several {
+        CLIENT_THREADS.spawn(async move { send() });
+    } else {
+        send();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Receiver for mpsc::Sender<Vec<usize>> {
+        type Item = usize;
+
+        fn take(&self, batch: Vec<usize>) -> Result<(), NodeError> {
+            self.send(batch).map_err(|_| NodeError::Stopped)
+        }
+    }
+
+    #[test]
+    fn all_items_arrive_in_order_and_in_limited_batches() {
+        let (receiver, arrived) = mpsc::channel::<Vec<usize>>();
+        let batcher = Batcher::start(receiver);
+        batcher.send(0, true).unwrap();
+        assert_eq!(arrived.try_recv(), Ok(vec![0]), "an item that is alone does not wait");
+        let items = 1..10 * MAX_BATCH;
+        let sent = items.clone();
+        CLIENT_THREADS.spawn(async move { sent.for_each(|item| batcher.send(item, false).unwrap()) });
+        let arrived: Vec<_> = arrived.iter().collect();
+        assert!(arrived.iter().all(|batch| batch.len() <= MAX_BATCH));
+        assert_eq!(arrived.concat(), items.collect::<Vec<_>>());
+    }
+}

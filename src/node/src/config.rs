@@ -1,0 +1,168 @@
+//! The settings of a node.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use consensusctl_core::transport::Subject;
+use consensusctl_core::{
+    Answers, Configuration, DataId, Keys, Misbehaviour, NodeId, Protocol, Scheme, SecretKey,
+    TrustedCheckpoint,
+};
+use consensusctl_engine::telemetry::{Version, WireVersions};
+use consensusctl_kv::HistoryLimits;
+use consensusctl_net::tls::{Authority, ClientPolicy, Credentials};
+use consensusctl_net::transport::Rule;
+use consensusctl_wal::{DiskFault, WalOptions};
+
+use crate::runtime::clock::wall_time;
+
+/// The default for how long a request may wait before it is rejected. etcd's own limit is five seconds plus two
+/// election timeouts.
+pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A member of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// Its id.
+    pub id: NodeId,
+    /// The address on which it listens for peers, clients and control, as `host:port`.
+    pub address: String,
+}
+
+/// How large the store may become, and how much of its history is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreLimits {
+    /// The [memory](consensusctl_kv::Store::memory) that the store may need, in bytes. Above it, writes that add data are refused until an
+    /// operator has made space and disarmed the alarm.
+    pub quota: u64,
+    /// The history that is kept. Without limits, it is kept until a client compacts it.
+    pub history: HistoryLimits,
+}
+
+impl Default for StoreLimits {
+    /// No automatic compaction, and a quota that suits small machines.
+    fn default() -> Self {
+        Self { quota: 256 << 20, history: HistoryLimits::default() }
+    }
+}
+
+/// The settings of a node.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    /// This node's id, one of `members`.
+    pub id: NodeId,
+    /// The cluster's name, for display.
+    pub cluster_name: String,
+    /// The cluster's id. Data and peers with another id are refused.
+    pub cluster_id: u64,
+    /// All members, in ascending order of ids.
+    pub members: Vec<Member>,
+    /// The members that the cluster started with.
+    pub founding: Configuration,
+    /// The node's credentials for TLS.
+    pub credentials: Credentials,
+    /// Which clients may connect.
+    pub clients: ClientPolicy,
+    /// The node's secret key, and the public ones of all founding members and clients. Empty if the protocol does not use
+    /// keys.
+    pub keys: Keys,
+    /// The node's data directory.
+    pub data_dir: PathBuf,
+    /// The id of the data directory if it is empty and may be initialised: [`DataId::FOUNDING`] for a new cluster, a random
+    /// one for a node that joins, or that has lost its data.
+    pub create: Option<DataId>,
+    /// A file outside the data directory in which the node writes down how far it is, so that it notices if the directory is
+    /// replaced by an older copy.
+    pub anchor: Option<PathBuf>,
+    /// Whether faults may be injected into this node.
+    pub laboratory: bool,
+    /// Whether to record what happens, for those who want to see it.
+    pub record_events: bool,
+    /// How long a request may wait before it is rejected.
+    pub request_timeout: Duration,
+    /// The log's settings.
+    pub wal: WalOptions,
+    /// How large the store may become.
+    pub store: StoreLimits,
+    /// The protocol's own section of the configuration.
+    pub options: toml::Table,
+    /// Peers that are blocked from the start.
+    pub blocked: Vec<NodeId>,
+    /// Link faults that apply from the start.
+    pub link_rules: Vec<Rule>,
+    /// The disk fault that applies from the start.
+    pub disk_fault: DiskFault,
+    /// The replica's misbehaviour, if any.
+    pub misbehaviour: Option<Misbehaviour>,
+}
+
+impl NodeConfig {
+    /// The settings for each member of a new cluster: one for each address (`host:port`), with ids from 1, and with its data in
+    /// a folder below `dir`. It generates a cluster id, a CA with a certificate for each member, and signing keys if `P` needs
+    /// them. A member must get the same settings at every restart.
+    pub fn bootstrap<P: Protocol>(addresses: &[String], dir: &Path) -> io::Result<Vec<Self>> {
+        let member = |(id, address): (u64, &String)| Member { id: NodeId(id), address: address.clone() };
+        let members: Vec<_> = (1..).zip(addresses).map(member).collect();
+        let (cluster_id, ca) =
+            (rand::random_range(1..=u64::MAX >> 1), Authority::generate().map_err(io::Error::other)?);
+        let new_key = |member: &Member| (member.id, SecretKey::from_seed(Scheme::Ed25519, rand::random()));
+        let secrets: BTreeMap<_, _> =
+            members.iter().filter(|_| P::ANSWERS == Answers::ByVote).map(new_key).collect();
+        let public: BTreeMap<_, _> = secrets.iter().map(|(id, key)| (*id, key.public())).collect();
+        let trusted =
+            TrustedCheckpoint { min_faults: P::most_liars(members.len()), ..TrustedCheckpoint::default() };
+        let keys = |secret: &SecretKey| Keys::new(secret.clone(), public.clone()).trusting(trusted);
+        let config = |Member { id, address }: &Member| {
+            let host = address.rsplit_once(':').map_or(&**address, |(host, _)| host);
+            let certificate = ca.issue_to_node(*id, [host]).map_err(io::Error::other)?;
+            Ok(Self {
+                id: *id,
+                cluster_name: P::NAME.to_owned(),
+                cluster_id,
+                members: members.clone(),
+                founding: Configuration::founding(
+                    members.iter().map(|member| (member.id, member.address.clone())),
+                ),
+                credentials: Credentials::of(Subject::Node(*id), &certificate).map_err(io::Error::other)?,
+                clients: ClientPolicy::default(),
+                keys: secrets.get(id).map(keys).unwrap_or_default(),
+                data_dir: dir.join(format!("node-{id}")),
+                create: Some(DataId::FOUNDING),
+                anchor: None,
+                laboratory: false,
+                record_events: true,
+                request_timeout: DEFAULT_REQUEST_TIMEOUT,
+                wal: WalOptions::default(),
+                store: StoreLimits::default(),
+                options: toml::Table::new(),
+                blocked: Vec::new(),
+                link_rules: Vec::new(),
+                disk_fault: DiskFault::Ok,
+                misbehaviour: None,
+            })
+        };
+        members.iter().map(config).collect()
+    }
+
+    /// This node's entry in `members`.
+    pub fn member(&self) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == self.id)
+    }
+}
+
+/// The version of this program.
+pub fn version() -> Version {
+    Version {
+        release: env!("CARGO_PKG_VERSION").to_owned(),
+        wire: WireVersions::OURS,
+        log_format: consensusctl_wal::FORMAT,
+        snapshot_format: consensusctl_kv::SNAPSHOT_FORMAT,
+    }
+}
+
+/// The id of a new data directory in a cluster that already exists.
+pub fn new_data_id() -> DataId {
+    DataId::new(wall_time().0, rand::random())
+}

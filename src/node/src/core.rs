@@ -1,0 +1,453 @@
+//! The core task: takes what has arrived, gives it to the sequencer, and dispatches the effects.
+
+use std::collections::BTreeMap;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use consensusctl_core::transport::Wire;
+use consensusctl_core::{
+    Answers, Committed, Configuration, Epoch, Index, LostCommit, Message as _, Misbehaviour, NodeId,
+    Pressure, Protocol, RequestId, Role, Shortage, TraceEvent,
+};
+use consensusctl_engine::telemetry::{EventKind, Happening, MessageId, MessageRecord, NodeStatus, Recorder};
+use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer, Ticket, telemetry};
+use consensusctl_net::transport::{BadAddress, Gate, Inbox, InboxSender, Links, Received};
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use crate::batches::answer_all;
+use crate::failure::NodeFailure;
+use crate::messages::{Call, QuietProgress, Request, ToArchive, ToLog, ToStore};
+use crate::reply::Reply;
+use crate::runtime::clock::Clock;
+use crate::runtime::counters::Counters;
+use crate::tasks::removals::Removals;
+use crate::tasks::rollback_markers::{SharedCommits, is_only_voter};
+
+/// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
+const MAX_BATCH: usize = 1024;
+
+/// How many requests of one pass are recorded. Under load, this shows the way of a few instead of filling the record with the
+/// beginnings of many.
+const MAX_RECORDED: usize = 2;
+
+/// A checked message from a peer.
+pub(crate) type Inbound<P> = Received<<P as Protocol>::Message>;
+
+/// The core's inputs.
+pub(crate) struct Inputs<P: Protocol> {
+    /// What the threads have done.
+    pub(crate) reports: UnboundedReceiver<Event<P>>,
+    pub(crate) messages: Inbox<P::Message>,
+    /// Keeps `messages` open in a cluster of one node, which has no links to do so.
+    pub(crate) _inbox: InboxSender<P::Message>,
+    pub(crate) requests: UnboundedReceiver<Request>,
+}
+
+/// The channels for work for the threads.
+#[derive(Clone, Debug)]
+pub(crate) struct Work {
+    pub(crate) log: std::sync::mpsc::Sender<ToLog>,
+    pub(crate) store: std::sync::mpsc::Sender<ToStore>,
+    pub(crate) archive: std::sync::mpsc::Sender<ToArchive>,
+}
+
+/// The core task's state.
+pub(crate) struct Core<P: Wire> {
+    pub(crate) sequencer: Sequencer<P>,
+    pub(crate) work: Work,
+    pub(crate) applied: QuietProgress,
+    pub(crate) links: Links<P>,
+    /// The members to which there are links.
+    pub(crate) configuration: Arc<Configuration>,
+    pub(crate) removals: Removals,
+    pub(crate) commits: SharedCommits,
+    /// The last command that an earlier run has acknowledged although it had an older copy.
+    pub(crate) lost: Option<Index>,
+    /// Ends the node.
+    pub(crate) failed: watch::Sender<Option<NodeFailure>>,
+    pub(crate) clock: Clock,
+    pub(crate) gate: Gate,
+    pub(crate) epoch: Arc<AtomicU64>,
+    /// The last known leader, and its epoch.
+    pub(crate) leader: Option<(NodeId, Epoch)>,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) recorder: Recorder,
+    /// The origin of the commands that this node replies to: its id and its current incarnation.
+    pub(crate) origin: (NodeId, u64),
+    /// The reply channels of requests that the protocol is working on.
+    pub(crate) waiting: BTreeMap<Ticket, Reply>,
+    pub(crate) effects: Effects<P>,
+    /// The replica's current misbehaviour, if any.
+    pub(crate) misbehaviour: Option<Misbehaviour>,
+}
+
+/// The inputs of one pass.
+struct InputBatch<P: Protocol> {
+    reports: Vec<Event<P>>,
+    messages: Vec<Inbound<P>>,
+    /// How many messages of each sender were refused in the meantime.
+    refused: Vec<(NodeId, u64)>,
+    requests: Vec<Request>,
+}
+
+impl<P: Wire> Core<P> {
+    /// Runs until its inputs are closed, or until it is dropped.
+    pub(crate) async fn run(mut self, mut inputs: Inputs<P>) {
+        let (reports, messages, refused, requests) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut batch = InputBatch { reports, messages, refused, requests };
+        // The deadline moves with most messages. Postponing a timer costs much less than replacing it.
+        let mut timer = pin!(sleep_until(Instant::now()));
+        while wait_for_input(&mut inputs, &mut batch, timer.as_mut(), self.due()).await {
+            if self.waiting.len() > 1 {
+                // Under load, other links probably have something, too.
+                tokio::task::yield_now().await;
+            }
+            take_arrived(&mut inputs, &mut batch);
+            self.gate.wait_until_open().await;
+            self.process(&mut batch);
+            self.follow_members();
+            self.follow_removals();
+            if self.dispatch_effects().is_err() {
+                return; // A thread has ended and logged why; the node is stopping.
+            }
+        }
+    }
+
+    /// Adjusts the links if the members have changed.
+    fn follow_members(&mut self) {
+        let configuration = self.sequencer.protocol().configuration();
+        if Arc::ptr_eq(configuration, &self.configuration) {
+            return;
+        }
+        self.configuration = Arc::clone(configuration);
+        if let Err(error) = follow(&mut self.links, &self.configuration) {
+            tracing::error!("{error}");
+        }
+    }
+
+    /// Cuts off former members, and ends the node if it is one.
+    fn follow_removals(&mut self) {
+        let (decided, links) = (self.sequencer.protocol().decided_configuration(), &mut self.links);
+        let Some(removed) = self.removals.look(self.clock.now(), decided, || links.reporting_removal())
+        else {
+            return;
+        };
+        links.cut_off(&removed);
+        if removed.contains(&self.origin.0) && self.failed.borrow().is_none() {
+            tracing::warn!("the node is stopping: {}", NodeFailure::Removed);
+            self.failed.send_replace(Some(NodeFailure::Removed));
+        }
+    }
+
+    /// The sequencer's next deadline.
+    fn due(&self) -> Option<Instant> {
+        self.sequencer.deadline().map(|time| self.clock.instant(time).into())
+    }
+
+    /// Passes a batch to the sequencer. Reports come first, since other inputs may be waiting for them. Then comes the
+    /// deadline if it has passed, so that a flood of messages cannot delay a heartbeat.
+    fn process(&mut self, batch: &mut InputBatch<P>) {
+        for report in batch.reports.drain(..) {
+            if let Event::Durable(lsn) = &report {
+                tracing::debug!(target: crate::STORAGE, "the log is durable up to record {lsn}");
+            }
+            self.handle(report);
+        }
+        if let Some(index) = self.applied.take() {
+            self.handle(Event::Applied { index, outcomes: Vec::new() });
+        }
+        if self.sequencer.deadline().is_some_and(|deadline| deadline <= self.clock.now()) {
+            self.handle(Event::Timeout);
+        }
+        for (from, count) in batch.refused.drain(..) {
+            self.sequencer.note_refused(self.clock.now(), from, count);
+        }
+        for Received { from, id, message } in batch.messages.drain(..) {
+            tracing::debug!(target: crate::MESSAGES, "{} from {from}", message.get().kind());
+            self.recorder.record(|| Happening::Received(MessageRecord::of(from, id, message.get())));
+            self.handle_caused(Event::Message { from, message }, Some((from, id)));
+        }
+        self.process_requests(batch);
+    }
+
+    fn process_requests(&mut self, batch: &mut InputBatch<P>) {
+        let mut calls = Vec::new();
+        for request in batch.requests.drain(..) {
+            match request {
+                Request::Calls(more) => calls.extend(more),
+                Request::Status(reply) => {
+                    let mut status = self.sequencer.status();
+                    status.why.extend(self.links.refusals());
+                    let lost = self.lost.map(|index| LostCommit { index: index.0, is_executed: false });
+                    status.lost = status.lost.or(lost);
+                    // The caller may have stopped waiting.
+                    let _ = reply.send(NodeStatus {
+                        replica: status,
+                        disk_full: self.sequencer.pressure() == Pressure::Full(Shortage::Disk),
+                        counters: self.counters.totals(self.links.counters()),
+                        misbehaviour: self.misbehaviour.clone(),
+                        ..NodeStatus::default()
+                    });
+                }
+                Request::RoundTrips(reply) => {
+                    let _ = reply.send(self.links.round_trips());
+                }
+                Request::Evidence(reply) => {
+                    let _ = reply.send(self.sequencer.protocol().evidence());
+                }
+                Request::LossReported => self.commits.lock().lost = None,
+                Request::TransferLeadership(to) => self.handle(Event::TransferLeadership(to)),
+                Request::Misbehave(how, reply) => {
+                    let _ = reply.send(self.misbehave(how));
+                }
+            }
+        }
+        self.process_calls(calls);
+    }
+
+    fn process_calls(&mut self, calls: Vec<Call>) {
+        let (mut proposals, mut reads) = (Vec::new(), Vec::new());
+        let mut recorded = if self.recorder.is_on() { 0 } else { MAX_RECORDED };
+        for call in calls {
+            match call {
+                // The caller gave up before the request was started.
+                Call::Propose(_, reply) | Call::Read(_, _, reply) if reply.is_abandoned() => {}
+                Call::Propose(proposal, mut reply) => {
+                    if recorded < MAX_RECORDED {
+                        recorded += 1;
+                        self.recorder.proposed(proposal.id, &proposal.command);
+                        reply.record(&self.recorder, telemetry::Request::Command(proposal.id));
+                    }
+                    self.waiting.insert(Ticket::Command(proposal.id), reply);
+                    proposals.push(proposal);
+                }
+                Call::Read(id, read, mut reply) => {
+                    if recorded < MAX_RECORDED {
+                        recorded += 1;
+                        self.recorder.record(|| Happening::Read(id, read.op.to_string().into()));
+                        reply.record(&self.recorder, telemetry::Request::Read(id));
+                    }
+                    self.waiting.insert(Ticket::Read(id), reply);
+                    reads.push((id, read));
+                }
+            }
+        }
+        if !proposals.is_empty() {
+            self.counters.proposals.fetch_add(proposals.len() as u64, Ordering::Relaxed);
+            self.handle(Event::Propose(proposals));
+        }
+        if !reads.is_empty() {
+            self.handle(Event::Read(reads));
+        }
+    }
+
+    /// Changes the misbehaviour. This happens between two inputs, so the effects of earlier inputs are not changed. If
+    /// `how` is already in force, the misbehaviour does not start again.
+    fn misbehave(&mut self, how: Option<Misbehaviour>) -> Result<(), String> {
+        if how == self.misbehaviour {
+            return Ok(());
+        }
+        self.sequencer.misbehave(how.clone())?;
+        let (kind, text) = if let Some(how) = &how {
+            tracing::warn!("starts lying to the other nodes: {how}");
+            (EventKind::Fault, format!("starts lying to the other nodes: {how}"))
+        } else {
+            tracing::info!("stops lying to the other nodes");
+            (EventKind::Heal, "stops lying to the other nodes".to_owned())
+        };
+        self.recorder.record(|| Happening::Noted(kind, text));
+        self.misbehaviour = how;
+        Ok(())
+    }
+
+    fn handle(&mut self, event: Event<P>) {
+        self.handle_caused(event, None);
+    }
+
+    /// Handles an event. `cause` is the message that it consists of, if any.
+    fn handle_caused(&mut self, event: Event<P>, cause: Option<(NodeId, MessageId)>) {
+        let before = self.effects.trace.len();
+        self.sequencer.handle(self.clock.now(), event, &mut self.effects);
+        for event in &self.effects.trace[before..] {
+            self.recorder.record(|| Happening::Decided { event: event.clone(), cause });
+        }
+    }
+
+    /// Dispatches the effects of this pass. Fails if a thread has ended.
+    fn dispatch_effects(&mut self) -> Result<(), Disconnected> {
+        if !self.effects.log.is_empty() {
+            self.work
+                .log
+                .send(ToLog::Work(std::mem::take(&mut self.effects.log)))
+                .map_err(|_| Disconnected)?;
+        }
+        for (to, message) in self.effects.send.drain(..) {
+            tracing::debug!(target: crate::MESSAGES, "{} to {to}", message.kind());
+            self.links.call_back(to, &message);
+            self.links.send(to, message);
+        }
+        self.dispatch_to_store()?;
+        for work in self.effects.archive.drain(..) {
+            self.work.archive.send(ToArchive::Work(work)).map_err(|_| Disconnected)?;
+        }
+        let epoch = self.epoch.load(Ordering::Relaxed);
+        answer_all(&mut self.effects.answered, &mut self.waiting, epoch);
+        for (ticket, rejection) in self.effects.rejected.drain(..) {
+            if let Some(reply) = self.waiting.remove(&ticket) {
+                reply.send(Err(rejection.into()));
+            }
+        }
+        self.trace();
+        Ok(())
+    }
+
+    /// Passes work to the store thread, with the reply channels for it. Reads come last, and together: their read point
+    /// decides when they are served, not their place in the queue.
+    fn dispatch_to_store(&mut self) -> Result<(), Disconnected> {
+        let mut reads = Vec::new();
+        for work in std::mem::take(&mut self.effects.execute) {
+            let replies = match &work {
+                ExecutorWork::Read { id, .. } => {
+                    reads.extend(self.waiting.remove(&Ticket::Read(*id)).map(|reply| (work, reply)));
+                    continue;
+                }
+                ExecutorWork::Commit(slots) => {
+                    self.note_commits(slots);
+                    self.take_replies(slots)
+                }
+                _ => Vec::new(),
+            };
+            self.work.store.send(ToStore::Work { work, replies }).map_err(|_| Disconnected)?;
+        }
+        if reads.is_empty() {
+            return Ok(());
+        }
+        self.work.store.send(ToStore::Reads(reads)).map_err(|_| Disconnected)
+    }
+
+    /// Notes what the next run must know about these slots.
+    fn note_commits(&self, slots: &[Committed]) {
+        let is_own = |slot: &&Committed| {
+            slot.proposals.iter().any(|proposal| (proposal.id.origin, proposal.id.incarnation) == self.origin)
+        };
+        let is_alone = is_only_voter(self.origin.0, &self.configuration);
+        let mut commits = self.commits.lock();
+        let point = self.sequencer.protocol().commit_point();
+        // Under BFT, there is no commit point, and a copy among several voters is one of the tolerated faults.
+        commits.has_decided |= std::mem::replace(&mut commits.point, point) != point || is_alone;
+        commits.was_alone |= is_alone;
+        if commits.has_decided {
+            let last_own = slots.iter().rfind(is_own).map(|slot| (self.origin.1, slot.index));
+            commits.answered = last_own.or(commits.answered);
+        }
+    }
+
+    /// Takes the reply channels for these slots. Where clients count votes, the channels stay here, because the protocol
+    /// decides the replies.
+    fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Reply)> {
+        if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
+            let (first, last) = (first.index, last.index);
+            self.recorder.record(|| Happening::Committed { first, last });
+        }
+        let (mut replies, origin) = (Vec::new(), self.origin);
+        for Committed { index, proposals, .. } in slots {
+            let ids = proposals.iter().map(|proposal| proposal.id);
+            for id in ids.filter(|id| (id.origin, id.incarnation) == origin) {
+                replies.extend(self.take_reply(*index, id));
+            }
+        }
+        replies
+    }
+
+    /// Takes the reply channel of a command that is committed at `index`, unless clients count votes.
+    fn take_reply(&mut self, index: Index, id: RequestId) -> Option<(Ticket, Reply)> {
+        let ticket = Ticket::Command(id);
+        let reply = self.waiting.get(&ticket)?;
+        reply.committed();
+        if reply.is_recorded() {
+            self.recorder.record(|| Happening::Ordered { id, index });
+        }
+        if P::ANSWERS == Answers::ByVote {
+            return None;
+        }
+        self.waiting.remove(&ticket).map(|reply| (ticket, reply))
+    }
+
+    fn trace(&mut self) {
+        for event in self.effects.trace.drain(..) {
+            if let TraceEvent::Became { epoch, .. } | TraceEvent::Follows { epoch, .. } = event {
+                self.epoch.store(epoch.0, Ordering::Relaxed);
+            }
+            let leader = match event {
+                TraceEvent::Follows { leader, epoch } => Some((leader, epoch)),
+                TraceEvent::Became { role: Role::Leader, epoch, .. } => Some((self.origin.0, epoch)),
+                _ => None,
+            };
+            // A new leader may say both.
+            if leader.is_some() && leader != self.leader {
+                self.leader = leader;
+                self.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
+            }
+            let text = P::describe_event(&event);
+            match event {
+                // Without a quorum, a node tries twice a second. Its status says so.
+                TraceEvent::Ignored { .. } | TraceEvent::Became { role: Role::PreCandidate, .. } => {
+                    tracing::debug!("{text}");
+                }
+                TraceEvent::Convicted { .. } => tracing::warn!("{text}"),
+                _ => tracing::info!("{text}"),
+            }
+        }
+    }
+}
+
+/// Waits until something arrives or is due. Returns `false` when the node has ended.
+async fn wait_for_input<P: Protocol>(
+    inputs: &mut Inputs<P>,
+    batch: &mut InputBatch<P>,
+    mut timer: Pin<&mut Sleep>,
+    due: Option<Instant>,
+) -> bool {
+    if let Some(due) = due.filter(|due| *due != timer.deadline()) {
+        timer.as_mut().reset(due);
+    }
+    tokio::select! {
+        biased;
+        count = inputs.reports.recv_many(&mut batch.reports, MAX_BATCH) => if count == 0 { return false },
+        count = inputs.messages.recv_many(&mut batch.messages, MAX_BATCH) => if count == 0 { return false },
+        count = inputs.requests.recv_many(&mut batch.requests, 1) => if count == 0 { return false },
+        () = timer, if due.is_some() => {}
+    }
+    true
+}
+
+/// Adds everything else that has arrived.
+fn take_arrived<P: Protocol>(inputs: &mut Inputs<P>, batch: &mut InputBatch<P>) {
+    let room = MAX_BATCH - batch.reports.len();
+    batch.reports.extend(std::iter::from_fn(|| inputs.reports.try_recv().ok()).take(room));
+    let room = MAX_BATCH.saturating_sub(batch.messages.len());
+    inputs.messages.take(&mut batch.messages, room);
+    batch.refused = inputs.messages.take_refused();
+    let mut taken: usize = batch.requests.iter().map(Request::count).sum();
+    while taken < MAX_BATCH
+        && let Ok(request) = inputs.requests.try_recv()
+    {
+        taken += request.count();
+        batch.requests.push(request);
+    }
+}
+
+/// Connects to the members of a configuration, and accepts its clients.
+pub(crate) fn follow<P: Wire>(links: &mut Links<P>, configuration: &Configuration) -> Result<(), BadAddress> {
+    links.set_key_changes(&configuration.keys);
+    if configuration.is_empty() {
+        return links.set_peers_from_hints();
+    }
+    links.set_peers(configuration.members().map(|(id, member)| (id, &*member.address)))
+}
+
+/// A thread that receives effects has ended.
+struct Disconnected;

@@ -1,0 +1,20 @@
+//! [`NodeFailure`]: why a node stops by itself.
+
+use consensusctl_core::NodeId;
+
+/// Why a node stopped by itself.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NodeFailure {
+    /// A disk has failed, or an invariant is broken.
+    #[error("{0}")]
+    Broken(String),
+    /// This peer has shown that the data directory is an older copy. The next run knows that, and can start at once.
+    #[error("node {0} remembers more about this node than its data directory does")]
+    OldCopy(NodeId),
+    /// The cluster ignores this incarnation, because it knows a higher one. The next run exceeds it, and can start at once.
+    #[error("the cluster knows a higher incarnation of this node, so a clock is or was wrong")]
+    Superseded,
+    /// It is no longer a member, and never will be again.
+    #[error("this node was removed from the cluster")]
+    Removed,
+}

@@ -1,0 +1,456 @@
+//! [`Handle`]: the interface of a running node for the API and the supervisor.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use consensusctl_core as consensus;
+use consensusctl_core::{
+    Answers, Configuration, Digest, Index, Keys, Misbehaviour, NodeId, Proofs, Proposal, ReadId,
+    RejectReason, Rejection, RequestId, Time,
+};
+use consensusctl_engine::telemetry::{
+    ALARM, EventKind, Happening, Histogram, NodeStatus, Position, Recorded, Recorder,
+};
+use consensusctl_engine::{ExecutorWork, Seal, StoreStatus};
+use consensusctl_kv as kv;
+use consensusctl_kv::KvError;
+use consensusctl_net::tls::Credentials;
+use consensusctl_net::transport::{LinkFaults, Rule};
+use consensusctl_wal::{DiskFault, DiskFaults, bytes_on_disk};
+use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
+
+use crate::batches::Batcher;
+use crate::config::{Member, NodeConfig, version};
+use crate::messages::{Call, RemainingTime, Request, ToStore};
+use crate::reply::{Answer, Held, NodeError, Reply, ReplyReceiver};
+use crate::runtime::clock::{Clock, wall_time};
+use crate::runtime::counters::{Counters, Timings};
+use crate::tasks::changes::{Follower, Publisher};
+
+/// How many requests a node may have in progress. Further ones are refused immediately instead of queued.
+pub(crate) const MAX_REQUESTS: usize = 16_384;
+
+/// How much longer than the protocol the handle waits for a read, so that the protocol's own error is returned if there
+/// is one.
+const READ_GRACE: Duration = Duration::from_millis(250);
+
+/// How long a status waits for the digest: less than callers wait for the status.
+const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A running node of any protocol. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Handle {
+    shared: Arc<Shared>,
+    held: Option<Held>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    about: About,
+    parts: Parts,
+    /// Limits the requests in progress, and thereby every queue that they pass through.
+    permits: Arc<Semaphore>,
+    calls: Batcher<async_mpsc::UnboundedSender<Request>>,
+    local_reads: Batcher<mpsc::Sender<ToStore>>,
+    next_command: AtomicU64,
+    next_read: AtomicU64,
+}
+
+/// What is fixed about a running node.
+#[derive(Debug)]
+pub(crate) struct About {
+    pub(crate) id: NodeId,
+    pub(crate) protocol: &'static str,
+    pub(crate) answers: Answers,
+    pub(crate) cluster_name: String,
+    pub(crate) cluster_id: u64,
+    pub(crate) incarnation: u64,
+    pub(crate) laboratory: bool,
+    pub(crate) request_timeout: Duration,
+    pub(crate) members_change: bool,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) credentials: Credentials,
+    pub(crate) keys: Keys,
+}
+
+/// The parts of a node that its handle uses.
+#[derive(Debug)]
+pub(crate) struct Parts {
+    pub(crate) clock: Clock,
+    pub(crate) requests: async_mpsc::UnboundedSender<Request>,
+    pub(crate) store: mpsc::Sender<ToStore>,
+    pub(crate) store_status: watch::Receiver<StoreStatus>,
+    pub(crate) publisher: Publisher,
+    pub(crate) leases: async_mpsc::UnboundedSender<RemainingTime>,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) recorder: Recorder,
+    pub(crate) links: LinkFaults,
+    pub(crate) disk: DiskFaults,
+}
+
+impl Handle {
+    pub(crate) fn new(about: About, parts: Parts) -> Self {
+        let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
+        let (next_command, next_read) = (AtomicU64::new(0), AtomicU64::new(0));
+        let (calls, local_reads) =
+            (Batcher::start(parts.requests.clone()), Batcher::start(parts.store.clone()));
+        Self {
+            shared: Arc::new(Shared { about, parts, permits, calls, local_reads, next_command, next_read }),
+            held: None,
+        }
+    }
+
+    /// The node's id.
+    pub fn id(&self) -> NodeId {
+        self.shared.about.id
+    }
+
+    /// The protocol's name.
+    pub fn protocol(&self) -> &'static str {
+        self.shared.about.protocol
+    }
+
+    /// The cluster's name.
+    pub fn cluster_name(&self) -> &str {
+        &self.shared.about.cluster_name
+    }
+
+    /// The cluster's id.
+    pub fn cluster_id(&self) -> u64 {
+        self.shared.about.cluster_id
+    }
+
+    /// The members of the cluster, as of the last slot that this node has executed.
+    pub fn configuration(&self) -> Arc<Configuration> {
+        Arc::clone(&self.shared.parts.store_status.borrow().configuration)
+    }
+
+    /// The ids and addresses of the members.
+    pub fn members(&self) -> Vec<Member> {
+        let configuration = self.configuration();
+        let member =
+            |(id, member): (NodeId, &consensus::Member)| Member { id, address: member.address.clone() };
+        configuration.members().map(member).collect()
+    }
+
+    /// The incarnation of the node: how many times it has started with this data.
+    pub fn incarnation(&self) -> u64 {
+        self.shared.about.incarnation
+    }
+
+    /// Who may answer for the cluster.
+    pub fn answers(&self) -> Answers {
+        self.shared.about.answers
+    }
+
+    /// How long a request may take.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.shared.about.request_timeout
+    }
+
+    /// Whether the protocol can change the members.
+    pub fn members_change(&self) -> bool {
+        self.shared.about.members_change
+    }
+
+    /// The time by the node's own clock.
+    pub(crate) fn now(&self) -> Time {
+        self.shared.parts.clock.now()
+    }
+
+    /// Whether faults may be injected.
+    pub fn laboratory(&self) -> bool {
+        self.shared.about.laboratory
+    }
+
+    /// A handle whose requests keep `permit` until they end. A request may continue after its caller has given up, so a caller
+    /// that kept the permit itself could escape the limit by cancelling its calls.
+    #[must_use]
+    pub fn holding(&self, permit: impl std::fmt::Debug + Send + Sync + 'static) -> Self {
+        Self { shared: Arc::clone(&self.shared), held: Some(Arc::new(permit)) }
+    }
+
+    /// Proposes a command, and waits until this node has executed it or the protocol rejects it.
+    pub async fn execute(&self, payload: &kv::Payload) -> Result<Answer, NodeError> {
+        let (reply, answer) = self.admit()?;
+        let counter = self.shared.next_command.fetch_add(1, Ordering::Relaxed) + 1;
+        let id =
+            RequestId { origin: self.shared.about.id, incarnation: self.shared.about.incarnation, counter };
+        let proposal =
+            Proposal { id, time: wall_time(), command: consensusctl_core::Encode::to_bytes(payload) };
+        self.shared.calls.send(Call::Propose(proposal, reply), self.pending() == 1)?;
+        answer.await.unwrap_or(Err(NodeError::Stopped))
+    }
+
+    /// Asks for maintenance in the name of this node.
+    pub async fn maintain(&self, maintenance: kv::Maintenance) -> Result<Answer, NodeError> {
+        self.execute(&kv::Payload::Maintenance(maintenance)).await
+    }
+
+    /// Notes that the alarm for [lost writes](consensus::Status::lost) is committed, so that the next run need not raise it.
+    pub fn note_loss_reported(&self) -> Result<(), NodeError> {
+        self.shared.parts.requests.send(Request::LossReported).map_err(|_| NodeError::Stopped)
+    }
+
+    /// Whether auth is enabled, as of the last slot that this node has executed.
+    pub fn needs_login(&self) -> bool {
+        self.shared.parts.store_status.borrow().needs_login
+    }
+
+    /// Waits until this node has executed a slot, but no longer than a request may take.
+    pub async fn wait_until_applied(&self, index: Index) -> Result<(), NodeError> {
+        if self.shared.parts.store_status.borrow().applied >= index {
+            return Ok(());
+        }
+        let mut status = self.shared.parts.store_status.clone();
+        let applied = async { status.wait_for(|status| status.applied >= index).await.map(drop) };
+        // In a box, because space for it would make every serializable read larger.
+        let applied = Box::pin(tokio::time::timeout(self.request_timeout(), applied)).await;
+        applied.map_err(|_| rejected(RejectReason::TimedOut))?.map_err(|_| NodeError::Stopped)
+    }
+
+    /// Reads linearizably: the read sees every write that any node acknowledged before the call.
+    /// Where clients count votes, the read is ordered like a command, but changes nothing.
+    pub async fn read(&self, read: kv::Read) -> Result<Answer, NodeError> {
+        if self.shared.about.answers == Answers::ByVote {
+            let command = kv::Command { session: None, op: read.op };
+            return self.execute(&kv::Payload::Client(read.credential, command)).await;
+        }
+        let (reply, answer) = self.admit()?;
+        self.shared.calls.send(Call::Read(self.next_read(), read, reply), self.pending() == 1)?;
+        // The protocol rejects a read that gets no read point. A read that has one waits for the store, which may take
+        // forever if the node was cut off in the meantime.
+        let timeout = self.shared.about.request_timeout + READ_GRACE;
+        match tokio::time::timeout(timeout, answer).await {
+            Ok(answer) => answer.unwrap_or(Err(NodeError::Stopped)),
+            Err(_) => Err(rejected(RejectReason::TimedOut)),
+        }
+    }
+
+    /// Reads this node's current store, which may be behind.
+    pub async fn read_serializable(&self, read: kv::Read) -> Result<Answer, NodeError> {
+        let (reply, answer) = self.admit()?;
+        let work = ExecutorWork::Read { id: self.next_read(), read, at: Index::ZERO };
+        self.shared.local_reads.send((work, reply), self.pending() == 1)?;
+        answer.await.unwrap_or(Err(NodeError::Stopped))
+    }
+
+    /// Follows the changes of this node's store, which may be behind the leader's.
+    pub async fn follow(&self) -> Result<Follower, NodeError> {
+        Follower::start(&self.shared.parts.publisher, self.shared.parts.store.clone()).await
+    }
+
+    /// A copy of this node's store, to be read while the node continues. It holds all data that is overwritten in the
+    /// meantime, so it should not be kept for long.
+    pub async fn store(&self) -> Result<kv::Store, NodeError> {
+        let (reply, store) = oneshot::channel();
+        self.shared.parts.store.send(ToStore::Copy(reply)).map_err(|_| NodeError::Stopped)?;
+        store.await.map_err(|_| NodeError::Stopped)
+    }
+
+    /// How much of a renewal's time is left, as this node measures it.
+    pub async fn remaining_time(&self, renewal: kv::Renewal) -> Result<Duration, NodeError> {
+        let (reply, remaining) = oneshot::channel();
+        self.shared.parts.leases.send(RemainingTime { renewal, reply }).map_err(|_| NodeError::Stopped)?;
+        remaining.await.map_err(|_| NodeError::Stopped)
+    }
+
+    fn admit(&self) -> Result<(Reply, ReplyReceiver), NodeError> {
+        let (mut reply, answer) = Reply::admit(&self.shared.permits, &self.shared.parts.counters)
+            .ok_or_else(|| rejected(RejectReason::TooManyRequests))?;
+        reply.hold(self.held.clone());
+        Ok((reply, answer))
+    }
+
+    fn next_read(&self) -> ReadId {
+        ReadId(self.shared.next_read.fetch_add(1, Ordering::Relaxed) + 1)
+    }
+
+    fn ask(&self, request: Request) -> Result<(), NodeError> {
+        self.shared.parts.requests.send(request).map_err(|_| NodeError::Stopped)
+    }
+
+    /// The status of the node. `digest` requests the digest too, which requires hashing everything that has changed.
+    pub async fn status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
+        let (reply, status) = oneshot::channel();
+        self.ask(Request::Status(reply))?;
+        let mut status = status.await.map_err(|_| NodeError::Stopped)?;
+        let store = self.store_status(digest).await?;
+        let Shared { about, parts, .. } = &*self.shared;
+        status.replica.applied = store.applied.0;
+        let (why, blocked) = (&mut status.replica.why, parts.links.blocked());
+        if !blocked.is_empty() {
+            why.insert(0, format!("partitioned from {}", in_words(&blocked)));
+        }
+        why.extend(parts.counters.slow_sync(parts.clock.now()));
+        why.extend(parts.counters.missing_space());
+        why.extend(store.refusal.map(alarm_text));
+        Ok(NodeStatus {
+            id: about.id.0,
+            cluster_id: about.cluster_id,
+            cluster_name: about.cluster_name.clone(),
+            protocol: about.protocol.to_owned(),
+            incarnation: about.incarnation,
+            version: version(),
+            certificate_days: Some(about.credentials.time_left().as_secs() / (24 * 60 * 60)),
+            pid: std::process::id(),
+            laboratory: about.laboratory,
+            digest: store.digest.map(|digest| digest.to_string()),
+            digest_at: store.digest.map(|_| store.applied.0),
+            revision: store.revision,
+            store_bytes: store.bytes,
+            configuration: (&*store.configuration).into(),
+            blocked: blocked.iter().map(|id| id.0).collect(),
+            ..status
+        }
+        .reported())
+    }
+
+    /// The status of the store. A command that takes long does not delay it: the status then describes the store after
+    /// the previous command, without the digest.
+    async fn store_status(&self, digest: bool) -> Result<StoreStatus, NodeError> {
+        if digest {
+            let (reply, status) = oneshot::channel();
+            self.shared.parts.store.send(ToStore::Digest(reply)).map_err(|_| NodeError::Stopped)?;
+            if let Ok(status) = tokio::time::timeout(DIGEST_TIMEOUT, status).await {
+                return status.map_err(|_| NodeError::Stopped);
+            }
+        }
+        Ok(self.shared.parts.store_status.borrow().clone())
+    }
+
+    /// The configuration for the node's next run: this one, with the faults that were injected into its links and disk since.
+    pub fn with_present_faults(&self, config: NodeConfig) -> NodeConfig {
+        let Parts { links, disk, .. } = &self.shared.parts;
+        NodeConfig { blocked: links.blocked(), link_rules: links.rules(), disk_fault: disk.get(), ..config }
+    }
+
+    /// Its credentials for TLS.
+    pub fn credentials(&self) -> &Credentials {
+        &self.shared.about.credentials
+    }
+
+    /// How long the parts of its work take.
+    pub fn timings(&self) -> &Timings {
+        &self.shared.parts.counters.timings
+    }
+
+    /// How long round trips to each of its peers take.
+    pub async fn round_trips(&self) -> Result<Vec<(NodeId, Arc<Histogram>)>, NodeError> {
+        let (reply, round_trips) = oneshot::channel();
+        self.ask(Request::RoundTrips(reply))?;
+        round_trips.await.map_err(|_| NodeError::Stopped)
+    }
+
+    /// How many requests of clients are in progress.
+    pub fn pending(&self) -> usize {
+        MAX_REQUESTS - self.shared.permits.available_permits()
+    }
+
+    /// How many bytes its data takes on disk.
+    pub async fn bytes_on_disk(&self) -> u64 {
+        let dir = self.shared.about.data_dir.clone();
+        // This fails only if the runtime is shutting down.
+        tokio::task::spawn_blocking(move || bytes_on_disk(&dir)).await.unwrap_or(0)
+    }
+
+    /// What has happened at this node: the events from this position on, but only the last `limit` of them.
+    pub fn events(&self, from: Position, limit: usize) -> Recorded {
+        self.shared.parts.recorder.read(from, limit)
+    }
+
+    /// Records that a fault was injected, or if there is no text for it, that it was removed.
+    fn note_fault(&self, fault: Option<String>, healed: &str) {
+        self.shared.parts.recorder.record(|| match fault {
+            Some(text) => Happening::Noted(EventKind::Fault, text),
+            None => Happening::Noted(EventKind::Heal, healed.to_owned()),
+        });
+    }
+
+    /// The evidence that the replica holds against others.
+    pub async fn evidence(&self) -> Result<Proofs, NodeError> {
+        let (reply, evidence) = oneshot::channel();
+        self.ask(Request::Evidence(reply))?;
+        evidence.await.map_err(|_| NodeError::Stopped)
+    }
+
+    /// Signs that this node has a state. `None` unless it is the last one that was frozen, and the node has a key.
+    pub async fn sign_state(&self, state: &Digest) -> Result<Option<Seal>, NodeError> {
+        // Anybody may ask, so this counts as a request.
+        let _permit =
+            self.shared.permits.try_acquire().map_err(|_| rejected(RejectReason::TooManyRequests))?;
+        let sign = |_| self.shared.about.keys.sign(&Seal::statement(self.cluster_id(), state));
+        let Some(signature) = self.store().await?.frozen(state).and_then(sign) else { return Ok(None) };
+        Ok(Some(Seal {
+            members: self.evidence().await?.members,
+            signatures: [(self.id(), signature)].into(),
+        }))
+    }
+
+    /// Asks the replica, if it is the leader, to transfer leadership to `to`, or to a node of its choice. Returns as
+    /// soon as the request is made; the new leader shows in [`status`](Self::status).
+    pub fn transfer_leadership(&self, to: Option<NodeId>) -> Result<(), NodeError> {
+        self.ask(Request::TransferLeadership(to))
+    }
+
+    /// Replaces the replica's misbehaviour; `None` makes it honest again. Returns once the change is in effect. If the
+    /// protocol refuses it, nothing changes, and the inner error says why. The caller must check that the node runs in
+    /// laboratory mode.
+    pub async fn misbehave(&self, how: Option<Misbehaviour>) -> Result<Result<(), String>, NodeError> {
+        let (reply, done) = oneshot::channel();
+        self.ask(Request::Misbehave(how, reply))?;
+        done.await.map_err(|_| NodeError::Stopped)
+    }
+
+    /// Cuts the node off from exactly these peers, in both directions.
+    pub fn set_blocked(&self, peers: &[NodeId]) {
+        if self.blocked() != peers {
+            let fault = (!peers.is_empty()).then(|| format!("is cut off from {}", in_words(peers)));
+            self.note_fault(fault, "is no longer cut off");
+        }
+        self.shared.parts.links.set_blocked(peers.iter().copied());
+    }
+
+    /// Replaces the faults on the node's links. The caller must check that the node runs in laboratory mode.
+    pub fn set_link_rules(&self, rules: Vec<Rule>) {
+        if self.shared.parts.links.rules() != rules {
+            let fault = (!rules.is_empty()).then(|| "its links lose, delay or change messages".to_owned());
+            self.note_fault(fault, "its links work again");
+        }
+        self.shared.parts.links.set_rules(rules);
+    }
+
+    /// The peers that the node is cut off from.
+    pub fn blocked(&self) -> Vec<NodeId> {
+        self.shared.parts.links.blocked()
+    }
+
+    /// Replaces the disk fault.
+    pub fn set_disk_fault(&self, fault: DiskFault) {
+        if self.shared.parts.disk.get() != fault {
+            let text = (fault != DiskFault::Ok).then(|| format!("its disk is faulty: {fault:?}"));
+            self.note_fault(text, "its disk works again");
+        }
+        self.shared.parts.disk.set(fault);
+    }
+}
+
+fn in_words(nodes: &[NodeId]) -> String {
+    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// What an alarm means for writes.
+fn alarm_text(refusal: KvError) -> String {
+    let why = match refusal {
+        KvError::NoSpace => "the store has reached its quota",
+        _ => "the nodes' states differ",
+    };
+    format!("{ALARM}: {why} (see `kv alarm list`)")
+}
+
+/// The error for a request that was not and will not be executed.
+fn rejected(reason: RejectReason) -> NodeError {
+    NodeError::Rejected(Rejection { reason, never_executed: true, leader: None })
+}

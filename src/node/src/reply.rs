@@ -1,0 +1,150 @@
+//! [`Reply`]: the channel on which the answer to a request returns to its caller, with the request's permit.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use consensusctl_core::Rejection;
+use consensusctl_engine::telemetry::{Happening, Recorder, Request};
+use consensusctl_kv as kv;
+use consensusctl_net::spans::Phases;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::Instant;
+
+use crate::runtime::counters::Counters;
+
+/// The store's answer to a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Answer {
+    /// The store's reply; an error is a definite answer too.
+    pub reply: kv::Reply,
+    /// The replica's epoch at that time.
+    pub epoch: u64,
+}
+
+/// Why a request got no answer from the store.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NodeError {
+    /// The protocol rejected it. The rejection says whether it may have been executed.
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    /// The node stopped while the request was in progress, so it may have been executed.
+    #[error("the node stopped")]
+    Stopped,
+}
+
+/// Carries the answer to a caller. It travels with the request and holds the request's permit, so a caller that gives
+/// up makes no room for another request while its own is still in progress.
+#[derive(Debug)]
+pub(crate) struct Reply {
+    channel: oneshot::Sender<Result<Answer, NodeError>>,
+    /// Records the answer, if the request is among those that are recorded.
+    record: Option<(Recorder, Request)>,
+    /// When the request was accepted.
+    began: Instant,
+    counters: Arc<Counters>,
+    /// Set if the request has a span.
+    phases: Option<Phases>,
+    _permit: OwnedSemaphorePermit,
+    held: Option<Held>,
+}
+
+/// Something of the caller's that is kept for as long as its request is in progress.
+pub(crate) type Held = Arc<dyn std::fmt::Debug + Send + Sync>;
+
+/// The receiving end for the answer.
+pub(crate) type ReplyReceiver = oneshot::Receiver<Result<Answer, NodeError>>;
+
+impl Reply {
+    /// Takes a permit for a new request. Returns `None` if the limit of requests in progress is reached.
+    pub(crate) fn admit(permits: &Arc<Semaphore>, counters: &Arc<Counters>) -> Option<(Self, ReplyReceiver)> {
+        let permit = permits.clone().try_acquire_owned().ok()?;
+        let (channel, answer) = oneshot::channel();
+        let (began, counters) = (Instant::now(), Arc::clone(counters));
+        let phases = Phases::current().inspect(|phases| phases.end("queue"));
+        Some((Self { channel, record: None, began, counters, phases, _permit: permit, held: None }, answer))
+    }
+
+    /// Keeps `held` until the request has been answered or skipped.
+    pub(crate) fn hold(&mut self, held: Option<Held>) {
+        self.held = held;
+    }
+
+    /// Whether the caller has given up. Work that has not started, or changes nothing, can then be skipped.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.channel.is_closed()
+    }
+
+    /// Records the answer to this request.
+    pub(crate) fn record(&mut self, recorder: &Recorder, request: Request) {
+        self.record = Some((recorder.clone(), request));
+    }
+
+    /// The request is committed.
+    pub(crate) fn committed(&self) {
+        self.counters.timings.commit.add(self.began.elapsed());
+        if let Some(phases) = &self.phases {
+            phases.end("commit");
+        }
+    }
+
+    /// Whether the request is recorded.
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.record.is_some()
+    }
+
+    pub(crate) fn send(self, answer: Result<Answer, NodeError>) {
+        if let Some((recorder, request)) = self.record {
+            recorder.record(|| Happening::Answered { request, accepted: answer.is_ok() });
+        }
+        if let (Some(phases), Ok(_)) = (&self.phases, &answer) {
+            phases.end("execute");
+        }
+        match &answer {
+            Ok(_) => self.counters.timings.request.add(self.began.elapsed()),
+            Err(_) => drop(self.counters.rejected.fetch_add(1, Ordering::Relaxed)),
+        }
+        // The caller may have given up.
+        let _ = self.channel.send(answer);
+    }
+
+    /// Sends the result of `work`, which is not started if the caller has given up.
+    pub(crate) fn send_with(self, work: impl FnOnce() -> Answer) {
+        if !self.is_abandoned() {
+            self.send(Ok(work()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_kv::KvError;
+
+    use super::*;
+
+    fn answer() -> Answer {
+        Answer { reply: Err(KvError::Malformed), epoch: 1 }
+    }
+
+    #[test]
+    fn a_caller_that_gives_up_makes_no_room_until_its_work_is_done() {
+        let permits = Arc::new(Semaphore::new(1));
+        let (reply, caller) = Reply::admit(&permits, &Arc::default()).unwrap();
+        drop(caller);
+        assert!(reply.is_abandoned());
+        assert!(Reply::admit(&permits, &Arc::default()).is_none(), "its work is still in progress");
+        reply.send(Ok(answer()));
+        assert!(Reply::admit(&permits, &Arc::default()).is_some());
+    }
+
+    #[test]
+    fn work_is_not_started_for_a_caller_that_gave_up() {
+        let permits = Arc::new(Semaphore::new(2));
+        let (abandoned, caller) = Reply::admit(&permits, &Arc::default()).unwrap();
+        drop(caller);
+        abandoned.send_with(|| panic!("the work was started"));
+        let (awaited, mut caller) = Reply::admit(&permits, &Arc::default()).unwrap();
+        awaited.send_with(answer);
+        assert_eq!(caller.try_recv().unwrap(), Ok(answer()));
+        assert_eq!(permits.available_permits(), 2);
+    }
+}

@@ -1,0 +1,125 @@
+//! Counters of what a node has done since it started.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use consensusctl_core::{Keys, Time};
+use consensusctl_engine::telemetry::{Histogram, LinkCounters, Totals};
+use consensusctl_wal as wal;
+
+/// Shared by the node's tasks and threads. Each counter is written by only one of them, and nothing depends on their
+/// values.
+#[derive(Debug, Default)]
+pub(crate) struct Counters {
+    /// The keys, which count their own use.
+    keys: Keys,
+    pub(crate) fsyncs: AtomicU64,
+    pub(crate) wal_batches: AtomicU64,
+    pub(crate) wal_records: AtomicU64,
+    pub(crate) wal_bytes: AtomicU64,
+    /// The last record that this run has made durable.
+    pub(crate) durable: AtomicU64,
+    pub(crate) proposals: AtomicU64,
+    pub(crate) applied_commands: AtomicU64,
+    pub(crate) rejected: AtomicU64,
+    pub(crate) leader_changes: AtomicU64,
+    pub(crate) timings: Timings,
+    pub(crate) fsync_max_us: AtomicU64,
+    pub(crate) fsync_last_us: AtomicU64,
+    /// When the last sync ended, in microseconds of the node's clock.
+    pub(crate) fsync_ended_us: AtomicU64,
+    /// When the current sync began, in microseconds of the node's clock; 0 if none is running.
+    pub(crate) fsync_began_us: AtomicU64,
+    /// Whether there was no space for the last snapshot.
+    pub(crate) snapshot_lacks_space: AtomicBool,
+}
+
+/// How long the parts of a node's work take.
+#[derive(Debug, Default)]
+pub struct Timings {
+    /// Syncs of the log.
+    pub fsync: Histogram,
+    /// Commands of this node's clients, until they are committed.
+    pub commit: Histogram,
+    /// The execution of everything that is committed together.
+    pub apply: Histogram,
+    /// Requests of this node's clients, until they are answered.
+    pub request: Histogram,
+}
+
+impl Counters {
+    pub(crate) fn new(keys: Keys) -> Self {
+        Self { keys, ..Self::default() }
+    }
+
+    pub(crate) fn sync_begins(&self, now: Time) {
+        self.fsync_began_us.store(micros(now.since_origin()).max(1), Ordering::Relaxed);
+    }
+
+    pub(crate) fn sync_ended(&self, now: Time, took: Duration, wal: &wal::Counters) {
+        self.timings.fsync.add(took);
+        let took = micros(took);
+        self.fsync_began_us.store(0, Ordering::Relaxed);
+        self.fsync_ended_us.store(micros(now.since_origin()), Ordering::Relaxed);
+        self.fsync_last_us.store(took, Ordering::Relaxed);
+        self.fsync_max_us.fetch_max(took, Ordering::Relaxed);
+        self.fsyncs.store(wal.syncs, Ordering::Relaxed);
+        self.wal_batches.store(wal.batches, Ordering::Relaxed);
+        self.wal_records.store(wal.records, Ordering::Relaxed);
+        self.wal_bytes.store(wal.bytes, Ordering::Relaxed);
+    }
+
+    /// Describes a slow sync that is running at `now` or ended recently.
+    pub(crate) fn slow_sync(&self, now: Time) -> Option<String> {
+        /// A sync that takes this long is slower than the shortest election timeout.
+        const SLOW: Duration = Duration::from_millis(300);
+        /// How long a slow sync is reported after it ended.
+        const RECENT: Duration = Duration::from_secs(10);
+        let since = |us: u64| now.since_origin().saturating_sub(Duration::from_micros(us));
+        let seconds = |duration: Duration| format!("{:.1} s", duration.as_secs_f64());
+
+        let began = self.fsync_began_us.load(Ordering::Relaxed);
+        if began > 0 && since(began) > SLOW {
+            return Some(format!("an fsync has been running for {}", seconds(since(began))));
+        }
+        let last = Duration::from_micros(self.fsync_last_us.load(Ordering::Relaxed));
+        let recent = since(self.fsync_ended_us.load(Ordering::Relaxed)) < RECENT;
+        (last > SLOW && recent).then(|| format!("last fsync took {}", seconds(last)))
+    }
+
+    /// A message if there is no space to save snapshots.
+    pub(crate) fn missing_space(&self) -> Option<String> {
+        self.snapshot_lacks_space.load(Ordering::Relaxed).then(|| {
+            "there is no space for a snapshot, or it exceeds the limit for files (`ulimit -f`): writes are refused when \
+             the log is full"
+                .to_owned()
+        })
+    }
+
+    pub(crate) fn totals(&self, links: LinkCounters) -> Totals {
+        let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let uses = self.keys.uses();
+        let (answered, answered_us) = self.timings.request.total();
+        Totals {
+            links,
+            answered,
+            answered_us,
+            fsyncs: get(&self.fsyncs),
+            wal_batches: get(&self.wal_batches),
+            wal_records: get(&self.wal_records),
+            wal_bytes: get(&self.wal_bytes),
+            proposals: get(&self.proposals),
+            applied_commands: get(&self.applied_commands),
+            rejected: get(&self.rejected),
+            leader_changes: get(&self.leader_changes),
+            fsync_max_us: get(&self.fsync_max_us),
+            fsync_last_us: get(&self.fsync_last_us),
+            signatures: uses.signatures,
+            verifications: uses.verifications,
+        }
+    }
+}
+
+fn micros(duration: Duration) -> u64 {
+    duration.as_micros() as u64
+}

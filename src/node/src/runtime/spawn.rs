@@ -1,0 +1,121 @@
+//! Starts the threads and the core task of a node, and reports if one of them fails.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+
+use consensusctl_core::{NodeId, Protocol};
+use consensusctl_engine::{Archive, Executor, Logger, StoreStatus};
+use consensusctl_wal::DataDir;
+use tokio::sync::{mpsc as async_mpsc, watch};
+use tokio::task::AbortHandle;
+
+use super::CLIENT_THREADS;
+use super::threads::{self, StoreOutputs, ThreadContext};
+use crate::core::Work;
+use crate::failure::NodeFailure;
+use crate::tasks::changes::{Publisher, run_hub};
+
+/// The stages that the threads own.
+pub(crate) struct Stages {
+    pub(crate) logger: Logger,
+    pub(crate) executor: Executor,
+    pub(crate) archive: Archive,
+    pub(crate) data_dir: DataDir,
+}
+
+/// Starts the threads. Returns them and the channels for their work.
+pub(crate) fn start_threads<P: Protocol>(
+    id: NodeId,
+    context: &Arc<ThreadContext<P>>,
+    stages: Stages,
+    epoch: &Arc<AtomicU64>,
+    (publisher, status): (Publisher, watch::Sender<StoreStatus>),
+    failed: &watch::Sender<Option<NodeFailure>>,
+) -> std::io::Result<(Vec<JoinHandle<()>>, Work)> {
+    let Stages { logger, executor, archive, data_dir } = stages;
+    let (to_log, for_log) = mpsc::channel();
+    let (to_store, for_store) = mpsc::channel();
+    let (to_queries, for_queries) = mpsc::channel();
+    let (to_archive, for_archive) = mpsc::channel();
+    let (to_hub, for_hub) = async_mpsc::unbounded_channel();
+    // Next to the streams that it wakes.
+    CLIENT_THREADS.spawn(run_hub(for_hub, publisher.clone()));
+    let work = Work { log: to_log, store: to_store, archive: to_archive };
+    let log_thread = spawn(format!("log-{id}"), failed.clone(), {
+        let (context, work) = (context.clone(), work.clone());
+        move || {
+            // Holds the directory's lock for as long as the log may be written.
+            let _lock = data_dir;
+            threads::run_log(&context, logger, &for_log, &work.archive).map_err(NodeFailure::Broken)
+        }
+    })?;
+    let store_thread = spawn(format!("store-{id}"), failed.clone(), {
+        let (context, epoch) = (context.clone(), epoch.clone());
+        let outputs = StoreOutputs {
+            store: work.store.clone(),
+            queries: to_queries,
+            archive: work.archive.clone(),
+            hub: to_hub,
+            publisher,
+            status,
+        };
+        move || {
+            threads::run_store(&context, executor, &for_store, &outputs, &epoch);
+            Ok(())
+        }
+    })?;
+    let query_thread = spawn(format!("queries-{id}"), failed.clone(), {
+        let (context, epoch) = (context.clone(), epoch.clone());
+        move || {
+            threads::run_queries(&context, &for_queries, &epoch);
+            Ok(())
+        }
+    })?;
+    let archive_thread = spawn(format!("archive-{id}"), failed.clone(), {
+        let (context, work) = (context.clone(), work.clone());
+        move || {
+            threads::run_archive(&context, archive, &for_archive, &work.log, &work.store)
+                .map_err(NodeFailure::Broken)
+        }
+    })?;
+    Ok((vec![log_thread, store_thread, query_thread, archive_thread], work))
+}
+
+/// Runs the core as a task. A panic in it means a broken invariant, and becomes the node's failure.
+pub(crate) fn spawn_core(
+    core: impl Future<Output = ()> + Send + 'static,
+    failed: watch::Sender<Option<NodeFailure>>,
+) -> AbortHandle {
+    let core = tokio::spawn(core);
+    let abort = core.abort_handle();
+    tokio::spawn(async move {
+        if core.await.is_err_and(|error| error.is_panic()) {
+            failed.send_replace(Some(NodeFailure::Broken(
+                "the protocol's task panicked: see the log".to_owned(),
+            )));
+        }
+    });
+    abort
+}
+
+/// Runs `work` on its own thread. An error or a panic becomes the node's failure.
+pub(crate) fn spawn(
+    name: String,
+    failed: watch::Sender<Option<NodeFailure>>,
+    work: impl FnOnce() -> Result<(), NodeFailure> + Send + 'static,
+) -> std::io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().name(name).spawn(move || {
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+        let why = match result {
+            Ok(Ok(())) => return,
+            Ok(Err(why)) => why,
+            Err(_) => NodeFailure::Broken(format!(
+                "thread {} panicked",
+                std::thread::current().name().unwrap_or_default()
+            )),
+        };
+        tracing::error!("the node is stopping: {why}");
+        failed.send_replace(Some(why));
+    })
+}

@@ -1,0 +1,375 @@
+//! The threads for work that blocks or takes a long time: the log, the store, the queries, and the archive.
+//!
+//! Each thread owns one stage of the engine and one queue. The queues are unbounded channels, but their content is
+//! limited at its source: requests by the handle's permits, records and slots by the sequencer's backlog limits, and
+//! pieces by the protocol's windows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::time::Duration;
+
+use consensusctl_core::text::counted;
+use consensusctl_core::{Answers, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, Time};
+use consensusctl_engine::telemetry::{Happening, Recorder};
+use consensusctl_engine::{
+    Archive, Archived, Event, Executed, Executor, ExecutorWork, Logger, StoreStatus, Ticket,
+};
+use consensusctl_kv::NOTICE_BYTES;
+use consensusctl_net::transport::Gate;
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::watch;
+
+use super::clock::Clock;
+use super::counters::Counters;
+use crate::batches::answer_all;
+use crate::messages::{QuietProgress, ToArchive, ToLog, ToQueries, ToStore};
+use crate::reply::{Answer, Reply};
+use crate::tasks::changes::{Publisher, ToHub};
+
+/// How long to wait before trying a full disk again. Only the background work waits for this, not the writes of
+/// clients.
+const FULL_DISK_RETRY: Duration = Duration::from_millis(500);
+
+/// State that every thread needs.
+pub(crate) struct ThreadContext<P: Protocol> {
+    /// For reports to the core.
+    pub(crate) reports: UnboundedSender<Event<P>>,
+    pub(crate) applied: QuietProgress,
+    pub(crate) gate: Gate,
+    /// Set when the node is killed: nothing more is written or sent.
+    pub(crate) killed: Arc<AtomicBool>,
+    pub(crate) clock: Clock,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) recorder: Recorder,
+    pub(crate) runtime: tokio::runtime::Handle,
+}
+
+impl<P: Protocol> ThreadContext<P> {
+    /// Waits while the node is paused. Returns `false` if it was killed.
+    fn may_continue(&self) -> bool {
+        if self.gate.is_paused() {
+            self.runtime.block_on(self.gate.wait_until_open());
+        }
+        !self.killed.load(Ordering::Acquire)
+    }
+
+    /// Sends a report to the core. If the core has ended, the report is dropped.
+    fn report(&self, report: Event<P>) {
+        let _ = self.reports.send(report);
+    }
+}
+
+/// Writes and syncs the log. Returns when the core has ended, with the error if the disk failed.
+pub(crate) fn run_log<P: Protocol>(
+    context: &ThreadContext<P>,
+    mut logger: Logger,
+    work: &Receiver<ToLog>,
+    archive: &Sender<ToArchive>,
+) -> Result<(), String> {
+    let mut pressure = Pressure::Ok;
+    // The first segment must be prepared before the first write.
+    let mut first = Some(ToLog::Retry);
+    while let Some(item) = first.take().or_else(|| work.recv().ok()) {
+        let mut last = false;
+        for item in std::iter::once(item).chain(work.try_iter()) {
+            match item {
+                ToLog::Work(work) => logger.push(work),
+                ToLog::Prepared(prepared) => {
+                    let now = logger.prepared(prepared).map_err(|error| error.to_string())?;
+                    pressure = report_pressure(context, pressure, now);
+                }
+                ToLog::Retry => logger.retry(),
+                ToLog::Stop => last = true,
+            }
+        }
+        if !context.may_continue() {
+            return Ok(());
+        }
+        if logger.write().map_err(|error| error.to_string())? {
+            context.counters.sync_begins(context.clock.now());
+            let (took, result) = context.clock.time(|| logger.sync());
+            let synced = result.map_err(|error| error.to_string())?;
+            context.counters.sync_ended(context.clock.now(), took, &logger.counters());
+            if !context.may_continue() {
+                return Ok(());
+            }
+            context.counters.durable.store(synced.durable.0, Ordering::Relaxed);
+            context.recorder.record(|| Happening::Durable { up_to: synced.durable, took });
+            context.report(Event::Durable(synced.durable));
+            pressure = report_pressure(context, pressure, synced.pressure);
+        }
+        if last {
+            return Ok(());
+        }
+        if let Some(preparation) = logger.preparation() {
+            // If the archive thread has ended, it has logged why.
+            let _ = archive.send(ToArchive::Prepare(preparation));
+        }
+    }
+    Ok(())
+}
+
+fn report_pressure<P: Protocol>(context: &ThreadContext<P>, before: Pressure, now: Pressure) -> Pressure {
+    if now != before {
+        match now {
+            Pressure::Full(what) => {
+                tracing::warn!(target: crate::STORAGE, "{}: no proposals are accepted for now", what.in_words());
+            }
+            Pressure::Slow | Pressure::Ok => {
+                tracing::info!(target: crate::STORAGE, "the log has room again");
+            }
+        }
+        context.report(Event::Storage(now));
+    }
+    now
+}
+
+/// Where the results of the store thread go, apart from the core and the callers.
+pub(crate) struct StoreOutputs {
+    /// Its own queue, for work that is done in steps.
+    pub(crate) store: Sender<ToStore>,
+    pub(crate) queries: Sender<ToQueries>,
+    pub(crate) archive: Sender<ToArchive>,
+    pub(crate) hub: UnboundedSender<ToHub>,
+    /// Has receivers only while someone follows the changes.
+    pub(crate) publisher: Publisher,
+    pub(crate) status: watch::Sender<StoreStatus>,
+}
+
+impl StoreOutputs {
+    /// Puts work behind everything that is waiting for the store thread.
+    fn requeue(&self, work: ToStore) {
+        self.store.send(work).expect("the store thread holds the receiver");
+    }
+}
+
+/// Executes commands and reads, and sends the replies.
+pub(crate) fn run_store<P: Protocol>(
+    context: &ThreadContext<P>,
+    mut executor: Executor,
+    work: &Receiver<ToStore>,
+    outputs: &StoreOutputs,
+    epoch: &AtomicU64,
+) {
+    // The reply channels of reads that wait in the executor for their read point.
+    let mut waiting = BTreeMap::new();
+    let mut done = Executed::default();
+    while let Ok(item) = work.recv() {
+        if !context.may_continue() {
+            return;
+        }
+        executor.set_watched(outputs.publisher.has_followers(), &mut done);
+        let mut synced = None;
+        match item {
+            ToStore::Work { work, replies } => {
+                waiting.extend(replies);
+                let is_commit = matches!(work, ExecutorWork::Commit(_));
+                count_commands(context, &work);
+                let (took, ()) = context.clock.time(|| executor.handle(work, &mut done));
+                if is_commit {
+                    context.counters.timings.apply.add(took);
+                }
+            }
+            ToStore::Reads(reads) => {
+                for (work, reply) in reads.into_iter().filter(|(_, reply)| !reply.is_abandoned()) {
+                    if let ExecutorWork::Read { id, .. } = &work {
+                        waiting.insert(Ticket::Read(*id), reply);
+                    }
+                    executor.handle(work, &mut done);
+                }
+            }
+            // The caller gave up before the request was started.
+            ToStore::Digest(reply) if reply.is_closed() => continue,
+            // A status must not hold up commands for the whole of a large deletion. It waits for its next turn.
+            ToStore::Digest(_) if !executor.store().is_settled() => outputs.requeue(item),
+            ToStore::Digest(reply) => {
+                // The caller may have stopped waiting.
+                let _ = reply.send(executor.status(true));
+            }
+            ToStore::Copy(reply) => {
+                let _ = reply.send(executor.store().clone());
+            }
+            ToStore::Sync(reply) => synced = Some(reply),
+            ToStore::PastChanges { keys, from, reply } => {
+                // If the query thread has ended, it has logged why.
+                let _ = outputs.queries.send(ToQueries::Changes(executor.past_changes(keys, from), reply));
+            }
+            ToStore::Stop => return,
+        }
+        if std::mem::take(&mut done.unfinished) {
+            outputs.requeue(ToStore::Work { work: ExecutorWork::Continue, replies: Vec::new() });
+        }
+        // Before the answers, so that a caller that gets one finds its effect in the status.
+        outputs.status.send_replace(executor.status(false));
+        // Before the answers: the hub gives them a turn after each group of watches, so they leave with the first one.
+        let updates = done.updates.drain(..).map(ToHub::Update);
+        for message in updates.chain(synced.map(ToHub::Sync)) {
+            // The hub ends only with the runtime.
+            let _ = outputs.hub.send(message);
+        }
+        dispatch_queries(&mut done, &mut waiting, &outputs.queries);
+        dispatch_results(context, &mut done, &mut waiting, &outputs.archive, epoch.load(Ordering::Relaxed));
+    }
+}
+
+/// Serves reads that may take a long time, each from its own copy of the state, while the store thread continues.
+pub(crate) fn run_queries<P: Protocol>(
+    context: &ThreadContext<P>,
+    work: &Receiver<ToQueries>,
+    epoch: &AtomicU64,
+) {
+    while let Ok(item) = work.recv() {
+        if !context.may_continue() {
+            return;
+        }
+        match item {
+            ToQueries::Read(query, reply) => {
+                reply.send_with(|| Answer { reply: query.answer(), epoch: epoch.load(Ordering::Relaxed) });
+            }
+            ToQueries::Changes(_, reply) if reply.is_closed() => {}
+            ToQueries::Changes(changes, reply) => {
+                let _ = reply.send(changes.read(NOTICE_BYTES));
+            }
+        }
+    }
+}
+
+fn dispatch_queries(done: &mut Executed, waiting: &mut BTreeMap<Ticket, Reply>, queries: &Sender<ToQueries>) {
+    for query in done.queries.drain(..) {
+        if let Some(reply) = waiting.remove(&Ticket::Read(query.id)) {
+            // If the query thread has ended, it has logged why.
+            let _ = queries.send(ToQueries::Read(query, reply));
+        }
+    }
+}
+
+fn count_commands<P: Protocol>(context: &ThreadContext<P>, work: &ExecutorWork) {
+    if let ExecutorWork::Commit(slots) = work {
+        let commands: usize = slots.iter().map(|slot| slot.proposals.len()).sum();
+        context.counters.applied_commands.fetch_add(commands as u64, Ordering::Relaxed);
+    }
+}
+
+fn dispatch_results<P: Protocol>(
+    context: &ThreadContext<P>,
+    done: &mut Executed,
+    waiting: &mut BTreeMap<Ticket, Reply>,
+    archive: &Sender<ToArchive>,
+    epoch: u64,
+) {
+    if let Some(index) = done.applied {
+        context.recorder.record(|| Happening::Executed(index));
+    }
+    if let Some(index) = done.applied.take_if(|_| P::ANSWERS == Answers::ByNode) {
+        context.applied.set(index);
+    }
+    answer_all(&mut done.answers, waiting, epoch);
+    for ticket in done.unanswered.drain(..) {
+        if let Some(channel) = waiting.remove(&ticket) {
+            let (reason, leader) = (RejectReason::TimedOut, None);
+            channel.send(Err(Rejection { reason, never_executed: false, leader }.into()));
+        }
+    }
+    for work in done.archive.drain(..) {
+        // If the archive thread has ended, it has logged why.
+        let _ = archive.send(ToArchive::Work(work));
+    }
+    if let Some(installed) = done.installed.take() {
+        context.report(Event::Installed(installed));
+    }
+    if let Some(index) = done.applied.take() {
+        context.report(Event::Applied { index, outcomes: std::mem::take(&mut done.outcomes) });
+    }
+    if !done.recalled.is_empty() {
+        context.report(Event::Recalled(std::mem::take(&mut done.recalled)));
+    }
+    // By now the archive has the state.
+    if let Some((index, digest)) = done.checkpointed.take() {
+        context.report(Event::Checkpointed { index, digest });
+    }
+}
+
+/// Writes and reads snapshots, and prepares log segments. Returns when the other threads have ended, with the error if
+/// the disk failed.
+pub(crate) fn run_archive<P: Protocol>(
+    context: &ThreadContext<P>,
+    mut archive: Archive,
+    work: &Receiver<ToArchive>,
+    log: &Sender<ToLog>,
+    store: &Sender<ToStore>,
+) -> Result<(), String> {
+    // When to try a full disk again.
+    let mut retry_at: Option<Time> = None;
+    loop {
+        let now = context.clock.now();
+        if retry_at.take_if(|at| *at <= now).is_some() {
+            archive.retry();
+            // If the log thread has ended, it has logged why.
+            let _ = log.send(ToLog::Retry);
+        }
+        let item = if !archive.is_idle() {
+            work.try_recv().ok()
+        } else if let Some(at) = retry_at {
+            match work.recv_timeout(at.since(now)) {
+                Ok(item) => Some(item),
+                Err(RecvTimeoutError::Timeout) => continue,
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            }
+        } else {
+            match work.recv() {
+                Ok(item) => Some(item),
+                Err(_) => return Ok(()),
+            }
+        };
+        if !context.may_continue() {
+            return Ok(());
+        }
+        match item {
+            Some(ToArchive::Work(work)) => archive.push(work),
+            Some(ToArchive::Prepare(preparation)) => {
+                let prepared = preparation.run();
+                if prepared.failure().is_some_and(|error| error.shortage().is_some()) {
+                    retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY);
+                }
+                // If the log thread has ended, it has logged why.
+                let _ = log.send(ToLog::Prepared(prepared));
+            }
+            Some(ToArchive::Stop) => return Ok(()),
+            None => {}
+        }
+        if let Some(archived) = archive.step().map_err(|error| error.to_string())? {
+            report_archived(context, archived, store);
+        }
+        if archive.wants_retry() {
+            retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY);
+        }
+    }
+}
+
+fn report_archived<P: Protocol>(context: &ThreadContext<P>, archived: Archived, store: &Sender<ToStore>) {
+    match archived {
+        Archived::Saved(meta) => {
+            context.counters.snapshot_lacks_space.store(false, Ordering::Relaxed);
+            tracing::info!(target: crate::STORAGE, "snapshot of index {} is durable: {}", meta.index, pieces(&meta));
+            context.report(Event::Saved(meta));
+        }
+        Archived::Piece(piece) => context.report(Event::Piece(piece)),
+        Archived::Progress(progress) => context.report(Event::Install(progress)),
+        Archived::Received { meta, store: received, repair } => {
+            tracing::info!(target: crate::STORAGE, "received the snapshot of index {}: {}", meta.index, pieces(&meta));
+            let work = ExecutorWork::Replace { meta, store: received, repair };
+            // If the store thread has ended, there is no store to replace.
+            let _ = store.send(ToStore::Work { work, replies: Vec::new() });
+        }
+        Archived::Full => {
+            context.counters.snapshot_lacks_space.store(true, Ordering::Relaxed);
+            tracing::warn!(target: crate::STORAGE, "there is no space for the snapshot: it will be retried");
+        }
+    }
+}
+
+fn pieces(meta: &SnapshotMeta) -> String {
+    counted(meta.pieces.into(), "piece", "pieces")
+}

@@ -1,0 +1,427 @@
+//! [`Node`]: starts a node's tasks and threads, and stops or kills them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+
+use consensusctl_core::text::counted;
+use consensusctl_core::transport::Wire;
+use consensusctl_core::{Answers, DataId, NodeId, WallTime};
+use consensusctl_engine as engine;
+use consensusctl_engine::telemetry::{EventKind, Happening, Recorder, Terms};
+use consensusctl_engine::{EngineConfig, OpenError, Opened};
+use consensusctl_kv::{COMPACTION_STEP, MAX_SESSIONS, PIECE_BYTES};
+use consensusctl_net::transport;
+use consensusctl_net::transport::{
+    Acceptor, BadAddress, Gate, Greeter, InboxSender, LinkFaults, LinkSetup, Links,
+};
+use consensusctl_wal::{DiskFault, DiskFaults, RealDisk, Run, WalOptions};
+use tokio::sync::{mpsc as async_mpsc, watch};
+use tokio::task::AbortHandle;
+
+use crate::config::{NodeConfig, new_data_id};
+use crate::core::{Core, Inputs, Work, follow};
+use crate::failure::NodeFailure;
+use crate::handle::{About, Handle, Parts};
+use crate::messages::{QuietProgress, ToArchive, ToLog, ToStore};
+use crate::runtime::clock::{Clock, both_clocks, wall_time};
+use crate::runtime::counters::Counters;
+use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
+use crate::runtime::threads::ThreadContext;
+use crate::tasks::changes::Publisher;
+use crate::tasks::leases::run_leases;
+use crate::tasks::maintenance::run_upkeep;
+use crate::tasks::removals::Removals;
+use crate::tasks::rollback_markers::{Anchors, ToAnchors, watch_incarnation};
+
+/// How many messages of each peer and client may wait for the core. At this limit, its links are not read.
+const INBOX: usize = 1024;
+
+/// Why a node could not be started.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The node is not among the members.
+    #[error("node {0} is not a member of the cluster: check the ids in the configuration")]
+    NotAMember(NodeId),
+    /// The protocol's section of the configuration is not valid.
+    #[error("invalid section [{protocol}] in the configuration: {why}")]
+    Options {
+        /// The protocol.
+        protocol: &'static str,
+        /// What is wrong.
+        why: String,
+    },
+    /// The data cannot be opened.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// A member's address is not valid.
+    #[error(transparent)]
+    Address(#[from] BadAddress),
+    /// The system refused to start a thread.
+    #[error("cannot start a thread: {0}")]
+    Thread(#[from] std::io::Error),
+}
+
+/// A running node, with its tasks and threads. Dropping it kills it.
+#[derive(Debug)]
+pub struct Node {
+    handle: Handle,
+    routes: tonic::service::Routes,
+    acceptor: Acceptor,
+    gate: Gate,
+    killed: Arc<AtomicBool>,
+    disk: DiskFaults,
+    core: AbortHandle,
+    work: Work,
+    threads: Vec<JoinHandle<()>>,
+    anchors: mpsc::Sender<ToAnchors>,
+    failure: watch::Receiver<Option<NodeFailure>>,
+}
+
+impl Node {
+    /// Recovers the replica from its disk and starts it. Its peers reach it once the caller serves
+    /// [`peer_routes`](Self::peer_routes) on the node's port.
+    #[expect(
+        clippy::too_many_lines,
+        reason = "it only connects the parts, each of which needs several others"
+    )]
+    pub fn start<P: Wire>(config: NodeConfig) -> Result<Self, StartError> {
+        let clock = Clock::start();
+        let disk = DiskFaults::new();
+        disk.set(config.disk_fault);
+        let (options, mut anchors) =
+            (options::<P>(&config)?, Anchors::read(&config).map_err(OpenError::from)?);
+        let opened = open::<P>(&config, options, &anchors, &disk, &clock)?;
+        let gate = Gate::new();
+        let killed = Arc::new(AtomicBool::new(false));
+        let counters = Arc::new(Counters::new(config.keys.clone()));
+        let recorder = recorder::<P>(&config, &clock);
+        let (reports, from_threads) = async_mpsc::unbounded_channel();
+        let context = Arc::new(ThreadContext {
+            reports,
+            applied: QuietProgress::default(),
+            gate: gate.clone(),
+            killed: killed.clone(),
+            clock,
+            counters: counters.clone(),
+            recorder: recorder.clone(),
+            runtime: tokio::runtime::Handle::current(),
+        });
+        let Opened { sequencer, logger, executor, archive, checker, data_dir, recovery } = opened;
+        recorder.record(|| Happening::Noted(EventKind::Life, "starts".to_owned()));
+
+        let faults = LinkFaults::new(rand::random());
+        let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
+        let run = Run::new(&data_dir, recovery.last_lsn);
+        let survives_old_copy = sequencer.protocol().survives_old_copy();
+        let (to_anchors, for_anchors) = mpsc::channel();
+        let greeter = anchors
+            .begin(
+                &config,
+                (run, recovery.key_is_spent),
+                counters.clone(),
+                survives_old_copy,
+                to_anchors.clone(),
+            )
+            .map_err(OpenError::from)?;
+        let mut links = start_links(&config, (checker, greeter.clone()), &faults, (&gate, &recorder), &inbox);
+        let configuration = Arc::clone(sequencer.protocol().configuration());
+        follow(&mut links, &configuration)?;
+        let removals = removals(&config, sequencer.protocol(), &mut links);
+        let (routes, acceptor) = (links.routes(), links.acceptor());
+        let epoch = Arc::new(AtomicU64::new(sequencer.status().epoch));
+        let address = config.member().map(|member| member.address.clone());
+        let (failed, failure) = watch::channel(None);
+        let mut stages = Stages { logger, executor, archive, data_dir };
+        let publisher = Publisher::default();
+        let (store_status, of_store) = watch::channel(stages.executor.status(false));
+        let outputs = (publisher.clone(), store_status);
+        let (mut threads, work) = start_threads(config.id, &context, stages, &epoch, outputs, &failed)?;
+        let commits = anchors.commits(sequencer.protocol().commit_point());
+        let lost = commits.lock().lost;
+        let shared = commits.clone();
+        let write_anchors = move || anchors.run(&greeter, run.incarnation, &shared, &for_anchors);
+        threads.push(spawn(format!("anchors-{}", config.id), failed.clone(), write_anchors)?);
+
+        let (requests, from_handle) = async_mpsc::unbounded_channel();
+        let core = Core {
+            sequencer,
+            applied: context.applied.clone(),
+            work: work.clone(),
+            links,
+            configuration,
+            removals,
+            commits,
+            lost,
+            failed: failed.clone(),
+            clock,
+            gate: gate.clone(),
+            epoch,
+            counters: counters.clone(),
+            recorder: recorder.clone(),
+            origin: (config.id, recovery.incarnation),
+            leader: None,
+            waiting: BTreeMap::new(),
+            effects: engine::Effects::default(),
+            misbehaviour: config.misbehaviour.clone(),
+        };
+        let inputs = Inputs { reports: from_threads, messages, _inbox: inbox, requests: from_handle };
+        let core = spawn_core(core.run(inputs), failed);
+
+        let (leases, questions) = async_mpsc::unbounded_channel();
+        let parts = Parts {
+            clock,
+            requests,
+            store: work.store.clone(),
+            store_status: of_store,
+            publisher,
+            leases,
+            counters,
+            recorder,
+            links: faults,
+            disk: disk.clone(),
+        };
+        let limits = config.store;
+        let handle = Handle::new(about::<P>(config, recovery.incarnation), parts);
+        tokio::spawn(watch_incarnation(handle.clone(), to_anchors.clone()));
+        tokio::spawn(run_leases(handle.clone(), questions));
+        tokio::spawn(run_upkeep(handle.clone(), limits, address));
+        Ok(Self {
+            handle,
+            routes,
+            acceptor,
+            gate,
+            killed,
+            disk,
+            core,
+            work,
+            threads,
+            anchors: to_anchors,
+            failure,
+        })
+    }
+
+    /// A handle for the API and the supervisor.
+    pub fn handle(&self) -> Handle {
+        self.handle.clone()
+    }
+
+    /// The services for peers, to be served on the node's port.
+    pub fn peer_routes(&self) -> tonic::service::Routes {
+        self.routes.clone()
+    }
+
+    /// Accepts the connections to the node's port.
+    pub fn acceptor(&self) -> Acceptor {
+        self.acceptor.clone()
+    }
+
+    /// Paused while the node is. Whoever serves the node's port must stop, too.
+    pub fn gate(&self) -> Gate {
+        self.gate.clone()
+    }
+
+    /// Pauses the node's inputs, timers and disk, as SIGSTOP would pause a process.
+    pub fn pause(&self) {
+        self.gate.pause();
+    }
+
+    /// Resumes a paused node.
+    pub fn resume(&self) {
+        self.gate.resume();
+    }
+
+    /// Waits until the node stops by itself, and returns the reason.
+    pub async fn failed(&self) -> NodeFailure {
+        let mut failure = self.failure.clone();
+        let reason = failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        match reason {
+            Some(reason) => reason,
+            // Everything ended without a failure: the node was asked to stop.
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Stops the node in an orderly way: everything that was passed to the log becomes durable.
+    pub async fn stop(mut self) {
+        self.core.abort();
+        self.gate.resume();
+        self.end().await;
+    }
+
+    /// Kills the node as SIGKILL would: nothing more is written or sent. Returns when its lock is free.
+    pub async fn kill(mut self) {
+        self.killed.store(true, Ordering::Release);
+        self.core.abort();
+        // Wakes a stalled sync or a paused thread, which then sees that the node was killed.
+        self.disk.set(DiskFault::Fail);
+        self.gate.resume();
+        self.end().await;
+    }
+
+    async fn end(&mut self) {
+        self.stop_threads();
+        let threads = std::mem::take(&mut self.threads);
+        let join = move || threads.into_iter().for_each(|thread| drop(thread.join()));
+        // A thread that panicked has already logged it.
+        let _ = tokio::task::spawn_blocking(join).await;
+    }
+
+    /// Each thread stops when it has finished the work queued so far. A thread that has already ended needs no message.
+    fn stop_threads(&self) {
+        let _ = self.anchors.send(ToAnchors::Stop);
+        let _ = self.work.log.send(ToLog::Stop);
+        let _ = self.work.store.send(ToStore::Stop);
+        let _ = self.work.archive.send(ToArchive::Stop);
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.killed.store(true, Ordering::Release);
+        self.core.abort();
+        self.disk.set(DiskFault::Fail);
+        self.gate.resume();
+        self.stop_threads();
+    }
+}
+
+/// Cuts off the former members that the node knows of at its start.
+fn removals<P: Wire>(config: &NodeConfig, protocol: &P, links: &mut Links<P>) -> Removals {
+    let decided = protocol.decided_configuration();
+    links.cut_off(decided.removed());
+    let most_liars = (P::ANSWERS == Answers::ByVote).then_some(P::most_liars as fn(usize) -> usize);
+    Removals::new(config.id, most_liars, config.members.iter().map(|member| member.id).collect(), decided)
+}
+
+fn about<P: Wire>(config: NodeConfig, incarnation: u64) -> About {
+    About {
+        id: config.id,
+        protocol: P::NAME,
+        answers: P::ANSWERS,
+        cluster_name: config.cluster_name,
+        cluster_id: config.cluster_id,
+        incarnation,
+        laboratory: config.laboratory,
+        request_timeout: config.request_timeout,
+        // Where nodes may lie, only the operator changes the members.
+        members_change: P::MEMBERS_CHANGE && P::ANSWERS == Answers::ByNode,
+        data_dir: config.data_dir,
+        credentials: config.credentials,
+        keys: config.keys,
+    }
+}
+
+fn options<P: Wire>(config: &NodeConfig) -> Result<P::Options, StartError> {
+    let invalid =
+        |error: toml::de::Error| StartError::Options { protocol: P::NAME, why: error.message().to_owned() };
+    config.options.clone().try_into().map_err(invalid)
+}
+
+fn open<P: Wire>(
+    config: &NodeConfig,
+    options: P::Options,
+    anchors: &Anchors,
+    disk: &DiskFaults,
+    clock: &Clock,
+) -> Result<Opened<P>, StartError> {
+    config.member().ok_or(StartError::NotAMember(config.id))?;
+    // The cluster may grow.
+    let wal = config.wal.with_room_for(P::largest_record(&options, 2 * config.members.len()));
+    let floor = anchors.floor();
+    let opened = engine::open::<P>(
+        disk.wrap(Arc::new(RealDisk)),
+        EngineConfig {
+            keys: config.keys.clone(),
+            id: config.id,
+            cluster_id: config.cluster_id,
+            configuration: config.founding.clone(),
+            data_dir: config.data_dir.clone(),
+            create: config.create.map(|id| if id == DataId::FOUNDING { id } else { id.above(floor) }),
+            known: anchors.known().map(|anchor| (anchor, new_data_id().above(floor))),
+            set_aside: anchors.set_aside(),
+            committed: anchors.committed(),
+            started: wall_time().max(WallTime(floor + 1)),
+            seed: rand::random(),
+            now: clock.now(),
+            request_timeout: config.request_timeout,
+            // Clients must not be able to know the salt of the log's checksums.
+            wal: WalOptions { salt: rand::random(), ..wal },
+            piece_bytes: PIECE_BYTES,
+            max_sessions: MAX_SESSIONS,
+            compaction_step: COMPACTION_STEP,
+            options,
+            misbehaviour: config.misbehaviour.clone(),
+        },
+    )?;
+    let recovery = &opened.recovery;
+    if recovery.is_old_copy {
+        tracing::warn!(
+            "{} is an older copy of the data directory, so the node has forgotten what it promised to the others since: it \
+             does not vote until it has recovered",
+            config.data_dir.display()
+        );
+    }
+    if let Some(torn) = &recovery.torn {
+        tracing::warn!(
+            "the log ended in a torn write of {} in {} at offset {} (batch {}), which was removed: no durable data was \
+             lost",
+            counted(torn.bytes, "byte", "bytes"),
+            torn.file.display(),
+            torn.offset,
+            torn.batch
+        );
+    }
+    tracing::info!(
+        "node {} starts (incarnation {}): snapshot of index {}, log records: {}",
+        config.id,
+        recovery.incarnation,
+        recovery.snapshot.unwrap_or_default(),
+        recovery.records
+    );
+    Ok(opened)
+}
+
+/// Records what happens at the node, if that is wanted.
+fn recorder<P: Wire>(config: &NodeConfig, clock: &Clock) -> Recorder {
+    let terms =
+        Terms { epoch: P::EPOCH, index: P::INDEX, show_epoch: P::show_epoch, describe: P::describe_event };
+    if config.record_events {
+        Recorder::new(config.id, terms, both_clocks(clock))
+    } else {
+        Recorder::default()
+    }
+}
+
+fn start_links<P: Wire>(
+    config: &NodeConfig,
+    (checker, greeter): (P::Checker, Arc<Greeter>),
+    faults: &LinkFaults,
+    (gate, recorder): (&Gate, &Recorder),
+    inbox: &InboxSender<P::Message>,
+) -> Links<P> {
+    faults.set_blocked(config.blocked.iter().copied());
+    faults.set_rules(config.link_rules.clone());
+    Links::start(LinkSetup {
+        me: config.id,
+        cluster_id: config.cluster_id,
+        hints: config.members.iter().map(|member| (member.id, member.address.clone())).collect(),
+        credentials: config.credentials.clone(),
+        keys: config.keys.clone(),
+        clients: clients(config),
+        greeter,
+        checker,
+        faults: faults.clone(),
+        recorder: recorder.clone(),
+        gate: gate.clone(),
+        inbox: inbox.clone(),
+    })
+}
+
+/// The clients: all ids that have a key, except those of members. The operator delivers changes as a client.
+fn clients(config: &NodeConfig) -> BTreeSet<NodeId> {
+    let is_member =
+        |id: NodeId| config.founding.get(id).is_some() || config.members.iter().any(|member| member.id == id);
+    config.keys.ids().filter(|id| !is_member(*id)).collect()
+}

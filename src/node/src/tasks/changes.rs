@@ -1,0 +1,155 @@
+//! The changes of a node's store, for everyone who watches it.
+//!
+//! ```text
+//!  store thread ──updates──► hub task ──► Recent ──► Follower of each stream
+//!        └──────► query thread ───── past changes ──────►┘
+//! ```
+//!
+//! The store thread reports changes only while there are followers. The hub task keeps the latest of them and wakes the
+//! followers, so the store thread needs no lock and does no work for each follower.
+
+use std::sync::{Arc, mpsc};
+
+use consensusctl_kv::{Changes, Compacted, KeyRange, Recent, Update};
+use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
+
+use crate::messages::ToStore;
+use crate::reply::NodeError;
+
+/// The maximum number of updates that are published together.
+const MAX_BATCH: usize = 1024;
+
+/// Followers are woken in groups, so that the first changes are on their way to clients while the others are still being
+/// encoded. Each group takes this many followers in turn: enough to make a system call worth its time.
+const GROUP_SIZE: usize = 32;
+const GROUPS: usize = 8;
+
+/// How many reads of past changes may be in progress. The others wait, so that they do not delay other reads.
+const MAX_PAST_READS: usize = 2;
+
+/// What all followers of a node share.
+#[derive(Clone, Debug)]
+pub(crate) struct Publisher {
+    groups: Arc<[watch::Sender<Recent>; GROUPS]>,
+    past_reads: Arc<Semaphore>,
+}
+
+impl Default for Publisher {
+    fn default() -> Self {
+        Self { groups: Arc::default(), past_reads: Arc::new(Semaphore::new(MAX_PAST_READS)) }
+    }
+}
+
+impl Publisher {
+    /// Whether anyone follows the changes.
+    pub(crate) fn has_followers(&self) -> bool {
+        self.followers() > 0
+    }
+
+    fn followers(&self) -> usize {
+        self.groups.iter().map(watch::Sender::receiver_count).sum()
+    }
+
+    /// Adds a follower.
+    fn subscribe(&self) -> watch::Receiver<Recent> {
+        self.groups[self.followers() / GROUP_SIZE % GROUPS].subscribe()
+    }
+
+    /// Wakes one group after the other.
+    async fn publish(&self, recent: &Recent) {
+        for group in self.groups.iter() {
+            group.send_replace(recent.clone());
+            if !group.is_closed() {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+}
+
+/// A message to the hub.
+#[derive(Debug)]
+pub(crate) enum ToHub {
+    Update(Update),
+    /// Everything before this message has been published when the reply is sent.
+    Sync(oneshot::Sender<()>),
+}
+
+/// Publishes the store's changes until the store thread has ended.
+pub(crate) async fn run_hub(mut messages: async_mpsc::UnboundedReceiver<ToHub>, publisher: Publisher) {
+    let (mut batch, mut recent) = (Vec::new(), Recent::default());
+    while messages.recv_many(&mut batch, MAX_BATCH).await > 0 {
+        let (mut is_new, mut waiting) = (false, Vec::new());
+        for message in batch.drain(..) {
+            match message {
+                ToHub::Update(update) => {
+                    recent.push(update);
+                    is_new = true;
+                }
+                ToHub::Sync(reply) => waiting.push(reply),
+            }
+        }
+        if is_new {
+            publisher.publish(&recent).await;
+        }
+        for reply in waiting {
+            // The caller may have given up.
+            let _ = reply.send(());
+        }
+    }
+}
+
+/// Follows the changes of a node's store.
+#[derive(Debug)]
+pub struct Follower {
+    recent: watch::Receiver<Recent>,
+    past_reads: Arc<Semaphore>,
+    store: mpsc::Sender<ToStore>,
+}
+
+impl Follower {
+    /// Starts to follow. [`recent`](Self::recent) then includes everything that the store had executed before the call.
+    pub(crate) async fn start(
+        publisher: &Publisher,
+        store: mpsc::Sender<ToStore>,
+    ) -> Result<Self, NodeError> {
+        let follower =
+            Self { recent: publisher.subscribe(), past_reads: Arc::clone(&publisher.past_reads), store };
+        follower.sync().await?;
+        Ok(follower)
+    }
+
+    /// The latest changes.
+    pub fn recent(&mut self) -> Recent {
+        self.recent.borrow_and_update().clone()
+    }
+
+    /// Waits for changes that [`recent`](Self::recent) has not returned yet.
+    pub async fn changed(&mut self) -> Result<(), NodeError> {
+        self.recent.changed().await.map_err(|_| NodeError::Stopped)
+    }
+
+    /// Waits until [`recent`](Self::recent) includes everything that the store had executed before the call.
+    pub fn sync(&self) -> impl Future<Output = Result<(), NodeError>> + Send + use<> {
+        let (reply, synced) = oneshot::channel();
+        let sent = self.store.send(ToStore::Sync(reply));
+        async move {
+            sent.map_err(|_| NodeError::Stopped)?;
+            synced.await.map_err(|_| NodeError::Stopped)
+        }
+    }
+
+    /// Reads changes from revision `from` on, including those that are no longer among the latest.
+    pub fn past(
+        &self,
+        keys: KeyRange,
+        from: i64,
+    ) -> impl Future<Output = Result<Result<Changes, Compacted>, NodeError>> + Send + use<> {
+        let (store, past_reads) = (self.store.clone(), Arc::clone(&self.past_reads));
+        async move {
+            let _permit = past_reads.acquire().await.map_err(|_| NodeError::Stopped)?;
+            let (reply, changes) = oneshot::channel();
+            store.send(ToStore::PastChanges { keys, from, reply }).map_err(|_| NodeError::Stopped)?;
+            changes.await.map_err(|_| NodeError::Stopped)
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Ends expired leases.
+//!
+//! A task checks the leases at regular intervals, and proposes its findings like commands of clients. Where nodes can
+//! only crash, only the leader does this, and a new leader gives all leases their full time again. Where replicas may
+//! lie, each reports its own findings.
+
+use std::time::Duration;
+
+use consensusctl_core::Answers;
+use consensusctl_kv::{Expiry, Finding, Maintenance};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::handle::Handle;
+use crate::messages::RemainingTime;
+use crate::reply::NodeError;
+
+/// How often to look for expired leases: the same as in etcd.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Ends expired leases until the node has stopped.
+pub(crate) async fn run_leases(node: Handle, mut questions: mpsc::UnboundedReceiver<RemainingTime>) {
+    let mut keeper = Keeper { node, expiry: Expiry::default(), epoch: 0, report: JoinSet::new() };
+    let mut interval = interval(CHECK_INTERVAL);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            _ = interval.tick() => {
+                if keeper.check().await.is_err() {
+                    return;
+                }
+            }
+            Some(reported) = keeper.report.join_next() => {
+                if keeper.on_reported(reported.unwrap_or(Reported::Failed)).await.is_err() {
+                    return;
+                }
+            }
+            Some(RemainingTime { renewal, reply }) = questions.recv() => {
+                // The caller may have given up.
+                let _ = reply.send(keeper.expiry.remaining(renewal, keeper.node.now()));
+            }
+        }
+    }
+}
+
+/// The state of the task.
+struct Keeper {
+    node: Handle,
+    expiry: Expiry,
+    /// The epoch at the last check.
+    epoch: u64,
+    /// The report that is in progress, if there is one.
+    report: JoinSet<Reported>,
+}
+
+impl Keeper {
+    /// Reports expired leases, unless a report is in progress.
+    async fn check(&mut self) -> Result<(), NodeError> {
+        if !self.report.is_empty() {
+            return Ok(());
+        }
+        let leases = self.node.store().await?.leases().clone();
+        let may_report = leases.is_empty() || self.may_report().await?;
+        let findings = self.expiry.check(self.node.now(), &leases);
+        if may_report && !findings.is_empty() {
+            self.report.spawn(report(self.node.clone(), findings));
+        }
+        Ok(())
+    }
+
+    /// A report has ended. If thousands of leases expire together, they do not fit into one.
+    async fn on_reported(&mut self, reported: Reported) -> Result<(), NodeError> {
+        match reported {
+            Reported::Ordered => self.check().await,
+            Reported::Failed => {
+                // While nothing can be ordered, clients cannot keep their leases alive, either.
+                self.expiry.restart();
+                Ok(())
+            }
+        }
+    }
+
+    /// Whether this node's findings count.
+    async fn may_report(&mut self) -> Result<bool, NodeError> {
+        if self.node.answers() == Answers::ByVote {
+            return Ok(true);
+        }
+        let status = self.node.status(false).await?.replica;
+        if status.epoch != self.epoch {
+            self.epoch = status.epoch;
+            self.expiry.restart();
+        }
+        Ok(status.leader == Some(self.node.id().0))
+    }
+}
+
+/// The outcome of a report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reported {
+    Ordered,
+    Failed,
+}
+
+/// Proposes the findings.
+async fn report(node: Handle, findings: Vec<Finding>) -> Reported {
+    match node.maintain(Maintenance::ExpireLeases(findings)).await {
+        Ok(_) => Reported::Ordered,
+        Err(error) => {
+            tracing::debug!(%error, "cannot report leases whose time is over");
+            Reported::Failed
+        }
+    }
+}

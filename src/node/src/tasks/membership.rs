@@ -1,0 +1,81 @@
+//! Changes of the members on behalf of an operator, and of a node that has a new address.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensusctl_core::{
+    ChangeError, Configuration, Goal, MemberChange, RejectReason, Rejection, UnsuitableChange, WantedMember,
+};
+use consensusctl_kv::Payload;
+use tokio::time::Instant;
+
+use crate::handle::Handle;
+use crate::reply::NodeError;
+
+/// How long to wait before a change is tried again.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Why the members were not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum MemberChangeError {
+    /// It does not go with the current members.
+    #[error(transparent)]
+    Unsuitable(#[from] UnsuitableChange),
+    /// The nodes are not trusted to do this.
+    #[error(
+        "changes of the members of a {0} cluster need the operator's signature: use `consensusctl member`"
+    )]
+    NeedsSignature(&'static str),
+    /// The node or the leader refused.
+    #[error(transparent)]
+    Node(#[from] NodeError),
+}
+
+impl Handle {
+    /// Begins a change of the members, and returns the configuration with which it begins. The leader completes the change
+    /// by itself, which [`configuration`](Self::configuration) shows.
+    pub async fn change_members(
+        &self,
+        wanted: &MemberChange,
+    ) -> Result<Arc<Configuration>, MemberChangeError> {
+        if !self.members_change() {
+            return Err(MemberChangeError::NeedsSignature(self.protocol()));
+        }
+        let limit = Instant::now() + self.request_timeout();
+        loop {
+            let change = wanted.from(&self.configuration())?;
+            let Err(refused) = self.execute(&Payload::Change(change)).await else {
+                return Ok(self.configuration());
+            };
+            if !is_temporary(&refused) || Instant::now() >= limit {
+                return Err(refused.into());
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Tells the other members this node's address, if they know another one. Returns whether they know it now.
+    pub(crate) async fn publish_address(&self, address: &str) -> bool {
+        let configuration = self.configuration();
+        // A node that has not joined yet is not among the members.
+        let Some(member) = configuration.get(self.id()) else { return false };
+        if member.address == address {
+            return true;
+        }
+        let votes = member.goal == Goal::Voter;
+        let set = vec![WantedMember { id: self.id(), address: Some(address.to_owned()), votes }];
+        let change = MemberChange { set, if_index: Some(configuration.index), ..MemberChange::default() };
+        match self.change_members(&change).await {
+            Ok(_) => tracing::info!("told the other members the new address {address}"),
+            Err(error) => tracing::debug!("cannot tell the other members the new address {address}: {error}"),
+        }
+        false
+    }
+}
+
+/// Whether the same change may succeed soon.
+fn is_temporary(error: &NodeError) -> bool {
+    let NodeError::Rejected(Rejection { reason, never_executed: true, .. }) = error else { return false };
+    let temporary = [ChangeError::Outdated, ChangeError::InProgress, ChangeError::NewLeader];
+    temporary.into_iter().any(|why| *reason == RejectReason::Change(why))
+}

@@ -1,0 +1,120 @@
+//! [`Removals`]: decides when a node cuts off former members, and when it ends because it is one.
+//!
+//! A node knows that a member was removed from a decided configuration. About itself, it may never get that one, because the
+//! others no longer send it anything. They tell it when they refuse its links. Where nodes may lie, it believes only f + 1 voters,
+//! so that no liar can make it exit. A new replica knows only the founding configuration, whose f may be lower than today's, and whose
+//! voters may have left. So the voters must also be in the node's cluster file, and be f + 1 of its members.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use consensusctl_core::{Configuration, NodeId, Time};
+
+/// How often to look. A removal takes effect at the look after the one that finds it. Until then, a leader that has removed itself
+/// can answer the operator, and hand over to its successor.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// The removals that a node has noticed.
+#[derive(Debug)]
+pub(crate) struct Removals {
+    me: NodeId,
+    /// How many of this many voters may lie; `None` if no node lies.
+    most_liars: Option<fn(usize) -> usize>,
+    /// The members according to the cluster file.
+    listed: BTreeSet<NodeId>,
+    noticed: BTreeSet<NodeId>,
+    next_look: Time,
+}
+
+impl Removals {
+    pub(crate) fn new(
+        me: NodeId,
+        most_liars: Option<fn(usize) -> usize>,
+        listed: BTreeSet<NodeId>,
+        decided: &Configuration,
+    ) -> Self {
+        Self { me, most_liars, listed, noticed: decided.removed().clone(), next_look: Time::ZERO }
+    }
+
+    /// The nodes whose removal takes effect, which may include this one; `None` if it is too early to look again. `reporting` returns
+    /// the peers that say that this node was removed.
+    pub(crate) fn look(
+        &mut self,
+        now: Time,
+        decided: &Configuration,
+        reporting: impl FnOnce() -> BTreeSet<NodeId>,
+    ) -> Option<BTreeSet<NodeId>> {
+        if now < self.next_look {
+            return None;
+        }
+        self.next_look = now + INTERVAL;
+        let due = self.noticed.clone();
+        self.noticed.extend(decided.removed());
+        if self.is_credible(decided, &reporting()) {
+            self.noticed.insert(self.me);
+        }
+        Some(due)
+    }
+
+    /// Whether one of these peers is honest for certain.
+    fn is_credible(&self, decided: &Configuration, peers: &BTreeSet<NodeId>) -> bool {
+        let Some(most_liars) = self.most_liars else { return !peers.is_empty() };
+        let voters = decided.ids().filter(|id| decided.is_voter(*id)).count();
+        let witnesses = peers.intersection(&self.listed).filter(|id| decided.is_voter(**id)).count();
+        witnesses > most_liars(voters.max(self.listed.len()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::{Change, Index, Seat};
+
+    use super::*;
+
+    const ME: NodeId = NodeId(1);
+
+    const BYZANTINE: Option<fn(usize) -> usize> = Some(|voters| voters.saturating_sub(1) / 3);
+
+    /// Nodes 1 to 4 vote, node 5 is a learner, and node 6 was removed.
+    fn members() -> Configuration {
+        let seats = (1..=5).map(|id| (NodeId(id), Seat::new(String::new(), id < 5))).collect();
+        Configuration::without_addresses((1..=6).map(NodeId))
+            .after(&Change::new(Index::ZERO, seats), Index(7))
+    }
+
+    #[test]
+    fn a_liar_cannot_make_a_node_exit() {
+        let exits = |most_liars, peers: &[u64]| {
+            let mut removals = Removals::new(ME, most_liars, members().ids().collect(), &members());
+            let mut look =
+                |now| removals.look(now, &members(), || peers.iter().copied().map(NodeId).collect());
+            look(Time::ZERO);
+            look(Time::ZERO + INTERVAL).unwrap().contains(&ME)
+        };
+        assert!(!exits(BYZANTINE, &[2]));
+        assert!(!exits(BYZANTINE, &[2, 5, 6, 7]), "only voters count");
+        assert!(exits(BYZANTINE, &[2, 3]));
+        assert!(!exits(None, &[]));
+        assert!(exits(None, &[7]), "where nobody lies, a member that is not known here yet is right, too");
+    }
+
+    #[test]
+    fn a_new_replica_does_not_rely_on_the_founding_configuration() {
+        let founding = Configuration::without_addresses((1..=3).map(NodeId));
+        let removals = Removals::new(NodeId(5), BYZANTINE, (2..=5).map(NodeId).collect(), &founding);
+        let believes =
+            |peers: &[u64]| removals.is_credible(&founding, &peers.iter().copied().map(NodeId).collect());
+        assert!(!believes(&[2]));
+        assert!(!believes(&[1, 2]), "node 1 has left");
+        assert!(believes(&[2, 3]));
+    }
+
+    #[test]
+    fn a_removal_takes_effect_after_a_pause() {
+        let mut removals = Removals::new(ME, BYZANTINE, BTreeSet::new(), &Configuration::default());
+        let mut look = |after| removals.look(Time::ZERO + after, &members(), BTreeSet::new);
+        assert_eq!(look(Duration::ZERO), Some(BTreeSet::new()));
+        assert_eq!(look(INTERVAL / 2), None);
+        assert_eq!(look(INTERVAL), Some([NodeId(6)].into()));
+    }
+}

@@ -1,0 +1,262 @@
+//! Keeps the anchors up to date: the node's own [`Anchor`], and those that it keeps for its peers.
+//!
+//! # Incarnations do not depend on the clock alone
+//!
+//! The cluster executes no command of a node's incarnation once it has seen a higher one. A new or copied directory knows nothing
+//! of the incarnations in between, so it takes the next one from the clock. Since clocks can be wrong, it is also above all that
+//! are known elsewhere: from the node's anchor at its start, and later from its peers and from the replicated store. In these two
+//! cases, the node starts again.
+
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use consensusctl_core::{CommitPoint, Configuration, DataId, Index, Lsn, NodeId};
+use consensusctl_net::transport::{Greeter, GreeterSetup};
+use consensusctl_wal::{Anchor, PeerAnchors, RealDisk, Run, WalError, restored_from};
+
+use crate::config::NodeConfig;
+use crate::failure::NodeFailure;
+use crate::handle::Handle;
+use crate::runtime::counters::Counters;
+
+/// How often to write the anchors. An older copy is noticed if it lacks records from before the last time.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Ends the thread that writes the anchors.
+#[derive(Debug)]
+pub(crate) enum ToAnchors {
+    /// This peer has shown that the node must start again. The greeter knows why.
+    Outdated(NodeId),
+    /// The store knows this incarnation of the node, and executes nothing of the present one.
+    Superseded(u64),
+    Stop,
+}
+
+/// What the core knows about committed slots, for the next run.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Commits {
+    pub(crate) point: Option<CommitPoint>,
+    /// Whether the node has taken part in a decision in this run, and whether it was the only voter in one.
+    pub(crate) has_decided: bool,
+    pub(crate) was_alone: bool,
+    /// As in [`PeerAnchors::answered`].
+    pub(crate) answered: Option<(u64, Index)>,
+    /// As in [`PeerAnchors::lost`].
+    pub(crate) lost: Option<Index>,
+}
+
+impl Commits {
+    /// The file `peers`, given what the greeter of the run `incarnation` knows.
+    fn add_to(self, known: PeerAnchors, incarnation: u64) -> PeerAnchors {
+        let anchors =
+            PeerAnchors { committed: self.point, answered: self.answered, lost: self.lost, ..known };
+        if anchors.old_copy.is_none() {
+            return anchors;
+        }
+        // Commands of the run that the peer remembers, and of earlier ones, were in the directory when it was copied, or are those
+        // of an original that a younger process has displaced. Only a wrong clock gives a copy such a number.
+        let ran_on_copy = |run: u64| Some(run) > anchors.floor || (run == incarnation && self.was_alone);
+        let lost = self.answered.filter(|(run, _)| ran_on_copy(*run)).map(|(_, index)| index);
+        PeerAnchors {
+            set_aside: self.has_decided || lost.is_some(),
+            answered: None,
+            lost: lost.or(self.lost),
+            ..anchors
+        }
+    }
+}
+
+/// Whether a node can decide without any other.
+pub(crate) fn is_only_voter(me: NodeId, configuration: &Configuration) -> bool {
+    configuration.is_voter(me) && configuration.members().all(|(id, member)| id == me || !member.votes())
+}
+
+/// [`Commits`], shared by the core and the thread that writes the anchors.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedCommits(Arc<Mutex<Commits>>);
+
+impl SharedCommits {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Commits> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Reports when the store no longer executes the commands of this incarnation. The peers that knew the higher one may all be gone.
+pub(crate) async fn watch_incarnation(node: Handle, anchors: Sender<ToAnchors>) {
+    while let Ok(floor) = node.store().await.map(|store| store.superseding(node.id(), node.incarnation())) {
+        if let Some(floor) = floor.filter(|floor| *floor < DataId::MAX_INCARNATION) {
+            // An error means that the node is stopping already.
+            let _ = anchors.send(ToAnchors::Superseded(floor));
+            return;
+        }
+        tokio::time::sleep(2 * INTERVAL).await;
+    }
+}
+
+/// The anchors on disk.
+pub(crate) struct Anchors {
+    own_file: Option<PathBuf>,
+    data_dir: PathBuf,
+    own: Option<Anchor>,
+    of_peers: PeerAnchors,
+}
+
+impl Anchors {
+    pub(crate) fn read(config: &NodeConfig) -> Result<Self, WalError> {
+        let own = config.anchor.as_ref().map(|path| Anchor::read(&RealDisk, path)).transpose()?.flatten();
+        // The peers will say it again, and any problem with the directory shows when it is opened.
+        let of_peers = PeerAnchors::read(&RealDisk, &config.data_dir).unwrap_or_else(|error| {
+            tracing::warn!("cannot read how far the other nodes were: {error}");
+            PeerAnchors::default()
+        });
+        Ok(Self { own_file: config.anchor.clone(), data_dir: config.data_dir.clone(), own, of_peers })
+    }
+
+    /// How far the node was, if this is known from elsewhere than its log.
+    pub(crate) fn known(&self) -> Option<Anchor> {
+        self.of_peers.old_copy.map(Anchor::beyond).or(self.own)
+    }
+
+    /// The highest incarnation of the node that is known from elsewhere than its count of starts.
+    pub(crate) fn floor(&self) -> u64 {
+        let own = self.own.map(|anchor| anchor.incarnation);
+        own.max(self.of_peers.floor).unwrap_or_default().min(DataId::MAX_INCARNATION)
+    }
+
+    /// What the last run knew to be committed.
+    pub(crate) fn committed(&self) -> Option<CommitPoint> {
+        self.of_peers.committed
+    }
+
+    /// The id of the directory, if it is an older copy that may have decided something else than the others.
+    pub(crate) fn set_aside(&self) -> Option<DataId> {
+        self.of_peers.old_copy.filter(|_| self.of_peers.set_aside)
+    }
+
+    /// What a run starts with.
+    pub(crate) fn commits(&self, point: Option<CommitPoint>) -> SharedCommits {
+        let PeerAnchors { answered, lost, .. } = self.of_peers;
+        SharedCommits(Arc::new(Mutex::new(Commits { point, answered, lost, ..Commits::default() })))
+    }
+
+    /// Writes down that a run begins. Returns its greeter, which tells the thread through `alarm` if the run must end.
+    /// `survives_old_copy` is whether the protocol deals with older copies by itself.
+    pub(crate) fn begin(
+        &mut self,
+        config: &NodeConfig,
+        (run, key_is_spent): (Run, bool),
+        counters: Arc<Counters>,
+        survives_old_copy: bool,
+        alarm: Sender<ToAnchors>,
+    ) -> Result<Arc<Greeter>, WalError> {
+        self.of_peers.runs.begin(&run);
+        self.of_peers.write(&RealDisk, &self.data_dir)?;
+        let is_founder = run.found.data_id == DataId::FOUNDING;
+        let on_outdated = move |witness| {
+            // An error means that the node is stopping already.
+            let _ = alarm.send(ToAnchors::Outdated(witness));
+        };
+        let setup = GreeterSetup {
+            cluster_id: config.cluster_id,
+            key: config.keys.secret().cloned(),
+            run,
+            key_is_spent,
+            first_state: restored_from(&RealDisk, &self.data_dir)?.or(is_founder.then(String::new)),
+            durable: Box::new(move || Lsn(counters.durable.load(Ordering::Relaxed))),
+            address: config.member().map(|member| member.address.clone()).unwrap_or_default(),
+            survives_old_copy,
+            on_outdated: Box::new(on_outdated),
+        };
+        Ok(Arc::new(Greeter::new(setup, self.of_peers.clone())))
+    }
+
+    /// Writes the anchors until the node ends.
+    ///
+    /// The node waits for this thread. Otherwise, a late write could replace the anchor of its next run.
+    pub(crate) fn run(
+        mut self,
+        greeter: &Greeter,
+        incarnation: u64,
+        commits: &SharedCommits,
+        end: &Receiver<ToAnchors>,
+    ) -> Result<(), NodeFailure> {
+        let now = || {
+            let known = greeter.remembered();
+            commits.lock().add_to(known, incarnation)
+        };
+        let mut has_failed = false;
+        let (failure, last) = loop {
+            let written = self.write_own(greeter.anchor()).and(self.write_peers(now()));
+            if let (Err(error), false) = (&written, has_failed) {
+                tracing::warn!("cannot write down how far the nodes are: {error}");
+            }
+            has_failed = written.is_err();
+            match end.recv_timeout(INTERVAL) {
+                Err(RecvTimeoutError::Timeout) => {}
+                Ok(ToAnchors::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                Ok(ToAnchors::Superseded(floor)) => {
+                    break (NodeFailure::Superseded, PeerAnchors { floor: Some(floor), ..now() });
+                }
+                Ok(ToAnchors::Outdated(witness)) => match now() {
+                    last if last.old_copy.is_none() => break (NodeFailure::Superseded, last),
+                    last => break (NodeFailure::OldCopy(witness), last),
+                },
+            }
+        };
+        self.write_peers(last).map_err(|error| NodeFailure::Broken(format!("{failure}; {error}")))?;
+        Err(failure)
+    }
+
+    fn write_own(&mut self, anchor: Option<Anchor>) -> Result<(), WalError> {
+        if let Some((path, anchor)) = self.own_file.as_ref().zip(anchor).filter(|_| self.own != anchor) {
+            anchor.write(&RealDisk, path)?;
+            self.own = Some(anchor);
+        }
+        Ok(())
+    }
+
+    fn write_peers(&mut self, anchors: PeerAnchors) -> Result<(), WalError> {
+        if anchors != self.of_peers {
+            anchors.write(&RealDisk, &self.data_dir)?;
+            self.of_peers = anchors;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What run 9 writes when a peer that remembers run 5 has exposed it.
+    fn exposed(commits: Commits) -> (bool, Option<Index>) {
+        let known =
+            PeerAnchors { old_copy: Some(DataId::FOUNDING), floor: Some(5), ..PeerAnchors::default() };
+        let written = commits.add_to(known, 9);
+        (written.set_aside, written.lost)
+    }
+
+    #[test]
+    fn only_a_copy_that_has_decided_something_sets_its_log_aside() {
+        assert_eq!(exposed(Commits::default()), (false, None));
+        assert_eq!(exposed(Commits { has_decided: true, ..Commits::default() }), (true, None));
+    }
+
+    #[test]
+    fn writes_are_lost_if_any_run_of_the_copy_has_committed_them() {
+        let lost = |run| exposed(Commits { answered: Some((run, Index(3))), ..Commits::default() }).1;
+        assert_eq!([5, 8, 9].map(lost), [None, Some(Index(3)), Some(Index(3))]);
+    }
+
+    #[test]
+    fn the_next_run_keeps_what_is_not_reported_yet() {
+        let of_peers =
+            PeerAnchors { answered: Some((8, Index(4))), lost: Some(Index(3)), ..PeerAnchors::default() };
+        let anchors = Anchors { own_file: None, data_dir: PathBuf::new(), own: None, of_peers };
+        let commits = *anchors.commits(None).lock();
+        assert_eq!(commits.add_to(PeerAnchors::default(), 9), anchors.of_peers);
+    }
+}

@@ -1,0 +1,137 @@
+//! A node with a protocol whose clients count votes.
+
+use consensusctl_core::testing::SingleNode;
+use consensusctl_core::{Misbehaviour, RejectReason, Rejection};
+use consensusctl_engine::telemetry::{Event, EventKind, Position};
+use consensusctl_kv::{Command, Op, Payload, PutRequest, RangeRequest, Read, Response};
+use consensusctl_wal::WalOptions;
+use tempfile::TempDir;
+
+use super::*;
+
+fn config(data: &TempDir, behaviour: Option<&str>) -> NodeConfig {
+    let config =
+        NodeConfig::bootstrap::<SingleNode>(&["127.0.0.1:1".to_owned()], data.path()).unwrap().remove(0);
+    NodeConfig {
+        laboratory: true,
+        wal: WalOptions::with_segment_bytes(64 << 10),
+        misbehaviour: behaviour.map(misbehaviour),
+        ..config
+    }
+}
+
+fn misbehaviour(behaviour: &str) -> Misbehaviour {
+    Misbehaviour::new(behaviour, 1)
+}
+
+fn put() -> Payload {
+    let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
+    Command { session: None, op: Op::Put(put) }.into()
+}
+
+fn get() -> Read {
+    Op::Range(RangeRequest { key: "k".into(), ..Default::default() }).into()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn where_clients_count_votes_the_protocol_answers_and_reads_are_ordered() {
+    let data = tempfile::tempdir().unwrap();
+    let node = Node::start::<SingleNode>(config(&data, None)).unwrap();
+    let handle = node.handle();
+    assert!(matches!(handle.execute(&put()).await.unwrap().reply, Ok(Response::Put(_))));
+    let Ok(Response::Range(range)) = handle.read(get()).await.unwrap().reply else { panic!("no range") };
+    assert_eq!(&range.kvs[0].value[..], b"v");
+    let status = handle.status(false).await.unwrap();
+    assert_eq!((status.replica.applied, status.misbehaviour), (2, None), "the read took a slot");
+    let serializable = handle.read_serializable(get()).await.unwrap().reply;
+    assert_eq!(serializable, Ok(Response::Range(range)));
+    assert_eq!(handle.status(false).await.unwrap().replica.applied, 2, "the serializable read took none");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_can_start_with_a_misbehaviour_and_an_unknown_one_is_refused() {
+    let data = tempfile::tempdir().unwrap();
+    let refused = Node::start::<SingleNode>(config(&data, Some("moonwalk"))).unwrap_err();
+    assert_eq!(refused.to_string(), "there is no behaviour `moonwalk`; available: babble");
+    let node = Node::start::<SingleNode>(config(&data, Some("babble"))).unwrap();
+    let handle = node.handle();
+    // The nodes agree on bytes that are not a valid reply, so it is only known that the command was executed.
+    let unknown = handle.execute(&put()).await.unwrap_err();
+    assert!(matches!(unknown, NodeError::Rejected(Rejection { never_executed: false, .. })), "{unknown}");
+    assert_eq!(handle.status(false).await.unwrap().misbehaviour, Some(misbehaviour("babble")));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_misbehaviour_of_a_running_node_can_be_changed() {
+    let data = tempfile::tempdir().unwrap();
+    let node = Node::start::<SingleNode>(config(&data, None)).unwrap();
+    let handle = node.handle();
+    let lies = async || handle.status(false).await.unwrap().misbehaviour;
+    assert!(handle.execute(&put()).await.is_ok());
+    handle.misbehave(Some(misbehaviour("babble"))).await.unwrap().unwrap();
+    assert_eq!(lies().await, Some(misbehaviour("babble")));
+    assert!(handle.execute(&put()).await.is_err());
+    let refused = handle.misbehave(Some(misbehaviour("moonwalk"))).await.unwrap();
+    let unknown = "there is no behaviour `moonwalk`; available: babble".to_owned();
+    assert_eq!((refused, lies().await), (Err(unknown), Some(misbehaviour("babble"))));
+    handle.misbehave(None).await.unwrap().unwrap();
+    assert!(handle.execute(&put()).await.is_ok());
+    assert_eq!(lies().await, None);
+    node.stop().await;
+}
+
+/// Waiting requests keep their permits even if their callers give up.
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_that_were_given_up_count_until_the_node_is_done_with_them() {
+    let data = tempfile::tempdir().unwrap();
+    let node = Node::start::<SingleNode>(config(&data, None)).unwrap();
+    let handle = node.handle();
+    node.pause();
+    for _ in 0..handle::MAX_REQUESTS {
+        let read = handle.read_serializable(get());
+        tokio::select! {
+            biased;
+            _ = read => panic!("a paused node answers nothing"),
+            () = std::future::ready(()) => {}
+        }
+    }
+    let refused = handle.read_serializable(get()).await.unwrap_err();
+    let full = |error: &NodeError| matches!(error, NodeError::Rejected(Rejection { reason, .. }) if *reason == RejectReason::TooManyRequests);
+    assert!(full(&refused), "{refused}");
+    node.resume();
+    while let Err(error) = handle.read_serializable(get()).await {
+        assert!(full(&error), "{error}");
+        tokio::task::yield_now().await;
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_way_of_a_command_is_recorded() {
+    let data = tempfile::tempdir().unwrap();
+    let node = Node::start::<SingleNode>(config(&data, None)).unwrap();
+    let handle = node.handle();
+    handle.execute(&put()).await.unwrap();
+    let recorded = handle.events(Position::default(), usize::MAX);
+    let command = recorded.events.iter().find(|event| event.kind == EventKind::Request).unwrap();
+    assert!(command.text.ends_with(": put k v"), "{}", command.text);
+    let about = |event: &&Event| event.commands == command.commands;
+    let way: Vec<_> = recorded.events.iter().filter(about).map(|event| (event.kind, event.slots)).collect();
+    assert_eq!(
+        way,
+        [(EventKind::Request, None), (EventKind::Store, Some((1, 1))), (EventKind::Client, None)]
+    );
+
+    assert!(handle.events(recorded.next, usize::MAX).events.iter().all(|event| event.commands.is_empty()));
+    let last = handle.events(Position::default(), 1);
+    assert_eq!((last.events.len(), last.skipped + 1), (1, last.next.next));
+    node.stop().await;
+
+    let quiet =
+        Node::start::<SingleNode>(NodeConfig { record_events: false, ..config(&data, None) }).unwrap();
+    quiet.handle().execute(&put()).await.unwrap();
+    assert_eq!(quiet.handle().events(Position::default(), usize::MAX).events, []);
+    quiet.stop().await;
+}

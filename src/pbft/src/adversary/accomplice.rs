@@ -1,0 +1,88 @@
+//! A replica that agrees with every other replica.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::{Digest, NodeId, Outgoing};
+
+use super::attack::{Attack, FaultyReplica, Vote, immediate};
+use crate::message::{Message, Sequence, View};
+
+/// The number of slots and checkpoints for which it remembers the votes of others: more than the widest window.
+const MAX_SLOTS: usize = 2048;
+
+/// Sends each replica votes for the same digests for which that replica has voted. On its own it does no harm, because
+/// it never contradicts the receiver. Together with an equivocating primary, it gives both sides a quorum: four
+/// replicas do not tolerate two liars.
+#[derive(Debug, Default)]
+pub(super) struct Accomplice {
+    /// By sequence number and view (`None` for checkpoints): the digest that each replica has voted for.
+    votes: BTreeMap<(Sequence, Option<View>), BTreeMap<NodeId, Digest>>,
+}
+
+impl Attack for Accomplice {
+    /// Withholds the replica's own PREPAREs and COMMITs until the receiver's vote is known.
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        let Outgoing { to, message, after } = outgoing;
+        let message = match Vote::of(&message).filter(|vote| vote.replica == me.id()) {
+            Some(vote) => self.vote_of(to, (vote.sequence, vote.view)).map_or_else(
+                || (vote.view.is_none() || leads(me, vote.view)).then(|| message.clone()),
+                |digest| me.vote_for(&message, digest),
+            ),
+            None => Some(message),
+        };
+        out.extend(message.map(|message| Outgoing { to, message, after }));
+    }
+
+    fn observe(
+        &mut self,
+        me: &FaultyReplica,
+        from: NodeId,
+        message: &Message,
+        out: &mut Vec<Outgoing<Message>>,
+    ) {
+        let configuration = match message {
+            Message::Checkpoint(signed) => signed.body.configuration,
+            _ => Digest::default(),
+        };
+        let (view, sequence, digest) = match message {
+            Message::PrePrepare { pre_prepare, .. } => {
+                let body = pre_prepare.body;
+                (Some(body.view), body.sequence, body.digest)
+            }
+            message => match Vote::of(message) {
+                Some(vote) => (vote.view, vote.sequence, vote.digest),
+                None => return,
+            },
+        };
+        let about = (sequence, view);
+        if self.votes.entry(about).or_default().insert(from, digest) == Some(digest) {
+            return;
+        }
+        while self.votes.len() > MAX_SLOTS {
+            self.votes.pop_first();
+        }
+        // If the slot was dropped immediately, do not answer: two accomplices would answer each other forever.
+        if !self.votes.contains_key(&about) {
+            return;
+        }
+        let Some(view) = view else {
+            out.push(immediate(from, me.checkpoint(sequence, digest, configuration)));
+            return;
+        };
+        if !me.is_primary(view) {
+            out.push(immediate(from, me.prepare((view, sequence), digest)));
+        }
+        out.push(immediate(from, me.commit((view, sequence), digest)));
+    }
+}
+
+impl Accomplice {
+    fn vote_of(&self, replica: NodeId, about: (Sequence, Option<View>)) -> Option<Digest> {
+        self.votes.get(&about)?.get(&replica).copied()
+    }
+}
+
+/// Whether it is the primary of a view. Then it need not wait, because all replicas have its proposal.
+fn leads(me: &FaultyReplica, view: Option<View>) -> bool {
+    view.is_some_and(|view| me.is_primary(view))
+}

@@ -1,0 +1,72 @@
+//! A replica that switches between the tolerated behaviours.
+
+use consensusctl_core::{Misbehaviour, NodeId, Outgoing, Time};
+
+use super::attack::{Attack, FaultyReplica};
+use super::behaviours::{self, TOLERATED};
+use crate::message::Message;
+
+/// The duration of each behaviour, in request timers: short enough to show all of them within minutes, and long enough
+/// for each to cause a view change if it can.
+const TIMERS: u32 = 8;
+
+/// A domain separator for [`FaultyReplica::choose`].
+const BEHAVIOUR: u64 = 1;
+
+/// Divides time into periods of equal length, and draws a behaviour for each. Everything that a behaviour remembered or
+/// held back is lost when its period ends.
+#[derive(Debug, Default)]
+pub(super) struct Any {
+    /// The number of the current period, and its behaviour.
+    current: Option<(u64, Box<dyn Attack>)>,
+}
+
+impl Attack for Any {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        match self.current(me) {
+            Some(attack) => attack.tamper(me, outgoing, out),
+            None => out.push(outgoing),
+        }
+    }
+
+    fn observe(
+        &mut self,
+        me: &FaultyReplica,
+        from: NodeId,
+        message: &Message,
+        out: &mut Vec<Outgoing<Message>>,
+    ) {
+        if let Some(attack) = self.current(me) {
+            attack.observe(me, from, message, out);
+        }
+    }
+
+    fn delivers(&mut self, me: &FaultyReplica, from: NodeId, message: &Message) -> bool {
+        self.current(me).is_none_or(|attack| attack.delivers(me, from, message))
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        self.current.as_ref().and_then(|(_, attack)| attack.deadline())
+    }
+
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
+        if let Some((_, attack)) = &mut self.current {
+            attack.on_timeout(me, out);
+        }
+    }
+}
+
+impl Any {
+    /// The behaviour of the current period. Creates it if the period has just begun.
+    fn current(&mut self, me: &FaultyReplica) -> Option<&mut Box<dyn Attack>> {
+        let length = me.options().request_timer() * TIMERS;
+        let period = me.now.since_origin().as_micros() / length.as_micros().max(1);
+        let period = u64::try_from(period).unwrap_or(u64::MAX);
+        if self.current.as_ref().is_none_or(|(current, _)| *current != period) {
+            let name = TOLERATED[me.choose(TOLERATED.len() as u64, &[BEHAVIOUR, period]) as usize];
+            let attack = behaviours::create_attack(&Misbehaviour::new(name, 0));
+            self.current = attack.ok().map(|attack| (period, attack));
+        }
+        self.current.as_mut().map(|(_, attack)| attack)
+    }
+}

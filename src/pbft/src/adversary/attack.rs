@@ -1,0 +1,175 @@
+//! [`Attack`], the interface of all behaviours, and [`FaultyReplica`], what they have in common.
+
+use std::fmt::Debug;
+
+use consensusctl_core::{Digest, Lsn, NodeId, Outgoing, Time};
+use sha2::{Digest as _, Sha256};
+
+use crate::message::{
+    Checkpoint, Commit, Message, PrePrepare, Prepare, Sequence, Signed, Statement, Succession, View,
+};
+use crate::options::Options;
+use crate::proof::{Generations, Quorum, Signer};
+
+/// A way to misbehave. It stands between an honest replica and the network, and never affects the replica's own state.
+pub(super) trait Attack: Debug + Send {
+    /// The replica wants to send `outgoing`. Adds what is sent instead to `out`.
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>);
+
+    /// A message arrived. Adds answers that the replica itself would not send to `out`. The caller may drop them, if
+    /// the replica is meant to be honest on this occasion.
+    fn observe(
+        &mut self,
+        _me: &FaultyReplica,
+        _from: NodeId,
+        _message: &Message,
+        _out: &mut Vec<Outgoing<Message>>,
+    ) {
+    }
+
+    /// Whether the replica receives a message that arrived. If not, it is as if the message had been lost.
+    fn delivers(&mut self, _me: &FaultyReplica, _from: NodeId, _message: &Message) -> bool {
+        true
+    }
+
+    /// The history of the members that it shows to the operator, if not the true one.
+    fn history(&self, _me: &FaultyReplica) -> Option<Vec<Succession>> {
+        None
+    }
+
+    /// When it next wants to send messages on its own, if at all.
+    fn deadline(&self) -> Option<Time> {
+        None
+    }
+
+    /// The deadline has passed. Adds the messages to send to `out`, and sets the next deadline later than now.
+    fn on_timeout(&mut self, _me: &FaultyReplica, _out: &mut Vec<Outgoing<Message>>) {}
+}
+
+/// The view and the sequence number of a PRE-PREPARE.
+pub(super) type Slot = (View, Sequence);
+
+/// The faulty replica: a member that has its own private key and no other.
+#[derive(Clone, Debug)]
+pub(super) struct FaultyReplica {
+    signer: Signer,
+    pub(super) quorum: Quorum,
+    /// The members over time, as the honest replica knows them.
+    pub(super) generations: Option<Generations>,
+    options: Options,
+    seed: u64,
+    /// The current time, as the honest replica knows it.
+    pub(super) now: Time,
+    /// The view that the honest replica is in, or wants to enter.
+    pub(super) view: View,
+}
+
+impl FaultyReplica {
+    pub(super) fn new(signer: Signer, quorum: Quorum, options: Options, seed: u64) -> Self {
+        Self { signer, quorum, generations: None, options, seed, now: Time::ZERO, view: View::ZERO }
+    }
+
+    pub(super) fn options(&self) -> &Options {
+        &self.options
+    }
+
+    pub(super) fn id(&self) -> NodeId {
+        self.signer.id()
+    }
+
+    pub(super) fn quorum(&self) -> &Quorum {
+        &self.quorum
+    }
+
+    /// All other replicas.
+    pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.quorum.members().iter().copied().filter(|id| *id != self.id())
+    }
+
+    pub(super) fn is_primary(&self, view: View) -> bool {
+        self.quorum.primary(view) == self.id()
+    }
+
+    pub(super) fn sign<T: Statement>(&self, body: T) -> Signed<T> {
+        self.signer.sign(body)
+    }
+
+    /// A pseudorandom number below `bound`. It depends only on the seed and on `about`, so that the choice is the same
+    /// after a restart.
+    pub(super) fn choose(&self, bound: u64, about: &[u64]) -> u64 {
+        let mut hash = Sha256::new().chain_update(self.seed.to_le_bytes());
+        for word in about {
+            hash.update(word.to_le_bytes());
+        }
+        let digest: [u8; 32] = hash.finalize().into();
+        let word = digest.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+        word % bound
+    }
+
+    /// Derives another digest, which does not belong to any batch or state.
+    pub(super) fn other(&self, digest: Digest) -> Digest {
+        let hash = Sha256::new().chain_update(b"another").chain_update(digest.0);
+        Digest(hash.chain_update(self.id().0.to_le_bytes()).finalize().into())
+    }
+
+    pub(super) fn pre_prepare(&self, (view, sequence): Slot, digest: Digest) -> Signed<PrePrepare> {
+        self.sign(PrePrepare { view, sequence, digest, replica: self.id() })
+    }
+
+    pub(super) fn prepare(&self, (view, sequence): Slot, digest: Digest) -> Message {
+        Message::Prepare(self.sign(Prepare { view, sequence, digest, replica: self.id() }))
+    }
+
+    pub(super) fn commit(&self, (view, sequence): Slot, digest: Digest) -> Message {
+        Message::Commit(self.sign(Commit { view, sequence, digest, replica: self.id() }))
+    }
+
+    pub(super) fn checkpoint(&self, sequence: Sequence, digest: Digest, configuration: Digest) -> Message {
+        Message::Checkpoint(self.sign(Checkpoint { sequence, digest, configuration, replica: self.id() }))
+    }
+
+    /// The same vote, but for another digest. `None` if the message is not a vote of this replica.
+    pub(super) fn vote_for(&self, message: &Message, digest: Digest) -> Option<Message> {
+        let vote = Vote::of(message).filter(|vote| vote.replica == self.id())?;
+        Some(match (message, vote.view) {
+            (Message::Prepare(_), Some(view)) => self.prepare((view, vote.sequence), digest),
+            (Message::Commit(_), Some(view)) => self.commit((view, vote.sequence), digest),
+            (Message::Checkpoint(signed), _) => {
+                self.checkpoint(vote.sequence, digest, signed.body.configuration)
+            }
+            _ => return None,
+        })
+    }
+}
+
+/// The fields that PREPARE, COMMIT and CHECKPOINT have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Vote {
+    /// `None` for a CHECKPOINT.
+    pub(super) view: Option<View>,
+    pub(super) sequence: Sequence,
+    pub(super) digest: Digest,
+    pub(super) replica: NodeId,
+}
+
+impl Vote {
+    /// The fields of a message, if it is a vote.
+    pub(super) fn of(message: &Message) -> Option<Self> {
+        let (view, sequence, digest, replica) = match message {
+            Message::Prepare(Signed { body, .. }) => {
+                (Some(body.view), body.sequence, body.digest, body.replica)
+            }
+            Message::Commit(Signed { body, .. }) => {
+                (Some(body.view), body.sequence, body.digest, body.replica)
+            }
+            Message::Checkpoint(Signed { body, .. }) => (None, body.sequence, body.digest, body.replica),
+            _ => return None,
+        };
+        Some(Self { view, sequence, digest, replica })
+    }
+}
+
+/// A message that is sent immediately, without waiting for the disk.
+pub(super) fn immediate(to: NodeId, message: Message) -> Outgoing<Message> {
+    Outgoing { to, message, after: Lsn::ZERO }
+}

@@ -1,0 +1,193 @@
+//! The behaviours by name.
+
+use consensusctl_core::{Behaviour, Misbehaviour, Proof};
+
+use super::accomplice::Accomplice;
+use super::any::Any;
+use super::attack::Attack;
+use super::forgery::corrupt_signature::CorruptSignature;
+use super::forgery::false_members::FalseMembers;
+use super::forgery::false_status::FalseStatus;
+use super::forgery::lying_state::LyingState;
+use super::forgery::mutate::Mutate;
+use super::forgery::recombine::Recombine;
+use super::forgery::usurp::Usurp;
+use super::forgery::wrong_reply::WrongReply;
+use super::ordering::bad_view_change::{BadNewView, BadViewChange};
+use super::ordering::equivocate::Equivocate;
+use super::ordering::skip_ahead::SkipAhead;
+use super::ordering::wrong_digest::WrongDigest;
+use super::timing::censor::Censor;
+use super::timing::delay::Delay;
+use super::timing::flood::Flood;
+use super::timing::replay::Replay;
+use super::timing::silent::Silent;
+
+/// The constructors, in the order of [`BEHAVIOURS`].
+const CONSTRUCTORS: [Constructor; BEHAVIOURS.len()] = [
+    |_| Ok(Box::new(Any::default())),
+    |_| Ok(Box::new(WrongDigest)),
+    |_| Ok(Box::new(Equivocate::default())),
+    |_| Ok(Box::new(Silent)),
+    |_| Ok(Box::new(CorruptSignature)),
+    |_| Ok(Box::new(Replay::default())),
+    |_| Ok(Box::new(BadViewChange::default())),
+    |_| Ok(Box::new(BadNewView)),
+    |_| Ok(Box::new(SkipAhead)),
+    |_| Ok(Box::new(LyingState::default())),
+    |_| Ok(Box::new(WrongReply)),
+    |_| Ok(Box::new(Mutate::default())),
+    |_| Ok(Box::new(Recombine::default())),
+    |_| Ok(Box::new(Delay::default())),
+    |aim| Ok(Box::new(Censor::new(aim)?)),
+    |_| Ok(Box::new(Flood::default())),
+    |_| Ok(Box::new(FalseMembers::forged())),
+    |_| Ok(Box::new(FalseMembers::stale())),
+    |_| Ok(Box::new(FalseStatus)),
+    |_| Ok(Box::new(Usurp::default())),
+    |_| Ok(Box::new(Accomplice::default())),
+];
+
+/// Creates a behaviour from its aim, which is `None` if it has none. Refuses an invalid aim.
+type Constructor = fn(Option<&str>) -> Result<Box<dyn Attack>, String>;
+
+/// The supported behaviours, and whether each leaves proof. `docs/pbft.md` has the same summaries.
+///
+/// Proof is due for:
+///
+/// - `wrong-digest`, because its COMMITs contradict the certificates of the replicas that receive them. If it is the
+///   primary, nothing prepares, so it is convicted as a backup after the view change.
+/// - `equivocate`, because the replicas that it lies to as primary see the truth in certificates and in relayed
+///   COMMITs. As a backup, it sends some replicas wrong COMMITs, as above.
+/// - `bad-view-change`, because the VIEW-CHANGEs that it sends with each STATUS lack the certificates for its latest
+///   COMMITs.
+/// - `mutate`, because a vote whose sequence number is off by one contradicts its own vote for that number.
+///
+/// Proof is possible for:
+///
+/// - `bad-new-view`, when it leads a view after the first one.
+/// - `skip-ahead`, when it reaches a number to which it skipped before.
+/// - `recombine`, when it leaves the certificate for one of its latest COMMITs out of a VIEW-CHANGE.
+/// - `flood`, when its made-up votes are for numbers that are in use.
+/// - `accomplice`, when it has voted for a batch that its replica never prepared.
+pub(crate) const BEHAVIOURS: &[Behaviour] = &[
+    Behaviour::new(
+        "any",
+        Proof::Possible,
+        "switches between the tolerated behaviours, each for eight request timers, in an order that depends on its \
+         seed",
+    ),
+    Behaviour::new(
+        "wrong-digest",
+        Proof::Due,
+        "votes for digests that match no batch, and proposes batches with wrong digests",
+    ),
+    Behaviour::new(
+        "equivocate",
+        Proof::Due,
+        "as primary, proposes different batches to different backups; sends different votes to different replicas",
+    ),
+    Behaviour::new("silent", Proof::Never, "receives everything and sends nothing"),
+    Behaviour::new(
+        "corrupt-signature",
+        Proof::Never,
+        "sends invalid signatures, on all messages or on some kinds",
+    ),
+    Behaviour::new("replay", Proof::Never, "resends old messages of any replica, unchanged"),
+    Behaviour::new(
+        "bad-view-change",
+        Proof::Due,
+        "sends VIEW-CHANGEs with forged, weak, stale or no certificates, and for higher and higher views; sends \
+         NEW-VIEWs without enough VIEW-CHANGEs, or with requests that do not follow from these",
+    ),
+    Behaviour::new(
+        "bad-new-view",
+        Proof::Possible,
+        "as primary, starts its views with the invalid NEW-VIEWs of `bad-view-change`; otherwise it is honest",
+    ),
+    Behaviour::new("skip-ahead", Proof::Possible, "as primary, skips sequence numbers"),
+    Behaviour::new(
+        "lying-state",
+        Proof::Never,
+        "sends a wrong, endless or late state, or none, to replicas that fetch it",
+    ),
+    Behaviour::new("wrong-reply", Proof::Never, "gives clients wrong results"),
+    Behaviour::new(
+        "mutate",
+        Proof::Due,
+        "sends almost correct messages, with a different view, number, digest or replica id",
+    ),
+    Behaviour::new(
+        "recombine",
+        Proof::Possible,
+        "uses the signatures of other replicas for votes, certificates and states that it has changed",
+    ),
+    Behaviour::new(
+        "delay",
+        Proof::Never,
+        "as primary, proposes just before the backups' timers expire; as backup, votes equally late",
+    ),
+    Behaviour::new(
+        "censor",
+        Proof::Never,
+        "ignores the requests of one client, or those for one key, and does not answer them",
+    )
+    .aimed_at("client=ID or key=TEXT; by default the first client that sends a request"),
+    Behaviour::new(
+        "flood",
+        Proof::Possible,
+        "sends all replicas requests, votes, queries and garbage without end",
+    ),
+    Behaviour::new(
+        "forge-members",
+        Proof::Never,
+        "shows clients, new replicas and the operator made-up members of which it is the only voter, and answers alone",
+    ),
+    Behaviour::new(
+        "stale-members",
+        Proof::Never,
+        "shows the true members only up to the time when there were the fewest, and answers as one of those",
+    ),
+    Behaviour::FALSE_STATUS,
+    Behaviour::new(
+        "usurp",
+        Proof::Never,
+        "claims to be the user root and disables auth; asks to compact the history, raise alarms and expire all tokens",
+    ),
+    Behaviour::new(
+        "accomplice",
+        Proof::Possible,
+        "agrees with every replica, even if they contradict each other; harmless on its own, but together with an \
+         equivocating primary it breaks the agreement of four replicas",
+    ),
+];
+
+/// The behaviours of which f replicas are tolerated. A run of the simulator uses one of them, and `any` switches
+/// between them. `accomplice` is tolerated, too, but does nothing without another liar. So are the lies about the
+/// members and the status, and `usurp`, whose victims the simulator does not run.
+pub(crate) const TOLERATED: &[&str] = &[
+    "wrong-digest",
+    "equivocate",
+    "silent",
+    "corrupt-signature",
+    "replay",
+    "bad-view-change",
+    "bad-new-view",
+    "skip-ahead",
+    "lying-state",
+    "wrong-reply",
+    "mutate",
+    "recombine",
+    "delay",
+    "censor",
+    "flood",
+];
+
+/// Creates the attack for a misbehaviour. Refuses one that is not supported.
+pub(super) fn create_attack(misbehaviour: &Misbehaviour) -> Result<Box<dyn Attack>, String> {
+    misbehaviour.check(BEHAVIOURS)?;
+    let mut constructors = BEHAVIOURS.iter().zip(CONSTRUCTORS);
+    let found = constructors.find(|(behaviour, _)| behaviour.name == misbehaviour.behaviour);
+    let (_, create) = found.ok_or("the protocol does not support this behaviour")?;
+    create(misbehaviour.aim.as_deref())
+}

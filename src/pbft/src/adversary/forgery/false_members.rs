@@ -1,0 +1,126 @@
+//! A replica that deceives others about the members, so that its word alone counts.
+
+use bytes::Bytes;
+use consensusctl_core::{Change, Digest, NodeId, Outcome, Outgoing, Seat};
+
+use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::message::{Checkpoint, Message, Reply, Request, Sequence, Stable, Succession, View};
+use crate::proof::{Generations, digest_of, extend_history};
+
+/// Shows a false history of the members to whoever asks, and answers clients at once and alone, as a member of its last
+/// generation. The answer is one that was right for an earlier command.
+#[derive(Debug)]
+pub(crate) struct FalseMembers {
+    history: fn(&FaultyReplica) -> Vec<Succession>,
+    answer: Bytes,
+}
+
+impl FalseMembers {
+    /// Makes up a generation in which it is the only voter.
+    pub(crate) fn forged() -> Self {
+        Self { history: forged, answer: Bytes::from_static(b"made up") }
+    }
+
+    /// Hides the generations after the weakest one in which it voted.
+    pub(crate) fn stale() -> Self {
+        Self { history: stale, ..Self::forged() }
+    }
+
+    fn reply(&self, me: &FaultyReplica, request: &Request, history: &[Succession]) -> Message {
+        let view = View::first_after(history.last().map_or(Sequence::ZERO, |last| last.stable.sequence()));
+        let results =
+            request.commands.iter().map(|(counter, _)| (*counter, Outcome::Answered(self.answer.clone())));
+        let Request { client, incarnation, .. } = *request;
+        Message::Reply(me.sign(Reply {
+            view,
+            client,
+            incarnation,
+            results: results.collect(),
+            replica: me.id(),
+            history: history.iter().fold(Digest::default(), |earlier, next| {
+                extend_history(earlier, &next.configuration, &next.stable)
+            }),
+        }))
+    }
+}
+
+/// The true history, up to the last of the smallest generations in which the replica voted.
+fn stale(me: &FaultyReplica) -> Vec<Succession> {
+    let Some(generations) = &me.generations else { return Vec::new() };
+    let mut history = generations.later_than(Sequence::ZERO);
+    let starts = [Sequence::ZERO].into_iter().chain(history.iter().map(|next| next.stable.sequence()));
+    let own = starts
+        .rev()
+        .filter_map(|start| generations.beginning_after(start))
+        .filter(|it| it.quorum.contains(me.id()));
+    let weakest =
+        own.min_by_key(|members| members.quorum.n()).map_or(Sequence::ZERO, |members| members.after());
+    history.retain(|next| next.stable.sequence() <= weakest);
+    history
+}
+
+/// The [`stale`] history, and then the present members, all with the replica's key, under its signature alone. That is a valid
+/// proof if it once was the only voter.
+fn forged(me: &FaultyReplica) -> Vec<Succession> {
+    let Some(present) = me.generations.as_ref().map(Generations::latest) else { return Vec::new() };
+    let mut history = stale(me);
+    let after = history.last().map_or(Sequence::ZERO, |last| last.stable.sequence());
+    // If it can, it uses the present index, which the other nodes confirm.
+    let sequence = present.after().max(after.next());
+    let key = present.verifier.key(me.id()).copied();
+    let seats = present
+        .configuration
+        .members()
+        .map(|(id, member)| (id, Seat { address: member.address.clone(), votes: id == me.id(), key }));
+    let mut configuration = present
+        .configuration
+        .after(&Change::new(present.configuration.index, seats.collect()), sequence.into());
+    configuration.previous = after.into();
+    let checkpoint = Checkpoint {
+        sequence,
+        digest: Digest::default(),
+        configuration: digest_of(&configuration),
+        replica: me.id(),
+    };
+    history.push(Succession { configuration, stable: Stable { checkpoints: vec![me.sign(checkpoint)] } });
+    history
+}
+
+impl Attack for FalseMembers {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        match &outgoing.message {
+            Message::Members(_) => {}
+            Message::Successors(_) => {
+                out.push(Outgoing { message: Message::Successors((self.history)(me)), ..outgoing });
+            }
+            Message::Reply(reply) if outgoing.to >= NodeId::FIRST_CLIENT => {
+                if let Some(answer) = reply.body.results.iter().find_map(|(_, result)| result.answer()) {
+                    self.answer = answer.clone();
+                }
+            }
+            _ => out.push(outgoing),
+        }
+    }
+
+    fn observe(
+        &mut self,
+        me: &FaultyReplica,
+        from: NodeId,
+        message: &Message,
+        out: &mut Vec<Outgoing<Message>>,
+    ) {
+        let request = match message {
+            Message::FetchMembers(_) => None,
+            Message::Request(request) if from >= NodeId::FIRST_CLIENT => Some(&request.body),
+            _ => return,
+        };
+        let history = (self.history)(me);
+        let reply = request.map(|request| self.reply(me, request, &history));
+        let members = (!history.is_empty()).then_some(Message::Members(history));
+        out.extend(members.into_iter().chain(reply).map(|message| immediate(from, message)));
+    }
+
+    fn history(&self, me: &FaultyReplica) -> Option<Vec<Succession>> {
+        Some((self.history)(me))
+    }
+}

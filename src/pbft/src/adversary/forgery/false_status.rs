@@ -1,0 +1,16 @@
+//! A replica that lies only to the operator.
+
+use consensusctl_core::Outgoing;
+
+use crate::adversary::attack::{Attack, FaultyReplica};
+use crate::message::Message;
+
+/// Follows the protocol. Its node falsifies the status: see [`Behaviour::FALSE_STATUS`](consensusctl_core::Behaviour::FALSE_STATUS).
+#[derive(Debug)]
+pub(crate) struct FalseStatus;
+
+impl Attack for FalseStatus {
+    fn tamper(&mut self, _me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        out.push(outgoing);
+    }
+}

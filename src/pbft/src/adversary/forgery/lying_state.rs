@@ -1,0 +1,147 @@
+//! A replica that sabotages state transfers.
+
+use std::collections::VecDeque;
+
+use bytes::{Bytes, BytesMut};
+use consensusctl_core::{NodeId, Outgoing, Time};
+
+use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::message::{Batch, FetchState, Message, Sequence, State};
+
+/// Domain separators for [`FaultyReplica::choose`].
+const IS_CORRUPTED: u64 = 1;
+const REGION: u64 = 2;
+const BIT: u64 = 3;
+const FAULT: u64 = 4;
+const DELAY: u64 = 5;
+
+/// The number of bytes at the start of a piece that describe it. At least a quarter of the flipped bits are there.
+const HEADER: usize = 48;
+/// The number of pieces of an endless state.
+const ENDLESS: u32 = 1 << 20;
+/// The size of a made-up piece, in bytes.
+const MADE_UP: usize = 1024;
+/// The maximum number of pieces that are held back. Further ones are not sent at all.
+const MAX_HELD: usize = 64;
+/// The longest time for which a piece is held back, in request timers: longer than any replica waits for one.
+const MAX_LATE: u64 = 8;
+
+/// Lies to replicas that fetch a state, in one way for each checkpoint and receiver. From each batch that others fetch,
+/// it removes a request.
+#[derive(Debug, Default)]
+pub(crate) struct LyingState {
+    /// The pieces that are held back, with the time at which each is sent, in this order.
+    held: VecDeque<(Time, Outgoing<Message>)>,
+    /// The last piece that was sent, with its checkpoint and the true number of pieces.
+    last: Option<(Sequence, u32, Bytes)>,
+}
+
+/// A way to sabotage a state transfer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    /// One bit is flipped in half of the pieces, and sometimes in the manifest.
+    Wrong,
+    /// There are always more pieces, and each is made up.
+    Endless,
+    /// There are always more pieces. After the true ones, the last one is repeated.
+    Padded,
+    /// It claims that it no longer has the state.
+    Gone,
+    /// Each piece is late.
+    Late,
+}
+
+impl Fault {
+    fn of(me: &FaultyReplica, sequence: u64, to: NodeId) -> Self {
+        match me.choose(8, &[FAULT, sequence, to.0]) {
+            0 => Self::Endless,
+            1 => Self::Gone,
+            2 => Self::Late,
+            3 => Self::Padded,
+            _ => Self::Wrong,
+        }
+    }
+}
+
+impl Attack for LyingState {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        let Outgoing { to, message, after } = outgoing;
+        let message = match message {
+            Message::State(state) => match Fault::of(me, state.sequence.0, to) {
+                Fault::Wrong => Message::State(corrupted(me, state)),
+                Fault::Gone => Message::State(State { data: None, ..state }),
+                Fault::Endless => Message::State(State { pieces: ENDLESS, ..state }),
+                Fault::Padded => {
+                    if let Some(data) = &state.data {
+                        self.last = Some((state.sequence, state.pieces, data.clone()));
+                    }
+                    Message::State(State { pieces: ENDLESS, ..state })
+                }
+                Fault::Late => return self.hold(me, Outgoing { to, message: Message::State(state), after }),
+            },
+            Message::Batch { sequence, mut batch } => {
+                batch.0.pop();
+                Message::Batch { sequence, batch: Batch(batch.0) }
+            }
+            message => message,
+        };
+        out.push(Outgoing { to, message, after });
+    }
+
+    /// Sends pieces that do not exist. The replica itself would not answer these requests.
+    fn observe(
+        &mut self,
+        me: &FaultyReplica,
+        from: NodeId,
+        message: &Message,
+        out: &mut Vec<Outgoing<Message>>,
+    ) {
+        let Message::FetchState(FetchState { sequence, number }) = *message else { return };
+        let beyond = |(at, pieces, _): &&(Sequence, u32, Bytes)| *at == sequence && number >= *pieces;
+        let data = match Fault::of(me, sequence.0, from) {
+            Fault::Endless if number > 0 => Bytes::from(vec![0; MADE_UP]),
+            Fault::Padded => match self.last.as_ref().filter(beyond) {
+                Some((.., last)) => last.clone(),
+                None => return,
+            },
+            _ => return,
+        };
+        let state = State { sequence, pieces: ENDLESS, number, data: Some(data) };
+        out.push(immediate(from, Message::State(state)));
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        self.held.front().map(|(until, _)| *until)
+    }
+
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
+        while let Some((_, outgoing)) = self.held.pop_front_if(|(until, _)| *until <= me.now) {
+            out.push(outgoing);
+        }
+    }
+}
+
+impl LyingState {
+    fn hold(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>) {
+        if self.held.len() < MAX_HELD {
+            let late = 1 + me.choose(MAX_LATE, &[DELAY, outgoing.to.0, self.held.len() as u64]) as u32;
+            let until = me.now + me.options().request_timer() * late;
+            // Keep the order of the pieces that are held back already.
+            let until = self.held.back().map_or(until, |(last, _)| until.max(*last));
+            self.held.push_back((until, outgoing));
+        }
+    }
+}
+
+fn corrupted(me: &FaultyReplica, state: State) -> State {
+    let about = |word| [word, state.sequence.0, state.number.into()];
+    // A wrong manifest is always noticed, and then the others ask another replica.
+    let corrupts = me.choose(if state.number == 0 { 8 } else { 2 }, &about(IS_CORRUPTED)) == 0;
+    let Some(data) = state.data.as_ref().filter(|data| corrupts && !data.is_empty()) else { return state };
+    let region = if me.choose(4, &about(REGION)) == 0 { data.len().min(HEADER) } else { data.len() };
+    let bit = me.choose(region as u64 * 8, &about(BIT)) as usize;
+    let mut changed = BytesMut::from(data.as_ref());
+    changed[bit / 8] ^= 1 << (bit % 8);
+    let data: Option<Bytes> = Some(changed.freeze());
+    State { data, ..state }
+}

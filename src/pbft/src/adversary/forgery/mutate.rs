@@ -1,0 +1,177 @@
+//! A replica that sends almost correct messages.
+
+use consensusctl_core::{Digest, NodeId, Outgoing};
+
+use crate::adversary::attack::{Attack, FaultyReplica, Vote};
+use crate::message::{
+    Batch, Checkpoint, Commit, FetchBatch, FetchState, Message, NewView, PrePrepare, Prepare, Reply,
+    Sequence, Signed, State, Statement, Status, Succession, View, ViewChange,
+};
+
+/// One in this many messages is changed.
+const ONE_IN: u64 = 3;
+
+/// Domain separators for [`FaultyReplica::choose`].
+const IS_CHANGED: u64 = 1;
+const CHANGE: u64 = 2;
+
+/// Changes one field in a third of its messages, and signs them again. The view or the sequence number is one higher or
+/// lower, the digest is that of its previous vote, or the message names the next replica, which makes the signature
+/// invalid. The changes differ between receivers. Fuzzers of such protocols have found most bugs this way.
+#[derive(Debug, Default)]
+pub(crate) struct Mutate {
+    /// The digest of the previous proposal or vote.
+    last_digest: Digest,
+    /// The number of messages sent.
+    sent: u64,
+}
+
+/// A change to one field.
+#[derive(Clone, Copy)]
+enum Change {
+    View(i64),
+    Sequence(i64),
+    Digest(Digest),
+    Signer(NodeId),
+}
+
+impl Attack for Mutate {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        let Outgoing { to, message, after } = outgoing;
+        self.sent += 1;
+        let about = |word| [word, me.view.0, self.sent, to.0];
+        let change = match me.choose(6, &about(CHANGE)) {
+            0 => Change::View(1),
+            1 => Change::View(-1),
+            2 => Change::Sequence(1),
+            3 => Change::Sequence(-1),
+            4 => Change::Digest(self.last_digest),
+            _ => Change::Signer(next(me)),
+        };
+        self.last_digest = digest(&message).unwrap_or(self.last_digest);
+        let changes = me.choose(ONE_IN, &about(IS_CHANGED)) == 0;
+        let message = if changes { change.apply_to(me, message) } else { message };
+        out.push(Outgoing { to, message, after });
+    }
+}
+
+/// The replica after this one.
+fn next(me: &FaultyReplica) -> NodeId {
+    let mut peers = me.peers();
+    let first = peers.next().unwrap_or(me.id());
+    me.peers().find(|id| *id > me.id()).unwrap_or(first)
+}
+
+fn digest(message: &Message) -> Option<Digest> {
+    match message {
+        Message::PrePrepare { pre_prepare, .. } => Some(pre_prepare.body.digest),
+        message => Vote::of(message).map(|vote| vote.digest),
+    }
+}
+
+impl Change {
+    /// Applies the change to a message. Messages that others signed stay the same.
+    fn apply_to(self, me: &FaultyReplica, message: Message) -> Message {
+        match message {
+            Message::PrePrepare { pre_prepare, batch } => self.apply_to_pre_prepare(me, pre_prepare, batch),
+            Message::Prepare(signed) => Message::Prepare(self.signed(me, signed)),
+            Message::Commit(signed) => Message::Commit(self.signed(me, signed)),
+            Message::Checkpoint(signed) => Message::Checkpoint(self.signed(me, signed)),
+            Message::ViewChange(signed) => Message::ViewChange(self.signed(me, signed)),
+            Message::NewView(signed) => Message::NewView(self.signed(me, signed)),
+            Message::Reply(signed) => Message::Reply(self.signed(me, signed)),
+            Message::Status(signed) => Message::Status(self.signed(me, signed)),
+            Message::FetchBatch(fetch) => {
+                Message::FetchBatch(FetchBatch { sequence: self.sequence(fetch.sequence), ..fetch })
+            }
+            Message::Batch { sequence, batch } => Message::Batch { sequence: self.sequence(sequence), batch },
+            Message::FetchState(fetch) => {
+                Message::FetchState(FetchState { sequence: self.sequence(fetch.sequence), ..fetch })
+            }
+            Message::State(state) => {
+                Message::State(State { sequence: self.sequence(state.sequence), ..state })
+            }
+            Message::Members(successors) => Message::Members(self.successors(successors)),
+            Message::Successors(successors) => Message::Successors(self.successors(successors)),
+            message @ (Message::Request(_)
+            | Message::Disputed(_)
+            | Message::FetchMembers(_)
+            | Message::Stable(_)
+            | Message::Evidence(_)) => message,
+        }
+    }
+
+    /// If the digest changes, the batch is left out, as if the receiver already had it. Otherwise the receiver would
+    /// refuse the message immediately.
+    fn apply_to_pre_prepare(
+        self,
+        me: &FaultyReplica,
+        pre_prepare: Signed<PrePrepare>,
+        batch: Batch,
+    ) -> Message {
+        let pre_prepare = self.signed(me, pre_prepare);
+        let fits = batch.digest() == pre_prepare.body.digest;
+        Message::PrePrepare { pre_prepare, batch: if fits { batch } else { Batch::default() } }
+    }
+
+    /// The same members, but from another slot on.
+    fn successors(self, mut successors: Vec<Succession>) -> Vec<Succession> {
+        for Succession { configuration, .. } in &mut successors {
+            configuration.index = self.sequence(configuration.index.into()).into();
+        }
+        successors
+    }
+
+    fn signed<T: Mutable>(self, me: &FaultyReplica, signed: Signed<T>) -> Signed<T> {
+        if signed.body.signer() != me.id() {
+            return signed;
+        }
+        let Signed { mut body, signature } = signed;
+        body.change(self);
+        // It cannot sign for another replica.
+        if body.signer() == me.id() { me.sign(body) } else { Signed { body, signature } }
+    }
+
+    fn view(self, view: View) -> View {
+        if let Self::View(by) = self { View(view.0.saturating_add_signed(by)) } else { view }
+    }
+
+    fn sequence(self, sequence: Sequence) -> Sequence {
+        if let Self::Sequence(by) = self { Sequence(sequence.0.saturating_add_signed(by)) } else { sequence }
+    }
+
+    fn digest(self, digest: Digest) -> Digest {
+        if let Self::Digest(other) = self { other } else { digest }
+    }
+
+    fn signer(self, signer: NodeId) -> NodeId {
+        if let Self::Signer(other) = self { other } else { signer }
+    }
+}
+
+/// A statement to which a [`Change`] can be applied. Changes to fields that it does not have are ignored.
+trait Mutable: Statement {
+    fn change(&mut self, change: Change);
+}
+
+macro_rules! mutable {
+    ($($name:ident: $($field:ident by $how:ident),+;)+) => {$(
+        impl Mutable for $name {
+            fn change(&mut self, change: Change) {
+                $(self.$field = change.$how(self.$field);)+
+            }
+        }
+    )+};
+}
+
+mutable! {
+    PrePrepare: view by view, sequence by sequence, digest by digest, replica by signer;
+    Prepare: view by view, sequence by sequence, digest by digest, replica by signer;
+    Commit: view by view, sequence by sequence, digest by digest, replica by signer;
+    Checkpoint: sequence by sequence, digest by digest, replica by signer;
+    ViewChange: view by view, replica by signer;
+    NewView: view by view, replica by signer;
+    Reply: view by view, replica by signer;
+    Status:
+        view by view, stable by sequence, committed by sequence, fetching by sequence, replica by signer;
+}

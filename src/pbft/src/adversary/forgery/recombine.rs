@@ -1,0 +1,198 @@
+//! A replica that recombines what others have signed.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use consensusctl_core::{Digest, NodeId, Outgoing};
+
+use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::message::{Message, Prepared, Sequence, Signed, State, View, ViewChange};
+
+/// The number of votes of other replicas that it remembers.
+const MAX_VOTES: usize = 128;
+/// The number of pieces of states that it remembers.
+const MAX_PIECES: usize = 16;
+/// One in this many incoming votes makes it send a changed one.
+const ONE_IN: u64 = 4;
+
+/// Domain separators for [`FaultyReplica::choose`].
+const IS_SENT: u64 = 1;
+const VOTE: u64 = 2;
+const CHANGE: u64 = 3;
+const RECEIVER: u64 = 4;
+const VARIANT: u64 = 5;
+const IS_MIXED: u64 = 6;
+
+/// Sends all honest messages, and uses valid signatures of other replicas for what they did not sign. It changes one
+/// field of their votes, so that a vote seems to be for another view, number, digest or voter. In its own VIEW-CHANGEs,
+/// it moves votes between certificates, and shows certificates as if they were from a later view. It answers some
+/// requests for a piece of a state with a piece of another state.
+///
+/// Each signature is valid by itself, so only replicas that check what exactly was signed notice these lies.
+#[derive(Debug, Default)]
+pub(crate) struct Recombine {
+    /// PREPAREs, COMMITs and CHECKPOINTs of other replicas.
+    votes: VecDeque<Message>,
+    pieces: VecDeque<State>,
+    /// The number of votes received.
+    seen: u64,
+}
+
+impl Attack for Recombine {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        let Outgoing { to, message, after } = outgoing;
+        let message = match message {
+            Message::ViewChange(signed) if signed.body.replica == me.id() => {
+                Message::ViewChange(recombined(me, signed.body))
+            }
+            Message::State(state) => Message::State(self.mixed(me, to, state)),
+            message => message,
+        };
+        out.push(Outgoing { to, message, after });
+    }
+
+    fn observe(
+        &mut self,
+        me: &FaultyReplica,
+        _: NodeId,
+        message: &Message,
+        out: &mut Vec<Outgoing<Message>>,
+    ) {
+        if !matches!(message, Message::Prepare(_) | Message::Commit(_) | Message::Checkpoint(_)) {
+            return;
+        }
+        self.seen += 1;
+        keep(&mut self.votes, message.clone(), MAX_VOTES);
+        let about = |word| [word, self.seen];
+        if me.choose(ONE_IN, &about(IS_SENT)) != 0 {
+            return;
+        }
+        let chosen = me.choose(self.votes.len() as u64, &about(VOTE)) as usize;
+        let peers: Vec<NodeId> = me.peers().collect();
+        if peers.is_empty() {
+            return;
+        }
+        let to = peers[me.choose(peers.len() as u64, &about(RECEIVER)) as usize];
+        let change = Change::of(me, self.seen, &peers);
+        out.push(immediate(to, change.apply_to(self.votes[chosen].clone())));
+    }
+}
+
+impl Recombine {
+    /// Replaces a piece with the same piece of another checkpoint's state, if it has sent one.
+    fn mixed(&mut self, me: &FaultyReplica, to: NodeId, state: State) -> State {
+        let is_other = |other: &&State| other.number == state.number && other.sequence != state.sequence;
+        let other: Option<Bytes> = self.pieces.iter().find(is_other).and_then(|other| other.data.clone());
+        keep(&mut self.pieces, state.clone(), MAX_PIECES);
+        let is_mixed = me.choose(2, &[IS_MIXED, state.sequence.0, state.number.into(), to.0]) == 0;
+        match other.filter(|_| is_mixed) {
+            Some(data) => State { data: Some(data), ..state },
+            None => state,
+        }
+    }
+}
+
+/// Changes the certificates in a VIEW-CHANGE: in the same way for all receivers, and each time that it is sent. The
+/// signature of the whole is valid.
+fn recombined(me: &FaultyReplica, mut body: ViewChange) -> Signed<ViewChange> {
+    match me.choose(3, &[VARIANT, body.view.0]) {
+        0 => swap_votes(&mut body.prepared),
+        1 => swap_digests(&mut body.prepared),
+        _ => {
+            let latest = View(body.view.0.saturating_sub(1));
+            body.prepared.iter_mut().for_each(|prepared| relabel(prepared, latest));
+        }
+    }
+    me.sign(body)
+}
+
+/// Moves the votes of each certificate to the next one, unchanged.
+fn swap_votes(certificates: &mut [Prepared]) {
+    for at in 1..certificates.len() {
+        let (left, right) = certificates.split_at_mut(at);
+        std::mem::swap(&mut left[at - 1].prepares, &mut right[0].prepares);
+    }
+}
+
+/// Shows each certificate as one for the next one's batch.
+fn swap_digests(certificates: &mut [Prepared]) {
+    let digests: Vec<Digest> = certificates.iter().map(Prepared::digest).collect();
+    let digests = digests.into_iter().cycle().skip(1);
+    for (prepared, digest) in certificates.iter_mut().zip(digests) {
+        prepared.pre_prepare.body.digest = digest;
+        prepared.prepares.iter_mut().for_each(|prepare| prepare.body.digest = digest);
+    }
+}
+
+/// Shows a certificate as one from another view. Votes of that view's primary stay, although it must not have any.
+fn relabel(prepared: &mut Prepared, view: View) {
+    prepared.pre_prepare.body.view = view;
+    prepared.prepares.iter_mut().for_each(|prepare| prepare.body.view = view);
+}
+
+/// A change to one field of a vote. The signature stays the same.
+#[derive(Clone, Copy)]
+enum Change {
+    View(i64),
+    Sequence(i64),
+    Digest(Digest),
+    Replica(NodeId),
+}
+
+impl Change {
+    fn of(me: &FaultyReplica, seen: u64, peers: &[NodeId]) -> Self {
+        match me.choose(6, &[CHANGE, seen]) {
+            0 => Self::View(1),
+            1 => Self::View(-1),
+            2 => Self::Sequence(1),
+            3 => Self::Sequence(-1),
+            4 => Self::Digest(me.other(Digest::default())),
+            _ => Self::Replica(peers[seen as usize % peers.len()]),
+        }
+    }
+
+    fn apply_to(self, mut vote: Message) -> Message {
+        match &mut vote {
+            Message::Prepare(signed) => {
+                let body = &mut signed.body;
+                self.apply(Some(&mut body.view), &mut body.sequence, &mut body.digest, &mut body.replica);
+            }
+            Message::Commit(signed) => {
+                let body = &mut signed.body;
+                self.apply(Some(&mut body.view), &mut body.sequence, &mut body.digest, &mut body.replica);
+            }
+            Message::Checkpoint(signed) => {
+                let body = &mut signed.body;
+                self.apply(None, &mut body.sequence, &mut body.digest, &mut body.replica);
+            }
+            _ => {}
+        }
+        vote
+    }
+
+    fn apply(
+        self,
+        view: Option<&mut View>,
+        sequence: &mut Sequence,
+        digest: &mut Digest,
+        replica: &mut NodeId,
+    ) {
+        match self {
+            Self::View(by) => {
+                if let Some(view) = view {
+                    view.0 = view.0.saturating_add_signed(by);
+                }
+            }
+            Self::Sequence(by) => sequence.0 = sequence.0.saturating_add_signed(by),
+            Self::Digest(other) => *digest = other,
+            Self::Replica(other) => *replica = other,
+        }
+    }
+}
+
+fn keep<T>(kept: &mut VecDeque<T>, item: T, most: usize) {
+    kept.push_back(item);
+    if kept.len() > most {
+        kept.pop_front();
+    }
+}

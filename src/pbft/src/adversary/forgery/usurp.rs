@@ -1,0 +1,45 @@
+//! A replica that tries to act as the user `root`, and to decide alone what takes f + 1 members.
+
+use bytes::Bytes;
+use consensusctl_core::{Outgoing, Time, WallTime};
+
+use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::message::{Message, Request};
+
+/// The incarnation in which it signs requests, different from those of its replica's own client and of `flood`.
+const INCARNATION: u64 = (1 << 40) + 1;
+
+/// Its commands, in the store's encoding, which a protocol does not know otherwise. A test in `kv/payload.rs` pins them.
+const COMMANDS: [&[u8]; 5] = [
+    b"\x03\x04\0\0\0root\0\x09\x01",
+    b"\x04\x01\xff\xff\xff\xff\xff\xff\xff\x7f",
+    b"\x04\x03",
+    b"\x04\x04\x01\0\0\0\0\0\0\0\0",
+    b"\x04\x05\xff\xff\xff\xff\xff\xff\xff\xff",
+];
+
+/// Follows the protocol, and has commands of its own ordered in each status interval.
+#[derive(Debug, Default)]
+pub(crate) struct Usurp {
+    next: Option<Time>,
+    sent: u64,
+}
+
+impl Attack for Usurp {
+    fn tamper(&mut self, _: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        out.push(outgoing);
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        Some(self.next.unwrap_or(Time::ZERO))
+    }
+
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
+        self.next = Some(me.now + me.options().status_interval());
+        let commands = (self.sent + 1..).zip(COMMANDS.map(Bytes::from_static)).collect();
+        self.sent += COMMANDS.len() as u64;
+        let request = Request { client: me.id(), incarnation: INCARNATION, time: WallTime(0), commands };
+        let message = Message::Request(me.sign(request));
+        out.extend(me.peers().map(|peer| immediate(peer, message.clone())));
+    }
+}

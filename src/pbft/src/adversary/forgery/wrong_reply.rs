@@ -1,0 +1,56 @@
+//! A replica that gives clients wrong results.
+
+use bytes::{Bytes, BytesMut};
+use consensusctl_core::{Outcome, Outgoing};
+
+use crate::adversary::attack::{Attack, FaultyReplica};
+use crate::message::{Message, Reply, Signed};
+
+/// Domain separators for [`FaultyReplica::choose`].
+const VARIANT: u64 = 1;
+const BIT: u64 = 2;
+
+/// Changes the results in its REPLYs, with valid signatures: it flips a bit, claims that a result was forgotten, swaps
+/// two results, or leaves out all but the first. Clients that wait for f + 1 equal replies never accept one.
+#[derive(Debug)]
+pub(crate) struct WrongReply;
+
+impl Attack for WrongReply {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        let Outgoing { to, message, after } = outgoing;
+        let message = match message {
+            Message::Reply(reply) if reply.body.replica == me.id() => Message::Reply(wrong(me, reply.body)),
+            message => message,
+        };
+        out.push(Outgoing { to, message, after });
+    }
+}
+
+fn wrong(me: &FaultyReplica, mut body: Reply) -> Signed<Reply> {
+    let first = body.results.first().map_or(0, |(counter, _)| *counter);
+    let about = |word| [word, body.client.0, body.incarnation, first];
+    let variant = me.choose(4, &about(VARIANT));
+    let seed = me.choose(u64::MAX, &about(BIT));
+    match (variant, body.results.as_mut_slice()) {
+        (0, [(_, one), .., (_, other)]) => std::mem::swap(one, other),
+        (1, [_, .., _]) => body.results.truncate(1),
+        (2, results) => results.iter_mut().for_each(|(_, result)| *result = Outcome::Forgotten),
+        (_, results) => {
+            for (_, result) in results {
+                *result = Outcome::Answered(changed(result.answer(), seed));
+            }
+        }
+    }
+    me.sign(body)
+}
+
+/// Returns another result: with one bit flipped, or a made-up one if there is none.
+fn changed(result: Option<&Bytes>, seed: u64) -> Bytes {
+    let mut bytes = BytesMut::from(result.map(AsRef::as_ref).unwrap_or_default());
+    if bytes.is_empty() {
+        return Bytes::from_static(b"made up");
+    }
+    let bit = (seed % (bytes.len() as u64 * 8)) as usize;
+    bytes[bit / 8] ^= 1 << (bit % 8);
+    bytes.freeze()
+}

@@ -1,0 +1,143 @@
+//! The adversary: makes a replica lie on request.
+//!
+//! Nodes and the simulator run [`Pbft`](crate::Pbft). It consists of the honest [`Replica`](crate::replica::Replica)
+//! and, while the replica is told to misbehave, an [`Adversary`] around it, which sees all incoming messages and alters
+//! the outgoing ones. The honest code knows nothing about it.
+//!
+//! # What it can do
+//!
+//! Everything that a faulty replica can do in the papers (TOCS §2). It has its own replica's private key and no other,
+//! and all messages that the replica has ever received. It does not alter the replica's messages to itself, its log or
+//! its store, so the replica's own state stays correct. This makes the lies more effective, because the replica follows
+//! the protocol wherever it does not lie.
+//!
+//! # Behaviours
+//!
+//! Each behaviour is a small type in its own file that implements [`Attack`], and an entry in [`BEHAVIOURS`], which
+//! gives it its name. Random choices depend only on the seed of the misbehaviour and on what is chosen, so they are the
+//! same after a restart. The [`Adversary`] decides on which occasions ([`Misbehaviour::per_mille`]) and from which view
+//! on ([`Misbehaviour::from_epoch`]) it applies the behaviour.
+//!
+//! A cluster tolerates f replicas with any of these behaviours. `accomplice` shows what happens with more than f.
+
+mod accomplice;
+mod any;
+mod attack;
+mod behaviours;
+mod forgery;
+mod occasion;
+mod ordering;
+#[cfg(test)]
+mod tests;
+mod timing;
+
+use attack::{Attack, FaultyReplica};
+pub(crate) use behaviours::{BEHAVIOURS, TOLERATED};
+use consensusctl_core::{Input, Misbehaviour, NodeId, Outgoing, Time};
+
+use crate::message::{Message, Succession, View};
+use crate::options::Options;
+use crate::proof::{Generations, Quorum, Signer};
+
+/// Stands between an honest replica and the network, and alters its messages.
+#[derive(Debug)]
+pub(crate) struct Adversary {
+    me: FaultyReplica,
+    attack: Box<dyn Attack>,
+    /// See [`Misbehaviour::per_mille`].
+    per_mille: u16,
+    /// See [`Misbehaviour::from_epoch`].
+    from_view: View,
+}
+
+/// Refuses a misbehaviour that is not supported.
+pub(crate) fn check(misbehaviour: &Misbehaviour) -> Result<(), String> {
+    behaviours::create_attack(misbehaviour).map(|_| ())
+}
+
+impl Adversary {
+    /// An adversary that signs with the replica's key. Refuses what [`check`] refuses.
+    pub(crate) fn new(
+        misbehaviour: &Misbehaviour,
+        signer: Signer,
+        quorum: Quorum,
+        options: Options,
+    ) -> Result<Self, String> {
+        let attack = behaviours::create_attack(misbehaviour)?;
+        let me = FaultyReplica::new(signer, quorum, options, misbehaviour.seed);
+        let from_view = View(misbehaviour.from_epoch);
+        Ok(Self { me, attack, per_mille: misbehaviour.per_mille, from_view })
+    }
+
+    /// Lets it see the members over time.
+    pub(crate) fn knowing(mut self, generations: Generations) -> Self {
+        self.me.generations = Some(generations);
+        self
+    }
+
+    /// The history of the members that it shows to the operator, if not the true one.
+    pub(crate) fn history(&self) -> Option<Vec<Succession>> {
+        self.attack.history(&self.me).filter(|_| self.me.view >= self.from_view)
+    }
+
+    /// Updates the time and the view of the replica.
+    pub(crate) fn update(&mut self, now: Time, view: View) {
+        self.me.now = self.me.now.max(now);
+        self.me.view = view;
+    }
+
+    /// The members may have changed: these vote now.
+    pub(crate) fn set_members(&mut self, voters: &Quorum) {
+        self.me.quorum = voters.clone();
+    }
+
+    /// A message arrived. Adds answers that the replica itself would not send to `out`.
+    pub(crate) fn observe(&mut self, from: NodeId, message: &Message, out: &mut Vec<Outgoing<Message>>) {
+        let before = out.len();
+        self.attack.observe(&self.me, from, message, out);
+        if !self.lies_about(message) {
+            out.truncate(before);
+        }
+    }
+
+    /// Whether the replica receives an input. Some behaviours withhold messages from it.
+    pub(crate) fn delivers(&mut self, input: &Input<Message>) -> bool {
+        let Input::Message { from, message } = input else { return true };
+        !self.lies_about(message.get()) || self.attack.delivers(&self.me, *from, message.get())
+    }
+
+    /// The replica wants to send the `honest` messages. Adds what is sent instead to `out`.
+    pub(crate) fn tamper(&mut self, honest: Vec<Outgoing<Message>>, out: &mut Vec<Outgoing<Message>>) {
+        for outgoing in honest {
+            if self.lies_about(&outgoing.message) {
+                self.attack.tamper(&self.me, outgoing, out);
+            } else {
+                out.push(outgoing);
+            }
+        }
+    }
+
+    /// When the adversary next wants to send messages on its own, if at all.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        self.attack.deadline()
+    }
+
+    /// If the deadline has passed, adds the messages that the adversary sends on its own to `out`.
+    pub(crate) fn on_timeout(&mut self, out: &mut Vec<Outgoing<Message>>) {
+        if self.attack.deadline().is_some_and(|deadline| deadline <= self.me.now) {
+            let before = out.len();
+            self.attack.on_timeout(&self.me, out);
+            if self.me.view < self.from_view {
+                out.truncate(before);
+            }
+        }
+    }
+
+    /// Whether a message is an occasion to lie. The answer is the same for all messages about one slot, and after a
+    /// restart.
+    fn lies_about(&self, message: &Message) -> bool {
+        let always = self.per_mille == Misbehaviour::ALWAYS;
+        let drawn = || occasion::draw(&self.me, message) < self.per_mille;
+        self.me.view >= self.from_view && (always || drawn())
+    }
+}

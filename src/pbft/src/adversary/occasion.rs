@@ -1,0 +1,59 @@
+//! Occasions to lie: messages about the same subject form one occasion.
+
+use consensusctl_core::Misbehaviour;
+
+use super::attack::FaultyReplica;
+use crate::message::{Message, Signed};
+
+/// A domain separator that keeps these choices apart from those of the behaviours, see [`FaultyReplica::choose`].
+const OCCASION: u64 = 0x0CCA_5104;
+
+/// The kinds of subjects.
+const SLOT: u64 = 1;
+const CHECKPOINT: u64 = 2;
+const VIEW: u64 = 3;
+const STATUS: u64 = 4;
+const REQUEST: u64 = 5;
+const STATE: u64 = 6;
+const EVIDENCE: u64 = 7;
+const MEMBERS: u64 = 8;
+
+/// Draws a number below [`Misbehaviour::ALWAYS`], which is the same for all messages about one subject. All messages
+/// about one slot in one view are one occasion, because half of an equivocation would not be one.
+pub(super) fn draw(me: &FaultyReplica, message: &Message) -> u16 {
+    let [kind, one, two, three] = subject(message);
+    let drawn = me.choose(Misbehaviour::ALWAYS.into(), &[OCCASION, kind, one, two, three]);
+    u16::try_from(drawn).unwrap_or(Misbehaviour::ALWAYS)
+}
+
+fn subject(message: &Message) -> [u64; 4] {
+    match message {
+        Message::PrePrepare { pre_prepare: Signed { body, .. }, .. } => {
+            [SLOT, body.view.0, body.sequence.0, 0]
+        }
+        Message::Prepare(Signed { body, .. }) => [SLOT, body.view.0, body.sequence.0, 0],
+        Message::Commit(Signed { body, .. }) => [SLOT, body.view.0, body.sequence.0, 0],
+        Message::Checkpoint(Signed { body, .. }) => [CHECKPOINT, body.sequence.0, 0, 0],
+        Message::Stable(stable) => [CHECKPOINT, stable.sequence().0, 0, 0],
+        Message::ViewChange(Signed { body, .. }) => [VIEW, body.view.0, body.replica.0, 0],
+        Message::NewView(Signed { body, .. }) => [VIEW, body.view.0, body.replica.0, 0],
+        Message::Status(Signed { body, .. }) => [STATUS, body.view.0, body.stable.0, body.committed.0],
+        Message::Request(Signed { body, .. }) => {
+            let first = body.commands.first().map_or(0, |(counter, _)| *counter);
+            [REQUEST, body.client.0, body.incarnation, first]
+        }
+        Message::Reply(Signed { body, .. }) | Message::Disputed(Signed { body, .. }) => {
+            let first = body.results.first().map_or(0, |(counter, _)| *counter);
+            [REQUEST, body.client.0, body.incarnation, first]
+        }
+        Message::FetchBatch(fetch) => [STATE, fetch.sequence.0, 0, 0],
+        Message::Batch { sequence, .. } => [STATE, sequence.0, 0, 0],
+        Message::FetchState(fetch) => [STATE, fetch.sequence.0, fetch.number.into(), 1],
+        Message::State(state) => [STATE, state.sequence.0, state.number.into(), 1],
+        Message::Evidence(_) => [EVIDENCE, 0, 0, 0],
+        Message::FetchMembers(fetch) => [MEMBERS, fetch.after.0, 0, 0],
+        Message::Members(successors) | Message::Successors(successors) => {
+            [MEMBERS, successors.last().map_or(0, |next| next.configuration.index.0), 0, 0]
+        }
+    }
+}

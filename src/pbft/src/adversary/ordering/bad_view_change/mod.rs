@@ -1,0 +1,97 @@
+//! Replicas that abuse the view change.
+
+mod certificates;
+mod new_view;
+
+use consensusctl_core::{NodeId, Outgoing};
+
+use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::message::{Message, Signed, Stable, View, ViewChange};
+
+/// Domain separators for [`FaultyReplica::choose`].
+const VARIANT: u64 = 1;
+const JUMP: u64 = 2;
+
+/// How far the views of its unsolicited VIEW-CHANGEs may be apart.
+const JUMPS: [u64; 4] = [1, 1, 5, 1000];
+
+/// Its VIEW-CHANGEs contain forged certificates, certificates with too few voters or a duplicate one, old certificates,
+/// or none. As primary, it starts its views with invalid NEW-VIEWs. With each STATUS, it also asks for yet another
+/// view. All of these messages have valid signatures.
+#[derive(Debug, Default)]
+pub(crate) struct BadViewChange {
+    /// The first VIEW-CHANGE of its replica, which is used as an outdated one later.
+    old: Option<ViewChange>,
+    /// The view of the last unsolicited VIEW-CHANGE.
+    asked: View,
+}
+
+impl Attack for BadViewChange {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        let Outgoing { to, message, after } = outgoing;
+        let message = match message {
+            Message::ViewChange(signed) if signed.body.replica == me.id() => {
+                Message::ViewChange(self.corrupted(me, signed.body))
+            }
+            Message::NewView(signed) if signed.body.replica == me.id() => {
+                Message::NewView(new_view::corrupted(me, signed.body))
+            }
+            message => {
+                if matches!(&message, Message::Status(signed) if signed.body.replica == me.id()) {
+                    out.push(self.unsolicited(me, to));
+                }
+                message
+            }
+        };
+        out.push(Outgoing { to, message, after });
+    }
+}
+
+/// As primary, it starts its views with invalid NEW-VIEWs. Otherwise it is honest, so that it gets to lead a view:
+/// honest replicas do not enter the views of a convicted one.
+#[derive(Debug)]
+pub(crate) struct BadNewView;
+
+impl Attack for BadNewView {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        let Outgoing { to, message, after } = outgoing;
+        let message = match message {
+            Message::NewView(signed) if signed.body.replica == me.id() => {
+                Message::NewView(new_view::corrupted(me, signed.body))
+            }
+            message => message,
+        };
+        out.push(Outgoing { to, message, after });
+    }
+}
+
+impl BadViewChange {
+    /// Corrupts a VIEW-CHANGE: in the same way for all receivers, and each time that it is sent.
+    fn corrupted(&mut self, me: &FaultyReplica, mut body: ViewChange) -> Signed<ViewChange> {
+        let old = self.old.get_or_insert_with(|| body.clone());
+        match me.choose(6, &[VARIANT, body.view.0]) {
+            0 | 1 => certificates::make_up(me, &mut body),
+            2 => certificates::weaken(me, &mut body),
+            3 => certificates::corrupt_signature(me, &mut body),
+            4 => (body.stable, body.prepared) = (old.stable.clone(), old.prepared.clone()),
+            _ => body.prepared.clear(),
+        }
+        me.sign(body)
+    }
+
+    /// A VIEW-CHANGE that nothing requires, for a higher view each time.
+    fn unsolicited(&mut self, me: &FaultyReplica, to: NodeId) -> Outgoing<Message> {
+        let jump = JUMPS[me.choose(JUMPS.len() as u64, &[JUMP, self.asked.0]) as usize];
+        self.asked = View(self.asked.max(me.view).0 + jump);
+        let body = match &self.old {
+            Some(old) => ViewChange { view: self.asked, ..old.clone() },
+            None => ViewChange {
+                view: self.asked,
+                stable: Stable::default(),
+                prepared: Vec::new(),
+                replica: me.id(),
+            },
+        };
+        immediate(to, Message::ViewChange(me.sign(body)))
+    }
+}

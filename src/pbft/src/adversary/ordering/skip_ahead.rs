@@ -1,0 +1,38 @@
+//! A primary that skips sequence numbers.
+
+use consensusctl_core::Outgoing;
+
+use crate::adversary::attack::{Attack, FaultyReplica};
+use crate::message::{Message, Sequence};
+
+/// Domain separators for [`FaultyReplica::choose`].
+const IS_SKIPPED: u64 = 1;
+const DISTANCE: u64 = 2;
+
+/// How many numbers it may skip: within the window, beyond it, and far beyond any window.
+const SKIPS: [u64; 6] = [1, 4, 12, 40, 1000, 1 << 40];
+
+/// As primary, it gives a third of its batches a number that is too high, the same for all backups. Nothing can be
+/// executed until the gap is filled, and the numbers of the window are used up (TOCS §4.4).
+#[derive(Debug)]
+pub(crate) struct SkipAhead;
+
+impl Attack for SkipAhead {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        let Outgoing { to, message, after } = outgoing;
+        let message = match message {
+            Message::PrePrepare { mut pre_prepare, batch } if pre_prepare.body.replica == me.id() => {
+                let body = pre_prepare.body;
+                let about = |word| [word, body.view.0, body.sequence.0];
+                if me.choose(3, &about(IS_SKIPPED)) == 0 {
+                    let skip = SKIPS[me.choose(SKIPS.len() as u64, &about(DISTANCE)) as usize];
+                    let later = Sequence(body.sequence.0.saturating_add(skip));
+                    pre_prepare = me.pre_prepare((body.view, later), body.digest);
+                }
+                Message::PrePrepare { pre_prepare, batch }
+            }
+            message => message,
+        };
+        out.push(Outgoing { to, message, after });
+    }
+}

@@ -1,0 +1,32 @@
+//! A replica that votes for a digest that was not proposed, and sends all others the same vote.
+
+use consensusctl_core::Outgoing;
+
+use crate::adversary::attack::{Attack, FaultyReplica, Vote};
+use crate::message::{Batch, Message};
+
+/// Replaces the digest in its PREPAREs, COMMITs, CHECKPOINTs and PRE-PREPAREs, with valid signatures. Half of the
+/// PRE-PREPAREs contain the batch, which does not match the digest. The others do not, so that the backups look for a
+/// batch that does not exist.
+#[derive(Debug)]
+pub(crate) struct WrongDigest;
+
+impl Attack for WrongDigest {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        let Outgoing { to, message, after } = outgoing;
+        let message = match message {
+            Message::PrePrepare { pre_prepare, batch } if pre_prepare.body.replica == me.id() => {
+                let slot = (pre_prepare.body.view, pre_prepare.body.sequence);
+                let with_batch = me.choose(2, &[slot.0.0, slot.1.0]) == 0;
+                Message::PrePrepare {
+                    pre_prepare: me.pre_prepare(slot, me.other(pre_prepare.body.digest)),
+                    batch: if with_batch { batch } else { Batch::default() },
+                }
+            }
+            message => Vote::of(&message)
+                .and_then(|vote| me.vote_for(&message, me.other(vote.digest)))
+                .unwrap_or(message),
+        };
+        out.push(Outgoing { to, message, after });
+    }
+}

@@ -1,0 +1,54 @@
+//! A replica that proposes and votes late.
+
+use std::collections::VecDeque;
+
+use consensusctl_core::{Outgoing, Time};
+
+use crate::adversary::attack::{Attack, FaultyReplica, Vote};
+use crate::message::Message;
+
+/// How long it holds messages back, in tenths of the request timer. The rest is the time that a busy machine needs to
+/// reach agreement.
+const TENTHS: u32 = 8;
+
+/// The maximum number of messages that are held back. Above that, the oldest one is sent early.
+const MAX_HELD: usize = 4096;
+
+/// As primary, it proposes each batch just before the backups' timers expire; as backup, it votes equally late. The
+/// order of the messages stays the same.
+#[derive(Debug, Default)]
+pub(crate) struct Delay {
+    held: VecDeque<(Time, Outgoing<Message>)>,
+}
+
+impl Attack for Delay {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        if !is_held(me, &outgoing.message) {
+            return out.push(outgoing);
+        }
+        self.held.push_back((me.now + me.options().request_timer() * TENTHS / 10, outgoing));
+        if self.held.len() > MAX_HELD {
+            out.extend(self.held.pop_front().map(|(_, oldest)| oldest));
+        }
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        self.held.front().map(|(due, _)| *due)
+    }
+
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
+        while let Some((_, outgoing)) = self.held.pop_front_if(|(due, _)| *due <= me.now) {
+            out.push(outgoing);
+        }
+    }
+}
+
+fn is_held(me: &FaultyReplica, message: &Message) -> bool {
+    match message {
+        Message::PrePrepare { pre_prepare, .. } => pre_prepare.body.replica == me.id(),
+        Message::Prepare(_) | Message::Commit(_) => {
+            !me.is_primary(me.view) && Vote::of(message).is_some_and(|vote| vote.replica == me.id())
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,80 @@
+//! A replica that floods the others with messages.
+
+use bytes::Bytes;
+use consensusctl_core::{Digest, NodeId, Outgoing, Signature, Time, WallTime};
+
+use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::message::{Commit, FetchBatch, FetchState, Message, Prepare, Request, Sequence, Signed, Status};
+
+/// The number of bursts in a status interval.
+const BURSTS: u32 = 10;
+/// The number of messages in a burst, to all peers together. By default, this makes 4,800 messages per second: many
+/// times what a cluster needs, but few enough for a machine with two cores that runs all replicas.
+const MESSAGES: usize = 48;
+/// Domain separators for [`FaultyReplica::choose`].
+const SEQUENCE: u64 = 1;
+/// The life in which it signs requests, different from that of its replica's own client.
+const LIFE: u64 = 1 << 40;
+/// The highest sequence number that it votes for.
+const FAR: u64 = 4096;
+
+/// Does everything that an honest replica does, and also keeps sending all replicas requests of its own, votes for
+/// distant slots, queries, STATUS messages and garbage. The rate depends only on the time, not on any answers.
+#[derive(Debug, Default)]
+pub(crate) struct Flood {
+    next: Option<Time>,
+    sent: u64,
+}
+
+impl Attack for Flood {
+    fn tamper(&mut self, _: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+        out.push(outgoing);
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        Some(self.next.unwrap_or(Time::ZERO))
+    }
+
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
+        self.next = Some(me.now + me.options().status_interval() / BURSTS);
+        for _ in 0..(MESSAGES / me.peers().count().max(1)).max(1) {
+            self.sent += 1;
+            let message = self.message(me);
+            out.extend(me.peers().map(|peer: NodeId| immediate(peer, message.clone())));
+        }
+    }
+}
+
+impl Flood {
+    fn message(&self, me: &FaultyReplica) -> Message {
+        let sequence = Sequence(1 + me.choose(FAR, &[SEQUENCE, self.sent]));
+        let (view, replica, digest) = (me.view, me.id(), me.other(Digest([self.sent as u8; 32])));
+        match self.sent % 8 {
+            0 => {
+                let commands = vec![(self.sent, Bytes::from_static(b"flood"))];
+                let (time, incarnation) = (WallTime(0), LIFE);
+                Message::Request(me.sign(Request { client: replica, incarnation, time, commands }))
+            }
+            1 => Message::FetchBatch(FetchBatch { sequence, digest }),
+            2 => Message::FetchState(FetchState { sequence, number: 0 }),
+            3 => Message::Status(me.sign(Status {
+                view,
+                active: true,
+                view_changes: 0,
+                stable: Sequence::ZERO,
+                committed: Sequence::ZERO,
+                fetching: Sequence::ZERO,
+                replica,
+            })),
+            4 => me.checkpoint(sequence, digest, Digest::default()),
+            5 if !me.is_primary(view) => {
+                Message::Prepare(me.sign(Prepare { view, sequence, digest, replica }))
+            }
+            6 => Message::Commit(Signed {
+                body: Commit { view, sequence, digest, replica },
+                signature: Signature([self.sent as u8; 64]),
+            }),
+            _ => me.commit((view, sequence), digest),
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! A replica that receives everything and sends nothing.
+
+use consensusctl_core::Outgoing;
+
+use crate::adversary::attack::{Attack, FaultyReplica};
+use crate::message::Message;
+
+/// Sends nothing.
+#[derive(Debug)]
+pub(crate) struct Silent;
+
+impl Attack for Silent {
+    fn tamper(&mut self, _: &FaultyReplica, _: Outgoing<Message>, _: &mut Vec<Outgoing<Message>>) {}
+}

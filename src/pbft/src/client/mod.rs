@@ -1,0 +1,37 @@
+//! The client (TOCS §4.2): signs requests and sends them to the primary, or to all replicas if there is no answer.
+//! Accepts an answer once f + 1 replicas have given it, because one of them is honest.
+//!
+//! The same state machine is used in programs that connect to all replicas, and in each replica for its own callers. In
+//! a replica, the caller must deliver the messages from the replica to itself.
+//!
+//! # Invariants
+//!
+//! 1. The word of a single replica is never trusted: neither its answer nor its view.
+//! 2. The counters of outstanding commands lie within [`REQUEST_SPAN`], because the store keeps this many answers for
+//!    each life of a client. So nothing is executed twice, and the answer to an outstanding command is never dropped.
+//! 3. A request that is sent again is identical, byte for byte.
+//! 4. Each command is answered or rejected exactly once.
+//! 5. Replies count only from the newest known generation, and only if the
+//!    [trusted checkpoint](consensusctl_core::TrustedCheckpoint) admits it. All incarnations share the generations.
+//!
+//! # Deviations from the paper
+//!
+//! - A client can have many outstanding requests; in the paper it has one. A request contains all commands that were
+//!   waiting. Replies are compared command by command, because replicas may group the results differently.
+//! - The client sends a request to all replicas if it does not know the view yet, and once in a while, so that the
+//!   backups can judge the primary. It does not do so for large requests (TOCS §5.1.5).
+//! - If f + 1 replicas contradict an answer, the client sends it to the replicas, which would not learn of it otherwise
+//!   (see `observers::dispute`).
+//! - Reads are ordered like writes (unlike §5.1.3). Optimised reads need a larger quorum, which a Byzantine primary
+//!   could block forever.
+
+mod limits;
+mod queue;
+mod state;
+mod votes;
+
+pub use limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
+pub use state::Client;
+
+#[cfg(test)]
+mod tests;

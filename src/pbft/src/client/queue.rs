@@ -1,0 +1,86 @@
+//! [`Queue`]: the commands that wait to be sent.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::{Proposal, RejectReason, Time};
+
+use super::limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
+use crate::options::Options;
+
+/// Waiting commands with their deadlines, by counter. Their number and size are limited.
+#[derive(Debug)]
+pub(super) struct Queue {
+    waiting: BTreeMap<u64, (Time, Proposal)>,
+    bytes: usize,
+    max_commands: usize,
+    max_bytes: usize,
+    max_command_bytes: usize,
+}
+
+impl Queue {
+    pub(super) fn new(options: &Options) -> Self {
+        Self {
+            waiting: BTreeMap::new(),
+            bytes: 0,
+            max_commands: options.max_pending_requests,
+            max_bytes: options.max_pending_bytes,
+            max_command_bytes: options.max_request_bytes,
+        }
+    }
+
+    /// Why a command cannot be queued, if at all.
+    pub(super) fn refusal(&self, proposal: &Proposal) -> Option<RejectReason> {
+        if proposal.command.len() > self.max_command_bytes {
+            Some(RejectReason::TooLarge)
+        } else if self.waiting.len() >= self.max_commands
+            || self.bytes + proposal.command.len() > self.max_bytes
+        {
+            Some(RejectReason::TooManyRequests)
+        } else {
+            None
+        }
+    }
+
+    /// Whether a command is waiting.
+    pub(super) fn has_any(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    pub(super) fn insert(&mut self, deadline: Time, proposal: Proposal) {
+        self.bytes += proposal.command.len();
+        let before = self.waiting.insert(proposal.id.counter, (deadline, proposal));
+        assert!(before.is_none(), "a counter must be used only once");
+    }
+
+    /// Removes a command, and returns its deadline if it was queued.
+    pub(super) fn remove(&mut self, counter: u64) -> Option<Time> {
+        let (deadline, proposal) = self.waiting.remove(&counter)?;
+        self.bytes -= proposal.command.len();
+        Some(deadline)
+    }
+
+    /// Takes the commands that fit into one request, in ascending order and with their deadlines. `oldest` is the
+    /// oldest outstanding counter, if any. Commands beyond its span stay in the queue.
+    pub(super) fn take(&mut self, oldest: Option<u64>) -> Vec<(Time, Proposal)> {
+        let first = self.waiting.keys().next().copied();
+        let oldest = oldest.into_iter().chain(first).min().unwrap_or_default();
+        let (mut taken, mut bytes) = (Vec::new(), 0);
+        while let Some(entry) = self.waiting.first_entry() {
+            let (counter, length) = (*entry.key(), entry.get().1.command.len());
+            let full = taken.len() >= MAX_COMMANDS || bytes + length > REQUEST_BYTES;
+            if counter - oldest >= REQUEST_SPAN || full && !taken.is_empty() {
+                break;
+            }
+            bytes += length;
+            taken.push(entry.remove());
+        }
+        self.bytes -= bytes;
+        taken
+    }
+
+    /// The size of the waiting commands, in bytes.
+    #[cfg(test)]
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}

@@ -1,0 +1,497 @@
+//! [`Client`]: the commands and requests that are outstanding.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensusctl_core::{
+    Checked, ClientOutput, ClientSetup, Configuration, Distrust, NodeId, Outcome, Proposal, RejectReason,
+    Rejection, RequestId, Time, TrustedCheckpoint, VotingClient,
+};
+
+use super::limits::REQUEST_SPAN;
+use super::queue::Queue;
+use super::votes::{Views, Votes};
+use crate::message::{FetchMembers, Message, Reply, Request, Signed, Succession, View};
+use crate::options::Options;
+use crate::proof::{Checker, Generation, Generations, Signer, digest_of};
+use crate::protocol::Pbft;
+
+/// The interval at which a request is sent to all replicas, so that the backups see how long the primary takes to order
+/// it (see `observers::pace`). This is often enough to judge the primary within seconds, and cheap under load.
+const BROADCAST_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The minimum interval between two disputed replies of the same replica that are sent to the others.
+const DISPUTE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The minimum interval between two requests for later members.
+const FETCH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How many times the retry interval of a request doubles: up to eight times its initial value.
+const MAX_DOUBLINGS: u32 = 3;
+
+/// A PBFT client.
+#[derive(Debug)]
+pub struct Client {
+    id: NodeId,
+    incarnation: u64,
+    /// The members that answer.
+    members: Arc<Generation>,
+    /// Set once it has seen proof that it cannot follow the cluster.
+    stopped: Option<Distrust>,
+    options: Options,
+    /// Whom it has asked for later members, at first: everyone that it can reach.
+    contacts: Vec<NodeId>,
+    /// When it last asked for later members.
+    asked_members: Option<Time>,
+    signer: Signer,
+    checker: Checker,
+    retry: Duration,
+    request_timeout: Duration,
+    /// The commands that have not been sent yet.
+    queue: Queue,
+    /// The commands that have been sent, by counter.
+    commands: BTreeMap<u64, SentCommand>,
+    /// The requests that contain them, by request number.
+    requests: BTreeMap<u64, SentRequest>,
+    /// When each request is sent again.
+    retries: BTreeSet<(Time, u64)>,
+    /// When each command times out, whether it was sent or not.
+    deadlines: BTreeSet<(Time, u64)>,
+    views: Views,
+    /// When a request was last sent to all replicas.
+    last_broadcast: Option<Time>,
+    /// When a reply of each replica was last disputed.
+    disputed: BTreeMap<NodeId, Time>,
+    next_request: u64,
+    /// The highest counter sent so far.
+    newest: u64,
+}
+
+/// A command that was sent and waits for f + 1 equal results.
+#[derive(Debug)]
+struct SentCommand {
+    request: u64,
+    deadline: Time,
+    votes: Votes,
+}
+
+/// A request that was sent.
+#[derive(Debug)]
+struct SentRequest {
+    request: Signed<Request>,
+    /// The number of its commands that have no result yet.
+    open: usize,
+    retry_at: Time,
+    doublings: u32,
+}
+
+type Out = ClientOutput<Pbft>;
+
+impl VotingClient for Client {
+    type Protocol = Pbft;
+
+    fn new(setup: ClientSetup) -> Self {
+        Self::with_options(setup, &Options::default())
+    }
+
+    fn next_incarnation(&self, incarnation: u64) -> Self {
+        let timeouts = (self.retry, self.request_timeout);
+        let fresh =
+            Self::start(self.signer.clone(), incarnation, timeouts, &self.options, self.checker.clone());
+        Self {
+            contacts: self.contacts.clone(),
+            members: Arc::clone(&self.members),
+            stopped: self.stopped,
+            ..fresh
+        }
+    }
+
+    fn checkpoint(&self) -> TrustedCheckpoint {
+        let (given, verified) = (self.checker.generations().trusted(), self.members.checkpoint());
+        if verified.index > given.index {
+            TrustedCheckpoint { min_faults: given.min_faults, ..verified }
+        } else {
+            given
+        }
+    }
+
+    fn trust(&mut self, now: Time, given: TrustedCheckpoint, contacts: Vec<NodeId>, out: &mut Out) {
+        let (own, generations) = (self.checkpoint(), self.checker.generations());
+        let known = generations.beginning_after(given.index.into()).map(|known| known.checkpoint().digest);
+        if given.index <= self.members.configuration.index && known != Some(given.digest) {
+            self.stopped = Some(Distrust::Conflict { index: given.index });
+        }
+        let next = if given.index > own.index {
+            self.contacts = contacts;
+            given
+        } else {
+            TrustedCheckpoint { min_faults: given.min_faults, ..own }
+        };
+        if next != own {
+            generations.trust(next);
+            self.stopped.take_if(|why| matches!(why, Distrust::TooWeak { .. }));
+            self.ask_for_members(now, out);
+            self.follow_members(now, out);
+        }
+    }
+
+    fn distrust(&self) -> Option<Distrust> {
+        self.stopped
+    }
+
+    fn checker(&self) -> Checker {
+        self.checker.clone()
+    }
+
+    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut Out) {
+        self.on_propose(now, proposals, out);
+    }
+
+    fn configuration(&self) -> &Arc<Configuration> {
+        &self.members.configuration
+    }
+
+    fn on_message(&mut self, now: Time, from: NodeId, message: Checked<Message>, out: &mut Out) {
+        match message.into_inner() {
+            Message::Reply(reply) => self.on_reply(now, reply, out),
+            Message::Members(successors) | Message::Successors(successors) => {
+                self.on_successors(now, from, successors, out);
+            }
+            _ => {}
+        }
+    }
+
+    fn look_for_members(&mut self, now: Time, out: &mut Out) {
+        self.ask_for_members(now, out);
+    }
+
+    fn on_timeout(&mut self, now: Time, out: &mut Out) {
+        self.run_timers(now, out);
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        self.next_deadline()
+    }
+}
+
+impl Client {
+    /// A client with the limits of `options`.
+    pub fn with_options(setup: ClientSetup, options: &Options) -> Self {
+        let ClientSetup { cluster_id, founding, keys, .. } = &setup;
+        let generations = Generations::new(*cluster_id, founding.clone(), keys.clone());
+        Self::within(setup, options, generations)
+    }
+
+    /// A client that learns about the members from `generations`. A replica uses this for its own callers.
+    pub(crate) fn within(setup: ClientSetup, options: &Options, generations: Generations) -> Self {
+        let ClientSetup { id, incarnation, cluster_id, contacts, keys, retry, request_timeout, .. } = setup;
+        let (signer, checker) = (Signer::new(id, cluster_id, &keys), Checker::new(generations, options));
+        Self { contacts, ..Self::start(signer, incarnation, (retry, request_timeout), options, checker) }
+    }
+
+    /// An incarnation without commands.
+    fn start(
+        signer: Signer,
+        incarnation: u64,
+        (retry, request_timeout): (Duration, Duration),
+        options: &Options,
+        checker: Checker,
+    ) -> Self {
+        Self {
+            id: signer.id(),
+            incarnation,
+            members: checker.generations().latest(),
+            stopped: None,
+            options: options.clone(),
+            contacts: Vec::new(),
+            asked_members: None,
+            signer,
+            checker,
+            retry,
+            request_timeout,
+            queue: Queue::new(options),
+            commands: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            retries: BTreeSet::new(),
+            deadlines: BTreeSet::new(),
+            views: Views::default(),
+            last_broadcast: None,
+            disputed: BTreeMap::new(),
+            next_request: 0,
+            newest: 0,
+        }
+    }
+
+    /// The highest view that f + 1 replicas have reached, according to their replies.
+    pub fn view(&self) -> View {
+        self.confirmed_view().unwrap_or_default()
+    }
+
+    fn confirmed_view(&self) -> Option<View> {
+        self.views.confirmed(self.members.quorum.weak())
+    }
+
+    /// Asks everyone who can be reached for later members.
+    fn ask_for_members(&mut self, now: Time, out: &mut Out) {
+        self.asked_members = Some(now);
+        let fetch = FetchMembers { after: self.members.after() };
+        out.messages.extend(self.contacts.iter().map(|id| (*id, Message::FetchMembers(fetch))));
+    }
+
+    /// A replica has sent later members, or only shown that there are some.
+    fn on_successors(&mut self, now: Time, from: NodeId, successors: Vec<Succession>, out: &mut Out) {
+        if successors.is_empty() {
+            if self.asked_members.is_none_or(|asked| now.since(asked) >= FETCH_INTERVAL) {
+                self.asked_members = Some(now);
+                let fetch = FetchMembers { after: self.members.after() };
+                out.messages.push((from, Message::FetchMembers(fetch)));
+            }
+            return;
+        }
+        if let Some(conflict) = self.conflict_in(&successors) {
+            self.stopped = Some(conflict);
+        }
+        // Checked again, because the checkpoint or the newest generation may have changed since the message was checked.
+        let generations = self.checker.generations();
+        let (Ok(new), None) = (generations.check_chain(&successors), self.stopped) else { return };
+        let (trusted, known) = (generations.trusted(), generations.latest().configuration.index);
+        let unknown = successors.into_iter().filter(|next| next.configuration.index > known);
+        let is_weak = |members: &Generation| {
+            trusted.admits(&members.checkpoint()).err().filter(|why| matches!(why, Distrust::TooWeak { .. }))
+        };
+        let mut weak = is_weak(&generations.latest());
+        for (next, generation) in unknown.zip(new) {
+            // The checkpoint vouches for the generations that lead to it, however weak they are.
+            weak = weak.or(is_weak(&generation));
+            if weak.is_some() {
+                break;
+            }
+            generations.add(next);
+        }
+        self.follow_members(now, out);
+        self.stopped = weak;
+    }
+
+    /// Looks for another successor of the generation before the present one. It is no cause for alarm if that generation was
+    /// weaker, or if the checkpoint has settled the matter.
+    fn conflict_in(&self, successors: &[Succession]) -> Option<Distrust> {
+        let generations = self.checker.generations();
+        let before = generations.of_slot(self.members.after());
+        let is_strong = before.quorum.f() >= self.members.quorum.f();
+        if self.members.configuration.index <= generations.trusted().index || !is_strong {
+            return None;
+        }
+        let next = successors.iter().find(|next| next.configuration.index > before.configuration.index)?;
+        let conflicts = digest_of(&next.configuration) != self.members.digest && before.proves(next).is_ok();
+        conflicts.then_some(Distrust::Conflict { index: next.configuration.index })
+    }
+
+    /// Whether the replies of this generation count (invariant 5).
+    fn trusts(&self, members: &Generation) -> bool {
+        self.stopped.is_none() && self.checker.generations().trusted().admits(&members.checkpoint()).is_ok()
+    }
+
+    /// The members may have changed. The new ones must answer everything that is outstanding: answers of former members and
+    /// new ones do not count together, because more than f of these may lie.
+    pub(crate) fn follow_members(&mut self, now: Time, out: &mut Out) {
+        let latest = self.checker.generations().latest();
+        if latest.after() <= self.members.after() || !self.trusts(&latest) {
+            return;
+        }
+        self.contacts = latest.quorum.members().to_vec();
+        self.members = latest;
+        self.views = Views::default();
+        self.commands.values_mut().for_each(|command| command.votes = Votes::default());
+        for number in self.requests.keys().copied().collect::<Vec<_>>() {
+            self.send_again(now, number, out);
+        }
+    }
+
+    fn on_propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut Out) {
+        for proposal in proposals {
+            let RequestId { origin, incarnation, counter } = proposal.id;
+            assert_eq!(
+                (origin, incarnation),
+                (self.id, self.incarnation),
+                "a client must propose only its own commands"
+            );
+            assert!(!self.commands.contains_key(&counter), "a counter must be used only once");
+            if let Some(reason) = self.refusal(&proposal) {
+                self.reject(counter, reason, true, out);
+                continue;
+            }
+            let deadline = now + self.request_timeout;
+            self.deadlines.insert((deadline, counter));
+            self.queue.insert(deadline, proposal);
+        }
+        self.send_queued(now, out);
+    }
+
+    /// Why a command must be rejected, if at all.
+    fn refusal(&self, proposal: &Proposal) -> Option<RejectReason> {
+        // The store might no longer know whether it has executed such an old counter.
+        let too_late = proposal.id.counter.saturating_add(REQUEST_SPAN) <= self.newest;
+        if too_late { Some(RejectReason::TooManyRequests) } else { self.queue.refusal(proposal) }
+    }
+
+    /// Sends the queued commands in requests that are as large as possible, as far as the span allows.
+    fn send_queued(&mut self, now: Time, out: &mut Out) {
+        if self.asked_members.is_none() && self.queue.has_any() {
+            self.ask_for_members(now, out);
+        }
+        loop {
+            let oldest = self.commands.keys().next().copied();
+            let taken = self.queue.take(oldest);
+            let Some(first) = taken.first() else { return };
+            let commands = taken.iter().map(|(_, proposal)| (proposal.id.counter, proposal.command.clone()));
+            let body = Request {
+                client: self.id,
+                incarnation: self.incarnation,
+                time: first.1.time,
+                commands: commands.collect(),
+            };
+            let request = self.signer.sign(body);
+            self.send(now, &request, out);
+            self.remember(now, &taken, request);
+        }
+    }
+
+    /// Sends a request to the primary. Sends it to all replicas if the view is unknown, because the first primary may
+    /// have been replaced long ago, and once per [`BROADCAST_INTERVAL`].
+    fn send(&mut self, now: Time, request: &Signed<Request>, out: &mut Out) {
+        let recently = self.last_broadcast.is_some_and(|last| now.since(last) < BROADCAST_INTERVAL);
+        let Some(view) = self.confirmed_view().filter(|_| recently) else {
+            self.last_broadcast = Some(now);
+            return self.send_to_all(request, out);
+        };
+        out.messages.push((self.members.quorum.primary(view), Message::Request(request.clone())));
+    }
+
+    fn send_to_all(&self, request: &Signed<Request>, out: &mut Out) {
+        let to_each = |member: &NodeId| (*member, Message::Request(request.clone()));
+        out.messages.extend(self.members.quorum.members().iter().map(to_each));
+    }
+
+    fn remember(&mut self, now: Time, taken: &[(Time, Proposal)], request: Signed<Request>) {
+        let number = self.next_request;
+        self.next_request += 1;
+        for (deadline, proposal) in taken {
+            let counter = proposal.id.counter;
+            self.newest = self.newest.max(counter);
+            let command = SentCommand { request: number, deadline: *deadline, votes: Votes::default() };
+            self.commands.insert(counter, command);
+        }
+        let retry_at = now + self.retry;
+        self.retries.insert((retry_at, number));
+        self.requests.insert(number, SentRequest { request, open: taken.len(), retry_at, doublings: 0 });
+    }
+
+    fn on_reply(&mut self, now: Time, reply: Signed<Reply>, out: &mut Out) {
+        let reply = Arc::new(reply);
+        let Reply { view, client, incarnation, ref results, replica, .. } = reply.body;
+        if (client, incarnation) != (self.id, self.incarnation) || view.generation() != self.members.after() {
+            return;
+        }
+        if !self.trusts(&self.members) {
+            return;
+        }
+        self.views.insert(replica, view);
+        for (counter, result) in results {
+            let Some(command) = self.commands.get_mut(counter) else { continue };
+            let votes = command.votes.insert(&reply, result);
+            // Large answers are not kept. If this client asked again too early, the replicas may have dropped an answer
+            // that is still on its way. So only the deadline ends the wait.
+            if votes >= self.members.quorum.weak() && *result != Outcome::Forgotten {
+                let command = self.forget(*counter).expect("the command is outstanding");
+                self.dispute(now, &command.votes, result, out);
+                self.accept(*counter, result.clone(), out);
+            }
+        }
+        self.send_queued(now, out);
+    }
+
+    /// Reports the replicas that contradict the accepted result, and sends their replies to the others, at most once
+    /// per [`DISPUTE_INTERVAL`].
+    fn dispute(&mut self, now: Time, votes: &Votes, accepted: &Outcome, out: &mut Out) {
+        for (dissenter, reply) in votes.dissenters(accepted) {
+            out.dissenters.insert(dissenter);
+            let recently = self.disputed.get(&dissenter).is_some_and(|at| now.since(*at) < DISPUTE_INTERVAL);
+            let Some(reply) = reply.filter(|_| !recently) else { continue };
+            self.disputed.insert(dissenter, now);
+            let others = self.members.quorum.members().iter().filter(|id| **id != dissenter);
+            out.messages.extend(others.map(|id| (*id, Message::Disputed(reply.clone()))));
+        }
+    }
+
+    /// Accepts a result that f + 1 replicas gave, one of which is honest.
+    fn accept(&self, counter: u64, result: Outcome, out: &mut Out) {
+        match result {
+            Outcome::Answered(answer) => out.answers.push((self.request_id(counter), answer)),
+            Outcome::Forgotten => unreachable!("only the deadline ends a command whose answer is forgotten"),
+            Outcome::LifeEnded { newest } => {
+                out.ended = out.ended.max(Some(newest));
+                self.reject(counter, RejectReason::TimedOut, false, out);
+            }
+        }
+    }
+
+    fn run_timers(&mut self, now: Time, out: &mut Out) {
+        while let Some((_, counter)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now) {
+            let never_sent = !self.commands.contains_key(&counter);
+            self.forget(counter);
+            self.reject(counter, RejectReason::TimedOut, never_sent, out);
+        }
+        while let Some((_, number)) = self.retries.first().copied().filter(|(at, _)| *at <= now) {
+            self.send_again(now, number, out);
+        }
+        self.send_queued(now, out);
+    }
+
+    /// Sends a request to all replicas. The primary may have changed, or may be faulty, and then the backups must know
+    /// that the request is waiting.
+    fn send_again(&mut self, now: Time, number: u64, out: &mut Out) {
+        let sent = self.requests.get_mut(&number).expect("a request with a retry timer is kept");
+        self.retries.remove(&(sent.retry_at, number));
+        sent.doublings = (sent.doublings + 1).min(MAX_DOUBLINGS);
+        sent.retry_at = now + self.retry * (1 << sent.doublings);
+        self.retries.insert((sent.retry_at, number));
+        let request = sent.request.clone();
+        self.send_to_all(&request, out);
+    }
+
+    /// Removes a command that has a result or has timed out. Returns it if it was sent.
+    fn forget(&mut self, counter: u64) -> Option<SentCommand> {
+        let Some(command) = self.commands.remove(&counter) else {
+            let deadline = self.queue.remove(counter).expect("the command was sent or is queued");
+            self.deadlines.remove(&(deadline, counter));
+            return None;
+        };
+        self.deadlines.remove(&(command.deadline, counter));
+        let sent =
+            self.requests.get_mut(&command.request).expect("the request of an outstanding command is kept");
+        sent.open -= 1;
+        if sent.open == 0 {
+            self.retries.remove(&(sent.retry_at, command.request));
+            self.requests.remove(&command.request);
+        }
+        Some(command)
+    }
+
+    fn reject(&self, counter: u64, reason: RejectReason, never_executed: bool, out: &mut Out) {
+        let leader = Some(self.members.quorum.primary(self.view()));
+        out.rejected.push((self.request_id(counter), Rejection { reason, never_executed, leader }));
+    }
+
+    fn request_id(&self, counter: u64) -> RequestId {
+        RequestId { origin: self.id, incarnation: self.incarnation, counter }
+    }
+
+    fn next_deadline(&self) -> Option<Time> {
+        let first = |times: &BTreeSet<(Time, u64)>| times.first().map(|(at, _)| *at);
+        [first(&self.retries), first(&self.deadlines)].into_iter().flatten().min()
+    }
+}
+
+#[cfg(test)]
+mod tests;

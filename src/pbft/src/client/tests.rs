@@ -1,0 +1,183 @@
+//! Which members a client believes.
+
+use std::time::Duration;
+
+use consensusctl_core::{
+    ClientOutput, ClientSetup, Configuration, Digest, Distrust, Index, NodeId, Outcome, Proposal, RequestId,
+    Time, TrustedCheckpoint, VotingClient as _, WallTime,
+};
+
+use super::Client;
+use crate::message::{Message, Reply, Sequence, Succession, View};
+use crate::proof::Checker;
+use crate::testing::{CLIENT, CLUSTER, Signers};
+
+const FOUNDERS: [u64; 4] = [1, 2, 3, 4];
+const ONE_FAULT: TrustedCheckpoint =
+    TrustedCheckpoint { index: Index::ZERO, digest: Digest([0; 32]), min_faults: 1 };
+
+/// A client, and the checker that its links got when it started.
+struct Process {
+    signers: Signers,
+    client: Client,
+    links: Checker,
+    id: RequestId,
+}
+
+impl Process {
+    fn new(checkpoint: TrustedCheckpoint) -> Self {
+        let (signers, id) =
+            (Signers::new(6), RequestId { origin: NodeId(CLIENT), incarnation: 1, counter: 0 });
+        let client = Client::new(ClientSetup {
+            id: id.origin,
+            incarnation: id.incarnation,
+            cluster_id: CLUSTER,
+            founding: Configuration::without_addresses(FOUNDERS.map(NodeId)),
+            contacts: Vec::new(),
+            keys: signers.keys(CLIENT).trusting(checkpoint),
+            retry: Duration::from_secs(1),
+            request_timeout: Duration::from_secs(5),
+        });
+        Self { signers, links: client.checker(), client, id }
+    }
+
+    /// Returns whether the message completes an answer.
+    fn receive(&mut self, from: u64, message: Message) -> bool {
+        let mut out = ClientOutput::default();
+        if let Ok(checked) = self.links.check(NodeId(from), message) {
+            self.client.on_message(Time::ZERO, NodeId(from), checked, &mut out);
+        }
+        !out.answers.is_empty()
+    }
+
+    fn show(&mut self, chain: &[Succession]) {
+        self.receive(1, Message::Members(chain.to_vec()));
+    }
+
+    /// Whether it accepts the answer that these replicas give to a new command, as members of the generation `after`.
+    fn believes(&mut self, replicas: &[u64], after: u64) -> bool {
+        let known = self.links.generations().beginning_after(Sequence(after));
+        self.believes_in(
+            replicas,
+            after,
+            known.map(|members| members.checkpoint().digest).unwrap_or_default(),
+        )
+    }
+
+    fn believes_in(&mut self, replicas: &[u64], after: u64, history: Digest) -> bool {
+        self.id.counter += 1;
+        let proposal = Proposal { id: self.id, time: WallTime(1), command: "get".into() };
+        self.client.propose(Time::ZERO, vec![proposal], &mut ClientOutput::default());
+        let RequestId { origin: client, incarnation, counter } = self.id;
+        replicas.iter().any(|id| {
+            let (view, results) =
+                (View::first_after(Sequence(after)), vec![(counter, Outcome::Answered("yes".into()))]);
+            let reply = self.signers.signer(*id).sign(Reply {
+                view,
+                client,
+                incarnation,
+                results,
+                replica: NodeId(*id),
+                history,
+            });
+            self.receive(*id, Message::Reply(reply))
+        })
+    }
+}
+
+/// Node 4 leaves after slot 8, and node 5 joins after slot 20.
+fn shrunk_and_grown() -> [Succession; 2] {
+    let signers = Signers::new(6);
+    [
+        signers.succession([1, 2, 3], &[1, 2, 3], Sequence(8)),
+        signers.succession([1, 2], &[1, 2, 3, 5], Sequence(20)),
+    ]
+}
+
+fn checkpoint_after(chain: &[Succession]) -> TrustedCheckpoint {
+    let mut process = Process::new(TrustedCheckpoint::default());
+    process.show(chain);
+    TrustedCheckpoint { min_faults: 1, ..process.client.checkpoint() }
+}
+
+#[test]
+fn no_answer_counts_from_before_the_checkpoint() {
+    let chain = shrunk_and_grown();
+    let mut process = Process::new(checkpoint_after(&chain));
+    assert!(!process.believes(&FOUNDERS, 0));
+    process.show(&chain[..1]);
+    assert!(!process.believes(&[1, 2, 3], 8));
+    process.show(&chain);
+    assert!(!process.believes(&[3], 20) && process.believes(&[3, 5], 20));
+}
+
+#[test]
+fn a_replica_that_was_shown_a_forged_configuration_does_not_count() {
+    let chain = shrunk_and_grown();
+    let mut process = Process::new(checkpoint_after(&chain));
+    process.show(&chain);
+    assert!(!process.believes_in(&[3, 5], 20, Digest([1; 32])));
+    assert!(process.believes(&[3, 5], 20));
+}
+
+#[test]
+fn a_weaker_configuration_is_not_followed_until_the_operator_gives_a_newer_checkpoint() {
+    let (chain, mut process) = (shrunk_and_grown(), Process::new(ONE_FAULT));
+    process.show(&chain);
+    assert_eq!(process.client.distrust(), Some(Distrust::TooWeak { index: Index(8), min_faults: 1 }));
+    assert!(!process.believes(&[3], 8) && !process.believes(&[3, 5], 20));
+    process.client.trust(Time::ZERO, ONE_FAULT, Vec::new(), &mut ClientOutput::default());
+    assert!(process.client.distrust().is_some(), "that is nothing new");
+    process.client.trust(Time::ZERO, checkpoint_after(&chain), Vec::new(), &mut ClientOutput::default());
+    process.show(&chain);
+    assert!(process.believes(&[3, 5], 20));
+}
+
+#[test]
+fn a_client_that_followed_to_a_weak_configuration_leaves_it_for_a_newer_checkpoint() {
+    let (chain, mut out) = (shrunk_and_grown(), ClientOutput::default());
+    let mut process = Process::new(TrustedCheckpoint::default());
+    process.show(&chain[..1]);
+    assert!(process.believes(&[3], 8));
+    process.client.trust(Time::ZERO, checkpoint_after(&chain), vec![NodeId(3), NodeId(5)], &mut out);
+    assert!(!process.believes(&[3], 8));
+    assert!(out.messages.iter().any(|(to, _)| *to == NodeId(5)), "it asks a member that node 3 hides");
+}
+
+#[test]
+fn a_new_incarnation_trusts_what_the_last_one_trusted_and_goes_on_learning() {
+    let mut process = Process::new(ONE_FAULT);
+    process.show(&[process.signers.succession([1, 2, 3], &[2, 3, 4, 5], Sequence(8))]);
+    process.id.incarnation += 1;
+    process.client = process.client.next_incarnation(process.id.incarnation);
+    process.show(&[process.signers.succession([4], &[1, 4, 5, 6], Sequence(8))]);
+    assert!(!process.believes(&[1, 6], 8) && !process.believes(&FOUNDERS, 0) && process.believes(&[2, 5], 8));
+    process.show(&[process.signers.succession([2, 3, 5], &[3, 4, 5, 6], Sequence(20))]);
+    assert!(process.believes(&[5, 6], 20));
+    assert_eq!(process.client.checkpoint().index, Index(20));
+}
+
+#[test]
+fn two_proven_successors_of_one_configuration_stop_the_client() {
+    let mut process = Process::new(ONE_FAULT);
+    let genuine = [process.signers.succession([1, 2, 3], &[2, 3, 4, 5], Sequence(8))];
+    process.show(&genuine);
+    process.show(&genuine);
+    assert!(process.believes(&[2, 5], 8));
+    process.show(&[process.signers.succession([2, 3, 4], &[2, 3, 4, 6], Sequence(8))]);
+    assert_eq!(process.client.distrust(), Some(Distrust::Conflict { index: Index(8) }));
+    assert!(!process.believes(&[2, 5], 8));
+}
+
+/// Most changes leave the voters alone, so the same keys sign several configurations in a row.
+#[test]
+fn a_later_configuration_can_neither_skip_an_earlier_one_nor_conflict_with_it() {
+    let mut process = Process::new(ONE_FAULT);
+    let first = process.signers.succession([1, 2, 3], &FOUNDERS, Sequence(8));
+    let second = [process.signers.succession_of(&first.configuration, [1, 2, 3], &FOUNDERS, Sequence(20))];
+    process.show(&second);
+    assert_eq!(process.client.checkpoint(), ONE_FAULT, "no honest replica would have this history");
+    process.show(&[first]);
+    process.show(&second);
+    assert!(process.believes(&[1, 2], 20));
+}

@@ -1,0 +1,89 @@
+//! [`Votes`] and [`Views`]: the replicas' results and views, counted.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use consensusctl_core::{Digest, NodeId, Outcome};
+
+use crate::message::{Reply, Signed, View, reply_size};
+use crate::state::observers::result_digest;
+
+/// The size of the largest REPLY that is kept until its commands are answered, in bytes.
+const MAX_KEPT_BYTES: usize = 16 * 1024;
+
+/// The results of one command, by replica. Only their digests and short REPLYs are kept, so that a liar's long REPLYs
+/// take no memory.
+#[derive(Debug, Default)]
+pub(super) struct Votes(BTreeMap<NodeId, Vote>);
+
+/// The result of a command according to one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Answer {
+    Known(Digest),
+    Forgotten,
+    LifeEnded(u64),
+}
+
+impl From<&Outcome> for Answer {
+    fn from(outcome: &Outcome) -> Self {
+        match outcome {
+            Outcome::Answered(answer) => Self::Known(result_digest(answer)),
+            Outcome::Forgotten => Self::Forgotten,
+            Outcome::LifeEnded { newest } => Self::LifeEnded(*newest),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Vote {
+    result: Answer,
+    /// The REPLY, unless it is too long.
+    reply: Option<Arc<Signed<Reply>>>,
+}
+
+impl Votes {
+    /// Counts a replica's result instead of its previous one, and returns the number of replicas with this result. An
+    /// answer stays, even if the replica has forgotten it since.
+    pub(super) fn insert(&mut self, reply: &Arc<Signed<Reply>>, result: &Outcome) -> usize {
+        let result = Answer::from(result);
+        let before = self.0.get(&reply.body.replica).map(|vote| vote.result);
+        if result == Answer::Forgotten && matches!(before, Some(Answer::Known(_))) {
+            return 0;
+        }
+        let kept = (reply_size(&reply.body) <= MAX_KEPT_BYTES).then(|| Arc::clone(reply));
+        self.0.insert(reply.body.replica, Vote { result, reply: kept });
+        self.0.values().filter(|other| other.result == result).count()
+    }
+
+    /// The replicas whose answer contradicts the accepted one, with their REPLYs if these are kept. A replica that has
+    /// forgotten the answer does not contradict it.
+    pub(super) fn dissenters(
+        &self,
+        accepted: &Outcome,
+    ) -> impl Iterator<Item = (NodeId, Option<&Signed<Reply>>)> {
+        let accepted = Answer::from(accepted);
+        let dissenting = self.0.iter().filter(move |(_, vote)| {
+            matches!((accepted, vote.result), (Answer::Known(right), Answer::Known(other)) if right != other)
+        });
+        dissenting.map(|(replica, vote)| (*replica, vote.reply.as_deref()))
+    }
+}
+
+/// The highest view that each replica has claimed to be in.
+#[derive(Debug, Default)]
+pub(super) struct Views(BTreeMap<NodeId, View>);
+
+impl Views {
+    pub(super) fn insert(&mut self, replica: NodeId, view: View) {
+        let known = self.0.entry(replica).or_default();
+        *known = view.max(*known);
+    }
+
+    /// The highest view that at least `weak` replicas have reached, one of which is honest. `None` if fewer have
+    /// replied.
+    pub(super) fn confirmed(&self, weak: usize) -> Option<View> {
+        let mut views: Vec<View> = self.0.values().copied().collect();
+        views.sort_unstable_by(|a, b| b.cmp(a));
+        views.get(weak - 1).copied()
+    }
+}

@@ -1,0 +1,146 @@
+//! Descriptions of evidence for people: what it proves, and the fields of its messages.
+
+use bytes::Bytes;
+use consensusctl_core::{
+    Decode as _, Digest, Encode as _, FieldValue, Judgement, NodeId, Signature, Statement, TrustedCluster,
+    hex,
+};
+
+use super::judge::Verdict;
+use super::statement::{Evidence, SignedStatement, Vote};
+use crate::message::{NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
+use crate::proof::Generations;
+
+/// The maximum number of members of a cluster whose evidence is checked. The list of members comes from a file.
+const MAX_MEMBERS: usize = 1024;
+
+/// Decodes, checks and describes a piece of evidence. `members` are the encoded changes of the members.
+pub(crate) fn judge_bytes(
+    trusted: &TrustedCluster,
+    members: &Bytes,
+    piece: &Bytes,
+) -> Result<Judgement, String> {
+    let sorted = trusted.members.is_sorted_by(|a, b| a < b);
+    if trusted.members.is_empty() || trusted.members.len() > MAX_MEMBERS || !sorted {
+        return Err("the list of members is invalid".to_owned());
+    }
+    let evidence = Evidence::from_bytes(piece.clone())
+        .map_err(|error| format!("it is not a piece of evidence: {error}"))?;
+    if evidence.to_bytes() != *piece {
+        return Err("it is not in the canonical encoding".to_owned());
+    }
+    let generations = Generations::proven(trusted, members)
+        .map_err(|why| format!("the later members are not proved: {why}"))?;
+    let verdict = evidence.judge(&generations)?;
+    Ok(describe(&evidence, verdict))
+}
+
+/// All texts are part of evidence files, so a change makes existing files invalid.
+fn describe(evidence: &Evidence, verdict: Verdict) -> Judgement {
+    const FAULT_MODEL: &str =
+        "at most f members lie: then no two certificates of one view and sequence differ";
+    let Verdict { accused, kind, view, sequence, charge } = verdict;
+    let is_about_state = matches!(evidence.statements(), [SignedStatement::Checkpoint(_), _]);
+    Judgement {
+        accused,
+        charge,
+        epoch: (!is_about_state).then_some(view.0),
+        index: (sequence > Sequence::ZERO).then_some(sequence.0),
+        provided: kind.depends_on_fault_model().then_some(FAULT_MODEL),
+        statements: evidence.statements().iter().map(describe_statement).collect(),
+    }
+}
+
+fn describe_statement(statement: &SignedStatement) -> Statement {
+    let fields = match statement {
+        SignedStatement::PrePrepare(Signed { signature, .. })
+        | SignedStatement::Prepare(Signed { signature, .. })
+        | SignedStatement::Commit(Signed { signature, .. }) => {
+            statement.vote().map(|vote| vote_fields(vote, signature)).unwrap_or_default()
+        }
+        _ => other_fields(statement),
+    };
+    Statement { title: statement.kind(), fields }
+}
+
+type Fields = Vec<(&'static str, FieldValue)>;
+
+fn one(value: &impl ToString) -> FieldValue {
+    FieldValue::One(value.to_string())
+}
+
+fn vote_fields(vote: Vote, signature: &Signature) -> Fields {
+    let Vote { view, sequence, digest, replica } = vote;
+    let mut fields = slot(view, sequence, digest);
+    fields.extend([("replica", one(&replica)), ("signature", FieldValue::One(hex(&signature.0)))]);
+    fields
+}
+
+fn slot(view: View, sequence: Sequence, digest: Digest) -> Fields {
+    vec![("view", one(&view)), ("sequence", one(&sequence)), ("digest", one(&digest))]
+}
+
+fn other_fields(statement: &SignedStatement) -> Fields {
+    match statement {
+        SignedStatement::Checkpoint(Signed { body, signature }) => vec![
+            ("sequence", one(&body.sequence)),
+            ("digest", one(&body.digest)),
+            ("replica", one(&body.replica)),
+            ("signature", FieldValue::One(hex(&signature.0))),
+        ],
+        SignedStatement::ViewChange(signed) => {
+            let ViewChange { view, stable, prepared, replica } = &signed.body;
+            vec![
+                ("view", one(&view)),
+                ("stable", one(&checkpoint(stable))),
+                ("prepared", FieldValue::List(prepared.iter().map(certificate).collect())),
+                ("replica", one(&replica)),
+                ("signature", FieldValue::One(hex(&signed.signature.0))),
+            ]
+        }
+        SignedStatement::NewView(signed) => {
+            let NewView { view, view_changes, pre_prepares, replica } = &signed.body;
+            let pre_prepare = |signed: &Signed<crate::PrePrepare>| {
+                format!("sequence {}: {}", signed.body.sequence, signed.body.digest)
+            };
+            vec![
+                ("view", one(&view)),
+                ("V", FieldValue::List(view_changes.iter().map(view_change).collect())),
+                ("O", FieldValue::List(pre_prepares.iter().map(pre_prepare).collect())),
+                ("replica", one(&replica)),
+                ("signature", FieldValue::One(hex(&signed.signature.0))),
+            ]
+        }
+        SignedStatement::Certificate(prepared) => {
+            let mut fields = slot(prepared.view(), prepared.sequence(), prepared.digest());
+            fields.push(("signed by", FieldValue::List(signers(prepared))));
+            fields
+        }
+        SignedStatement::PrePrepare(_) | SignedStatement::Prepare(_) | SignedStatement::Commit(_) => {
+            Vec::new()
+        }
+    }
+}
+
+fn checkpoint(stable: &Stable) -> String {
+    let digest = stable.digest().map_or_else(String::new, |digest| format!(": {digest}"));
+    format!("sequence {}{digest}", stable.sequence())
+}
+
+fn certificate(prepared: &Prepared) -> String {
+    format!("view {}, sequence {}: {}", prepared.view(), prepared.sequence(), prepared.digest())
+}
+
+fn signers(prepared: &Prepared) -> Vec<String> {
+    let primary = format!("{} (PRE-PREPARE)", prepared.pre_prepare.body.replica);
+    let backup = |id: NodeId| format!("{id} (PREPARE)");
+    let backups = prepared.prepares.iter().map(|prepare| backup(prepare.body.replica));
+    std::iter::once(primary).chain(backups).collect()
+}
+
+fn view_change(signed: &Signed<ViewChange>) -> String {
+    let ViewChange { view, stable, prepared, replica } = &signed.body;
+    let prepared: Vec<String> = prepared.iter().map(certificate).collect();
+    let stable = checkpoint(stable);
+    format!("of replica {replica} for view {view}, stable {stable}, prepared [{}]", prepared.join("; "))
+}

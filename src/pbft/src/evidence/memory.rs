@@ -1,0 +1,127 @@
+//! [`Memory`]: the statements of other replicas, kept for as long as they matter, to notice contradictions.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::NodeId;
+
+use super::judge::hides;
+use super::statement::{Evidence, SignedStatement};
+use crate::message::{Checkpoint, Commit, Prepared, Sequence, Signed, View, ViewChange};
+
+/// For each sequence number, the maximum number of views from which a replica's votes are remembered, and the maximum
+/// number of certificates: for the current view, for a few view changes in a row, and for one replica that is ahead. A
+/// replica that votes in more views pushes out only its own votes.
+pub(crate) const MAX_VIEWS: usize = 4;
+
+/// The statements about the sequence numbers above a floor. The caller raises the floor.
+#[derive(Debug, Default)]
+pub(crate) struct Memory {
+    slots: BTreeMap<Sequence, Slot>,
+    checkpoints: BTreeMap<(Sequence, NodeId), Signed<Checkpoint>>,
+}
+
+#[derive(Debug, Default)]
+struct Slot {
+    /// The first PRE-PREPARE, PREPARE and COMMIT of each replica in each view.
+    votes: BTreeMap<NodeId, BTreeMap<View, Vec<SignedStatement>>>,
+    certificates: BTreeMap<View, Prepared>,
+}
+
+impl Memory {
+    /// Forgets everything up to and including `floor`.
+    pub(crate) fn forget(&mut self, floor: Sequence) {
+        self.slots = self.slots.split_off(&floor.next());
+        self.checkpoints = self.checkpoints.split_off(&(floor.next(), NodeId(0)));
+    }
+
+    /// Forgets everything above `after`.
+    pub(super) fn forget_above(&mut self, after: Sequence) {
+        drop(self.slots.split_off(&after.next()));
+        drop(self.checkpoints.split_off(&(after.next(), NodeId(0))));
+    }
+
+    /// Adds a PRE-PREPARE, PREPARE or COMMIT, and returns the contradiction that it causes, if any. `now` is the view
+    /// of this replica.
+    pub(super) fn add_vote(&mut self, statement: SignedStatement, now: View) -> Option<Evidence> {
+        let vote = statement.vote()?;
+        let slot = self.slots.entry(vote.sequence).or_default();
+        let views = slot.votes.entry(vote.replica).or_default();
+        let kept = views.entry(vote.view).or_default();
+        let other = kept.iter().find(|kept| kept.vote().is_some_and(|kept| kept.digest != vote.digest));
+        if let Some(other) = other {
+            return Some(Evidence::pair(other.clone(), statement));
+        }
+        let contradiction =
+            slot.certificates.get(&vote.view).and_then(|certificate| uncertified(&statement, certificate));
+        if kept.iter().all(|kept| kept.kind() != statement.kind()) {
+            kept.push(statement);
+        }
+        limit_views(views, now);
+        contradiction
+    }
+
+    /// Adds a certificate, and returns the COMMITs that contradict it. Its votes must have been added before.
+    pub(super) fn add_certificate(&mut self, certificate: &Prepared, now: View) -> Vec<Evidence> {
+        let slot = self.slots.entry(certificate.sequence()).or_default();
+        let (view, known) = (certificate.view(), &mut slot.certificates);
+        if known.contains_key(&view) {
+            return Vec::new(); // If it has another digest, its signers are convicted by their votes.
+        }
+        known.insert(view, certificate.clone());
+        limit_views(known, now);
+        let votes = slot.votes.values().filter_map(|views| views.get(&view)).flatten();
+        votes.filter_map(|vote| uncertified(vote, certificate)).collect()
+    }
+
+    /// Whether this certificate, and so each of its votes, was added before.
+    pub(super) fn knows(&self, certificate: &Prepared) -> bool {
+        let slot = self.slots.get(&certificate.sequence());
+        slot.and_then(|slot| slot.certificates.get(&certificate.view())) == Some(certificate)
+    }
+
+    /// Adds a CHECKPOINT, and returns the contradiction that it causes, if any.
+    pub(super) fn add_checkpoint(&mut self, checkpoint: Signed<Checkpoint>) -> Option<Evidence> {
+        let key = (checkpoint.body.sequence, checkpoint.body.replica);
+        let kept = *self.checkpoints.entry(key).or_insert(checkpoint);
+        let differs = kept.body.digest != checkpoint.body.digest;
+        let pair =
+            || Evidence::pair(SignedStatement::Checkpoint(kept), SignedStatement::Checkpoint(checkpoint));
+        differs.then(pair)
+    }
+
+    /// Looks for an earlier COMMIT whose certificate is missing from this VIEW-CHANGE.
+    pub(super) fn hidden_by(&self, view_change: &Signed<ViewChange>) -> Option<Evidence> {
+        let body = &view_change.body;
+        let above = self.slots.range(body.stable.sequence().next()..);
+        let votes = above.filter_map(|(_, slot)| slot.votes.get(&body.replica));
+        let mut earlier = votes.flat_map(|views| views.range(..body.view)).flat_map(|(_, votes)| votes);
+        earlier.find_map(|vote| hidden(vote, view_change))
+    }
+}
+
+/// The evidence that a COMMIT and a later VIEW-CHANGE form if the VIEW-CHANGE hides the COMMIT's certificate.
+pub(super) fn hidden(vote: &SignedStatement, view_change: &Signed<ViewChange>) -> Option<Evidence> {
+    let SignedStatement::Commit(Signed { body, .. }) = vote else { return None };
+    let pair = || Evidence::pair(vote.clone(), SignedStatement::ViewChange(Box::new(view_change.clone())));
+    hides(body, &view_change.body).then(pair)
+}
+
+/// The evidence that a COMMIT and a certificate for its view and sequence number form if their digests differ.
+fn uncertified(vote: &SignedStatement, certificate: &Prepared) -> Option<Evidence> {
+    let SignedStatement::Commit(Signed { body: Commit { digest, .. }, .. }) = vote else { return None };
+    let pair = || Evidence::pair(vote.clone(), SignedStatement::Certificate(certificate.clone()));
+    (*digest != certificate.digest()).then(pair)
+}
+
+/// If there are too many views, drops one: the one furthest ahead, which may be made up, or otherwise the oldest.
+fn limit_views<T>(views: &mut BTreeMap<View, T>, now: View) {
+    if views.len() <= MAX_VIEWS {
+        return;
+    }
+    let ahead = views.last_key_value().is_some_and(|(view, _)| *view > now.next());
+    if ahead {
+        views.pop_last()
+    } else {
+        views.pop_first()
+    };
+}

@@ -1,0 +1,140 @@
+//! [`EvidencePool`]: the evidence that a replica holds.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::{Conviction, NodeId, PublicKey};
+
+use super::judge::{Kind, Verdict};
+use super::statement::Evidence;
+use crate::proof::Generations;
+
+/// The maximum number of pieces of one kind that are kept against one culprit. One is enough as proof; a second one
+/// shows that the replica did it again. Together with the number of members, this limits memory and the log.
+pub(crate) const MAX_PIECES_PER_KIND: usize = 2;
+
+/// Evidence against other replicas, limited for each culprit.
+#[derive(Debug)]
+pub(crate) struct EvidencePool {
+    generations: Generations,
+    /// By culprit, in the order in which the pieces were found.
+    pieces: BTreeMap<Culprit, Vec<Piece>>,
+}
+
+/// A replica is known by its key: one that gets a new key is another one, which has not lied.
+type Culprit = (NodeId, [u8; 32]);
+
+#[derive(Debug)]
+struct Piece {
+    evidence: Evidence,
+    verdict: Verdict,
+}
+
+/// What happened to a valid piece that was added.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Added {
+    /// It is the first one against its culprit, and is kept.
+    First(Verdict),
+    /// It is kept in addition to others.
+    Another(Verdict),
+    /// It is not kept: there are enough pieces like it.
+    Redundant,
+}
+
+impl EvidencePool {
+    pub(crate) fn new(generations: Generations) -> Self {
+        Self { generations, pieces: BTreeMap::new() }
+    }
+
+    /// The member that currently has this id.
+    fn current(&self, id: NodeId) -> Option<Culprit> {
+        let key = self.generations.latest().verifier.key(id).map(PublicKey::to_bytes)?;
+        Some((id, key))
+    }
+
+    /// Adds a piece. Fails if it proves nothing.
+    pub(super) fn add(&mut self, evidence: &Evidence) -> Result<Added, &'static str> {
+        // Checking signatures is expensive, so a replica that keeps lying must not cause such checks for pieces that
+        // would not be kept.
+        let members = evidence.members(&self.generations)?;
+        let culprit = |verdict: &Verdict| {
+            let key = members.verifier.key(verdict.accused).map_or([0; 32], PublicKey::to_bytes);
+            (verdict.accused, key)
+        };
+        let unverified = evidence.unverified_verdict(&self.generations);
+        if unverified.is_some_and(|verdict| !self.has_room_for(culprit(&verdict), &verdict)) {
+            return Ok(Added::Redundant);
+        }
+        let verdict = evidence.judge(&self.generations)?;
+        if !self.has_room_for(culprit(&verdict), &verdict) {
+            return Ok(Added::Redundant);
+        }
+        let pieces = self.pieces.entry(culprit(&verdict)).or_default();
+        pieces.push(Piece { evidence: evidence.clone(), verdict: verdict.clone() });
+        Ok(if pieces.len() == 1 { Added::First(verdict) } else { Added::Another(verdict) })
+    }
+
+    /// Whether there are too few pieces of this kind, and none for the same view and sequence number.
+    fn has_room_for(&self, culprit: Culprit, verdict: &Verdict) -> bool {
+        let subject = |verdict: &Verdict| (verdict.kind, verdict.view, verdict.sequence);
+        let pieces = self.pieces.get(&culprit).map_or(&[][..], Vec::as_slice);
+        has_room_for_kind(pieces, verdict.kind)
+            && pieces.iter().all(|piece| subject(&piece.verdict) != subject(verdict))
+    }
+
+    /// Adds a piece that was written before a restart. Ignores it if it is invalid.
+    pub(crate) fn recover(&mut self, evidence: &Evidence) {
+        let _ = self.add(evidence);
+    }
+
+    /// Whether another piece of this kind against this replica would be kept, so that it is worth looking for one.
+    pub(super) fn wants(&self, culprit: NodeId, kind: Kind) -> bool {
+        has_room_for_kind(self.against(culprit), kind)
+    }
+
+    /// The pieces against the member that currently has this id.
+    fn against(&self, id: NodeId) -> &[Piece] {
+        if self.pieces.is_empty() {
+            return &[];
+        }
+        self.current(id).and_then(|culprit| self.pieces.get(&culprit)).map_or(&[][..], Vec::as_slice)
+    }
+
+    /// All pieces, by culprit.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Evidence> + '_ {
+        self.pieces.values().flatten().map(|piece| &piece.evidence)
+    }
+
+    /// The current members against which there is evidence.
+    pub(crate) fn convicted(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.pieces.keys().filter(|culprit| self.current(culprit.0) == Some(**culprit)).map(|(id, _)| *id)
+    }
+
+    /// The replicas against which there is evidence, including former members.
+    pub(crate) fn accused(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.pieces.keys().map(|(id, _)| *id)
+    }
+
+    /// Whether there is evidence against this replica.
+    pub(crate) fn convicts(&self, id: NodeId) -> bool {
+        !self.against(id).is_empty()
+    }
+
+    /// The first piece against this replica.
+    pub(crate) fn first_against(&self, id: NodeId) -> Option<&Evidence> {
+        self.against(id).first().map(|piece| &piece.evidence)
+    }
+
+    /// The convictions that `status` shows.
+    pub(crate) fn describe(&self) -> Vec<Conviction> {
+        let describe = |id: NodeId| {
+            let pieces = self.against(id);
+            let newest = pieces.last()?.verdict.charge.clone();
+            Some(Conviction { id: id.0, pieces: pieces.len() as u64, newest })
+        };
+        self.convicted().filter_map(describe).collect()
+    }
+}
+
+fn has_room_for_kind(pieces: &[Piece], kind: Kind) -> bool {
+    pieces.iter().filter(|piece| piece.verdict.kind == kind).count() < MAX_PIECES_PER_KIND
+}

@@ -1,0 +1,177 @@
+//! [`SignedStatement`] and [`Evidence`], and their canonical bytes.
+
+use bytes::{BufMut, BytesMut};
+use consensusctl_core::{Decode, DecodeError, Digest, Encode, NodeId, Reader};
+
+use crate::message::{
+    Checkpoint, Commit, NewView, PrePrepare, Prepare, Prepared, Sequence, Signed, View, ViewChange,
+};
+use crate::proof::Verifier;
+
+/// A signed statement that can prove something, alone or together with another one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SignedStatement {
+    /// See [`PrePrepare`].
+    PrePrepare(Signed<PrePrepare>),
+    /// See [`Prepare`].
+    Prepare(Signed<Prepare>),
+    /// See [`Commit`].
+    Commit(Signed<Commit>),
+    /// See [`Checkpoint`].
+    Checkpoint(Signed<Checkpoint>),
+    /// See [`ViewChange`].
+    ViewChange(Box<Signed<ViewChange>>),
+    /// See [`NewView`].
+    NewView(Box<Signed<NewView>>),
+    /// A certificate from other replicas that the accused contradicts.
+    Certificate(Prepared),
+}
+
+/// One or two signed statements that no honest replica signs. The module documentation lists them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Evidence {
+    statements: Vec<SignedStatement>,
+}
+
+/// The fields that PRE-PREPARE, PREPARE and COMMIT have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Vote {
+    pub(super) view: View,
+    pub(super) sequence: Sequence,
+    pub(super) digest: Digest,
+    pub(super) replica: NodeId,
+}
+
+impl Evidence {
+    /// A statement that is invalid in itself.
+    pub fn single(statement: SignedStatement) -> Self {
+        Self { statements: vec![statement] }
+    }
+
+    /// Two statements that contradict each other. They are sorted by their bytes, so that a pair is the same evidence
+    /// whichever statement was found first.
+    pub fn pair(one: SignedStatement, other: SignedStatement) -> Self {
+        let mut statements = vec![one, other];
+        statements.sort_by_cached_key(Encode::to_bytes);
+        Self { statements }
+    }
+
+    /// The statements: one, or two in ascending order of their bytes.
+    pub fn statements(&self) -> &[SignedStatement] {
+        &self.statements
+    }
+}
+
+impl SignedStatement {
+    /// The name of its kind, such as `PREPARE`.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::PrePrepare(_) => "PRE-PREPARE",
+            Self::Prepare(_) => "PREPARE",
+            Self::Commit(_) => "COMMIT",
+            Self::Checkpoint(_) => "CHECKPOINT",
+            Self::ViewChange(_) => "VIEW-CHANGE",
+            Self::NewView(_) => "NEW-VIEW",
+            Self::Certificate(_) => "prepared certificate",
+        }
+    }
+
+    /// The replica that signed it. `None` for a certificate, which has several signers.
+    pub fn signer(&self) -> Option<NodeId> {
+        match self {
+            Self::PrePrepare(signed) => Some(signed.body.replica),
+            Self::Prepare(signed) => Some(signed.body.replica),
+            Self::Commit(signed) => Some(signed.body.replica),
+            Self::Checkpoint(signed) => Some(signed.body.replica),
+            Self::ViewChange(signed) => Some(signed.body.replica),
+            Self::NewView(signed) => Some(signed.body.replica),
+            Self::Certificate(_) => None,
+        }
+    }
+
+    /// Whether its signature is valid. Ignores the signatures inside a VIEW-CHANGE or NEW-VIEW.
+    pub(super) fn verify(&self, verifier: &Verifier) -> bool {
+        match self {
+            Self::PrePrepare(signed) => verifier.verify(signed),
+            Self::Prepare(signed) => verifier.verify(signed),
+            Self::Commit(signed) => verifier.verify(signed),
+            Self::Checkpoint(signed) => verifier.verify(signed),
+            Self::ViewChange(signed) => verifier.verify(signed.as_ref()),
+            Self::NewView(signed) => verifier.verify(signed.as_ref()),
+            Self::Certificate(prepared) => prepared.verify(verifier),
+        }
+    }
+
+    /// Its fields, if it is a PRE-PREPARE, PREPARE or COMMIT.
+    pub(super) fn vote(&self) -> Option<Vote> {
+        let (view, sequence, digest, replica) = match self {
+            Self::PrePrepare(Signed { body, .. }) => (body.view, body.sequence, body.digest, body.replica),
+            Self::Prepare(Signed { body, .. }) => (body.view, body.sequence, body.digest, body.replica),
+            Self::Commit(Signed { body, .. }) => (body.view, body.sequence, body.digest, body.replica),
+            _ => return None,
+        };
+        Some(Vote { view, sequence, digest, replica })
+    }
+}
+
+const PRE_PREPARE: u8 = 1;
+const PREPARE: u8 = 2;
+const COMMIT: u8 = 3;
+const CHECKPOINT: u8 = 4;
+const VIEW_CHANGE: u8 = 5;
+const NEW_VIEW: u8 = 6;
+const CERTIFICATE: u8 = 7;
+
+fn put_tagged(buf: &mut BytesMut, tag: u8, content: &impl Encode) {
+    buf.put_u8(tag);
+    content.encode(buf);
+}
+
+impl Encode for SignedStatement {
+    fn encode(&self, buf: &mut BytesMut) {
+        match self {
+            Self::PrePrepare(signed) => put_tagged(buf, PRE_PREPARE, signed),
+            Self::Prepare(signed) => put_tagged(buf, PREPARE, signed),
+            Self::Commit(signed) => put_tagged(buf, COMMIT, signed),
+            Self::Checkpoint(signed) => put_tagged(buf, CHECKPOINT, signed),
+            Self::ViewChange(signed) => put_tagged(buf, VIEW_CHANGE, signed.as_ref()),
+            Self::NewView(signed) => put_tagged(buf, NEW_VIEW, signed.as_ref()),
+            Self::Certificate(prepared) => put_tagged(buf, CERTIFICATE, prepared),
+        }
+    }
+}
+
+impl Decode for SignedStatement {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match reader.u8()? {
+            PRE_PREPARE => Self::PrePrepare(Signed::decode(reader)?),
+            PREPARE => Self::Prepare(Signed::decode(reader)?),
+            COMMIT => Self::Commit(Signed::decode(reader)?),
+            CHECKPOINT => Self::Checkpoint(Signed::decode(reader)?),
+            VIEW_CHANGE => Self::ViewChange(Box::new(Signed::decode(reader)?)),
+            NEW_VIEW => Self::NewView(Box::new(Signed::decode(reader)?)),
+            CERTIFICATE => Self::Certificate(Prepared::decode(reader)?),
+            other => return Err(DecodeError::Invalid { what: "a statement's tag", value: other.into() }),
+        })
+    }
+}
+
+impl Encode for Evidence {
+    fn encode(&self, buf: &mut BytesMut) {
+        buf.put_u8(self.statements.len() as u8);
+        self.statements.iter().for_each(|statement| statement.encode(buf));
+    }
+}
+
+impl Decode for Evidence {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let statements = match reader.u8()? {
+            1 => vec![SignedStatement::decode(reader)?],
+            2 => vec![SignedStatement::decode(reader)?, SignedStatement::decode(reader)?],
+            other => {
+                return Err(DecodeError::Invalid { what: "the number of statements", value: other.into() });
+            }
+        };
+        Ok(Self { statements })
+    }
+}

@@ -1,0 +1,240 @@
+//! The contents of the messages.
+
+use bytes::Bytes;
+use consensusctl_core::{Configuration, Digest, Encode, NodeId, Outcome, RequestId, Signature, WallTime};
+
+/// A view, which determines the primary (TOCS §4.1). Each [generation](crate::proof::Generations) of members has
+/// views of its own.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct View(pub u64);
+
+/// A sequence number: a position in the order of execution. Zero is before the first one. The contract calls it the
+/// index.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct Sequence(pub u64);
+
+/// A content with the signature of the replica or client that the content names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Signed<T> {
+    /// The signed content.
+    pub body: T,
+    /// The signature of the domain, the cluster's id, the kind of message and the body's canonical encoding.
+    pub signature: Signature,
+}
+
+/// Content that can be signed.
+pub trait Statement: Encode {
+    /// Distinguishes kinds of content signed with the same key: a signature for one kind is invalid for all others.
+    const KIND: u8;
+
+    /// The replica or client that must have signed it.
+    fn signer(&self) -> NodeId;
+}
+
+/// <REQUEST, o, t, c> from a client (TOCS §4.2). It contains one or more commands, which are executed in order. Each
+/// has an id of its own, and so a timestamp t, under which it is executed at most once.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// c: the client.
+    pub client: NodeId,
+    /// The life of the client: a number for one run of it.
+    pub incarnation: u64,
+    /// The client's wall-clock time, for display.
+    pub time: WallTime,
+    /// The operations with their counters, which strictly ascend; at least one.
+    pub commands: Vec<(u64, Bytes)>,
+}
+
+impl Request {
+    /// The ids of its commands.
+    pub fn ids(&self) -> impl Iterator<Item = RequestId> + '_ {
+        let (origin, incarnation) = (self.client, self.incarnation);
+        self.commands.iter().map(move |(counter, _)| RequestId { origin, incarnation, counter: *counter })
+    }
+}
+
+/// Requests that are ordered together under one sequence number. A batch is named by the digest of the signed requests,
+/// in order. An empty batch is the *null request* of a view change (TOCS §4.5).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Batch(pub Vec<Signed<Request>>);
+
+/// <PRE-PREPARE, v, n, d> from the primary (TOCS §4.3).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PrePrepare {
+    /// v.
+    pub view: View,
+    /// n.
+    pub sequence: Sequence,
+    /// d: the digest of the batch.
+    pub digest: Digest,
+    /// The primary of v.
+    pub replica: NodeId,
+}
+
+/// <PREPARE, v, n, d, i> from a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Prepare {
+    /// v.
+    pub view: View,
+    /// n.
+    pub sequence: Sequence,
+    /// d.
+    pub digest: Digest,
+    /// i.
+    pub replica: NodeId,
+}
+
+/// <COMMIT, v, n, d, i>.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Commit {
+    /// v.
+    pub view: View,
+    /// n.
+    pub sequence: Sequence,
+    /// d.
+    pub digest: Digest,
+    /// i.
+    pub replica: NodeId,
+}
+
+/// <CHECKPOINT, n, d, i> (TOCS §4.4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// n: the last sequence number whose execution is part of the state.
+    pub sequence: Sequence,
+    /// d: the digest of the state.
+    pub digest: Digest,
+    /// The digest of the configuration that applies after n; zero for the founding members.
+    pub configuration: Digest,
+    /// i.
+    pub replica: NodeId,
+}
+
+/// A PRE-PREPARE and matching PREPAREs from Q - 1 different backups: proof that nothing else can prepare in that view
+/// under that number.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Prepared {
+    /// The PRE-PREPARE, without its batch.
+    pub pre_prepare: Signed<PrePrepare>,
+    /// In ascending order of replicas.
+    pub prepares: Vec<Signed<Prepare>>,
+}
+
+/// CHECKPOINTs from Q different replicas with the same sequence number and digest: proof that this checkpoint is
+/// stable. Empty for the state before the first request, which needs no proof.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Stable {
+    /// In ascending order of replicas.
+    pub checkpoints: Vec<Signed<Checkpoint>>,
+}
+
+/// The next generation of members, with the proof by the one before it: the stable checkpoint at which that one ended, and
+/// which names the configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Succession {
+    /// The new members. Its index is the sequence number of the checkpoint.
+    pub configuration: Configuration,
+    /// The proof.
+    pub stable: Stable,
+}
+
+/// <VIEW-CHANGE, v, n, C, P, i> (OSDI'99 §4.4).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ViewChange {
+    /// v: the view that the replica wants to enter.
+    pub view: View,
+    /// n and C: its last stable checkpoint, with the proof.
+    pub stable: Stable,
+    /// P: for each sequence number above n that prepared at the replica, the certificate from the highest view. In
+    /// ascending order of sequence numbers.
+    pub prepared: Vec<Prepared>,
+    /// i.
+    pub replica: NodeId,
+}
+
+/// <NEW-VIEW, v, V, O> from the primary of v.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewView {
+    /// v.
+    pub view: View,
+    /// V: VIEW-CHANGEs for v from Q different replicas, in ascending order of replicas.
+    pub view_changes: Vec<Signed<ViewChange>>,
+    /// O: a PRE-PREPARE for each sequence number after V's latest stable checkpoint, up to the highest prepared one.
+    pub pre_prepares: Vec<Signed<PrePrepare>>,
+    /// The primary of v.
+    pub replica: NodeId,
+}
+
+/// <REPLY, v, t, c, i, r> (TOCS §4.2): one for all commands of a client that were executed together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reply {
+    /// v: shows the client who the primary is. Not compared.
+    pub view: View,
+    /// c.
+    pub client: NodeId,
+    /// The life of the client.
+    pub incarnation: u64,
+    /// t and r: the counters and the outcomes, in ascending order.
+    pub results: Vec<(u64, Outcome)>,
+    /// i.
+    pub replica: NodeId,
+    /// The digest of the generations up to that of v. An honest replica that was shown a forged one does not count.
+    pub history: Digest,
+}
+
+/// A replica's progress, so that others can resend what it lacks (TOCS §5.2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Status {
+    /// The view that it is in, or wants to enter.
+    pub view: View,
+    /// Whether it has entered that view. If not, it is waiting for the NEW-VIEW.
+    pub active: bool,
+    /// If it is waiting: whose VIEW-CHANGEs for that view it has. Bit i stands for the i-th replica.
+    pub view_changes: u64,
+    /// h: its last stable checkpoint.
+    pub stable: Sequence,
+    /// The last sequence number that it has committed together with all numbers before it.
+    pub committed: Sequence,
+    /// The stable checkpoint whose state it is fetching, so that the others keep this state; 0 if there is none.
+    pub fetching: Sequence,
+    /// i.
+    pub replica: NodeId,
+}
+
+/// Requests the generations of members that begin after a later slot than this one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FetchMembers {
+    /// The slot after which the newest generation that the sender knows begins.
+    pub after: Sequence,
+}
+
+/// Requests a batch by its digest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FetchBatch {
+    /// The sequence number under which it is ordered.
+    pub sequence: Sequence,
+    /// Its digest.
+    pub digest: Digest,
+}
+
+/// Requests a piece of the state at a stable checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FetchState {
+    /// The checkpoint.
+    pub sequence: Sequence,
+    /// The number of the piece, from 0, which is the manifest.
+    pub number: u32,
+}
+
+/// A piece of the state. It is not signed, because its digest proves it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct State {
+    /// The checkpoint.
+    pub sequence: Sequence,
+    /// The number of pieces into which the sender divides the state.
+    pub pieces: u32,
+    /// The number of this piece.
+    pub number: u32,
+    /// `None` if the sender no longer keeps that state.
+    pub data: Option<Bytes>,
+}

@@ -1,0 +1,22 @@
+//! The messages between replicas and clients (TOCS §4; the public-key variant of OSDI'99).
+//!
+//! A replica signs the complete canonical content of each message (see [`Signed`]), so a message convinces anyone who
+//! has it, no matter who passed it on. That is why it names its signer itself. The link over which it arrived only
+//! shows where to send an answer.
+
+mod codec;
+mod content;
+mod kinds;
+mod numbers;
+mod outline;
+mod proto;
+#[cfg(test)]
+pub(crate) mod samples;
+mod sizes;
+
+pub use content::*;
+pub use kinds::Message;
+pub(crate) use numbers::NUMBERS_END;
+pub(crate) use sizes::{
+    largest_record, new_view_size, reply_size, statement_size, succession_size, view_change_size,
+};

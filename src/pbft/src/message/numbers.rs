@@ -1,0 +1,99 @@
+//! Arithmetic on views and sequence numbers, and conversions to the types of the shared code.
+
+use std::fmt;
+
+use bytes::BytesMut;
+use consensusctl_core::{Decode, DecodeError, Encode, Epoch, Index, Reader};
+
+use super::content::{Sequence, View};
+
+/// All views and sequence numbers in messages are below this, so that calculations with them never overflow. A cluster
+/// that orders a million batches a second gets there in 290,000 years.
+pub(crate) const NUMBERS_END: u64 = u64::MAX / 2;
+
+/// The views of a generation of members are consecutive, and those of the next generation begin at a multiple of this: the
+/// sequence number after which it begins, times this number. So the views of a cluster never go back. A cluster that changes
+/// its view every second uses them up in eleven days, and then needs a new generation. Honest replicas stop far earlier,
+/// because they wait longer each time.
+const VIEWS: u64 = 1_000_000;
+
+impl View {
+    /// The first view of the generation that begins after this slot.
+    pub const fn first_after(sequence: Sequence) -> Self {
+        Self(sequence.0.saturating_mul(VIEWS))
+    }
+
+    /// The slot after which the view's generation begins.
+    pub const fn generation(self) -> Sequence {
+        Sequence(self.0 / VIEWS)
+    }
+
+    /// Its number among the views of its generation, from 0.
+    pub const fn number(self) -> u64 {
+        self.0 % VIEWS
+    }
+}
+
+macro_rules! number {
+    ($name:ident, $shared:ident) => {
+        impl $name {
+            /// The first view, or the position before the first sequence number.
+            pub const ZERO: Self = Self(0);
+
+            /// The next number.
+            #[must_use]
+            pub const fn next(self) -> Self {
+                Self(self.0 + 1)
+            }
+
+            /// The previous number, or zero.
+            #[must_use]
+            pub const fn prev(self) -> Self {
+                Self(self.0.saturating_sub(1))
+            }
+        }
+
+        impl From<$name> for $shared {
+            fn from(number: $name) -> Self {
+                Self(number.0)
+            }
+        }
+
+        impl From<$shared> for $name {
+            fn from(number: $shared) -> Self {
+                Self(number.0)
+            }
+        }
+
+        impl Encode for $name {
+            fn encode(&self, buf: &mut BytesMut) {
+                $shared(self.0).encode(buf);
+            }
+        }
+
+        impl Decode for $name {
+            fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+                $shared::decode(reader).map(Self::from)
+            }
+        }
+    };
+}
+
+/// The number of the view among those of its members, such as `2`, or `2@128` for the members that took over after slot 128.
+impl fmt::Display for View {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.generation() {
+            Sequence::ZERO => self.number().fmt(f),
+            after => f.pad(&format!("{}@{after}", self.number())),
+        }
+    }
+}
+
+impl fmt::Display for Sequence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+number!(View, Epoch);
+number!(Sequence, Index);

@@ -1,0 +1,209 @@
+//! The kinds of messages, and their approximate sizes.
+
+use consensusctl_core::{NodeId, Outcome, Outline};
+
+use super::content::{Batch, NewView, Prepared, Reply, Request, Signed, Stable, Succession, ViewChange};
+use super::kinds::Message;
+use crate::evidence::SignedStatement;
+use crate::options::Options;
+use crate::proof::Quorum;
+
+/// The approximate size of a statement's fixed fields and its signature.
+const STATEMENT_BYTES: usize = 160;
+/// The approximate overhead of a command.
+const COMMAND_BYTES: usize = 16;
+
+impl Request {
+    /// The total size of its commands, in bytes.
+    pub fn command_bytes(&self) -> usize {
+        self.commands.iter().map(|(_, command)| command.len()).sum()
+    }
+}
+
+impl Signed<Request> {
+    /// The approximate size in bytes, in memory, on disk or on the network.
+    pub fn size(&self) -> usize {
+        STATEMENT_BYTES + self.body.commands.len() * COMMAND_BYTES + self.body.command_bytes()
+    }
+}
+
+impl Batch {
+    /// The approximate size in bytes, in memory, on disk or on the network.
+    pub fn size(&self) -> usize {
+        self.0.iter().map(Signed::<Request>::size).sum()
+    }
+
+    /// The number of commands in the batch.
+    pub fn commands(&self) -> usize {
+        self.0.iter().map(|request| request.body.commands.len()).sum()
+    }
+}
+
+fn prepared_size(prepared: &Prepared) -> usize {
+    STATEMENT_BYTES * (1 + prepared.prepares.len())
+}
+
+fn stable_size(stable: &Stable) -> usize {
+    STATEMENT_BYTES * stable.checkpoints.len()
+}
+
+/// The approximate size in bytes of a new generation of members with its proof.
+pub(crate) fn succession_size(succession: &Succession) -> usize {
+    succession.configuration.size() + stable_size(&succession.stable)
+}
+
+/// The approximate size of a VIEW-CHANGE in bytes, on disk or on the network.
+pub(crate) fn view_change_size(view_change: &ViewChange) -> usize {
+    let prepared: usize = view_change.prepared.iter().map(prepared_size).sum();
+    STATEMENT_BYTES + stable_size(&view_change.stable) + prepared
+}
+
+/// The approximate size of a NEW-VIEW in bytes, on disk or on the network.
+pub(crate) fn new_view_size(new_view: &NewView) -> usize {
+    let view_changes: usize = new_view.view_changes.iter().map(|signed| view_change_size(&signed.body)).sum();
+    view_changes + STATEMENT_BYTES * (1 + new_view.pre_prepares.len())
+}
+
+/// The approximate size in bytes of the largest record: a batch with its PRE-PREPARE or, with many replicas or a large
+/// window, a NEW-VIEW in which all slots of the window have prepared at every replica.
+pub(crate) fn largest_record(options: &Options, members: usize) -> usize {
+    let members: Vec<NodeId> = (1..=members.max(1) as u64).map(NodeId).collect();
+    let (quorum, window) = (Quorum::new(&members).quorum(), options.window as usize);
+    let view_change = 1 + quorum + window * quorum;
+    let new_view = quorum * view_change + 1 + window;
+    let commands = options.max_batch_bytes.max(options.max_request_bytes);
+    let batch = commands + options.max_batch_requests * (STATEMENT_BYTES + COMMAND_BYTES);
+    batch.max(new_view * STATEMENT_BYTES)
+}
+
+/// The approximate size in bytes of a statement in a piece of evidence, on disk or on the network.
+pub(crate) fn statement_size(statement: &SignedStatement) -> usize {
+    match statement {
+        SignedStatement::PrePrepare(_)
+        | SignedStatement::Prepare(_)
+        | SignedStatement::Commit(_)
+        | SignedStatement::Checkpoint(_) => STATEMENT_BYTES,
+        SignedStatement::ViewChange(signed) => view_change_size(&signed.body),
+        SignedStatement::NewView(signed) => new_view_size(&signed.body),
+        SignedStatement::Certificate(prepared) => prepared_size(prepared),
+    }
+}
+
+/// The approximate size of a REPLY in bytes, in memory or on the network.
+pub(crate) fn reply_size(reply: &Reply) -> usize {
+    let answer = |outcome: &Outcome| outcome.answer().map_or(0, bytes::Bytes::len);
+    reply.results.iter().map(|(_, outcome)| COMMAND_BYTES + answer(outcome)).sum()
+}
+
+impl consensusctl_core::Message for Message {
+    const KINDS: &'static [&'static str] = &[
+        "Request",
+        "PrePrepare",
+        "Prepare",
+        "Commit",
+        "Reply",
+        "Disputed",
+        "Checkpoint",
+        "Stable",
+        "ViewChange",
+        "NewView",
+        "Status",
+        "FetchBatch",
+        "Batch",
+        "FetchState",
+        "State",
+        "Evidence",
+        "FetchMembers",
+        "Members",
+        "Successors",
+    ];
+
+    fn kind(&self) -> &'static str {
+        match self {
+            Self::Request(_) => "Request",
+            Self::PrePrepare { .. } => "PrePrepare",
+            Self::Prepare(_) => "Prepare",
+            Self::Commit(_) => "Commit",
+            Self::Reply(_) => "Reply",
+            Self::Disputed(_) => "Disputed",
+            Self::Checkpoint(_) => "Checkpoint",
+            Self::Stable(_) => "Stable",
+            Self::ViewChange(_) => "ViewChange",
+            Self::NewView(_) => "NewView",
+            Self::Status(_) => "Status",
+            Self::FetchBatch(_) => "FetchBatch",
+            Self::Batch { .. } => "Batch",
+            Self::FetchState(_) => "FetchState",
+            Self::State(_) => "State",
+            Self::Evidence(_) => "Evidence",
+            Self::FetchMembers(_) => "FetchMembers",
+            Self::Members(_) => "Members",
+            Self::Successors(_) => "Successors",
+        }
+    }
+
+    fn size(&self) -> usize {
+        STATEMENT_BYTES
+            + match self {
+                Self::Request(request) => request.size(),
+                Self::PrePrepare { batch, .. } | Self::Batch { batch, .. } => batch.size(),
+                Self::Reply(reply) | Self::Disputed(reply) => reply_size(&reply.body),
+                Self::Stable(stable) => stable_size(stable),
+                Self::ViewChange(signed) => view_change_size(&signed.body),
+                Self::NewView(signed) => new_view_size(&signed.body),
+                Self::State(state) => state.data.as_ref().map_or(0, bytes::Bytes::len),
+                Self::Evidence(evidence) => evidence.statements().iter().map(statement_size).sum(),
+                Self::Members(successions) | Self::Successors(successions) => {
+                    successions.iter().map(succession_size).sum()
+                }
+                Self::Prepare(_)
+                | Self::Commit(_)
+                | Self::Checkpoint(_)
+                | Self::Status(_)
+                | Self::FetchBatch(_)
+                | Self::FetchMembers(_)
+                | Self::FetchState(_) => 0,
+            }
+    }
+
+    fn outline(&self) -> Outline {
+        self.in_short()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::{Digest, Encode as _};
+
+    use super::*;
+    use crate::message::{Sequence, View};
+    use crate::state::record::Record;
+    use crate::testing::Signers;
+
+    /// A log that cannot hold a NEW-VIEW would stop the node in the middle of a view change.
+    #[test]
+    fn no_new_view_is_larger_than_the_largest_record() {
+        for members in [4, 7, 13] {
+            let signers = Signers::new(members);
+            let options = Options {
+                checkpoint_interval: 4,
+                window: 16,
+                max_batch_bytes: 1,
+                max_request_bytes: 1,
+                max_batch_requests: 1,
+                ..Options::default()
+            };
+            let digest = Digest([7; 32]);
+            let prepared: Vec<_> =
+                (9..=24).map(|number| signers.prepared(View(0), Sequence(number), digest)).collect();
+            let stable = signers.stable(Sequence(8), digest);
+            let of = |id| signers.view_change(id, View(1), stable.clone(), prepared.clone());
+            let quorum = signers.quorum.quorum() as u64;
+            let new_view = signers.new_view(View(1), (1..=quorum).map(of).collect());
+            let record = Record::NewView(new_view).to_bytes();
+            let limit = largest_record(&options, members as usize);
+            assert!(record.len() <= limit, "{} of {limit} bytes with {members} members", record.len());
+            assert!(limit < 2 * record.len(), "the estimate is too high: {limit} for {}", record.len());
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! The PBFT section of `cluster.toml`.
+
+use std::time::Duration;
+
+use consensusctl_core::InvalidOption;
+use serde::{Deserialize, Serialize};
+
+const KIB: usize = 1024;
+const MIB: usize = 1024 * KIB;
+
+/// The settings of PBFT. Each limit bounds something that would otherwise grow without end. `checkpoint_interval`,
+/// `window` and the limits of batches and requests must be the same on all replicas, because they determine which
+/// messages are accepted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Options {
+    /// K: a checkpoint is taken at every multiple of this sequence number (TOCS §4.4).
+    pub checkpoint_interval: u64,
+    /// L: how far sequence numbers may be above the last stable checkpoint. This bounds the log of messages.
+    pub window: u64,
+    /// How long a backup waits for a request to be ordered before it asks for another primary.
+    pub request_timer_ms: u64,
+    /// How long requests may wait (as a median) while the primary has room for them. A primary that exceeds this, and
+    /// also the limits that the replicas derive from their own measurements, is replaced. At most half of the request
+    /// timer is used; 0 disables this.
+    pub slow_primary_ms: u64,
+    /// How long a replica initially waits for the NEW-VIEW. Doubles with each failed view change.
+    pub view_change_timer_ms: u64,
+    /// The upper limit of both timers.
+    pub max_timer_ms: u64,
+    /// How long a replica, as the client of its own callers, waits for replies before it sends the request to all
+    /// replicas.
+    pub client_retry_ms: u64,
+    /// How often a replica sends its STATUS to the others.
+    pub status_interval_ms: u64,
+    /// The maximum number of commands in a batch, unless a single request has more.
+    pub max_batch_requests: usize,
+    /// The maximum size of the commands in a batch, in bytes, unless a single request is larger.
+    pub max_batch_bytes: usize,
+    /// The maximum number of batches that a primary has proposed but not yet executed.
+    pub max_in_flight: u64,
+    /// The maximum size of one command, in bytes.
+    pub max_request_bytes: usize,
+    /// The maximum number of requests that wait at a replica to be ordered, and of waiting commands of its own callers.
+    pub max_pending_requests: usize,
+    /// The maximum total size of each, in bytes.
+    pub max_pending_bytes: usize,
+    /// The maximum number of requests of one client that wait at a replica, so that no client can crowd out the others.
+    pub max_client_requests: usize,
+    /// Bytes of records after which a stable checkpoint is saved to disk, so that the log can delete them.
+    pub snapshot_bytes: usize,
+    /// The maximum size of the records that wait to become durable, in bytes. Above this, a replica does nothing that
+    /// would need another record until its disk has caught up.
+    pub max_undurable_bytes: usize,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            checkpoint_interval: 128,
+            window: 256,
+            request_timer_ms: 500,
+            // Half of the request timer. A small machine under load needs far less than this for a slot.
+            slow_primary_ms: 250,
+            view_change_timer_ms: 1000,
+            max_timer_ms: 30_000,
+            client_retry_ms: 300,
+            status_interval_ms: 100,
+            max_batch_requests: 1024,
+            max_batch_bytes: MIB,
+            // While one batch is being agreed on, the next one fills. With more, batches are smaller, and each has its own
+            // signatures and syncs. That pays off only if round trips take longer than these.
+            max_in_flight: 1,
+            // The store's limit for a request, 1.5 MiB, and some room for its encoding.
+            max_request_bytes: 1536 * KIB + 64 * KIB,
+            max_pending_requests: 16_384,
+            max_pending_bytes: 64 * MIB,
+            max_client_requests: 1024,
+            snapshot_bytes: 16 * MIB,
+            // As much as the engine allows before it refuses clients.
+            max_undurable_bytes: 32 * MIB,
+        }
+    }
+}
+
+impl Options {
+    /// Checks the settings. The error names the invalid one.
+    pub fn validate(&self) -> Result<(), InvalidOption> {
+        let positive = [
+            ("checkpoint_interval", self.checkpoint_interval),
+            ("request_timer_ms", self.request_timer_ms),
+            ("view_change_timer_ms", self.view_change_timer_ms),
+            ("client_retry_ms", self.client_retry_ms),
+            ("status_interval_ms", self.status_interval_ms),
+            ("max_batch_requests", self.max_batch_requests as u64),
+            ("max_batch_bytes", self.max_batch_bytes as u64),
+            ("max_in_flight", self.max_in_flight),
+            ("max_request_bytes", self.max_request_bytes as u64),
+            ("max_pending_requests", self.max_pending_requests as u64),
+            ("max_client_requests", self.max_client_requests as u64),
+            ("snapshot_bytes", self.snapshot_bytes as u64),
+            ("max_undurable_bytes", self.max_undurable_bytes as u64),
+        ];
+        if let Some((name, _)) = positive.iter().find(|(_, value)| *value == 0) {
+            return Err(InvalidOption::new(*name, "must be greater than 0"));
+        }
+        self.validate_window()?;
+        self.validate_timers()?;
+        self.validate_pending()
+    }
+
+    fn validate_window(&self) -> Result<(), InvalidOption> {
+        if self.window < self.checkpoint_interval.saturating_mul(2) {
+            return Err(InvalidOption::new(
+                "window",
+                format!(
+                    "({}) must be at least twice checkpoint_interval ({}): requests continue while a checkpoint \
+                 becomes stable",
+                    self.window, self.checkpoint_interval
+                ),
+            )
+            .beside("checkpoint_interval"));
+        }
+        if self.window > MAX_WINDOW {
+            return Err(InvalidOption::new(
+                "window",
+                format!(
+                    "({}) must be at most {MAX_WINDOW}: a view change contains proofs for the whole window",
+                    self.window
+                ),
+            ));
+        }
+        if self.max_batch_requests > MAX_BATCH_COMMANDS {
+            return Err(InvalidOption::new(
+                "max_batch_requests",
+                format!(
+                    "({}) must be at most {MAX_BATCH_COMMANDS}: no message can hold more",
+                    self.max_batch_requests
+                ),
+            ));
+        }
+        if self.max_in_flight > self.window {
+            return Err(InvalidOption::new(
+                "max_in_flight",
+                format!("({}) must not be greater than window ({})", self.max_in_flight, self.window),
+            )
+            .beside("window"));
+        }
+        Ok(())
+    }
+
+    fn validate_timers(&self) -> Result<(), InvalidOption> {
+        let longest = self.request_timer_ms.max(self.view_change_timer_ms);
+        if self.max_timer_ms < longest {
+            let is_request = longest == self.request_timer_ms;
+            let other = if is_request { "request_timer_ms" } else { "view_change_timer_ms" };
+            return Err(InvalidOption::new(
+                "max_timer_ms",
+                format!(
+                    "({}) must not be less than request_timer_ms ({}) and view_change_timer_ms ({})",
+                    self.max_timer_ms, self.request_timer_ms, self.view_change_timer_ms
+                ),
+            )
+            .beside(other));
+        }
+        Ok(())
+    }
+
+    fn validate_pending(&self) -> Result<(), InvalidOption> {
+        if self.max_pending_bytes < self.max_request_bytes {
+            return Err(InvalidOption::new(
+                "max_pending_bytes",
+                format!(
+                    "({}) must not be less than max_request_bytes ({})",
+                    self.max_pending_bytes, self.max_request_bytes
+                ),
+            )
+            .beside("max_request_bytes"));
+        }
+        if self.max_pending_requests < self.max_client_requests {
+            return Err(InvalidOption::new(
+                "max_pending_requests",
+                format!(
+                    "({}) must not be less than max_client_requests ({})",
+                    self.max_pending_requests, self.max_client_requests
+                ),
+            )
+            .beside("max_client_requests"));
+        }
+        Ok(())
+    }
+
+    /// [`request_timer_ms`](Self::request_timer_ms).
+    pub fn request_timer(&self) -> Duration {
+        Duration::from_millis(self.request_timer_ms)
+    }
+
+    /// [`slow_primary_ms`](Self::slow_primary_ms), but at most half of the request timer: a longer wait would expire
+    /// that timer first.
+    pub fn slow_primary(&self) -> Duration {
+        Duration::from_millis(self.slow_primary_ms).min(self.request_timer() / 2)
+    }
+
+    /// [`view_change_timer_ms`](Self::view_change_timer_ms).
+    pub fn view_change_timer(&self) -> Duration {
+        Duration::from_millis(self.view_change_timer_ms)
+    }
+
+    /// [`max_timer_ms`](Self::max_timer_ms).
+    pub fn max_timer(&self) -> Duration {
+        Duration::from_millis(self.max_timer_ms)
+    }
+
+    /// [`client_retry_ms`](Self::client_retry_ms).
+    pub fn client_retry(&self) -> Duration {
+        Duration::from_millis(self.client_retry_ms)
+    }
+
+    /// [`status_interval_ms`](Self::status_interval_ms).
+    pub fn status_interval(&self) -> Duration {
+        Duration::from_millis(self.status_interval_ms)
+    }
+}
+
+/// The maximum number of commands in any batch, and so in any message.
+pub(crate) const MAX_BATCH_COMMANDS: usize = 1 << 16;
+
+/// The largest window. A NEW-VIEW contains Q certificates of Q signatures for each sequence number in the window.
+const MAX_WINDOW: u64 = 4096;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn defaults_are_valid() {
+        assert_eq!(Options::default().validate(), Ok(()));
+    }
+
+    #[test]
+    fn errors_name_the_setting() {
+        type Corrupt = fn(&mut Options);
+        let cases: [(&str, Corrupt); 9] = [
+            ("checkpoint_interval", |o| o.checkpoint_interval = 0),
+            ("max_batch_requests", |o| o.max_batch_requests = 65_537),
+            ("snapshot_bytes", |o| o.snapshot_bytes = 0),
+            ("window", |o| o.window = 255),
+            ("window", |o| o.window = MAX_WINDOW + 1),
+            ("max_in_flight", |o| o.max_in_flight = 257),
+            ("max_timer_ms", |o| o.max_timer_ms = 999),
+            ("max_pending_bytes", |o| o.max_pending_bytes = 1),
+            ("max_pending_requests", |o| o.max_pending_requests = 1023),
+        ];
+        for (name, corrupt) in cases {
+            let mut options = Options::default();
+            corrupt(&mut options);
+            let error = options.validate().unwrap_err();
+            assert_eq!(error.name, name, "{error}");
+        }
+    }
+
+    #[test]
+    fn unknown_settings_are_refused() {
+        assert!(serde_json::from_str::<Options>(r#"{"checkpoint": 128}"#).is_err());
+        let some: Options = serde_json::from_str(r#"{"window": 512}"#).unwrap();
+        assert_eq!((some.window, some.checkpoint_interval), (512, 128));
+    }
+}

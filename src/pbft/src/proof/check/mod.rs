@@ -1,0 +1,335 @@
+//! The checks that a message must pass before a replica or client handles it: limits, structure, membership,
+//! signatures.
+//!
+//! This includes everything that is nested in a message, such as the requests in a batch and the certificates in a view
+//! change. So the code that handles a message can rely on all of it. Cheap checks come before signatures. The result
+//! depends only on the message and on the generations of members that are known.
+//! [`Verifier`](super::Verifier) remembers earlier signatures only to save work.
+
+use std::sync::Arc;
+
+use consensusctl_core::{Checked, Message as _, NodeId, Refused};
+
+use super::certificate::{check_pre_prepare, check_slot, require};
+use super::configuration::{Generation, Generations};
+use crate::client::{MAX_COMMANDS, REQUEST_BYTES};
+use crate::evidence::{Evidence, SignedStatement, UNKNOWN_MEMBERS};
+use crate::message::{
+    Batch, Checkpoint, Commit, Message, NUMBERS_END, PrePrepare, Prepare, Reply, Request, Sequence, Signed,
+    Stable, State, Statement, Status, View,
+};
+use crate::options::Options;
+
+/// Checks messages, for replicas and clients. Can be used from any thread. All clones know the same generations of members.
+#[derive(Clone, Debug)]
+pub struct Checker {
+    generations: Generations,
+    window: u64,
+    /// The maximum number of commands in a batch with more than one request.
+    max_batch_commands: usize,
+    /// The maximum size in bytes of the commands in a batch with more than one request.
+    max_batch_bytes: usize,
+    /// The maximum size in bytes of the commands in one request.
+    max_request_bytes: usize,
+}
+
+/// The maximum number of results in one REPLY: those of one slot, which may execute commands from several windows of a
+/// client.
+const MAX_RESULTS: usize = 16_384;
+
+const FORGED: &str = "a signature is invalid";
+
+/// Why a message is not accepted.
+enum Unaccepted {
+    Refused(&'static str),
+    /// Its sender may know other members than this replica: usually later ones.
+    Later,
+}
+
+impl From<&'static str> for Unaccepted {
+    fn from(why: &'static str) -> Self {
+        Self::Refused(why)
+    }
+}
+
+impl Checker {
+    /// A checker for a member or client of the cluster.
+    pub fn new(generations: Generations, options: &Options) -> Self {
+        Self {
+            generations,
+            window: options.window,
+            max_batch_commands: options.max_batch_requests,
+            max_batch_bytes: options.max_batch_bytes,
+            max_request_bytes: options.max_request_bytes.max(REQUEST_BYTES),
+        }
+    }
+
+    /// The members over time.
+    pub fn generations(&self) -> &Generations {
+        &self.generations
+    }
+
+    /// Checks a message from `from`: a member, or a client that sends a request of its own or disputes a reply. A message
+    /// from members that are not known here yet arrives as an empty list of successors, so that the receiver asks its sender
+    /// for them.
+    pub fn check(&self, from: NodeId, message: Message) -> Result<Checked<Message>, Refused> {
+        match self.check_sender(from, &message).and_then(|()| self.check_content(from, &message)) {
+            Ok(()) => Ok(Checked::vouch(message)),
+            Err(Unaccepted::Later) => Ok(Checked::vouch(Message::Successors(Vec::new()))),
+            // The message is refused, but it may prove that its signer lied.
+            Err(Unaccepted::Refused(why)) => {
+                match evidence_in(&message).filter(|evidence| self.proves(evidence).is_ok()) {
+                    Some(evidence) => Ok(Checked::vouch(Message::Evidence(evidence))),
+                    None => Err(Refused { kind: message.kind(), why }),
+                }
+            }
+        }
+    }
+
+    fn check_sender(&self, from: NodeId, message: &Message) -> Result<(), Unaccepted> {
+        // Changes of the members prove themselves. Whoever lacks many of them may know nobody who has them.
+        let proves_itself = matches!(message, Message::Members(_) | Message::Successors(_));
+        // One liar may have been a quorum of the members before the trusted checkpoint, so nothing is checked against them. This
+        // cannot be left to the replica, which may know later members by the time it gets the message. Clients judge replies.
+        let is_behind = || self.generations.latest().configuration.index < self.generations.trusted().index;
+        if !proves_itself && !matches!(message, Message::Reply(_)) && is_behind() {
+            return Err(Unaccepted::Later);
+        }
+        if proves_itself || self.generations.has_member(from) {
+            return Ok(());
+        }
+        if !self.generations.latest().verifier.knows(from) {
+            // Whoever is neither a member nor a client is not let in, so it must be a new member.
+            return Err(Unaccepted::Later);
+        }
+        match message {
+            Message::Request(request) => {
+                require(request.body.client == from, "a client may send only its own requests")?;
+            }
+            Message::Disputed(_) | Message::FetchMembers(_) => {}
+            _ => return Err("a client may send only requests and disputed replies".into()),
+        }
+        Ok(())
+    }
+
+    /// The members whose view this is.
+    fn of_view(&self, view: View) -> Result<Arc<Generation>, Unaccepted> {
+        require(view.0 < NUMBERS_END, "its view is too high")?;
+        match self.generations.of_view(view) {
+            Some(members) => Ok(members),
+            None if view.generation() > self.generations.latest().after() => Err(Unaccepted::Later),
+            None => Err(Unaccepted::Refused("no members ever had its view")),
+        }
+    }
+
+    fn check_content(&self, from: NodeId, message: &Message) -> Result<(), Unaccepted> {
+        match message {
+            Message::Request(request) => {
+                let members = self.generations.latest();
+                if !members.verifier.knows(request.body.client) {
+                    return Err(Unaccepted::Later); // It may be that of a new member.
+                }
+                self.check_request(request, &members)?;
+            }
+            Message::PrePrepare { pre_prepare, batch } => {
+                let members = self.of_view(pre_prepare.body.view)?;
+                self.check_proposal(pre_prepare, batch, &members)?;
+            }
+            Message::Prepare(prepare) => {
+                check_prepare(prepare, &*self.of_view(prepare.body.view)?)?;
+            }
+            Message::Commit(commit) => {
+                check_commit(commit, &*self.of_view(commit.body.view)?)?;
+            }
+            Message::Reply(reply) => check_reply(reply, &*self.of_view(reply.body.view)?)?,
+            Message::Disputed(reply) => {
+                require(reply.body.client == from, "a client may dispute only replies to itself")?;
+                check_reply(reply, &*self.of_view(reply.body.view)?)?;
+            }
+            Message::Checkpoint(checkpoint) => {
+                check_slot(checkpoint.body.sequence)?;
+                let members = self.generations.of_slot(checkpoint.body.sequence);
+                let verdict = check_checkpoint(checkpoint, &members);
+                self.unless_later(verdict, &checkpoint.body, &members)?;
+            }
+            Message::Stable(stable) => {
+                let first = stable.checkpoints.first().ok_or("a proof does not have Q CHECKPOINTs")?.body;
+                check_slot(first.sequence)?;
+                let members = self.generations.of_slot(first.sequence);
+                self.unless_later(check_stable(stable, &members), &first, &members)?;
+            }
+            Message::ViewChange(view_change) => {
+                let members = self.of_view(view_change.body.view)?;
+                view_change.body.check(&members, self.window)?;
+                check_signature_once(view_change, &members)?;
+                require(view_change.body.verify_proofs(&members), FORGED)?;
+            }
+            Message::NewView(new_view) => {
+                let members = self.of_view(new_view.body.view)?;
+                new_view.body.check(&members, self.window)?;
+                check_signature(new_view, &members)?;
+                require(new_view.body.verify_proofs(&members), FORGED)?;
+            }
+            Message::Status(status) => check_status(from, status, &*self.of_view(status.body.view)?)?,
+            Message::FetchBatch(fetch) => check_slot(fetch.sequence)?,
+            Message::Batch { sequence, batch } => {
+                check_slot(*sequence)?;
+                self.check_fetched(*sequence, batch)?;
+            }
+            Message::FetchState(fetch) => check_slot(fetch.sequence)?,
+            Message::State(state) => check_state(state)?,
+            Message::Evidence(evidence) => match self.proves(evidence) {
+                Err(UNKNOWN_MEMBERS) => return Err(Unaccepted::Later),
+                verdict => verdict?,
+            },
+            Message::FetchMembers(_) => {}
+            Message::Members(successors) | Message::Successors(successors) => {
+                self.generations.check_chain(successors)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A checkpoint that names another configuration may be from later members.
+    fn unless_later(
+        &self,
+        verdict: Result<(), &'static str>,
+        checkpoint: &Checkpoint,
+        members: &Generation,
+    ) -> Result<(), Unaccepted> {
+        let is_latest = members.after() == self.generations.latest().after();
+        match verdict {
+            Err(_) if is_latest && checkpoint.configuration != members.digest => Err(Unaccepted::Later),
+            verdict => Ok(verdict?),
+        }
+    }
+
+    /// Checks that the evidence convicts a replica.
+    fn proves(&self, evidence: &Evidence) -> Result<(), &'static str> {
+        evidence.judge(&self.generations).map(drop)
+    }
+
+    fn check_request(&self, request: &Signed<Request>, members: &Generation) -> Result<(), &'static str> {
+        let Request { client, commands, .. } = &request.body;
+        require(members.verifier.knows(*client), "its client is unknown")?;
+        require(!commands.is_empty(), "a request has no commands")?;
+        require(commands.len() <= MAX_COMMANDS, "a request has too many commands")?;
+        require(request.body.command_bytes() <= self.max_request_bytes, "a request is too large")?;
+        require(
+            commands.is_sorted_by(|(a, _), (b, _)| a < b),
+            "a request's counters are not in ascending order",
+        )?;
+        check_signature_once(request, members)
+    }
+
+    fn check_batch(&self, batch: &Batch, members: &Generation) -> Result<(), &'static str> {
+        let bytes: usize = batch.0.iter().map(|request| request.body.command_bytes()).sum();
+        let fits = batch.commands() <= self.max_batch_commands && bytes <= self.max_batch_bytes;
+        require(batch.0.len() <= 1 || fits, "a batch is too large")?;
+        batch.0.iter().try_for_each(|request| self.check_request(request, members))
+    }
+
+    /// Checks a batch that was requested. If the members have changed since, it may be void, but its sender is not to blame.
+    fn check_fetched(&self, sequence: Sequence, batch: &Batch) -> Result<(), Unaccepted> {
+        let members = self.generations.of_slot(sequence);
+        self.check_batch(batch, &members).map_err(|why| {
+            let former = || self.generations.of_slot(members.after());
+            let was_valid = members.after() > Sequence::ZERO && self.check_batch(batch, &former()).is_ok();
+            if was_valid { Unaccepted::Later } else { why.into() }
+        })
+    }
+
+    /// Checks a PRE-PREPARE with its batch. An empty batch is the null request, or one that the receiver already has.
+    fn check_proposal(
+        &self,
+        pre_prepare: &Signed<PrePrepare>,
+        batch: &Batch,
+        members: &Generation,
+    ) -> Result<(), &'static str> {
+        check_pre_prepare(&members.quorum, &pre_prepare.body)?;
+        check_signature_once(pre_prepare, members)?;
+        self.check_batch(batch, members)?;
+        let named = batch.is_null() || batch.digest() == pre_prepare.body.digest;
+        require(named, "a PRE-PREPARE's digest does not match its batch")
+    }
+}
+
+fn check_signature<T: Statement>(signed: &Signed<T>, members: &Generation) -> Result<(), &'static str> {
+    require(members.verifier.verify(signed), FORGED)
+}
+
+fn check_signature_once<T: Statement>(signed: &Signed<T>, members: &Generation) -> Result<(), &'static str> {
+    require(members.verifier.verify_once(signed), FORGED)
+}
+
+fn check_member(replica: NodeId, members: &Generation) -> Result<(), &'static str> {
+    require(members.quorum.contains(replica), "its signer is not a member")
+}
+
+fn check_prepare(prepare: &Signed<Prepare>, members: &Generation) -> Result<(), &'static str> {
+    let Prepare { view, sequence, replica, .. } = prepare.body;
+    check_member(replica, members)?;
+    check_slot(sequence)?;
+    require(replica != members.quorum.primary(view), "a primary must not send PREPAREs")?;
+    check_signature_once(prepare, members)
+}
+
+fn check_commit(commit: &Signed<Commit>, members: &Generation) -> Result<(), &'static str> {
+    check_member(commit.body.replica, members)?;
+    check_slot(commit.body.sequence)?;
+    check_signature(commit, members)
+}
+
+fn check_checkpoint(checkpoint: &Signed<Checkpoint>, members: &Generation) -> Result<(), &'static str> {
+    check_member(checkpoint.body.replica, members)?;
+    check_signature_once(checkpoint, members)
+}
+
+fn check_reply(reply: &Signed<Reply>, members: &Generation) -> Result<(), &'static str> {
+    let Reply { results, replica, .. } = &reply.body;
+    check_member(*replica, members)?;
+    require(
+        reply.body.history == members.checkpoint().digest,
+        "a REPLY is from another history of the members",
+    )?;
+    require(!results.is_empty(), "a REPLY has no results")?;
+    require(results.len() <= MAX_RESULTS, "a REPLY has too many results")?;
+    require(results.is_sorted_by(|(a, _), (b, _)| a < b), "a REPLY's counters are not in ascending order")?;
+    check_signature(reply, members)
+}
+
+/// Checks a proof of a stable checkpoint.
+fn check_stable(stable: &Stable, members: &Generation) -> Result<(), &'static str> {
+    stable.check(&members.quorum)?;
+    require(stable.verify(&members.verifier), FORGED)
+}
+
+/// Checks a STATUS. It must come from its signer: one that was passed on would be answered to the wrong replica. Learners
+/// send it, too.
+fn check_status(from: NodeId, status: &Signed<Status>, members: &Generation) -> Result<(), &'static str> {
+    let Status { stable, committed, fetching, replica, .. } = status.body;
+    require(replica == from, "a STATUS is not from its sender")?;
+    require(
+        [stable, committed, fetching].iter().all(|sequence| sequence.0 < NUMBERS_END),
+        "its sequence number is too high",
+    )?;
+    check_signature(status, members)
+}
+
+fn check_state(state: &State) -> Result<(), &'static str> {
+    check_slot(state.sequence)?;
+    require(state.data.is_none() || state.number < state.pieces, "there is no such piece")
+}
+
+/// The possible evidence in a message that was refused: the message itself, if it can prove something against its signer.
+fn evidence_in(message: &Message) -> Option<Evidence> {
+    let statement = match message {
+        Message::ViewChange(signed) => SignedStatement::ViewChange(Box::new(signed.clone())),
+        Message::NewView(signed) => SignedStatement::NewView(Box::new(signed.clone())),
+        _ => return None,
+    };
+    Some(Evidence::single(statement))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,122 @@
+//! Who proves later members, and whose keys count when.
+
+use super::*;
+use crate::testing::{CLUSTER, Signers};
+use crate::{Checker, Message, Options};
+
+/// The members over time: node 5 takes the place of node 1, and then node 6 that of node 2.
+const FIRST: [u64; 4] = [1, 2, 3, 4];
+const SECOND: [u64; 4] = [2, 3, 4, 5];
+const THIRD: [u64; 4] = [3, 4, 5, 6];
+
+fn founded(signers: &Signers) -> Generations {
+    let founding = Configuration::without_addresses(FIRST.map(NodeId));
+    Generations::new(CLUSTER, founding, Keys::public_only(signers.public.clone()))
+}
+
+#[test]
+fn only_a_quorum_of_the_latest_members_can_name_the_next_ones() {
+    let signers = Signers::new(6);
+    let generations = founded(&signers);
+    let second = signers.succession([1, 2, 3], &SECOND, Sequence(8));
+    assert!(
+        generations.latest().proves(&signers.succession([2, 3, 5], &SECOND, Sequence(8))).is_err(),
+        "node 5 is no member yet"
+    );
+    let other = signers.succession([1, 2, 3], &THIRD, Sequence(8));
+    let mixed = Succession { configuration: other.configuration, ..second.clone() };
+    assert!(generations.latest().proves(&mixed).is_err(), "the proof names other members");
+    generations.latest().proves(&second).unwrap();
+    generations.add(second.clone());
+    assert!(generations.latest().proves(&second).is_err(), "it is known");
+    assert!(
+        generations.latest().proves(&signers.succession([1, 2, 3], &THIRD, Sequence(20))).is_err(),
+        "node 1 has left"
+    );
+    generations.latest().proves(&signers.succession([2, 3, 5], &THIRD, Sequence(20))).unwrap();
+}
+
+#[test]
+fn each_slot_and_view_has_its_own_members_and_keys() {
+    let signers = Signers::new(6);
+    let generations = founded(&signers);
+    generations.add(signers.succession([1, 2, 3], &SECOND, Sequence(8)));
+    let members = |generation: Arc<Generation>| generation.quorum.members().to_vec();
+    assert_eq!(members(generations.of_slot(Sequence(8))), FIRST.map(NodeId));
+    assert_eq!(members(generations.of_slot(Sequence(9))), SECOND.map(NodeId));
+    assert_eq!(members(generations.of_view(View(3)).unwrap()), FIRST.map(NodeId));
+    assert_eq!(members(generations.of_view(View::first_after(Sequence(8))).unwrap()), SECOND.map(NodeId));
+    assert!(generations.of_view(View::first_after(Sequence(9))).is_none());
+    assert!(generations.latest().verifier.key(NodeId(1)).is_none(), "the key of a former member is void");
+}
+
+#[test]
+fn all_changes_can_be_learnt_from_a_stranger_who_cannot_change_a_bit_of_them() {
+    let signers = Signers::new(6);
+    let generations = founded(&signers);
+    generations.add(signers.succession([1, 2, 3], &SECOND, Sequence(8)));
+    generations.add(signers.succession([2, 3, 5], &THIRD, Sequence(20)));
+    let bytes = generations.to_bytes();
+    let trusted = trusting(&signers, TrustedCheckpoint::default());
+    let learnt = Generations::proven(&trusted, &bytes).unwrap();
+    assert_eq!(learnt.to_bytes(), bytes);
+    assert_eq!(learnt.latest().quorum.members(), THIRD.map(NodeId));
+    for bit in 0..bytes.len() * 8 {
+        let mut changed = bytes.to_vec();
+        changed[bit / 8] ^= 1 << (bit % 8);
+        assert!(Generations::proven(&trusted, &changed.into()).is_err(), "bit {bit}");
+    }
+}
+
+fn trusting(signers: &Signers, checkpoint: TrustedCheckpoint) -> TrustedCluster {
+    let keys = Keys::public_only(signers.public.clone()).trusting(checkpoint);
+    TrustedCluster { cluster_id: CLUSTER, members: FIRST.map(NodeId).into(), keys }
+}
+
+#[test]
+fn a_replica_that_once_was_the_only_voter_proves_nothing_but_the_checkpoint() {
+    let signers = Signers::new(6);
+    let alone = signers.succession([1, 2, 3], &[1], Sequence(8));
+    let genuine = [alone.clone(), signers.succession([1], &SECOND, Sequence(20))];
+    let proven = |chain: &[Succession], checkpoint| {
+        Generations::proven(&trusting(&signers, checkpoint), &encode_chain(chain))
+    };
+    let checkpoint = proven(&genuine, TrustedCheckpoint::default()).unwrap().latest().checkpoint();
+    assert_eq!((checkpoint.index, checkpoint.min_faults), (Index(20), 1));
+    let joiner = signers.generations();
+    let joiner = Generations::new(
+        CLUSTER,
+        Configuration::without_addresses(FIRST.map(NodeId)),
+        joiner.keys.trusting(checkpoint),
+    );
+    assert!(proven(&genuine, checkpoint).is_ok() && joiner.check_chain(&genuine).is_ok());
+
+    let forged = |sequence| vec![alone.clone(), signers.succession([1], &THIRD, Sequence(sequence))];
+    let detour = vec![alone.clone(), signers.succession([1], &[1], Sequence(9)), genuine[1].clone()];
+    for chain in [forged(19), forged(20), forged(21), detour] {
+        assert!(proven(&chain, checkpoint).is_err() && joiner.check_chain(&chain).is_err(), "{chain:?}");
+    }
+    assert!(joiner.check_chain(&[alone]).is_err(), "it ends before the checkpoint");
+    let earlier = TrustedCheckpoint { min_faults: 1, ..TrustedCheckpoint::default() };
+    assert!(proven(&genuine, earlier).is_err(), "nothing tells it from a forgery");
+}
+
+#[test]
+fn a_replica_that_joins_takes_nothing_but_the_chain_from_members_before_its_checkpoint() {
+    let alone = Signers::new(1);
+    let grown = Signers::new(4).succession([1], &FIRST, Sequence(8));
+    let joiner = alone.generations();
+    joiner.trust(alone.generations().add(grown.clone()).checkpoint());
+    let checker = Checker::new(joiner.clone(), &Options::default());
+    let check = |message| checker.check(NodeId(1), message).unwrap().into_inner();
+
+    let far_ahead = Message::Stable(alone.stable(Sequence(1 << 30), Digest([1; 32])));
+    assert!(
+        matches!(check(far_ahead), Message::Successors(chain) if chain.is_empty()),
+        "it asks for the chain"
+    );
+    assert!(matches!(check(Message::Members(vec![grown.clone()])), Message::Members(_)));
+    joiner.add(grown);
+    let genuine = Message::Stable(Signers::new(4).stable(Sequence(16), Digest([1; 32])));
+    assert!(matches!(check(genuine), Message::Stable(_)));
+}

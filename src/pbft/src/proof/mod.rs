@@ -1,0 +1,18 @@
+//! What proves a statement: signatures, thresholds and certificates (TOCS §4.1), and the check of everything that
+//! arrives.
+
+mod certificate;
+mod check;
+mod configuration;
+mod quorum;
+mod signing;
+mod verified;
+
+pub(crate) use certificate::{are_distinct_members, check_pre_prepare, require};
+pub use check::Checker;
+pub(crate) use configuration::digest_of;
+pub use configuration::{Generation, Generations};
+pub(super) use configuration::{encode_chain, extend_history};
+pub use quorum::Quorum;
+pub(crate) use quorum::most_faulty;
+pub use signing::{Signer, Verifier};

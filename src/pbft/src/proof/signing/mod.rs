@@ -1,0 +1,195 @@
+//! Signatures and digests.
+//!
+//! A signature covers the domain, the cluster's id, the kind of statement and the statement's complete canonical
+//! encoding, or the hash of a long one. So it is invalid for another cluster, for another kind of statement, and for a
+//! statement that differs in a single bit.
+
+use std::fmt;
+
+use bytes::{BufMut, BytesMut};
+use consensusctl_core::{Digest, Encode, Keys, NodeId, PublicKey, Signature};
+use sha2::{Digest as _, Sha256};
+
+use super::verified::Verified;
+use crate::message::{
+    Batch, Checkpoint, Commit, NewView, PrePrepare, Prepare, Reply, Request, Signed, Statement, Status,
+    ViewChange,
+};
+
+/// The prefix of everything that is signed. The number changes when the meaning of any statement changes.
+const DOMAIN: &[u8] = b"consensusctl pbft 2";
+/// The prefix of the digest of a request.
+const REQUEST_DOMAIN: &[u8] = b"consensusctl pbft request 1";
+/// The prefix of the digest of a batch.
+const BATCH_DOMAIN: &[u8] = b"consensusctl pbft batch 1";
+
+macro_rules! statements {
+    ($($name:ident = $kind:literal by $signer:ident),+ $(,)?) => {$(
+        impl Statement for $name {
+            const KIND: u8 = $kind;
+
+            fn signer(&self) -> NodeId {
+                self.$signer
+            }
+        }
+    )+};
+}
+
+statements! {
+    Request = 1 by client,
+    PrePrepare = 2 by replica,
+    Prepare = 3 by replica,
+    Commit = 4 by replica,
+    Reply = 5 by replica,
+    Checkpoint = 6 by replica,
+    ViewChange = 7 by replica,
+    NewView = 8 by replica,
+    Status = 9 by replica,
+}
+
+/// A statement that is longer than this is hashed before it is signed. Ed25519 hashes what it signs as well, and does so
+/// twice, with a function that takes several times as long.
+const LONG: usize = 1024;
+
+/// Marks the kind of a long statement, of which the hash follows.
+const HASHED: u8 = 0x80;
+
+/// The bytes that a signature of `body` covers.
+fn signed_bytes<T: Statement>(cluster_id: u64, body: &T) -> BytesMut {
+    // Enough for most statements, so that the buffer does not grow step by step.
+    let mut bytes = BytesMut::with_capacity(512);
+    bytes.put_slice(DOMAIN);
+    bytes.put_u64_le(cluster_id);
+    let kind = bytes.len();
+    bytes.put_u8(T::KIND);
+    body.encode(&mut bytes);
+    if bytes.len() - kind > LONG {
+        let hash = Sha256::digest(&bytes[kind..]);
+        bytes.truncate(kind);
+        bytes.put_u8(T::KIND | HASHED);
+        bytes.put_slice(&hash);
+    }
+    bytes
+}
+
+/// Signs the statements of one replica or client. Equal statements get equal signatures, so repeating a statement does
+/// not make a new one.
+#[derive(Clone)]
+pub struct Signer {
+    id: NodeId,
+    cluster_id: u64,
+    keys: Keys,
+}
+
+impl Signer {
+    /// Signs for `id` with the secret key of `keys`, which must have one.
+    pub fn new(id: NodeId, cluster_id: u64, keys: &Keys) -> Self {
+        assert!(keys.secret().is_some(), "every participant in PBFT has a secret key");
+        Self { id, cluster_id, keys: keys.clone() }
+    }
+
+    /// The replica or client whose statements it signs.
+    pub fn id(&self) -> NodeId {
+        self.id
+    }
+
+    /// Signs a statement, which must name this signer.
+    pub fn sign<T: Statement>(&self, body: T) -> Signed<T> {
+        assert_eq!(body.signer(), self.id, "a statement is signed by the signer that it names");
+        let signature = self.keys.sign(&signed_bytes(self.cluster_id, &body));
+        let signature = signature.expect("`new` checked that there is a secret key");
+        Signed { body, signature }
+    }
+}
+
+impl fmt::Debug for Signer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the signer of {}", self.id)
+    }
+}
+
+/// Checks signatures. Cheap to clone, and all clones share the set of known signatures.
+#[derive(Clone, Debug)]
+pub struct Verifier {
+    cluster_id: u64,
+    keys: Keys,
+    verified: Verified,
+}
+
+impl Verifier {
+    /// Checks with the public keys of `keys`.
+    pub fn new(cluster_id: u64, keys: Keys) -> Self {
+        Self { cluster_id, keys, verified: Verified::default() }
+    }
+
+    /// Whether there is a public key for this id.
+    pub fn knows(&self, id: NodeId) -> bool {
+        self.keys.public(id).is_some()
+    }
+
+    /// The public key of a replica or client.
+    pub fn key(&self, id: NodeId) -> Option<&PublicKey> {
+        self.keys.public(id)
+    }
+
+    /// Whether the signature is valid. It is not if there is no public key for the signer.
+    pub fn verify<T: Statement>(&self, signed: &Signed<T>) -> bool {
+        self.verify_bytes(
+            signed.body.signer(),
+            &signed_bytes(self.cluster_id, &signed.body),
+            &signed.signature,
+        )
+    }
+
+    /// Like [`verify`](Self::verify), for statements that occur again as parts of others (requests, and the parts of
+    /// certificates). Once a signature has been found valid, the next check costs only a hash. The result is the same.
+    pub fn verify_once<T: Statement>(&self, signed: &Signed<T>) -> bool {
+        let id = signed.body.signer();
+        let bytes = signed_bytes(self.cluster_id, &signed.body);
+        let name = Sha256::new()
+            .chain_update(id.0.to_le_bytes())
+            .chain_update(signed.signature.0)
+            .chain_update(&bytes)
+            .finalize()
+            .into();
+        self.verified.contains(&name)
+            || self.verify_bytes(id, &bytes, &signed.signature) && self.verified.insert(name)
+    }
+
+    fn verify_bytes(&self, signer: NodeId, bytes: &[u8], signature: &Signature) -> bool {
+        self.keys.verify(signer, bytes, signature)
+    }
+
+    /// The number of signatures that were actually checked.
+    #[cfg(test)]
+    pub(crate) fn checks(&self) -> u64 {
+        self.keys.uses().verifications
+    }
+}
+
+impl Signed<Request> {
+    /// Identifies the request, including its signature: the same content with another signature is another request.
+    pub fn digest(&self) -> Digest {
+        Digest(Sha256::new().chain_update(REQUEST_DOMAIN).chain_update(self.to_bytes()).finalize().into())
+    }
+}
+
+impl Batch {
+    /// Identifies the batch by the digests of its requests, in order. The digest of [`Batch::default`] is that of the
+    /// null request.
+    pub fn digest(&self) -> Digest {
+        let mut hash = Sha256::new().chain_update(BATCH_DOMAIN);
+        for request in &self.0 {
+            hash.update(request.digest().0);
+        }
+        Digest(hash.finalize().into())
+    }
+
+    /// Whether it contains no requests: the null request.
+    pub fn is_null(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests;

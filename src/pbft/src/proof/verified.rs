@@ -1,0 +1,76 @@
+//! A cache of valid signatures. A NEW-VIEW repeats most of what a replica has already seen.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The number of signatures in one generation; two generations are kept. A NEW-VIEW of seven replicas with the default
+/// window has at most 6,500. The others are for requests, which arrive from the client, from each relaying backup and
+/// in a batch.
+const GENERATION: usize = 32_768;
+
+/// A set of SHA-256 hashes that forgets the oldest ones. It has at most twice [`GENERATION`] entries, and contains
+/// every hash that was used in this generation or the previous one. Only valid signatures are added. So an attacker who
+/// fills the set only causes others to be checked again.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Verified(Arc<Mutex<Generations>>);
+
+#[derive(Debug, Default)]
+struct Generations {
+    young: BTreeSet<[u8; 32]>,
+    old: BTreeSet<[u8; 32]>,
+}
+
+impl Verified {
+    /// Whether the signature with this hash is known to be valid.
+    pub(crate) fn contains(&self, name: &[u8; 32]) -> bool {
+        let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if names.young.contains(name) {
+            return true;
+        }
+        let known = names.old.contains(name);
+        if known {
+            names.insert(*name);
+        }
+        known
+    }
+
+    /// Adds the hash of a valid signature. Always returns `true`.
+    pub(crate) fn insert(&self, name: [u8; 32]) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(name);
+        true
+    }
+}
+
+impl Generations {
+    fn insert(&mut self, name: [u8; 32]) {
+        if self.young.len() >= GENERATION {
+            self.old = std::mem::take(&mut self.young);
+        }
+        self.young.insert(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(number: u64) -> [u8; 32] {
+        let mut name = [0; 32];
+        name[..8].copy_from_slice(&number.to_le_bytes());
+        name
+    }
+
+    #[test]
+    fn unused_entries_are_forgotten() {
+        let verified = Verified::default();
+        verified.insert(name(0));
+        verified.insert(name(1));
+        for number in 2..3 * GENERATION as u64 {
+            verified.insert(name(number));
+            assert!(verified.contains(&name(0)), "in constant use");
+        }
+        assert!(!verified.contains(&name(1)), "unused for two generations");
+        let names = verified.0.lock().unwrap();
+        assert!(names.young.len() + names.old.len() <= 2 * GENERATION);
+    }
+}

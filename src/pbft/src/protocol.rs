@@ -1,0 +1,223 @@
+//! [`Pbft`]: the protocol as the rest of the crate sees it. It consists of the honest replica and, if it was told to
+//! misbehave, the adversary around it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consensusctl_core::{
+    Answers, Behaviour, Checked, Configuration, Digest, Encode, Founder, Input, InvalidOption, Judgement,
+    Misbehaviour, NodeId, Output, Proofs, Protocol, ProvenMembers, RecoverError, Recovered, Refused, Remains,
+    Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster,
+};
+
+use crate::adversary;
+use crate::adversary::{Adversary, BEHAVIOURS};
+use crate::evidence::judge_bytes;
+use crate::message::{Checkpoint, Message, Stable, View, largest_record};
+use crate::options::Options;
+use crate::proof::{Checker, Generations, Quorum, Signer, encode_chain, most_faulty};
+use crate::replica::Replica;
+use crate::state::context::Context;
+use crate::state::record::Record;
+
+/// A PBFT replica, which can be made to lie.
+#[derive(Debug)]
+pub struct Pbft {
+    replica: Replica,
+    adversary: Option<Adversary>,
+}
+
+impl Pbft {
+    /// The honest replica.
+    pub fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// The view that it is in, or wants to enter.
+    pub fn view(&self) -> View {
+        self.replica.view()
+    }
+
+    /// Whether it is the primary of a view that is installed.
+    pub fn is_primary(&self) -> bool {
+        self.replica.is_primary()
+    }
+}
+
+impl Protocol for Pbft {
+    type Message = Message;
+    type Record = Record;
+    type Options = Options;
+    type Checker = Checker;
+
+    const NAME: &'static str = "pbft";
+    const EPOCH: &'static str = "view";
+    const INDEX: &'static str = "sequence";
+    const MEMBERS_CHANGE: bool = true;
+    const ANSWERS: Answers = Answers::ByVote;
+    const BEHAVIOURS: &'static [Behaviour] = BEHAVIOURS;
+
+    fn recover(setup: Setup<Self>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
+        Ok(Self { replica: Replica::recover(&setup, recovered)?, adversary: None })
+    }
+
+    fn founding_records(founder: &Founder, snapshot: &SnapshotMeta) -> Vec<Record> {
+        let signer = Signer::new(founder.id, founder.cluster_id, &founder.keys);
+        let checkpoint = Checkpoint {
+            sequence: snapshot.index.into(),
+            digest: snapshot.digest,
+            configuration: Digest::default(),
+            replica: founder.id,
+        };
+        let checkpoint = signer.sign(checkpoint);
+        // Several members complete the proof when they first hear from each other, as after any restart.
+        let members: Vec<NodeId> = snapshot.configuration.ids().collect();
+        vec![
+            Stable::of(&Quorum::new(&members), [&checkpoint])
+                .map_or(Record::Checkpoint(checkpoint), Record::Stable),
+        ]
+    }
+
+    fn salvage(
+        trusted: &TrustedCluster,
+        remains: Vec<Remains<Record>>,
+    ) -> Vec<Result<Salvaged, RecoverError>> {
+        crate::replica::salvage(trusted, remains)
+    }
+
+    fn check_options(options: &Options) -> Result<(), InvalidOption> {
+        options.validate()
+    }
+
+    fn largest_record(options: &Options, members: usize) -> u64 {
+        largest_record(options, members) as u64
+    }
+
+    fn most_liars(members: usize) -> usize {
+        most_faulty(members)
+    }
+
+    fn checker(&self) -> Checker {
+        let Context { generations, options, .. } = self.replica.context();
+        Checker::new(generations.clone(), options)
+    }
+
+    fn check(checker: &Checker, from: NodeId, message: Message) -> Result<Checked<Message>, Refused> {
+        checker.check(from, message)
+    }
+
+    fn handle(&mut self, now: Time, input: Input<Message>, out: &mut Output<Self>) {
+        let Some(adversary) = &mut self.adversary else { return self.replica.handle(now, input, out) };
+        let before = out.messages.len();
+        let mut asides = Vec::new();
+        adversary.update(now, self.replica.view());
+        if let Input::Message { from, message } = &input {
+            adversary.observe(*from, message.get(), &mut asides);
+        }
+        if adversary.delivers(&input) {
+            self.replica.handle(now, input, out);
+        }
+        adversary.update(now, self.replica.view());
+        adversary.set_members(&self.replica.context().quorum);
+        let honest = out.messages.split_off(before);
+        adversary.tamper(honest, &mut out.messages);
+        adversary.on_timeout(&mut out.messages);
+        out.messages.append(&mut asides);
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        let adversary = self.adversary.as_ref().and_then(Adversary::deadline);
+        self.replica.deadline().into_iter().chain(adversary).min()
+    }
+
+    fn note_refused(&mut self, now: Time, from: NodeId, count: u64) {
+        self.replica.note_refused(now, from, count);
+    }
+
+    fn describe_event(event: &TraceEvent) -> String {
+        match event {
+            TraceEvent::Became { role: Role::Leader, epoch, why } => {
+                format!("is the primary of view {}: {why}", View::from(*epoch))
+            }
+            TraceEvent::Became { role: Role::Follower, epoch, why } => {
+                format!("is a backup in view {}: {why}", View::from(*epoch))
+            }
+            TraceEvent::Became { epoch, why, .. } => format!("wants view {}: {why}", View::from(*epoch)),
+            TraceEvent::Follows { leader, epoch } => {
+                format!("the primary of view {} is node {leader}", View::from(*epoch))
+            }
+            other => other.describe(Self::EPOCH, "sequence number"),
+        }
+    }
+
+    fn show_epoch(epoch: u64) -> String {
+        View(epoch).to_string()
+    }
+
+    fn configuration(&self) -> &Arc<Configuration> {
+        &self.replica.context().configuration
+    }
+
+    fn status(&self) -> Status {
+        self.replica.status()
+    }
+
+    fn evidence(&self) -> Proofs {
+        let pieces = self.replica.evidence().map(Encode::to_bytes).collect();
+        let lie = self.adversary.as_ref().and_then(Adversary::history);
+        let members = lie
+            .map_or_else(|| self.replica.context().generations.to_bytes(), |history| encode_chain(&history));
+        Proofs { pieces, members }
+    }
+
+    fn proven_members(trusted: &TrustedCluster, members: &Bytes) -> Result<ProvenMembers, String> {
+        let latest = Generations::proven(trusted, members)?.latest();
+        Ok(ProvenMembers {
+            configuration: Configuration::clone(&latest.configuration),
+            checkpoint: latest.checkpoint(),
+        })
+    }
+
+    fn judge_evidence(trusted: &TrustedCluster, members: &Bytes, piece: &Bytes) -> Result<Judgement, String> {
+        judge_bytes(trusted, members, piece)
+    }
+
+    fn check_misbehaviour(misbehaviour: &Misbehaviour) -> Result<(), String> {
+        adversary::check(misbehaviour)
+    }
+
+    fn misbehave(&mut self, misbehaviour: Option<Misbehaviour>) -> Result<(), String> {
+        let Context { signer, quorum, options, generations, .. } = self.replica.context();
+        let adversary = |misbehaviour: Misbehaviour| {
+            Adversary::new(&misbehaviour, signer.clone(), quorum.clone(), options.clone())
+                .map(|adversary| adversary.knowing(generations.clone()))
+        };
+        self.adversary = misbehaviour.map(adversary).transpose()?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::{Epoch, Index};
+
+    use super::*;
+
+    #[test]
+    fn events_are_described_in_the_terms_of_pbft() {
+        let became = |role| Pbft::describe_event(&TraceEvent::Became { role, epoch: Epoch(2), why: "why" });
+        assert_eq!(became(Role::Candidate), "wants view 2: why");
+        assert_eq!(became(Role::Leader), "is the primary of view 2: why");
+        assert_eq!(became(Role::Follower), "is a backup in view 2: why");
+        let follows = TraceEvent::Follows { leader: NodeId(3), epoch: Epoch(2) };
+        assert_eq!(Pbft::describe_event(&follows), "the primary of view 2 is node 3");
+        let noted = TraceEvent::Noted { what: "took a snapshot", index: Index(8) };
+        assert_eq!(Pbft::describe_event(&noted), "took a snapshot at sequence number 8");
+        let what = "two PREPAREs for view 0, sequence 3".to_owned();
+        let convicted = TraceEvent::Convicted { liar: NodeId(1), from: NodeId(4), what };
+        assert_eq!(
+            Pbft::describe_event(&convicted),
+            "node 1 is convicted: it signed two PREPAREs for view 0, sequence 3 (proof from node 4)"
+        );
+    }
+}

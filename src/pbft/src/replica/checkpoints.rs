@@ -1,0 +1,93 @@
+//! Checkpoints: connects them with the slots, the other replicas, and the state transfer.
+
+use consensusctl_core::{Digest, SnapshotMeta};
+
+use super::Replica;
+use crate::message::{Checkpoint, Sequence, Signed, Stable};
+use crate::state::context::Out;
+use crate::state::observers::Symptom;
+
+impl Replica {
+    /// The digest of a checkpoint of this replica's own state is ready.
+    pub(super) fn on_checkpointed(&mut self, sequence: Sequence, digest: Digest, out: &mut Out) {
+        if sequence > self.ordering.executed() {
+            return; // The state was discarded by a repair.
+        }
+        self.checkpoints.on_computed(sequence, digest, &mut self.ctx, out);
+        if sequence <= self.checkpoints.low_water_mark() {
+            self.compare_with_stable(out);
+        } else if let Some(stable) = self.checkpoints.confirmed(sequence, &self.ctx) {
+            self.follow_stable(stable, out);
+        }
+    }
+
+    pub(super) fn on_checkpoint(&mut self, checkpoint: Signed<Checkpoint>, out: &mut Out) {
+        if checkpoint.body.replica != self.ctx.id
+            && let Some(stable) = self.checkpoints.on_checkpoint(checkpoint, &self.ctx)
+        {
+            self.follow_stable(stable, out);
+        }
+    }
+
+    /// Handles the proof of a stable checkpoint. While the disk is behind, the window does not move, which bounds
+    /// everything that is kept. The others send the proof again.
+    pub(super) fn follow_stable(&mut self, stable: Stable, out: &mut Out) {
+        if !self.ctx.disk.is_behind() {
+            self.become_stable(stable, out);
+        }
+    }
+
+    /// A checkpoint is stable: moves the water marks and discards what is below them, except for what replicas that are
+    /// behind still need.
+    pub(super) fn become_stable(&mut self, stable: Stable, out: &mut Out) {
+        let (sequence, previous) = (stable.sequence(), self.checkpoints.low_water_mark());
+        // If it names members that this replica does not know, it first has to learn about them.
+        let is_known = stable.configuration() == Some(self.ctx.configuration_digest(sequence));
+        if sequence <= previous || !is_known {
+            return;
+        }
+        let needs = self.peers.needs(&(self.checkpoints.kept()..previous), &self.ctx);
+        let kept = self.ordering.keep_from(&needs, previous);
+        let proof = stable.clone();
+        for id in self.checkpoints.become_stable(stable, kept, &needs, &mut self.ctx, out) {
+            self.suspicions.suspect(id, Symptom::WrongCheckpoint, &self.ctx);
+        }
+        self.compare_with_stable(out);
+        self.forget_slots();
+        self.ordering.propose_above(sequence);
+        self.follow_successor(&proof, out);
+        self.consider_transfer(out);
+    }
+
+    /// Compares this replica's own state with the stable one if both are known, and replaces it if it is wrong.
+    fn compare_with_stable(&mut self, out: &mut Out) {
+        if self.checkpoints.is_state_wrong(&mut self.ctx, out) {
+            self.consider_transfer(out);
+        }
+    }
+
+    /// A stable state is on disk: the log needs nothing below it, except for what is written again here.
+    pub(super) fn on_saved(&mut self, meta: SnapshotMeta, out: &mut Out) {
+        if self.checkpoints.on_saved(meta, out) {
+            self.retain_needed(out);
+        }
+        // Enough may have been written in the meantime for the next one.
+        self.compare_with_stable(out);
+    }
+
+    /// Lets the log delete everything that is needed neither for a slot above the saved state nor to keep this replica
+    /// from contradicting itself. The view and the proofs are written again at the end of the log, so that they never
+    /// hold back old segments. All of this together may be large, so it waits while the disk is behind.
+    pub(super) fn retain_needed(&mut self, out: &mut Out) {
+        self.ctx.disk.retention_due = self.ctx.disk.is_behind();
+        if self.ctx.disk.retention_due {
+            return;
+        }
+        let first = self.ctx.disk.last().next();
+        self.views.write_again(&mut self.ctx, out);
+        self.checkpoints.write_again(&mut self.ctx, out);
+        self.detector.write_again(&mut self.ctx, out);
+        let needed = self.ctx.disk.saved(self.checkpoints.saved());
+        out.retain_from = Some(needed.map_or(first, |needed| needed.min(first)));
+    }
+}

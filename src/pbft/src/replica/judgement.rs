@@ -1,0 +1,134 @@
+//! How a replica judges the others: when it leaves the primary, and what clients report about answers.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core::{RequestId, Time};
+
+use super::Replica;
+use crate::message::Reply;
+use crate::state::context::{Handled, Out};
+use crate::state::observers::Symptom;
+
+/// For how many request timers a replica that is behind catches up before it blames the primary.
+const CATCH_UP_TIMEOUTS: u32 = 2;
+
+/// The request timer.
+impl Replica {
+    /// Updates whether this replica can judge the primary. If it does not hear a quorum, or is catching up, it cannot
+    /// know whether the primary does its work: it would leave the view on its own for nothing, and its requests may
+    /// already be executed. If its disk is far behind, it can neither judge nor vote. If its window is full of decided
+    /// slots that its store has not executed, it waits for the store and not for the primary. But a replica that merely
+    /// lacks messages does judge: a lying primary may be withholding them, and the view change needs its vote. It only
+    /// catches up once before: the others may have executed the request that it is waiting for. It also judges after
+    /// the last slot of its members: some of them may need a view change to get there, and so to prove who the next ones are.
+    pub(super) fn update_judgement(&mut self) {
+        let executed = self.ordering.executed();
+        let can = self.views.is_active()
+            && self.ctx.is_voter()
+            && !self.ctx.disk.is_behind()
+            && self.peers.hears_a_quorum(&self.ctx)
+            && !self.transfer.is_active()
+            && self.checkpoints.diverged().is_none()
+            && (executed < self.high_water_mark() || self.ordering.applied() == executed);
+        self.pace.judge(can, executed, self.ctx.now);
+    }
+
+    /// When this backup became able to judge the primary of its view.
+    fn judges_since(&self) -> Option<Time> {
+        self.pace.judges_since().filter(|_| self.views.is_active() && !self.is_primary())
+    }
+
+    /// When the oldest request has waited too long, so that this backup asks for another primary.
+    pub(super) fn request_deadline(&self) -> Option<Time> {
+        let since = self.pool.oldest()?.max(self.judges_since()?);
+        Some(since + self.request_timeout())
+    }
+
+    /// The ticket of the oldest request, and how long it may wait, if this replica judges the primary. Used by the
+    /// simulator.
+    pub(crate) fn timed_request(&self) -> Option<(u64, Duration)> {
+        self.judges_since()?;
+        Some((self.pool.oldest_ticket()?, self.request_timeout()))
+    }
+
+    /// How long a request may wait. This grows with each view change, until a view serves requests in time.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.views.request_timeout(&self.ctx.options)
+    }
+
+    /// Whether all requests are served in good time: none has been waiting for half of the initial timer. Used by the
+    /// simulator.
+    pub(crate) fn serves_in_time(&self) -> bool {
+        let waited = self.pool.oldest().map_or(Duration::ZERO, |since| self.ctx.now.since(since));
+        self.views.is_active() && !self.transfer.is_active() && waited < self.ctx.options.request_timer() / 2
+    }
+
+    pub(super) fn on_request_timer(&mut self, out: &mut Out) {
+        if self.request_deadline().is_some_and(|deadline| deadline <= self.ctx.now) {
+            let is_behind = self.peers.is_behind(self.ordering.executed(), &self.ctx);
+            let until = self.ctx.now + self.request_timeout() * CATCH_UP_TIMEOUTS;
+            if is_behind && self.pace.catch_up_first(self.peers.settled(&self.ctx), until) {
+                return;
+            }
+            let doubtful = self.pool.doubt_oldest();
+            if !doubtful.is_empty() {
+                out.recall.extend(doubtful);
+                return;
+            }
+            let others = self.pool.oldest().is_some_and(|since| self.pace.decided_since(since));
+            let what = if others {
+                Symptom::Censors
+            } else if self.peers.hears(self.primary(), &self.ctx) {
+                Symptom::LeavesOut
+            } else {
+                Symptom::Stalls
+            };
+            self.suspicions.suspect(self.primary(), what, &self.ctx);
+            self.start_view_change(self.view().next(), "a request was not ordered in time", out);
+        }
+    }
+}
+
+/// The pace of the primary.
+impl Replica {
+    /// Counts the time during which the primary had room for another slot and could be judged.
+    pub(super) fn count_room(&mut self) {
+        let room = self.pace.count_room(self.ordering.executed(), &self.position(), &self.ctx);
+        self.pool.add_room(room);
+    }
+
+    /// Whether the primary is slower than allowed, as far as this replica can judge.
+    pub(crate) fn is_primary_slow(&self) -> bool {
+        self.pace.is_primary_slow(&self.position(), &self.ctx)
+    }
+
+    /// Asks for the next view if the primary is slower than allowed.
+    pub(super) fn judge_pace(&mut self, out: &mut Out) {
+        self.pace.forget_replaced(&self.ctx);
+        if self.is_primary_slow() {
+            self.suspicions.suspect(self.primary(), Symptom::SlowPrimary, &self.ctx);
+            self.start_view_change(self.view().next(), "the primary is too slow", out);
+        }
+    }
+}
+
+/// Disputed answers.
+impl Replica {
+    /// A client disputes a REPLY from another replica: asks the store about the results.
+    pub(super) fn on_disputed(&mut self, reply: &Reply, out: &mut Out) -> Handled {
+        let asked = if reply.replica == self.ctx.id { Vec::new() } else { self.disputes.insert(reply) };
+        if asked.is_empty() {
+            return Err("it is this replica's own, it has no answers, or too many disputes are open");
+        }
+        out.recall.extend(asked);
+        Ok(())
+    }
+
+    /// The store reports the result of a command.
+    pub(super) fn settle_disputes(&mut self, id: RequestId, executed: Option<&Bytes>) {
+        for replica in self.disputes.settle(id, executed) {
+            self.suspicions.suspect(replica, Symptom::WrongReply, &self.ctx);
+        }
+    }
+}

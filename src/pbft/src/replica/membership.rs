@@ -1,0 +1,145 @@
+//! Changes of the members: how one generation follows another.
+//!
+//! An ordered command changes the members, if the operator has signed it ([`configuration_after`]). The slot that
+//! contains it is the last one of the present members: replicas execute nothing after it until a quorum of them has signed
+//! the state there, together with the new configuration. This is the proof with which the next generation begins. It starts
+//! in a view of its own, with the state at that slot and nothing else.
+//!
+//! [`configuration_after`]: crate::proof::Generations::configuration_after
+//!
+//! # Invariants
+//!
+//! 1. All honest replicas end a generation at the same slot with the same state and the same next members. The slot has
+//!    only one batch, and each replica judges the command in it in the same way.
+//! 2. No replica executes a slot above that one unless the next members have ordered it. What the former members have
+//!    ordered there is void, even if it was committed.
+//! 3. Two generations never work at the same time on what comes next: an honest replica votes in the next one only with the
+//!    proof, and from then on no longer in the former one.
+//!
+//! A replica that missed the change is told about it, with all proofs since the last members that it knows. It needs no
+//! other information, and cannot be deceived about them unless more than f former members of a generation lie.
+
+use consensusctl_core::{ClientOutput, Configuration, Index, Lsn, NodeId, TraceEvent};
+
+use super::Replica;
+use crate::message::{FetchMembers, Message, Sequence, Stable, Status, Succession, View, succession_size};
+use crate::state::context::{Handled, Out};
+
+/// The approximate maximum size of the changes in one message: thousands of them. They must travel together, because
+/// whoever knows only a part of them may know only members that are gone, and could not ask for the rest.
+const CHANGES_BYTES: usize = 32 * 1024 * 1024;
+
+impl Replica {
+    /// The present members have ended with a stable checkpoint: the next ones take over.
+    pub(super) fn follow_successor(&mut self, stable: &Stable, out: &mut Out) {
+        let ends = |next: &Configuration| stable.sequence() == next.index.into();
+        if let Some(next) = self.ctx.successor.as_deref().filter(|next| ends(next)) {
+            let next = Succession { configuration: next.clone(), stable: stable.clone() };
+            self.begin_generation(next, out);
+        }
+    }
+
+    fn begin_generation(&mut self, next: Succession, out: &mut Out) {
+        let (after, stable) = (next.stable.sequence(), next.stable.clone());
+        let former = self.ctx.generations.latest();
+        let lsn = self.ctx.write(crate::state::record::Record::Members(next.clone()), out);
+        self.ctx.begin_generation(next);
+        out.trace.push(TraceEvent::Noted { what: "the members have changed", index: Index(after.0) });
+        let first = (View::first_after(after), lsn);
+        self.views.begin_generation(first, "the members have changed", &self.ctx, out);
+        for void in self.ordering.begin_generation(after) {
+            self.pool.take_back(&void);
+        }
+        let latest = self.ctx.generations.latest();
+        self.pool.retain_clients(|id| latest.verifier.key(id) == former.verifier.key(id));
+        self.checkpoints.begin_generation(after);
+        let is_new = |id: &NodeId| latest.verifier.key(*id) != former.verifier.key(*id);
+        let new: Vec<NodeId> = self.ctx.others().filter(is_new).collect();
+        self.peers.begin_generation(&new, &self.ctx);
+        self.pace.on_left(self.ctx.quorum.weak());
+        self.detector.begin_generation(after);
+        // The former members know whom they have invited.
+        for id in new.into_iter().filter(|_| former.quorum.contains(self.ctx.id)) {
+            self.introduce_members(id, Index::ZERO, out);
+        }
+        self.become_stable(stable, out);
+        self.pool.restart(self.ctx.now);
+        let mut wanted = ClientOutput::default();
+        self.client.follow_members(self.ctx.now, &mut wanted);
+        self.carry_out(wanted, out);
+        self.relay_all(out);
+    }
+
+    /// Another replica has sent later generations, or only shown that there are some: then this one asks for them.
+    pub(super) fn on_successors(
+        &mut self,
+        from: NodeId,
+        successors: Vec<Succession>,
+        out: &mut Out,
+    ) -> Handled {
+        if successors.is_empty() {
+            let pause = self.ctx.options.status_interval();
+            if self.asked_members.is_none_or(|asked| self.ctx.now.since(asked) >= pause) {
+                self.asked_members = Some(self.ctx.now);
+                let fetch = FetchMembers { after: self.ctx.configuration.index.into() };
+                self.ctx.send(from, Message::FetchMembers(fetch), Lsn::ZERO, out);
+            }
+            return Ok(());
+        }
+        for next in successors {
+            if next.configuration.index <= self.ctx.configuration.index {
+                continue;
+            }
+            if self.ctx.disk.is_behind() {
+                return Err("the disk does not keep up");
+            }
+            self.begin_generation(next, out);
+        }
+        Ok(())
+    }
+
+    /// Sends the generations that a replica or client lacks.
+    pub(super) fn on_fetch_members(&mut self, from: NodeId, fetch: FetchMembers, out: &mut Out) -> Handled {
+        let later = self.changes_after(fetch.after);
+        if later.is_empty() {
+            return Err("there are no later members");
+        }
+        self.ctx.send(from, Message::Members(later), self.views.lsn(), out);
+        Ok(())
+    }
+
+    fn changes_after(&self, known: Sequence) -> Vec<Succession> {
+        let mut room = CHANGES_BYTES;
+        let mut later = self.ctx.generations.later_than(known);
+        let fitting = later.iter().take_while(|next| {
+            let size = succession_size(next);
+            let fits = size <= room;
+            room = room.saturating_sub(size);
+            fits
+        });
+        let count = fitting.count();
+        later.truncate(count);
+        later
+    }
+
+    /// Tells a replica about the members that took over after `known`.
+    fn introduce_members(&self, to: NodeId, known: Index, out: &mut Out) {
+        let later = self.changes_after(known.into());
+        if !later.is_empty() {
+            self.ctx.send(to, Message::Successors(later), Lsn::ZERO, out);
+        }
+    }
+
+    /// Tells a replica about the present members if its STATUS shows that it does not know them.
+    pub(super) fn help_with_members(&self, status: &Status, out: &mut Out) {
+        self.introduce_members(status.replica, status.view.generation().into(), out);
+    }
+
+    /// Tells the members that were never heard about the present generation: a new one may know nobody.
+    pub(super) fn invite_silent_members(&self, out: &mut Out) {
+        if self.ctx.configuration.index > Index::ZERO && !self.ctx.is_recovering() {
+            let silent = self.peers.all().filter(|(_, status, _)| status.is_none());
+            silent.for_each(|(id, ..)| self.introduce_members(id, Index::ZERO, out));
+        }
+    }
+}

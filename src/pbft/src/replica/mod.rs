@@ -1,0 +1,335 @@
+//! [`Replica`]: its parts, and the dispatch of its inputs.
+//!
+//! Each part owns its state and sees only what the replica passes to it. The files in this folder connect the parts: a
+//! handler asks one part what a message leads to, and passes the answer on to the others.
+
+mod checkpoints;
+mod conviction;
+mod judgement;
+mod membership;
+mod ordering;
+mod recover;
+mod requests;
+mod resend;
+pub(crate) mod salvage;
+mod status;
+mod transfer;
+mod views;
+
+use consensusctl_core::{Checked, Input, Message as _, NodeId, Time, TraceEvent, VotingClient as _};
+pub(crate) use salvage::salvage;
+
+use crate::client::Client;
+use crate::evidence::{Detector, Evidence, Scope};
+use crate::message::{Message, Sequence, View};
+use crate::state::checkpoints::Checkpoints;
+use crate::state::context::{Context, Handled, Out, Position, Vote};
+use crate::state::observers::{Disputes, Pace, Suspicions};
+use crate::state::ordering::Ordering;
+use crate::state::peers::Peers;
+use crate::state::requests::Pool;
+use crate::state::transfer::StateTransfer;
+use crate::state::views::Views;
+
+/// An honest PBFT replica.
+#[derive(Debug)]
+pub struct Replica {
+    ctx: Context,
+    views: Views,
+    ordering: Ordering,
+    checkpoints: Checkpoints,
+    transfer: StateTransfer,
+    pool: Pool,
+    /// The client that acts for the callers of this node.
+    client: Client,
+    peers: Peers,
+    pace: Pace,
+    suspicions: Suspicions,
+    disputes: Disputes,
+    detector: Detector,
+    /// When this replica last asked for later members.
+    asked_members: Option<Time>,
+}
+
+impl Replica {
+    /// Handles one input and appends the results to `out`.
+    pub(crate) fn handle(&mut self, now: Time, input: Input<Message>, out: &mut Out) {
+        self.ctx.now = self.ctx.now.max(now);
+        self.count_room();
+        self.count_durable_votes(out);
+        match input {
+            Input::Message { from, message } => self.on_message(from, message, out),
+            Input::Propose(proposals) => self.on_propose(proposals, out),
+            Input::Read(ids) => Self::on_read(&ids, out),
+            Input::Timeout => {}
+            Input::Durable(lsn) => {
+                self.ctx.disk.on_durable(self.ctx.now, lsn);
+                self.count_durable_votes(out);
+                if self.ctx.disk.retention_due {
+                    self.retain_needed(out);
+                }
+            }
+            Input::Applied { index, outcomes } => self.on_applied(index, outcomes, out),
+            Input::Recalled(recalled) => self.on_recalled(recalled, out),
+            Input::Checkpointed { index, digest } => self.on_checkpointed(index.into(), digest, out),
+            Input::Saved(meta) => self.on_saved(meta, out),
+            Input::Piece(piece) => self.on_piece(piece, out),
+            Input::Install(progress) => self.on_install(progress, out),
+            Input::Storage(pressure) => self.ctx.disk.reported = pressure,
+            Input::TransferLeadership(to) => self.resign(to, out),
+        }
+        self.on_timers(out);
+        self.execute_decided(out);
+        self.transfer.drop_unneeded(self.ordering.executed(), out);
+        self.ask_for_more(out);
+        self.propose(out);
+        self.count_room();
+        self.assert_invariants();
+    }
+
+    /// Looks for contradictions in a message, and handles it.
+    fn on_message(&mut self, from: NodeId, message: Checked<Message>, out: &mut Out) {
+        if self.ctx.is_recovering() && !matches!(message.get(), Message::Members(_) | Message::Successors(_))
+        {
+            return;
+        }
+        self.peers.note_heard(from, &self.ctx);
+        let scope = Scope { views: &self.views, remembered: self.remembered() };
+        self.detector.observe(message.get(), &scope, &mut self.ctx, out);
+        let (kind, before) = (message.get().kind(), out.trace.len());
+        let handled = self.dispatch(from, message, out);
+        if let Err(why) = handled {
+            // The trace names the reason before its consequences.
+            out.trace.insert(before, TraceEvent::Ignored { from, kind, why });
+        }
+        self.suspicions.note_traffic(from, handled.is_err(), &self.ctx);
+    }
+
+    fn dispatch(&mut self, from: NodeId, message: Checked<Message>, out: &mut Out) -> Handled {
+        if matches!(message.get(), Message::Reply(_)) {
+            self.on_reply(from, message, out);
+            return Ok(());
+        }
+        match message.into_inner() {
+            Message::Request(request) => self.on_request(from, request, out),
+            Message::PrePrepare { pre_prepare, batch } => self.on_pre_prepare(from, pre_prepare, batch, out),
+            Message::Prepare(prepare) => self.on_prepare(&prepare, out),
+            Message::Commit(commit) => self.on_commit(from, &commit, out),
+            Message::Checkpoint(checkpoint) => {
+                self.on_checkpoint(checkpoint, out);
+                Ok(())
+            }
+            Message::Stable(stable) => {
+                self.follow_stable(stable, out);
+                Ok(())
+            }
+            Message::ViewChange(view_change) => self.on_view_change(view_change, out),
+            Message::NewView(new_view) => self.on_new_view(new_view, out),
+            Message::Status(status) => {
+                self.on_status(from, status.body, out);
+                Ok(())
+            }
+            Message::FetchBatch(fetch) => self.on_fetch_batch(from, fetch, out),
+            Message::Batch { sequence, batch } => self.on_batch(sequence, batch, out),
+            Message::FetchState(fetch) => self.on_fetch_state(from, fetch, out),
+            Message::State(state) => self.on_state(from, state, out),
+            Message::Disputed(reply) => self.on_disputed(&reply.body, out),
+            Message::Evidence(evidence) => self.detector.add(from, &evidence, &mut self.ctx, out),
+            Message::FetchMembers(fetch) => self.on_fetch_members(from, fetch, out),
+            Message::Members(successors) | Message::Successors(successors) => {
+                self.on_successors(from, successors, out)
+            }
+            Message::Reply(_) => Ok(()),
+        }
+    }
+
+    fn count_durable_votes(&mut self, out: &mut Out) {
+        while let Some(vote) = self.ctx.next_durable_vote() {
+            self.count_own_vote(&vote, out);
+        }
+    }
+
+    /// One of this replica's own votes is durable. It must not count earlier (contract invariant 1).
+    fn count_own_vote(&mut self, vote: &Vote, out: &mut Out) {
+        match vote {
+            Vote::PrePrepare(sequence) => self.try_prepare(*sequence, out),
+            Vote::Prepare(prepare) => {
+                if self.ordering.count_own_prepare(prepare) {
+                    self.try_prepare(prepare.body.sequence, out);
+                }
+            }
+            Vote::Commit(commit) => {
+                if self.ordering.count_own_commit(commit) {
+                    self.try_decide(commit.body.sequence, out);
+                }
+            }
+            Vote::Checkpoint(sequence) => {
+                if let Some(stable) = self.checkpoints.count_own(*sequence, &self.ctx) {
+                    self.follow_stable(stable, out);
+                }
+            }
+            Vote::ViewChange(view) => {
+                if self.views.count_own(*view) {
+                    self.settle_view_change(out);
+                }
+            }
+        }
+    }
+
+    fn on_timers(&mut self, out: &mut Out) {
+        self.drive_client(out);
+        self.update_judgement();
+        self.on_request_timer(out);
+        self.on_view_change_timer(out);
+        self.follow_deserters(out);
+        self.on_transfer_timer(out);
+        self.on_status_timer(out);
+        self.judge_pace(out);
+        // Last, because the others choose the next view no matter who its primary is.
+        self.leave_convicted_primary(out);
+    }
+
+    /// When the next timer is due.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        if self.ordering.has_more() {
+            return Some(self.ctx.now);
+        }
+        let timers = [
+            self.client.deadline(),
+            self.request_deadline(),
+            self.views.deadline(),
+            self.transfer.deadline(),
+            Some(self.peers.status_due()),
+        ];
+        timers.into_iter().flatten().min()
+    }
+
+    /// Notes that the checks refused messages from a peer.
+    pub(crate) fn note_refused(&mut self, now: Time, from: NodeId, times: u64) {
+        self.ctx.now = self.ctx.now.max(now);
+        self.suspicions.note_refused(from, times, &self.ctx);
+    }
+}
+
+/// Where the replica stands.
+impl Replica {
+    /// Its identity and settings.
+    pub(crate) fn context(&self) -> &Context {
+        &self.ctx
+    }
+
+    /// The view that it is in, or wants to enter.
+    pub(crate) fn view(&self) -> View {
+        self.views.view()
+    }
+
+    /// Whether that view is installed.
+    pub(crate) fn is_active(&self) -> bool {
+        self.views.is_active()
+    }
+
+    /// The last slot that was handed to the store.
+    pub(crate) fn executed(&self) -> Sequence {
+        self.ordering.executed()
+    }
+
+    /// The last slot that the store has executed. Used by the simulator.
+    pub(crate) fn applied(&self) -> Sequence {
+        self.ordering.applied()
+    }
+
+    /// Its view and window.
+    fn position(&self) -> Position {
+        Position {
+            view: self.views.view(),
+            active: self.views.is_active(),
+            low_water_mark: self.checkpoints.low_water_mark(),
+            high_water_mark: self.high_water_mark(),
+        }
+    }
+
+    /// The primary of the current view.
+    fn primary(&self) -> NodeId {
+        self.ctx.quorum.primary(self.views.view())
+    }
+
+    /// Whether this replica is the primary of a view that is installed.
+    pub(crate) fn is_primary(&self) -> bool {
+        self.views.is_active() && self.primary() == self.ctx.id && !self.ctx.is_recovering()
+    }
+
+    /// h: the last stable checkpoint. Used by the simulator.
+    pub(crate) fn low_water_mark(&self) -> Sequence {
+        self.checkpoints.low_water_mark()
+    }
+
+    /// H = h + L (TOCS §4.3).
+    pub(crate) fn high_water_mark(&self) -> Sequence {
+        Sequence(self.checkpoints.low_water_mark().0 + self.ctx.options.window)
+    }
+
+    /// Nothing is kept about slots up to this one.
+    pub(crate) fn floor(&self) -> Sequence {
+        self.ordering.executed().min(self.checkpoints.kept())
+    }
+
+    /// No evidence is collected about slots up to this one, because messages no longer decide anything there.
+    pub(crate) fn horizon(&self) -> Sequence {
+        self.floor().max(self.position().lost())
+    }
+
+    /// Statements about these sequence numbers are remembered.
+    fn remembered(&self) -> std::ops::RangeInclusive<Sequence> {
+        self.horizon().next()..=self.high_water_mark()
+    }
+
+    /// The evidence that this replica holds.
+    pub(crate) fn evidence(&self) -> impl Iterator<Item = &Evidence> + '_ {
+        self.detector.evidence().all()
+    }
+
+    /// The slots after which the members have changed. Used by the simulator.
+    pub(crate) fn changes_of_members(&self) -> Vec<Sequence> {
+        self.ctx.generations.later_than(Sequence::ZERO).iter().map(|next| next.stable.sequence()).collect()
+    }
+
+    /// The replicas against which this one holds evidence, including former members. Used by the simulator.
+    pub(crate) fn accused(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.detector.evidence().accused()
+    }
+
+    /// The members against which this one holds evidence.
+    pub(crate) fn convicted(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.detector.evidence().convicted()
+    }
+
+    /// Whether more requests are waiting than allowed. Used by the simulator.
+    pub(crate) fn is_overfull(&self) -> bool {
+        self.pool.is_overfull(&self.ctx.options)
+    }
+
+    /// The number of CHECKPOINTs and of VIEW-CHANGEs kept for the replica with the most. Used by the simulator.
+    pub(crate) fn votes_kept(&self) -> (usize, usize) {
+        (self.checkpoints.most_kept(), self.views.most_kept())
+    }
+
+    /// The slots that are kept.
+    pub(crate) fn slots(&self) -> &std::collections::BTreeMap<Sequence, crate::state::ordering::Slot> {
+        self.ordering.slots()
+    }
+
+    fn assert_invariants(&self) {
+        assert!(
+            self.ordering.applied() <= self.ordering.executed(),
+            "invariant 4: the store executes only what it was handed"
+        );
+        assert!(
+            !self.views.is_active() || self.views.installed_view() == self.views.view(),
+            "invariant 3: a replica in a view has its NEW-VIEW"
+        );
+        assert!(
+            self.ordering.first().is_none_or(|first| first > self.floor()),
+            "invariant 7: executed slots that no replica needs are dropped"
+        );
+    }
+}

@@ -1,0 +1,157 @@
+//! The normal case: connects the slots with the requests, the pace of the primary, and the evidence.
+
+use consensusctl_core::{NodeId, Pressure};
+
+use super::Replica;
+use crate::evidence::Scope;
+use crate::message::{Batch, Commit, FetchBatch, PrePrepare, Prepare, Sequence, Signed};
+use crate::state::context::{Handled, Out};
+use crate::state::observers::Symptom;
+
+impl Replica {
+    /// Proposes the waiting requests, if this replica is the primary: in as many slots as may be in flight, each as
+    /// full as possible. No timer makes a batch wait for more requests.
+    pub(super) fn propose(&mut self, out: &mut Out) {
+        let at = self.position();
+        while at.is_primary(&self.ctx)
+            && self.ctx.disk.pressure() == Pressure::Ok
+            && self.ordering.may_propose(&at, &self.ctx)
+        {
+            let batch = self.pool.next_batch(&self.ctx.options);
+            if batch.is_null() {
+                return;
+            }
+            let accepted = self.ordering.propose(batch, &at, &mut self.ctx, out);
+            self.note_accepted(accepted);
+        }
+    }
+
+    pub(super) fn on_pre_prepare(
+        &mut self,
+        from: NodeId,
+        pre_prepare: Signed<PrePrepare>,
+        batch: Batch,
+        out: &mut Out,
+    ) -> Handled {
+        let at = self.position();
+        let accepted = self.ordering.on_pre_prepare(from, (pre_prepare, batch), &at, &mut self.ctx, out)?;
+        self.note_accepted(accepted);
+        Ok(())
+    }
+
+    /// Handles a batch that this replica requested.
+    pub(super) fn on_batch(&mut self, sequence: Sequence, batch: Batch, out: &mut Out) -> Handled {
+        let accepted = self.ordering.on_batch(sequence, batch, &self.position(), &mut self.ctx, out)?;
+        self.note_accepted(accepted);
+        Ok(())
+    }
+
+    /// Sends a batch that another replica requests.
+    pub(super) fn on_fetch_batch(&mut self, from: NodeId, fetch: FetchBatch, out: &mut Out) -> Handled {
+        if !self.ctx.is_peer(from) {
+            return Ok(());
+        }
+        self.peers.count_batch(from)?;
+        self.ordering.on_fetch_batch(from, fetch, &self.ctx, out)
+    }
+
+    /// A slot that is still to be executed was accepted in this view, if there is one: its requests no longer wait for
+    /// the primary.
+    pub(super) fn note_accepted(&mut self, accepted: Option<Sequence>) {
+        let Some(sequence) = accepted else { return };
+        let Some(batch) = self.ordering.accepted_batch(sequence) else { return };
+        let waited = self.pool.note_ordered(batch, sequence, &self.ctx.options);
+        // Slots that a NEW-VIEW proposes again do not show how fast its primary is.
+        if !self.is_primary()
+            && sequence > self.ordering.proposed()
+            && self.pace.on_accepted(sequence, waited, &self.ctx)
+        {
+            self.suspicions.suspect(self.primary(), Symptom::SlowPrimary, &self.ctx);
+        }
+    }
+
+    /// Accepts PRE-PREPAREs of this view that arrived before it was installed, or while the disk was behind. The same
+    /// applies to votes.
+    pub(super) fn accept_early(&mut self, out: &mut Out) {
+        let at = self.position();
+        if !at.active || self.ctx.disk.is_behind() {
+            return;
+        }
+        let sequences: Vec<Sequence> = self.ordering.slots().keys().copied().collect();
+        for sequence in sequences {
+            let accepted = self.ordering.accept_early(sequence, &at, &mut self.ctx, out);
+            self.note_accepted(accepted);
+            self.try_prepare(sequence, out);
+        }
+    }
+
+    pub(super) fn on_prepare(&mut self, prepare: &Signed<Prepare>, out: &mut Out) -> Handled {
+        let Prepare { view, sequence, replica, .. } = prepare.body;
+        if view >= self.views.view() && replica != self.ctx.id {
+            self.ordering.on_prepare(prepare, &self.position())?;
+            self.try_prepare(sequence, out);
+        }
+        Ok(())
+    }
+
+    /// Sends a COMMIT if the slot has prepared.
+    pub(super) fn try_prepare(&mut self, sequence: Sequence, out: &mut Out) {
+        let prepared = self.ordering.new_certificate(sequence, &self.position(), &self.ctx);
+        let Some(prepared) = prepared else { return };
+        let scope = Scope { views: &self.views, remembered: self.remembered() };
+        self.detector.observe_certificate(&prepared, &scope, &mut self.ctx, out);
+        self.ordering.commit(prepared, &mut self.ctx, out);
+    }
+
+    pub(super) fn on_commit(&mut self, from: NodeId, commit: &Signed<Commit>, out: &mut Out) -> Handled {
+        let Commit { sequence, replica, .. } = commit.body;
+        if replica == self.ctx.id {
+            return Ok(());
+        }
+        let faults = self.ordering.on_commit(from, commit, &self.position(), &self.ctx)?;
+        if faults.contradicts {
+            self.suspicions.suspect(replica, Symptom::WrongVote, &self.ctx);
+        }
+        if faults.late && !self.peers.is_catching_up(replica, self.ctx.now) {
+            self.suspicions.suspect(replica, Symptom::LateVotes, &self.ctx);
+        }
+        self.try_decide(sequence, out);
+        Ok(())
+    }
+
+    /// Decides the slot if there are enough COMMITs.
+    pub(super) fn try_decide(&mut self, sequence: Sequence, out: &mut Out) {
+        let dissenters = self.ordering.try_decide(sequence, &self.position(), &self.ctx, out);
+        let Some(dissenters) = dissenters else { return };
+        self.pace.on_decided(sequence, self.ctx.now);
+        for id in dissenters {
+            self.suspicions.suspect(id, Symptom::WrongVote, &self.ctx);
+        }
+    }
+
+    /// Hands decided slots to the store, in order, up to the next checkpoint.
+    pub(super) fn execute_decided(&mut self, out: &mut Out) {
+        let at = self.position();
+        self.ordering.begin_execution();
+        while out.checkpoint.is_none()
+            && !self.transfer.is_replacing_store()
+            && self.checkpoints.diverged().is_none()
+        {
+            let Some(execution) = self.ordering.execute_next(&at, &mut self.ctx, out) else { return };
+            if execution.is_progress {
+                self.views.await_progress(execution.sequence);
+            }
+            if let Some(displaced) = &execution.displaced {
+                self.pool.take_back(displaced);
+            }
+            self.pool.forget_ordered(&execution.batch, execution.sequence);
+            self.forget_slots();
+        }
+    }
+
+    /// Drops what is known about slots that no replica needs any more.
+    pub(super) fn forget_slots(&mut self) {
+        self.ordering.forget(self.floor(), &self.position());
+        self.detector.forget(self.horizon());
+    }
+}

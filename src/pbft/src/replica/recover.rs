@@ -1,0 +1,220 @@
+//! Recovery after a crash: rebuilds the replica from the records in its log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use consensusctl_core::{ClientSetup, Lsn, RecoverError, Recovered, Setup};
+
+use super::Replica;
+use crate::Pbft;
+use crate::client::Client;
+use crate::evidence::{Detector, Evidence, EvidencePool, SignedStatement};
+use crate::message::{Checkpoint, NewView, Sequence, Signed, Stable, Succession, View, ViewChange};
+use crate::proof::Generations;
+use crate::state::checkpoints::Checkpoints;
+use crate::state::context::{Context, Position};
+use crate::state::disk::Disk;
+use crate::state::observers::{Disputes, Pace, Suspicions};
+use crate::state::ordering::{Accepted, Ordering, Slot};
+use crate::state::peers::Peers;
+use crate::state::record::Record;
+use crate::state::requests::Pool;
+use crate::state::transfer::StateTransfer;
+use crate::state::views::Views;
+
+/// The state that the records add up to.
+#[derive(Default)]
+pub(super) struct LogReplay {
+    view: View,
+    new_view: Option<(Signed<NewView>, Lsn)>,
+    /// The last VIEW-CHANGE, if there was no NEW-VIEW after it.
+    view_change: Option<(Signed<ViewChange>, Lsn)>,
+    pub(super) stable: Stable,
+    checkpoints: Vec<(Signed<Checkpoint>, Lsn)>,
+    pub(super) slots: BTreeMap<Sequence, Slot>,
+    evidence: Vec<Evidence>,
+    /// The first statement of a piece of evidence whose second is in the next record, unless the crash came in between.
+    half: Option<SignedStatement>,
+    /// The changes of the members, with their records.
+    pub(super) successions: Vec<(Succession, Lsn)>,
+}
+
+impl LogReplay {
+    pub(super) fn read(&mut self, lsn: Lsn, record: Record) -> Result<(), RecoverError> {
+        let half = self.half.take();
+        match record {
+            Record::PrePrepare { pre_prepare, batch } => {
+                let body = pre_prepare.body;
+                let slot = self.slots.entry(body.sequence).or_default();
+                if let Some(batch) = batch {
+                    slot.keep_logged_batch(body.digest, batch);
+                }
+                if slot.accepted.is_none_or(|kept| kept.pre_prepare.body.view <= body.view) {
+                    slot.accept(Accepted { pre_prepare, lsn });
+                }
+            }
+            Record::Prepared(prepared) => {
+                let slot = self.slots.entry(prepared.sequence()).or_default();
+                if slot.prepared.as_ref().is_none_or(|kept| kept.view() < prepared.view()) {
+                    slot.prepared = Some(prepared);
+                    slot.prepared_lsn = lsn;
+                }
+            }
+            Record::Committed { sequence, digest, batch } => {
+                let slot = self.slots.entry(sequence).or_default();
+                if slot.decided.is_some_and(|decided| decided != digest) {
+                    let why = format!("two different batches were decided for slot {sequence}");
+                    return Err(RecoverError { lsn, why });
+                }
+                if let Some(batch) = batch {
+                    slot.keep_logged_batch(digest, batch);
+                }
+                (slot.decided, slot.decision_logged) = (Some(digest), true);
+            }
+            Record::Checkpoint(checkpoint) => self.checkpoints.push((checkpoint, lsn)),
+            Record::Stable(stable) if stable.sequence() > self.stable.sequence() => self.stable = stable,
+            Record::Stable(_) => {}
+            Record::ViewChange(view_change) => self.leave(view_change, lsn)?,
+            Record::NewView(new_view) => self.enter(new_view, lsn)?,
+            Record::Evidence { statement, more } => self.read_evidence(half, statement, more),
+            Record::Members(succession) => self.successions.push((succession, lsn)),
+        }
+        Ok(())
+    }
+
+    fn read_evidence(&mut self, half: Option<SignedStatement>, statement: SignedStatement, more: bool) {
+        if more {
+            self.half = Some(statement);
+            return;
+        }
+        let piece = match half {
+            Some(half) => Evidence::pair(half, statement),
+            None => Evidence::single(statement),
+        };
+        self.evidence.push(piece);
+    }
+
+    /// The members over time, and the record with which the present ones took over. What former members have ordered or
+    /// signed above their last slot is void.
+    fn members(&mut self, founding: Generations) -> (Generations, Lsn) {
+        let mut began = Lsn::ZERO;
+        // The records are written again before the log is truncated, so it may begin with a later change than the first.
+        self.successions.sort_by_key(|(succession, _)| succession.configuration.index);
+        for (succession, lsn) in std::mem::take(&mut self.successions) {
+            if succession.configuration.index > founding.latest().configuration.index {
+                // The crash may have come before the checkpoint got a record of its own.
+                if succession.stable.sequence() > self.stable.sequence() {
+                    self.stable = succession.stable.clone();
+                }
+                founding.add(succession);
+                began = lsn;
+            }
+        }
+        let first = View::first_after(founding.latest().after());
+        if self.view < first {
+            (self.view, self.view_change) = (first, None);
+        }
+        self.new_view.take_if(|(new_view, _)| new_view.body.view < first);
+        for (sequence, slot) in &mut self.slots {
+            slot.forget_before(View::first_after(founding.of_slot(*sequence).after()));
+        }
+        (founding, began)
+    }
+
+    fn leave(&mut self, view_change: Signed<ViewChange>, lsn: Lsn) -> Result<(), RecoverError> {
+        let view = view_change.body.view;
+        if view < self.view {
+            return Err(RecoverError {
+                lsn,
+                why: format!("the view went back from {} to {view}", self.view),
+            });
+        }
+        self.view = view;
+        self.view_change = Some((view_change, lsn));
+        Ok(())
+    }
+
+    fn enter(&mut self, new_view: Signed<NewView>, lsn: Lsn) -> Result<(), RecoverError> {
+        let view = new_view.body.view;
+        if view < self.view {
+            return Err(RecoverError {
+                lsn,
+                why: format!("the view went back from {} to {view}", self.view),
+            });
+        }
+        self.view = view;
+        self.view_change = None;
+        self.new_view = Some((new_view, lsn));
+        Ok(())
+    }
+}
+
+impl Replica {
+    /// Rebuilds the replica. It sends nothing before the first input.
+    pub(crate) fn recover(setup: &Setup<Pbft>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
+        let Recovered { snapshot, records, next_lsn } = recovered;
+        let (mut replay, mut disk) =
+            (LogReplay::default(), Disk::new(next_lsn, setup.options.max_undurable_bytes, setup.now));
+        for (lsn, record) in records {
+            disk.note(lsn, &record);
+            replay.read(lsn, record)?;
+        }
+        let executed = snapshot.as_ref().map_or(Sequence::ZERO, |meta| meta.index.into());
+        disk.saved(executed);
+        let founding = Generations::new(setup.cluster_id, setup.configuration.clone(), setup.keys.clone());
+        let (generations, began) = replay.members(founding);
+        let mut ctx = Context::new(setup, generations, disk);
+        ctx.choose_checkpoint();
+        // The saved state may have reached the disk before the record that the next members took over.
+        let next = snapshot.as_ref().map(|meta| &meta.configuration);
+        let next = next.filter(|next| next.index > ctx.configuration.index);
+        ctx.successor = next.cloned().map(Arc::new);
+        let checkpoints = Checkpoints::recover(replay.stable, snapshot, replay.checkpoints);
+        let first = (View::first_after(ctx.configuration.index.into()), began);
+        let views = Views::recover(first, replay.view, replay.view_change, replay.new_view);
+        let low_water_mark = checkpoints.low_water_mark();
+        let at = Position {
+            view: views.view(),
+            active: views.is_active(),
+            low_water_mark,
+            high_water_mark: Sequence(low_water_mark.0 + setup.options.window),
+        };
+        let new_view = views.new_view().map(|new_view| &new_view.body);
+        let ordering = Ordering::recover(replay.slots, executed, new_view, &at, &mut ctx);
+        let mut pool = Pool::default();
+        if executed > Sequence::ZERO {
+            pool.note_gap();
+        }
+        let evidence = EvidencePool::new(ctx.generations.clone());
+        Ok(Self {
+            peers: Peers::new(&ctx),
+            client: client(setup, &ctx),
+            asked_members: None,
+            ctx,
+            views,
+            ordering,
+            checkpoints,
+            transfer: StateTransfer::default(),
+            pool,
+            pace: Pace::default(),
+            suspicions: Suspicions::default(),
+            disputes: Disputes::default(),
+            detector: Detector::recover(evidence, &replay.evidence),
+        })
+    }
+}
+
+/// The client that acts for this node's own callers.
+fn client(setup: &Setup<Pbft>, ctx: &Context) -> Client {
+    let client = ClientSetup {
+        id: setup.id,
+        incarnation: setup.incarnation,
+        cluster_id: setup.cluster_id,
+        founding: setup.configuration.clone(),
+        contacts: Vec::new(),
+        keys: setup.keys.clone(),
+        retry: setup.options.client_retry(),
+        request_timeout: setup.request_timeout,
+    };
+    Client::within(client, &setup.options, ctx.generations.clone())
+}

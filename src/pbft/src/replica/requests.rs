@@ -1,0 +1,234 @@
+//! Clients' requests: accepting, timing and answering them (TOCS §4.2).
+//!
+//! If a request may have been executed before, the replica first looks it up in the store
+//! ([`Output::recall`](consensusctl_core::Output::recall)) and repeats the earlier answer, which may have been lost. The
+//! other requests wait here until they are executed. A backup relays each request to the primary and gives it a timer
+//! *of its own*: a primary that ignores one request cannot make up for it by ordering others (Aardvark, NSDI'09).
+//!
+//! The paper times a request until it is executed. Here the timer ends when the request is decided together with
+//! everything before it, and is handed to the store. The execution time depends on the command, and another primary
+//! would not make it shorter.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core::{
+    Checked, ClientOutput, Index, Lsn, NodeId, Outcome, Pressure, Proposal, ReadId, Recall, RejectReason,
+    Rejection, RequestId, Signature, TraceEvent, VotingClient as _,
+};
+
+use super::Replica;
+use crate::Pbft;
+use crate::message::{Message, Reply, Request, Signed};
+use crate::state::context::{Handled, Out};
+use crate::state::observers::Symptom;
+use crate::state::requests::{Admission, Results, Settled};
+
+/// The maximum size in bytes of the results in one REPLY, unless a single result is larger.
+const REPLY_BYTES: usize = 1 << 20;
+/// The maximum number of results in one REPLY.
+const REPLY_RESULTS: usize = 4096;
+/// The maximum number of requests that are relayed to a new primary when its view starts. The clients resend the others
+/// themselves.
+const RELAYED_AT_ONCE: usize = 256;
+
+/// A message is handled within this time after it was checked.
+const IN_TRANSIT: Duration = Duration::from_secs(10);
+
+/// The maximum number of requests that are relayed to the primary again in a status interval. These are the oldest,
+/// whose timers expire first.
+const NEGLECTED_AT_ONCE: usize = 32;
+
+/// This node's own callers, and the client that acts for them.
+impl Replica {
+    /// Callers of this node propose commands: its client sends requests for them.
+    pub(super) fn on_propose(&mut self, proposals: Vec<Proposal>, out: &mut Out) {
+        let reason = match self.ctx.disk.pressure() {
+            _ if !self.ctx.is_member() => RejectReason::NoLeader,
+            Pressure::Ok => {
+                let mut wanted = ClientOutput::default();
+                self.client.propose(self.ctx.now, proposals, &mut wanted);
+                return self.carry_out(wanted, out);
+            }
+            Pressure::Slow => RejectReason::StorageSlow,
+            Pressure::Full(_) => RejectReason::StorageFull,
+        };
+        let rejection = Rejection { reason, never_executed: true, leader: Some(self.primary()) };
+        out.rejected.extend(proposals.into_iter().map(|proposal| (proposal.id, rejection.clone())));
+    }
+
+    /// Rejects reads. They never arrive here, because they are ordered (see [`consensusctl_core::Answers::ByVote`]).
+    pub(super) fn on_read(ids: &[ReadId], out: &mut Out) {
+        let rejection = Rejection { reason: RejectReason::TimedOut, never_executed: true, leader: None };
+        out.reads.extend(ids.iter().map(|id| (*id, Err(rejection.clone()))));
+    }
+
+    /// Runs the timers of this node's client.
+    pub(super) fn drive_client(&mut self, out: &mut Out) {
+        if self.client.deadline().is_some_and(|deadline| deadline <= self.ctx.now) {
+            let mut wanted = ClientOutput::default();
+            self.client.on_timeout(self.ctx.now, &mut wanted);
+            self.carry_out(wanted, out);
+        }
+    }
+
+    /// A reply to this node's client.
+    pub(super) fn on_reply(&mut self, from: NodeId, message: Checked<Message>, out: &mut Out) {
+        let mut wanted = ClientOutput::default();
+        self.client.on_message(self.ctx.now, from, message, &mut wanted);
+        for replica in std::mem::take(&mut wanted.dissenters) {
+            self.suspicions.suspect(replica, Symptom::WrongReply, &self.ctx);
+        }
+        self.carry_out(wanted, out);
+    }
+
+    /// Carries out what this node's client requests. Messages to this replica are handled directly.
+    pub(super) fn carry_out(&mut self, wanted: ClientOutput<Pbft>, out: &mut Out) {
+        out.answers.extend(wanted.answers);
+        out.rejected.extend(wanted.rejected);
+        let is_member = self.ctx.is_member();
+        for (to, message) in wanted.messages.into_iter().filter(|_| is_member) {
+            match message {
+                Message::Request(request) if to == self.ctx.id => {
+                    if let Err(why) = self.on_request(to, request, out) {
+                        out.trace.push(TraceEvent::Ignored { from: to, kind: "Request", why });
+                    }
+                }
+                Message::Disputed(_) if to == self.ctx.id => {} // Only the others need it.
+                message => self.ctx.send(to, message, Lsn::ZERO, out),
+            }
+        }
+    }
+}
+
+/// Requests.
+impl Replica {
+    /// Handles a request from a client, or from a replica that considers this one the primary.
+    pub(super) fn on_request(&mut self, from: NodeId, request: Signed<Request>, out: &mut Out) -> Handled {
+        let client = request.body.client;
+        // It may have been checked before the members changed. The others would refuse it, and the proposal that contains it.
+        if self.ctx.now.since(self.ctx.members_since) < IN_TRANSIT
+            && !self.ctx.generations.latest().verifier.verify_once(&request)
+        {
+            return Err("its client is no longer known");
+        }
+        if from != client && !self.is_primary() {
+            return Err("it was relayed to a replica that is not the primary");
+        }
+        let name = request.signature;
+        match self.pool.admit(request, self.ctx.now, &self.ctx.options) {
+            Admission::Waits => self.relay(&name, out),
+            Admission::Ask(ids) => out.recall.extend(ids),
+            Admission::Refused(why) if from == client => return Err(why),
+            // The client has sent too much, not the replica that relayed its request.
+            Admission::Refused(why) => {
+                out.trace.push(TraceEvent::Ignored { from: client, kind: "Request", why });
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the store's report about requests: repeats the answers of those that were executed, and keeps the
+    /// others.
+    pub(super) fn on_recalled(&mut self, recalled: Vec<(RequestId, Recall)>, out: &mut Out) {
+        for (id, recall) in recalled {
+            let executed = match recall {
+                Recall::NotExecuted => None,
+                Recall::Executed(outcome) => Some(outcome),
+            };
+            self.settle_disputes(id, executed.as_ref().and_then(Outcome::answer));
+            for settled in self.pool.on_recalled(id, executed.as_ref(), self.ctx.now) {
+                let Settled { name, client, incarnation, results, waits } = settled;
+                self.reply(client, incarnation, results, out);
+                if waits {
+                    self.relay(&name, out);
+                }
+            }
+        }
+    }
+
+    /// Relays a request to the primary, unless this replica is the primary or has relayed it recently.
+    fn relay(&mut self, name: &Signature, out: &mut Out) {
+        if !self.views.is_active() || self.is_primary() {
+            return;
+        }
+        if let Some(request) = self.pool.relay(name, self.ctx.now, self.ctx.options.status_interval()) {
+            self.ctx.send(self.primary(), Message::Request(request), Lsn::ZERO, out);
+        }
+    }
+
+    /// Relays the waiting requests to a new primary, which may not know any of them.
+    pub(super) fn relay_all(&mut self, out: &mut Out) {
+        for name in self.pool.first_unordered(RELAYED_AT_ONCE) {
+            self.relay(&name, out);
+        }
+    }
+
+    /// Relays again the requests that have waited for a long time. If the primary's pool was full, or a message was
+    /// lost, it must still hear of a request before this replica leaves it because of that.
+    pub(super) fn relay_neglected(&mut self, out: &mut Out) {
+        let long = self.ctx.options.request_timer() / 4;
+        for name in self.pool.neglected(self.ctx.now, long, NEGLECTED_AT_ONCE) {
+            self.relay(&name, out);
+        }
+    }
+}
+
+/// Answers.
+impl Replica {
+    /// The store has executed slots. Each client gets one REPLY for all its commands from one life.
+    pub(super) fn on_applied(&mut self, index: Index, outcomes: Vec<(RequestId, Outcome)>, out: &mut Out) {
+        let applied = index.into();
+        self.ordering.on_applied(applied);
+        let mut of: BTreeMap<(NodeId, u64), Results> = BTreeMap::new();
+        for (id, outcome) in outcomes {
+            self.pool.on_executed(id);
+            of.entry((id.origin, id.incarnation)).or_default().insert(id.counter, outcome);
+        }
+        self.pool.on_applied(applied);
+        self.views.on_applied(applied, self.pool.oldest(), &self.ctx);
+        for ((client, incarnation), results) in of {
+            self.reply(client, incarnation, results, out);
+        }
+    }
+
+    /// Sends a client the outcomes of its commands, in messages of bounded size. They name the last view that was
+    /// installed here, because the primary of an unfinished view cannot serve requests.
+    fn reply(&mut self, client: NodeId, incarnation: u64, results: Results, out: &mut Out) {
+        let is_known = self.ctx.generations.latest().verifier.knows(client);
+        if results.is_empty() || !is_known || !self.ctx.is_voter() {
+            return;
+        }
+        let view = self.views.installed_view();
+        let Some(members) = self.ctx.generations.of_view(view) else { return };
+        for results in pieces(results) {
+            let (replica, history) = (self.ctx.id, members.checkpoint().digest);
+            let body = Reply { view, client, incarnation, results, replica, history };
+            let reply = Message::Reply(self.ctx.signer.sign(body));
+            if client == self.ctx.id {
+                self.on_reply(self.ctx.id, Checked::vouch(reply), out);
+            } else {
+                self.ctx.send(client, reply, Lsn::ZERO, out);
+            }
+        }
+    }
+}
+
+/// Divides results into lists of bounded size.
+fn pieces(results: Results) -> Vec<Vec<(u64, Outcome)>> {
+    let (mut pieces, mut bytes) = (vec![Vec::new()], 0);
+    for (counter, result) in results {
+        let length = result.answer().map_or(0, Bytes::len);
+        bytes += length;
+        let last = pieces.len() - 1;
+        if (bytes > REPLY_BYTES || pieces[last].len() == REPLY_RESULTS) && !pieces[last].is_empty() {
+            bytes = length;
+            pieces.push(Vec::new());
+        }
+        if let Some(piece) = pieces.last_mut() {
+            piece.push((counter, result));
+        }
+    }
+    pieces
+}

@@ -1,0 +1,175 @@
+//! Disaster recovery: the order, from the logs of replicas that do not run.
+//!
+//! A replica answers before its record of the decision is durable, so an acknowledged slot may be decided in no log. But it
+//! has prepared durably at Q replicas, and any Q logs include an honest one of these. So the logs are combined as a view
+//! change combines VIEW-CHANGEs (OSDI'99 §4.4): a slot gets the batch of the certificate from the highest view.
+//!
+//! # Invariants
+//!
+//! 1. A log may be a liar's. Its snapshot and its decisions, which have no proof, affect only its own result. Other
+//!    results use only what has valid signatures.
+//! 2. The members change by the same rule as in a running replica, and what former members have ordered is void.
+//! 3. A result is complete only if every slot that it takes from a certificate, and the slot after its last one, was looked
+//!    up in the intact logs of a quorum of that slot's members. If these are not proved, it also takes a quorum of the
+//!    last ones that are.
+//! 4. The members are those of one log's chain, which leads through the trusted checkpoint. No certificate counts from
+//!    members that the checkpoint does not admit: a single liar may have been a quorum of them.
+
+use std::cmp::Reverse;
+
+use consensusctl_core::{
+    Committed, Configuration, Digest, Incomplete, RecoverError, Remains, Salvaged, Tally, TrustedCluster,
+};
+
+use super::recover::LogReplay;
+use crate::message::{Batch, Prepared, Sequence, Stable, Succession};
+use crate::proof::{Generation, Generations, encode_chain};
+use crate::state::ordering::{Slot, committed};
+use crate::state::record::Record;
+
+/// The log of a replica. Its records have been moved from `remains` to `replay`.
+struct Log {
+    remains: Remains<Record>,
+    replay: LogReplay,
+}
+
+impl Log {
+    /// Its changes of the members, in order. Each may have been written several times.
+    fn chain(&self) -> Vec<Succession> {
+        let mut chain: Vec<_> = self.replay.successions.iter().map(|(next, _)| next.clone()).collect();
+        chain.sort_by_key(|next| next.configuration.index);
+        chain.dedup_by_key(|next| next.configuration.index);
+        chain
+    }
+}
+
+/// All logs that do not contradict themselves.
+struct Logs<'a> {
+    all: Vec<&'a Log>,
+    /// The members over time, as far as any log proves them. Only the founders if no log leads to the trusted checkpoint.
+    proven: Generations,
+}
+
+/// See [`consensusctl_core::Protocol::salvage`].
+pub(crate) fn salvage(
+    trusted: &TrustedCluster,
+    remains: Vec<Remains<Record>>,
+) -> Vec<Result<Salvaged, RecoverError>> {
+    let read = |mut remains: Remains<Record>| {
+        let mut replay = LogReplay::default();
+        for (lsn, record) in std::mem::take(&mut remains.records) {
+            replay.read(lsn, record)?;
+        }
+        Ok(Log { remains, replay })
+    };
+    let read: Vec<Result<Log, RecoverError>> = remains.into_iter().map(read).collect();
+    let logs = Logs::new(trusted, read.iter().flatten().collect());
+    read.iter().map(|log| log.as_ref().map(|own| logs.after_snapshot_of(own)).map_err(Clone::clone)).collect()
+}
+
+impl<'a> Logs<'a> {
+    fn new(trusted: &TrustedCluster, all: Vec<&'a Log>) -> Self {
+        let chains =
+            all.iter().filter_map(|log| Generations::proven(trusted, &encode_chain(&log.chain())).ok());
+        let admitted = chains.filter(|chain| chain.admits(&chain.latest()));
+        let proven = admitted.max_by_key(|chain| chain.latest().after()).unwrap_or_else(|| {
+            let founding = Configuration::without_addresses(trusted.members.iter().copied());
+            Generations::new(trusted.cluster_id, founding, trusted.keys.clone())
+        });
+        Self { all, proven }
+    }
+
+    fn after_snapshot_of(&self, own: &Log) -> Salvaged {
+        let generations = self.proven.detached();
+        // The cluster may have stopped before the next members were proved.
+        let follow = |next: &Configuration| {
+            if next.index > generations.latest().configuration.index {
+                generations.add(Succession { configuration: next.clone(), stable: Stable::default() });
+            }
+        };
+        let snapshot = own.remains.snapshot.as_ref();
+        // A liar's snapshot may have no voters.
+        if let Some(meta) = snapshot.filter(|meta| meta.configuration.members().any(|(_, it)| it.votes())) {
+            follow(&meta.configuration);
+        }
+        let mut last = snapshot.map_or(Sequence::ZERO, |meta| meta.index.into());
+        let (mut slots, mut decided) = (Vec::new(), last);
+        let newest = self.proven.latest();
+        let mut incomplete = (!self.proven.admits(&newest)).then_some(Incomplete::UnprovenMembers);
+        while let Some(sequence) = last.0.checked_add(1).map(Sequence) {
+            let members = generations.of_slot(sequence);
+            let decision = own.replay.slots.get(&sequence).and_then(|slot| slot.decided);
+            if decision.is_none() {
+                if !self.proven.admits(&members) {
+                    let is_former = members.after() < newest.after();
+                    let why =
+                        if is_former { Incomplete::After(last.into()) } else { Incomplete::UnprovenMembers };
+                    incomplete = incomplete.or(Some(why));
+                    break;
+                }
+                let proven = self.proven.of_slot(sequence);
+                incomplete =
+                    incomplete.or_else(|| self.lacks_quorum(&proven)).or_else(|| self.lacks_quorum(&members));
+            }
+            let Some(digest) = decision.or_else(|| self.prepared(sequence, &members)) else { break };
+            let Some(batch) = self.batch(sequence, &digest) else {
+                incomplete = incomplete.or(Some(Incomplete::After(last.into())));
+                break;
+            };
+            let configuration = generations.configuration_after(sequence, &batch);
+            if let Some(next) = &configuration {
+                follow(next);
+            }
+            slots.push(Committed { configuration, ..committed(sequence, &batch) });
+            last = sequence;
+            decided = if decision.is_some() { sequence } else { decided };
+        }
+        let incomplete =
+            incomplete.or_else(|| self.go_beyond(last).then_some(Incomplete::After(last.into())));
+        Salvaged { slots, committed: decided.into(), incomplete }
+    }
+
+    fn slots(&self, sequence: Sequence) -> impl Iterator<Item = &Slot> {
+        self.all.iter().filter_map(move |log| log.replay.slots.get(&sequence))
+    }
+
+    /// The digest in the valid certificate from the highest view of these members.
+    fn prepared(&self, sequence: Sequence, members: &Generation) -> Option<Digest> {
+        let mut certificates: Vec<_> =
+            self.slots(sequence).filter_map(|slot| slot.prepared.as_ref()).collect();
+        certificates.sort_by_key(|prepared| Reverse(prepared.view()));
+        let is_valid = |prepared: &&Prepared| {
+            prepared.view().generation() == members.after()
+                && prepared.check(&members.quorum).is_ok()
+                && prepared.verify(&members.verifier)
+        };
+        certificates.into_iter().find(is_valid).map(Prepared::digest)
+    }
+
+    /// The batch with this digest. The null request needs no record.
+    fn batch(&self, sequence: Sequence, digest: &Digest) -> Option<Batch> {
+        let logged = self.slots(sequence).filter_map(|slot| slot.batch(digest).cloned());
+        logged.chain([Batch::default()]).find(|batch| batch.digest() == *digest)
+    }
+
+    /// A replica that has another key than these members know has forgotten what it promised them.
+    fn lacks_quorum(&self, members: &Generation) -> Option<Incomplete> {
+        let counts = |Remains { id, intact, key, .. }: &Remains<Record>| {
+            intact.is_some() && members.quorum.contains(*id) && key.as_ref() == members.verifier.key(*id)
+        };
+        let agree = self.all.iter().filter(|log| counts(&log.remains)).count();
+        let tally = Tally { agree, needed: members.quorum.quorum(), voters: members.quorum.n() };
+        (!tally.is_quorum()).then_some(Incomplete::NoQuorum(tally))
+    }
+
+    /// Whether a later checkpoint is stable. Then the logs may have dropped the slots before it.
+    fn go_beyond(&self, last: Sequence) -> bool {
+        let proves = |stable: &Stable| {
+            let members = self.proven.of_slot(stable.sequence());
+            stable.sequence() > last
+                && stable.check(&members.quorum).is_ok()
+                && stable.verify(&members.verifier)
+        };
+        self.proven.latest().after() > last || self.all.iter().any(|log| proves(&log.replay.stable))
+    }
+}

@@ -1,0 +1,114 @@
+//! How the replica sees itself and the cluster, in neutral terms.
+
+use consensusctl_core::{Index, NodeId, PeerStatus, Pressure, Status};
+
+use super::Replica;
+
+impl Replica {
+    pub(crate) fn status(&self) -> Status {
+        let low_water_mark = self.checkpoints.low_water_mark().0;
+        Status {
+            role: self.views.role(&self.ctx),
+            epoch: self.view().0,
+            leader: (self.views.is_active() && !self.ctx.is_recovering()).then(|| self.primary().0),
+            last: self.ordering.last().0,
+            committed: self.ordering.executed().0,
+            applied: self.ordering.applied().0,
+            snapshot: self.checkpoints.saved().0,
+            details: [
+                ("low_water_mark", low_water_mark),
+                ("high_water_mark", self.high_water_mark().0),
+                ("stable_checkpoint", low_water_mark),
+                ("waiting_requests", self.pool.len() as u64),
+            ]
+            .map(|(name, value)| (name.into(), value))
+            .into(),
+            peers: self.peers_status(),
+            why: self.why(),
+            convicted: self.detector.evidence().describe(),
+            suspicions: if self.ctx.is_member() {
+                self.suspicions.describe(&self.peers, self.ctx.now)
+            } else {
+                Vec::new()
+            },
+            needs_key: self.ctx.is_recovering(),
+            receiving: None,
+            lost: None,
+        }
+    }
+
+    fn peers_status(&self) -> Vec<PeerStatus> {
+        let describe = |(id, status, _): (NodeId, Option<crate::message::Status>, _)| {
+            let state = match status {
+                None => "not heard from",
+                Some(status) if status.view > self.view() => "in a later view",
+                Some(status) if status.view < self.view() => "in an earlier view",
+                Some(status) if status.active => "in this view",
+                Some(_) => "waiting for this view",
+            };
+            let matched = status.map_or(0, |status| status.committed.0);
+            let active = self.peers.hears(id, &self.ctx);
+            PeerStatus { id: id.0, matched, active, state: state.into(), why: None }
+        };
+        self.peers.all().map(describe).collect()
+    }
+
+    /// The reasons why this replica, or the cluster as it sees it, is not healthy.
+    fn why(&self) -> Vec<String> {
+        let mut why = Vec::new();
+        if self.ctx.key_is_spent {
+            return vec![format!(
+                "is recovering: it has forgotten what it signed, so it does not vote until `member recover {}` gives it a new key",
+                self.ctx.id
+            )];
+        }
+        if self.ctx.is_recovering() {
+            return vec!["is recovering: the members have not accepted its new key yet".to_owned()];
+        }
+        if !self.ctx.is_member() {
+            let since = self.ctx.configuration.index;
+            return vec![match since {
+                Index::ZERO => "is not a member of the cluster yet".to_owned(),
+                since => format!("is not a member of the cluster since sequence number {since}"),
+            }];
+        }
+        if !self.peers.hears_a_quorum(&self.ctx) {
+            let heard = self.peers.heard(&self.ctx);
+            let (n, quorum) = (self.ctx.quorum.n(), self.ctx.quorum.quorum());
+            why.push(format!("hears {heard} of {n} replicas, itself included; a quorum is {quorum}"));
+        }
+        if !self.views.is_active() {
+            let (view, primary, quorum) = (self.view(), self.primary(), self.ctx.quorum.quorum());
+            let count = self.views.view_changes();
+            why.push(format!(
+                "waits for the NEW-VIEW of view {view} from its primary {primary}: {count} VIEW-CHANGEs received, \
+                 {quorum} needed"
+            ));
+        }
+        if let Some(sequence) = self.checkpoints.diverged() {
+            why.push(format!(
+                "its own state differs from the stable one at {sequence}; it is being replaced"
+            ));
+        }
+        why.extend(self.transfer.describe());
+        let full = self.ordering.executed() == self.high_water_mark();
+        if self.views.is_active() && !self.pool.is_empty() && full {
+            why.push("the window is full: no new checkpoint has become stable".to_owned());
+        }
+        if let Some(waited) = self.pool.oldest().map(|since| self.ctx.now.since(since))
+            && waited >= self.ctx.options.request_timer()
+        {
+            why.push(format!("a request has been waiting to be ordered for {:.1} s", waited.as_secs_f64()));
+        }
+        match self.ctx.disk.pressure() {
+            Pressure::Ok => {}
+            Pressure::Slow => why.push("the disk does not keep up".to_owned()),
+            Pressure::Full(what) => why.push(what.in_words().to_owned()),
+        }
+        let lag = self.ctx.disk.lag(self.ctx.now);
+        if lag >= self.ctx.options.request_timer() {
+            why.push(format!("the disk has not answered for {:.1} s", lag.as_secs_f64()));
+        }
+        why
+    }
+}

@@ -1,0 +1,121 @@
+//! State transfer: connects it with the slots and checkpoints, and serves the pieces that other replicas request.
+
+use consensusctl_core::{
+    Index, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, TraceEvent,
+};
+
+use super::Replica;
+use crate::message::{FetchState, Message, Sequence, State};
+use crate::state::context::{Handled, Out};
+use crate::state::observers::Symptom;
+use crate::state::transfer::{Next, Refusal, Situation};
+
+impl Replica {
+    fn situation(&self) -> Situation {
+        Situation {
+            executed: self.ordering.executed(),
+            stable: self.checkpoints.low_water_mark(),
+            digest: self.checkpoints.stable().digest(),
+            diverged: self.checkpoints.diverged().is_some(),
+        }
+    }
+
+    /// Starts or updates a transfer if messages cannot bring this replica to the last stable checkpoint, or if its own
+    /// state is wrong.
+    pub(super) fn consider_transfer(&mut self, out: &mut Out) {
+        if !self.ctx.is_member() {
+            return;
+        }
+        let at = self.situation();
+        if at.diverged && self.checkpoints.saved() >= at.stable {
+            return; // The wrong state is already on disk: the next stable one will replace it.
+        }
+        let can_execute = |sequence| self.ordering.can_execute(sequence);
+        let next = self.transfer.consider(&at, can_execute, &self.ctx, out);
+        self.continue_transfer(next, out);
+    }
+
+    pub(super) fn on_transfer_timer(&mut self, out: &mut Out) {
+        let next = self.transfer.on_timer(&self.situation(), &self.ctx, out);
+        self.continue_transfer(next, out);
+    }
+
+    fn continue_transfer(&mut self, next: Next, out: &mut Out) {
+        if next == Next::Announce {
+            self.broadcast_status(out);
+            self.transfer.ask_for_pieces(&self.ctx, out);
+        }
+    }
+
+    /// Handles a piece of the state that this replica is fetching.
+    pub(super) fn on_state(&mut self, from: NodeId, state: State, out: &mut Out) -> Handled {
+        let Err(refusal) = self.transfer.on_state(from, state, &self.ctx, out) else { return Ok(()) };
+        let next = match refusal {
+            Refusal::NotRequested => Next::Wait,
+            Refusal::Gone => self.transfer.on_gone(&self.situation(), &self.ctx, out),
+            Refusal::Invalid => {
+                self.suspicions.suspect(from, Symptom::WrongState, &self.ctx);
+                self.transfer.on_invalid(&self.ctx, out)
+            }
+        };
+        self.continue_transfer(next, out);
+        Err(refusal.why())
+    }
+
+    /// Handles the store's progress with the pieces.
+    pub(super) fn on_install(&mut self, progress: InstallProgress, out: &mut Out) {
+        match progress {
+            InstallProgress::Stored { index, next } => {
+                let next = self.transfer.on_stored(index.into(), next, &self.ctx, out);
+                self.continue_transfer(next, out);
+            }
+            InstallProgress::Failed { index, why: _ } => {
+                if let Some(source) = self.transfer.on_install_failed(index.into(), &self.ctx) {
+                    out.trace.push(TraceEvent::Noted { what: "received a wrong state", index });
+                    self.suspicions.suspect(source, Symptom::WrongState, &self.ctx);
+                }
+            }
+            InstallProgress::Done(meta) => self.on_installed(meta, out),
+        }
+    }
+
+    fn on_installed(&mut self, meta: SnapshotMeta, out: &mut Out) {
+        let sequence = Sequence::from(meta.index);
+        out.trace.push(TraceEvent::Noted { what: "installed a state", index: meta.index });
+        let repaired = self.transfer.finish();
+        if sequence < self.ordering.executed() && !repaired {
+            return;
+        }
+        self.ordering.on_installed(sequence);
+        self.checkpoints.installed(meta);
+        out.recall.extend(self.pool.on_installed(sequence));
+        self.forget_slots();
+        self.retain_needed(out);
+        self.consider_transfer(out);
+    }
+}
+
+/// The pieces of this replica's own state.
+impl Replica {
+    /// Handles the request for a piece of the state.
+    pub(super) fn on_fetch_state(&mut self, from: NodeId, fetch: FetchState, out: &mut Out) -> Handled {
+        let FetchState { sequence, number } = fetch;
+        if !self.checkpoints.holds(sequence) {
+            self.peers.count_refusal(from)?;
+            let state = State { sequence, pieces: 0, number, data: None };
+            self.ctx.send(from, Message::State(state), Lsn::ZERO, out);
+        } else if self.ctx.is_peer(from) {
+            self.peers.begin_piece(from)?;
+            out.pieces.push(PieceRequest { to: from, index: Index(sequence.0), number });
+        }
+        Ok(())
+    }
+
+    /// A requested piece has been read: sends it.
+    pub(super) fn on_piece(&mut self, piece: SnapshotPiece, out: &mut Out) {
+        let SnapshotPiece { peer, meta, number, data } = piece;
+        self.peers.end_piece(peer);
+        let state = State { sequence: meta.index.into(), pieces: meta.pieces, number, data };
+        self.ctx.send(peer, Message::State(state), Lsn::ZERO, out);
+    }
+}

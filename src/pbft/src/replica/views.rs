@@ -1,0 +1,101 @@
+//! View changes: connects the views with the slots, the checkpoints, and the requests.
+
+use consensusctl_core::{Lsn, NodeId, TraceEvent};
+
+use super::Replica;
+use crate::message::{NewView, Signed, View, ViewChange};
+use crate::state::context::{Handled, Out};
+use crate::state::observers::Symptom;
+use crate::state::views::Plan;
+
+impl Replica {
+    /// Leaves the view for a later one, unless the disk is too far behind to send anything.
+    pub(super) fn start_view_change(&mut self, view: View, why: &'static str, out: &mut Out) {
+        if self.ctx.disk.is_behind() || !self.ctx.is_voter() {
+            return;
+        }
+        self.pace.on_left(self.ctx.quorum.weak());
+        let body = ViewChange {
+            view,
+            stable: self.checkpoints.stable().clone(),
+            prepared: self.ordering.prepared_above(self.checkpoints.low_water_mark()),
+            replica: self.ctx.id,
+        };
+        self.views.leave(body, why, &mut self.ctx, out);
+        self.settle_view_change(out);
+    }
+
+    /// The operator wants another primary. A primary cannot choose its successor, or two liars could take turns forever.
+    pub(super) fn resign(&mut self, successor: Option<NodeId>, out: &mut Out) {
+        let next = self.view().next();
+        if self.is_primary() && successor.is_none_or(|id| id == self.ctx.quorum.primary(next)) {
+            self.start_view_change(next, "the operator wants another primary", out);
+        } else {
+            let why = "only the primary can hand over, and only to that of the next view";
+            out.trace.push(TraceEvent::Ignored { from: self.ctx.id, kind: "TransferLeadership", why });
+        }
+    }
+
+    pub(super) fn on_view_change(&mut self, view_change: Signed<ViewChange>, out: &mut Out) -> Handled {
+        if view_change.body.replica != self.ctx.id {
+            self.views.on_view_change(view_change)?;
+            self.settle_view_change(out);
+        }
+        Ok(())
+    }
+
+    /// Takes the steps that the received VIEW-CHANGEs allow.
+    pub(super) fn settle_view_change(&mut self, out: &mut Out) {
+        if let Some(view) = self.views.view_to_join(&self.ctx) {
+            self.start_view_change(view, "f + 1 replicas want another view", out);
+        }
+        if self.views.has_primary_resigned(&self.ctx) {
+            self.start_view_change(self.view().next(), "the primary has resigned", out);
+        }
+        if let Some((new_view, lsn)) = self.views.try_new_view(&mut self.ctx, out) {
+            self.enter_view(new_view, lsn, out);
+        }
+        self.views.start_timer(&self.ctx);
+    }
+
+    pub(super) fn on_view_change_timer(&mut self, out: &mut Out) {
+        if self.views.is_overdue(&self.ctx) {
+            self.suspicions.suspect(self.primary(), Symptom::Stalls, &self.ctx);
+            self.start_view_change(self.view().next(), "the view change took too long", out);
+        }
+    }
+
+    /// Leaves the view if another replica did so on its own and has waited for long enough.
+    pub(super) fn follow_deserters(&mut self, out: &mut Out) {
+        let (peers, evidence, ctx) = (&self.peers, self.detector.evidence(), &self.ctx);
+        let may_follow = |id| peers.hears(id, ctx) && !evidence.convicted().any(|convicted| convicted == id);
+        if self.views.follows_deserter(ctx, may_follow) {
+            self.start_view_change(self.view().next(), "follows a replica that left on its own", out);
+        }
+    }
+
+    pub(super) fn on_new_view(&mut self, new_view: Signed<NewView>, out: &mut Out) -> Handled {
+        let lsn = self.views.on_new_view(&new_view, &mut self.ctx, out)?;
+        self.enter_view(new_view, lsn, out);
+        Ok(())
+    }
+
+    /// Installs a view. Everything that may have been decided is proposed again, but only replicas that have not
+    /// executed it yet do so.
+    fn enter_view(&mut self, new_view: Signed<NewView>, lsn: Lsn, out: &mut Out) {
+        let plan = Plan::of(&new_view.body.view_changes);
+        let pre_prepares = new_view.body.pre_prepares.clone();
+        self.pace.on_left(self.ctx.quorum.weak());
+        self.views.enter(new_view, lsn, &self.ctx, out);
+        self.become_stable(plan.stable.clone(), out);
+        let at = self.position();
+        self.ordering.begin_view(plan.last().max(at.low_water_mark));
+        self.pool.restart(self.ctx.now);
+        for pre_prepare in pre_prepares {
+            let accepted = self.ordering.accept_again(pre_prepare, &at, &mut self.ctx, out);
+            self.note_accepted(accepted);
+        }
+        self.accept_early(out);
+        self.relay_all(out);
+    }
+}

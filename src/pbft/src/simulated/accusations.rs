@@ -1,0 +1,161 @@
+//! Checks who is accused and who should be. It looks only at the messages that arrived, not at how the replicas detect
+//! contradictions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::{Digest, Lsn, NodeId};
+
+use crate::message::{Message, Sequence, View};
+use crate::replica::Replica;
+use crate::state::record::Record;
+
+/// How many views before its own a replica certainly remembers. It remembers four views, and one may be the next view.
+const VIEWS_BACK: u64 = 2;
+
+/// How many pieces of evidence a replica keeps against another one: two of each of the eight kinds.
+const MOST_PIECES: usize = 16;
+
+/// The evidence that honest replicas hold, and the votes that they received.
+#[derive(Debug, Default)]
+pub(super) struct Accusations {
+    liars: BTreeSet<NodeId>,
+    nodes: BTreeMap<NodeId, NodeState>,
+}
+
+/// A PRE-PREPARE, PREPARE or COMMIT.
+#[derive(Clone, Copy, Debug)]
+struct Vote {
+    sequence: Sequence,
+    view: View,
+    signer: NodeId,
+    digest: Digest,
+}
+
+#[derive(Debug, Default)]
+struct NodeState {
+    /// The vote that the replica handles in this step.
+    arriving: Option<Vote>,
+    /// The votes that it received and must remember.
+    votes: BTreeMap<(Sequence, View, NodeId), Digest>,
+    /// The high water mark after the last step. It remembers nothing above.
+    high_water_mark: Sequence,
+    view: View,
+    /// Whether evidence was written in this step.
+    accuses: bool,
+    /// The accused replicas of evidence that is written but not durable yet.
+    pending: Vec<(Lsn, NodeId)>,
+    /// The accused replicas of durable evidence.
+    durable: BTreeSet<NodeId>,
+}
+
+impl Accusations {
+    pub(super) fn new(liars: &[NodeId]) -> Self {
+        Self { liars: liars.iter().copied().collect(), nodes: BTreeMap::new() }
+    }
+
+    pub(super) fn wrote(&mut self, node: NodeId, lsn: Lsn, record: &Record) {
+        let Record::Evidence { statement, more: false } = record else { return };
+        // A certificate has several signers. The other statement of the piece names the accused.
+        if let Some(accused) = statement.signer() {
+            let state = self.nodes.entry(node).or_default();
+            state.pending.push((lsn, accused));
+            state.accuses = true;
+        }
+    }
+
+    pub(super) fn durable(&mut self, node: NodeId, up_to: Lsn) {
+        let state = self.nodes.entry(node).or_default();
+        let done = state.pending.extract_if(.., |(lsn, _)| *lsn <= up_to);
+        state.durable.extend(done.map(|(_, accused)| accused));
+    }
+
+    pub(super) fn arrived(&mut self, node: NodeId, message: &Message) {
+        let (sequence, view, signer, digest) = match message {
+            Message::PrePrepare { pre_prepare, .. } => {
+                let body = pre_prepare.body;
+                (body.sequence, body.view, body.replica, body.digest)
+            }
+            Message::Prepare(signed) => {
+                let body = signed.body;
+                (body.sequence, body.view, body.replica, body.digest)
+            }
+            Message::Commit(signed) => {
+                let body = signed.body;
+                (body.sequence, body.view, body.replica, body.digest)
+            }
+            _ => return,
+        };
+        if signer != node {
+            self.nodes.entry(node).or_default().arriving = Some(Vote { sequence, view, signer, digest });
+        }
+    }
+
+    /// After a step, no honest replica is accused, and every replica that was seen to contradict itself is.
+    pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> Checked {
+        if let Some(accused) = replica.accused().find(|accused| !self.liars.contains(accused)) {
+            let detail = format!("node {node} holds evidence against node {accused}, which is honest");
+            return Err(Violation::new("no-honest-accused", detail));
+        }
+        let state = self.nodes.entry(node).or_default();
+        if std::mem::take(&mut state.accuses) {
+            let (pieces, most) = (replica.evidence().count(), MOST_PIECES * replica.accused().count());
+            if pieces > most {
+                let detail =
+                    format!("node {node} keeps {pieces} pieces of evidence, but at most {most} are allowed");
+                return Err(Violation::new("evidence-is-bounded", detail));
+            }
+        }
+        // A replica that is more than two windows behind collects no evidence there.
+        let floor = replica.horizon();
+        if state.votes.first_key_value().is_some_and(|((first, ..), _)| *first <= floor) {
+            state.votes = state.votes.split_off(&(floor.next(), View::ZERO, NodeId(0)));
+        }
+        let contradicted = state
+            .arriving
+            .take()
+            .filter(|_| !replica.context().is_recovering())
+            .and_then(|vote| state.add(vote, floor));
+        (state.high_water_mark, state.view) = (replica.high_water_mark(), replica.view());
+        let Some(vote) = contradicted.filter(|vote| replica.accused().all(|id| id != vote.signer)) else {
+            return Ok(());
+        };
+        let Vote { sequence, view, signer, .. } = vote;
+        Err(Violation::new(
+            "contradictions-convict",
+            format!(
+                "node {node} received contradictory votes from node {signer} for {sequence} in view {view}, but holds \
+                 no evidence against it"
+            ),
+        ))
+    }
+
+    /// The replica's disk is replaced.
+    pub(super) fn lost(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
+    }
+
+    /// After a restart, the replica has forgotten the votes, but not the evidence on its disk.
+    pub(super) fn restarted(&mut self, node: NodeId, replica: &Replica) -> Checked {
+        let state = self.nodes.entry(node).or_default();
+        *state = NodeState { durable: std::mem::take(&mut state.durable), ..NodeState::default() };
+        let held: BTreeSet<NodeId> = replica.accused().collect();
+        let Some(lost) = state.durable.difference(&held).next() else { return Ok(()) };
+        let detail =
+            format!("node {node} restarts without the evidence against node {lost}, which is on its disk");
+        Err(Violation::new("contradictions-convict", detail))
+    }
+}
+
+impl NodeState {
+    /// Adds a vote. Returns it if it contradicts one that the replica must remember.
+    fn add(&mut self, vote: Vote, floor: Sequence) -> Option<Vote> {
+        let in_window = floor < vote.sequence && vote.sequence <= self.high_water_mark;
+        let in_view = self.view.0.saturating_sub(VIEWS_BACK) <= vote.view.0 && vote.view <= self.view.next();
+        if !in_window || !in_view {
+            return None;
+        }
+        let first = *self.votes.entry((vote.sequence, vote.view, vote.signer)).or_insert(vote.digest);
+        (first != vote.digest).then_some(vote)
+    }
+}

@@ -1,0 +1,276 @@
+//! Checks quorums and certificates against the disks of the honest replicas, not against what a replica believes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::{Configuration, Digest, NodeId};
+
+use super::electorates::Electorates;
+use super::promises::{Fact, Promises};
+use crate::message::{NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
+
+/// The certificates so far, and the batches that must survive view changes.
+#[derive(Debug)]
+pub(super) struct Certificates {
+    electorates: Electorates,
+    liars: BTreeSet<NodeId>,
+    /// By view and sequence number: the digest that has a certificate.
+    prepared: BTreeMap<(View, Sequence), Digest>,
+    /// For each certificate, the honest replicas that have it on disk.
+    holders: BTreeMap<(Sequence, Digest), BTreeMap<View, BTreeSet<NodeId>>>,
+    /// The batches that every later view must keep, with their view: every quorum contains an honest replica that has
+    /// the certificate on disk.
+    locked: BTreeMap<Sequence, (View, Digest)>,
+}
+
+impl Certificates {
+    pub(super) fn new(members: &[NodeId], liars: &[NodeId]) -> Self {
+        Self {
+            electorates: Electorates::new(members),
+            liars: liars.iter().copied().collect(),
+            prepared: BTreeMap::new(),
+            holders: BTreeMap::new(),
+            locked: BTreeMap::new(),
+        }
+    }
+
+    /// The members change after this slot. Nothing that the former ones have ordered above it has to survive.
+    pub(super) fn begin_generation(&mut self, configuration: &Configuration) {
+        if self.electorates.begin(configuration) {
+            drop(self.locked.split_off(&Sequence::from(configuration.index).next()));
+        }
+    }
+
+    fn is_honest(&self, node: NodeId) -> bool {
+        !self.liars.contains(&node)
+    }
+
+    /// There are no two different certificates for one view and sequence number, and the honest replicas in a
+    /// certificate did send these votes.
+    pub(super) fn certificate(
+        &mut self,
+        node: NodeId,
+        certificate: &Prepared,
+        promises: &Promises,
+    ) -> Checked {
+        let pre_prepare = certificate.pre_prepare.body;
+        let (view, sequence, digest) = (pre_prepare.view, pre_prepare.sequence, pre_prepare.digest);
+        let first = *self.prepared.entry((view, sequence)).or_insert(digest);
+        if first != digest {
+            return Err(Violation::new(
+                "one-certificate",
+                format!(
+                    "node {node} has a certificate for {} at {sequence} in view {view}, but there is one for {}",
+                    digest.short(),
+                    first.short()
+                ),
+            ));
+        }
+        let matches = |vote: &Signed<_>| {
+            let body: &crate::message::Prepare = &vote.body;
+            (body.view, body.sequence, body.digest) == (view, sequence, digest)
+        };
+        let thresholds = self.electorates.thresholds(view);
+        let Some(primary) = self.electorates.primary(view) else {
+            return Err(not_a_quorum(
+                node,
+                &format!("has a certificate in view {view}, which nobody can have"),
+            ));
+        };
+        let voters: BTreeSet<NodeId> =
+            certificate.prepares.iter().filter(|vote| matches(vote)).map(|vote| vote.body.replica).collect();
+        let enough = voters.len() + 1 >= thresholds.quorum
+            && voters.len() == certificate.prepares.len()
+            && !voters.contains(&primary)
+            && pre_prepare.replica == primary;
+        let fact = Fact::Accepted(view, sequence, digest);
+        let made_up = voters
+            .iter()
+            .chain([&primary])
+            .find(|voter| self.is_honest(**voter) && !promises.holds(**voter, &fact));
+        match made_up {
+            None if enough => Ok(()),
+            None => Err(not_a_quorum(
+                node,
+                &format!("counts {voters:?} and the primary as a quorum at {sequence} in view {view}"),
+            )),
+            Some(voter) => Err(not_a_quorum(
+                node,
+                &format!(
+                    "counts a vote of node {voter} for {} at {sequence} in view {view}, but it is not on that node's \
+                     disk",
+                    digest.short()
+                ),
+            )),
+        }
+    }
+
+    /// A replica that restarts knows all changes of the members up to its last one, so that it can prove them to others.
+    pub(super) fn restarted(&self, node: NodeId, changes: &[Sequence]) -> Checked {
+        let mut earlier = changes.iter().map(|change| self.electorates.ordering(*change));
+        let Some(lost) = earlier.find(|change| *change > Sequence::ZERO && !changes.contains(change)) else {
+            return Ok(());
+        };
+        let detail = format!(
+            "node {node} restarts without the change of the members at {lost}, but knows a later one"
+        );
+        Err(Violation::new("generations-survive", detail))
+    }
+
+    /// The certificate is durable at an honest replica.
+    pub(super) fn durable(
+        &mut self,
+        node: NodeId,
+        view: View,
+        sequence: Sequence,
+        digest: Digest,
+    ) -> Checked {
+        let holders = self.holders.entry((sequence, digest)).or_default().entry(view).or_default();
+        holders.insert(node);
+        let is_void = self.electorates.ordering(sequence) != view.generation();
+        if is_void || holders.len() < self.electorates.thresholds(view).honest() {
+            return Ok(());
+        }
+        let (earlier, locked) = *self.locked.entry(sequence).or_insert((view, digest));
+        if locked == digest {
+            return Ok(());
+        }
+        Err(Violation::new(
+            "committed-survives",
+            format!(
+                "{} prepared at a quorum at {sequence} in view {view}, but {} had in view {earlier}",
+                digest.short(),
+                locked.short()
+            ),
+        ))
+    }
+
+    /// A slot is decided only when the honest replicas that have its certificate on disk form a quorum together with
+    /// the liars.
+    pub(super) fn committed(&self, node: NodeId, sequence: Sequence, digest: Digest) -> Checked {
+        let ordering = self.electorates.ordering(sequence);
+        let views = self.holders.get(&(sequence, digest)).into_iter().flatten();
+        let (valid, void): (Vec<_>, Vec<_>) = views.partition(|(view, _)| view.generation() == ordering);
+        if valid.is_empty() && !void.is_empty() {
+            let detail = format!(
+                "node {node} considers {} at {sequence} committed, which only former members have ordered",
+                digest.short()
+            );
+            return Err(Violation::new("former-orders-are-void", detail));
+        }
+        let most = valid.into_iter().map(|(_, holders)| holders.len()).max().unwrap_or(0);
+        let first = View::first_after(ordering);
+        let voters = self.electorates.of_view(first);
+        let liars = voters.iter().filter(|id| self.liars.contains(id)).count();
+        if most + liars >= self.electorates.thresholds(first).quorum {
+            return Ok(());
+        }
+        Err(not_a_quorum(
+            node,
+            &format!(
+                "considers {} at {sequence} committed, but only {most} honest replicas have its certificate on disk",
+                digest.short()
+            ),
+        ))
+    }
+
+    /// A stable checkpoint has the CHECKPOINTs of a quorum, and the honest replicas among them did send these.
+    pub(super) fn stable(&self, node: NodeId, stable: &Stable, promises: &Promises) -> Checked {
+        let Some(digest) = stable.digest() else { return Ok(()) };
+        let fact = Fact::Checkpoint(stable.sequence(), digest);
+        let voters: BTreeSet<NodeId> = stable
+            .checkpoints
+            .iter()
+            .filter(|vote| (vote.body.sequence, vote.body.digest) == (stable.sequence(), digest))
+            .map(|vote| vote.body.replica)
+            .collect();
+        let made_up = voters.iter().find(|voter| {
+            self.is_honest(**voter) && !promises.had_memory_error(**voter) && !promises.holds(**voter, &fact)
+        });
+        let ordering = View::first_after(self.electorates.ordering(stable.sequence()));
+        if voters.len() >= self.electorates.thresholds(ordering).quorum && made_up.is_none() {
+            return Ok(());
+        }
+        Err(Violation::new(
+            "stable-is-backed",
+            format!(
+                "node {node} considers the state {} at {} stable because of CHECKPOINTs from {voters:?}; \
+                 not sent: {made_up:?}",
+                digest.short(),
+                stable.sequence()
+            ),
+        ))
+    }
+
+    /// A VIEW-CHANGE of an honest replica contains the certificate of every slot that prepared there, or a newer one.
+    pub(super) fn complete_view_change(
+        node: NodeId,
+        view_change: &ViewChange,
+        promises: &Promises,
+    ) -> Checked {
+        let stable = view_change.stable.sequence();
+        let included: BTreeMap<Sequence, View> =
+            view_change.prepared.iter().map(|prepared| (prepared.sequence(), prepared.view())).collect();
+        let generation = view_change.view.generation();
+        let held = promises.certificates_above(node, stable);
+        let mut held = held.filter(|(view, ..)| view.generation() == generation);
+        let missing =
+            held.find(|(view, sequence, _)| included.get(sequence).is_none_or(|in_view| in_view < view));
+        let Some((view, sequence, digest)) = missing else { return Ok(()) };
+        Err(Violation::new(
+            "committed-survives",
+            format!(
+                "node {node} changes to view {} without the certificate for {} at {sequence} in view {view}",
+                view_change.view,
+                digest.short()
+            ),
+        ))
+    }
+
+    /// An honest replica enters a view. For each slot, the view keeps the batch with the newest certificate, and so
+    /// every batch that may have been committed before.
+    pub(super) fn new_view(&mut self, node: NodeId, new_view: &NewView, promises: &Promises) -> Checked {
+        let kept: BTreeMap<Sequence, Digest> =
+            new_view.pre_prepares.iter().map(|signed| (signed.body.sequence, signed.body.digest)).collect();
+        let stable = new_view.view_changes.iter().map(|signed| signed.body.stable.sequence()).max();
+        let stable = stable.unwrap_or_default();
+        let mut newest: BTreeMap<Sequence, &Prepared> = BTreeMap::new();
+        for prepared in new_view.view_changes.iter().flat_map(|signed| &signed.body.prepared) {
+            self.certificate(node, prepared, promises)?;
+            let of_slot = newest.entry(prepared.sequence()).or_insert(prepared);
+            if of_slot.view() < prepared.view() {
+                *of_slot = prepared;
+            }
+        }
+        let mut above = newest.range(stable.next()..).map(|(_, prepared)| *prepared);
+        if let Some(old) = above.find(|prepared| kept.get(&prepared.sequence()) != Some(&prepared.digest())) {
+            return Err(Violation::new(
+                "newest-prepared-kept",
+                format!(
+                    "node {node} enters view {} with {:?} at {}, but {} prepared in view {}",
+                    new_view.view,
+                    kept.get(&old.sequence()),
+                    old.sequence(),
+                    old.digest().short(),
+                    old.view()
+                ),
+            ));
+        }
+        let mut locked = self.locked.range(stable.next()..).filter(|(_, (view, _))| *view < new_view.view);
+        let lost = locked.find(|(sequence, (_, digest))| kept.get(sequence) != Some(digest));
+        let Some((sequence, (view, digest))) = lost else { return Ok(()) };
+        Err(Violation::new(
+            "committed-survives",
+            format!(
+                "node {node} enters view {} with {:?} at {sequence}, but {} prepared at a quorum in view {view}",
+                new_view.view,
+                kept.get(sequence),
+                digest.short()
+            ),
+        ))
+    }
+}
+
+fn not_a_quorum(node: NodeId, what: &str) -> Violation {
+    Violation::new("quorums-are-real", format!("node {node} {what}"))
+}

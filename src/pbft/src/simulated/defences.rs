@@ -1,0 +1,166 @@
+//! Checks the defences of a replica against floods, and against slow, convicted or negligent primaries.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::{NodeId, Time};
+
+use crate::message::{Batch, Sequence, View};
+use crate::replica::Replica;
+use crate::state::ordering::Accepted;
+
+/// How many CHECKPOINTs of a replica may be kept in addition to those that fit into the window.
+const MOST_CHECKPOINTS_AHEAD: usize = 2;
+
+/// How many VIEW-CHANGEs of a replica may be kept.
+const MOST_VIEW_CHANGES: usize = 3;
+
+/// After how many request timers of good service the timers must return to their initial values. A replica resets them
+/// a little earlier.
+const GOOD_SERVICE: u32 = 6;
+
+/// The request for which each replica has waited longest, timed independently of the replica, and the views that serve
+/// requests in time.
+#[derive(Debug, Default)]
+pub(super) struct Defences {
+    waits: BTreeMap<NodeId, Wait>,
+    services: BTreeMap<NodeId, Service>,
+}
+
+/// A view that has served all requests in time so far, as seen by one replica.
+#[derive(Clone, Copy, Debug)]
+struct Service {
+    view: View,
+    since: Time,
+    /// The last slot that was handed to the store.
+    executed: Sequence,
+    /// The first slot of this view that was handed to the store after [`GOOD_SERVICE`].
+    progress: Option<Sequence>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Wait {
+    view: View,
+    ticket: u64,
+    since: Time,
+    /// The longest timeout that the replica has used in the meantime.
+    patience: Duration,
+}
+
+impl Defences {
+    /// After a step, the queues are within their limits. No replica stays with a primary that it knows to be slow or
+    /// convicts, or that ignores a request until its timer expires, whatever else the primary orders in the meantime.
+    pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> Checked {
+        if replica.is_overfull() {
+            return Err(Violation::new("queues-bounded", format!("node {node} keeps too many requests")));
+        }
+        if let Some((slots, most)) = too_many_slots(replica) {
+            let detail = format!("node {node} keeps {slots} undecided slots, but at most {most} are allowed");
+            return Err(Violation::new("queues-bounded", detail));
+        }
+        votes_bounded(node, replica)?;
+        if replica.is_primary_slow() {
+            let detail = format!("node {node} stays in a view whose primary it knows to be slow");
+            return Err(Violation::new("slow-primaries-left", detail));
+        }
+        if replica.has_convicted_primary() {
+            let detail = format!("node {node} stays in a view whose primary it has convicted");
+            return Err(Violation::new("convicted-primaries-left", detail));
+        }
+        self.timers_reset(node, replica)?;
+        self.time(node, replica)
+    }
+
+    /// Once a view has served requests in time for a while, the next view change must not take long because of those
+    /// before it.
+    fn timers_reset(&mut self, node: NodeId, replica: &Replica) -> Checked {
+        if !replica.serves_in_time() {
+            self.services.remove(&node);
+            return Ok(());
+        }
+        let (view, now, executed) = (replica.view(), replica.context().now, replica.executed());
+        let fresh = Service { view, since: now, executed, progress: None };
+        let service = self.services.entry(node).or_insert(fresh);
+        if service.view != view {
+            *service = fresh;
+        }
+        let timer = replica.context().options.request_timer();
+        let before = std::mem::replace(&mut service.executed, executed);
+        if service.progress.is_none() && now.since(service.since) >= timer * GOOD_SERVICE {
+            let null = Batch::default().digest();
+            let mut new = replica.slots().range(before.next()..=executed.max(before.next()));
+            let is_progress = |accepted: &Accepted| accepted.pre_prepare.body.digest != null;
+            let found = new.find(|(_, slot)| slot.accepted_in(view).is_some_and(is_progress));
+            service.progress = found.map(|(sequence, _)| *sequence).filter(|sequence| *sequence <= executed);
+        }
+        let timeout = replica.request_timeout();
+        if timeout <= timer || service.progress.is_none_or(|progress| replica.applied() < progress) {
+            return Ok(());
+        }
+        let detail = format!(
+            "node {node} gives requests {timeout:?}, although view {view} has served them in time for {:?}",
+            now.since(service.since)
+        );
+        Err(Violation::new("timers-are-reset", detail))
+    }
+
+    fn time(&mut self, node: NodeId, replica: &Replica) -> Checked {
+        let Some((ticket, patience)) = replica.timed_request() else {
+            self.waits.remove(&node);
+            return Ok(());
+        };
+        let fresh = Wait { view: replica.view(), ticket, since: replica.context().now, patience };
+        let wait = self.waits.entry(node).or_insert(fresh);
+        if (wait.view, wait.ticket) != (fresh.view, fresh.ticket) {
+            *wait = fresh;
+        }
+        wait.patience = wait.patience.max(patience);
+        let waited = replica.context().now.since(wait.since);
+        if waited <= wait.patience {
+            return Ok(());
+        }
+        let detail = format!(
+            "node {node} stays in view {}, but has waited {waited:?} for a request with a timeout of {:?}",
+            wait.view, wait.patience
+        );
+        Err(Violation::new("requests-time-out", detail))
+    }
+
+    /// After a restart, the replica starts anew.
+    pub(super) fn restarted(&mut self, node: NodeId) {
+        self.waits.remove(&node);
+        self.services.remove(&node);
+    }
+}
+
+/// A replica that signs many votes, for checkpoints or views far ahead, must not fill the memory of others.
+fn votes_bounded(node: NodeId, replica: &Replica) -> Checked {
+    let options = &replica.context().options;
+    let in_window = options.window.div_ceil(options.checkpoint_interval) as usize;
+    let (checkpoints, view_changes) = replica.votes_kept();
+    let kept = [
+        ("CHECKPOINTs", checkpoints, in_window + MOST_CHECKPOINTS_AHEAD),
+        ("VIEW-CHANGEs", view_changes, MOST_VIEW_CHANGES),
+    ];
+    match kept.into_iter().find(|(_, count, most)| count > most) {
+        None => Ok(()),
+        Some((what, count, most)) => {
+            let detail =
+                format!("node {node} keeps {count} {what} of one replica, but at most {most} are allowed");
+            Err(Violation::new("votes-are-bounded", detail))
+        }
+    }
+}
+
+/// The number of undecided slots and its limit, if it is exceeded. A replica keeps them in its window, in the two windows
+/// before it, and among the next slots to execute. Decided slots stay until they are executed, after a restart all those
+/// since the last snapshot.
+fn too_many_slots(replica: &Replica) -> Option<(usize, usize)> {
+    let most = 4 * replica.context().options.window as usize;
+    if replica.slots().len() <= most {
+        return None;
+    }
+    let slots = replica.slots().values().filter(|slot| !slot.decision_logged).count();
+    (slots > most).then_some((slots, most))
+}

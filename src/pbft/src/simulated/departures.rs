@@ -1,0 +1,336 @@
+//! Checks that honest replicas leave a view only for a reason.
+//!
+//! It times the requests itself, from the messages that arrived until their slot is handed to the store. How long the
+//! store takes is no reason to leave a view. Nor is a request that others may have executed while the replica was down,
+//! as long as it has not caught up with them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::{Committed, Configuration, Digest, NodeId, RequestId, Time};
+
+use super::electorates::Electorates;
+use crate::message::{Batch, Message, Sequence, Status, View};
+use crate::replica::Replica;
+use crate::state::record::Record;
+
+/// A replica may lack this many slots and still judge the primary.
+const SLIGHTLY_BEHIND: u64 = 8;
+
+/// A replica that is behind may leave after this many request timers: the first one, two in which it catches up, and
+/// another one.
+const CATCHES_UP_FOR: u32 = 4;
+
+/// For how many request timers a replica that left on its own has to wait until the others follow it. This doubles each
+/// time.
+const FOLLOWED_AFTER: u32 = 20;
+
+/// A primary is slow if the requests of most of the last eight slots had to wait.
+const SLOW_SLOTS: usize = 4;
+
+/// The requests that each honest replica knows, and the views that the others have asked for.
+#[derive(Debug)]
+pub(super) struct Departures {
+    electorates: Electorates,
+    liars: BTreeSet<NodeId>,
+    /// The sequence number at which each request was committed first.
+    committed: BTreeMap<RequestId, Sequence>,
+    /// The requests in each batch.
+    batches: BTreeMap<Digest, Vec<RequestId>>,
+    nodes: BTreeMap<NodeId, NodeState>,
+}
+
+#[derive(Debug, Default)]
+struct NodeState {
+    view: View,
+    /// Whether the view has started here.
+    active: bool,
+    /// When the replica entered the view or started to wait for it. All times are those of its own clock.
+    since: Time,
+    /// The requests that it knows, and when it learned of them.
+    known: BTreeMap<RequestId, Time>,
+    /// The last slot that was handed to its store.
+    executed: Sequence,
+    /// The highest view that each other replica has asked for.
+    wanted: BTreeMap<NodeId, View>,
+    /// How many slots of this view contain a request that had to wait for a long time.
+    slow_slots: usize,
+    /// When the replica started, and up to which slot the others had executed by then.
+    started: (Time, Sequence),
+    /// What each honest replica reports as committed.
+    reported: BTreeMap<NodeId, Sequence>,
+    /// When the reports of f + 1 honest replicas first showed that the replica has something to catch up with.
+    informed: Option<Time>,
+    /// When each other replica started to wait for a later view, and how often it was followed.
+    deserters: BTreeMap<NodeId, (Option<Time>, u32)>,
+    /// What happened in the current step, whose time is not known yet.
+    arrived: Vec<RequestId>,
+    statuses: Vec<Status>,
+    records: Vec<Step>,
+    /// Whether the operator has asked it to hand over.
+    is_dismissed: bool,
+}
+
+/// A record that concerns the view.
+#[derive(Debug)]
+enum Step {
+    /// The replica asks for this view.
+    Left(View),
+    /// The view starts.
+    Entered(View),
+    /// It accepts a batch from the primary.
+    Accepted(Digest),
+}
+
+impl Departures {
+    pub(super) fn new(members: &[NodeId], liars: &[NodeId]) -> Self {
+        Self {
+            electorates: Electorates::new(members),
+            liars: liars.iter().copied().collect(),
+            committed: BTreeMap::new(),
+            batches: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+        }
+    }
+
+    /// The members change.
+    pub(super) fn begin_generation(&mut self, configuration: &Configuration) {
+        self.electorates.begin(configuration);
+    }
+
+    fn node(&mut self, node: NodeId) -> &mut NodeState {
+        self.nodes.entry(node).or_insert_with(|| NodeState { active: true, ..NodeState::default() })
+    }
+
+    /// The operator asks the replica to hand over.
+    pub(super) fn dismissed(&mut self, node: NodeId) {
+        self.node(node).is_dismissed = true;
+    }
+
+    /// The replica's disk is replaced.
+    pub(super) fn lost(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
+    }
+
+    /// Requests arrive, from clients or other replicas.
+    pub(super) fn requested(&mut self, node: NodeId, ids: impl Iterator<Item = RequestId>) {
+        self.node(node).arrived.extend(ids);
+    }
+
+    pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
+        match message {
+            Message::Status(signed) if signed.body.replica == from => {
+                self.node(node).statuses.push(signed.body);
+            }
+            Message::Request(request) => self.requested(node, request.body.ids()),
+            Message::ViewChange(signed) if signed.body.replica != node => {
+                let wanted = self.node(node).wanted.entry(signed.body.replica).or_default();
+                *wanted = signed.body.view.max(*wanted);
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn wrote(&mut self, node: NodeId, record: &Record) {
+        let step = match record {
+            Record::ViewChange(signed) => Step::Left(signed.body.view),
+            Record::NewView(signed) => Step::Entered(signed.body.view),
+            Record::Members(next) => Step::Entered(View::first_after(next.stable.sequence())),
+            Record::PrePrepare { pre_prepare, batch } => {
+                let digest = pre_prepare.body.digest;
+                if let Some(batch) = batch {
+                    self.batches.entry(digest).or_insert_with(|| ids(batch));
+                }
+                Step::Accepted(digest)
+            }
+            _ => return,
+        };
+        self.node(node).records.push(step);
+    }
+
+    /// A slot is handed to the store.
+    pub(super) fn committed(&mut self, slot: &Committed) {
+        for proposal in &slot.proposals {
+            self.committed.entry(proposal.id).or_insert(slot.index.into());
+        }
+    }
+
+    /// After a step, its time is known, and the reasons for it.
+    pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> Checked {
+        let now = replica.context().now;
+        let mut state = std::mem::take(self.node(node));
+        for id in std::mem::take(&mut state.arrived) {
+            state.known.entry(id).or_insert(now);
+        }
+        for status in std::mem::take(&mut state.statuses) {
+            self.note_status(&mut state, status, now);
+        }
+        for step in std::mem::take(&mut state.records) {
+            match step {
+                Step::Accepted(digest) => {
+                    let ids = self.batches.get(&digest).map_or(&[][..], Vec::as_slice);
+                    let waited =
+                        ids.iter().filter_map(|id| state.known.get(id)).map(|since| now.since(*since));
+                    state.slow_slots +=
+                        usize::from(waited.max() > Some(replica.context().options.slow_primary()));
+                }
+                // When the log drops old records, it repeats the last one about the view.
+                Step::Left(view) if view == state.view => {}
+                Step::Entered(view) if view < state.view || view == state.view && state.active => {}
+                Step::Left(view) => {
+                    if !self.may_leave(&state, view, replica) && !may_follow(&mut state, view, replica) {
+                        return Err(without_reason(node, &state, view));
+                    }
+                    state.enter(view, false, now);
+                }
+                Step::Entered(view) => state.enter(view, true, now),
+            }
+        }
+        (state.executed, state.is_dismissed) = (replica.executed(), false);
+        if replica.context().is_recovering() {
+            // It does not listen.
+            state.wanted.clear();
+            state.reported.clear();
+            state.informed = None;
+        }
+        *self.node(node) = state;
+        Ok(())
+    }
+
+    fn note_status(&self, state: &mut NodeState, status: Status, now: Time) {
+        let waits = !status.active && status.view > state.view;
+        let (since, _) = state.deserters.entry(status.replica).or_default();
+        *since = waits.then(|| since.unwrap_or(now));
+        if !self.liars.contains(&status.replica) {
+            state.reported.insert(status.replica, status.committed);
+        }
+        let (_, others) = state.started;
+        let informed = self.settled(state.reported.values().copied(), state.view) >= others;
+        state.informed = informed.then(|| state.informed.unwrap_or(now));
+    }
+
+    /// The last slot that at least f + 1 replicas have executed, according to what is known about the honest ones.
+    fn settled(&self, executed: impl Iterator<Item = Sequence>, view: View) -> Sequence {
+        let mut executed: Vec<Sequence> = executed.collect();
+        executed.sort_unstable();
+        executed.into_iter().nth_back(self.electorates.thresholds(view).f).unwrap_or_default()
+    }
+
+    /// Whether there is a reason to ask for `view`.
+    fn may_leave(&self, state: &NodeState, view: View, replica: &Replica) -> bool {
+        let has_reason = if state.active {
+            state.slow_slots >= SLOW_SLOTS
+                || self.has_primary_resigned(state, replica)
+                || self.is_request_ignored(state, replica)
+        } else {
+            self.is_new_view_late(state, replica)
+        };
+        view == state.view.next() && has_reason
+            || self.may_join(state, view)
+            || self.may_leave_convicted(state, view, replica)
+    }
+
+    /// Whether the primary has asked for the next view, or is this replica and was told to.
+    fn has_primary_resigned(&self, state: &NodeState, replica: &Replica) -> bool {
+        self.electorates.primary(state.view).is_some_and(|primary| {
+            state.wanted.get(&primary) == Some(&state.view.next())
+                || primary == replica.context().id && state.is_dismissed
+        })
+    }
+
+    /// Whether a request has waited for its timer in this view, and is still not handed to the store.
+    fn is_request_ignored(&self, state: &NodeState, replica: &Replica) -> bool {
+        if is_catching_up(state, replica) {
+            return false;
+        }
+        state.known.iter().any(|(id, since)| {
+            let waited = replica.context().now.since(state.since.max(*since));
+            let is_open = self.committed.get(id).is_none_or(|at| *at > state.executed);
+            is_open && waited >= replica.context().options.request_timer()
+        })
+    }
+
+    /// Whether a quorum has left the previous view, and the next one has not started in time.
+    fn is_new_view_late(&self, state: &NodeState, replica: &Replica) -> bool {
+        let wanting = state.wanted.values().filter(|wanted| **wanted >= state.view).count() + 1;
+        let waited = replica.context().now.since(state.since);
+        wanting >= self.electorates.thresholds(state.view).quorum
+            && waited >= replica.context().options.view_change_timer()
+    }
+
+    /// A replica joins if f + 1 others, one of them honest, want later views. It asks for the lowest of these.
+    fn may_join(&self, state: &NodeState, view: View) -> bool {
+        let later: BTreeMap<_, _> = state.wanted.iter().filter(|(_, wanted)| **wanted > state.view).collect();
+        later.len() > self.electorates.thresholds(state.view).f
+            && later.keys().any(|id| !self.liars.contains(id))
+            && later.values().min() == Some(&&view)
+    }
+
+    /// A replica leaves a convicted primary for the next one that is not convicted.
+    fn may_leave_convicted(&self, state: &NodeState, view: View, replica: &Replica) -> bool {
+        let convicted: BTreeSet<NodeId> = replica.convicted().collect();
+        let is_convicted = |view: u64| {
+            self.electorates.primary(View(view)).is_some_and(|primary| convicted.contains(&primary))
+        };
+        (state.view.0..view.0).all(is_convicted) && !is_convicted(view.0)
+    }
+
+    /// After a restart, the replica knows no requests, and no VIEW-CHANGEs of others.
+    pub(super) fn restarted(&mut self, node: NodeId, replica: &Replica) {
+        let honest = self.nodes.iter().filter(|(id, _)| **id != node && !self.liars.contains(id));
+        let others = self.settled(honest.map(|(_, state)| state.executed), replica.view());
+        let now = replica.context().now;
+        let state = NodeState {
+            view: replica.view(),
+            active: replica.is_active(),
+            since: now,
+            started: (now, others),
+            executed: replica.executed(),
+            ..NodeState::default()
+        };
+        self.nodes.insert(node, state);
+    }
+}
+
+impl NodeState {
+    fn enter(&mut self, view: View, active: bool, now: Time) {
+        (self.view, self.active, self.since, self.slow_slots) = (view, active, now, 0);
+    }
+}
+
+/// Whether the replica has not caught up since its start, although it knew in time that it was behind.
+fn is_catching_up(state: &NodeState, replica: &Replica) -> bool {
+    let (started, others) = state.started;
+    let timer = replica.context().options.request_timer();
+    let knew = state.informed.is_some_and(|informed| informed < started + timer);
+    let is_late = replica.context().now >= started + timer * CATCHES_UP_FOR;
+    knew && !is_late && state.executed.0 + SLIGHTLY_BEHIND < others.0
+}
+
+/// Whether a replica that left on its own has waited for long enough, so that this one may follow.
+fn may_follow(state: &mut NodeState, view: View, replica: &Replica) -> bool {
+    let context = replica.context();
+    let first = context.options.request_timer() * FOLLOWED_AFTER;
+    let has_waited = |(since, followed): &&mut (Option<Time>, u32)| {
+        since.is_some_and(|since| context.now.since(since) >= first * (1 << *followed))
+    };
+    if !state.active || view != state.view.next() {
+        return false;
+    }
+    let Some((since, followed)) = state.deserters.values_mut().find(has_waited) else { return false };
+    (*since, *followed) = (None, *followed + 1);
+    true
+}
+
+fn ids(batch: &Batch) -> Vec<RequestId> {
+    batch.0.iter().flat_map(|request| request.body.ids()).collect()
+}
+
+fn without_reason(node: NodeId, state: &NodeState, view: View) -> Violation {
+    let detail = format!(
+        "node {node} leaves view {} for view {view}, but its primary ordered all requests in time, and no f + 1 others \
+         asked for that view",
+        state.view
+    );
+    Violation::new("views-left-for-a-reason", detail)
+}

@@ -1,0 +1,153 @@
+//! Descriptions of PBFT's messages and records, for traces.
+
+use consensusctl_core::{Digest, Member, NodeId, RequestId};
+
+use crate::evidence::SignedStatement;
+use crate::message::{Batch, Message, Prepared, Reply, Sequence, Succession, View, ViewChange};
+use crate::state::record::Record;
+
+pub(super) fn message(message: &Message) -> String {
+    match message {
+        Message::Request(request) => format!("Request {}", ids(request.body.ids())),
+        Message::PrePrepare { pre_prepare, batch } => {
+            let body = pre_prepare.body;
+            let slot = slot(body.view, body.sequence, body.digest);
+            format!("PrePrepare {slot}: {}", content(batch))
+        }
+        Message::Prepare(signed) => {
+            let body = signed.body;
+            format!("Prepare {} from n{}", slot(body.view, body.sequence, body.digest), body.replica)
+        }
+        Message::Commit(signed) => {
+            let body = signed.body;
+            format!("Commit {} from n{}", slot(body.view, body.sequence, body.digest), body.replica)
+        }
+        Message::Reply(signed) => format!("Reply {}", reply(&signed.body)),
+        Message::Disputed(signed) => {
+            format!("Disputed: {} from n{}", reply(&signed.body), signed.body.replica)
+        }
+        Message::Checkpoint(signed) => {
+            let body = signed.body;
+            format!("Checkpoint {} ({}) from n{}", body.sequence, body.digest.short(), body.replica)
+        }
+        Message::Stable(stable) => {
+            let digest = stable.digest().unwrap_or_default();
+            format!("Stable {} ({})", stable.sequence(), digest.short())
+        }
+        Message::ViewChange(signed) => format!("ViewChange {}", view_change(&signed.body)),
+        Message::NewView(signed) => {
+            let body = &signed.body;
+            let voters: Vec<_> =
+                body.view_changes.iter().map(|signed| format!("n{}", signed.body.replica)).collect();
+            let pre_prepares: Vec<_> = body
+                .pre_prepares
+                .iter()
+                .map(|signed| format!("{} ({})", signed.body.sequence, signed.body.digest.short()))
+                .collect();
+            format!("NewView {}: V from {}, O [{}]", body.view, voters.join(" "), pre_prepares.join(" "))
+        }
+        Message::Status(signed) => {
+            let body = signed.body;
+            let active = if body.active { "in" } else { "changing to" };
+            let fetching = match body.fetching {
+                Sequence::ZERO => String::new(),
+                sequence => format!(", fetching {sequence}"),
+            };
+            format!(
+                "Status: {active} view {}, committed {}, stable {}{fetching}",
+                body.view, body.committed, body.stable
+            )
+        }
+        Message::FetchBatch(fetch) => format!("FetchBatch {} ({})", fetch.sequence, fetch.digest.short()),
+        Message::Batch { sequence, batch } => format!("Batch {sequence}: {}", content(batch)),
+        Message::FetchState(fetch) => format!("FetchState {} piece {}", fetch.sequence, fetch.number),
+        Message::State(state) => {
+            let gone = if state.data.is_none() { ", no longer available" } else { "" };
+            format!("State {} piece {} of {}{gone}", state.sequence, state.number, state.pieces)
+        }
+        Message::Evidence(evidence) => {
+            let statements: Vec<_> = evidence.statements().iter().map(statement).collect();
+            format!("Evidence: {}", statements.join(", "))
+        }
+        Message::FetchMembers(fetch) => format!("FetchMembers after {}", fetch.after),
+        Message::Members(successors) => format!("Members {}", members(successors)),
+        Message::Successors(successors) => format!("Successors {}", members(successors)),
+    }
+}
+
+fn reply(reply: &Reply) -> String {
+    let counters: Vec<_> = reply.results.iter().map(|(counter, _)| counter.to_string()).collect();
+    format!("in view {} to {}.{}: {}", reply.view, reply.client, reply.incarnation, counters.join(" "))
+}
+
+pub(super) fn record(record: &Record) -> String {
+    match record {
+        Record::PrePrepare { pre_prepare, batch } => {
+            let body = pre_prepare.body;
+            let slot = slot(body.view, body.sequence, body.digest);
+            let content = batch.as_ref().map_or_else(|| "batch already logged".to_owned(), content);
+            format!("pre-prepared {slot}: {content}")
+        }
+        Record::Prepared(prepared) => format!("prepared {}", certificate(prepared)),
+        Record::Committed { sequence, digest, .. } => format!("committed {sequence} ({})", digest.short()),
+        Record::Checkpoint(signed) => {
+            format!("checkpoint {} ({})", signed.body.sequence, signed.body.digest.short())
+        }
+        Record::Stable(stable) => format!("stable {}", stable.sequence()),
+        Record::ViewChange(signed) => format!("view change {}", view_change(&signed.body)),
+        Record::NewView(signed) => format!("new view {}", signed.body.view),
+        Record::Evidence { statement, .. } => format!("evidence {}", self::statement(statement)),
+        Record::Members(next) => format!("members {}", members(std::slice::from_ref(next))),
+    }
+}
+
+fn members(successors: &[Succession]) -> String {
+    let of = |Succession { configuration, .. }: &Succession| {
+        let member = |(id, member): (NodeId, &Member)| {
+            if member.votes() { id.to_string() } else { format!("{id} (learner)") }
+        };
+        let members: Vec<_> = configuration.members().map(member).collect();
+        format!("after {}: {}", configuration.index, members.join(", "))
+    };
+    successors.iter().map(of).collect::<Vec<_>>().join("; ")
+}
+
+fn statement(statement: &SignedStatement) -> String {
+    match statement {
+        SignedStatement::PrePrepare(signed) => {
+            message(&Message::PrePrepare { pre_prepare: *signed, batch: Batch::default() })
+        }
+        SignedStatement::Prepare(signed) => message(&Message::Prepare(*signed)),
+        SignedStatement::Commit(signed) => message(&Message::Commit(*signed)),
+        SignedStatement::Checkpoint(signed) => message(&Message::Checkpoint(*signed)),
+        SignedStatement::ViewChange(signed) => format!("ViewChange {}", view_change(&signed.body)),
+        SignedStatement::NewView(signed) => {
+            format!("NewView {} from n{}", signed.body.view, signed.body.replica)
+        }
+        SignedStatement::Certificate(prepared) => format!("certificate {}", certificate(prepared)),
+    }
+}
+
+fn slot(view: View, sequence: Sequence, digest: Digest) -> String {
+    format!("{sequence} in view {view} ({})", digest.short())
+}
+
+fn certificate(prepared: &Prepared) -> String {
+    slot(prepared.view(), prepared.sequence(), prepared.digest())
+}
+
+fn view_change(view_change: &ViewChange) -> String {
+    let prepared: Vec<_> = view_change.prepared.iter().map(certificate).collect();
+    let (stable, prepared) = (view_change.stable.sequence(), prepared.join(", "));
+    format!("{} from n{}: stable {stable}, prepared [{prepared}]", view_change.view, view_change.replica)
+}
+
+fn content(batch: &Batch) -> String {
+    let all: Vec<_> = batch.0.iter().map(|request| ids(request.body.ids())).collect();
+    if all.is_empty() { "no batch".to_owned() } else { all.join(" ") }
+}
+
+fn ids(ids: impl Iterator<Item = RequestId>) -> String {
+    let ids: Vec<_> = ids.map(|id| id.to_string()).collect();
+    ids.join(" ")
+}

@@ -1,0 +1,69 @@
+//! The members that vote in each generation, as observed from what the replicas execute.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::{Configuration, NodeId};
+
+use crate::message::{Sequence, View};
+
+/// The thresholds, computed independently of the replicas.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Thresholds {
+    /// The number of replicas that may be faulty.
+    pub(super) f: usize,
+    /// The size of a quorum.
+    pub(super) quorum: usize,
+}
+
+impl Thresholds {
+    pub(super) fn of(members: usize) -> Self {
+        let f = members.saturating_sub(1) / 3;
+        Self { f, quorum: (members + f + 1).div_ceil(2) }
+    }
+
+    /// The minimum number of honest replicas in a quorum.
+    pub(super) fn honest(self) -> usize {
+        self.quorum - self.f
+    }
+}
+
+/// The voters of each generation, by the slot after which it begins.
+#[derive(Clone, Debug)]
+pub(super) struct Electorates(BTreeMap<Sequence, Vec<NodeId>>);
+
+impl Electorates {
+    pub(super) fn new(founding: &[NodeId]) -> Self {
+        Self(BTreeMap::from([(Sequence::ZERO, founding.to_vec())]))
+    }
+
+    /// The members change. Returns whether this was not known yet.
+    pub(super) fn begin(&mut self, configuration: &Configuration) -> bool {
+        let voters = configuration.members().filter(|(_, member)| member.votes()).map(|(id, _)| id);
+        self.0.insert(configuration.index.into(), voters.collect()).is_none()
+    }
+
+    fn of(&self, generation: Sequence) -> &[NodeId] {
+        self.0.get(&generation).map_or(&[], Vec::as_slice)
+    }
+
+    /// Those who vote in this view.
+    pub(super) fn of_view(&self, view: View) -> &[NodeId] {
+        self.of(view.generation())
+    }
+
+    /// The thresholds in this view.
+    pub(super) fn thresholds(&self, view: View) -> Thresholds {
+        Thresholds::of(self.of_view(view).len())
+    }
+
+    /// The primary of this view.
+    pub(super) fn primary(&self, view: View) -> Option<NodeId> {
+        let voters = self.of_view(view);
+        voters.get(view.number() as usize % voters.len().max(1)).copied()
+    }
+
+    /// The generation that orders this slot.
+    pub(super) fn ordering(&self, sequence: Sequence) -> Sequence {
+        self.0.range(..sequence).next_back().map_or(Sequence::ZERO, |(after, _)| *after)
+    }
+}

@@ -1,0 +1,199 @@
+//! PBFT in the simulator: its settings, descriptions for traces, and the invariants over all honest replicas.
+//!
+//! The watch tracks the records that honest replicas write and sync, the messages that they send, and the slots that
+//! they execute. It computes the thresholds itself, so a quorum is judged by what is on the voters' disks, and not by
+//! what a replica has counted. Of the liars it knows only the ids.
+//!
+//! | invariant | guarantee | where |
+//! |---|---|---|
+//! | `agreement` | no two honest replicas commit different batches at a sequence number | `execution` |
+//! | `validity` | only commands that a client sent are executed | `execution` |
+//! | `at-most-once` | a request is executed once: it gets the same answer each time, on all replicas | `execution` |
+//! | `one-certificate` | no two prepared certificates for one view and sequence number have different digests | `certificates` |
+//! | `quorums-are-real` | prepared and committed slots have votes from enough different replicas, and the honest ones among them have their statements on disk | `certificates` |
+//! | `committed-survives` | what prepared at a quorum is in every VIEW-CHANGE and kept by every NEW-VIEW | `certificates` |
+//! | `newest-prepared-kept` | of several certificates for one sequence number, a NEW-VIEW keeps the one from the highest view | `certificates` |
+//! | `wrong-state-unused` | a replica that knows that its state differs from a stable checkpoint executes nothing on it | `promises` |
+//! | `stable-is-backed` | a stable checkpoint has a quorum, and the honest replicas in it did sign it | `certificates` |
+//! | `promises-kept` | no message contradicts an earlier one, even after a restart, and the disk has what the message promises | `promises` |
+//! | `no-honest-accused` | no replica holds evidence against an honest one, even if that one had a memory error | `accusations` |
+//! | `contradictions-convict` | a replica that receives two contradictory votes from another one holds evidence against it from then on, even after a restart | `accusations` |
+//! | `evidence-is-bounded` | no replica keeps more than two pieces of evidence of each kind against another one | `accusations` |
+//! | `repeats-are-rare` | a replica is not sent messages again and again that it has or does not use | `resends` |
+//! | `votes-are-bounded` | no replica keeps more than a few VIEW-CHANGEs and CHECKPOINTs of another one | `defences` |
+//! | `queues-bounded` | no replica keeps more requests than allowed, in total or for one client | `defences` |
+//! | `slow-primaries-left` | no replica stays with a primary that it knows to be slower than allowed | `defences` |
+//! | `convicted-primaries-left` | no replica stays with a primary that it has convicted, as long as at most f replicas are convicted | `defences` |
+//! | `requests-time-out` | a replica that can judge the primary leaves it if it ignores one request until the timer expires, whatever else is executed in the meantime | `defences` |
+//! | `timers-are-reset` | once a view has served requests in time for a while, the timers have their initial values again | `defences` |
+//! | `views-left-for-a-reason` | a replica asks for another view only because of its primary, because f + 1 others did, or because a single one did a long time ago; slow execution is no reason, nor is a request that was executed while the replica was down | `departures` |
+//! | `former-orders-are-void` | no replica executes what former members have ordered after their last slot | `certificates` |
+//! | `generations-survive` | after a restart, a replica knows all changes of the members up to its last one | `certificates` |
+//! | `spent-keys-are-unused` | a replica that has lost data does not vote again before the members have changed | `promises` |
+//! | `views-monotonic` | views never go back, even after a restart | `promises` |
+//!
+//! With more than f liars, only agreement, validity and the clients' view are checked: the others depend on the fault
+//! model.
+
+mod accusations;
+mod certificates;
+mod defences;
+mod departures;
+mod describe;
+mod electorates;
+mod execution;
+mod promises;
+mod resends;
+mod watch;
+
+use consensusctl_core::NodeId;
+use consensusctl_core::simulation::{Dice, Simulated};
+use electorates::Thresholds;
+pub use watch::PbftWatch;
+
+use crate::Pbft;
+use crate::adversary::TOLERATED;
+use crate::client::REQUEST_SPAN;
+use crate::evidence::Evidence;
+use crate::message::{Message, largest_record, statement_size};
+use crate::options::Options;
+use crate::state::peers::SLOTS_AT_ONCE;
+use crate::state::record::Record;
+
+impl Simulated for Pbft {
+    type Watch = PbftWatch;
+
+    // Small clusters are more frequent, because the cost of a slot grows with the square of the number of replicas.
+    const SIZES: &'static [usize] =
+        &[4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 5, 5, 5, 6, 6, 7, 7, 7, 7, 8, 9, 10, 11, 12, 13];
+
+    const LIES: &'static [&'static str] = TOLERATED;
+
+    const ONLY_LEADER_HELPS: bool = false;
+
+    // A NEW-VIEW with full windows takes 80 KiB with seven replicas, 160 KiB with ten, and 270 KiB with thirteen.
+    fn segments_kib(nodes: usize) -> &'static [u64] {
+        match nodes {
+            0..8 => &[96, 128, 256],
+            8..11 => &[192, 256],
+            _ => &[320, 512],
+        }
+    }
+
+    /// The messages of a slot grow with the square of the number of replicas.
+    fn rate(usual: u64, nodes: usize) -> u64 {
+        const USUAL_UP_TO: usize = 5;
+        usual * (USUAL_UP_TO * USUAL_UP_TO) as u64 / nodes.max(USUAL_UP_TO).pow(2) as u64
+    }
+
+    // Here a checkpoint is taken every few slots, and each one is work for the archive.
+    const SLOW_PIECE_US: u64 = 20_000;
+
+    // A slot takes three syncs in a row.
+    fn slowest_sync(options: &Options) -> u64 {
+        20_000 * options.max_in_flight * options.max_batch_requests as u64
+    }
+
+    // Those that wait, and those that were sent.
+    fn most_pending(options: &Options) -> usize {
+        options.max_pending_requests + REQUEST_SPAN as usize
+    }
+
+    /// Those in the window, those of the last two stable checkpoints, one for each replica that is fetching one, and
+    /// those that a replica passes at once while it catches up.
+    fn most_states(options: &Options, nodes: usize) -> usize {
+        nodes + 2 + (options.window + SLOTS_AT_ONCE as u64).div_ceil(options.checkpoint_interval) as usize
+    }
+
+    /// The records since the last snapshot and during the next one, with those that are written again.
+    fn most_logged(options: &Options, nodes: usize) -> usize {
+        // Another part is written while a snapshot is made.
+        3 * (options.snapshot_bytes + largest_record(options, nodes))
+    }
+
+    /// From each replica to each other one: a PREPARE and a COMMIT for each slot, and what the batches and checkpoints
+    /// need in addition.
+    fn most_messages(nodes: u64, calls: u64, time_us: u64) -> u64 {
+        let statuses = time_us / 1000 / Options::default().status_interval_ms;
+        nodes * (nodes - 1) * (6 * calls + statuses)
+    }
+
+    /// Those between any two replicas, one in each direction.
+    fn most_links(nodes: u64) -> u64 {
+        nodes * (nodes - 1)
+    }
+
+    const MOST_BYTES: u64 = 3_000;
+
+    // A NEW-VIEW holds the VIEW-CHANGEs of a quorum, and is sent again to those who missed it.
+    fn election_bytes(options: &Options, nodes: usize) -> u64 {
+        largest_record(options, nodes) as u64
+    }
+
+    // Liars are replaced as primaries, and so are honest ones whose disk or network is slow.
+    const MOST_ELECTIONS: u64 = 16;
+
+    // One for each of the three phases, and one or two for checkpoints.
+    const SYNCS_PER_TEN_SLOTS: u64 = 80;
+
+    fn longest_view_change(options: &Options) -> u64 {
+        options.max_timer_ms * 1000
+    }
+
+    // The backups replace such a primary.
+    const RESIGNS_WITHOUT_QUORUM: bool = false;
+
+    fn tolerates(nodes: usize) -> usize {
+        Thresholds::of(nodes).f
+    }
+
+    fn small_options(dice: &mut Dice) -> Options {
+        const KIB: usize = 1024;
+        let checkpoint_interval = *dice.pick(&[2, 4, 8]);
+        let window = checkpoint_interval * dice.between(2, 3);
+        Options {
+            checkpoint_interval,
+            window,
+            max_batch_requests: *dice.pick(&[1, 4, 64]),
+            max_batch_bytes: *dice.pick(&[KIB, 8 * KIB]),
+            max_in_flight: *dice.pick(&[1, 2, 8]).min(&window),
+            max_request_bytes: 4 * KIB,
+            max_pending_requests: *dice.pick(&[16, 1000]),
+            max_pending_bytes: 64 * KIB,
+            max_client_requests: *dice.pick(&[4, 100]),
+            snapshot_bytes: *dice.pick(&[2, 8, 32, 128]) * KIB,
+            // Well below the time within which all clients must be served. With longer timers, a crashed primary, a
+            // liar, and two honest replicas whose timers differ would look like a failure, although they are only slow.
+            max_timer_ms: 5_000,
+            max_undurable_bytes: 32 * KIB,
+            ..Options::default()
+        }
+    }
+
+    /// The limit, a record that exceeds it, and the records that are written even then: small ones, and ones that
+    /// depend on durable records, such as certificates. After a snapshot, the evidence is written again, but only once
+    /// before the disk has caught up.
+    fn most_undurable(&self, options: &Options, nodes: usize) -> Option<usize> {
+        const SMALL_BYTES: usize = 1024;
+        let small = SMALL_BYTES * (options.window as usize + nodes);
+        let evidence: usize =
+            self.replica().evidence().flat_map(Evidence::statements).map(statement_size).sum();
+        Some(options.max_undurable_bytes + 2 * largest_record(options, nodes) + small + evidence)
+    }
+
+    fn describe(message: &Message) -> String {
+        describe::message(message)
+    }
+
+    fn client_of(message: &Message) -> Option<NodeId> {
+        if let Message::Request(request) = message { Some(request.body.client) } else { None }
+    }
+
+    fn describe_record(record: &Record) -> String {
+        describe::record(record)
+    }
+
+    fn leads(&self) -> bool {
+        self.is_primary()
+    }
+}

@@ -1,0 +1,327 @@
+//! Checks the promises of each honest replica: it never contradicts an earlier message, sends nothing before the
+//! matching record is durable, and never returns to a view that it has left.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use consensusctl_core::simulation::{Checked, Fingerprint, Violation};
+use consensusctl_core::{Digest, Encode as _, Index, Lsn, NodeId};
+
+use crate::message::{Message, PrePrepare, Sequence, Statement, View};
+use crate::state::record::Record;
+
+/// A fact that a record establishes permanently once it is durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fact {
+    /// The replica has accepted this PRE-PREPARE, and may send a matching PREPARE.
+    Accepted(View, Sequence, Digest),
+    /// It has the certificate, and may send a matching COMMIT.
+    Prepared(View, Sequence, Digest),
+    /// It knows that the slot is decided.
+    Committed(Sequence, Digest),
+    /// Its CHECKPOINT.
+    Checkpoint(Sequence, Digest),
+    /// It knows that the checkpoint is stable.
+    Stable(Sequence, Digest),
+    /// Its VIEW-CHANGE, with a fingerprint.
+    ViewChange(View, u64),
+    /// It entered the view with the NEW-VIEW that has this fingerprint.
+    NewView(View, u64),
+    /// It knows the members who have this first view.
+    Members(View, u64),
+}
+
+impl Fact {
+    /// The fact in a record. `None` for evidence, which is about other replicas.
+    pub(super) fn of(record: &Record) -> Option<Self> {
+        Some(match record {
+            Record::PrePrepare { pre_prepare, .. } => Self::accepted(&pre_prepare.body),
+            Record::Prepared(prepared) => {
+                Self::Prepared(prepared.view(), prepared.sequence(), prepared.digest())
+            }
+            Record::Committed { sequence, digest, .. } => Self::Committed(*sequence, *digest),
+            Record::Checkpoint(signed) => Self::Checkpoint(signed.body.sequence, signed.body.digest),
+            Record::Stable(stable) => Self::Stable(stable.sequence(), stable.digest().unwrap_or_default()),
+            Record::ViewChange(signed) => Self::ViewChange(signed.body.view, fingerprint(&signed.body)),
+            Record::NewView(signed) => Self::NewView(signed.body.view, fingerprint(&signed.body)),
+            Record::Members(next) => {
+                let mut fingerprint = Fingerprint::default();
+                fingerprint.bytes(&next.configuration.to_bytes());
+                Self::Members(View::first_after(next.stable.sequence()), fingerprint.value())
+            }
+            Record::Evidence { .. } => return None,
+        })
+    }
+
+    /// The fact that a replica has accepted this PRE-PREPARE.
+    pub(super) fn accepted(pre_prepare: &PrePrepare) -> Self {
+        Self::Accepted(pre_prepare.view, pre_prepare.sequence, pre_prepare.digest)
+    }
+
+    /// The subject of the fact. Two different facts with the same subject contradict each other.
+    fn subject(self) -> (u8, View, Sequence) {
+        match self {
+            Self::Accepted(view, sequence, _) => (1, view, sequence),
+            Self::Prepared(view, sequence, _) => (2, view, sequence),
+            Self::Committed(sequence, _) => (3, View::ZERO, sequence),
+            Self::Checkpoint(sequence, _) => (4, View::ZERO, sequence),
+            Self::Stable(sequence, _) => (5, View::ZERO, sequence),
+            Self::ViewChange(view, _) => (6, view, Sequence::ZERO),
+            Self::NewView(view, _) => (7, view, Sequence::ZERO),
+            Self::Members(view, _) => (8, view, Sequence::ZERO),
+        }
+    }
+}
+
+/// The fact that must be durable before `node` sends this message. `None` if the message promises nothing, or if
+/// another replica signed it.
+fn promise(message: &Message, node: NodeId) -> Option<Fact> {
+    let own = |replica: NodeId| replica == node;
+    match message {
+        Message::PrePrepare { pre_prepare, .. } if own(pre_prepare.body.replica) => {
+            Some(Fact::accepted(&pre_prepare.body))
+        }
+        Message::Prepare(signed) if own(signed.body.replica) => {
+            let body = signed.body;
+            Some(Fact::Accepted(body.view, body.sequence, body.digest))
+        }
+        Message::Commit(signed) if own(signed.body.replica) => {
+            let body = signed.body;
+            Some(Fact::Prepared(body.view, body.sequence, body.digest))
+        }
+        Message::Checkpoint(signed) if own(signed.body.replica) => {
+            Some(Fact::Checkpoint(signed.body.sequence, signed.body.digest))
+        }
+        Message::ViewChange(signed) if own(signed.body.replica) => {
+            Some(Fact::ViewChange(signed.body.view, fingerprint(&signed.body)))
+        }
+        Message::NewView(signed) if own(signed.body.replica) => {
+            Some(Fact::NewView(signed.body.view, fingerprint(&signed.body)))
+        }
+        _ => None,
+    }
+}
+
+/// Different statements almost certainly have different fingerprints.
+fn fingerprint<T: Statement>(body: &T) -> u64 {
+    let mut fingerprint = Fingerprint::default();
+    fingerprint.bytes(&body.to_bytes());
+    fingerprint.value()
+}
+
+/// What the watch knows about a replica. Facts are stored by subject.
+#[derive(Debug, Default)]
+struct NodeState {
+    /// The facts that were on disk when the replica started, and those that it has written since.
+    written: BTreeMap<(u8, View, Sequence), Fact>,
+    /// The facts on its disk.
+    durable: BTreeSet<Fact>,
+    /// The facts that were on a disk that it has lost.
+    lost: BTreeSet<Fact>,
+    /// The newest generation at the time of that loss.
+    lost_in: Option<Sequence>,
+    pending: VecDeque<(Lsn, Fact)>,
+    /// The facts in all messages that it has ever sent. Later messages must not contradict them.
+    sent: BTreeMap<(u8, View, Sequence), Fact>,
+    /// The view that it is in or wants to enter, according to its records.
+    view: View,
+    /// The newest snapshot on its disk.
+    snapshot: Sequence,
+    /// The digest of its own state at each checkpoint since it started. After a restart, the state may be correct
+    /// again.
+    states: BTreeMap<Sequence, Digest>,
+    /// The checkpoint at which it knows that its state differs from that of the others.
+    damaged: Option<Sequence>,
+}
+
+/// The promises of all honest replicas.
+#[derive(Debug, Default)]
+pub(super) struct Promises {
+    nodes: BTreeMap<NodeId, NodeState>,
+    /// The replicas that had a memory error. Their CHECKPOINTs may be wrong, and correct later.
+    memory_errors: BTreeSet<NodeId>,
+}
+
+impl Promises {
+    /// The replica's state was damaged in memory.
+    pub(super) fn memory_error(&mut self, node: NodeId) {
+        self.memory_errors.insert(node);
+    }
+
+    /// Whether a replica had a memory error, so that its CHECKPOINTs may be wrong.
+    pub(super) fn had_memory_error(&self, node: NodeId) -> bool {
+        self.memory_errors.contains(&node)
+    }
+
+    /// A record is written. Returns whether its fact is new.
+    pub(super) fn wrote(&mut self, node: NodeId, lsn: Lsn, fact: Fact) -> Checked<bool> {
+        let had_memory_error = self.had_memory_error(node);
+        let state = self.nodes.entry(node).or_default();
+        state.pending.push_back((lsn, fact));
+        let earlier = state.written.insert(fact.subject(), fact);
+        if earlier == Some(fact) {
+            return Ok(false);
+        }
+        if let Some(earlier) = earlier.filter(|_| !(had_memory_error && matches!(fact, Fact::Checkpoint(..))))
+        {
+            return Err(broken(node, &format!("writes {fact:?} after {earlier:?}")));
+        }
+        state.check_view(node, fact)?;
+        state.compare_states(fact);
+        Ok(true)
+    }
+
+    /// A slot is handed to the store. The replica must not know that the store's state is wrong.
+    pub(super) fn executes(&self, node: NodeId, index: Index) -> Checked {
+        match self.nodes.get(&node).and_then(|state| state.damaged) {
+            None => Ok(()),
+            Some(at) => Err(Violation::new(
+                "wrong-state-unused",
+                format!("node {node} executes {index}, but knows that its state has been wrong since {at}"),
+            )),
+        }
+    }
+
+    /// The log is durable up to `up_to`. Returns the facts that are durable now and were not before.
+    pub(super) fn durable(&mut self, node: NodeId, up_to: Lsn) -> Vec<Fact> {
+        let state = self.nodes.entry(node).or_default();
+        let mut news = Vec::new();
+        while let Some((_, fact)) = state.pending.pop_front_if(|(lsn, _)| *lsn <= up_to) {
+            if state.durable.insert(fact) {
+                news.push(fact);
+            }
+        }
+        news
+    }
+
+    pub(super) fn snapshot(&mut self, node: NodeId, at: Sequence) {
+        let state = self.nodes.entry(node).or_default();
+        state.snapshot = state.snapshot.max(at);
+        state.damaged = state.damaged.filter(|damaged| *damaged > at);
+    }
+
+    /// The replica restarts. Records that did not reach the disk are lost.
+    pub(super) fn restarted(&mut self, node: NodeId) {
+        let state = self.nodes.entry(node).or_default();
+        state.pending.clear();
+        state.written = state.durable.iter().map(|fact| (fact.subject(), *fact)).collect();
+        state.view = state.durable_view();
+        state.states.clear();
+        state.damaged = None;
+    }
+
+    /// The replica's disk is replaced, while this generation is the newest.
+    pub(super) fn lost(&mut self, node: NodeId, generation: Sequence) {
+        let NodeState { mut lost, mut durable, sent, .. } = self.nodes.remove(&node).unwrap_or_default();
+        lost.append(&mut durable);
+        self.nodes.insert(node, NodeState { lost, lost_in: Some(generation), sent, ..NodeState::default() });
+    }
+
+    /// Whether the fact is on the replica's disk, or was before the disk was replaced.
+    pub(super) fn holds(&self, node: NodeId, fact: &Fact) -> bool {
+        self.nodes.get(&node).is_some_and(|state| state.durable.contains(fact) || state.lost.contains(fact))
+    }
+
+    /// The certificates above a checkpoint that the replica has written.
+    pub(super) fn certificates_above(
+        &self,
+        node: NodeId,
+        stable: Sequence,
+    ) -> impl Iterator<Item = (View, Sequence, Digest)> + '_ {
+        let written = self.nodes.get(&node).into_iter().flat_map(|state| state.written.values());
+        written.filter_map(move |fact| match fact {
+            Fact::Prepared(view, sequence, digest) if *sequence > stable => Some((*view, *sequence, *digest)),
+            _ => None,
+        })
+    }
+
+    /// The highest view on the replica's disk.
+    pub(super) fn view(&self, node: NodeId) -> View {
+        self.nodes.get(&node).map_or(View::ZERO, NodeState::durable_view)
+    }
+
+    /// A message is sent. It must not contradict an earlier one, and its fact must be durable.
+    pub(super) fn sent(&mut self, node: NodeId, message: &Message) -> Checked {
+        let Some(fact) = promise(message, node) else { return Ok(()) };
+        let had_memory_error = self.had_memory_error(node);
+        let state = self.nodes.entry(node).or_default();
+        if let Fact::Accepted(view, ..) | Fact::Prepared(view, ..) | Fact::ViewChange(view, _) = fact
+            && state.lost_in.is_some_and(|generation| view.generation() <= generation)
+        {
+            let detail =
+                format!("node {node} sends {fact:?}, but has forgotten what it promised to these members");
+            return Err(Violation::new("spent-keys-are-unused", detail));
+        }
+        // A PREPARE and a PRE-PREPARE for the same slot have the same subject, because no replica sends both.
+        let earlier = *state.sent.entry(fact.subject()).or_insert(fact);
+        if earlier != fact && !(had_memory_error && matches!(fact, Fact::Checkpoint(..))) {
+            return Err(broken(node, &format!("sends {fact:?} after {earlier:?}")));
+        }
+        if !state.durable.contains(&fact) {
+            return Err(broken(node, &format!("sends {fact:?}, which is not on its disk")));
+        }
+        if let Fact::Checkpoint(sequence, _) = fact {
+            return state.check_checkpoint(node, sequence);
+        }
+        Ok(())
+    }
+}
+
+impl NodeState {
+    /// A replica that has left a view accepts and prepares nothing more in it, because its VIEW-CHANGE was complete.
+    /// Views never go back.
+    fn check_view(&mut self, node: NodeId, fact: Fact) -> Checked {
+        match fact {
+            Fact::Accepted(view, ..) | Fact::Prepared(view, ..) if view < self.view => {
+                Err(broken(node, &format!("writes {fact:?}, but is in view {}", self.view)))
+            }
+            Fact::ViewChange(view, _) | Fact::NewView(view, _) if view < self.view => Err(Violation::new(
+                "views-monotonic",
+                format!("node {node} goes from view {} back to {view}", self.view),
+            )),
+            Fact::ViewChange(view, _) | Fact::NewView(view, _) => {
+                self.view = view;
+                Ok(())
+            }
+            Fact::Members(view, _) => {
+                self.view = view.max(self.view);
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Compares the replica's own state with the stable one, once both are known.
+    fn compare_states(&mut self, fact: Fact) {
+        match fact {
+            Fact::Checkpoint(at, own) => drop(self.states.insert(at, own)),
+            Fact::Stable(at, stable) if self.states.get(&at).is_some_and(|own| *own != stable) => {
+                self.damaged = Some(at);
+            }
+            _ => {}
+        }
+    }
+
+    /// A replica that sends a CHECKPOINT must be able to rebuild the state from its disk: from the log, or from a
+    /// snapshot.
+    fn check_checkpoint(&self, node: NodeId, sequence: Sequence) -> Checked {
+        let first = Fact::Committed(sequence, Digest([0; 32]));
+        let next = self.durable.range(first..).next();
+        let logged = matches!(next, Some(Fact::Committed(at, _)) if *at == sequence);
+        if logged || self.snapshot >= sequence {
+            return Ok(());
+        }
+        Err(broken(node, &format!("signs the state at {sequence}, but cannot rebuild it from its disk")))
+    }
+
+    fn durable_view(&self) -> View {
+        let views = self.durable.iter().map(|fact| match fact {
+            Fact::ViewChange(view, _) | Fact::NewView(view, _) | Fact::Members(view, _) => *view,
+            _ => View::ZERO,
+        });
+        views.max().unwrap_or_default()
+    }
+}
+
+fn broken(node: NodeId, what: &str) -> Violation {
+    Violation::new("promises-kept", format!("node {node} {what}"))
+}

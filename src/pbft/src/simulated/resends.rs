@@ -1,0 +1,110 @@
+//! Checks that replicas are not sent messages again and again that they have or do not use.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::{Configuration, NodeId};
+
+use super::electorates::Electorates;
+use crate::message::{Message, Sequence, Status, ViewChange};
+use crate::proof::Quorum;
+
+/// How many STATUS messages with the same progress may be answered with COMMITs that were sent before. A replica that does
+/// not use what it gets is helped about every 16 status intervals, which is 40 times in a minute.
+const MOST_REPEATS: u32 = 100;
+
+/// How many VIEW-CHANGEs one replica may send to another one that has reported to have them. This happens only if messages
+/// cross.
+const MOST_KNOWN: u32 = 20;
+
+/// What each replica has sent to each other one.
+#[derive(Debug)]
+pub(super) struct Resends {
+    electorates: Electorates,
+    links: BTreeMap<(NodeId, NodeId), Link>,
+}
+
+#[derive(Debug, Default)]
+struct Link {
+    /// The progress that the receiver has last reported to the sender.
+    committed: Sequence,
+    /// The last slot for which the sender has sent its own COMMIT.
+    last: Sequence,
+    /// Whether the sender has repeated a COMMIT since the last STATUS.
+    has_repeated: bool,
+    /// How many STATUS messages with this progress were answered like this.
+    repeats: u32,
+    /// The receiver's last STATUS.
+    status: Option<Status>,
+    /// How many VIEW-CHANGEs the receiver was sent although that STATUS says that it has them.
+    known: u32,
+}
+
+impl Resends {
+    pub(super) fn new(members: &[NodeId]) -> Self {
+        Self { electorates: Electorates::new(members), links: BTreeMap::new() }
+    }
+
+    /// The members change.
+    pub(super) fn begin_generation(&mut self, configuration: &Configuration) {
+        self.electorates.begin(configuration);
+    }
+
+    /// A message has reached a replica.
+    pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
+        let Message::Status(status) = message else { return };
+        let link = self.links.entry((node, from)).or_default();
+        (link.has_repeated, link.status) = (false, Some(status.body));
+        if status.body.committed > link.committed {
+            (link.committed, link.repeats) = (status.body.committed, 0);
+        }
+    }
+
+    /// A replica sends a message.
+    pub(super) fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> Checked {
+        if let Message::ViewChange(view_change) = message {
+            return self.sent_view_change(node, to, &view_change.body);
+        }
+        let Message::Commit(commit) = message else { return Ok(()) };
+        if commit.body.replica != node {
+            return Ok(());
+        }
+        let link = self.links.entry((node, to)).or_default();
+        if commit.body.sequence > link.last {
+            link.last = commit.body.sequence;
+            return Ok(());
+        }
+        link.repeats += u32::from(!std::mem::replace(&mut link.has_repeated, true));
+        if link.repeats <= MOST_REPEATS {
+            return Ok(());
+        }
+        let detail = format!(
+            "node {to} has reported {} times that it is at sequence {}, and node {node} has repeated its COMMITs each time",
+            link.repeats, link.committed
+        );
+        Err(Violation::new("repeats-are-rare", detail))
+    }
+
+    fn sent_view_change(&mut self, node: NodeId, to: NodeId, sent: &ViewChange) -> Checked {
+        let link = self.links.entry((node, to)).or_default();
+        let received =
+            link.status.filter(|status| status.view == sent.view).map_or(0, |status| status.view_changes);
+        if received & Quorum::new(self.electorates.of_view(sent.view)).bit(sent.replica) == 0 {
+            return Ok(());
+        }
+        link.known += 1;
+        if link.known <= MOST_KNOWN {
+            return Ok(());
+        }
+        let detail = format!(
+            "node {node} has sent node {to} {} VIEW-CHANGEs that it has reported to have",
+            link.known
+        );
+        Err(Violation::new("repeats-are-rare", detail))
+    }
+
+    /// After a restart, a replica does not know what it has sent.
+    pub(super) fn restarted(&mut self, node: NodeId) {
+        self.links.retain(|(sender, _), _| *sender != node);
+    }
+}

@@ -1,0 +1,247 @@
+//! [`PbftWatch`]: passes each event to the checks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::simulation::{Checked, Violation, Watch};
+use consensusctl_core::{Committed, DataId, Lsn, NodeId, Outcome, Proposal, RequestId, SnapshotMeta};
+
+use super::accusations::Accusations;
+use super::certificates::Certificates;
+use super::defences::Defences;
+use super::departures::Departures;
+use super::electorates::Thresholds;
+use super::execution::Execution;
+use super::promises::{Fact, Promises};
+use super::resends::Resends;
+use crate::Pbft;
+use crate::message::{Message, Prepared, Sequence, View};
+use crate::replica::Replica;
+use crate::state::record::Record;
+
+/// Checks PBFT's invariants over all honest replicas.
+#[derive(Debug)]
+pub struct PbftWatch {
+    liars: BTreeSet<NodeId>,
+    /// Whether there are more liars than are tolerated. Then most invariants are not checked.
+    too_many_liars: bool,
+    promises: Promises,
+    certificates: Certificates,
+    execution: Execution,
+    accusations: Accusations,
+    defences: Defences,
+    departures: Departures,
+    resends: Resends,
+    /// The view of each replica after its last step.
+    views: BTreeMap<NodeId, View>,
+    /// All views that any honest replica has entered.
+    entered: BTreeSet<View>,
+    /// The newest generation of members.
+    generation: Sequence,
+}
+
+impl PbftWatch {
+    fn check_record(&mut self, node: NodeId, record: &Record) -> Checked {
+        match record {
+            Record::Prepared(prepared) => self.certificates.certificate(node, prepared, &self.promises),
+            Record::Committed { sequence, digest, .. } => {
+                self.certificates.committed(node, *sequence, *digest)
+            }
+            Record::Stable(stable) => self.certificates.stable(node, stable, &self.promises),
+            Record::ViewChange(signed) => {
+                Certificates::complete_view_change(node, &signed.body, &self.promises)
+            }
+            Record::NewView(signed) => {
+                self.entered.insert(signed.body.view);
+                self.certificates.new_view(node, &signed.body, &self.promises)
+            }
+            Record::Members(next) => {
+                self.entered.insert(View::first_after(next.stable.sequence()));
+                Ok(())
+            }
+            Record::PrePrepare { .. } | Record::Checkpoint(_) | Record::Evidence { .. } => Ok(()),
+        }
+    }
+}
+
+impl Watch<Pbft> for PbftWatch {
+    fn new(nodes: &[NodeId], founding: usize, liars: &[NodeId]) -> Self {
+        let members = &nodes[..founding];
+        Self {
+            too_many_liars: liars.len() > Thresholds::of(members.len()).f,
+            liars: liars.iter().copied().collect(),
+            promises: Promises::default(),
+            certificates: Certificates::new(members, liars),
+            execution: Execution::default(),
+            accusations: Accusations::new(liars),
+            defences: Defences::default(),
+            departures: Departures::new(members, liars),
+            resends: Resends::new(members),
+            views: BTreeMap::new(),
+            entered: BTreeSet::new(),
+            generation: Sequence::ZERO,
+        }
+    }
+
+    fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> Checked {
+        if self.too_many_liars {
+            return Ok(());
+        }
+        self.departures.wrote(node, &record);
+        let Some(fact) = Fact::of(&record) else {
+            self.accusations.wrote(node, lsn, &record);
+            return Ok(());
+        };
+        let is_new = self.promises.wrote(node, lsn, fact)?;
+        if let Record::NewView(signed) = &record
+            && signed.body.replica == node
+        {
+            // With its NEW-VIEW, the primary also accepts the PRE-PREPAREs in it.
+            for pre_prepare in &signed.body.pre_prepares {
+                self.promises.wrote(node, lsn, Fact::accepted(&pre_prepare.body))?;
+            }
+        }
+        if is_new { self.check_record(node, &record) } else { Ok(()) }
+    }
+
+    fn durable(&mut self, node: NodeId, up_to: Lsn) -> Checked {
+        self.accusations.durable(node, up_to);
+        for fact in self.promises.durable(node, up_to) {
+            if let Fact::Prepared(view, sequence, digest) = fact {
+                self.certificates.durable(node, view, sequence, digest)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn emptied(&mut self, node: NodeId, _data: DataId) {
+        self.promises.lost(node, self.generation);
+        self.accusations.lost(node);
+        self.departures.lost(node);
+        self.defences.restarted(node);
+        self.resends.restarted(node);
+        self.views.remove(&node);
+    }
+
+    fn replaced(&mut self, node: NodeId, data: DataId, replica: &Pbft, _snapshot: Option<&SnapshotMeta>) {
+        self.emptied(node, data);
+        self.departures.restarted(node, replica.replica());
+    }
+
+    fn dismissed(&mut self, node: NodeId) {
+        self.departures.dismissed(node);
+    }
+
+    fn snapshot(&mut self, node: NodeId, meta: &SnapshotMeta) {
+        self.promises.snapshot(node, meta.index.into());
+    }
+
+    fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> Checked {
+        self.resends.sent(node, to, message)?;
+        if self.too_many_liars { Ok(()) } else { self.promises.sent(node, message) }
+    }
+
+    fn committed(&mut self, node: NodeId, slot: &Committed) -> Checked {
+        if let Some(configuration) = &slot.configuration {
+            self.generation = self.generation.max(configuration.index.into());
+            self.certificates.begin_generation(configuration);
+            self.departures.begin_generation(configuration);
+            self.resends.begin_generation(configuration);
+        }
+        self.departures.committed(slot);
+        self.execution.agreement(node, slot)?;
+        if !self.too_many_liars {
+            self.promises.executes(node, slot.index)?;
+        }
+        self.execution.validity(node, slot, |origin| !self.liars.contains(&origin))
+    }
+
+    fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
+        self.accusations.arrived(node, message);
+        self.departures.arrived(node, from, message);
+        self.resends.arrived(node, from, message);
+    }
+
+    fn proposed(&mut self, node: NodeId, proposals: &[Proposal]) {
+        self.execution.sent(proposals);
+        self.departures.requested(node, proposals.iter().map(|proposal| proposal.id));
+    }
+
+    fn executed(&mut self, node: NodeId, outcomes: &[(RequestId, Outcome)]) -> Checked {
+        if self.too_many_liars { Ok(()) } else { self.execution.answered(node, outcomes) }
+    }
+
+    fn memory_error(&mut self, node: NodeId) {
+        self.promises.memory_error(node);
+    }
+
+    fn stepped(&mut self, node: NodeId, replica: &Pbft) -> Checked {
+        if !self.too_many_liars {
+            self.accusations.stepped(node, replica.replica())?;
+            self.departures.stepped(node, replica.replica())?;
+        }
+        self.defences.stepped(node, replica.replica())?;
+        let view = replica.view();
+        let before = self.views.insert(node, view).unwrap_or_default();
+        if view >= before {
+            return Ok(());
+        }
+        Err(Violation::new("views-monotonic", format!("node {node} goes from view {before} back to {view}")))
+    }
+
+    fn found(&mut self, node: NodeId, up_to: Lsn) -> Checked {
+        self.durable(node, up_to)
+    }
+
+    /// After a restart, a replica must be in a view that is at least as high as those on its disk.
+    fn restarted(&mut self, node: NodeId, replica: &Pbft, snapshot: Option<&SnapshotMeta>) -> Checked {
+        if let Some(meta) = snapshot {
+            self.snapshot(node, meta);
+        }
+        self.promises.restarted(node);
+        self.defences.restarted(node);
+        self.resends.restarted(node);
+        self.departures.restarted(node, replica.replica());
+        let (durable, view) = (self.promises.view(node), replica.view());
+        self.views.insert(node, view);
+        if self.too_many_liars {
+            return Ok(());
+        }
+        self.certificates.restarted(node, &replica.replica().changes_of_members())?;
+        void_votes_are_forgotten(node, replica.replica())?;
+        let (first, stable) = (view.generation(), replica.replica().low_water_mark());
+        if stable < first {
+            let detail = format!(
+                "node {node} restarts with the members since {first}, but with the checkpoint {stable}"
+            );
+            return Err(Violation::new("generations-survive", detail));
+        }
+        self.accusations.restarted(node, replica.replica())?;
+        if view >= durable {
+            return Ok(());
+        }
+        let detail = format!("node {node} restarts in view {view}, but view {durable} is on its disk");
+        Err(Violation::new("views-monotonic", detail))
+    }
+
+    fn elections(&self) -> u64 {
+        self.entered.len() as u64
+    }
+}
+
+/// The log still has a replica's votes for slots that a change of the members has made void. After a restart, it must not stand
+/// by any of them. Such a vote decides a slot only in the rarest schedules, so this does not wait for one.
+fn void_votes_are_forgotten(node: NodeId, replica: &Replica) -> Checked {
+    let changes = replica.changes_of_members();
+    for (sequence, slot) in replica.slots() {
+        let accepted = slot.accepted.map(|accepted| accepted.pre_prepare.body.view);
+        let mut views = accepted.into_iter().chain(slot.prepared.as_ref().map(Prepared::view));
+        let is_void = |view: &View| changes.iter().any(|last| view.generation() < *last && last < sequence);
+        if let Some(view) = views.find(is_void) {
+            let detail = format!(
+                "node {node} restarts with a vote for {sequence} in view {view}, whose members had ended before"
+            );
+            return Err(Violation::new("former-orders-are-void", detail));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,309 @@
+//! Checkpoints, and the garbage collection that they allow (TOCS §4.4).
+//!
+//! A checkpoint is a digest of the state, taken every K slots. The state itself is kept in memory. The checkpoint is
+//! *stable* when Q replicas have signed the same digest: then the messages about the slots up to it are no longer
+//! needed. A stable state is written to disk only from time to time, depending on the bytes written since the last one.
+//! Until then, the executed batches stay in the log, and a restarted replica executes them again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::{Digest, Index, Lsn, NodeId, Release, SnapshotMeta, TraceEvent};
+
+use super::context::{Context, Out, Vote};
+use super::record::Record;
+use crate::message::{Checkpoint, Message, Sequence, Signed, Stable, Status};
+
+/// How many checkpoints are kept for each replica, in addition to those that fit into the window: others may be far
+/// ahead.
+const KEPT_PER_REPLICA: usize = 2;
+
+/// What a replica knows about checkpoints.
+#[derive(Debug, Default)]
+pub(crate) struct Checkpoints {
+    /// The last stable checkpoint.
+    stable: Stable,
+    /// The stable checkpoint since which states and ordered batches are kept, for replicas that are behind: the
+    /// second-to-last one, or an older one that a replica needs.
+    kept: Sequence,
+    /// The states below the last stable checkpoint that are kept: the one of the second-to-last, and those that replicas
+    /// need.
+    needed: Vec<Index>,
+    /// The digests of this replica's own states that are still kept.
+    own: BTreeMap<Sequence, Digest>,
+    /// The CHECKPOINTs above the last stable one that this replica has signed, with their records.
+    signed: BTreeMap<Sequence, (Signed<Checkpoint>, Lsn)>,
+    /// The latest CHECKPOINTs of each replica. This replica's own are added once they are durable.
+    votes: BTreeMap<NodeId, BTreeMap<Sequence, Signed<Checkpoint>>>,
+    /// The newest state on disk.
+    saved: Option<SnapshotMeta>,
+    /// The state that is being written to disk.
+    saving: Option<Sequence>,
+    /// The stable checkpoint at which this replica's own state differs from the digest that Q replicas signed.
+    diverged: Option<Sequence>,
+}
+
+impl Checkpoints {
+    /// Starts with the last stable checkpoint, the newest state on disk, and the CHECKPOINTs that this replica signed
+    /// before a restart.
+    pub(crate) fn recover(
+        stable: Stable,
+        saved: Option<SnapshotMeta>,
+        signed: impl IntoIterator<Item = (Signed<Checkpoint>, Lsn)>,
+    ) -> Self {
+        let low_water_mark = stable.sequence();
+        let mut checkpoints = Self { stable, saved, ..Self::default() };
+        for (checkpoint, lsn) in signed {
+            if checkpoint.body.sequence > low_water_mark {
+                checkpoints.signed.insert(checkpoint.body.sequence, (checkpoint, lsn));
+                checkpoints.keep(checkpoint, usize::MAX);
+            }
+        }
+        checkpoints
+    }
+
+    /// The last stable checkpoint, with its proof.
+    pub(crate) fn stable(&self) -> &Stable {
+        &self.stable
+    }
+
+    /// h: the last stable checkpoint.
+    pub(crate) fn low_water_mark(&self) -> Sequence {
+        self.stable.sequence()
+    }
+
+    /// The slot of the newest state on disk.
+    pub(crate) fn saved(&self) -> Sequence {
+        self.saved.as_ref().map_or(Sequence::ZERO, |meta| meta.index.into())
+    }
+
+    /// The stable checkpoint since which states and ordered batches are kept.
+    pub(crate) fn kept(&self) -> Sequence {
+        self.kept
+    }
+
+    /// The stable checkpoint at which this replica's own state is wrong.
+    pub(crate) fn diverged(&self) -> Option<Sequence> {
+        self.diverged
+    }
+
+    /// Whether this replica can read pieces of the state at a slot.
+    pub(crate) fn holds(&self, sequence: Sequence) -> bool {
+        self.own.contains_key(&sequence) || self.saved.as_ref().is_some_and(|meta| meta.index.0 == sequence.0)
+    }
+
+    fn keep(&mut self, checkpoint: Signed<Checkpoint>, count: usize) {
+        let of = self.votes.entry(checkpoint.body.replica).or_default();
+        of.entry(checkpoint.body.sequence).or_insert(checkpoint);
+        while of.len() > count {
+            of.pop_first();
+        }
+    }
+
+    /// The number of CHECKPOINTs kept for the replica with the most.
+    pub(crate) fn most_kept(&self) -> usize {
+        self.votes.values().map(BTreeMap::len).max().unwrap_or_default()
+    }
+
+    /// The CHECKPOINTs that match this one.
+    fn matching(&self, checkpoint: Checkpoint) -> impl Iterator<Item = &Signed<Checkpoint>> + '_ {
+        let of = self.votes.values().filter_map(move |of| of.get(&checkpoint.sequence));
+        let content = |vote: &Checkpoint| (vote.digest, vote.configuration);
+        of.filter(move |vote| content(&vote.body) == content(&checkpoint))
+    }
+
+    /// A fetched state has replaced this replica's own.
+    pub(crate) fn installed(&mut self, meta: SnapshotMeta) {
+        let sequence = Sequence::from(meta.index);
+        if self.diverged.is_some_and(|at| at <= sequence) {
+            self.diverged = None;
+        }
+        // The later digests were those of the old state.
+        self.own.clear();
+        self.saving = None;
+        self.saved = Some(meta);
+    }
+}
+
+/// This replica's own checkpoints.
+impl Checkpoints {
+    /// The digest of a checkpoint of this replica's own state is ready: signs it, unless the checkpoint is already
+    /// stable.
+    pub(crate) fn on_computed(
+        &mut self,
+        sequence: Sequence,
+        digest: Digest,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) {
+        self.own.insert(sequence, digest);
+        if sequence <= self.low_water_mark() {
+            // A replica that catches up passes one checkpoint after another that nobody needs any more.
+            self.release(out);
+            return;
+        }
+        if !ctx.is_voter() {
+            return;
+        }
+        let configuration = ctx.configuration_digest(sequence);
+        let body = Checkpoint { sequence, digest, configuration, replica: ctx.id };
+        if let Some((signed, lsn)) = self.signed.get(&sequence) {
+            if signed.body != body {
+                out.trace.push(TraceEvent::Noted {
+                    what: "computed a state different from the one it signed; it signs no second CHECKPOINT",
+                    index: Index(sequence.0),
+                });
+                return;
+            }
+            return ctx.broadcast(&Message::Checkpoint(*signed), *lsn, out);
+        }
+        let checkpoint = ctx.signer.sign(body);
+        // Written after the records of all slots up to it, so these are durable when the message leaves.
+        let lsn = ctx.write(Record::Checkpoint(checkpoint), out);
+        self.signed.insert(sequence, (checkpoint, lsn));
+        ctx.broadcast(&Message::Checkpoint(checkpoint), lsn, out);
+        ctx.count_once_durable(lsn, Vote::Checkpoint(sequence));
+    }
+
+    /// Returns the proof of a stable checkpoint if the others have confirmed this replica's own state. Those that do not vote
+    /// have no CHECKPOINT that would complete it.
+    pub(crate) fn confirmed(&self, sequence: Sequence, ctx: &Context) -> Option<Stable> {
+        let (digest, configuration) = (*self.own.get(&sequence)?, ctx.configuration_digest(sequence));
+        let own = Checkpoint { sequence, digest, configuration, replica: ctx.id };
+        if sequence > self.low_water_mark() { Stable::of(&ctx.quorum, self.matching(own)) } else { None }
+    }
+
+    /// The members have changed after this slot. What the former ones said about later slots is void.
+    pub(crate) fn begin_generation(&mut self, after: Sequence) {
+        drop(self.signed.split_off(&after.next()));
+        for of in self.votes.values_mut() {
+            drop(of.split_off(&after.next()));
+        }
+    }
+
+    /// This replica's own CHECKPOINT is durable. Returns the proof of a stable checkpoint if it completes one.
+    pub(crate) fn count_own(&mut self, sequence: Sequence, ctx: &Context) -> Option<Stable> {
+        let (checkpoint, _) = self.signed.get(&sequence).copied()?;
+        self.on_checkpoint(checkpoint, ctx)
+    }
+
+    /// Compares this replica's own state with the stable one if both are known, and saves it when that is due. Returns
+    /// whether it is wrong.
+    pub(crate) fn is_state_wrong(&mut self, ctx: &mut Context, out: &mut Out) -> bool {
+        let sequence = self.low_water_mark();
+        let (Some(own), Some(digest)) = (self.own.get(&sequence).copied(), self.stable.digest()) else {
+            return false;
+        };
+        if own == digest {
+            self.save(sequence, ctx, out);
+            return false;
+        }
+        self.own.remove(&sequence);
+        self.diverged = Some(sequence);
+        out.trace.push(TraceEvent::Noted {
+            what: "own state differs from the stable one",
+            index: Index(sequence.0),
+        });
+        true
+    }
+
+    /// Writes a stable state to disk if enough has been written since the last one.
+    fn save(&mut self, sequence: Sequence, ctx: &mut Context, out: &mut Out) {
+        let due = ctx.disk.bytes() >= ctx.options.snapshot_bytes && sequence > self.saved();
+        if due && self.saving.is_none() {
+            self.saving = Some(sequence);
+            ctx.disk.begin_saving();
+            out.save = Some(Index(sequence.0));
+        }
+    }
+
+    /// A stable state is on disk. Returns whether it is newer than the last one.
+    pub(crate) fn on_saved(&mut self, meta: SnapshotMeta, out: &mut Out) -> bool {
+        let sequence = Sequence::from(meta.index);
+        if self.saving.is_some_and(|saving| saving <= sequence) {
+            self.saving = None;
+        }
+        if sequence <= self.saved() {
+            return false;
+        }
+        out.trace.push(TraceEvent::Noted { what: "saved the state", index: meta.index });
+        self.saved = Some(meta);
+        true
+    }
+
+    /// Writes the proofs again, including those of all changes of the members, so that truncating the log does not remove them.
+    pub(crate) fn write_again(&self, ctx: &mut Context, out: &mut Out) {
+        for succession in ctx.generations.later_than(Sequence::ZERO) {
+            ctx.write_again(Record::Members(succession), out);
+        }
+        if self.low_water_mark() > Sequence::ZERO {
+            ctx.write_again(Record::Stable(self.stable.clone()), out);
+        }
+        for (checkpoint, _) in self.signed.values() {
+            ctx.write_again(Record::Checkpoint(*checkpoint), out);
+        }
+    }
+}
+
+/// The checkpoints of all replicas.
+impl Checkpoints {
+    /// Keeps a CHECKPOINT. Returns the proof of a stable checkpoint if it completes one.
+    pub(crate) fn on_checkpoint(&mut self, checkpoint: Signed<Checkpoint>, ctx: &Context) -> Option<Stable> {
+        let (body, interval) = (checkpoint.body, ctx.options.checkpoint_interval);
+        if body.sequence <= self.low_water_mark() {
+            return None;
+        }
+        let in_window = ctx.options.window.div_ceil(interval) as usize;
+        self.keep(checkpoint, in_window + KEPT_PER_REPLICA);
+        // If it names members that this replica does not know, it first has to learn about them.
+        let is_known = body.configuration == ctx.configuration_digest(body.sequence);
+        if is_known { Stable::of(&ctx.quorum, self.matching(body)) } else { None }
+    }
+
+    /// A later checkpoint is stable: moves the low water mark, and discards what is below. Batches are kept from `kept`
+    /// on, and of the states before the last low water mark only those that others need. With each state, the data that
+    /// was overwritten since stays in memory. Returns the replicas that signed another digest.
+    pub(crate) fn become_stable(
+        &mut self,
+        stable: Stable,
+        kept: Sequence,
+        needs: &BTreeSet<Sequence>,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) -> Vec<NodeId> {
+        let (sequence, digest) = (stable.sequence(), stable.digest());
+        ctx.write(Record::Stable(stable.clone()), out);
+        let differs = |vote: &&Signed<Checkpoint>| Some(vote.body.digest) != digest;
+        let votes = self.votes.values().filter_map(|of| of.get(&sequence));
+        let dissenters = votes.filter(differs).map(|vote| vote.body.replica).collect();
+        let previous = self.low_water_mark();
+        self.needed = needs.range(kept..).chain([&previous]).map(|sequence| Index(sequence.0)).collect();
+        (self.stable, self.kept) = (stable, kept);
+        self.signed = self.signed.split_off(&sequence.next());
+        for of in self.votes.values_mut() {
+            *of = of.split_off(&sequence.next());
+        }
+        self.release(out);
+        dissenters
+    }
+
+    /// Drops the states that nobody needs.
+    fn release(&mut self, out: &mut Out) {
+        let release = Release { below: Index(self.low_water_mark().0), except: self.needed.clone() };
+        self.own.retain(|sequence, _| release.keeps(Index(sequence.0)));
+        out.release = Some(release);
+    }
+
+    /// Sends a replica the proof of the last stable checkpoint if it lacks that, and this one's own CHECKPOINTs above
+    /// the other's last stable one.
+    pub(crate) fn help(&self, status: &Status, ctx: &Context, out: &mut Out) {
+        let to = status.replica;
+        if status.stable < self.low_water_mark() {
+            ctx.send(to, Message::Stable(self.stable.clone()), Lsn::ZERO, out);
+        }
+        for (checkpoint, lsn) in self.signed.values() {
+            if checkpoint.body.sequence > status.stable {
+                ctx.send_again(to, Message::Checkpoint(*checkpoint), *lsn, out);
+            }
+        }
+    }
+}

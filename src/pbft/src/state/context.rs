@@ -1,0 +1,241 @@
+//! What all parts of a replica share: its identity and settings, the time, its disk, and the way to the other replicas.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use consensusctl_core::{
+    Configuration, Digest, Keys, Lsn, NodeId, Outgoing, Output, SecretKey, Setup, Time, TrustedCheckpoint,
+};
+
+use super::disk::Disk;
+use super::record::Record;
+use crate::Pbft;
+use crate::message::{Commit, Message, PrePrepare, Prepare, Sequence, Signed, Succession, View};
+use crate::options::Options;
+use crate::proof::{Generation, Generations, Quorum, Signer, digest_of};
+
+/// The actions that a replica requests.
+pub(crate) type Out = Output<Pbft>;
+
+/// Whether a message had an effect. The error is the reason why it was ignored.
+pub(crate) type Handled = Result<(), &'static str>;
+
+/// What all parts of a replica share. Only the replica itself changes the time.
+#[derive(Debug)]
+pub(crate) struct Context {
+    pub(crate) id: NodeId,
+    /// The members that vote.
+    pub(crate) quorum: Quorum,
+    /// All members: those that vote, and learners.
+    pub(crate) configuration: Arc<Configuration>,
+    /// The members over time, up to these.
+    pub(crate) generations: Generations,
+    /// Whether the present members know this replica's key. If not, they take it for the one that had its id before.
+    has_known_key: bool,
+    /// Whether this replica has forgotten some of what it signed with its key.
+    pub(crate) key_is_spent: bool,
+    /// When this replica learned about the present members.
+    pub(crate) members_since: Time,
+    /// The next members, once this replica has executed the last slot of the present ones, until that is proved.
+    pub(crate) successor: Option<Arc<Configuration>>,
+    pub(crate) options: Options,
+    pub(crate) signer: Signer,
+    pub(crate) keys: Keys,
+    /// The time of the last input.
+    pub(crate) now: Time,
+    pub(crate) disk: Disk,
+    /// This replica's own votes that count once their records are durable.
+    votes: VecDeque<(Lsn, Vote)>,
+}
+
+/// One of this replica's own votes, whose record is still being written.
+#[derive(Clone, Debug)]
+pub(crate) enum Vote {
+    /// The primary's PRE-PREPARE for a slot.
+    PrePrepare(Sequence),
+    /// A backup's PREPARE for a PRE-PREPARE that it accepted.
+    Prepare(Signed<Prepare>),
+    /// A COMMIT for a certificate.
+    Commit(Signed<Commit>),
+    /// A CHECKPOINT.
+    Checkpoint(Sequence),
+    /// A VIEW-CHANGE.
+    ViewChange(View),
+}
+
+/// Where a replica stands: its view, and its window.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Position {
+    pub(crate) view: View,
+    /// Whether the view is installed.
+    pub(crate) active: bool,
+    /// h: the last stable checkpoint.
+    pub(crate) low_water_mark: Sequence,
+    /// H = h + L (TOCS §4.3).
+    pub(crate) high_water_mark: Sequence,
+}
+
+impl Position {
+    /// Whether messages about a slot are kept.
+    pub(crate) fn is_in_window(&self, sequence: Sequence) -> bool {
+        self.low_water_mark < sequence && sequence <= self.high_water_mark
+    }
+
+    /// Whether this replica is the primary of the view, and the view is installed.
+    pub(crate) fn is_primary(&self, ctx: &Context) -> bool {
+        self.active && ctx.quorum.primary(self.view) == ctx.id && !ctx.is_recovering()
+    }
+
+    /// L: the width of the window.
+    pub(crate) fn window(&self) -> u64 {
+        self.high_water_mark.0 - self.low_water_mark.0
+    }
+
+    /// Slots up to this one that were never decided here can no longer be decided by messages.
+    pub(crate) fn lost(&self) -> Sequence {
+        Sequence(self.low_water_mark.0.saturating_sub(2 * self.window()))
+    }
+}
+
+/// Whether the members know the key with which `id` signs.
+fn knows_owner(members: &Generation, id: NodeId, keys: &Keys) -> bool {
+    let own = keys.secret().map(SecretKey::public);
+    own.is_some() && members.verifier.key(id).copied() == own
+}
+
+impl Context {
+    /// Starts with all records on disk durable.
+    pub(crate) fn new(setup: &Setup<Pbft>, generations: Generations, disk: Disk) -> Self {
+        let latest = generations.latest();
+        Self {
+            id: setup.id,
+            quorum: latest.quorum.clone(),
+            configuration: Arc::clone(&latest.configuration),
+            generations,
+            successor: None,
+            has_known_key: knows_owner(&latest, setup.id, &setup.keys),
+            key_is_spent: setup.key_is_spent,
+            members_since: setup.now,
+            options: setup.options.clone(),
+            signer: Signer::new(setup.id, setup.cluster_id, &setup.keys),
+            keys: setup.keys.clone(),
+            now: setup.now,
+            disk,
+            votes: VecDeque::new(),
+        }
+    }
+
+    /// Decides what a replica that starts takes from the checkpoint in its configuration file. One that joins must be led
+    /// through it. A member trusts its own log instead, and catches up one generation at a time, because the others may need
+    /// its vote to complete the last one. No replica has a least f: it follows whatever the operator has signed.
+    pub(crate) fn choose_checkpoint(&self) {
+        let given =
+            if self.has_known_key { TrustedCheckpoint::default() } else { self.generations.trusted() };
+        self.generations.trust(TrustedCheckpoint { min_faults: 0, ..given });
+    }
+
+    /// Writes a record. Whatever depends on it must wait for the returned number.
+    pub(crate) fn write(&mut self, record: Record, out: &mut Out) -> Lsn {
+        self.disk.write(self.now, record, &mut out.records)
+    }
+
+    /// Writes a record again, so that the log can delete the part with the first one.
+    pub(crate) fn write_again(&mut self, record: Record, out: &mut Out) {
+        self.disk.write_again(self.now, record, &mut out.records);
+    }
+
+    /// Sends to one replica or client.
+    pub(crate) fn send(&self, to: NodeId, message: Message, after: Lsn, out: &mut Out) {
+        out.messages.push(Outgoing { to, message, after: self.disk.after(after) });
+    }
+
+    /// Sends a message again. If it is not durable yet, it has not been sent the first time, but will be: repeating it
+    /// would only fill the queue behind a disk that stalls.
+    pub(crate) fn send_again(&self, to: NodeId, message: Message, lsn: Lsn, out: &mut Out) {
+        if self.disk.is_durable(lsn) {
+            self.send(to, message, lsn, out);
+        }
+    }
+
+    /// Sends to all other replicas, including those that only learn.
+    pub(crate) fn broadcast(&self, message: &Message, after: Lsn, out: &mut Out) {
+        for to in self.others() {
+            self.send(to, message.clone(), after, out);
+        }
+    }
+
+    /// All other replicas.
+    pub(crate) fn others(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.configuration.ids().filter(|id| *id != self.id)
+    }
+
+    /// Whether this replica is a member. Nobody accepts requests from others.
+    pub(crate) fn is_member(&self) -> bool {
+        self.configuration.get(self.id).is_some() && !self.is_recovering()
+    }
+
+    /// Whether this replica votes. Others follow what is decided, but sign nothing.
+    pub(crate) fn is_voter(&self) -> bool {
+        self.quorum.contains(self.id) && !self.is_recovering()
+    }
+
+    /// Whether this replica has the id of a member, but cannot keep that member's promises. Then it does nothing but wait
+    /// for members that know a new key of it.
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.key_is_spent || !self.has_known_key && self.configuration.get(self.id).is_some()
+    }
+
+    /// Whether this replica had its present key in a view.
+    pub(crate) fn has_key_of(&self, view: View) -> bool {
+        self.generations.of_view(view).is_some_and(|members| knows_owner(&members, self.id, &self.keys))
+    }
+
+    /// The PREPARE that follows from an accepted PRE-PREPARE. It has the same bytes each time.
+    pub(crate) fn own_prepare(&self, pre_prepare: &PrePrepare) -> Signed<Prepare> {
+        let PrePrepare { view, sequence, digest, .. } = *pre_prepare;
+        self.signer.sign(Prepare { view, sequence, digest, replica: self.id })
+    }
+
+    /// The COMMIT that follows from a certificate.
+    pub(crate) fn own_commit(&self, view: View, sequence: Sequence, digest: Digest) -> Signed<Commit> {
+        self.signer.sign(Commit { view, sequence, digest, replica: self.id })
+    }
+
+    /// Whether this is the id of another replica.
+    pub(crate) fn is_peer(&self, id: NodeId) -> bool {
+        id != self.id && self.configuration.get(id).is_some()
+    }
+
+    /// The member that follows `id`, skipping this replica.
+    pub(crate) fn next_peer(&self, id: NodeId) -> NodeId {
+        let later = self.others().filter(|member| *member > id);
+        later.chain(self.others()).next().unwrap_or(self.id)
+    }
+
+    /// The next members are proved: they take over.
+    pub(crate) fn begin_generation(&mut self, next: Succession) {
+        let latest = self.generations.add(next);
+        (self.quorum, self.configuration) = (latest.quorum.clone(), Arc::clone(&latest.configuration));
+        (self.successor, self.members_since) = (None, self.now);
+        self.has_known_key = knows_owner(&latest, self.id, &self.keys);
+        self.votes.clear();
+    }
+
+    /// The digest of the configuration that applies after a slot, as CHECKPOINTs name it.
+    pub(crate) fn configuration_digest(&self, sequence: Sequence) -> Digest {
+        match &self.successor {
+            Some(next) if sequence == next.index.into() => digest_of(next),
+            _ => self.generations.of_slot(sequence.next()).digest,
+        }
+    }
+
+    /// Keeps one of this replica's own votes until its record is durable.
+    pub(crate) fn count_once_durable(&mut self, lsn: Lsn, vote: Vote) {
+        self.votes.push_back((lsn, vote));
+    }
+
+    /// The next of this replica's own votes whose record is durable.
+    pub(crate) fn next_durable_vote(&mut self) -> Option<Vote> {
+        self.votes.pop_front_if(|(needed, _)| self.disk.is_durable(*needed)).map(|(_, vote)| vote)
+    }
+}

@@ -1,0 +1,150 @@
+//! The records that this replica has written, and those that are known to be durable.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use consensusctl_core::{Lsn, Pressure, Time};
+
+use super::record::Record;
+use crate::message::Sequence;
+
+/// Numbers the records, and tracks which of them are durable and which are still needed.
+#[derive(Debug)]
+pub(crate) struct Disk {
+    /// The number of the next record. Never goes back (contract invariant 2).
+    next: Lsn,
+    /// All records up to this one are durable.
+    durable: Lsn,
+    /// For each slot, the first record about it. A saved state removes the slots that it covers. Bounded by `bytes`,
+    /// which triggers the next save.
+    first: BTreeMap<Sequence, Lsn>,
+    /// Bytes written since the last save started, except for what each save writes again.
+    bytes: usize,
+    /// Records that are not durable yet, with their sizes in bytes.
+    undurable: VecDeque<(Lsn, usize)>,
+    /// When the oldest of them, or a probe, started to wait.
+    waits_since: Option<Time>,
+    /// When the disk last responded.
+    answered: Time,
+    undurable_bytes: usize,
+    /// The disk is behind if there are more undurable bytes than this.
+    limit: usize,
+    /// The state of the disk, as the log reports it.
+    pub(crate) reported: Pressure,
+    /// Whether the log may delete more as soon as the disk is no longer behind.
+    pub(crate) retention_due: bool,
+}
+
+impl Disk {
+    /// Starts with all records below `next` durable.
+    pub(crate) fn new(next: Lsn, limit: usize, now: Time) -> Self {
+        Self {
+            next,
+            durable: next.prev(),
+            first: BTreeMap::new(),
+            bytes: 0,
+            undurable: VecDeque::new(),
+            waits_since: None,
+            answered: now,
+            undurable_bytes: 0,
+            limit,
+            reported: Pressure::Ok,
+            retention_due: false,
+        }
+    }
+
+    /// Numbers a record and hands it to the log on disk.
+    pub(crate) fn write(&mut self, now: Time, record: Record, records: &mut Vec<(Lsn, Record)>) -> Lsn {
+        self.note(self.next, &record);
+        self.write_again(now, record, records)
+    }
+
+    /// Like [`write`](Self::write), for a record that is written again after each save. It does not count towards the
+    /// next one, or large records would cause one save after another.
+    pub(crate) fn write_again(&mut self, now: Time, record: Record, records: &mut Vec<(Lsn, Record)>) -> Lsn {
+        self.waits_since.get_or_insert(now);
+        let lsn = self.next;
+        self.next = lsn.next();
+        self.undurable.push_back((lsn, record.size()));
+        self.undurable_bytes += record.size();
+        records.push((lsn, record));
+        lsn
+    }
+
+    /// Notes a record that is already in the log.
+    pub(crate) fn note(&mut self, lsn: Lsn, record: &Record) {
+        self.bytes += record.size();
+        if let Some(sequence) = record.slot() {
+            self.first.entry(sequence).or_insert(lsn);
+        }
+    }
+
+    /// Notes that all records up to `lsn` are on disk.
+    pub(crate) fn on_durable(&mut self, now: Time, lsn: Lsn) {
+        assert!(lsn < self.next, "record {lsn} was reported as durable, but never written");
+        self.durable = self.durable.max(lsn);
+        while let Some((_, bytes)) = self.undurable.pop_front_if(|(lsn, _)| *lsn <= self.durable) {
+            self.undurable_bytes -= bytes;
+        }
+        self.answered = now;
+        self.waits_since = (!self.undurable.is_empty()).then_some(now);
+    }
+
+    /// How long the disk has not responded while something is waiting for it.
+    pub(crate) fn lag(&self, now: Time) -> Duration {
+        self.waits_since.map_or(Duration::ZERO, |since| now.since(since))
+    }
+
+    /// Whether to check that the disk still responds, because nothing has been written for `interval`. If so, a probe
+    /// counts as sent.
+    pub(crate) fn probe(&mut self, now: Time, interval: Duration) -> bool {
+        let due = self.waits_since.is_none() && now.since(self.answered) >= interval;
+        if due {
+            self.waits_since = Some(now);
+        }
+        due
+    }
+
+    /// Whether too much is waiting for the disk. Then the replica does nothing that needs another record, because a
+    /// disk that stalls while the others go on must not fill the memory.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.undurable_bytes > self.limit
+    }
+
+    /// Whether the disk can take more writes.
+    pub(crate) fn pressure(&self) -> Pressure {
+        if self.reported == Pressure::Ok && self.is_behind() { Pressure::Slow } else { self.reported }
+    }
+
+    /// Whether a record is on disk.
+    pub(crate) fn is_durable(&self, lsn: Lsn) -> bool {
+        lsn <= self.durable
+    }
+
+    /// The number of the newest record.
+    pub(crate) fn last(&self) -> Lsn {
+        self.next.prev()
+    }
+
+    /// The record that must be durable before a message that promises the records up to `lsn` can leave.
+    pub(crate) fn after(&self, lsn: Lsn) -> Lsn {
+        if self.is_durable(lsn) { Lsn::ZERO } else { lsn }
+    }
+
+    /// Bytes written since the last save started.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Starts to save a state: later records count towards the next save.
+    pub(crate) fn begin_saving(&mut self) {
+        self.bytes = 0;
+    }
+
+    /// Notes that a saved state covers the slots up to `sequence`. Returns the first record that a later slot still
+    /// needs.
+    pub(crate) fn saved(&mut self, sequence: Sequence) -> Option<Lsn> {
+        self.first = self.first.split_off(&sequence.next());
+        self.first.values().min().copied()
+    }
+}

@@ -1,0 +1,12 @@
+//! The parts of a replica. Each is a type with private state that knows nothing about the replica that owns it.
+
+pub(crate) mod checkpoints;
+pub(crate) mod context;
+pub(crate) mod disk;
+pub(crate) mod observers;
+pub(crate) mod ordering;
+pub(crate) mod peers;
+pub(crate) mod record;
+pub(crate) mod requests;
+pub(crate) mod transfer;
+pub(crate) mod views;

@@ -1,0 +1,59 @@
+//! Disputes: a client shows the replicas a REPLY that f + 1 others contradict.
+//!
+//! Only the client sees the answers of all replicas. So it sends a rejected answer, with its signature, to the other
+//! replicas. Each of them compares it with what its own store remembers about the command. They do not have to trust
+//! the client, because the accused replica signed the answer.
+//!
+//! The result is a suspicion, not evidence: a replica with faulty memory can compute wrong results without lying.
+
+use bytes::Bytes;
+use consensusctl_core::{Digest, NodeId, RequestId};
+use sha2::{Digest as _, Sha256};
+
+use crate::message::Reply;
+
+/// The maximum number of disputed results that wait for the store. The store answers within a step or two.
+const MAX_CLAIMS: usize = 1024;
+
+/// The disputed results that have not been compared with the store yet.
+#[derive(Debug, Default)]
+pub(crate) struct Disputes(Vec<Claim>);
+
+/// A result, as a replica reported it.
+#[derive(Debug)]
+struct Claim {
+    replica: NodeId,
+    id: RequestId,
+    result: Digest,
+}
+
+impl Disputes {
+    /// Adds the results of a REPLY, as far as there is room for them, and returns their ids.
+    pub(crate) fn insert(&mut self, reply: &Reply) -> Vec<RequestId> {
+        let Reply { client: origin, incarnation, results, replica, .. } = reply;
+        let room = MAX_CLAIMS - self.0.len();
+        let claims = results.iter().filter_map(|(counter, result)| {
+            let id = RequestId { origin: *origin, incarnation: *incarnation, counter: *counter };
+            Some(Claim { replica: *replica, id, result: result_digest(result.answer()?) })
+        });
+        let before = self.0.len();
+        self.0.extend(claims.take(room));
+        self.0[before..].iter().map(|claim| claim.id).collect()
+    }
+
+    /// Returns the replicas whose results differ from the store's answer. If the store does not remember the command,
+    /// there are none.
+    pub(crate) fn settle(&mut self, id: RequestId, executed: Option<&Bytes>) -> Vec<NodeId> {
+        if self.0.is_empty() {
+            return Vec::new();
+        }
+        let settled: Vec<Claim> = self.0.extract_if(.., |claim| claim.id == id).collect();
+        let Some(correct) = executed.map(result_digest) else { return Vec::new() };
+        settled.iter().filter(|claim| claim.result != correct).map(|claim| claim.replica).collect()
+    }
+}
+
+/// The digest that identifies a result.
+pub(crate) fn result_digest(result: &Bytes) -> Digest {
+    Digest(Sha256::digest(result).into())
+}

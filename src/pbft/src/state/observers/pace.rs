@@ -1,0 +1,210 @@
+//! A minimum speed for the primary (Aardvark, NSDI'09 §4.3; Prime, TDSC'11 §V): replicas also leave a primary that
+//! stays just below the request timer.
+//!
+//! # The idea
+//!
+//! An honest primary proposes all waiting requests as soon as it has room for another slot, or as many as fit into it.
+//! So a backup measures for each slot how long one of its requests was known *while there was room*. The primary is
+//! responsible for this wait, whereas waiting for room is caused by load. So is waiting behind a long queue: only the time
+//! since the last slot that was full counts.
+//!
+//! The limit is the highest of these values, of which the first two are measured on the same machines and under the same
+//! load:
+//!
+//! - A multiple of the time that the replicas take to agree on a slot once it is proposed. The agreement takes two
+//!   rounds of messages and two disk writes, and a request's way through the primary takes one of each. Both take
+//!   longer if the network is slow, if all disks are slow, or if all replicas share two cores.
+//! - A multiple of the wait under the best of the last f + 1 primaries that were replaced. One of them is honest, so
+//!   this speed can be expected. If all primaries are slow for an unknown reason, the view changes end once each
+//!   replica has left f + 1 primaries other than itself.
+//! - A minimum, `slow_primary_ms`. A short pause or a slow sync is no reason to leave.
+//!
+//! The median of the last [`WINDOW`] slots counts, so that neither a single long wait nor a few fast slots decide. As
+//! in every view change, the others join only if f + 1 replicas find the primary slow.
+//!
+//! # What a backup sees
+//!
+//! The requests that clients send to all replicas: the first one of each client, one every quarter of a second, and all
+//! that are sent again. The same holds for the requests of this node's own callers, which are also sent to this
+//! replica.
+//!
+//! # What a backup cannot see
+//!
+//! - A primary that is slow only with the requests that backups do not know. It has to guess which ones these are until
+//!   the backups relay the others.
+//! - A primary that fills slots with requests of a client that is its accomplice.
+//! - A primary that is slow only while f other replicas are down, and also votes late. Then there is no agreement
+//!   without it, so it controls how long the agreement takes.
+//!
+//! The request timer limits the harm in all of these cases, because each client sends unanswered requests again, to all
+//! replicas.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use consensusctl_core::Time;
+
+use crate::message::Sequence;
+use crate::state::context::{Context, Position};
+
+/// The number of slots over which a primary is judged. With one request at a time and waits just below the request
+/// timer, this takes about four seconds.
+const WINDOW: usize = 8;
+/// A request may wait this many times as long as the agreement on a slot takes. The agreement has twice as many steps.
+const AGREEMENTS: u32 = 4;
+/// A request may wait this many times as long as under the best of the replaced primaries, because measurements vary.
+const PREDECESSORS: u32 = 2;
+
+/// What this replica measures about the primary's speed.
+#[derive(Debug, Default)]
+pub(crate) struct Pace {
+    /// How long the requests in the last slots of this view waited for a slot while there was room.
+    waits: VecDeque<Duration>,
+    /// How long the last slots took from their PRE-PREPARE to their decision.
+    agreements: VecDeque<Duration>,
+    /// The slots that are not decided yet, and when they were proposed. Bounded by the window.
+    under_way: BTreeMap<Sequence, Time>,
+    /// The last slot proposed in this view.
+    last: Sequence,
+    /// When a slot of this view was last decided.
+    decided: Option<Time>,
+    /// The measured waits under the last f + 1 primaries that were replaced.
+    replaced: VecDeque<Duration>,
+    /// Up to when the time with room has been counted; `None` if there is no room.
+    room: Option<Time>,
+    /// When this replica became able to judge the primary, which requires that it hears a quorum and is not far behind.
+    judges_since: Option<Time>,
+    /// The slot up to which this replica catches up before it judges the primary, and the time limit: see
+    /// [`Pace::catch_up_first`].
+    catches_up: Option<(Sequence, Time)>,
+}
+
+impl Pace {
+    /// Notes whether this replica can judge the primary now, if it is not catching up.
+    pub(crate) fn judge(&mut self, can: bool, executed: Sequence, now: Time) {
+        if !can {
+            self.catches_up = None;
+        }
+        let is_ready = self.catches_up.is_none_or(|(settled, until)| executed >= settled || now >= until);
+        self.judges_since = (can && is_ready).then(|| self.judges_since.unwrap_or(now));
+    }
+
+    /// Stops judging the primary until this replica has executed everything that is settled now, but at most until
+    /// `until`. Returns `false` if it has done so before. Otherwise, a primary that keeps this replica behind could
+    /// ignore a request forever.
+    pub(crate) fn catch_up_first(&mut self, settled: Sequence, until: Time) -> bool {
+        if self.catches_up.is_some() {
+            return false;
+        }
+        (self.catches_up, self.judges_since) = (Some((settled, until)), None);
+        true
+    }
+
+    /// When this replica became able to judge the primary.
+    pub(crate) fn judges_since(&self) -> Option<Time> {
+        self.judges_since
+    }
+
+    /// Returns the time since the last call during which the primary had room for another slot and could be judged.
+    pub(crate) fn count_room(&mut self, executed: Sequence, at: &Position, ctx: &Context) -> Duration {
+        let counted = self.room.unwrap_or(ctx.now);
+        let has_room = self.last.0.saturating_sub(executed.0) < ctx.options.max_in_flight
+            && self.last < at.high_water_mark;
+        let watched = self.judges_since.is_some() && !at.is_primary(ctx);
+        self.room = (has_room && watched).then_some(ctx.now);
+        ctx.now.since(counted)
+    }
+
+    /// Notes that this backup has accepted a new slot of this view. `waited` is how long its requests waited while
+    /// there was room. Returns whether that is too long. A few long waits are reported as a suspicion long before the
+    /// median exceeds the limit.
+    pub(crate) fn on_accepted(
+        &mut self,
+        sequence: Sequence,
+        waited: Option<Duration>,
+        ctx: &Context,
+    ) -> bool {
+        let waited = waited.filter(|_| self.judges_since.is_some());
+        self.on_proposed(sequence, waited, ctx.now);
+        let floor = ctx.options.slow_primary();
+        let allowed = self.allowed(floor, ctx.quorum.weak());
+        !floor.is_zero() && waited.is_some_and(|waited| waited > allowed)
+    }
+
+    /// Whether the primary is slower than allowed, as far as this replica can judge.
+    pub(crate) fn is_primary_slow(&self, at: &Position, ctx: &Context) -> bool {
+        let floor = ctx.options.slow_primary();
+        let judges = self.judges_since.is_some() && at.active && !at.is_primary(ctx) && !floor.is_zero();
+        let allowed = || self.allowed(floor, ctx.quorum.weak());
+        judges && self.measured().is_some_and(|measured| measured > floor && measured > allowed())
+    }
+
+    /// Forgets the replaced primaries if the current one is fast, which shows that fast primaries are possible again.
+    pub(crate) fn forget_replaced(&mut self, ctx: &Context) {
+        if !self.replaced.is_empty()
+            && self.measured().is_some_and(|measured| measured <= ctx.options.slow_primary())
+        {
+            self.replaced.clear();
+        }
+    }
+
+    /// Notes that this backup has accepted a slot.
+    fn on_proposed(&mut self, sequence: Sequence, waited: Option<Duration>, now: Time) {
+        self.under_way.insert(sequence, now);
+        self.last = self.last.max(sequence);
+        if let Some(waited) = waited {
+            keep(&mut self.waits, waited, WINDOW);
+        }
+    }
+
+    /// Whether a slot that the primary of this view proposed has been decided since then.
+    pub(crate) fn decided_since(&self, since: Time) -> bool {
+        self.decided.is_some_and(|decided| decided > since)
+    }
+
+    /// A slot was decided.
+    pub(crate) fn on_decided(&mut self, sequence: Sequence, now: Time) {
+        self.decided = Some(now);
+        if let Some(proposed) = self.under_way.remove(&sequence) {
+            keep(&mut self.agreements, now.since(proposed), WINDOW);
+        }
+    }
+
+    /// How long requests wait for the primary, once enough slots have been measured.
+    fn measured(&self) -> Option<Duration> {
+        (self.waits.len() == WINDOW).then(|| median(&self.waits)).flatten()
+    }
+
+    /// How long they may wait.
+    fn allowed(&self, floor: Duration, primaries: usize) -> Duration {
+        let agreement = median(&self.agreements).unwrap_or_default() * AGREEMENTS;
+        let best = self.replaced.iter().min().filter(|_| self.replaced.len() >= primaries);
+        floor.max(agreement).max(best.copied().unwrap_or_default() * PREDECESSORS)
+    }
+
+    /// Handles the end of the view, which this replica or the others left.
+    pub(crate) fn on_left(&mut self, primaries: usize) {
+        if let Some(measured) = self.measured() {
+            keep(&mut self.replaced, measured, primaries);
+        }
+        self.waits.clear();
+        self.under_way.clear();
+        (self.last, self.decided) = (Sequence::ZERO, None);
+        self.room = None;
+    }
+}
+
+fn keep(kept: &mut VecDeque<Duration>, duration: Duration, most: usize) {
+    kept.push_back(duration);
+    while kept.len() > most {
+        kept.pop_front();
+    }
+}
+
+/// The median of at most [`WINDOW`] durations.
+fn median(durations: &VecDeque<Duration>) -> Option<Duration> {
+    let sorted = &mut [Duration::ZERO; WINDOW][..durations.len()];
+    sorted.iter_mut().zip(durations).for_each(|(to, from)| *to = *from);
+    sorted.sort_unstable();
+    sorted.get(sorted.len() / 2).copied()
+}

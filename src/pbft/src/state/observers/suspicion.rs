@@ -1,0 +1,223 @@
+//! Suspicions: observations about other replicas that are unlikely for an honest one, but prove nothing.
+//!
+//! Two signed messages that contradict each other are evidence, which convinces anyone. Silence, delays, censorship,
+//! floods, wrong pieces of a state and invalid signatures leave nothing that could be shown to others. So a replica
+//! only counts them, for each replica that seems to cause them, to help people find the faulty one.
+//!
+//! # Invariants
+//!
+//! 1. A suspicion has no consequences: no replica is refused, excluded or accused because of it. Replicas leave a view
+//!    only for the reasons in `replica` (`judgement`, `conviction`, `views`).
+//! 2. The memory is bounded: one count and two times for each peer and kind.
+//! 3. Suspicions expire: an observation that does not occur again within [`FORGET`] is forgotten.
+//!
+//! # Limits
+//!
+//! An honest replica looks faulty if it is down, cut off or slow, or if its links lose messages. So the report includes
+//! what was observed, such as `not heard from for 3 s`. For [`CATCHING_UP`] after an absence, a replica may send a lot
+//! and vote late. If a replica lies only to some others, only these notice it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use consensusctl_core::{NodeId, Suspicion, Time};
+
+use crate::state::context::Context;
+use crate::state::peers::{CATCHING_UP, Peers};
+
+/// An observation that does not occur again within this time is forgotten.
+const FORGET: Duration = Duration::from_secs(30);
+/// A peer that has sent nothing for this long is silent. This is many STATUS intervals, and longer than a restart.
+const SILENCE: Duration = Duration::from_secs(3);
+/// More messages than this in a status interval may be a flood. An honest peer sends as many only under full load.
+const FLOOD: u64 = 120;
+/// They count as a flood if there are this many times as many as from any other peer.
+const FLOOD_FACTOR: u64 = 8;
+/// More messages without effect than this in a status interval, if they are more than half of all, may be replays.
+const REPLAYED: u64 = 8;
+/// They count as replays if there are this many times as many as from any other peer. When this replica is behind, all
+/// others send it everything twice.
+const REPLAY_FACTOR: u64 = 4;
+
+/// The kinds of observations that make a peer suspicious.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Symptom {
+    /// Its messages fail the checks and are refused.
+    Invalid,
+    /// As primary, it kept requests waiting: see `pace`.
+    SlowPrimary,
+    /// As primary, it ordered other requests, but not one that waited until the timer expired.
+    Censors,
+    /// As primary, it was reachable, but ordered nothing until a request's timer expired.
+    LeavesOut,
+    /// As primary, it was not reachable when a request's timer expired, or it did not start its view.
+    Stalls,
+    /// Its votes arrive long after the decision.
+    LateVotes,
+    /// It voted for a batch other than the one that was decided in the view.
+    WrongVote,
+    /// Its CHECKPOINT differs from the stable one.
+    WrongCheckpoint,
+    /// A state that it sent does not match the certificate.
+    WrongState,
+    /// Its REPLY differs from those of f + 1 others, or from what was executed here.
+    WrongReply,
+    /// It sends far more than the others.
+    Floods,
+    /// It repeats old messages.
+    Replays,
+}
+
+impl Symptom {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Invalid => "invalid messages",
+            Self::SlowPrimary | Self::LateVotes => "slow",
+            Self::Censors => "censors",
+            Self::LeavesOut => "leaves out requests",
+            Self::Stalls => "stalls",
+            Self::WrongVote | Self::WrongCheckpoint => "wrong votes",
+            Self::WrongState => "wrong state",
+            Self::WrongReply => "wrong replies",
+            Self::Floods => "floods",
+            Self::Replays => "replays",
+        }
+    }
+
+    fn words(self) -> &'static str {
+        match self {
+            Self::Invalid => "its messages are refused: invalid signatures or a wrong format",
+            Self::SlowPrimary => "as primary, it kept requests waiting although it had room for them",
+            Self::Censors => "as primary, it ignored a request while it ordered others",
+            Self::LeavesOut => "as primary, it was reachable but did not order a request in time",
+            Self::Stalls => "as primary, it was not reachable or did not start its view",
+            Self::LateVotes => "its votes arrive long after the decision",
+            Self::WrongVote => "it voted for a batch other than the one that was decided",
+            Self::WrongCheckpoint => "its CHECKPOINT differs from the stable one",
+            Self::WrongState => "a state that it sent does not match the certificate",
+            Self::WrongReply => "its answers to clients differ from what was executed",
+            Self::Floods => "it sends far more than the others",
+            Self::Replays => "most of its messages are repetitions",
+        }
+    }
+
+    /// How many times it must be observed before it is reported. Some observations also occur with honest replicas,
+    /// when a link or a disk is slow for a moment, and are reported only if they continue.
+    fn least(self) -> u64 {
+        match self {
+            Self::LateVotes => 8,
+            Self::SlowPrimary | Self::Floods | Self::Replays => 3,
+            _ => 1,
+        }
+    }
+}
+
+/// The current observations.
+#[derive(Debug, Default)]
+pub(crate) struct Suspicions {
+    observations: BTreeMap<(NodeId, Symptom), Observation>,
+    /// The messages from each peer in this status interval.
+    traffic: BTreeMap<NodeId, Traffic>,
+    /// Until when repeated messages are expected, because this replica lacked something.
+    repeats_until: Time,
+}
+
+/// One kind of observation about one peer.
+#[derive(Clone, Copy, Debug)]
+struct Observation {
+    since: Time,
+    last: Time,
+    times: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Traffic {
+    messages: u64,
+    without_effect: u64,
+}
+
+impl Suspicions {
+    /// Notes an observation that makes another replica suspicious. A replica never suspects itself.
+    pub(crate) fn suspect(&mut self, id: NodeId, what: Symptom, ctx: &Context) {
+        if ctx.is_peer(id) {
+            self.observe(id, what, 1, ctx.now);
+        }
+    }
+
+    /// Notes that the checks refused messages from a peer.
+    pub(crate) fn note_refused(&mut self, from: NodeId, times: u64, ctx: &Context) {
+        if ctx.is_peer(from) {
+            self.observe(from, Symptom::Invalid, times, ctx.now);
+            // They used the link like all others.
+            self.traffic.entry(from).or_default().messages += times;
+        }
+    }
+
+    /// Notes that a message from a peer was handled.
+    pub(crate) fn note_traffic(&mut self, from: NodeId, without_effect: bool, ctx: &Context) {
+        if ctx.is_peer(from) {
+            let traffic = self.traffic.entry(from).or_default();
+            traffic.messages += 1;
+            traffic.without_effect += u64::from(without_effect);
+        }
+    }
+
+    fn observe(&mut self, id: NodeId, what: Symptom, times: u64, now: Time) {
+        let observation =
+            self.observations.entry((id, what)).or_insert(Observation { since: now, last: now, times: 0 });
+        if now.since(observation.last) >= FORGET {
+            *observation = Observation { since: now, last: now, times: 0 };
+        }
+        (observation.last, observation.times) = (now, observation.times.saturating_add(times));
+    }
+
+    /// Ends a status interval: notes the peers that sent far more than the others, except for the excused ones. While
+    /// this replica is behind, and for a moment after that, the others send it a lot again.
+    pub(crate) fn judge_traffic(&mut self, now: Time, excused: &BTreeSet<NodeId>, is_behind: bool) {
+        let traffic = std::mem::take(&mut self.traffic);
+        if is_behind {
+            self.repeats_until = now + CATCHING_UP;
+        }
+        for (id, of) in traffic.iter().filter(|(id, _)| !excused.contains(id)) {
+            let others = || traffic.iter().filter(|(other, _)| *other != id).map(|(_, of)| *of);
+            let most = |of: fn(Traffic) -> u64| others().map(of).max().unwrap_or_default();
+            if of.messages > FLOOD && of.messages > FLOOD_FACTOR * most(|of| of.messages) {
+                self.observe(*id, Symptom::Floods, 1, now);
+            }
+            let many = of.without_effect > REPLAYED
+                && of.without_effect * 2 > of.messages
+                && now >= self.repeats_until;
+            if many && of.without_effect > REPLAY_FACTOR * most(|of| of.without_effect) {
+                self.observe(*id, Symptom::Replays, 1, now);
+            }
+        }
+        self.observations.retain(|_, observation| now.since(observation.last) < FORGET);
+    }
+
+    /// The suspicions, as `status` shows them.
+    pub(crate) fn describe(&self, peers: &Peers, now: Time) -> Vec<Suspicion> {
+        let ago = |time: Time| now.since(time).as_secs_f64();
+        let mut suspected: Vec<Suspicion> = Vec::new();
+        for ((id, what), observation) in &self.observations {
+            if observation.times >= what.least() && now.since(observation.last) < FORGET {
+                let (words, since, last) = (what.words(), ago(observation.since), ago(observation.last));
+                let why = format!("{words}; first {since:.1} s ago, last {last:.1} s ago");
+                suspected.push(Suspicion {
+                    id: id.0,
+                    what: what.name().into(),
+                    why,
+                    times: observation.times,
+                });
+            }
+        }
+        for (id, _, heard) in peers.all() {
+            let silence = now.since(heard);
+            if silence >= SILENCE {
+                let why = format!("not heard from for {} s", silence.as_secs());
+                suspected.push(Suspicion { id: id.0, what: Suspicion::SILENT.into(), why, times: 1 });
+            }
+        }
+        suspected.sort_by_key(|suspicion| suspicion.id);
+        suspected
+    }
+}

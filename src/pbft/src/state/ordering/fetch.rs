@@ -1,0 +1,63 @@
+//! Fetches batches that this replica needs but does not have. They are requested by digest, which also proves them.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::{Digest, Lsn, NodeId, Time};
+
+use crate::message::{FetchBatch, Message, Sequence};
+use crate::state::context::{Context, Out};
+
+/// The batches that are being fetched: at most one per slot of the window.
+#[derive(Debug, Default)]
+pub(super) struct Fetches {
+    wanted: BTreeMap<Sequence, Wanted>,
+}
+
+#[derive(Debug)]
+struct Wanted {
+    digest: Digest,
+    /// The replica that was asked last, and when.
+    asked: NodeId,
+    at: Time,
+}
+
+impl Fetches {
+    /// Requests a batch, starting with the replica that named it.
+    pub(super) fn request(
+        &mut self,
+        sequence: Sequence,
+        digest: Digest,
+        source: NodeId,
+        ctx: &Context,
+        out: &mut Out,
+    ) {
+        let asked = if source == ctx.id { ctx.next_peer(source) } else { source };
+        let known = self.wanted.get(&sequence).is_some_and(|wanted| wanted.digest == digest);
+        if known || asked == ctx.id {
+            return;
+        }
+        self.wanted.insert(sequence, Wanted { digest, asked, at: ctx.now });
+        // While the disk is behind, the batch could not be written. The timer requests it once the disk has caught up.
+        if !ctx.disk.is_behind() {
+            ctx.send(asked, Message::FetchBatch(FetchBatch { sequence, digest }), Lsn::ZERO, out);
+        }
+    }
+
+    /// Requests overdue batches again, from other replicas, and forgets those that are no longer lacking.
+    pub(super) fn repeat(&mut self, lacks: impl Fn(Sequence, &Digest) -> bool, ctx: &Context, out: &mut Out) {
+        self.wanted.retain(|sequence, wanted| lacks(*sequence, &wanted.digest));
+        for (sequence, wanted) in &mut self.wanted {
+            let due = ctx.now.since(wanted.at) >= ctx.options.status_interval();
+            if due && !ctx.disk.is_behind() {
+                (wanted.asked, wanted.at) = (ctx.next_peer(wanted.asked), ctx.now);
+                let fetch = FetchBatch { sequence: *sequence, digest: wanted.digest };
+                ctx.send(wanted.asked, Message::FetchBatch(fetch), Lsn::ZERO, out);
+            }
+        }
+    }
+
+    /// The batch of a slot is here.
+    pub(super) fn arrived(&mut self, sequence: Sequence) {
+        self.wanted.remove(&sequence);
+    }
+}

@@ -1,0 +1,404 @@
+//! The normal case: PRE-PREPARE, PREPARE, COMMIT (TOCS §4.3).
+//!
+//! | phase | guarantee | condition |
+//! |---|---|---|
+//! | pre-prepared | this replica signs nothing else for the slot in this view | the primary's PRE-PREPARE, and the batch |
+//! | prepared | no replica can prepare anything else for the slot in this view | PREPAREs from Q - 1 backups |
+//! | decided | no later view can have anything else in the slot | COMMITs from Q replicas |
+//!
+//! Methods that may accept a PRE-PREPARE return its sequence number if they did, and if the slot has not been executed.
+
+use consensusctl_core::{Committed, Digest, Index, NodeId, Proposal, RequestId, TraceEvent};
+
+use super::log::Ordering;
+use super::slot::{Accepted, Slot};
+use crate::message::{Batch, Commit, Message, PrePrepare, Prepare, Prepared, Sequence, Signed};
+use crate::state::context::{Context, Out, Position, Vote};
+use crate::state::record::Record;
+
+const OUTSIDE: &str = "its slot is outside the water marks";
+const ANOTHER: &str = "the primary proposed another batch for the slot before";
+
+/// What a COMMIT shows about its sender.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CommitFaults {
+    /// It is the sender's first vote for a slot that was decided long ago.
+    pub(crate) late: bool,
+    /// It is for a batch other than the one that was decided in the same view.
+    pub(crate) contradicts: bool,
+}
+
+/// A slot that was handed to the store.
+#[derive(Debug)]
+pub(crate) struct Execution {
+    pub(crate) sequence: Sequence,
+    pub(crate) batch: Batch,
+    /// Whether the primary of this view proposed it, and it is not the null request.
+    pub(crate) is_progress: bool,
+    /// The batch that this replica had accepted in the slot, if another one was decided.
+    pub(crate) displaced: Option<Batch>,
+}
+
+impl Ordering {
+    /// Whether the primary has room for another slot.
+    pub(crate) fn may_propose(&self, at: &Position, ctx: &Context) -> bool {
+        self.proposed < at.high_water_mark
+            && ctx.successor.is_none()
+            && self.proposed.0.saturating_sub(self.executed.0) < ctx.options.max_in_flight
+    }
+
+    /// Proposes a batch, as the primary.
+    pub(crate) fn propose(
+        &mut self,
+        batch: Batch,
+        at: &Position,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) -> Option<Sequence> {
+        self.proposed = self.proposed.next();
+        let (view, sequence, digest) = (at.view, self.proposed, batch.digest());
+        let pre_prepare = ctx.signer.sign(PrePrepare { view, sequence, digest, replica: ctx.id });
+        self.accept(pre_prepare, batch, at, ctx, out)
+    }
+
+    pub(crate) fn on_pre_prepare(
+        &mut self,
+        from: NodeId,
+        (pre_prepare, batch): (Signed<PrePrepare>, Batch),
+        at: &Position,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) -> Result<Option<Sequence>, &'static str> {
+        let body = pre_prepare.body;
+        if body.view < at.view || body.replica == ctx.id {
+            return Ok(self.keep_wanted_batch((body.sequence, body.digest), batch, at, ctx, out));
+        }
+        if ctx.disk.pressure().is_full() {
+            return Err("the disk is full");
+        }
+        if ctx.disk.is_behind() {
+            return Err("the disk does not keep up");
+        }
+        if body.sequence <= at.low_water_mark {
+            // No replica votes there any more, but the batch may be missing to execute the slot.
+            return Ok(self.keep_wanted_batch((body.sequence, body.digest), batch, at, ctx, out));
+        }
+        let in_view = at.active && body.view == at.view;
+        let slot = self.slot_mut(body.sequence, at).ok_or(OUTSIDE)?;
+        if let Some(kept) = slot.accepted_in(body.view) {
+            return if kept.pre_prepare.body.digest == body.digest { Ok(None) } else { Err(ANOTHER) };
+        }
+        let first = slot.early.map(|early| early.body).filter(|early| early.view == body.view);
+        if first.is_some_and(|first| first.digest != body.digest) {
+            return Err(ANOTHER);
+        }
+        let has_batch = !batch.is_null() || body.digest == Batch::default().digest();
+        if in_view && (has_batch || slot.batch(&body.digest).is_some()) {
+            if has_batch {
+                slot.keep_batch(body.digest, batch);
+            }
+            return Ok(self.accept_known(pre_prepare, at, ctx, out));
+        }
+        // Its view has not started here, or its batch is missing. In the current view the first PRE-PREPARE is kept,
+        // because a second one is a lie. Of later views, the one that arrived first is kept. The others are sent again
+        // when they are needed.
+        let kept = slot.early.as_ref().map(|early| early.body.view);
+        if kept.is_none_or(|kept| kept < at.view || in_view && kept > at.view) {
+            slot.early = Some(pre_prepare);
+            // Batches of later views would only fill the memory, because every replica is the primary of some of them.
+            if has_batch && body.view == at.view {
+                slot.keep_batch(body.digest, batch);
+            }
+            slot.forget_unnamed();
+            if in_view {
+                self.fetch_batch((body.sequence, body.digest), from, at, ctx, out);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Handles a PRE-PREPARE from a NEW-VIEW's O. If this replica does not have the batch, others do: at least one
+    /// honest replica prepared it.
+    pub(crate) fn accept_again(
+        &mut self,
+        pre_prepare: Signed<PrePrepare>,
+        at: &Position,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) -> Option<Sequence> {
+        let body = pre_prepare.body;
+        let slot = self.slot_mut(body.sequence, at)?;
+        if body.digest == Batch::default().digest() {
+            slot.keep_batch(body.digest, Batch::default());
+        }
+        if slot.batch(&body.digest).is_some() {
+            return self.accept_known(pre_prepare, at, ctx, out);
+        }
+        slot.early = Some(pre_prepare);
+        let primary = ctx.quorum.primary(at.view);
+        self.fetch_batch((body.sequence, body.digest), primary, at, ctx, out);
+        None
+    }
+
+    /// Accepts the PRE-PREPARE of a slot that arrived before its view was installed, or while the disk was behind.
+    pub(crate) fn accept_early(
+        &mut self,
+        sequence: Sequence,
+        at: &Position,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) -> Option<Sequence> {
+        let slot = self.slots.get(&sequence)?;
+        let in_view = |early: &Signed<PrePrepare>| early.body.view == at.view;
+        let early = slot.early.filter(|early| in_view(early) && slot.accepted_in(at.view).is_none())?;
+        if slot.batch(&early.body.digest).is_some() {
+            return self.accept_known(early, at, ctx, out);
+        }
+        self.fetch_batch((sequence, early.body.digest), early.body.replica, at, ctx, out);
+        None
+    }
+
+    /// A batch arrived that this replica requested.
+    pub(crate) fn on_batch(
+        &mut self,
+        sequence: Sequence,
+        batch: Batch,
+        at: &Position,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) -> Result<Option<Sequence>, &'static str> {
+        let digest = batch.digest();
+        if !self.lacks(sequence, &digest, at.view) {
+            return Err("it was not requested");
+        }
+        Ok(self.keep_wanted_batch((sequence, digest), batch, at, ctx, out))
+    }
+
+    /// Keeps a batch if its slot needs it, and continues with what was waiting for it.
+    fn keep_wanted_batch(
+        &mut self,
+        (sequence, digest): (Sequence, Digest),
+        batch: Batch,
+        at: &Position,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) -> Option<Sequence> {
+        if !self.lacks(sequence, &digest, at.view) || batch.digest() != digest {
+            return None;
+        }
+        self.fetches.arrived(sequence);
+        let slot = self.slots.get_mut(&sequence)?;
+        slot.keep_batch(digest, batch);
+        let early = slot.early.filter(|early| early.body.digest == digest && early.body.view == at.view)?;
+        let may_accept = at.active && !ctx.disk.is_behind() && slot.accepted_in(at.view).is_none();
+        if may_accept { self.accept_known(early, at, ctx, out) } else { None }
+    }
+
+    /// Accepts a PRE-PREPARE of the current view if its batch is known.
+    fn accept_known(
+        &mut self,
+        pre_prepare: Signed<PrePrepare>,
+        at: &Position,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) -> Option<Sequence> {
+        let body = pre_prepare.body;
+        let batch = self.slots.get(&body.sequence)?.batch(&body.digest)?.clone();
+        self.accept(pre_prepare, batch, at, ctx, out)
+    }
+
+    /// Accepts a PRE-PREPARE of the current view. From now on, this replica signs nothing else for the slot in this
+    /// view.
+    fn accept(
+        &mut self,
+        pre_prepare: Signed<PrePrepare>,
+        batch: Batch,
+        at: &Position,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) -> Option<Sequence> {
+        let body = pre_prepare.body;
+        assert!(at.active && body.view == at.view, "a PRE-PREPARE is accepted in its own view");
+        let slot = self.slot_mut(body.sequence, at)?;
+        if slot.decided.is_some_and(|decided| decided != body.digest) {
+            // This takes more than f liars. This replica must not become another one.
+            let why = "another batch was decided for the slot";
+            out.trace.push(TraceEvent::Ignored { from: body.replica, kind: "PrePrepare", why });
+            return None;
+        }
+        assert!(slot.accepted_in(body.view).is_none(), "a slot is accepted once in a view");
+        slot.keep_batch(body.digest, batch.clone());
+        let logged = slot.take_for_log(&body.digest);
+        let lsn = ctx.write(Record::PrePrepare { pre_prepare, batch: logged }, out);
+        slot.accept(Accepted { pre_prepare, lsn });
+        if body.replica == ctx.id {
+            ctx.count_once_durable(lsn, Vote::PrePrepare(body.sequence));
+            ctx.broadcast(&Message::PrePrepare { pre_prepare, batch }, lsn, out);
+        } else if ctx.is_voter() {
+            let prepare = ctx.own_prepare(&body);
+            ctx.count_once_durable(lsn, Vote::Prepare(prepare));
+            ctx.broadcast(&Message::Prepare(prepare), lsn, out);
+        }
+        (body.sequence > self.executed).then_some(body.sequence)
+    }
+
+    /// This replica's own PREPARE is durable. Returns whether it counts.
+    pub(crate) fn count_own_prepare(&mut self, prepare: &Signed<Prepare>) -> bool {
+        let Prepare { view, sequence, .. } = prepare.body;
+        let accepted = |slot: &&mut Slot| slot.accepted_in(view).is_some();
+        let slot = self.slots.get_mut(&sequence).filter(accepted);
+        slot.map(|slot| slot.keep_prepare(prepare)).is_some()
+    }
+
+    /// Keeps a PREPARE from another replica.
+    pub(crate) fn on_prepare(
+        &mut self,
+        prepare: &Signed<Prepare>,
+        at: &Position,
+    ) -> Result<(), &'static str> {
+        self.slot_mut(prepare.body.sequence, at).ok_or(OUTSIDE)?.keep_prepare(prepare);
+        Ok(())
+    }
+
+    /// prepared(m, v, n, i) (TOCS §4.3): the PRE-PREPARE, durable here, and matching PREPAREs from Q - 1 backups.
+    /// Returns the certificate if there is a new one.
+    pub(crate) fn new_certificate(
+        &self,
+        sequence: Sequence,
+        at: &Position,
+        ctx: &Context,
+    ) -> Option<Prepared> {
+        let slot = self.slots.get(&sequence).filter(|_| at.active && ctx.is_voter())?;
+        if slot.is_prepared_in(at.view) {
+            return None;
+        }
+        let accepted = slot.accepted_in(at.view).filter(|accepted| ctx.disk.is_durable(accepted.lsn))?;
+        slot.certificate(&ctx.quorum, &accepted.pre_prepare)
+    }
+
+    /// A slot has prepared: sends this replica's COMMIT once the certificate is durable.
+    pub(crate) fn commit(&mut self, prepared: Prepared, ctx: &mut Context, out: &mut Out) {
+        let (view, sequence, digest) = (prepared.view(), prepared.sequence(), prepared.digest());
+        let lsn = ctx.write(Record::Prepared(prepared.clone()), out);
+        let slot = self.slots.entry(sequence).or_default();
+        (slot.prepared, slot.prepared_lsn) = (Some(prepared), lsn);
+        let commit = ctx.own_commit(view, sequence, digest);
+        ctx.broadcast(&Message::Commit(commit), lsn, out);
+        ctx.count_once_durable(lsn, Vote::Commit(commit));
+    }
+
+    /// The certificate of this replica's own COMMIT is durable. Returns whether it counts.
+    pub(crate) fn count_own_commit(&mut self, commit: &Signed<Commit>) -> bool {
+        let Commit { view, sequence, .. } = commit.body;
+        let prepared = |slot: &&mut Slot| slot.is_prepared_in(view);
+        let slot = self.slots.get_mut(&sequence).filter(prepared);
+        slot.map(|slot| slot.keep_commit(commit)).is_some()
+    }
+
+    /// Keeps a COMMIT from another replica. COMMITs count in any view: Q of them decide a slot, whatever view this
+    /// replica is in. So a replica that left its view on its own, or that missed the latest one, still executes what
+    /// the others do.
+    pub(crate) fn on_commit(
+        &mut self,
+        from: NodeId,
+        commit: &Signed<Commit>,
+        at: &Position,
+        ctx: &Context,
+    ) -> Result<CommitFaults, &'static str> {
+        let (body, patience) = (commit.body, ctx.options.request_timer() / 2);
+        if ctx.generations.of_slot(body.sequence).after() != body.view.generation() {
+            return Err("its view is one of former members, who do not order this slot");
+        }
+        let slot = self.slot_to_decide(body.sequence, at).ok_or(OUTSIDE)?;
+        let contradicts = slot.is_contradicted_by(&body);
+        let late = from == body.replica && slot.is_late(from, ctx.now, patience);
+        slot.keep_commit(commit);
+        Ok(CommitFaults { late, contradicts })
+    }
+
+    /// committed-local (TOCS §4.3). If the slot is decided now, returns the replicas whose COMMIT is for another digest
+    /// in the view in which it was decided. They cannot have a certificate for it, because there is none.
+    pub(crate) fn try_decide(
+        &mut self,
+        sequence: Sequence,
+        at: &Position,
+        ctx: &Context,
+        out: &mut Out,
+    ) -> Option<Vec<NodeId>> {
+        let slot = self.slots.get_mut(&sequence).filter(|slot| slot.decided.is_none())?;
+        let digest = slot.decision(&ctx.generations.of_slot(sequence).quorum)?;
+        if slot.batch(&digest).is_none() && digest == Batch::default().digest() {
+            slot.keep_batch(digest, Batch::default());
+        }
+        slot.decided = Some(digest);
+        slot.decided_at = Some(ctx.now);
+        let known = slot.batch(&digest).is_some();
+        if known {
+            slot.forget_unnamed();
+        }
+        let differs = |commit: &&Signed<Commit>| slot.is_contradicted_by(&commit.body);
+        let dissenters = slot.commits.values().filter(differs).map(|commit| commit.body.replica).collect();
+        let source = slot.commits.keys().copied().find(|id| *id != ctx.id).filter(|_| !known);
+        if let Some(source) = source {
+            self.fetch_batch((sequence, digest), source, at, ctx, out);
+        }
+        Some(dissenters)
+    }
+
+    /// Hands the next slot to the store, if it is decided. After the last slot of a checkpoint interval, requests a
+    /// digest of the state.
+    pub(crate) fn execute_next(
+        &mut self,
+        at: &Position,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) -> Option<Execution> {
+        if ctx.successor.is_some() {
+            return None; // The present members have ended with the last slot.
+        }
+        let sequence = self.executed.next();
+        let slot = self.slots.get_mut(&sequence)?;
+        let digest: Digest = slot.decided?;
+        let batch = slot.batch(&digest)?.clone();
+        if ctx.disk.is_behind() || ctx.disk.pressure().is_full() && slot.needs_log(&digest) {
+            return None;
+        }
+        if !std::mem::replace(&mut slot.decision_logged, true) {
+            let batch = slot.take_for_log(&digest);
+            ctx.write(Record::Committed { sequence, digest, batch }, out);
+        }
+        self.executed = sequence;
+        let is_progress = at.active && !batch.is_null() && slot.accepted_in(at.view).is_some();
+        let displaced = slot.accepted_batch().filter(|other| **other != batch).cloned();
+        let configuration = ctx.generations.configuration_after(sequence, &batch);
+        let ends = configuration.as_ref().is_some_and(|next| next.index > ctx.configuration.index);
+        ctx.successor = configuration.clone().filter(|_| ends);
+        // New members start from this state, even if the slot is only executed again after a restart.
+        let is_checkpoint =
+            configuration.is_some() || sequence.0.is_multiple_of(ctx.options.checkpoint_interval);
+        out.committed.push(Committed { configuration, ..committed(sequence, &batch) });
+        if is_checkpoint && sequence >= at.low_water_mark {
+            out.checkpoint = Some(Index(sequence.0));
+            self.more = true;
+        }
+        Some(Execution { sequence, batch, is_progress, displaced })
+    }
+
+    /// Starts to hand slots to the store.
+    pub(crate) fn begin_execution(&mut self) {
+        self.more = false;
+    }
+}
+
+/// Converts a batch for the store.
+pub(crate) fn committed(sequence: Sequence, batch: &Batch) -> Committed {
+    let proposals = batch.0.iter().flat_map(|request| {
+        let body = &request.body;
+        body.commands.iter().map(|(counter, command)| Proposal {
+            id: RequestId { origin: body.client, incarnation: body.incarnation, counter: *counter },
+            time: body.time,
+            command: command.clone(),
+        })
+    });
+    Committed::new(Index(sequence.0), crate::EPOCH, proposals.collect())
+}

@@ -1,0 +1,78 @@
+//! Votes and batches for replicas that lack them (TOCS §5.2).
+
+use consensusctl_core::{Lsn, NodeId};
+
+use super::log::Ordering;
+use super::slot::Slot;
+use crate::message::{Batch, FetchBatch, Message, Signed, Status};
+use crate::state::context::{Context, Out, Position};
+
+/// The maximum size in bytes of the batches in the answer to a STATUS.
+const BYTES_AT_ONCE: usize = 1 << 20;
+
+impl Ordering {
+    /// Sends this replica's votes about the slots that the other one has not committed, and the COMMITs that decided
+    /// them.
+    pub(crate) fn help(&self, status: &Status, slots: usize, at: &Position, ctx: &Context, out: &mut Out) {
+        let (to, same_view) = (status.replica, at.active && status.active && status.view == at.view);
+        let mut bytes = 0;
+        let lacking = self.slots.range(status.committed.next()..).take(slots);
+        for (sequence, slot) in lacking {
+            if bytes > BYTES_AT_ONCE {
+                return;
+            }
+            if same_view {
+                bytes += resend_accepted(to, slot, at, ctx, out);
+            }
+            if let Some(prepared) = slot.prepared.as_ref().filter(|prepared| ctx.has_key_of(prepared.view()))
+            {
+                let commit = ctx.own_commit(prepared.view(), *sequence, prepared.digest());
+                ctx.send_again(to, Message::Commit(commit), slot.prepared_lsn, out);
+            }
+            pass_on_decision(to, slot, ctx, out);
+        }
+    }
+
+    /// Sends a batch that another replica requests.
+    pub(crate) fn on_fetch_batch(
+        &self,
+        from: NodeId,
+        fetch: FetchBatch,
+        ctx: &Context,
+        out: &mut Out,
+    ) -> Result<(), &'static str> {
+        let FetchBatch { sequence, digest } = fetch;
+        let batch = self.slots.get(&sequence).and_then(|slot| slot.batch(&digest));
+        let batch = batch.ok_or("this replica does not have that batch")?.clone();
+        ctx.send(from, Message::Batch { sequence, batch }, Lsn::ZERO, out);
+        Ok(())
+    }
+}
+
+/// Sends the COMMITs of other replicas that decided the slot here. Their signers may not send them: a liar may have sent
+/// the receiver another one, or none, and a replica that decided without having prepared has none of its own.
+fn pass_on_decision(to: NodeId, slot: &Slot, ctx: &Context, out: &mut Out) {
+    let of_others = slot.commits.values().filter(|commit| ![to, ctx.id].contains(&commit.body.replica));
+    for commit in of_others.filter(|commit| slot.decided == Some(commit.body.digest)) {
+        ctx.send(to, Message::Commit(*commit), Lsn::ZERO, out);
+    }
+}
+
+/// Sends the PRE-PREPARE of a slot and this replica's own PREPARE. Only the primary includes the batch, which can be
+/// fetched from the others. Returns the bytes of the batch.
+fn resend_accepted(to: NodeId, slot: &Slot, at: &Position, ctx: &Context, out: &mut Out) -> usize {
+    let Some(accepted) = slot.accepted_in(at.view) else { return 0 };
+    let pre_prepare: Signed<_> = accepted.pre_prepare;
+    let is_primary = at.is_primary(ctx);
+    let mut batch = Batch::default();
+    if is_primary {
+        batch = slot.batch(&pre_prepare.body.digest).cloned().unwrap_or_default();
+    }
+    let bytes = batch.size();
+    ctx.send_again(to, Message::PrePrepare { pre_prepare, batch }, accepted.lsn, out);
+    if !is_primary && ctx.is_voter() {
+        let prepare = ctx.own_prepare(&pre_prepare.body);
+        ctx.send_again(to, Message::Prepare(prepare), accepted.lsn, out);
+    }
+    bytes
+}

@@ -1,0 +1,199 @@
+//! What a replica knows about one sequence number.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consensusctl_core::{Digest, Lsn, NodeId, Time};
+
+use crate::message::{Batch, Commit, PrePrepare, Prepare, Prepared, Signed, View};
+use crate::proof::Quorum;
+
+/// How many batches that this replica accepted in earlier views a slot remembers, in addition to the one that prepared
+/// here. A liar may hold the only certificate of such a batch, present it in a later view, and withhold the batch. Each
+/// of these batches takes a primary that lied about this slot.
+const MAX_ACCEPTED_BEFORE: usize = 4;
+
+/// The slot of a sequence number. It keeps one PREPARE and one COMMIT per replica, from the latest view, so that no
+/// vote counts twice and no replica can fill the memory.
+#[derive(Debug, Default)]
+pub(crate) struct Slot {
+    /// The PRE-PREPARE of the current view, once its batch is here and its record has been written.
+    pub(crate) accepted: Option<Accepted>,
+    /// A PRE-PREPARE of the current or a later view that cannot be accepted yet, because its batch is missing or its
+    /// view has not started here.
+    pub(super) early: Option<Signed<PrePrepare>>,
+    pub(super) prepares: BTreeMap<NodeId, Signed<Prepare>>,
+    pub(super) commits: BTreeMap<NodeId, Signed<Commit>>,
+    /// P: the certificate from the latest view in which the slot prepared here (TOCS §4.5).
+    pub(crate) prepared: Option<Prepared>,
+    /// Its record.
+    pub(crate) prepared_lsn: Lsn,
+    /// The digest of the decided batch.
+    pub(crate) decided: Option<Digest>,
+    /// When this replica learned of the decision, if it has done so since it started.
+    pub(super) decided_at: Option<Time>,
+    /// Whether there is a record of the decision.
+    pub(crate) decision_logged: bool,
+    /// The batches that this replica accepted here in earlier views, the latest last, at most [`MAX_ACCEPTED_BEFORE`].
+    accepted_before: Vec<Digest>,
+    /// Batches by digest: only those that are named above.
+    batches: BTreeMap<Digest, Stored>,
+}
+
+/// An accepted PRE-PREPARE.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Accepted {
+    pub(crate) pre_prepare: Signed<PrePrepare>,
+    /// Its record.
+    pub(crate) lsn: Lsn,
+}
+
+#[derive(Debug)]
+struct Stored {
+    batch: Batch,
+    /// Whether a record has it.
+    logged: bool,
+}
+
+impl Slot {
+    /// Whether a vote that arrives now would be the replica's first for this slot, and more than `patience` late.
+    pub(crate) fn is_late(&self, replica: NodeId, now: Time, patience: Duration) -> bool {
+        let voted = self.prepares.contains_key(&replica) || self.commits.contains_key(&replica);
+        !voted && self.decided_at.is_some_and(|decided| now.since(decided) > patience)
+    }
+
+    /// Whether a COMMIT contradicts the decision: it is from the view in which the decided batch prepared here, but for
+    /// another digest.
+    pub(crate) fn is_contradicted_by(&self, commit: &Commit) -> bool {
+        let decided = self.decided.is_some_and(|decided| decided != commit.digest);
+        let prepared = self.prepared.as_ref().filter(|prepared| Some(prepared.digest()) == self.decided);
+        decided && prepared.is_some_and(|prepared| prepared.view() == commit.view)
+    }
+
+    /// Keeps a PREPARE, unless there is one of the same or a later view from the same replica: the first one counts.
+    pub(crate) fn keep_prepare(&mut self, prepare: &Signed<Prepare>) {
+        let kept = self.prepares.get(&prepare.body.replica);
+        if kept.is_none_or(|kept| kept.body.view < prepare.body.view) {
+            self.prepares.insert(prepare.body.replica, *prepare);
+        }
+    }
+
+    /// Keeps a COMMIT, unless there is one of a later view from the same replica. Within a view the last one counts: if
+    /// a liar sent this replica a different COMMIT from the one it sent the others, they can still pass on theirs.
+    pub(crate) fn keep_commit(&mut self, commit: &Signed<Commit>) {
+        let kept = self.commits.get(&commit.body.replica);
+        if kept.is_none_or(|kept| kept.body.view <= commit.body.view) {
+            self.commits.insert(commit.body.replica, *commit);
+        }
+    }
+
+    /// Accepts a PRE-PREPARE.
+    pub(crate) fn accept(&mut self, accepted: Accepted) {
+        let body = accepted.pre_prepare.body;
+        if let Some(before) = self.accepted.replace(accepted) {
+            let digest = before.pre_prepare.body.digest;
+            self.accepted_before.retain(|other| *other != digest);
+            self.accepted_before.push(digest);
+            if self.accepted_before.len() > MAX_ACCEPTED_BEFORE {
+                self.accepted_before.remove(0);
+            }
+        }
+        self.early = self.early.filter(|early| early.body.view > body.view);
+        self.forget_unnamed();
+    }
+
+    /// Forgets what was accepted and prepared in views before this one.
+    pub(crate) fn forget_before(&mut self, first: View) {
+        let is_void = |accepted: &Accepted| accepted.pre_prepare.body.view < first;
+        self.accepted.take_if(|accepted| is_void(accepted));
+        self.prepared.take_if(|prepared| prepared.view() < first);
+        self.accepted_before.clear();
+        self.forget_unnamed();
+    }
+
+    /// The PRE-PREPARE that was accepted in this view.
+    pub(crate) fn accepted_in(&self, view: View) -> Option<&Accepted> {
+        self.accepted.as_ref().filter(|accepted| accepted.pre_prepare.body.view == view)
+    }
+
+    /// The batch of the last accepted PRE-PREPARE.
+    pub(crate) fn accepted_batch(&self) -> Option<&Batch> {
+        self.batch(&self.accepted.as_ref()?.pre_prepare.body.digest)
+    }
+
+    /// Whether the slot prepared here in `view`.
+    pub(crate) fn is_prepared_in(&self, view: View) -> bool {
+        self.prepared.as_ref().is_some_and(|prepared| prepared.view() == view)
+    }
+
+    /// The certificate that the PRE-PREPARE and the votes form, if there are matching PREPAREs from Q - 1 different
+    /// backups (TOCS §4.3).
+    pub(crate) fn certificate(&self, quorum: &Quorum, pre_prepare: &Signed<PrePrepare>) -> Option<Prepared> {
+        let body = &pre_prepare.body;
+        let matching = self.prepares.values().filter(|prepare| {
+            let vote = &prepare.body;
+            vote.replica != body.replica
+                && (vote.view, vote.sequence, vote.digest) == (body.view, body.sequence, body.digest)
+        });
+        Prepared::of(quorum, *pre_prepare, matching)
+    }
+
+    /// The digest for which Q replicas sent COMMITs in one view, if there is one. At least f + 1 honest replicas among
+    /// them hold a certificate, so nothing else can ever be decided, whatever view this replica is in.
+    pub(crate) fn decision(&self, quorum: &Quorum) -> Option<Digest> {
+        let mut votes: BTreeMap<(View, Digest), usize> = BTreeMap::new();
+        for commit in self.commits.values() {
+            *votes.entry((commit.body.view, commit.body.digest)).or_default() += 1;
+        }
+        votes.into_iter().find(|(_, count)| *count >= quorum.quorum()).map(|((_, digest), _)| digest)
+    }
+
+    /// The batch with this digest.
+    pub(crate) fn batch(&self, digest: &Digest) -> Option<&Batch> {
+        self.batches.get(digest).map(|stored| &stored.batch)
+    }
+
+    /// Keeps a batch.
+    pub(crate) fn keep_batch(&mut self, digest: Digest, batch: Batch) {
+        self.batches.entry(digest).or_insert(Stored { batch, logged: false });
+    }
+
+    /// Keeps a batch that was read from a record.
+    pub(crate) fn keep_logged_batch(&mut self, digest: Digest, batch: Batch) {
+        self.batches.insert(digest, Stored { batch, logged: true });
+    }
+
+    /// Keeps the null request, which needs no record.
+    pub(crate) fn keep_null_batch(&mut self) {
+        let null = Batch::default();
+        self.batches.entry(null.digest()).or_insert(Stored { batch: null, logged: true });
+        self.forget_unnamed();
+    }
+
+    /// Whether the batch is not the null request, and no record has it yet.
+    pub(crate) fn needs_log(&self, digest: &Digest) -> bool {
+        self.batches.get(digest).is_some_and(|stored| !stored.logged && !stored.batch.is_null())
+    }
+
+    /// Returns the batch for a record that is about to be written, unless an earlier record has it.
+    pub(crate) fn take_for_log(&mut self, digest: &Digest) -> Option<Batch> {
+        let stored = self.batches.get_mut(digest)?;
+        (!std::mem::replace(&mut stored.logged, true)).then(|| stored.batch.clone())
+    }
+
+    /// The number of batches that are kept.
+    #[cfg(test)]
+    pub(crate) fn batches_kept(&self) -> usize {
+        self.batches.len()
+    }
+
+    /// Drops batches that are no longer named.
+    pub(crate) fn forget_unnamed(&mut self) {
+        let accepted = self.accepted.as_ref().map(|accepted| accepted.pre_prepare.body.digest);
+        let early = self.early.as_ref().map(|early| early.body.digest);
+        let prepared = self.prepared.as_ref().map(Prepared::digest);
+        let named = [accepted, early, prepared, self.decided];
+        let accepted_before = &self.accepted_before;
+        self.batches.retain(|digest, _| named.contains(&Some(*digest)) || accepted_before.contains(digest));
+    }
+}

@@ -1,0 +1,348 @@
+//! [`Peers`]: what a replica knows about the others, and what it may still send them.
+//!
+//! Each replica reports its progress at regular intervals (TOCS §5.2). The reports also show which others it can hear.
+//! Everything that a replica requests is limited here, so that a flood of requests costs no more than a few of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use consensusctl_core::{NodeId, Time};
+
+use super::context::{Context, Handled};
+use super::transfer::{PIECES_AT_ONCE, PIECES_PER_REPLICA};
+use crate::message::{Sequence, Status};
+
+/// The maximum number of slots in the answer to a STATUS if its sender has made progress since the last answer.
+pub(crate) const SLOTS_AT_ONCE: usize = 64;
+/// The longest pause between answers with slots, in answers, if the sender of the STATUS makes no progress.
+const LONGEST_PAUSE: u32 = 15;
+/// The maximum number of batches that are sent to one replica per status interval. A whole window takes a few
+/// intervals, and a flood of requests costs no more than this.
+const BATCHES_AT_ONCE: usize = 128;
+/// How many requests of one replica for pieces of discarded states are answered per status interval. After the first
+/// answer it asks another replica, but by then it has requested several pieces.
+const REFUSALS_AT_ONCE: usize = PIECES_AT_ONCE as usize;
+/// For how many status intervals after its last message a replica counts as heard.
+const HEARD_INTERVALS: u32 = 5;
+/// About as many slots are executed under full load while a STATUS is in transit. A replica that is behind by no more
+/// than this lacks nothing.
+const BEHIND: u64 = 8;
+/// A peer that has sent nothing for this many status intervals was absent.
+const AWAY_INTERVALS: u32 = 3;
+/// How long a peer may be catching up after an absence.
+pub(crate) const CATCHING_UP: Duration = Duration::from_secs(3);
+
+/// The other replicas.
+#[derive(Debug)]
+pub(crate) struct Peers {
+    others: BTreeMap<NodeId, Peer>,
+    /// When this replica's next STATUS is due.
+    status_due: Time,
+    /// The progress in this replica's last STATUS.
+    reported: Sequence,
+    /// The replica that was last asked for more slots.
+    asked: NodeId,
+}
+
+/// What to send to a replica in answer to its STATUS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Help {
+    /// The maximum number of slots.
+    pub(crate) slots: usize,
+    /// Whether it also gets everything else that it lacks, such as the NEW-VIEW.
+    pub(crate) everything: bool,
+}
+
+/// What is known about another replica.
+#[derive(Clone, Debug)]
+struct Peer {
+    /// Its last STATUS.
+    status: Option<Status>,
+    /// When the last message from it arrived.
+    heard: Time,
+    /// When it was heard again after an absence.
+    returned: Option<Time>,
+    /// When it was last sent what it lacks.
+    helped: Option<Time>,
+    /// The limit of slots that it is sent then.
+    slot_limit: SlotLimit,
+    /// The last slot that it was sent then; `None` if it was sent none.
+    sent: Option<Sequence>,
+    /// The number of batches that it has been sent in this status interval.
+    batches: usize,
+    /// The number of pieces that it has been refused in this status interval.
+    refusals: usize,
+    /// The number of pieces of a state that are being read for it.
+    pieces: usize,
+    /// Whether it is fetching a state, or has fetched one and not reached the last stable checkpoint since.
+    catches_up: bool,
+}
+
+impl Peer {
+    /// A replica that has just returned.
+    fn new(now: Time) -> Self {
+        Self {
+            status: None,
+            heard: now,
+            returned: Some(now),
+            helped: None,
+            slot_limit: SlotLimit::default(),
+            sent: None,
+            batches: 0,
+            refusals: 0,
+            pieces: 0,
+            catches_up: false,
+        }
+    }
+}
+
+/// Limits the slots that are sent to a replica. If it reports the same progress again and again, it does not use what
+/// it gets, because its disk has stalled for example, or it lies. So it gets half as many slots each time. The next slot
+/// is enough for it to continue, so finally it gets only that, at longer and longer intervals. Otherwise it would keep
+/// all others sending large batches forever, and a few liars could cause most of the traffic of a large cluster.
+#[derive(Clone, Copy, Debug)]
+struct SlotLimit {
+    /// The highest progress that it has reported.
+    furthest: Sequence,
+    slots: usize,
+    /// How many answers without slots follow the next one with a slot, and how many of them are left.
+    pause: u32,
+    left: u32,
+}
+
+impl Default for SlotLimit {
+    fn default() -> Self {
+        Self { furthest: Sequence::ZERO, slots: 2 * SLOTS_AT_ONCE, pause: 0, left: 0 }
+    }
+}
+
+impl SlotLimit {
+    /// The limit for a replica that has committed the slots up to `committed`.
+    fn next(&mut self, committed: Sequence) -> usize {
+        if committed > self.furthest {
+            *self = Self { furthest: committed, slots: SLOTS_AT_ONCE, pause: 0, left: 0 };
+        } else if self.slots > 1 {
+            self.slots /= 2;
+        } else if self.left > 0 {
+            self.left -= 1;
+            return 0;
+        } else {
+            self.pause = (2 * self.pause + 1).min(LONGEST_PAUSE);
+            self.left = self.pause;
+        }
+        self.slots
+    }
+}
+
+/// The maximum number of slots that a replica can use at once: those within its window.
+fn slots_at_once(ctx: &Context) -> usize {
+    SLOTS_AT_ONCE.min(ctx.options.window as usize)
+}
+
+impl Peers {
+    /// Starts as if all other replicas had just returned.
+    pub(crate) fn new(ctx: &Context) -> Self {
+        let others = ctx.others().map(|member| (member, Peer::new(ctx.now))).collect();
+        Self { others, status_due: ctx.now, reported: Sequence::ZERO, asked: ctx.id }
+    }
+
+    /// The members have changed. Nothing is known about the `new` ones yet.
+    pub(crate) fn begin_generation(&mut self, new: &[NodeId], ctx: &Context) {
+        self.others.retain(|id, _| ctx.is_peer(*id));
+        self.others.extend(new.iter().map(|member| (*member, Peer::new(ctx.now))));
+    }
+
+    /// The last STATUS of each replica, and when it was last heard.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, Option<Status>, Time)> + '_ {
+        self.others.iter().map(|(id, peer)| (*id, peer.status, peer.heard))
+    }
+
+    /// How many replicas are heard, including this one.
+    pub(crate) fn heard(&self, ctx: &Context) -> usize {
+        ctx.quorum.members().iter().filter(|id| self.hears(**id, ctx)).count()
+    }
+
+    /// Whether messages from a quorum, including this replica, arrive here.
+    pub(crate) fn hears_a_quorum(&self, ctx: &Context) -> bool {
+        self.heard(ctx) >= ctx.quorum.quorum()
+    }
+
+    /// Whether a replica was heard recently.
+    pub(crate) fn hears(&self, id: NodeId, ctx: &Context) -> bool {
+        let recent = ctx.options.status_interval() * HEARD_INTERVALS;
+        let is_recent = |peer: &Peer| peer.status.is_some() && ctx.now.since(peer.heard) < recent;
+        id == ctx.id || self.others.get(&id).is_some_and(is_recent)
+    }
+
+    /// Notes that a message from a peer has arrived.
+    pub(crate) fn note_heard(&mut self, from: NodeId, ctx: &Context) {
+        let away = ctx.options.status_interval() * AWAY_INTERVALS;
+        if let Some(peer) = self.others.get_mut(&from) {
+            if ctx.now.since(peer.heard) >= away {
+                peer.returned = Some(ctx.now);
+            }
+            peer.heard = ctx.now;
+        }
+    }
+
+    /// Whether a replica has returned recently, so that it may send a lot and vote late.
+    pub(crate) fn is_catching_up(&self, id: NodeId, now: Time) -> bool {
+        let returned = self.others.get(&id).and_then(|peer| peer.returned);
+        returned.is_some_and(|returned| now.since(returned) < CATCHING_UP)
+    }
+
+    /// The last slot that f + 1 others have reported as committed. One of them is honest, so this replica can get it.
+    pub(crate) fn settled(&self, ctx: &Context) -> Sequence {
+        let voters = self.others.iter().filter(|(id, _)| ctx.quorum.contains(**id));
+        let reported = voters.filter_map(|(_, peer)| peer.status);
+        let mut committed: Vec<Sequence> = reported.map(|status| status.committed).collect();
+        committed.sort_unstable();
+        committed.into_iter().nth_back(ctx.quorum.weak() - 1).unwrap_or_default()
+    }
+
+    /// Whether this replica is so far behind that the others send it what it lacks.
+    pub(crate) fn is_behind(&self, executed: Sequence, ctx: &Context) -> bool {
+        self.settled(ctx).0 > executed.0 + BEHIND
+    }
+
+    /// The replicas that are catching up.
+    pub(crate) fn catching_up(&self, now: Time) -> BTreeSet<NodeId> {
+        self.others.keys().copied().filter(|id| self.is_catching_up(*id, now)).collect()
+    }
+
+    /// The slots since which others need states or batches, within a range.
+    pub(crate) fn needs(&self, range: &Range<Sequence>, ctx: &Context) -> BTreeSet<Sequence> {
+        let behind = self.others.iter().filter(|(id, peer)| peer.catches_up && self.hears(**id, ctx));
+        let need = |status: Status| match status.fetching {
+            Sequence::ZERO => status.committed,
+            fetching => fetching,
+        };
+        let needs = behind.filter_map(|(_, peer)| peer.status).map(need);
+        needs.filter(|need| range.contains(need)).collect()
+    }
+
+    /// Keeps a STATUS. Returns what to send to its sender, or `None` if it was sent what it lacks a moment ago. `stable`
+    /// and `executed` are this replica's own.
+    pub(crate) fn on_status(
+        &mut self,
+        status: Status,
+        (stable, executed): (Sequence, Sequence),
+        ctx: &Context,
+    ) -> Option<Help> {
+        let most = slots_at_once(ctx);
+        let peer = self.others.get_mut(&status.replica)?;
+        let before = peer.status.replace(status);
+        // After it has fetched a state, it still needs the slots that follow.
+        peer.catches_up = status.fetching > Sequence::ZERO || peer.catches_up && status.committed < stable;
+        // A flood of STATUS messages costs no more than a few of them. Only a replica that has executed all slots that it
+        // was sent, and is further than ever, gets the next ones at once. If it lies about that, it gets each slot once.
+        let pause = ctx.options.status_interval() / 2;
+        let everything = peer.helped.is_none_or(|helped| ctx.now.since(helped) >= pause);
+        let is_further = status.committed > peer.slot_limit.furthest;
+        let has_used_all =
+            is_further && peer.sent.is_some_and(|sent| sent <= status.committed && sent <= executed);
+        if !everything && !has_used_all {
+            return None;
+        }
+        peer.helped = Some(ctx.now);
+        // It gets slots only if it is stuck, because all replicas would otherwise send everything twice. It is stuck if
+        // it has committed nothing since its last STATUS, or is further behind than the slots that are in flight or
+        // were executed in the meantime.
+        let is_stuck = before.is_none_or(|before| before.committed == status.committed)
+            || status.committed.0 + ctx.options.max_in_flight.max(BEHIND) < executed.0;
+        let slots = if is_stuck { peer.slot_limit.next(status.committed).min(most) } else { 0 };
+        peer.sent = is_stuck.then_some(Sequence(status.committed.0 + slots as u64));
+        Some(Help { slots, everything })
+    }
+
+    /// Notes the progress in a STATUS of this replica.
+    pub(crate) fn report(&mut self, executed: Sequence) {
+        self.reported = executed;
+    }
+
+    /// The replica to ask for more slots, if this one has executed all that it was sent after its last STATUS: the next
+    /// one that is ahead.
+    pub(crate) fn next_to_ask(&mut self, executed: Sequence, ctx: &Context) -> Option<NodeId> {
+        if executed.0 < self.reported.0 + slots_at_once(ctx) as u64 {
+            return None;
+        }
+        let is_ahead =
+            |(_, peer): &(&NodeId, &Peer)| peer.status.is_some_and(|status| status.committed > executed);
+        let after = self.others.range(self.asked.next()..).find(is_ahead);
+        let next = after.or_else(|| self.others.iter().find(is_ahead)).map(|(id, _)| *id)?;
+        self.asked = next;
+        Some(next)
+    }
+
+    /// Counts a batch that a replica requests.
+    pub(crate) fn count_batch(&mut self, from: NodeId) -> Handled {
+        let Some(peer) = self.others.get_mut(&from) else { return Ok(()) };
+        peer.batches += 1;
+        if peer.batches > BATCHES_AT_ONCE { Err("it requests too many batches") } else { Ok(()) }
+    }
+
+    /// When this replica's next STATUS is due.
+    pub(crate) fn status_due(&self) -> Time {
+        self.status_due
+    }
+
+    /// Starts the next status interval if it is due. Returns whether it was.
+    pub(crate) fn begin_interval(&mut self, ctx: &Context) -> bool {
+        if self.status_due > ctx.now {
+            return false;
+        }
+        self.status_due = ctx.now + ctx.options.status_interval();
+        self.others.values_mut().for_each(|peer| (peer.batches, peer.refusals) = (0, 0));
+        true
+    }
+
+    /// Counts a piece of the state that is going to be read for a replica.
+    pub(crate) fn begin_piece(&mut self, from: NodeId) -> Handled {
+        let Some(peer) = self.others.get_mut(&from) else { return Ok(()) };
+        if peer.pieces >= PIECES_PER_REPLICA {
+            return Err("it requests too many pieces");
+        }
+        peer.pieces += 1;
+        Ok(())
+    }
+
+    /// Counts a requested piece of a state that is no longer here.
+    pub(crate) fn count_refusal(&mut self, from: NodeId) -> Handled {
+        let Some(peer) = self.others.get_mut(&from) else { return Ok(()) };
+        peer.refusals += 1;
+        if peer.refusals > REFUSALS_AT_ONCE {
+            Err("it requests too many states that are not here")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// A piece has been read.
+    pub(crate) fn end_piece(&mut self, to: NodeId) {
+        if let Some(peer) = self.others.get_mut(&to) {
+            peer.pieces = peer.pieces.saturating_sub(1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_that_make_no_progress_are_sent_fewer_and_fewer_slots() {
+        let mut slot_limit = SlotLimit::default();
+        let mut next = |committed| slot_limit.next(Sequence(committed));
+        assert_eq!([next(0), next(0), next(0)], [64, 32, 16]);
+        assert_eq!([next(3), next(3)], [64, 32]);
+        assert_eq!(
+            [next(0), next(3), next(0), next(3)],
+            [16, 8, 4, 2],
+            "going back and forth is no progress"
+        );
+        assert_eq!([next(3), next(3), next(3), next(3)], [1, 1, 0, 1], "the next slot is enough to continue");
+        assert_eq!([next(3), next(3), next(3), next(3)], [0, 0, 0, 1], "and comes less and less often");
+        assert_eq!(next(4), 64);
+    }
+}

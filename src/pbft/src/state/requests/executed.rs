@@ -1,0 +1,78 @@
+//! [`Executed`]: what a replica knows about the commands that were executed.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::{NodeId, RequestId};
+
+use crate::client::REQUEST_SPAN;
+use crate::message::Request;
+
+/// For how many lives of each client the last executed command is remembered. The store keeps the answers of as many.
+const MAX_LIVES: usize = 32;
+
+/// The executed commands that this replica has seen since it started, or since it installed a state.
+#[derive(Debug, Default)]
+pub(super) struct Executed {
+    /// By client and life.
+    seen: BTreeMap<NodeId, BTreeMap<u64, Seen>>,
+    /// Whether the store may have executed commands that this replica has not seen.
+    has_gap: bool,
+}
+
+/// The commands of a client's life whose execution was seen.
+#[derive(Clone, Copy, Debug)]
+struct Seen {
+    /// The counter of the first one.
+    first: u64,
+    /// The highest counter.
+    last: u64,
+}
+
+impl Executed {
+    /// Whether the store may have executed commands that this replica has not seen.
+    pub(super) fn has_gap(&self) -> bool {
+        self.has_gap
+    }
+
+    /// Whether all commands of a request certainly come after everything that was executed from this life of the client.
+    /// What a state brought was executed while the first command seen after it was outstanding, so its counters are less
+    /// than [`REQUEST_SPAN`] above that one.
+    pub(super) fn is_before(&self, request: &Request) -> bool {
+        let seen = self.seen.get(&request.client).and_then(|lives| lives.get(&request.incarnation));
+        let first = request.commands.first().map(|(counter, _)| *counter);
+        seen.is_some_and(|seen| {
+            first > Some(seen.last) && (!self.has_gap || seen.last >= seen.first.saturating_add(REQUEST_SPAN))
+        })
+    }
+
+    /// The store has executed commands that this replica did not see. A late copy of their requests must not be taken for
+    /// a new one, which the primary would seem to ignore.
+    pub(super) fn note_gap(&mut self) {
+        self.seen.clear();
+        self.has_gap = true;
+    }
+
+    /// Notes that a command was executed.
+    pub(super) fn note(&mut self, id: RequestId) {
+        let lives = self.seen.entry(id.origin).or_default();
+        let seen = lives.entry(id.incarnation).or_insert(Seen { first: id.counter, last: id.counter });
+        seen.last = id.counter.max(seen.last);
+        if lives.len() > MAX_LIVES {
+            lives.pop_first();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limited_number_of_lives_per_client_is_remembered() {
+        let mut executed = Executed::default();
+        for incarnation in 1..=1000 {
+            executed.note(RequestId { origin: NodeId(7), incarnation, counter: u64::MAX });
+        }
+        assert_eq!(executed.seen[&NodeId(7)].len(), MAX_LIVES);
+    }
+}

@@ -1,0 +1,378 @@
+//! [`Pool`]: the requests that wait here to be executed.
+//!
+//! A request is identified by its signature, which covers its whole content, and a command by its id. If a client signs
+//! two different requests that contain the same command id, only one of these commands is executed, and both requests
+//! leave the pool.
+
+mod ordering;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use consensusctl_core::{NodeId, Outcome, RequestId, Signature, Time};
+
+use super::executed::Executed;
+use super::fair_queue::{Turn, Turns};
+use crate::message::{Request, Sequence, Signed};
+use crate::options::Options;
+
+/// One client's requests may take `max_pending_bytes` divided by this, unless it is a single request: large requests of
+/// one client must not crowd out the others.
+const CLIENT_SHARE: usize = 4;
+
+/// The approximate number of bytes that the indexes take for a command.
+const COMMAND_BYTES: usize = 256;
+
+/// How often the pause between two relays of a request doubles: up to a few minutes.
+const MOST_DOUBLINGS: u32 = 11;
+
+/// The waiting requests. The options limit their number and bytes, in total and for each client.
+#[derive(Debug, Default)]
+pub(crate) struct Pool {
+    waiting: BTreeMap<Signature, Waiting>,
+    /// The waiting requests that contain each command.
+    by_id: BTreeMap<RequestId, BTreeSet<Signature>>,
+    /// The commands that the store is being asked about. It is asked once, no matter how many requests contain the
+    /// command.
+    asking: BTreeSet<RequestId>,
+    /// The number of waiting requests of each client, and their bytes.
+    clients: BTreeMap<NodeId, (usize, usize)>,
+    bytes: usize,
+    /// The requests known to be neither executed nor handed to the store, in the order in which this replica started to
+    /// time them.
+    timed: BTreeMap<u64, Signature>,
+    /// Those of them that are in no slot of this view, in the order in which a primary takes them.
+    unordered: BTreeMap<Turn, Signature>,
+    tickets: u64,
+    turns: Turns,
+    /// For how long in total the primary had room for another slot while this replica could judge it: see
+    /// `observers::pace`.
+    room: Duration,
+    /// The same up to the last slot that had no space for the next request.
+    room_at_full_slot: Duration,
+    /// Requests in slots of this view that have not been handed to the store yet. Bounded by the window.
+    ordered: BTreeMap<Signature, Sequence>,
+    /// Requests that the store has been handed but has not reported as executed. The primary is not responsible for
+    /// this time. Bounded by the window.
+    executing: BTreeMap<Signature, Sequence>,
+    executed: Executed,
+}
+
+/// A waiting request.
+#[derive(Debug)]
+struct Waiting {
+    request: Signed<Request>,
+    /// The commands that have not been executed, as far as known.
+    open: BTreeSet<u64>,
+    /// The commands that the store has been asked about and has not answered yet.
+    asked: BTreeSet<u64>,
+    /// The store's answers for the commands that it had already executed.
+    results: Results,
+    /// Its position among the timed requests.
+    ticket: Option<u64>,
+    /// Its position among the unordered requests.
+    turn: Turn,
+    /// When its timer started in this view.
+    since: Time,
+    /// The value of [`Pool::room`] at that time.
+    room: Duration,
+    /// How often it was relayed to the primary of this view, and when it may be relayed again.
+    relayed: (u32, Time),
+    /// Whether it is certain that it has not been executed.
+    certainty: Certainty,
+}
+
+/// How a replica knows that a timed request has not been executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Certainty {
+    /// The store says so, or this replica has seen everything that was executed.
+    Certain,
+    /// Its counters are higher than all that were seen. This holds if the client counts upwards.
+    Likely,
+    /// The store is being asked, because the request has timed out. It keeps its ticket: otherwise younger requests
+    /// would be timed out first, one after the other.
+    Checking { ticket: u64 },
+}
+
+/// The outcomes of commands, by counter.
+pub(crate) type Results = BTreeMap<u64, Outcome>;
+
+/// What happens to a request that arrived.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// It waits, because it is known to be new or was already waiting.
+    Waits,
+    /// Some of its commands may have been executed: ask the store about these.
+    Ask(Vec<RequestId>),
+    /// There is no room for it.
+    Refused(&'static str),
+}
+
+/// What is known about a request once the store has answered.
+#[derive(Debug)]
+pub(crate) struct Settled {
+    pub(crate) name: Signature,
+    pub(crate) client: NodeId,
+    pub(crate) incarnation: u64,
+    /// The outcomes of the commands that had already been executed.
+    pub(crate) results: Results,
+    /// Whether some of its commands still have to be executed.
+    pub(crate) waits: bool,
+}
+
+/// The approximate number of bytes that a request takes in the pool.
+fn footprint(request: &Signed<Request>) -> usize {
+    request.size() + request.body.commands.len() * COMMAND_BYTES
+}
+
+impl Pool {
+    /// The store has executed commands that this replica did not see: it was restarted, or has installed a state.
+    pub(crate) fn note_gap(&mut self) {
+        self.executed.note_gap();
+    }
+
+    /// Adds to the time during which the primary had room for another slot.
+    pub(crate) fn add_room(&mut self, time: Duration) {
+        self.room += time;
+    }
+
+    /// Adds a request.
+    pub(crate) fn admit(&mut self, request: Signed<Request>, now: Time, options: &Options) -> Admission {
+        let name = request.signature;
+        if self.waiting.contains_key(&name) {
+            return Admission::Waits;
+        }
+        if let Err(why) = self.has_room(&request, options) {
+            return Admission::Refused(why);
+        }
+        let is_new = self.executed.is_before(&request.body);
+        let ids: Vec<RequestId> = request.body.ids().collect();
+        let (count, bytes) = self.clients.entry(request.body.client).or_default();
+        (*count, *bytes) = (*count + 1, *bytes + footprint(&request));
+        self.bytes += footprint(&request);
+        for id in &ids {
+            self.by_id.entry(*id).or_default().insert(name);
+        }
+        let open: BTreeSet<u64> = ids.iter().map(|id| id.counter).collect();
+        let asked = if is_new { BTreeSet::new() } else { open.clone() };
+        let results = Results::new();
+        let turn = self.turns.next(request.body.client, request.size());
+        let (ticket, since, relayed, room) = (None, now, (0, now), self.room);
+        let certainty =
+            if is_new && self.executed.has_gap() { Certainty::Likely } else { Certainty::Certain };
+        let waiting =
+            Waiting { request, open, asked, results, ticket, turn, since, room, relayed, certainty };
+        self.waiting.insert(name, waiting);
+        if is_new {
+            self.make_ready(&name, now);
+            return Admission::Waits;
+        }
+        Admission::Ask(ids.into_iter().filter(|id| self.asking.insert(*id)).collect())
+    }
+
+    fn has_room(&self, request: &Signed<Request>, options: &Options) -> Result<(), &'static str> {
+        let (count, bytes) = self.clients.get(&request.body.client).copied().unwrap_or_default();
+        let too_long = count > 0 && bytes + footprint(request) > options.max_pending_bytes / CLIENT_SHARE;
+        if too_long || count >= options.max_client_requests {
+            return Err("too many requests of this client are waiting");
+        }
+        let full = self.waiting.len() >= options.max_pending_requests
+            || self.bytes + footprint(request) > options.max_pending_bytes;
+        if full { Err("too many requests are waiting") } else { Ok(()) }
+    }
+
+    fn make_ready(&mut self, name: &Signature, now: Time) {
+        if self.executing.contains_key(name) {
+            return; // It has been ordered, and only waits for the store.
+        }
+        let Some(waiting) = self.waiting.get_mut(name) else { return };
+        let ticket = if let Certainty::Checking { ticket } = waiting.certainty {
+            waiting.certainty = Certainty::Certain; // It has been waiting all the time.
+            ticket
+        } else {
+            (waiting.since, waiting.room) = (now, self.room);
+            self.tickets += 1;
+            self.tickets
+        };
+        waiting.ticket = Some(ticket);
+        self.timed.insert(ticket, *name);
+        if !self.ordered.contains_key(name) {
+            self.unordered.insert(waiting.turn, *name);
+        }
+    }
+
+    /// The store reports whether it has executed a command, and with which outcome. Returns the requests about which it
+    /// has now answered everything.
+    pub(crate) fn on_recalled(
+        &mut self,
+        id: RequestId,
+        executed: Option<&Outcome>,
+        now: Time,
+    ) -> Vec<Settled> {
+        self.asking.remove(&id);
+        let names = self.by_id.get(&id).cloned().unwrap_or_default();
+        if executed.is_some() {
+            self.executed.note(id);
+        }
+        names.into_iter().filter_map(|name| self.settle(name, id.counter, executed, now)).collect()
+    }
+
+    fn settle(
+        &mut self,
+        name: Signature,
+        counter: u64,
+        executed: Option<&Outcome>,
+        now: Time,
+    ) -> Option<Settled> {
+        let waiting = self.waiting.get_mut(&name)?;
+        let was_asked = waiting.asked.remove(&counter);
+        if let Some(result) = executed {
+            waiting.open.remove(&counter);
+            if was_asked {
+                waiting.results.insert(counter, result.clone());
+            }
+        }
+        let was_ready = !was_asked && (waiting.ticket.is_some() || self.executing.contains_key(&name));
+        if !waiting.asked.is_empty() || was_ready && !waiting.open.is_empty() {
+            return None;
+        }
+        let (client, incarnation) = (waiting.request.body.client, waiting.request.body.incarnation);
+        let (results, waits) = (std::mem::take(&mut waiting.results), !waiting.open.is_empty());
+        if waits {
+            self.make_ready(&name, now);
+        } else {
+            self.remove(&name);
+        }
+        Some(Settled { name, client, incarnation, results, waits })
+    }
+
+    /// A command was executed, as part of any request. Removes the requests that were waiting only for it.
+    pub(crate) fn on_executed(&mut self, id: RequestId) {
+        self.executed.note(id);
+        for name in self.by_id.get(&id).cloned().unwrap_or_default() {
+            let Some(waiting) = self.waiting.get_mut(&name) else { continue };
+            waiting.open.remove(&id.counter);
+            // If the store was asked about the request, it stays until the answer is there: the client may need it.
+            if waiting.open.is_empty() && waiting.asked.is_empty() {
+                self.remove(&name);
+            }
+        }
+    }
+
+    /// Drops the requests of clients that `is_known` no longer holds for, because no replica would accept them.
+    pub(crate) fn retain_clients(&mut self, is_known: impl Fn(NodeId) -> bool) {
+        let unknown = self.waiting.iter().filter(|(_, waiting)| !is_known(waiting.request.body.client));
+        for name in unknown.map(|(name, _)| *name).collect::<Vec<_>>() {
+            self.remove(&name);
+        }
+    }
+
+    fn remove(&mut self, name: &Signature) {
+        let Some(waiting) = self.waiting.remove(name) else { return };
+        self.bytes -= footprint(&waiting.request);
+        if let Some(ticket) = waiting.ticket {
+            self.timed.remove(&ticket);
+            self.unordered.remove(&waiting.turn);
+        }
+        let client = waiting.request.body.client;
+        if let Some((count, bytes)) = self.clients.get_mut(&client) {
+            (*count, *bytes) = (*count - 1, *bytes - footprint(&waiting.request));
+            if *count == 0 {
+                self.clients.remove(&client);
+            }
+        }
+        for id in waiting.request.body.ids() {
+            if let Some(names) = self.by_id.get_mut(&id) {
+                names.remove(name);
+                if names.is_empty() {
+                    self.by_id.remove(&id);
+                }
+            }
+        }
+    }
+}
+
+/// The waiting requests.
+impl Pool {
+    /// When the oldest request started to wait.
+    pub(crate) fn oldest(&self) -> Option<Time> {
+        self.waiting.get(self.timed.values().next()?).map(|waiting| waiting.since)
+    }
+
+    /// The commands of the oldest request, if the store must be asked about them before the primary is blamed: after a
+    /// gap, a client that does not count upwards can make an executed request look new. The request is not timed until
+    /// the store has answered.
+    pub(crate) fn doubt_oldest(&mut self) -> Vec<RequestId> {
+        let Some((ticket, name)) = self.timed.first_key_value().map(|(ticket, name)| (*ticket, *name)) else {
+            return Vec::new();
+        };
+        let Some(waiting) =
+            self.waiting.get_mut(&name).filter(|waiting| waiting.certainty == Certainty::Likely)
+        else {
+            return Vec::new();
+        };
+        (waiting.ticket, waiting.certainty) = (None, Certainty::Checking { ticket });
+        waiting.asked.clone_from(&waiting.open);
+        self.timed.remove(&ticket);
+        self.unordered.remove(&waiting.turn);
+        let ids: Vec<_> =
+            waiting.request.body.ids().filter(|id| waiting.open.contains(&id.counter)).collect();
+        self.asking.extend(&ids);
+        ids
+    }
+
+    /// The ticket of the oldest request.
+    pub(crate) fn oldest_ticket(&self) -> Option<u64> {
+        self.timed.keys().next().copied()
+    }
+
+    /// Whether more requests are waiting than allowed, in total or for one client. A single request may exceed the byte
+    /// limit.
+    pub(crate) fn is_overfull(&self, options: &Options) -> bool {
+        let of_one = self.clients.values().any(|(count, _)| *count > options.max_client_requests);
+        let bytes = self.bytes > options.max_pending_bytes && self.waiting.len() > 1;
+        of_one || bytes || self.waiting.len() > options.max_pending_requests
+    }
+
+    /// The number of waiting requests.
+    pub(crate) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Returns a request that should be relayed to the primary, unless a slot holds it or it was relayed recently. The
+    /// first pause between two relays is `pause`, and each one is twice as long as the one before: a replica that cannot
+    /// follow the cluster, because its disk has stalled for example, would otherwise send the same requests all the time.
+    pub(crate) fn relay(&mut self, name: &Signature, now: Time, pause: Duration) -> Option<Signed<Request>> {
+        let waiting = self.waiting.get_mut(name)?;
+        let (times, due) = waiting.relayed;
+        if !self.unordered.contains_key(&waiting.turn) || now < due {
+            return None;
+        }
+        waiting.relayed = (times + 1, now + pause * (1 << times.min(MOST_DOUBLINGS)));
+        Some(waiting.request.clone())
+    }
+
+    /// The signatures of the first requests that no slot of this view holds.
+    pub(crate) fn first_unordered(&self, count: usize) -> Vec<Signature> {
+        self.unordered.values().take(count).copied().collect()
+    }
+
+    /// Those of the `count` oldest requests that have waited for at least `long` and that no slot of this view holds.
+    pub(crate) fn neglected(&self, now: Time, long: Duration, count: usize) -> Vec<Signature> {
+        let oldest = self.timed.values().take(count).copied();
+        let neglected = |name: &Signature| {
+            let waits = |waiting: &Waiting| {
+                self.unordered.contains_key(&waiting.turn) && now.since(waiting.since) >= long
+            };
+            self.waiting.get(name).is_some_and(waits)
+        };
+        oldest.filter(neglected).collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,130 @@
+//! The order in which a primary takes the waiting requests, and what is known about those that it has taken.
+
+use std::time::Duration;
+
+use consensusctl_core::{RequestId, Time};
+
+use super::{Certainty, Pool};
+use crate::message::{Batch, Request, Sequence};
+use crate::options::Options;
+
+/// Whether a batch may have this many commands and bytes.
+fn fits(commands: usize, bytes: usize, options: &Options) -> bool {
+    commands <= options.max_batch_requests && bytes <= options.max_batch_bytes
+}
+
+impl Pool {
+    /// Returns the next waiting requests as a batch, or the null request if there are none (TOCS §5.1.4). The clients
+    /// take turns, weighted by bytes, so that a client with a thousand requests does not keep the others waiting for
+    /// all of them. The limits apply unless a single request exceeds them.
+    pub(crate) fn next_batch(&self, options: &Options) -> Batch {
+        let (mut batch, mut commands, mut bytes) = (Batch::default(), 0, 0);
+        for name in self.unordered.values() {
+            let Some(waiting) = self.waiting.get(name) else { continue };
+            let body = &waiting.request.body;
+            commands += body.commands.len();
+            bytes += body.command_bytes();
+            if !fits(commands, bytes, options) && !batch.is_null() {
+                break;
+            }
+            batch.0.push(waiting.request.clone());
+        }
+        batch
+    }
+
+    /// Notes that a slot of this view holds these requests. Returns the longest time for which one of them was known here
+    /// while the primary had room for it, since the last slot that was too full for it; `None` if none of them was known.
+    pub(crate) fn note_ordered(
+        &mut self,
+        batch: &Batch,
+        sequence: Sequence,
+        options: &Options,
+    ) -> Option<Duration> {
+        let mut neglected = None;
+        for request in &batch.0 {
+            self.ordered.insert(request.signature, sequence);
+            let Some(waiting) = self.waiting.get(&request.signature) else { continue };
+            if self.unordered.remove(&waiting.turn).is_some() {
+                self.turns.reached(waiting.turn);
+                let since = waiting.room.max(self.room_at_full_slot);
+                neglected = neglected.max(Some(self.room.saturating_sub(since)));
+            }
+        }
+        if self.is_full(batch, options) {
+            self.room_at_full_slot = self.room;
+        }
+        neglected
+    }
+
+    /// Whether the next request had to wait because it did not fit into this batch.
+    fn is_full(&self, batch: &Batch, options: &Options) -> bool {
+        let next = self.unordered.values().find_map(|name| self.waiting.get(name));
+        next.is_some_and(|next| {
+            let bodies = || batch.0.iter().chain([&next.request]).map(|request| &request.body);
+            let commands = bodies().map(|body| body.commands.len()).sum();
+            !batch.is_null() && !fits(commands, bodies().map(Request::command_bytes).sum(), options)
+        })
+    }
+
+    /// Notes that the store has been handed this slot: its requests are no longer timed.
+    pub(crate) fn forget_ordered(&mut self, batch: &Batch, sequence: Sequence) {
+        for request in &batch.0 {
+            if self.ordered.get(&request.signature).is_some_and(|at| *at <= sequence) {
+                self.ordered.remove(&request.signature);
+            }
+            self.executing.insert(request.signature, sequence);
+            if let Some(waiting) = self.waiting.get_mut(&request.signature)
+                && let Some(ticket) = waiting.ticket.take()
+            {
+                self.timed.remove(&ticket);
+                self.unordered.remove(&waiting.turn);
+            }
+        }
+    }
+
+    /// Notes that the store has executed all slots up to this one.
+    pub(crate) fn on_applied(&mut self, applied: Sequence) {
+        self.executing.retain(|_, at| *at > applied);
+    }
+
+    /// Takes back requests whose slot was decided to hold another batch: they still have to be ordered.
+    pub(crate) fn take_back(&mut self, batch: &Batch) {
+        for request in &batch.0 {
+            self.ordered.remove(&request.signature);
+            if let Some(waiting) = self.waiting.get(&request.signature)
+                && waiting.ticket.is_some()
+            {
+                self.unordered.insert(waiting.turn, request.signature);
+            }
+        }
+    }
+
+    /// Starts a new view (TOCS §4.5): its slots hold nothing yet, and the timers of all waiting requests start again.
+    pub(crate) fn restart(&mut self, now: Time) {
+        self.ordered.clear();
+        self.unordered.clear();
+        for (name, waiting) in &mut self.waiting {
+            (waiting.since, waiting.room, waiting.relayed) = (now, self.room, (0, now));
+            if waiting.ticket.is_some() {
+                self.unordered.insert(waiting.turn, *name);
+            }
+        }
+    }
+
+    /// Notes that a fetched state covers the slots up to this one. The later ones are handed to the store again. The
+    /// state may include the execution of any waiting request, so the store must be asked about the returned commands,
+    /// and no request is timed until it has answered.
+    pub(crate) fn on_installed(&mut self, sequence: Sequence) -> Vec<RequestId> {
+        self.executing.clear();
+        self.ordered.retain(|_, at| *at > sequence);
+        self.note_gap();
+        (self.timed, self.unordered) = Default::default();
+        self.asking.clear();
+        for waiting in self.waiting.values_mut() {
+            (waiting.ticket, waiting.certainty) = (None, Certainty::Certain);
+            waiting.asked.extend(&waiting.open);
+            self.asking.extend(waiting.request.body.ids().filter(|id| waiting.asked.contains(&id.counter)));
+        }
+        self.asking.iter().copied().collect()
+    }
+}

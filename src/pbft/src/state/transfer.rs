@@ -1,0 +1,451 @@
+//! State transfer (TOCS §4.6): fetches the state at a stable checkpoint in pieces, from one replica after another.
+//!
+//! A replica that is behind the last stable checkpoint cannot catch up with messages, because the others have discarded
+//! them. So it fetches the state. Piece 0 is the manifest, whose digest is in the checkpoint's certificate. Every other
+//! piece is checked as soon as it arrives, so a wrong one is detected immediately. A replica also repairs its own state
+//! this way when that turns out to be wrong.
+//!
+//! Under load, a new checkpoint may become stable every second, and a large state takes longer than that. So a transfer
+//! that has started continues: the replica's STATUS names the state, and the others keep it, and what was ordered after
+//! it, within limits ([`ordering`](super::ordering)). If they do not, the transfer starts again with the newest
+//! state.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use consensusctl_core::text::counted;
+use consensusctl_core::{
+    Configuration, Digest, Index, Install, Lsn, NodeId, SnapshotMeta, SnapshotPiece, Time, TraceEvent,
+};
+
+use super::context::{Context, Out};
+use crate::message::{FetchState, Message, Sequence, State};
+
+/// The maximum number of pieces that are requested at the same time.
+pub(crate) const PIECES_AT_ONCE: u32 = 4;
+/// The maximum number of pieces that are read for one replica at the same time: those that it is waiting for, and as
+/// many from before it turned to another replica and back. This also bounds a flood of requests.
+pub(crate) const PIECES_PER_REPLICA: usize = 2 * PIECES_AT_ONCE as usize;
+/// The highest number of pieces that is accepted for a state.
+const MAX_PIECES: u32 = 1 << 20;
+/// Status intervals without a piece after which another replica is asked, at first.
+const PATIENCE_INTERVALS: u32 = 10;
+/// Status intervals after which another replica is asked in any case, so that a liar that sends an occasional piece
+/// cannot delay the transfer for longer.
+const TURN_INTERVALS: u32 = 50;
+/// Status intervals to wait for messages that may fill the gap. The wait starts again if they have filled enough of it.
+const GAP_INTERVALS: u32 = 4;
+/// The part of the gap that messages must fill during each wait. If a liar sends one slot after another, this replica
+/// fetches the state instead.
+const GAP_PART: u64 = 8;
+
+/// What happens to the pieces that the store already has when another replica is asked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    /// They are kept, because each was checked on arrival.
+    Kept,
+    /// They are discarded, and the transfer starts again.
+    Lost,
+}
+
+/// What a transfer depends on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Situation {
+    /// The last slot that this replica has handed to its store.
+    pub(crate) executed: Sequence,
+    /// The last stable checkpoint.
+    pub(crate) stable: Sequence,
+    /// The digest of the state there; `None` for the initial one.
+    pub(crate) digest: Option<Digest>,
+    /// Whether this replica's own state is wrong.
+    pub(crate) diverged: bool,
+}
+
+impl Situation {
+    /// Whether the messages since slot `before` was executed have filled enough of the gap to wait for more.
+    fn fills_the_gap(&self, before: Sequence) -> bool {
+        let (filled, gap) = (self.executed.0 - before.0, self.stable.0.saturating_sub(before.0));
+        filled > 0 && filled >= gap / GAP_PART
+    }
+}
+
+/// What remains to do after a step of a transfer.
+#[must_use]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Next {
+    /// Nothing.
+    Wait,
+    /// Send a STATUS, so that the others keep the state from now on, and then request the pieces.
+    Announce,
+}
+
+/// Why a piece of a state was refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// This replica did not request it.
+    NotRequested,
+    /// The sender no longer has the state.
+    Gone,
+    /// The sender contradicts itself.
+    Invalid,
+}
+
+impl Refusal {
+    /// The reason, for the trace.
+    pub(crate) fn why(self) -> &'static str {
+        match self {
+            Self::NotRequested => "it was not requested",
+            Self::Gone => "the sender no longer has that state",
+            Self::Invalid => "the number of pieces has changed or is invalid",
+        }
+    }
+}
+
+/// Fetches states, one at a time.
+#[derive(Debug, Default)]
+pub(crate) struct StateTransfer {
+    current: Option<Transfer>,
+}
+
+/// The transfer of a state to this replica.
+#[derive(Debug)]
+struct Transfer {
+    sequence: Sequence,
+    digest: Digest,
+    /// The last stable checkpoint when this was last checked.
+    newest: Sequence,
+    /// Whether the state replaces this replica's own because that is wrong.
+    repair: bool,
+    source: NodeId,
+    /// The number of pieces, as reported by the source.
+    pieces: Option<u32>,
+    /// The next piece to request.
+    next: u32,
+    /// All pieces below this one have been handed to the store.
+    handed: u32,
+    /// Pieces that arrived early: fewer than are requested at the same time.
+    arrived: BTreeMap<u32, Bytes>,
+    /// How many replicas in a row did not have the state. If none of them has it, a newer one must be fetched.
+    refusals: usize,
+    /// When to ask another replica; at first, when to stop waiting for messages.
+    deadline: Time,
+    /// When to ask another replica in any case.
+    turn: Time,
+    /// How many status intervals to wait for a piece.
+    patience: u32,
+    /// How many more replicas were too slow than fast enough since then.
+    too_slow: usize,
+    /// While the transfer is waiting for messages that may fill the gap: the slot executed so far.
+    waiting: Option<Sequence>,
+}
+
+impl Transfer {
+    fn is_complete(&self) -> bool {
+        self.pieces.is_some_and(|pieces| self.handed == pieces)
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        (!self.is_complete()).then_some(self.deadline)
+    }
+
+    /// The source's turn is over. If most replicas are too slow, all of them get twice the time, up to a whole turn.
+    /// Otherwise, if the disks are slow or a liar keeps them busy, each replica would send its pieces just after the next
+    /// one was asked.
+    fn end_turn(&mut self, ctx: &Context) {
+        if self.turn <= ctx.now {
+            self.too_slow = self.too_slow.saturating_sub(1);
+            return;
+        }
+        self.too_slow += 1;
+        if self.too_slow >= ctx.others().count() {
+            (self.patience, self.too_slow) = ((2 * self.patience).min(TURN_INTERVALS), 0);
+        }
+    }
+
+    /// Hands the pieces that have arrived to the store, in order.
+    fn hand_over(&mut self, pieces: u32, ctx: &Context, out: &mut Out) {
+        let meta = SnapshotMeta {
+            index: Index(self.sequence.0),
+            epoch: crate::EPOCH,
+            configuration: Configuration::clone(&ctx.generations.configuration_at(self.sequence)),
+            digest: self.digest,
+            pieces,
+        };
+        while let Some(data) = self.arrived.remove(&self.handed) {
+            let (peer, number) = (self.source, self.handed);
+            let piece = SnapshotPiece { peer, meta: meta.clone(), number, data: Some(data) };
+            out.install.push(Install { piece, repair: self.repair });
+            self.handed += 1;
+        }
+    }
+}
+
+impl StateTransfer {
+    /// Whether a state is being fetched, or will be if no messages fill the gap.
+    pub(crate) fn is_active(&self) -> bool {
+        self.current.is_some()
+    }
+
+    /// Whether the store's state is about to be replaced, so that it must not get any slots.
+    pub(crate) fn is_replacing_store(&self) -> bool {
+        self.current.as_ref().is_some_and(Transfer::is_complete)
+    }
+
+    /// When the next replica is asked.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        self.current.as_ref().and_then(Transfer::deadline)
+    }
+
+    /// The state that is being fetched; 0 if there is none, or while the transfer is still waiting for messages.
+    pub(crate) fn fetching(&self) -> Sequence {
+        let fetching = self.current.as_ref().filter(|transfer| transfer.waiting.is_none());
+        fetching.map_or(Sequence::ZERO, |transfer| transfer.sequence)
+    }
+
+    /// A description for `status`, if a state is being fetched.
+    pub(crate) fn describe(&self) -> Option<String> {
+        let Transfer { sequence, source, handed, pieces, waiting, .. } = self.current.as_ref()?;
+        if waiting.is_some() {
+            return Some(format!("behind the stable checkpoint {sequence}"));
+        }
+        Some(match pieces {
+            Some(pieces) => {
+                let pieces = counted((*pieces).into(), "piece", "pieces");
+                format!("fetches the state at {sequence} from {source}: {handed} of {pieces}")
+            }
+            None => format!("fetches the state at {sequence} from {source}"),
+        })
+    }
+
+    /// Starts or updates a transfer if messages cannot bring this replica to the last stable checkpoint, or if its own
+    /// state is wrong. `can_execute` tells whether a slot is here.
+    pub(crate) fn consider(
+        &mut self,
+        at: &Situation,
+        can_execute: impl Fn(Sequence) -> bool,
+        ctx: &Context,
+        out: &mut Out,
+    ) -> Next {
+        let Situation { executed, stable, digest: Some(digest), diverged: repair } = *at else {
+            return Next::Wait;
+        };
+        let settled = |transfer: &Transfer| transfer.is_complete() || transfer.newest == stable;
+        if self.current.as_ref().is_some_and(settled) {
+            return Next::Wait;
+        }
+        if !repair && (executed.0 + 1..=stable.0).all(|sequence| can_execute(Sequence(sequence))) {
+            self.current = None;
+            return Next::Wait;
+        }
+        match &mut self.current {
+            // Continue with the older state, so that the pieces received so far are not lost.
+            Some(transfer) if transfer.waiting.is_none() && transfer.repair == repair => {
+                transfer.newest = stable;
+            }
+            Some(transfer) if !repair && !transfer.repair => {
+                (transfer.sequence, transfer.digest, transfer.newest) = (stable, digest, stable);
+            }
+            _ => return self.begin(digest, repair, at, ctx, out),
+        }
+        Next::Wait
+    }
+
+    /// Starts to fetch the state at the last stable checkpoint, whatever was being fetched before. The first attempt
+    /// waits for messages first.
+    fn begin(&mut self, digest: Digest, repair: bool, at: &Situation, ctx: &Context, out: &mut Out) -> Next {
+        let waits = !repair && self.current.is_none();
+        let source = ctx.next_peer(self.current.as_ref().map_or(ctx.id, |transfer| transfer.source));
+        let deadline = if waits { after(GAP_INTERVALS, ctx) } else { ctx.now };
+        let patience = self.current.as_ref().map_or(PATIENCE_INTERVALS, |transfer| transfer.patience);
+        self.current = Some(Transfer {
+            sequence: at.stable,
+            digest,
+            newest: at.stable,
+            repair,
+            source,
+            pieces: None,
+            next: 0,
+            handed: 0,
+            arrived: BTreeMap::new(),
+            refusals: 0,
+            deadline,
+            turn: deadline,
+            patience,
+            too_slow: 0,
+            waiting: waits.then_some(at.executed),
+        });
+        self.on_timer(at, ctx, out)
+    }
+
+    /// Asks the next replica if the current one is too slow, or if no more messages arrive that could fill the gap.
+    pub(crate) fn on_timer(&mut self, at: &Situation, ctx: &Context, out: &mut Out) -> Next {
+        let is_due = |transfer: &&mut Transfer| transfer.deadline().is_some_and(|due| due <= ctx.now);
+        let Some(transfer) = self.current.as_mut().filter(is_due) else { return Next::Wait };
+        if at.executed >= at.stable && !transfer.repair {
+            self.current = None; // The missing messages have arrived.
+            return Next::Wait;
+        }
+        if transfer.waiting.is_some_and(|before| at.fills_the_gap(before)) {
+            (transfer.waiting, transfer.deadline) = (Some(at.executed), after(GAP_INTERVALS, ctx));
+            return Next::Wait;
+        }
+        transfer.end_turn(ctx);
+        // If no piece of the older state has been stored, a newer one is as good.
+        let is_older = transfer.handed == 0 && transfer.waiting.is_none() && transfer.sequence < at.stable;
+        let repair = transfer.repair;
+        match at.digest {
+            Some(digest) if is_older => self.begin(digest, repair, at, ctx, out),
+            _ => self.ask_next_source(Progress::Kept, ctx, out),
+        }
+    }
+
+    /// Asks the next replica for the missing pieces, or for all of them.
+    fn ask_next_source(&mut self, progress: Progress, ctx: &Context, out: &mut Out) -> Next {
+        let Some(transfer) = &mut self.current else { return Next::Wait };
+        let source = ctx.next_peer(transfer.source);
+        transfer.deadline = after(transfer.patience, ctx);
+        if source == ctx.id {
+            return Next::Wait; // A cluster of one has no other replica to ask.
+        }
+        let restart = progress == Progress::Lost || transfer.handed == 0;
+        transfer.source = source;
+        if restart {
+            (transfer.pieces, transfer.handed) = (None, 0);
+            out.trace.push(TraceEvent::Noted { what: "fetches a state", index: Index(transfer.sequence.0) });
+        }
+        transfer.next = transfer.handed;
+        transfer.arrived.clear();
+        (transfer.turn, transfer.waiting) = (after(TURN_INTERVALS, ctx), None);
+        if restart {
+            return Next::Announce;
+        }
+        self.ask_for_pieces(ctx, out);
+        Next::Wait
+    }
+
+    /// Requests the next pieces. At first this is only the manifest, until the source has reported their number.
+    pub(crate) fn ask_for_pieces(&mut self, ctx: &Context, out: &mut Out) {
+        let Some(transfer) = &mut self.current else { return };
+        let end = match transfer.pieces {
+            Some(pieces) => pieces.min(transfer.handed + PIECES_AT_ONCE),
+            None => 1, // The manifest.
+        };
+        for number in transfer.next..end {
+            let fetch = FetchState { sequence: transfer.sequence, number };
+            ctx.send(transfer.source, Message::FetchState(fetch), Lsn::ZERO, out);
+        }
+        transfer.next = transfer.next.max(end);
+    }
+
+    /// Handles a piece of the state that this replica is fetching: keeps it, hands the complete pieces to the store in
+    /// order, and requests more.
+    pub(crate) fn on_state(
+        &mut self,
+        from: NodeId,
+        state: State,
+        ctx: &Context,
+        out: &mut Out,
+    ) -> Result<(), Refusal> {
+        let State { sequence, pieces, number, data } = state;
+        let requested = |transfer: &&mut Transfer| {
+            transfer.waiting.is_none()
+                && (transfer.sequence, transfer.source) == (sequence, from)
+                && !transfer.is_complete()
+        };
+        let transfer = self.current.as_mut().filter(requested).ok_or(Refusal::NotRequested)?;
+        let data = data.ok_or(Refusal::Gone)?;
+        let consistent = transfer.pieces.is_none_or(|known| known == pieces);
+        if !consistent || pieces == 0 || pieces > MAX_PIECES {
+            return Err(Refusal::Invalid);
+        }
+        if (transfer.handed..transfer.next).contains(&number) {
+            transfer.pieces = Some(pieces);
+            transfer.arrived.insert(number, data);
+            let deadline = after(transfer.patience, ctx);
+            (transfer.deadline, transfer.refusals) = (deadline.min(transfer.turn), 0);
+            transfer.hand_over(pieces, ctx, out);
+            self.ask_for_pieces(ctx, out);
+        }
+        Ok(())
+    }
+
+    /// The source no longer has the state. If no replica has it, a newer one is fetched. If there is none, this replica
+    /// keeps asking once per status interval, until a STATUS brings the proof of a newer one.
+    pub(crate) fn on_gone(&mut self, at: &Situation, ctx: &Context, out: &mut Out) -> Next {
+        let Some(transfer) = &mut self.current else { return Next::Wait };
+        transfer.refusals += 1;
+        if !transfer.refusals.is_multiple_of(ctx.others().count().max(1)) {
+            return self.ask_next_source(Progress::Kept, ctx, out);
+        }
+        transfer.deadline = after(1, ctx);
+        let repair = transfer.repair;
+        match at.digest.filter(|_| transfer.sequence < at.stable) {
+            Some(digest) => self.begin(digest, repair, at, ctx, out),
+            None => Next::Wait,
+        }
+    }
+
+    /// The source sends invalid pieces: fetches the whole state from the next replica.
+    pub(crate) fn on_invalid(&mut self, ctx: &Context, out: &mut Out) -> Next {
+        self.ask_next_source(Progress::Lost, ctx, out)
+    }
+
+    /// The store has stored pieces, and expects `next`. If it has lost them, the transfer starts again.
+    pub(crate) fn on_stored(&mut self, sequence: Sequence, next: u32, ctx: &Context, out: &mut Out) -> Next {
+        let lost = |transfer: &Transfer| transfer.sequence == sequence && next < transfer.handed && next == 0;
+        if self.current.as_ref().is_some_and(lost) {
+            return self.ask_next_source(Progress::Lost, ctx, out);
+        }
+        Next::Wait
+    }
+
+    /// The store cannot install the state. Pauses for a status interval before asking the next replica, because the
+    /// cause may be this replica's own disk, which may be full for a while. Returns the replica that sent the state.
+    pub(crate) fn on_install_failed(&mut self, sequence: Sequence, ctx: &Context) -> Option<NodeId> {
+        let transfer = self.current.as_mut().filter(|transfer| transfer.sequence == sequence)?;
+        (transfer.pieces, transfer.next, transfer.handed) = (None, 0, 0);
+        transfer.arrived.clear();
+        transfer.deadline = after(1, ctx);
+        Some(transfer.source)
+    }
+
+    /// The state has replaced the store's own. Returns whether that was wrong.
+    pub(crate) fn finish(&mut self) -> bool {
+        self.current.take().is_some_and(|transfer| transfer.repair)
+    }
+
+    /// Drops a transfer that is no longer needed, because the missing messages have arrived.
+    pub(crate) fn drop_unneeded(&mut self, executed: Sequence, out: &mut Out) {
+        let unneeded = |transfer: &mut Transfer| {
+            !transfer.repair && !transfer.is_complete() && transfer.sequence <= executed
+        };
+        if let Some(transfer) = self.current.take_if(unneeded) {
+            out.trace.push(TraceEvent::Noted {
+                what: "no longer needs a state",
+                index: Index(transfer.sequence.0),
+            });
+        }
+    }
+}
+
+/// The time after a number of status intervals.
+fn after(intervals: u32, ctx: &Context) -> Time {
+    ctx.now + ctx.options.status_interval() * intervals
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_must_fill_a_part_of_the_gap_during_each_wait() {
+        let fills = |before, executed, stable| {
+            let (executed, stable) = (Sequence(executed), Sequence(stable));
+            Situation { executed, stable, digest: None, diverged: false }.fills_the_gap(Sequence(before))
+        };
+        assert!(fills(1, 2, 4));
+        assert!(!fills(2, 2, 4), "nothing has arrived");
+        assert!(fills(100, 180, 740));
+        assert!(!fills(100, 108, 740), "one slot after another");
+    }
+}

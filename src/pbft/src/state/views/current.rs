@@ -1,0 +1,319 @@
+//! [`Views`]: the view that a replica is in, or wants to enter.
+
+use std::time::Duration;
+
+use consensusctl_core::{Lsn, NodeId, Role, Time, TraceEvent};
+
+use super::deserters::Deserters;
+use super::new_view::Plan;
+use super::view_changes::ViewChanges;
+use crate::message::{Message, NewView, PrePrepare, Sequence, Signed, Status, View, ViewChange};
+use crate::options::Options;
+use crate::state::context::{Context, Handled, Out, Vote};
+use crate::state::record::Record;
+
+/// The view of a replica, and the messages of the view change.
+#[derive(Debug)]
+pub(crate) struct Views {
+    view: View,
+    /// Whether the view is installed. If not, the replica has left the previous one and waits for the NEW-VIEW.
+    active: bool,
+    /// The first view of these members, which needs no NEW-VIEW, and the record with which they took over.
+    first: (View, Lsn),
+    changes: ViewChanges,
+    /// The NEW-VIEW of the last installed view and its record, for replicas that missed it. `None` in the first view.
+    new_view: Option<(Signed<NewView>, Lsn)>,
+    deserters: Deserters,
+}
+
+impl Views {
+    /// Restores the view from its records: the last NEW-VIEW, and this replica's own VIEW-CHANGE if it was waiting for
+    /// another one.
+    pub(crate) fn recover(
+        first: (View, Lsn),
+        view: View,
+        own: Option<(Signed<ViewChange>, Lsn)>,
+        new_view: Option<(Signed<NewView>, Lsn)>,
+    ) -> Self {
+        let active = own.is_none();
+        let changes = own.map_or_else(ViewChanges::default, |(own, lsn)| ViewChanges::recover(own, lsn));
+        Self { view, active, first, changes, new_view, deserters: Deserters::default() }
+    }
+
+    /// The members have changed. They start in a view of their own.
+    pub(crate) fn begin_generation(
+        &mut self,
+        first: (View, Lsn),
+        why: &'static str,
+        ctx: &Context,
+        out: &mut Out,
+    ) {
+        *self = Self::recover(first, first.0, None, None);
+        let (role, epoch) = (self.role(ctx), self.view.into());
+        out.trace.push(TraceEvent::Became { role, epoch, why });
+        out.trace.push(TraceEvent::Follows { leader: ctx.quorum.primary(self.view), epoch });
+    }
+
+    /// The view that this replica is in, or wants to enter.
+    pub(crate) fn view(&self) -> View {
+        self.view
+    }
+
+    /// Whether the view is installed.
+    pub(crate) fn is_active(&self) -> bool {
+        self.active
+    }
+
+    /// The NEW-VIEW of the last installed view; `None` in the first view.
+    pub(crate) fn new_view(&self) -> Option<&Signed<NewView>> {
+        self.new_view.as_ref().map(|(new_view, _)| new_view)
+    }
+
+    /// The last view that was installed here.
+    pub(crate) fn installed_view(&self) -> View {
+        self.new_view().map_or(self.first.0, |new_view| new_view.body.view)
+    }
+
+    /// The record that brought this replica to its view.
+    pub(crate) fn lsn(&self) -> Lsn {
+        match (&self.new_view, self.active) {
+            (_, false) => self.changes.own_lsn(),
+            (Some((_, lsn)), true) => *lsn,
+            (None, true) => self.first.1,
+        }
+    }
+
+    /// This replica's signed VIEW-CHANGE for the view that it is waiting for.
+    pub(crate) fn own_view_change(&self) -> Option<&Signed<ViewChange>> {
+        if self.active { None } else { self.changes.own() }
+    }
+
+    /// The VIEW-CHANGEs from a replica that are kept.
+    pub(crate) fn view_changes_of(&self, id: NodeId) -> impl Iterator<Item = &Signed<ViewChange>> + '_ {
+        let installed = self.new_view().into_iter().flat_map(|new_view| &new_view.body.view_changes);
+        self.changes.all_of(id).chain(installed.filter(move |view_change| view_change.body.replica == id))
+    }
+
+    /// The number of VIEW-CHANGEs kept for the replica with the most.
+    pub(crate) fn most_kept(&self) -> usize {
+        self.changes.most_kept()
+    }
+
+    /// How many replicas have sent a VIEW-CHANGE for exactly this view.
+    pub(crate) fn view_changes(&self) -> usize {
+        self.changes.for_view(self.view).count()
+    }
+
+    /// Whose VIEW-CHANGEs this replica has for the view that it is waiting for, as a set of bits.
+    pub(crate) fn received(&self, ctx: &Context) -> u64 {
+        let view_changes = self.changes.for_view(self.view).filter(|_| !self.active);
+        view_changes.fold(0, |received, signed| received | ctx.quorum.bit(signed.body.replica))
+    }
+
+    /// Its role, in neutral terms.
+    pub(crate) fn role(&self, ctx: &Context) -> Role {
+        match (self.active, ctx.quorum.primary(self.view) == ctx.id && !ctx.is_recovering()) {
+            (false, _) => Role::Candidate,
+            (true, true) => Role::Leader,
+            (true, false) => Role::Follower,
+        }
+    }
+
+    /// Writes the record of the view again, so that truncating the log does not remove it.
+    pub(crate) fn write_again(&self, ctx: &mut Context, out: &mut Out) {
+        if let Some(view_change) = self.own_view_change() {
+            ctx.write_again(Record::ViewChange(view_change.clone()), out);
+        } else if let Some(new_view) = self.new_view() {
+            ctx.write_again(Record::NewView(new_view.clone()), out);
+        }
+    }
+}
+
+/// The timers.
+impl Views {
+    /// How long a request may wait.
+    pub(crate) fn request_timeout(&self, options: &Options) -> Duration {
+        self.changes.request_timeout(options)
+    }
+
+    /// When the view change times out.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        self.changes.deadline()
+    }
+
+    /// Notes that a slot of the installed view has been handed to the store.
+    pub(crate) fn await_progress(&mut self, sequence: Sequence) {
+        self.changes.await_progress(sequence);
+    }
+
+    /// Notes that the store has executed the slots up to `applied`; `oldest` is when the oldest request started to
+    /// wait.
+    pub(crate) fn on_applied(&mut self, applied: Sequence, oldest: Option<Time>, ctx: &Context) {
+        self.changes.on_applied(applied, ctx.now, oldest, &ctx.options);
+    }
+
+    /// Whether the view change has taken too long. While the disk is behind, the delay is not the primary's fault, and
+    /// the timer starts again.
+    pub(crate) fn is_overdue(&mut self, ctx: &Context) -> bool {
+        let due = self.changes.deadline().is_some_and(|deadline| deadline <= ctx.now);
+        if due && ctx.disk.is_behind() {
+            self.changes.restart_timer(ctx.now, &ctx.options);
+            return false;
+        }
+        due
+    }
+
+    /// Starts the timer of the view change when a quorum wants to leave. This includes replicas that want a later view
+    /// (the paper counts only those for the same one). Otherwise, replicas that lost each other's messages could wait
+    /// for different views forever, with no timer running.
+    pub(crate) fn start_timer(&mut self, ctx: &Context) {
+        let quorum_left = self.changes.wanting(self.view) >= ctx.quorum.quorum();
+        if !self.active && quorum_left {
+            self.changes.start_timer(ctx.now, &ctx.options);
+        }
+    }
+}
+
+/// Replicas that left the view on their own.
+impl Views {
+    /// Notes from its STATUS whether a replica is waiting for a later view.
+    pub(crate) fn note_status(&mut self, status: &Status, ctx: &Context) {
+        self.deserters.note(status, self.view, ctx.now);
+    }
+
+    /// Whether this replica should leave its view because another one did so on its own, and has waited for long enough.
+    pub(crate) fn follows_deserter(&mut self, ctx: &Context, may_follow: impl Fn(NodeId) -> bool) -> bool {
+        self.active && !ctx.disk.is_behind() && self.deserters.follow(ctx.now, &ctx.options, may_follow)
+    }
+}
+
+/// The view change.
+impl Views {
+    /// Leaves the view: sends the VIEW-CHANGE once it is durable.
+    pub(crate) fn leave(&mut self, body: ViewChange, why: &'static str, ctx: &mut Context, out: &mut Out) {
+        assert!(body.view > self.view, "views never go back, and no view is left twice");
+        self.view = body.view;
+        self.active = false;
+        out.trace.push(TraceEvent::Became { role: self.role(ctx), epoch: self.view.into(), why });
+        let view_change = ctx.signer.sign(body);
+        let lsn = ctx.write(Record::ViewChange(view_change.clone()), out);
+        self.changes.leave(view_change.clone(), lsn);
+        ctx.broadcast(&Message::ViewChange(view_change), lsn, out);
+        ctx.count_once_durable(lsn, Vote::ViewChange(self.view));
+    }
+
+    /// This replica's own VIEW-CHANGE is durable. Returns whether it counts.
+    pub(crate) fn count_own(&mut self, view: View) -> bool {
+        let own = self.own_view_change().filter(|own| own.body.view == view).cloned();
+        own.map(|own| self.changes.keep(own, view)).is_some()
+    }
+
+    /// Keeps a VIEW-CHANGE from another replica.
+    pub(crate) fn on_view_change(&mut self, view_change: Signed<ViewChange>) -> Handled {
+        let view = view_change.body.view;
+        if view < self.view || self.active && view == self.view {
+            // The sender learns of the current view from this replica's STATUS.
+            return Err("its view is not later than the current one");
+        }
+        self.changes.keep(view_change, self.view);
+        Ok(())
+    }
+
+    /// The view to join, if f + 1 others want views above the current one. One of them is honest, so this replica need
+    /// not wait for its own timer. It chooses the lowest of their views, because the higher ones may come from liars.
+    pub(crate) fn view_to_join(&self, ctx: &Context) -> Option<View> {
+        let others = self.changes.wanted().filter(|(id, _)| *id != ctx.id);
+        let above: Vec<View> = others.map(|(_, view)| view).filter(|view| *view > self.view).collect();
+        above.iter().copied().min().filter(|_| above.len() >= ctx.quorum.weak())
+    }
+
+    /// Whether the primary itself asks for the next view. Its word is enough, because it could also end its view by doing
+    /// nothing.
+    pub(crate) fn has_primary_resigned(&self, ctx: &Context) -> bool {
+        let resignation = (ctx.quorum.primary(self.view), self.view.next());
+        self.active && self.changes.wanted().any(|wanted| wanted == resignation)
+    }
+
+    /// The NEW-VIEW that this replica sends as the primary of the view that it waits for, if there are VIEW-CHANGEs
+    /// from a quorum, and its record.
+    pub(crate) fn try_new_view(&self, ctx: &mut Context, out: &mut Out) -> Option<(Signed<NewView>, Lsn)> {
+        if self.active || ctx.quorum.primary(self.view) != ctx.id || ctx.disk.is_behind() {
+            return None;
+        }
+        let (view, replica) = (self.view, ctx.id);
+        let view_changes = self.quorum_of_view_changes(ctx)?;
+        let plan = Plan::of(&view_changes);
+        let sign = |(sequence, digest): &(Sequence, _)| {
+            ctx.signer.sign(PrePrepare { view, sequence: *sequence, digest: *digest, replica })
+        };
+        let pre_prepares = plan.pre_prepares.iter().map(sign).collect();
+        let new_view = ctx.signer.sign(NewView { view, view_changes, pre_prepares, replica });
+        let lsn = ctx.write(Record::NewView(new_view.clone()), out);
+        ctx.broadcast(&Message::NewView(new_view.clone()), lsn, out);
+        Some((new_view, lsn))
+    }
+
+    /// V: VIEW-CHANGEs from Q replicas for the view that this one should lead, including its own.
+    fn quorum_of_view_changes(&self, ctx: &Context) -> Option<Vec<Signed<ViewChange>>> {
+        let quorum = ctx.quorum.quorum();
+        let own = self.changes.for_view(self.view).find(|signed| signed.body.replica == ctx.id)?;
+        let others = self.changes.for_view(self.view).filter(|signed| signed.body.replica != ctx.id);
+        let mut chosen: Vec<_> = others.take(quorum - 1).chain([own]).cloned().collect();
+        chosen.sort_by_key(|signed| signed.body.replica);
+        (chosen.len() == quorum).then_some(chosen)
+    }
+
+    /// Writes the NEW-VIEW of a later view, and returns its record. It proves itself, so a replica that was absent
+    /// accepts it, too.
+    pub(crate) fn on_new_view(
+        &self,
+        new_view: &Signed<NewView>,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) -> Result<Lsn, &'static str> {
+        let view = new_view.body.view;
+        if view < self.view || view == self.view && self.active {
+            return Err("its view is not later than the current one");
+        }
+        if ctx.disk.is_behind() {
+            return Err("the disk does not keep up");
+        }
+        Ok(ctx.write(Record::NewView(new_view.clone()), out))
+    }
+
+    /// Installs a view.
+    pub(crate) fn enter(&mut self, new_view: Signed<NewView>, lsn: Lsn, ctx: &Context, out: &mut Out) {
+        self.view = new_view.body.view;
+        self.active = true;
+        self.changes.installed(self.view, ctx.now);
+        self.new_view = Some((new_view, lsn));
+        let (role, epoch) = (self.role(ctx), self.view.into());
+        out.trace.push(TraceEvent::Became { role, epoch, why: "the view is installed" });
+        out.trace.push(TraceEvent::Follows { leader: ctx.quorum.primary(self.view), epoch });
+    }
+
+    /// Sends a replica the NEW-VIEW or the VIEW-CHANGEs that it lacks.
+    pub(crate) fn help(&self, status: &Status, ctx: &Context, out: &mut Out) {
+        let (to, waits) = (status.replica, status.view == self.view && !status.active);
+        if !waits && status.view >= self.view {
+            return;
+        }
+        if self.active {
+            if let Some((new_view, lsn)) = &self.new_view {
+                ctx.send_again(to, Message::NewView(new_view.clone()), *lsn, out);
+            }
+            return;
+        }
+        // A replica in an earlier view needs only enough of them to join.
+        let (received, most) = if waits { (status.view_changes, usize::MAX) } else { (0, ctx.quorum.f()) };
+        let lacks = |signed: &Signed<ViewChange>| received & ctx.quorum.bit(signed.body.replica) == 0;
+        if let Some(own) = self.own_view_change().filter(|own| lacks(own)) {
+            ctx.send_again(to, Message::ViewChange(own.clone()), self.changes.own_lsn(), out);
+        }
+        // Include those of the others, because it may not hear them.
+        let others = self.changes.for_view(self.view).filter(|other| lacks(other));
+        for other in others.filter(|other| ![ctx.id, to].contains(&other.body.replica)).take(most) {
+            ctx.send(to, Message::ViewChange(other.clone()), Lsn::ZERO, out);
+        }
+    }
+}

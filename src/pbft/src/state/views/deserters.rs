@@ -1,0 +1,68 @@
+//! [`Deserters`]: replicas that left the view on their own.
+//!
+//! A single honest replica may leave the view, for example because its machine was slow for a moment, or because only
+//! this replica lost messages. Its VIEW-CHANGE promises that it no longer votes in that view, so it can vote again only
+//! in a later one. It executes what the others do, but the cluster tolerates one fewer fault in the meantime. So the
+//! others follow it after a while, even if no request is waiting.
+//!
+//! They do not follow it immediately, because liars could then keep the cluster busy with view changes. Each time a
+//! replica is followed, its next wait doubles.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consensusctl_core::{NodeId, Time};
+
+use crate::message::{Status, View};
+use crate::options::Options;
+
+/// How many request timers a replica has to wait at first: ten seconds, unless configured otherwise.
+const FIRST_WAIT: u32 = 20;
+/// The longest wait.
+const LONGEST_WAIT: Duration = Duration::from_hours(1);
+
+/// How long replicas have been waiting for a view that the others have not joined.
+#[derive(Debug, Default)]
+pub(super) struct Deserters {
+    of: BTreeMap<NodeId, Deserter>,
+}
+
+#[derive(Debug, Default)]
+struct Deserter {
+    /// `None` if it is in this replica's view.
+    since: Option<Time>,
+    /// How often it has been followed.
+    followed: u32,
+}
+
+impl Deserter {
+    fn has_waited(&self, now: Time, options: &Options) -> bool {
+        const MAX_DOUBLINGS: u32 = 16; // Far beyond the longest wait.
+        let first = options.request_timer().saturating_mul(FIRST_WAIT);
+        let wait = first.saturating_mul(1 << self.followed.min(MAX_DOUBLINGS)).min(LONGEST_WAIT);
+        self.since.is_some_and(|since| now.since(since) >= wait)
+    }
+}
+
+impl Deserters {
+    /// Notes from its STATUS whether a replica is waiting for a later view than `view`.
+    pub(super) fn note(&mut self, status: &Status, view: View, now: Time) {
+        let deserter = self.of.entry(status.replica).or_default();
+        let waits = !status.active && status.view > view;
+        deserter.since = waits.then(|| deserter.since.unwrap_or(now));
+    }
+
+    /// Whether one of the replicas has waited for long enough to be followed. It then has to wait longer next time.
+    pub(super) fn follow(
+        &mut self,
+        now: Time,
+        options: &Options,
+        may_follow: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let waited =
+            |(id, deserter): &(&NodeId, &mut Deserter)| deserter.has_waited(now, options) && may_follow(**id);
+        let Some((_, deserter)) = self.of.iter_mut().find(waited) else { return false };
+        (deserter.since, deserter.followed) = (None, deserter.followed.saturating_add(1));
+        true
+    }
+}

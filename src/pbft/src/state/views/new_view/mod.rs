@@ -1,0 +1,147 @@
+//! How a new view starts. This is computed only from the VIEW-CHANGEs, so that every backup can verify it (OSDI'99
+//! §4.4, TOCS §4.5).
+//!
+//! Nothing that was committed is lost: a committed batch has prepared at Q replicas, and any Q VIEW-CHANGEs include one
+//! from an honest replica among them. Its certificate is from the highest view, because nothing else can have prepared
+//! since.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::Digest;
+
+use crate::message::{Batch, NUMBERS_END, NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
+use crate::proof::{Generation, are_distinct_members, check_pre_prepare, require};
+
+/// How a new view starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The latest stable checkpoint that V proves. Its sequence number is min-s.
+    pub stable: Stable,
+    /// The batches proposed again, from min-s + 1 to max-s without gaps: what prepared there, or the null request.
+    pub pre_prepares: Vec<(Sequence, Digest)>,
+}
+
+impl Plan {
+    /// Computes the plan from V, which must have been checked.
+    pub fn of(view_changes: &[Signed<ViewChange>]) -> Self {
+        let stables = view_changes.iter().map(|view_change| &view_change.body.stable);
+        // If several are equally late, take the first, so that all replicas choose the same one.
+        let stable = stables.rev().max_by_key(|stable| stable.sequence()).cloned().unwrap_or_default();
+        let mut chosen: BTreeMap<Sequence, (View, Digest)> = BTreeMap::new();
+        for prepared in view_changes.iter().flat_map(|view_change| &view_change.body.prepared) {
+            if prepared.sequence() > stable.sequence() {
+                let candidate = (prepared.view(), prepared.digest());
+                let best = chosen.entry(prepared.sequence()).or_insert(candidate);
+                *best = candidate.max(*best);
+            }
+        }
+        let pre_prepares = fill(stable.sequence(), &chosen);
+        Self { stable, pre_prepares }
+    }
+
+    /// max-s: the last sequence number that is proposed again, or min-s if there is none.
+    pub fn last(&self) -> Sequence {
+        self.pre_prepares.last().map_or(self.stable.sequence(), |(sequence, _)| *sequence)
+    }
+}
+
+/// All slots above `min`, up to the last one that prepared, each with what prepared there or the null request.
+fn fill(min: Sequence, chosen: &BTreeMap<Sequence, (View, Digest)>) -> Vec<(Sequence, Digest)> {
+    let max = chosen.keys().next_back().map_or(min, |last| *last);
+    let null = Batch::default().digest();
+    let slot = |number| {
+        let sequence = Sequence(number);
+        (sequence, chosen.get(&sequence).map_or(null, |(_, digest)| *digest))
+    };
+    (min.0 + 1..=max.0).map(slot).collect()
+}
+
+impl ViewChange {
+    /// Checks the structure of the VIEW-CHANGE: a stable checkpoint with its proof, and above it certificates from
+    /// earlier views of the same members, within the window and in ascending order.
+    pub fn check(&self, members: &Generation, window: u64) -> Result<(), &'static str> {
+        let quorum = &members.quorum;
+        require(quorum.contains(self.replica), "a VIEW-CHANGE is not from a member")?;
+        require(self.view.number() > 0, "there is no view change to the first view")?;
+        require(self.view.0 < NUMBERS_END, "its view is too high")?;
+        require(
+            self.prepared.len() as u64 <= window,
+            "a VIEW-CHANGE has more certificates than the window allows",
+        )?;
+        members.check_stable(&self.stable)?;
+        let mut before = self.stable.sequence();
+        let end = before.0 + window;
+        for prepared in &self.prepared {
+            require(
+                prepared.sequence() > before,
+                "a VIEW-CHANGE's certificates are not in ascending order above its checkpoint",
+            )?;
+            require(prepared.sequence().0 <= end, "a VIEW-CHANGE's certificate is above the window")?;
+            require(prepared.view() < self.view, "a VIEW-CHANGE's certificate is not from an earlier view")?;
+            require(
+                prepared.view().generation() == self.view.generation(),
+                "a VIEW-CHANGE's certificate is from earlier members",
+            )?;
+            prepared.check(quorum)?;
+            before = prepared.sequence();
+        }
+        Ok(())
+    }
+
+    /// Whether all signatures in its proofs are valid.
+    pub fn verify_proofs(&self, members: &Generation) -> bool {
+        members.verify_stable(&self.stable)
+            && self.prepared.iter().all(|prepared: &Prepared| prepared.verify(&members.verifier))
+    }
+}
+
+impl NewView {
+    /// Checks the structure of the NEW-VIEW: it must come from the primary of its view, and contain VIEW-CHANGEs for
+    /// that view from Q different replicas, and the O that follows from them.
+    pub fn check(&self, members: &Generation, window: u64) -> Result<(), &'static str> {
+        let quorum = &members.quorum;
+        require(self.view.number() > 0, "there is no view change to the first view")?;
+        require(self.view.0 < NUMBERS_END, "its view is too high")?;
+        require(self.replica == quorum.primary(self.view), "a NEW-VIEW is not from the primary of its view")?;
+        require(self.view_changes.len() == quorum.quorum(), "a NEW-VIEW does not have Q VIEW-CHANGEs")?;
+        require(self.pre_prepares.len() as u64 <= window, "a NEW-VIEW's O is longer than the window")?;
+        let replicas = self.view_changes.iter().map(|view_change| view_change.body.replica);
+        require(are_distinct_members(quorum, replicas), "a NEW-VIEW's V is not from different members")?;
+        for Signed { body, .. } in &self.view_changes {
+            require(body.view == self.view, "a NEW-VIEW's V is for another view")?;
+            body.check(members, window)?;
+        }
+        self.check_pre_prepares(members)
+    }
+
+    /// Checks that O is exactly what follows from V.
+    pub(crate) fn check_pre_prepares(&self, members: &Generation) -> Result<(), &'static str> {
+        const WRONG: &str = "a NEW-VIEW's O does not follow from its V";
+        let plan = Plan::of(&self.view_changes);
+        require(plan.pre_prepares.len() == self.pre_prepares.len(), WRONG)?;
+        for (Signed { body, .. }, (sequence, digest)) in self.pre_prepares.iter().zip(plan.pre_prepares) {
+            require((body.sequence, body.digest) == (sequence, digest), WRONG)?;
+            require(body.view == self.view, "a NEW-VIEW's O is for another view")?;
+            check_pre_prepare(&members.quorum, body)?;
+        }
+        Ok(())
+    }
+
+    /// Whether all signatures in it are valid, not counting that of the NEW-VIEW itself.
+    pub fn verify_proofs(&self, members: &Generation) -> bool {
+        let verifier = &members.verifier;
+        self.pre_prepares.iter().all(|pre_prepare| verifier.verify_once(pre_prepare))
+            && self.view_changes.iter().all(|view_change| verifier.verify_once(view_change))
+            && self.view_changes.iter().all(|view_change| view_change.body.verify_proofs(members))
+    }
+}
+
+/// Checks a NEW-VIEW completely, for callers that did not get it from a [`Checker`](crate::Checker).
+pub fn validate(new_view: &Signed<NewView>, members: &Generation, window: u64) -> Result<(), &'static str> {
+    new_view.body.check(members, window)?;
+    let signed = members.verifier.verify(new_view) && new_view.body.verify_proofs(members);
+    require(signed, "a NEW-VIEW has an invalid signature")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,155 @@
+//! Replicas and clients that sign messages for tests.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use consensusctl_core::{
+    Change, Configuration, Digest, Index, Keys, NodeId, PublicKey, Scheme, Seat, SecretKey, WallTime,
+};
+
+use crate::message::Succession;
+use crate::proof::digest_of;
+use crate::*;
+
+/// The cluster that the test keys sign for.
+pub(crate) const CLUSTER: u64 = 7;
+/// The only client with a key.
+pub(crate) const CLIENT: u64 = 1001;
+
+/// The keys of n replicas and a client, with a scheme that is cheap to compute.
+pub(crate) struct Signers {
+    pub(crate) quorum: Quorum,
+    pub(crate) public: BTreeMap<NodeId, PublicKey>,
+}
+
+impl Signers {
+    pub(crate) fn new(n: u64) -> Self {
+        let members: Vec<NodeId> = (1..=n).map(NodeId).collect();
+        let ids = members.iter().copied().chain([NodeId(CLIENT)]);
+        Self { quorum: Quorum::new(&members), public: ids.map(|id| (id, secret(id.0).public())).collect() }
+    }
+
+    pub(crate) fn keys(&self, id: u64) -> Keys {
+        Keys::new(secret(id), self.public.clone())
+    }
+
+    pub(crate) fn signer(&self, id: u64) -> Signer {
+        Signer::new(NodeId(id), CLUSTER, &self.keys(id))
+    }
+
+    pub(crate) fn verifier(&self) -> Verifier {
+        Verifier::new(CLUSTER, Keys::public_only(self.public.clone()))
+    }
+
+    /// The founding members.
+    pub(crate) fn generations(&self) -> Generations {
+        let founding = Configuration::without_addresses(self.quorum.members().iter().copied());
+        Generations::new(CLUSTER, founding, Keys::public_only(self.public.clone()))
+    }
+
+    /// A request from the client with these counters.
+    pub(crate) fn request(&self, counters: impl IntoIterator<Item = u64>) -> Signed<Request> {
+        let commands = counters.into_iter().map(|counter| (counter, Bytes::from_static(b"put"))).collect();
+        let body = Request { client: NodeId(CLIENT), incarnation: 1, time: WallTime(1), commands };
+        self.signer(CLIENT).sign(body)
+    }
+
+    pub(crate) fn pre_prepare(&self, view: View, sequence: Sequence, digest: Digest) -> Signed<PrePrepare> {
+        let replica = self.quorum.primary(view);
+        self.signer(replica.0).sign(PrePrepare { view, sequence, digest, replica })
+    }
+
+    pub(crate) fn prepare(
+        &self,
+        replica: u64,
+        view: View,
+        sequence: Sequence,
+        digest: Digest,
+    ) -> Signed<Prepare> {
+        self.signer(replica).sign(Prepare { view, sequence, digest, replica: NodeId(replica) })
+    }
+
+    /// A certificate with PREPAREs from the first Q - 1 backups.
+    pub(crate) fn prepared(&self, view: View, sequence: Sequence, digest: Digest) -> Prepared {
+        let pre_prepare = self.pre_prepare(view, sequence, digest);
+        let backups = self.quorum.members().iter().filter(|member| **member != pre_prepare.body.replica);
+        let prepares: Vec<_> = backups.map(|backup| self.prepare(backup.0, view, sequence, digest)).collect();
+        Prepared::of(&self.quorum, pre_prepare, &prepares).unwrap()
+    }
+
+    pub(crate) fn checkpoint(&self, replica: u64, sequence: Sequence, digest: Digest) -> Signed<Checkpoint> {
+        self.signer(replica).sign(Checkpoint {
+            sequence,
+            digest,
+            configuration: Digest::default(),
+            replica: NodeId(replica),
+        })
+    }
+
+    /// A proof with CHECKPOINTs from the first Q replicas.
+    pub(crate) fn stable(&self, sequence: Sequence, digest: Digest) -> Stable {
+        let members = self.quorum.members().iter();
+        let checkpoints: Vec<_> = members.map(|member| self.checkpoint(member.0, sequence, digest)).collect();
+        Stable::of(&self.quorum, &checkpoints).unwrap()
+    }
+
+    /// The members `next` take over after this slot, as the members `by` prove.
+    pub(crate) fn succession<const N: usize>(
+        &self,
+        by: [u64; N],
+        next: &[u64],
+        sequence: Sequence,
+    ) -> Succession {
+        self.succession_of(&Configuration::default(), by, next, sequence)
+    }
+
+    /// The same, but it names the configuration before it.
+    pub(crate) fn succession_of<const N: usize>(
+        &self,
+        previous: &Configuration,
+        by: [u64; N],
+        next: &[u64],
+        sequence: Sequence,
+    ) -> Succession {
+        let seat = |id: u64| {
+            let key = self.public.get(&NodeId(id)).copied();
+            (NodeId(id), Seat { address: format!("host:{id}"), votes: true, key })
+        };
+        let change = Change::new(Index::ZERO, next.iter().copied().map(seat).collect());
+        let configuration = previous.after(&change, Index(sequence.0));
+        let checkpoint = |id| Checkpoint {
+            sequence,
+            digest: Digest([1; 32]),
+            configuration: digest_of(&configuration),
+            replica: NodeId(id),
+        };
+        let checkpoints = by.map(|id| self.signer(id).sign(checkpoint(id))).to_vec();
+        Succession { configuration, stable: Stable { checkpoints } }
+    }
+
+    pub(crate) fn view_change(
+        &self,
+        replica: u64,
+        view: View,
+        stable: Stable,
+        prepared: Vec<Prepared>,
+    ) -> Signed<ViewChange> {
+        self.signer(replica).sign(ViewChange { view, stable, prepared, replica: NodeId(replica) })
+    }
+
+    /// The NEW-VIEW that an honest primary makes from these VIEW-CHANGEs.
+    pub(crate) fn new_view(&self, view: View, view_changes: Vec<Signed<ViewChange>>) -> Signed<NewView> {
+        let plan = Plan::of(&view_changes);
+        let again =
+            plan.pre_prepares.iter().map(|(sequence, digest)| self.pre_prepare(view, *sequence, *digest));
+        let replica = self.quorum.primary(view);
+        let pre_prepares = again.collect();
+        self.signer(replica.0).sign(NewView { view, view_changes, pre_prepares, replica })
+    }
+}
+
+fn secret(id: u64) -> SecretKey {
+    let mut seed = [0; 32];
+    seed[..8].copy_from_slice(&id.to_le_bytes());
+    SecretKey::from_seed(Scheme::Tag, seed)
+}

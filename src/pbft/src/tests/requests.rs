@@ -1,0 +1,188 @@
+//! Requests of honest and faulty clients (TOCS §4.2).
+
+use bytes::Bytes;
+use consensusctl_core::{NodeId, Outcome, RequestId, WallTime};
+
+use super::cluster::Cluster;
+use crate::testing::CLIENT;
+use crate::{Message, Reply, Request, View};
+
+#[test]
+fn a_repeated_request_gets_the_same_answer_and_is_not_executed_again() {
+    let mut cluster = Cluster::new(4);
+    cluster.put(1, "a");
+    cluster.put(2, "b");
+    cluster.replies.clear();
+    let first = cluster.sign(1, "a");
+    cluster.send_to_all(&first);
+    cluster.settle();
+    assert_eq!(cluster.answered(1), 4, "every replica still has the answer");
+    assert_eq!(cluster.applied(1), 2, "it did not use a slot");
+    cluster.assert_equal(&["a", "b"]);
+}
+
+#[test]
+fn a_request_that_is_repeated_after_a_view_change_is_not_executed_again() {
+    let mut cluster = Cluster::new(4);
+    let request = cluster.sign(1, "a");
+    cluster.send_to_all(&request);
+    cluster.deliver_kinds(&["PrePrepare", "Prepare"]);
+    cluster.crash(1);
+    cluster.send_to_all(&request);
+    cluster.wait_until("the execution of the request", |cluster| {
+        (2..=4).all(|id| cluster.executed(id).len() == 1)
+    });
+    cluster.send_to_all(&request);
+    cluster.advance(2000);
+    cluster.assert_equal(&["a"]);
+    assert_eq!(cluster.answered(1), 3);
+}
+
+#[test]
+fn a_backup_forwards_requests_to_the_primary() {
+    let mut cluster = Cluster::new(4);
+    let request = cluster.sign(1, "a");
+    cluster.send(3, &request);
+    cluster.settle();
+    cluster.assert_equal(&["a"]);
+}
+
+#[test]
+fn two_requests_with_the_same_id_do_no_harm() {
+    let mut cluster = Cluster::new(4);
+    let (one, other) = (cluster.sign(1, "a"), cluster.sign(1, "b"));
+    // Each replica receives one of them.
+    for (to, request) in [(1, &one), (2, &other), (3, &one), (4, &other)] {
+        cluster.send(to, request);
+    }
+    cluster.settle();
+    cluster.advance(3000);
+    assert!((1..=4).all(|id| cluster.executed(id).len() == 1), "one of them is executed");
+    assert!((1..=4).all(|id| cluster.view(id) == 0), "and no replica waits for the other");
+    assert!((1..=4).all(|id| cluster.detail(id, "waiting_requests") == 0));
+}
+
+#[test]
+fn if_requests_overlap_each_id_is_executed_once() {
+    let mut cluster = Cluster::new(4);
+    let request = |cluster: &Cluster, counters: &[u64], word: &str| {
+        let command = |counter: &u64| (*counter, Bytes::from(format!("{word}{counter}")));
+        let commands = counters.iter().map(command).collect();
+        let body = Request { client: NodeId(CLIENT), incarnation: 1, time: WallTime(0), commands };
+        cluster.signers.signer(CLIENT).sign(body)
+    };
+    let first = request(&cluster, &[1, 2], "a");
+    let second = request(&cluster, &[2, 3, u64::MAX], "b");
+    cluster.send_to_all(&first);
+    cluster.send_to_all(&second);
+    cluster.settle();
+    cluster.advance(3000);
+    let count = cluster.executed(1).len();
+    assert_eq!(count, 4, "{:?}", cluster.executed(1));
+    assert!((1..=4).all(|id| cluster.executed(id) == cluster.executed(1)));
+    assert!((1..=4).all(|id| cluster.detail(id, "waiting_requests") == 0));
+}
+
+#[test]
+fn a_flooding_client_is_limited_but_others_are_not() {
+    let mut cluster = Cluster::with_options(4, |options| options.max_client_requests = 3);
+    cluster.isolate(1);
+    for counter in 1..=20 {
+        let request = cluster.sign(counter, "flood");
+        cluster.send(1, &request);
+    }
+    assert!(cluster.node(1).traced("of this client"));
+    let waiting = cluster.detail(1, "waiting_requests");
+    assert!(waiting <= 3 + 4, "{waiting} wait, including those in flight");
+    cluster.heal();
+    let request = cluster.propose(1, "other");
+    cluster.settle();
+    assert!(cluster.node(1).answers.iter().any(|(id, _)| *id == request));
+}
+
+#[test]
+fn a_primary_that_ignores_one_client_is_replaced_even_if_it_serves_others() {
+    let mut cluster = Cluster::new(4);
+    let censored = cluster.sign(1, "censored");
+    let mut others = 0;
+    for _ in 0..100 {
+        // The client sends its request to the backups, and the primary ignores the forwarded requests.
+        (2..=4).for_each(|id| cluster.send(id, &censored));
+        let is_censored =
+            |message: &Message| matches!(message, Message::Request(request) if *request == censored);
+        cluster.lose(|envelope| envelope.to == 1 && is_censored(&envelope.message));
+        if cluster.view(2) == 0 {
+            cluster.propose(2, "served");
+            others += 1;
+        }
+        cluster.advance(50);
+        if cluster.executed(2).contains(&"censored".to_owned()) {
+            assert!(others > 5, "others were served in the meantime");
+            assert!(cluster.view(2) > 0);
+            return;
+        }
+    }
+    panic!("the client is ignored forever: {:?}", cluster.status(2));
+}
+
+#[test]
+fn a_disputed_reply_is_compared_with_the_stores_answer() {
+    let mut cluster = Cluster::new(4);
+    cluster.put(1, "a");
+    let id = RequestId { origin: NodeId(CLIENT), incarnation: 1, counter: 1 };
+    let right = Outcome::Answered(cluster.replies[&id][&3].clone());
+    let mut dispute = |to, counter, result| {
+        let (view, client, replica) = (View::ZERO, NodeId(CLIENT), NodeId(4));
+        let body = Reply {
+            view,
+            client,
+            incarnation: 1,
+            results: vec![(counter, result)],
+            replica,
+            history: consensusctl_core::Digest::default(),
+        };
+        let reply = cluster.signers.signer(4).sign(body);
+        cluster.inject(CLIENT, to, Message::Disputed(reply));
+        cluster.settle();
+        let suspicions = cluster.status(to).suspicions;
+        suspicions.iter().map(|suspicion| (suspicion.id, suspicion.what.to_string())).collect::<Vec<_>>()
+    };
+    let lie = Outcome::Answered(Bytes::from_static(b"lie"));
+    assert_eq!(dispute(2, 1, right), [], "a correct reply is not suspicious, even if a client disputes it");
+    assert_eq!(dispute(2, 1, Outcome::Forgotten), [], "nor is a forgotten result");
+    assert_eq!(dispute(2, 9, lie.clone()), [], "nor is a result that this replica does not have");
+    assert_eq!(dispute(4, 1, lie.clone()), [], "a replica does not suspect itself");
+    assert_eq!(dispute(2, 1, lie), [(4, "wrong replies".into())]);
+}
+
+#[test]
+fn a_reply_contains_the_last_installed_view() {
+    let mut cluster = Cluster::new(4);
+    cluster.put(1, "a");
+    cluster.lose_kind("NewView");
+    cluster.crash(1);
+    let request = cluster.sign(2, "b");
+    cluster.send_to_all(&request);
+    cluster.wait_until("the view change", |cluster| !cluster.is_active(3));
+    let again = cluster.sign(1, "a");
+    let kept = cluster.reply_view(3, &again);
+    assert_eq!(kept, Some(0), "replica 3 has not entered another view yet");
+}
+
+/// If one of four replicas is silent and another one is ahead, the remaining two must be able to leave a primary that
+/// withholds messages from them. Otherwise no request would ever be served.
+#[test]
+fn a_replica_that_is_behind_still_judges_the_primary() {
+    let mut cluster =
+        Cluster::with_options(4, |options| (options.checkpoint_interval, options.window) = (64, 128));
+    for kind in ["PrePrepare", "Prepare", "Commit"] {
+        cluster.block_kind(kind, 4);
+    }
+    for counter in 1..=20 {
+        let request = cluster.sign(counter, "word");
+        cluster.send_to_all(&request);
+        cluster.settle();
+    }
+    assert_eq!((cluster.applied(1), cluster.applied(4)), (20, 0));
+    cluster.wait_until("replica 4 to leave the view", |cluster| !cluster.is_active(4));
+}

@@ -1,0 +1,301 @@
+//! How replicas that were away catch up (TOCS §4.6, §5.2).
+
+use std::cell::Cell;
+
+use super::cluster::{Cluster, PIECES};
+use crate::Message;
+use crate::message::{FetchMembers, Sequence};
+use crate::testing::Signers;
+
+fn fill(cluster: &mut Cluster, counters: std::ops::RangeInclusive<u64>) {
+    for counter in counters {
+        cluster.put(counter, "x");
+    }
+}
+
+/// Replica 4 was away, and the others no longer have the messages that it missed.
+fn left_behind() -> Cluster {
+    let mut cluster = Cluster::new(4);
+    cluster.isolate(4);
+    fill(&mut cluster, 1..=14);
+    cluster.heal();
+    cluster
+}
+
+#[test]
+fn a_replica_that_is_a_little_behind_needs_only_messages() {
+    let mut cluster = Cluster::new(4);
+    cluster.isolate(4);
+    fill(&mut cluster, 1..=3);
+    cluster.heal();
+    cluster.wait_executed(&["x"; 3]);
+    assert!(!cluster.node(4).traced("fetches a state"));
+}
+
+#[test]
+fn a_replica_that_is_one_slot_behind_a_checkpoint_needs_no_state() {
+    let mut cluster = Cluster::new(4);
+    fill(&mut cluster, 1..=3);
+    let request = cluster.sign(4, "x");
+    cluster.send(1, &request);
+    // The checkpoint becomes stable at replica 4 before the COMMITs arrive.
+    while cluster.deliver_if(|envelope| envelope.to != 4 || !matches!(envelope.message, Message::Commit(_))) {
+    }
+    assert_eq!((cluster.detail(4, "low_water_mark"), cluster.applied(4)), (4, 3));
+    cluster.settle();
+    assert_eq!(cluster.applied(4), 4);
+    assert!(!cluster.node(4).traced("fetches a state"));
+}
+
+#[test]
+fn a_replica_that_missed_the_last_votes_before_a_checkpoint_needs_no_state() {
+    let mut cluster = Cluster::new(4);
+    fill(&mut cluster, 1..=3);
+    let request = cluster.sign(4, "x");
+    cluster.send(1, &request);
+    while cluster.deliver_if(|envelope| envelope.to != 4 || !matches!(envelope.message, Message::Commit(_))) {
+    }
+    cluster.lose(|envelope| envelope.to == 4);
+    cluster.wait_executed(&["x"; 4]);
+    assert!(!cluster.node(4).traced("fetches a state"), "the others still have them");
+}
+
+#[test]
+fn a_replica_that_is_far_behind_fetches_the_state() {
+    let mut cluster = left_behind();
+    cluster.wait_executed(&["x"; 14]);
+    assert!(cluster.node(4).traced("installed a state"));
+    fill(&mut cluster, 15..=16);
+    cluster.wait_executed(&["x"; 16]);
+    assert_eq!(cluster.detail(4, "low_water_mark"), 16);
+    cluster.restart(4);
+    cluster.wait_executed(&["x"; 16]);
+}
+
+#[test]
+fn a_state_arrives_even_if_all_replicas_are_slow() {
+    let mut cluster = left_behind();
+    cluster.hold("State");
+    cluster.advance_with_late_messages(30_000, 1_300);
+    assert!(cluster.node(4).traced("installed a state"));
+}
+
+#[test]
+fn after_a_transfer_a_replica_gives_the_same_answers_as_the_others() {
+    let mut cluster = left_behind();
+    cluster.wait_executed(&["x"; 14]);
+    cluster.replies.clear();
+    for counter in 1..=14 {
+        let request = cluster.sign(counter, "x");
+        cluster.send_to_all(&request);
+        cluster.settle();
+        assert_eq!(cluster.answered(counter), 4, "the same answer from all replicas");
+    }
+}
+
+#[test]
+fn only_a_limited_number_of_queries_is_answered() {
+    use crate::{Batch, FetchBatch, FetchState};
+    let mut cluster = Cluster::new(4);
+    let request = cluster.sign(1, "x");
+    let digest = Batch(vec![request.clone()]).digest();
+    fill(&mut cluster, 1..=1);
+    for _ in 0..1000 {
+        let fetch = FetchBatch { sequence: super::cluster::sequence(1), digest };
+        cluster.inject(2, 1, Message::FetchBatch(fetch));
+    }
+    let answers = cluster.network.iter().filter(|envelope| matches!(envelope.message, Message::Batch { .. }));
+    assert_eq!(answers.count(), 128);
+    for _ in 0..1000 {
+        let fetch = FetchState { sequence: super::cluster::sequence(4), number: 0 };
+        cluster.inject(2, 1, Message::FetchState(fetch));
+    }
+    let answers = cluster.network.iter().filter(|envelope| matches!(envelope.message, Message::State(_)));
+    assert_eq!(answers.count(), 4, "one would be enough to ask another replica");
+}
+
+#[test]
+fn a_source_that_sends_wrong_pieces_is_replaced() {
+    for liar in 1..=3 {
+        let mut cluster = left_behind();
+        cluster.node_mut(liar).lies = true;
+        cluster.wait_executed(&["x"; 14]);
+    }
+}
+
+#[test]
+fn a_source_that_becomes_silent_is_replaced() {
+    for silent in 1..=3 {
+        let mut cluster = left_behind();
+        cluster.wait_until("the transfer", |cluster| cluster.node(4).traced("fetches a state"));
+        cluster.block(silent, 4);
+        cluster.wait_executed(&["x"; 14]);
+    }
+}
+
+#[test]
+fn pieces_are_accepted_out_of_order() {
+    let mut cluster = left_behind();
+    cluster.hold("State");
+    for _ in 0..500 {
+        if cluster.applied(4) >= 14 {
+            break;
+        }
+        cluster.advance(5);
+        cluster.deliver_held();
+    }
+    cluster.wait_executed(&["x"; 14]);
+    let fetched =
+        cluster.node(4).trace.iter().filter(|event| format!("{event:?}").contains("fetches a state"));
+    assert_eq!(fetched.count(), 1, "{PIECES} pieces from one source");
+}
+
+#[test]
+fn if_the_others_have_dropped_the_state_a_newer_one_is_fetched() {
+    let mut cluster = left_behind();
+    cluster.lose_kind("State");
+    cluster.advance(500);
+    fill(&mut cluster, 15..=40);
+    cluster.heal();
+    cluster.wait_executed(&["x"; 40]);
+}
+
+/// Under load, many checkpoints become stable before a large state has arrived.
+#[test]
+fn a_transfer_that_takes_longer_than_a_checkpoint_interval_succeeds_under_load() {
+    let mut cluster = left_behind();
+    cluster.hold("State");
+    cluster.wait_until("the transfer", |cluster| cluster.node(4).traced("fetches a state"));
+    for first in (15..=54).step_by(8) {
+        fill(&mut cluster, first..=first + 7);
+        cluster.advance(100);
+        cluster.deliver_one_held();
+        cluster.settle();
+    }
+    cluster.stop_holding();
+    cluster.wait_executed(&["x"; 54]);
+    let is_transfer =
+        |event: &String| event.contains("fetches a state") || event.contains("installed a state");
+    let events = cluster.node(4).trace.iter().map(|event| format!("{event:?}"));
+    let transfers: Vec<_> = events.filter(is_transfer).collect();
+    assert_eq!(transfers.len(), 2, "one state was fetched, and then only messages: {transfers:?}");
+}
+
+/// A replica that claims to fetch a state forever must not make the others keep everything.
+#[test]
+fn the_others_keep_a_limited_number_of_slots_for_a_transfer() {
+    let mut cluster = left_behind();
+    cluster.hold("State");
+    cluster.wait_until("the transfer", |cluster| cluster.node(4).traced("fetches a state"));
+    cluster.deliver_one_held(); // The others keep this state, and the replica continues to fetch it.
+    let value = "x".repeat(3 << 19);
+    let mut most = 0;
+    for counter in 15..=90 {
+        cluster.put(counter, &value);
+        cluster.advance(20);
+        most = most.max(cluster.slots(1));
+    }
+    assert!((40..60).contains(&most), "{most} slots: 64 MiB, and those that are always kept");
+}
+
+#[test]
+fn a_state_that_all_have_dropped_does_not_cause_endless_messages() {
+    let mut cluster = left_behind();
+    cluster.lose_kind("State");
+    cluster.wait_until("the transfer", |cluster| cluster.node(4).traced("fetches a state"));
+    (1..=3).for_each(|id| cluster.node_mut(id).forgets = true);
+    cluster.heal();
+    let before = cluster.delivered;
+    cluster.advance(1000);
+    assert!(cluster.delivered - before < 2000, "{} messages in a second", cluster.delivered - before);
+    (1..=3).for_each(|id| cluster.node_mut(id).forgets = false);
+    fill(&mut cluster, 15..=24);
+    cluster.wait_executed(&["x"; 24]);
+}
+
+#[test]
+fn missing_messages_that_arrive_during_a_transfer_end_it() {
+    let mut cluster = Cluster::new(4);
+    fill(&mut cluster, 1..=3);
+    let request = cluster.sign(4, "x");
+    cluster.send(1, &request);
+    cluster.block_kind("Commit", 4);
+    cluster.hold("State");
+    cluster.settle();
+    cluster.wait_until("the transfer", |cluster| cluster.node(4).traced("fetches a state"));
+    // The COMMITs arrive, and its own checkpoint is saved, before the first piece arrives.
+    cluster.unblock_kind("Commit");
+    cluster.wait_until("replica 4 to execute the slot", |cluster| cluster.applied(4) == 4);
+    cluster.deliver_held();
+    cluster.advance(500);
+    cluster.wait_executed(&["x"; 4]);
+    assert!(cluster.status(4).why.is_empty(), "{:?}", cluster.status(4).why);
+}
+
+#[test]
+fn a_transfer_survives_a_crash() {
+    for millis in [0, 100, 250, 300, 400] {
+        let mut cluster = left_behind();
+        cluster.advance(millis);
+        cluster.restart(4);
+        cluster.wait_executed(&["x"; 14]);
+    }
+}
+
+#[test]
+fn a_replica_that_returns_after_a_view_change_learns_the_view_and_the_state() {
+    let mut cluster = Cluster::new(4);
+    cluster.crash(4);
+    fill(&mut cluster, 1..=9);
+    cluster.isolate(1);
+    let request = cluster.sign(10, "y");
+    cluster.send_to_all(&request);
+    cluster.advance(3000);
+    cluster.restart(4);
+    cluster.send_to_all(&request);
+    cluster.wait_until("replica 4 to catch up", |cluster| {
+        (2..=4).all(|id| cluster.executed(id).len() == 10 && cluster.is_active(id))
+    });
+    cluster.heal();
+    cluster.wait_until("the old primary to catch up", |cluster| {
+        cluster.executed(1).len() == 10 && cluster.is_active(1)
+    });
+}
+
+#[test]
+fn a_replica_that_lacks_a_committed_batch_that_all_have_dropped_fetches_the_state() {
+    let mut cluster = Cluster::new(4);
+    // Replica 4 receives all votes, but no batches.
+    for kind in ["PrePrepare", "Batch", "Stable", "Checkpoint"] {
+        cluster.block_kind(kind, 4);
+    }
+    fill(&mut cluster, 1..=8);
+    cluster.unblock_kind("Checkpoint");
+    fill(&mut cluster, 9..=14);
+    assert_eq!((cluster.applied(4), cluster.applied(1)), (0, 14));
+    cluster.heal();
+    cluster.wait_executed(&["x"; 14]);
+}
+
+/// With a part of the changes, it might know only members that are gone, and have nobody to ask for the rest.
+#[test]
+fn whoever_lacks_many_changes_of_the_members_is_sent_all_of_them_at_once() {
+    const CHANGES: u64 = 300;
+    let mut cluster = Cluster::new(4);
+    let signers = Signers::new(4);
+    let change = |number| signers.succession([1, 2, 3], &[1, 2, 3, 4], Sequence(number));
+    for number in 1..=CHANGES {
+        cluster.inject(2, 1, Message::Successors(vec![change(number)]));
+        cluster.sync(1);
+    }
+    cluster.lose(|_| true);
+    cluster.inject(2, 1, Message::FetchMembers(FetchMembers { after: Sequence::ZERO }));
+    let sent = Cell::new(0);
+    cluster.lose(|envelope| {
+        if let Message::Members(changes) = &envelope.message {
+            sent.set(changes.len());
+        }
+        true
+    });
+    assert_eq!(sent.get() as u64, CHANGES);
+}

@@ -1,0 +1,104 @@
+//! The built-in protocols.
+
+use consensusctl_client::{Client, EquivocatingClient};
+use consensusctl_core::Protocol as _;
+use consensusctl_pbft as pbft;
+use consensusctl_pbft::Pbft;
+use consensusctl_raft::Raft;
+use consensusctl_server::registry;
+use consensusctl_server::registry::{Entry, Profile, Vocabulary, entry};
+use consensusctl_sim::Simulator;
+
+/// Raft.
+pub static RAFT: Entry = entry::<Raft>(Profile {
+    tolerates: "a minority of the nodes may crash",
+    nodes_per_fault: 2,
+    default_nodes: 5,
+    default_port: 5001,
+    words: Vocabulary {
+        leader: "leader",
+        follower: "follower",
+        candidate: "candidate",
+        epoch: Raft::EPOCH,
+        index: Raft::INDEX,
+        details: &[],
+    },
+    connect: None,
+    connect_equivocating: None,
+});
+
+/// PBFT.
+pub static PBFT: Entry = entry::<Pbft>(Profile {
+    tolerates: "fewer than a third of the nodes may lie or crash",
+    nodes_per_fault: 3,
+    default_nodes: 4,
+    default_port: 6001,
+    words: Vocabulary {
+        leader: "primary",
+        follower: "backup",
+        candidate: "changing view",
+        epoch: Pbft::EPOCH,
+        index: Pbft::INDEX,
+        details: &[
+            ("low_water_mark", "low mark"),
+            ("high_water_mark", "high mark"),
+            ("stable_checkpoint", "stable"),
+            ("waiting_requests", "waiting"),
+        ],
+    },
+    connect: Some(Client::connect_as::<pbft::Client>),
+    connect_equivocating: Some(Client::connect_as::<EquivocatingClient<pbft::Client>>),
+});
+
+/// Both protocols with their simulators, as the command line takes them. Raft is the default.
+pub static BUILT_IN: [(&Entry, Option<Simulator>); 2] =
+    [(&RAFT, Some(Simulator::of::<Raft>())), (&PBFT, Some(Simulator::of::<Pbft>()))];
+
+/// [Registers](registry::register) the built-in protocols, for programs and tests that do not run the command line.
+pub fn register() {
+    registry::register([&RAFT, &PBFT]);
+}
+
+/// Registers the built-in protocols, and returns Raft.
+pub fn raft() -> &'static Entry {
+    register();
+    &RAFT
+}
+
+/// Registers the built-in protocols, and returns PBFT.
+pub fn pbft() -> &'static Entry {
+    register();
+    &PBFT
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_quorums_share_an_honest_node_and_faults_leave_a_quorum() {
+        let table =
+            |entry: &Entry| (1..=7).map(|n| (entry.max_faults(n), entry.quorum(n))).collect::<Vec<_>>();
+        assert_eq!(table(&RAFT), [(0, 1), (0, 2), (1, 2), (1, 3), (2, 3), (2, 4), (3, 4)]);
+        assert_eq!(table(&PBFT), [(0, 1), (0, 2), (0, 2), (1, 3), (1, 4), (1, 4), (2, 5)]);
+    }
+
+    #[test]
+    fn the_tolerance_of_a_cluster_is_a_sentence() {
+        assert_eq!(PBFT.tolerance(5), "a cluster of 5 nodes tolerates 1 fault");
+        assert_eq!(
+            PBFT.tolerance(3),
+            "a cluster of 3 nodes tolerates no faults; it takes 4 nodes to tolerate one"
+        );
+        assert_eq!(RAFT.tolerance(5), "a cluster of 5 nodes tolerates 2 faults");
+    }
+
+    #[test]
+    fn roles_are_translated_to_the_protocols_terms() {
+        let words = PBFT.words;
+        assert_eq!(
+            [words.role("leader"), words.role("candidate"), words.role("other")],
+            ["primary", "changing view", "other"]
+        );
+    }
+}

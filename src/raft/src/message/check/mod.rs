@@ -1,0 +1,106 @@
+//! The checks that a message must pass before it reaches the server.
+
+use consensusctl_core::{Index, Message as _, Refused};
+
+use super::{AppendEntries, AppendOutcome, Body, InstallOutcome, Message};
+use crate::options::Options;
+
+/// Checks messages: a pure function of the limits. The links let only servers of this cluster in, and any of them may be a
+/// member by now.
+#[derive(Clone, Debug)]
+pub struct Checker {
+    max_entries: usize,
+    max_proposals: usize,
+}
+
+/// The limits for entries, proposals and ids in one message are never below this, because other nodes may have larger
+/// settings than this one.
+const MIN_PROPOSAL_LIMIT: usize = 4096;
+
+impl Checker {
+    pub(crate) fn new(options: &Options) -> Self {
+        Self {
+            max_entries: options.max_append_entries.max(MIN_PROPOSAL_LIMIT),
+            max_proposals: options.max_pending_requests.max(MIN_PROPOSAL_LIMIT),
+        }
+    }
+
+    pub(crate) fn check(&self, message: &Message) -> Result<(), Refused> {
+        self.check_body(message).map_err(|why| Refused { kind: message.kind(), why })
+    }
+
+    fn check_body(&self, message: &Message) -> Result<(), &'static str> {
+        let term = message.term;
+        match &message.body {
+            Body::RequestVote(request) => {
+                require(request.last_term <= term, "its last entry is from a later term")
+            }
+            Body::AppendEntries(append) => {
+                require(append.entries.len() <= self.max_entries, "too many entries")?;
+                require(append.prev_term <= term, "the previous entry is from a later term")?;
+                check_entries(append, message)
+            }
+            Body::AppendEntriesResponse(response) => match response.outcome {
+                AppendOutcome::Conflict { prev_index, index, .. } => {
+                    require(index <= prev_index, "its hint is after the conflict")
+                }
+                _ => Ok(()),
+            },
+            Body::InstallSnapshot(piece) => {
+                require(piece.number < piece.meta.pieces, "there is no such piece")?;
+                require(piece.meta.epoch <= term, "the snapshot is from a later term")?;
+                require(piece.meta.index > Index::ZERO, "the snapshot has index 0")?;
+                require(
+                    piece.meta.configuration.index <= piece.meta.index,
+                    "the snapshot's members are from later",
+                )
+            }
+            Body::InstallSnapshotResponse(response) => {
+                require(response.outcome != InstallOutcome::Next(u32::MAX), "there is no such piece")
+            }
+            Body::Forward(forward) => {
+                require(forward.proposals.len() <= self.max_proposals, "too many proposals")
+            }
+            Body::ForwardRejected(rejected) => {
+                require(rejected.ids.len() <= self.max_proposals, "too many ids")
+            }
+            Body::RequestVoteResponse(_)
+            | Body::Removed(_)
+            | Body::TimeoutNow
+            | Body::ReadIndex(_)
+            | Body::ReadIndexResponse(_)
+            | Body::Recovery(_)
+            | Body::TermOver(_) => Ok(()),
+            Body::RecoveryResponse(response) => {
+                require(response.last_term <= term, "its last entry is from a later term")?;
+                require(
+                    response.configuration.index <= response.last_index,
+                    "its members are from after its last entry",
+                )
+            }
+        }
+    }
+}
+
+/// Checks that the entries have consecutive indices and non-decreasing terms, and that the commit index is not beyond
+/// them.
+fn check_entries(append: &AppendEntries, message: &Message) -> Result<(), &'static str> {
+    let (mut index, mut term) = (append.prev_index, append.prev_term);
+    for entry in &append.entries {
+        require(Some(entry.index.0) == index.0.checked_add(1), "its entries are not consecutive")?;
+        require(entry.term >= term, "the terms of its entries decrease")?;
+        let is_placed = entry.configuration().is_none_or(|configuration| configuration.index == entry.index);
+        require(is_placed, "a configuration has another index than its entry")?;
+        (index, term) = (entry.index, entry.term);
+    }
+    require(term <= message.term, "an entry is from a later term")?;
+    require(index.0 < u64::MAX, "its indices overflow")?;
+    require(append.commit <= index, "its commit index is beyond its entries")
+}
+
+fn require(condition: bool, why: &'static str) -> Result<(), &'static str> {
+    if condition { Ok(()) } else { Err(why) }
+}
+
+#[cfg(test)]
+mod tests;

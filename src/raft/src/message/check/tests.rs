@@ -1,0 +1,70 @@
+//! Messages that are refused before they reach the server.
+
+use consensusctl_core::{Configuration, Digest, Epoch, NodeId, SnapshotMeta};
+
+use super::*;
+use crate::{CrashVector, Entry, InstallSnapshot, Payload, RequestVote};
+
+fn verdict(body: Body) -> Result<(), &'static str> {
+    let checker = Checker { max_entries: 2, max_proposals: 2 };
+    checker
+        .check(&Message { term: Epoch(5), runs: CrashVector::default(), body })
+        .map_err(|refused| refused.why)
+}
+
+fn append(entries: &[(u64, u64)], commit: u64) -> Body {
+    let entry = |(index, term): &(u64, u64)| Entry {
+        index: Index(*index),
+        term: Epoch(*term),
+        payload: Payload::Noop,
+    };
+    Body::AppendEntries(AppendEntries {
+        prev_index: Index(3),
+        prev_term: Epoch(2),
+        commit: Index(commit),
+        round: 0,
+        reply: true,
+        entries: entries.iter().map(entry).collect(),
+    })
+}
+
+#[test]
+fn appends() {
+    assert_eq!(verdict(append(&[(4, 2), (5, 5)], 5)), Ok(()));
+    assert_eq!(verdict(append(&[(5, 2)], 0)), Err("its entries are not consecutive"));
+    assert_eq!(verdict(append(&[(4, 1)], 0)), Err("the terms of its entries decrease"));
+    assert_eq!(verdict(append(&[(4, 6)], 0)), Err("an entry is from a later term"));
+    assert_eq!(verdict(append(&[(4, 2), (5, 2), (6, 2)], 0)), Err("too many entries"));
+    assert_eq!(verdict(append(&[(4, 2)], 5)), Err("its commit index is beyond its entries"));
+}
+
+#[test]
+fn pieces_and_votes() {
+    let members = |index| {
+        let mut members = Configuration::without_addresses([1, 2, 3].map(NodeId));
+        members.index = Index(index);
+        members
+    };
+    let meta = |index, epoch, configuration: Configuration| SnapshotMeta {
+        index: Index(index),
+        epoch: Epoch(epoch),
+        configuration,
+        digest: Digest::default(),
+        pieces: 2,
+    };
+    let piece =
+        |meta, number| Body::InstallSnapshot(InstallSnapshot { meta, number, data: bytes::Bytes::new() });
+    assert_eq!(verdict(piece(meta(7, 5, members(0)), 1)), Ok(()));
+    assert_eq!(verdict(piece(meta(7, 5, members(0)), 2)), Err("there is no such piece"));
+    assert_eq!(verdict(piece(meta(7, 6, members(0)), 1)), Err("the snapshot is from a later term"));
+    assert_eq!(verdict(piece(meta(0, 0, members(0)), 1)), Err("the snapshot has index 0"));
+    assert_eq!(verdict(piece(meta(7, 5, members(8)), 1)), Err("the snapshot's members are from later"));
+    let request = |last_term| RequestVote {
+        pre_vote: true,
+        transfer: false,
+        last_index: Index(9),
+        last_term: Epoch(last_term),
+    };
+    assert_eq!(verdict(Body::RequestVote(request(5))), Ok(()));
+    assert_eq!(verdict(Body::RequestVote(request(6))), Err("its last entry is from a later term"));
+}

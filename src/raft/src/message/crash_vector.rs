@@ -1,0 +1,76 @@
+//! [`CrashVector`]: the newest run of each server that one has heard of.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+use consensusctl_core::{Decode, DecodeError, Encode, NodeId, Reader};
+
+/// The newest run of each server that one has heard of, its own included. Empty unless a server of the cluster has
+/// [strict protection](crate::RollbackProtection::Strict).
+///
+/// Source: Michael, Ports, Sharma and Szekeres, "Recovering Shared Objects Without Stable Storage", DISC 2017.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CrashVector(Option<Arc<BTreeMap<NodeId, u64>>>);
+
+impl CrashVector {
+    /// Whether no run is known.
+    pub const fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// The newest known run of a server: its incarnation, or zero if none is known.
+    pub fn run_of(&self, id: NodeId) -> u64 {
+        self.0.as_ref().and_then(|runs| runs.get(&id)).copied().unwrap_or_default()
+    }
+
+    /// The runs, in ascending order of the servers' ids.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (NodeId, u64)> {
+        let runs: Vec<_> = self.0.iter().flat_map(|runs| runs.iter()).map(|(id, run)| (*id, *run)).collect();
+        runs.into_iter()
+    }
+
+    /// Notes a run. Returns whether it is newer than those known before.
+    pub(crate) fn note(&mut self, id: NodeId, run: u64) -> bool {
+        let is_newer = run > self.run_of(id);
+        if is_newer {
+            Arc::make_mut(self.0.get_or_insert_default()).insert(id, run);
+        }
+        is_newer
+    }
+}
+
+impl FromIterator<(NodeId, u64)> for CrashVector {
+    fn from_iter<I: IntoIterator<Item = (NodeId, u64)>>(runs: I) -> Self {
+        let runs: BTreeMap<_, _> = runs.into_iter().collect();
+        Self((!runs.is_empty()).then(|| Arc::new(runs)))
+    }
+}
+
+impl Encode for CrashVector {
+    fn encode(&self, buf: &mut BytesMut) {
+        let runs = self.iter();
+        buf.put_u32_le(runs.len() as u32);
+        for (id, run) in runs {
+            id.encode(buf);
+            buf.put_u64_le(run);
+        }
+    }
+}
+
+impl Decode for CrashVector {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let mut runs = BTreeMap::new();
+        for _ in 0..reader.u32()? {
+            let (id, run) = (NodeId::decode(reader)?, reader.u64()?);
+            if runs.last_key_value().is_some_and(|(last, _)| *last >= id) {
+                return Err(DecodeError::Invalid {
+                    what: "the order of servers in a crash vector",
+                    value: id.0,
+                });
+            }
+            runs.insert(id, run);
+        }
+        Ok(runs.into_iter().collect())
+    }
+}

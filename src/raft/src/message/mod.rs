@@ -1,0 +1,339 @@
+//! The messages between Raft servers: the RPCs of the dissertation as one-way messages, and messages that forward
+//! clients' requests to the leader.
+
+pub(crate) mod check;
+pub(crate) mod crash_vector;
+mod proto;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consensusctl_core::{
+    Configuration, DataId, Index, Outline, Proposal, RejectReason, RequestId, Scope, SnapshotMeta,
+};
+use crash_vector::CrashVector;
+
+use crate::storage::record::{Entry, HEADER_BYTES, Term, proposal_size};
+
+/// A message. It always carries its sender's current term, so that the highest term spreads. Even a pre-vote does not
+/// carry the term that the sender wants to campaign in.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Message {
+    /// The sender's current term.
+    pub term: Term,
+    /// The runs that the sender has heard of. Only messages that count towards a quorum, or ask for that, have it.
+    pub runs: CrashVector,
+    /// The content.
+    pub body: Body,
+}
+
+/// The content of a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Body {
+    /// A candidate asks for a vote, or a pre-candidate asks whether it would get one.
+    RequestVote(RequestVote),
+    /// The response to [`RequestVote`].
+    RequestVoteResponse(RequestVoteResponse),
+    /// The response to [`RequestVote`] from a server that is no longer a member: the index of the configuration without
+    /// it.
+    Removed(Index),
+    /// The leader replicates entries, sends its commit index, and shows that it is alive.
+    AppendEntries(AppendEntries),
+    /// The response to [`AppendEntries`].
+    AppendEntriesResponse(AppendEntriesResponse),
+    /// The leader sends a piece of its snapshot.
+    InstallSnapshot(InstallSnapshot),
+    /// The response to [`InstallSnapshot`].
+    InstallSnapshotResponse(InstallSnapshotResponse),
+    /// The leader asks the receiver to start an election immediately (Diss. §3.10).
+    TimeoutNow,
+    /// A follower forwards its clients' proposals to the leader.
+    Forward(Forward),
+    /// The leader refused some of the forwarded proposals.
+    ForwardRejected(ForwardRejected),
+    /// A follower asks for a read point (Diss. §6.4).
+    ReadIndex(Attempt),
+    /// The response to [`ReadIndex`](Self::ReadIndex).
+    ReadIndexResponse(ReadIndexResponse),
+    /// The response to a request from an earlier term (§5.1): the message's own term is the current one. It repeats
+    /// nothing from the request, because it may arrive late, when the sender of the request leads again in a later
+    /// term.
+    TermOver(Rpc),
+    /// A server that has restarted in this run asks what the receiver knows (see `rollback`).
+    Recovery(u64),
+    /// The response to [`Recovery`](Self::Recovery).
+    RecoveryResponse(RecoveryResponse),
+}
+
+impl Body {
+    /// Whether quorums are formed from such messages, or from the answers to them in a later run.
+    pub(crate) const fn counts(&self) -> bool {
+        matches!(
+            self,
+            Self::RequestVote(_)
+                | Self::RequestVoteResponse(_)
+                | Self::AppendEntriesResponse(_)
+                | Self::InstallSnapshotResponse(_)
+                | Self::RecoveryResponse(_)
+        )
+    }
+}
+
+/// The RPCs that are answered even if their term is over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rpc {
+    /// [`RequestVote`], including pre-votes.
+    RequestVote,
+    /// [`AppendEntries`].
+    AppendEntries,
+    /// [`InstallSnapshot`].
+    InstallSnapshot,
+}
+
+/// Asks for a vote (§5.2, §5.4.1; pre-vote: Diss. §9.6).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RequestVote {
+    /// Whether this only asks if a vote in the next term would be granted.
+    pub pre_vote: bool,
+    /// Whether the old leader requested this election. If so, recent contact with it is no reason to refuse.
+    pub transfer: bool,
+    /// The index of the candidate's last entry.
+    pub last_index: Index,
+    /// That entry's term.
+    pub last_term: Term,
+}
+
+/// The response to [`RequestVote`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RequestVoteResponse {
+    /// As in the request.
+    pub pre_vote: bool,
+    /// Whether the vote is granted.
+    pub granted: bool,
+}
+
+/// Replicates entries (§5.3).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppendEntries {
+    /// The index of the entry before the first of `entries`.
+    pub prev_index: Index,
+    /// That entry's term.
+    pub prev_term: Term,
+    /// The leader's commit index, limited to the last index that `prev_index` and the entries prove to match.
+    pub commit: Index,
+    /// The leader's newest round of read confirmation at the time of sending; grows within a term.
+    pub round: u64,
+    /// Whether the leader wants a response. It does not for a mere notice of a higher commit index.
+    pub reply: bool,
+    /// The entries, with consecutive indices from `prev_index + 1`.
+    pub entries: Vec<Entry>,
+}
+
+/// The response to [`AppendEntries`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppendEntriesResponse {
+    /// As in the request: it proves that the sender still followed this leader during that round.
+    pub round: u64,
+    /// The sender's data directory, which holds what it acknowledges.
+    pub data: DataId,
+    /// The result.
+    pub outcome: AppendOutcome,
+}
+
+/// The result of an [`AppendEntries`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AppendOutcome {
+    /// The log matches the leader's and is durable up to this index.
+    Matched(Index),
+    /// There is no entry at `prev_index` with `prev_term`.
+    Conflict {
+        /// As in the request.
+        prev_index: Index,
+        /// The last index up to `prev_index` that could match, because its term is not above `prev_term`.
+        index: Index,
+        /// The term at that index.
+        term: Term,
+    },
+    /// The disk is full, so no entries are accepted for now.
+    Full,
+}
+
+/// A piece of a snapshot (§7, Diss. §5).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InstallSnapshot {
+    /// The snapshot that it belongs to.
+    pub meta: SnapshotMeta,
+    /// The number of the piece, starting at 0.
+    pub number: u32,
+    /// Its content.
+    pub data: Bytes,
+}
+
+/// The response to [`InstallSnapshot`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InstallSnapshotResponse {
+    /// The index of the snapshot.
+    pub index: Index,
+    /// The result.
+    pub outcome: InstallOutcome,
+}
+
+/// The result of an [`InstallSnapshot`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InstallOutcome {
+    /// All pieces below this one are stored.
+    Next(u32),
+    /// Everything up to the snapshot's index is durable, through the snapshot or otherwise.
+    Done,
+    /// The snapshot could not be stored or did not match its digest: start again.
+    Failed,
+}
+
+/// Proposals on their way to the leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Forward {
+    /// Grows with every forward of the sender. A leader accepts only increasing attempts, and only in its own term. So
+    /// it accepts a repeated message at most once, and its refusal is final.
+    pub attempt: Attempt,
+    /// The proposals.
+    pub proposals: Vec<Proposal>,
+}
+
+/// Proposals from a [`Forward`] that the leader refused, and will not accept from that message later.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForwardRejected {
+    /// The refused proposals.
+    pub ids: Vec<RequestId>,
+    /// The reason.
+    pub reason: RejectReason,
+}
+
+/// Identifies one attempt of a server to get something from the leader, even across restarts, so that a late answer to
+/// an earlier attempt is not mistaken for an answer to this one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Attempt {
+    /// Identifies the run of the server.
+    pub incarnation: u64,
+    /// The number of the attempt in that run.
+    pub counter: u64,
+}
+
+/// The response to [`Body::ReadIndex`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadIndexResponse {
+    /// As in the request.
+    pub attempt: Attempt,
+    /// The read point.
+    pub index: Index,
+}
+
+/// What a server knows, for one that may have forgotten something.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveryResponse {
+    /// As in the request.
+    pub run: u64,
+    /// The index of the last entry.
+    pub last_index: Index,
+    /// That entry's term.
+    pub last_term: Term,
+    /// The newest configuration in the log.
+    pub configuration: Arc<Configuration>,
+    /// Whether the sender knows that it is committed.
+    pub is_committed: bool,
+}
+
+impl consensusctl_core::Message for Message {
+    const KINDS: &'static [&'static str] = &[
+        "PreVote",
+        "RequestVote",
+        "PreVoteResponse",
+        "RequestVoteResponse",
+        "AppendEntries",
+        "AppendEntriesResponse",
+        "InstallSnapshot",
+        "InstallSnapshotResponse",
+        "TimeoutNow",
+        "Forward",
+        "ForwardRejected",
+        "ReadIndex",
+        "ReadIndexResponse",
+        "Recovery",
+        "RecoveryResponse",
+    ];
+
+    fn kind(&self) -> &'static str {
+        match &self.body {
+            Body::RequestVote(request) if request.pre_vote => "PreVote",
+            Body::RequestVote(_) => "RequestVote",
+            Body::RequestVoteResponse(response) if response.pre_vote => "PreVoteResponse",
+            Body::RequestVoteResponse(_) | Body::Removed(_) | Body::TermOver(Rpc::RequestVote) => {
+                "RequestVoteResponse"
+            }
+            Body::AppendEntries(_) => "AppendEntries",
+            Body::AppendEntriesResponse(_) | Body::TermOver(Rpc::AppendEntries) => "AppendEntriesResponse",
+            Body::InstallSnapshot(_) => "InstallSnapshot",
+            Body::InstallSnapshotResponse(_) | Body::TermOver(Rpc::InstallSnapshot) => {
+                "InstallSnapshotResponse"
+            }
+            Body::TimeoutNow => "TimeoutNow",
+            Body::Forward(_) => "Forward",
+            Body::ForwardRejected(_) => "ForwardRejected",
+            Body::ReadIndex(_) => "ReadIndex",
+            Body::ReadIndexResponse(_) => "ReadIndexResponse",
+            Body::Recovery(_) => "Recovery",
+            Body::RecoveryResponse(_) => "RecoveryResponse",
+        }
+    }
+
+    fn size(&self) -> usize {
+        HEADER_BYTES
+            + match &self.body {
+                Body::AppendEntries(append) => append.entries.iter().map(Entry::size).sum(),
+                Body::InstallSnapshot(piece) => piece.data.len() + piece.meta.configuration.size(),
+                Body::Forward(forward) => forward.proposals.iter().map(proposal_size).sum(),
+                Body::ForwardRejected(rejected) => rejected.ids.len() * size_of::<RequestId>(),
+                Body::RecoveryResponse(response) => response.configuration.size(),
+                _ => 0,
+            }
+    }
+
+    fn outline(&self) -> Outline {
+        let outline = match &self.body {
+            Body::RequestVote(request) => Outline::new("last entry").number(request.last_index.0),
+            Body::RequestVoteResponse(response) => {
+                Outline::new(if response.granted { "granted" } else { "refused" })
+            }
+            Body::Removed(index) => Outline::new("not a member since").number(index.0),
+            Body::AppendEntries(append) => match (append.entries.first(), append.entries.last()) {
+                (Some(first), Some(last)) => Outline::new("commit")
+                    .number(append.commit.0)
+                    .about(Scope::Slots(first.index.0, last.index.0)),
+                _ => Outline::new("no entries, commit").number(append.commit.0),
+            },
+            Body::AppendEntriesResponse(response) => match response.outcome {
+                AppendOutcome::Matched(index) => Outline::new("stored").about(Scope::UpTo(index.0)),
+                AppendOutcome::Conflict { prev_index, .. } => {
+                    Outline::new("conflict at").number(prev_index.0)
+                }
+                AppendOutcome::Full => Outline::new("the disk is full"),
+            },
+            Body::InstallSnapshot(piece) => {
+                Outline::new("piece").number(piece.number.into()).about(Scope::UpTo(piece.meta.index.0))
+            }
+            Body::InstallSnapshotResponse(response) => match response.outcome {
+                InstallOutcome::Next(piece) => Outline::new("needs piece").number(piece.into()),
+                InstallOutcome::Done => Outline::new("stored").about(Scope::UpTo(response.index.0)),
+                InstallOutcome::Failed => Outline::new("could not be stored"),
+            },
+            Body::TimeoutNow => Outline::new("start an election now"),
+            Body::Forward(forward) => Outline::new("commands:").number(forward.proposals.len() as u64),
+            Body::ForwardRejected(_) => Outline::new("the leader refuses commands"),
+            Body::ReadIndex(_) => Outline::new("asks for a read point"),
+            Body::ReadIndexResponse(response) => Outline::new("read point").number(response.index.0),
+            Body::TermOver(_) => Outline::new("the request's term is over"),
+            Body::Recovery(_) => Outline::new("asks what it may have forgotten"),
+            Body::RecoveryResponse(response) => Outline::new("last entry").number(response.last_index.0),
+        };
+        outline.of(self.term.0)
+    }
+}

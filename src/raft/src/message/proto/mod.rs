@@ -1,0 +1,119 @@
+//! The encoding of Raft's messages, as defined in `protos/raft.proto`.
+//!
+//! Proto types are not used outside this module. [`pack`] converts the core's messages to proto types, and [`unpack`]
+//! converts them back without loss. Whether the *content* of a message is valid is checked later, by
+//! [`crate::Checker`].
+
+mod pack;
+mod pb;
+mod unpack;
+
+#[cfg(test)]
+mod tests;
+
+use bytes::{Buf, BufMut};
+use consensusctl_core::transport::{Lane, Malformed, Wire};
+use prost::Message as _;
+
+use super::{Body, Message, Rpc};
+use crate::protocol::Raft;
+
+const REQUEST_VOTE: usize = 0;
+const APPEND_ENTRIES: usize = 1;
+const INSTALL_SNAPSHOT: usize = 2;
+const TIMEOUT_NOW: usize = 3;
+const FORWARD: usize = 4;
+const READ_INDEX: usize = 5;
+const RECOVERY: usize = 6;
+
+impl Wire for Raft {
+    const SERVICE: &'static str = "consensusctl.raft.v1.RaftService";
+    const LANES: &'static [&'static str] = &[
+        "RequestVote",
+        "AppendEntries",
+        "InstallSnapshot",
+        "TimeoutNow",
+        "Forward",
+        "ReadIndex",
+        "Recovery",
+    ];
+
+    fn lane(message: &Message) -> Lane {
+        match &message.body {
+            Body::RequestVote(_) => Lane::Request(REQUEST_VOTE),
+            Body::RequestVoteResponse(_) | Body::Removed(_) | Body::TermOver(Rpc::RequestVote) => {
+                Lane::Response(REQUEST_VOTE)
+            }
+            Body::AppendEntries(_) => Lane::Request(APPEND_ENTRIES),
+            Body::AppendEntriesResponse(_) | Body::TermOver(Rpc::AppendEntries) => {
+                Lane::Response(APPEND_ENTRIES)
+            }
+            Body::InstallSnapshot(_) => Lane::Request(INSTALL_SNAPSHOT),
+            Body::InstallSnapshotResponse(_) | Body::TermOver(Rpc::InstallSnapshot) => {
+                Lane::Response(INSTALL_SNAPSHOT)
+            }
+            Body::TimeoutNow => Lane::Request(TIMEOUT_NOW),
+            Body::Forward(_) => Lane::Request(FORWARD),
+            Body::ForwardRejected(_) => Lane::Response(FORWARD),
+            Body::ReadIndex(_) => Lane::Request(READ_INDEX),
+            Body::ReadIndexResponse(_) => Lane::Response(READ_INDEX),
+            Body::Recovery(_) => Lane::Request(RECOVERY),
+            Body::RecoveryResponse(_) => Lane::Response(RECOVERY),
+        }
+    }
+
+    fn encode(message: Message, buf: &mut impl BufMut) {
+        let (term, runs) = (message.term.0, pack::runs(&message.runs));
+        let encoded = match message.body {
+            Body::RequestVote(body) => pack::request_vote(term, &body, runs).encode(buf),
+            Body::RequestVoteResponse(body) => pack::request_vote_response(term, &body, runs).encode(buf),
+            Body::Removed(index) => pack::removed(term, index).encode(buf),
+            Body::AppendEntries(body) => pack::append_entries(term, &body).encode(buf),
+            Body::AppendEntriesResponse(body) => pack::append_entries_response(term, &body, runs).encode(buf),
+            Body::InstallSnapshot(body) => pack::install_snapshot(term, body).encode(buf),
+            Body::InstallSnapshotResponse(body) => {
+                pack::install_snapshot_response(term, &body, runs).encode(buf)
+            }
+            Body::TimeoutNow => pb::TimeoutNowRequest { term }.encode(buf),
+            Body::Forward(body) => pack::forward(term, body).encode(buf),
+            Body::ForwardRejected(body) => pack::forward_rejected(term, &body).encode(buf),
+            Body::ReadIndex(attempt) => pack::read_index(term, attempt).encode(buf),
+            Body::ReadIndexResponse(body) => pack::read_index_response(term, body).encode(buf),
+            Body::Recovery(run) => pb::RecoveryRequest { term, run }.encode(buf),
+            Body::RecoveryResponse(body) => pack::recovery_response(term, &body, runs).encode(buf),
+            Body::TermOver(Rpc::RequestVote) => pack::vote_term_over(term).encode(buf),
+            Body::TermOver(Rpc::AppendEntries) => pack::append_term_over(term).encode(buf),
+            Body::TermOver(Rpc::InstallSnapshot) => pack::install_term_over(term).encode(buf),
+        };
+        encoded.expect("the buffer grows as needed");
+    }
+
+    fn decode(lane: Lane, buf: impl Buf) -> Result<Message, Malformed> {
+        match lane {
+            Lane::Request(REQUEST_VOTE) => Ok(unpack::request_vote(&pb::RequestVoteRequest::decode(buf)?)),
+            Lane::Response(REQUEST_VOTE) => {
+                Ok(unpack::request_vote_response(&pb::RequestVoteResponse::decode(buf)?))
+            }
+            Lane::Request(APPEND_ENTRIES) => unpack::append_entries(pb::AppendEntriesRequest::decode(buf)?),
+            Lane::Response(APPEND_ENTRIES) => {
+                unpack::append_entries_response(&pb::AppendEntriesResponse::decode(buf)?)
+            }
+            Lane::Request(INSTALL_SNAPSHOT) => {
+                unpack::install_snapshot(pb::InstallSnapshotRequest::decode(buf)?)
+            }
+            Lane::Response(INSTALL_SNAPSHOT) => {
+                unpack::install_snapshot_response(&pb::InstallSnapshotResponse::decode(buf)?)
+            }
+            Lane::Request(TIMEOUT_NOW) => Ok(unpack::timeout_now(pb::TimeoutNowRequest::decode(buf)?)),
+            Lane::Request(FORWARD) => unpack::forward(pb::ForwardRequest::decode(buf)?),
+            Lane::Response(FORWARD) => unpack::forward_rejected(&pb::ForwardResponse::decode(buf)?),
+            Lane::Request(READ_INDEX) => unpack::read_index(&pb::ReadIndexRequest::decode(buf)?),
+            Lane::Response(READ_INDEX) => unpack::read_index_response(&pb::ReadIndexResponse::decode(buf)?),
+            Lane::Request(RECOVERY) => Ok(unpack::recovery(pb::RecoveryRequest::decode(buf)?)),
+            Lane::Response(RECOVERY) => unpack::recovery_response(pb::RecoveryResponse::decode(buf)?),
+            Lane::Request(_) | Lane::Response(_) => {
+                Err(Malformed::Value { field: "rpc", why: "carries no messages in this direction" })
+            }
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Converts the core's messages to those of the proto file.
+
+use bytes::{Bytes, BytesMut};
+use consensusctl_core::{ChangeError, Encode, Index, Proposal, RejectReason, RequestId};
+
+use super::pb;
+use super::pb::append_entries_response::{Conflict, Outcome as PbAppendOutcome, Refusal};
+use super::pb::install_snapshot_response::{End, Outcome as PbInstallOutcome};
+use crate::CrashVector;
+use crate::message::{
+    AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Forward, ForwardRejected, InstallOutcome,
+    InstallSnapshot, InstallSnapshotResponse, ReadIndexResponse, RecoveryResponse, RequestVote,
+    RequestVoteResponse,
+};
+use crate::storage::record::Entry;
+
+pub(super) fn runs(runs: &CrashVector) -> Vec<pb::Run> {
+    runs.iter().map(|(server, incarnation)| pb::Run { server: server.0, incarnation }).collect()
+}
+
+pub(super) fn request_vote(term: u64, body: &RequestVote, runs: Vec<pb::Run>) -> pb::RequestVoteRequest {
+    pb::RequestVoteRequest {
+        term,
+        last_log_index: body.last_index.0,
+        last_log_term: body.last_term.0,
+        pre_vote: body.pre_vote,
+        leadership_transfer: body.transfer,
+        runs,
+    }
+}
+
+pub(super) fn request_vote_response(
+    term: u64,
+    body: &RequestVoteResponse,
+    runs: Vec<pb::Run>,
+) -> pb::RequestVoteResponse {
+    pb::RequestVoteResponse {
+        term,
+        vote_granted: body.granted,
+        pre_vote: body.pre_vote,
+        runs,
+        ..Default::default()
+    }
+}
+
+pub(super) fn removed(term: u64, index: Index) -> pb::RequestVoteResponse {
+    pb::RequestVoteResponse { term, removed_at: index.0, ..Default::default() }
+}
+
+pub(super) fn vote_term_over(term: u64) -> pb::RequestVoteResponse {
+    pb::RequestVoteResponse { term, term_over: true, ..Default::default() }
+}
+
+pub(super) fn append_entries(term: u64, body: &AppendEntries) -> pb::AppendEntriesRequest {
+    pb::AppendEntriesRequest {
+        term,
+        prev_log_index: body.prev_index.0,
+        prev_log_term: body.prev_term.0,
+        leader_commit: body.commit.0,
+        round: body.round,
+        entries: entries(&body.entries),
+        no_reply: !body.reply,
+    }
+}
+
+/// The entries in their on-disk encoding. They are slices of one buffer, because one allocation per entry would be
+/// measurably slower.
+fn entries(entries: &[Entry]) -> Vec<Bytes> {
+    let mut buf = BytesMut::with_capacity(entries.iter().map(Entry::size).sum());
+    let encode = |entry: &Entry| {
+        entry.encode(&mut buf);
+        buf.split().freeze()
+    };
+    entries.iter().map(encode).collect()
+}
+
+pub(super) fn append_entries_response(
+    term: u64,
+    body: &AppendEntriesResponse,
+    runs: Vec<pb::Run>,
+) -> pb::AppendEntriesResponse {
+    let outcome = match body.outcome {
+        AppendOutcome::Matched(index) => PbAppendOutcome::MatchIndex(index.0),
+        AppendOutcome::Conflict { prev_index, index, term } => {
+            PbAppendOutcome::Conflict(Conflict { prev_log_index: prev_index.0, index: index.0, term: term.0 })
+        }
+        AppendOutcome::Full => PbAppendOutcome::Refusal(Refusal::Full.into()),
+    };
+    pb::AppendEntriesResponse { term, round: body.round, outcome: Some(outcome), data_id: body.data.0, runs }
+}
+
+pub(super) fn append_term_over(term: u64) -> pb::AppendEntriesResponse {
+    let outcome = PbAppendOutcome::Refusal(Refusal::TermOver.into());
+    pb::AppendEntriesResponse { term, outcome: Some(outcome), ..Default::default() }
+}
+
+pub(super) fn install_snapshot(term: u64, body: InstallSnapshot) -> pb::InstallSnapshotRequest {
+    let InstallSnapshot { meta, number, data } = body;
+    pb::InstallSnapshotRequest {
+        term,
+        last_included_index: meta.index.0,
+        last_included_term: meta.epoch.0,
+        configuration: meta.configuration.to_bytes(),
+        digest: Bytes::copy_from_slice(&meta.digest.0),
+        pieces: meta.pieces,
+        number,
+        data,
+    }
+}
+
+pub(super) fn install_snapshot_response(
+    term: u64,
+    body: &InstallSnapshotResponse,
+    runs: Vec<pb::Run>,
+) -> pb::InstallSnapshotResponse {
+    let outcome = match body.outcome {
+        InstallOutcome::Next(number) => PbInstallOutcome::Next(number),
+        InstallOutcome::Done => PbInstallOutcome::End(End::Done.into()),
+        InstallOutcome::Failed => PbInstallOutcome::End(End::Failed.into()),
+    };
+    pb::InstallSnapshotResponse { term, last_included_index: body.index.0, outcome: Some(outcome), runs }
+}
+
+pub(super) fn install_term_over(term: u64) -> pb::InstallSnapshotResponse {
+    let outcome = PbInstallOutcome::End(End::TermOver.into());
+    pb::InstallSnapshotResponse { term, outcome: Some(outcome), ..Default::default() }
+}
+
+pub(super) fn forward(term: u64, body: Forward) -> pb::ForwardRequest {
+    let proposals = body.proposals.into_iter().map(proposal).collect();
+    pb::ForwardRequest { term, attempt: Some(attempt(body.attempt)), proposals }
+}
+
+fn proposal(proposal: Proposal) -> pb::Proposal {
+    pb::Proposal { id: Some(request_id(&proposal.id)), time_ms: proposal.time.0, command: proposal.command }
+}
+
+fn request_id(id: &RequestId) -> pb::RequestId {
+    pb::RequestId { origin: id.origin.0, incarnation: id.incarnation, counter: id.counter }
+}
+
+fn attempt(attempt: Attempt) -> pb::Attempt {
+    pb::Attempt { incarnation: attempt.incarnation, counter: attempt.counter }
+}
+
+pub(super) fn forward_rejected(term: u64, body: &ForwardRejected) -> pb::ForwardResponse {
+    let reason = match body.reason {
+        RejectReason::NoLeader => pb::RejectReason::NoLeader,
+        RejectReason::TimedOut => pb::RejectReason::TimedOut,
+        RejectReason::TooManyRequests => pb::RejectReason::TooManyRequests,
+        RejectReason::TooLarge => pb::RejectReason::TooLarge,
+        RejectReason::StorageSlow => pb::RejectReason::StorageSlow,
+        RejectReason::StorageFull => pb::RejectReason::StorageFull,
+        RejectReason::Stopping => pb::RejectReason::Stopping,
+        RejectReason::Change(ChangeError::Outdated) => pb::RejectReason::MembersOutdated,
+        RejectReason::Change(ChangeError::InProgress) => pb::RejectReason::MembersInProgress,
+        RejectReason::Change(ChangeError::NoVoters) => pb::RejectReason::MembersNoVoters,
+        RejectReason::Change(ChangeError::NoQuorum) => pb::RejectReason::MembersNoQuorum,
+        RejectReason::Change(ChangeError::NewLeader) => pb::RejectReason::MembersNewLeader,
+        RejectReason::Change(ChangeError::Demotion) => pb::RejectReason::MembersDemotion,
+        RejectReason::Change(ChangeError::RemovedId) => pb::RejectReason::MembersRemovedId,
+    };
+    let rejected = body.ids.iter().map(request_id).collect();
+    pb::ForwardResponse { term, rejected, reason: reason.into() }
+}
+
+pub(super) fn read_index(term: u64, body: Attempt) -> pb::ReadIndexRequest {
+    pb::ReadIndexRequest { term, attempt: Some(attempt(body)) }
+}
+
+pub(super) fn read_index_response(term: u64, body: ReadIndexResponse) -> pb::ReadIndexResponse {
+    pb::ReadIndexResponse { term, attempt: Some(attempt(body.attempt)), read_index: body.index.0 }
+}
+
+pub(super) fn recovery_response(
+    term: u64,
+    body: &RecoveryResponse,
+    runs: Vec<pb::Run>,
+) -> pb::RecoveryResponse {
+    pb::RecoveryResponse {
+        term,
+        run: body.run,
+        last_log_index: body.last_index.0,
+        last_log_term: body.last_term.0,
+        configuration: body.configuration.to_bytes(),
+        runs,
+        committed: body.is_committed,
+    }
+}

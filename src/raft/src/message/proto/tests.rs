@@ -1,0 +1,286 @@
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use consensusctl_core::{
+    Configuration, DataId, Digest, Encode, Epoch, Index, Message as _, NodeId, Proposal, RejectReason,
+    RequestId, SnapshotMeta, WallTime,
+};
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+use crate::message::{
+    AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Forward, ForwardRejected, InstallOutcome,
+    InstallSnapshot, InstallSnapshotResponse, ReadIndexResponse, RecoveryResponse, RequestVote,
+    RequestVoteResponse, Rpc,
+};
+use crate::{CrashVector, Entry, Payload};
+
+fn index() -> impl Strategy<Value = Index> {
+    any::<u64>().prop_map(Index)
+}
+
+fn epoch() -> impl Strategy<Value = Epoch> {
+    any::<u64>().prop_map(Epoch)
+}
+
+fn bytes() -> impl Strategy<Value = Bytes> {
+    vec(any::<u8>(), 0..64).prop_map(Bytes::from)
+}
+
+fn request_id() -> impl Strategy<Value = RequestId> {
+    any::<(u64, u64, u64)>().prop_map(|(origin, incarnation, counter)| RequestId {
+        origin: NodeId(origin),
+        incarnation,
+        counter,
+    })
+}
+
+fn proposal() -> impl Strategy<Value = Proposal> {
+    (request_id(), any::<u64>(), bytes()).prop_map(|(id, time, command)| Proposal {
+        id,
+        time: WallTime(time),
+        command,
+    })
+}
+
+fn configuration(index: Index, members: Vec<u64>) -> Configuration {
+    let members = members.into_iter().map(|id| (NodeId(id), format!("host-{id}:5001")));
+    let mut configuration = Configuration::founding(members);
+    configuration.index = index;
+    configuration
+}
+
+fn members() -> impl Strategy<Value = Payload> {
+    let members = (index(), vec(any::<u64>(), 0..6), proptest::option::of(proposal()));
+    members.prop_map(|(index, members, proposal)| {
+        Payload::Configuration(Arc::new(configuration(index, members)), proposal)
+    })
+}
+
+fn entry() -> impl Strategy<Value = Entry> {
+    let payload = prop_oneof![Just(Payload::Noop), proposal().prop_map(Payload::Command), members()];
+    (index(), epoch(), payload).prop_map(|(index, term, payload)| Entry { index, term, payload })
+}
+
+fn attempt() -> impl Strategy<Value = Attempt> {
+    any::<(u64, u64)>().prop_map(|(incarnation, counter)| Attempt { incarnation, counter })
+}
+
+fn request_vote() -> impl Strategy<Value = Body> {
+    (any::<bool>(), any::<bool>(), index(), epoch()).prop_map(
+        |(pre_vote, transfer, last_index, last_term)| {
+            Body::RequestVote(RequestVote { pre_vote, transfer, last_index, last_term })
+        },
+    )
+}
+
+fn append_entries() -> impl Strategy<Value = Body> {
+    (index(), epoch(), index(), any::<u64>(), any::<bool>(), vec(entry(), 0..5)).prop_map(
+        |(prev_index, prev_term, commit, round, reply, entries)| {
+            Body::AppendEntries(AppendEntries { prev_index, prev_term, commit, round, reply, entries })
+        },
+    )
+}
+
+fn append_outcome() -> impl Strategy<Value = AppendOutcome> {
+    prop_oneof![
+        index().prop_map(AppendOutcome::Matched),
+        (index(), index(), epoch()).prop_map(|(prev_index, index, term)| AppendOutcome::Conflict {
+            prev_index,
+            index,
+            term,
+        }),
+        Just(AppendOutcome::Full),
+    ]
+}
+
+fn meta() -> impl Strategy<Value = SnapshotMeta> {
+    (index(), epoch(), vec(any::<u64>(), 0..6), any::<[u8; 32]>(), any::<u32>()).prop_map(
+        |(index, epoch, members, digest, pieces)| SnapshotMeta {
+            index,
+            epoch,
+            configuration: configuration(index, members),
+            digest: Digest(digest),
+            pieces,
+        },
+    )
+}
+
+fn install_outcome() -> impl Strategy<Value = InstallOutcome> {
+    prop_oneof![
+        any::<u32>().prop_map(InstallOutcome::Next),
+        Just(InstallOutcome::Done),
+        Just(InstallOutcome::Failed),
+    ]
+}
+
+const REASONS: [RejectReason; 7] = [
+    RejectReason::NoLeader,
+    RejectReason::TimedOut,
+    RejectReason::TooManyRequests,
+    RejectReason::TooLarge,
+    RejectReason::StorageSlow,
+    RejectReason::StorageFull,
+    RejectReason::Stopping,
+];
+
+fn body() -> impl Strategy<Value = Body> {
+    prop_oneof![
+        request_vote(),
+        any::<(bool, bool)>().prop_map(|(pre_vote, granted)| Body::RequestVoteResponse(
+            RequestVoteResponse { pre_vote, granted }
+        )),
+        append_entries(),
+        (any::<u64>(), append_outcome()).prop_map(|(round, outcome)| Body::AppendEntriesResponse(
+            AppendEntriesResponse { round, data: DataId(round / 2), outcome }
+        )),
+        (meta(), any::<u32>(), bytes())
+            .prop_map(|(meta, number, data)| Body::InstallSnapshot(InstallSnapshot { meta, number, data })),
+        (index(), install_outcome()).prop_map(|(index, outcome)| Body::InstallSnapshotResponse(
+            InstallSnapshotResponse { index, outcome }
+        )),
+        Just(Body::TimeoutNow),
+        proptest::sample::select(&[Rpc::RequestVote, Rpc::AppendEntries, Rpc::InstallSnapshot][..])
+            .prop_map(Body::TermOver),
+        (attempt(), vec(proposal(), 0..5))
+            .prop_map(|(attempt, proposals)| Body::Forward(Forward { attempt, proposals })),
+        (vec(request_id(), 0..5), proptest::sample::select(&REASONS[..]))
+            .prop_map(|(ids, reason)| Body::ForwardRejected(ForwardRejected { ids, reason })),
+        attempt().prop_map(Body::ReadIndex),
+        any::<u64>().prop_map(Body::Recovery),
+        (any::<u64>(), index(), epoch(), vec(any::<u64>(), 0..6), any::<bool>()).prop_map(
+            |(run, last_index, last_term, members, is_committed)| {
+                let configuration = Arc::new(configuration(last_index, members));
+                Body::RecoveryResponse(RecoveryResponse {
+                    run,
+                    last_index,
+                    last_term,
+                    configuration,
+                    is_committed,
+                })
+            }
+        ),
+        (attempt(), index())
+            .prop_map(|(attempt, index)| Body::ReadIndexResponse(ReadIndexResponse { attempt, index })),
+    ]
+}
+
+fn message() -> impl Strategy<Value = Message> {
+    let runs = proptest::collection::btree_map(any::<u64>(), any::<u64>(), 0..4);
+    (epoch(), runs, body()).prop_map(|(term, runs, body)| {
+        let runs = runs.into_iter().map(|(id, run)| (NodeId(id), run));
+        let runs = if body.counts() { runs.collect() } else { CrashVector::default() };
+        Message { term, runs, body }
+    })
+}
+
+fn of_term(term: u64, body: Body) -> Message {
+    Message { term: Epoch(term), runs: CrashVector::default(), body }
+}
+
+fn lane() -> impl Strategy<Value = Lane> {
+    let number = 0..Raft::LANES.len();
+    prop_oneof![number.clone().prop_map(Lane::Request), number.prop_map(Lane::Response)]
+}
+
+fn encoded(message: Message) -> Bytes {
+    let mut buf = BytesMut::new();
+    Raft::encode(message, &mut buf);
+    buf.freeze()
+}
+
+proptest! {
+    #[test]
+    fn every_message_arrives_as_it_was_sent(message in message()) {
+        prop_assert!(Message::KINDS.contains(&message.kind()), "{} is not among the kinds", message.kind());
+        let lane = Raft::lane(&message);
+        let bytes = encoded(message.clone());
+        prop_assert_eq!(Raft::decode(lane, bytes), Ok(message));
+    }
+
+    #[test]
+    fn arbitrary_bytes_on_any_lane_never_panic(lane in lane(), bytes in vec(any::<u8>(), 0..256)) {
+        let _ = Raft::decode(lane, Bytes::from(bytes));
+    }
+
+    #[test]
+    fn a_damaged_message_never_panics(message in message(), at in any::<prop::sample::Index>(), to in any::<u8>()) {
+        let lane = Raft::lane(&message);
+        let mut bytes = encoded(message).to_vec();
+        if !bytes.is_empty() {
+            let at = at.index(bytes.len());
+            bytes[at] = to;
+        }
+        let _ = Raft::decode(lane, Bytes::from(bytes));
+    }
+}
+
+fn refused(lane: Lane, message: &impl prost::Message) -> String {
+    Raft::decode(lane, Bytes::from(message.encode_to_vec())).unwrap_err().to_string()
+}
+
+#[test]
+fn errors_name_the_missing_or_invalid_field() {
+    let no_outcome = pb::AppendEntriesResponse { term: 1, round: 1, ..Default::default() };
+    assert_eq!(refused(Lane::Response(APPEND_ENTRIES), &no_outcome), "field outcome is missing");
+    let no_attempt = pb::ReadIndexRequest { term: 1, attempt: None };
+    assert_eq!(refused(Lane::Request(READ_INDEX), &no_attempt), "field attempt is missing");
+    let no_reason = pb::ForwardResponse { term: 1, rejected: Vec::new(), reason: 99 };
+    assert_eq!(refused(Lane::Response(FORWARD), &no_reason), "field reason has an unknown value");
+    let short_digest = pb::InstallSnapshotRequest { digest: Bytes::from_static(b"x"), ..Default::default() };
+    assert_eq!(refused(Lane::Request(INSTALL_SNAPSHOT), &short_digest), "field digest must have 32 bytes");
+    let torn_entry =
+        pb::AppendEntriesRequest { entries: vec![Bytes::from_static(b"torn")], ..Default::default() };
+    assert_eq!(
+        refused(Lane::Request(APPEND_ENTRIES), &torn_entry),
+        "field entries: ends after 4 bytes, in the middle of a value"
+    );
+}
+
+#[test]
+fn a_lane_without_responses_refuses_them() {
+    let error = Raft::decode(Lane::Response(TIMEOUT_NOW), Bytes::new()).unwrap_err();
+    assert_eq!(error.to_string(), "field rpc carries no messages in this direction");
+}
+
+/// Disk and network share one encoding: the message contains the log's bytes unchanged, and decoding does not copy
+/// them.
+#[test]
+fn entries_are_sent_in_their_on_disk_encoding_and_not_copied() {
+    let command = Bytes::from_static(b"a command that is long enough to be found");
+    let id = RequestId { origin: NodeId(1), incarnation: 2, counter: 3 };
+    let proposal = Proposal { id, time: WallTime(4), command: command.clone() };
+    let entry = Entry { index: Index(1), term: Epoch(1), payload: Payload::Command(proposal) };
+    let append = AppendEntries {
+        prev_index: Index(0),
+        prev_term: Epoch(0),
+        commit: Index(0),
+        round: 0,
+        reply: true,
+        entries: vec![entry.clone()],
+    };
+    let bytes = encoded(of_term(1, Body::AppendEntries(append)));
+    assert!(bytes.windows(entry.to_bytes().len()).any(|window| window == &*entry.to_bytes()));
+
+    let decoded = Raft::decode(Lane::Request(APPEND_ENTRIES), bytes.clone()).unwrap();
+    let Body::AppendEntries(decoded) = decoded.body else { panic!("another message: {decoded:?}") };
+    let arrived = &decoded.entries[0].proposal().unwrap().command;
+    assert_eq!(arrived, &command);
+    assert!(bytes.as_ptr_range().contains(&arrived.as_ptr()), "the command was copied");
+}
+
+/// A replica serves the service of the proto file.
+#[test]
+fn the_lanes_are_the_rpcs_of_the_proto_file() {
+    let proto = include_str!("../../../../../protos/raft.proto");
+    let rpc = |line: &'static str| line.trim_start().strip_prefix("rpc ")?.split_once('(');
+    let (rpcs, streams): (Vec<_>, Vec<_>) = proto.lines().filter_map(rpc).unzip();
+    assert_eq!(rpcs, Raft::LANES);
+    assert!(
+        streams.iter().all(|types| types.matches("stream ").count() == 2),
+        "all stream in both directions"
+    );
+    let (package, service) = Raft::SERVICE.rsplit_once('.').unwrap();
+    assert!(proto.contains(&format!("package {package};\n\nservice {service} {{")));
+}

@@ -1,0 +1,214 @@
+//! Raft's section of `cluster.toml`.
+
+use std::time::Duration;
+
+use consensusctl_core::InvalidOption;
+use serde::{Deserialize, Serialize};
+
+const KIB: usize = 1024;
+const MIB: usize = 1024 * KIB;
+
+/// Raft's settings. Each limit bounds something that could otherwise grow without end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Options {
+    /// The shortest time without a leader before a follower tries to replace it. Also how long a server refuses its
+    /// vote after it heard from the leader.
+    pub election_timeout_min_ms: u64,
+    /// The longest such time. Each timeout is chosen at random between the two, so that votes rarely split (§5.2).
+    /// The first one after a message from the leader is in the lowest third.
+    pub election_timeout_max_ms: u64,
+    /// The time between two heartbeats of the leader.
+    pub heartbeat_interval_ms: u64,
+    /// How long a candidate waits before it asks again the servers that did not respond.
+    pub vote_retry_ms: u64,
+    /// The maximum number of entries in one `AppendEntries`. Limits how long one message keeps a follower busy.
+    pub max_append_entries: usize,
+    /// The maximum size of the entries in one `AppendEntries` or `Forward`, unless a single one is larger.
+    pub max_append_bytes: usize,
+    /// The maximum number of unanswered `AppendEntries` to one follower. Limits how much a slow follower fills the
+    /// leader's link queues.
+    pub max_inflight_messages: usize,
+    /// The maximum size of the entries in them.
+    pub max_inflight_bytes: usize,
+    /// The maximum size of one command.
+    pub max_request_bytes: usize,
+    /// The maximum number of proposals from this node's clients that wait for an answer. The same limit applies
+    /// separately to reads.
+    pub max_pending_requests: usize,
+    /// The maximum size of the waiting proposals.
+    pub max_pending_bytes: usize,
+    /// The size of new entries after which a snapshot is taken.
+    pub snapshot_log_bytes: usize,
+    /// The size of the entries that are kept below a snapshot, for followers that are slightly behind.
+    pub keep_log_bytes: usize,
+    /// The maximum size of the entries in memory. Above it, a leader refuses proposals until a snapshot allows it to
+    /// remove entries.
+    pub max_log_bytes: usize,
+    /// The maximum number of snapshot pieces in flight to one follower.
+    pub max_inflight_pieces: u32,
+    /// What protects the cluster against a server that restarts with an older copy of its data.
+    pub rollback_protection: RollbackProtection,
+}
+
+/// What protects the cluster against a server that restarts with an older copy of its data directory, and has forgotten its
+/// latest promises.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RollbackProtection {
+    /// Only the server's anchor, if it has one: what is known about the directory outside of it.
+    #[default]
+    Anchor,
+    /// A server that restarts makes no promise until it has heard from so many others that all its promises are known. For
+    /// this, more servers must run than for a quorum.
+    Strict,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            election_timeout_min_ms: 300,
+            election_timeout_max_ms: 600,
+            heartbeat_interval_ms: 50,
+            vote_retry_ms: 100,
+            max_append_entries: 4096,
+            max_append_bytes: MIB,
+            max_inflight_messages: 64,
+            max_inflight_bytes: 16 * MIB,
+            // The store's limit of 1.5 MiB for a request, plus the overhead of its encoding.
+            max_request_bytes: 1536 * KIB + 64 * KIB,
+            max_pending_requests: 65_536,
+            max_pending_bytes: 64 * MIB,
+            snapshot_log_bytes: 16 * MIB,
+            keep_log_bytes: 8 * MIB,
+            max_log_bytes: 128 * MIB,
+            max_inflight_pieces: 4,
+            rollback_protection: RollbackProtection::Anchor,
+        }
+    }
+}
+
+impl Options {
+    /// Checks the settings. The error names the wrong one.
+    pub fn validate(&self) -> Result<(), InvalidOption> {
+        let positive = [
+            ("heartbeat_interval_ms", self.heartbeat_interval_ms),
+            ("vote_retry_ms", self.vote_retry_ms),
+            ("max_append_entries", self.max_append_entries as u64),
+            ("max_append_bytes", self.max_append_bytes as u64),
+            ("max_inflight_messages", self.max_inflight_messages as u64),
+            ("max_inflight_bytes", self.max_inflight_bytes as u64),
+            ("max_request_bytes", self.max_request_bytes as u64),
+            ("max_pending_requests", self.max_pending_requests as u64),
+            ("snapshot_log_bytes", self.snapshot_log_bytes as u64),
+            ("max_inflight_pieces", self.max_inflight_pieces.into()),
+        ];
+        if let Some((name, _)) = positive.iter().find(|(_, value)| *value == 0) {
+            return Err(InvalidOption::new(*name, "must be greater than 0"));
+        }
+        if self.election_timeout_min_ms < 3 * self.heartbeat_interval_ms {
+            return Err(InvalidOption::new(
+                "election_timeout_min_ms",
+                format!(
+                    "({}) must be at least three times heartbeat_interval_ms ({}): one \
+                 or two lost heartbeats must not start an election",
+                    self.election_timeout_min_ms, self.heartbeat_interval_ms
+                ),
+            )
+            .beside("heartbeat_interval_ms"));
+        }
+        if self.election_timeout_max_ms <= self.election_timeout_min_ms {
+            return Err(InvalidOption::new(
+                "election_timeout_max_ms",
+                format!(
+                    "({}) must be greater than election_timeout_min_ms ({}): without a \
+                 random part, votes would keep splitting",
+                    self.election_timeout_max_ms, self.election_timeout_min_ms
+                ),
+            )
+            .beside("election_timeout_min_ms"));
+        }
+        if self.max_pending_bytes < self.max_request_bytes {
+            return Err(InvalidOption::new(
+                "max_pending_bytes",
+                format!(
+                    "({}) must not be less than max_request_bytes ({})",
+                    self.max_pending_bytes, self.max_request_bytes
+                ),
+            )
+            .beside("max_request_bytes"));
+        }
+        let log_bytes = self.snapshot_log_bytes.saturating_add(self.keep_log_bytes);
+        if self.max_log_bytes < log_bytes.saturating_mul(2) {
+            let keeps_more = self.keep_log_bytes > self.snapshot_log_bytes;
+            let other = if keeps_more { "keep_log_bytes" } else { "snapshot_log_bytes" };
+            return Err(InvalidOption::new(
+                "max_log_bytes",
+                format!(
+                    "({}) must be at least twice snapshot_log_bytes and keep_log_bytes together ({}): \
+                 writes continue while a snapshot is taken",
+                    self.max_log_bytes, log_bytes
+                ),
+            )
+            .beside(other));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn election_timeout_min(&self) -> Duration {
+        Duration::from_millis(self.election_timeout_min_ms)
+    }
+
+    pub(crate) fn election_timeout_max(&self) -> Duration {
+        Duration::from_millis(self.election_timeout_max_ms)
+    }
+
+    pub(crate) fn heartbeat_interval(&self) -> Duration {
+        Duration::from_millis(self.heartbeat_interval_ms)
+    }
+
+    pub(crate) fn vote_retry(&self) -> Duration {
+        Duration::from_millis(self.vote_retry_ms)
+    }
+
+    /// How long to wait before an unanswered request is retried: long enough for an election to finish.
+    pub(crate) fn retry_interval(&self) -> Duration {
+        self.election_timeout_max() * 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn defaults_are_valid() {
+        assert_eq!(Options::default().validate(), Ok(()));
+    }
+
+    #[test]
+    fn each_error_names_its_setting() {
+        type Change = fn(&mut Options);
+        let cases: [(&str, Change); 6] = [
+            ("heartbeat_interval_ms", |o| o.heartbeat_interval_ms = 0),
+            ("max_inflight_messages", |o| o.max_inflight_messages = 0),
+            ("election_timeout_min_ms", |o| o.election_timeout_min_ms = 149),
+            ("election_timeout_max_ms", |o| o.election_timeout_max_ms = 300),
+            ("max_pending_bytes", |o| o.max_pending_bytes = 1),
+            ("max_log_bytes", |o| o.max_log_bytes = 24 * MIB),
+        ];
+        for (name, change) in cases {
+            let mut options = Options::default();
+            change(&mut options);
+            let error = options.validate().unwrap_err();
+            assert_eq!(error.name, name, "{error}");
+        }
+    }
+
+    #[test]
+    fn unknown_keys_are_refused() {
+        assert!(serde_json::from_str::<Options>(r#"{"election_timeout_ms": 300}"#).is_err());
+        let some: Options = serde_json::from_str(r#"{"heartbeat_interval_ms": 20}"#).unwrap();
+        assert_eq!((some.heartbeat_interval_ms, some.vote_retry_ms), (20, 100));
+    }
+}

@@ -1,0 +1,347 @@
+//! [`Raft`]: a server together with its role, and the dispatch of inputs to handlers.
+
+use std::sync::Arc;
+
+use consensusctl_core::{
+    Answers, Checked, CommitPoint, Configuration, Index, Input, InvalidOption, Lsn, Message as _, NodeId,
+    Output, Pressure, Protocol, RecoverError, Recovered, Refused, Release, Remains, Role, Salvaged, Setup,
+    Shortage, Status, Time, TrustedCluster,
+};
+
+use crate::message::check::Checker;
+use crate::message::{Body, Message};
+use crate::options::{Options, RollbackProtection};
+use crate::server::election::{Campaign, Campaigning};
+use crate::server::invariants::Before;
+use crate::server::leader::{Leader, Leading, StepDown};
+use crate::server::snapshot::Receiving;
+use crate::server::transfer::BECAUSE_OF_DISK;
+use crate::server::{Server, ignore, ignore_kind};
+use crate::storage::record::{Entry, Record, Term};
+
+/// A Raft server.
+#[derive(Debug)]
+pub struct Raft {
+    pub(crate) server: Server,
+    pub(crate) state: State,
+}
+
+/// The role of a server, with the state that it has only in this role (§5.1).
+#[derive(Debug)]
+pub(crate) enum State {
+    Follower,
+    /// A candidate, or a pre-candidate that first asks whether it could win (Diss. §9.6).
+    Candidate(Campaign),
+    Leader(Box<Leader>),
+}
+
+impl Protocol for Raft {
+    type Message = Message;
+    type Record = Record;
+    type Options = Options;
+    type Checker = Checker;
+
+    const NAME: &'static str = "raft";
+    const EPOCH: &'static str = "term";
+    const MEMBERS_CHANGE: bool = true;
+    const ANSWERS: Answers = Answers::ByNode;
+
+    const FIRST_EPOCH: Term = Term::ZERO.next();
+
+    fn recover(setup: Setup<Self>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
+        Ok(Self { server: crate::storage::recover::recover(setup, recovered)?, state: State::Follower })
+    }
+
+    fn salvage(
+        trusted: &TrustedCluster,
+        remains: Vec<Remains<Record>>,
+    ) -> Vec<Result<Salvaged, RecoverError>> {
+        crate::storage::recover::salvage(trusted, remains)
+    }
+
+    fn restarts_in_doubt(options: &Options) -> bool {
+        options.rollback_protection == RollbackProtection::Strict
+    }
+
+    fn survives_old_copy(&self) -> bool {
+        self.server.asks_others()
+    }
+
+    fn commit_point(&self) -> Option<CommitPoint> {
+        self.server.commit_point
+    }
+
+    fn remember(&mut self, committed: CommitPoint) {
+        self.server.commit_point = Some(committed);
+    }
+
+    fn check_options(options: &Options) -> Result<(), InvalidOption> {
+        options.validate()
+    }
+
+    fn checker(&self) -> Checker {
+        Checker::new(&self.server.options)
+    }
+
+    fn check(checker: &Checker, _from: NodeId, message: Message) -> Result<Checked<Message>, Refused> {
+        checker.check(&message)?;
+        Ok(Checked::vouch(message))
+    }
+
+    fn handle(&mut self, now: Time, input: Input<Message>, out: &mut Output<Self>) {
+        self.server.now = self.server.now.max(now);
+        self.server.write_pending_records(out);
+        let before = Before::new(&self.server, out);
+        match input {
+            Input::Message { from, message } => self.on_message(from, message.into_inner(), out),
+            Input::Propose(proposals) => self.on_propose(proposals, out),
+            Input::Read(ids) => self.on_read(ids, out),
+            Input::Timeout => self.on_timeout(out),
+            Input::Durable(lsn) => self.on_durable(lsn, out),
+            Input::Applied { index, .. } => self.server.applied = self.server.applied.max(index),
+            // Raft does not need the digest: it only saves the state.
+            Input::Checkpointed { index, .. } => {
+                (out.save, out.release) = (Some(index), Some(Release::below(index.next())));
+            }
+            Input::Saved(meta) => self.on_saved(meta, out),
+            Input::Recalled(_) => {}
+            Input::Piece(piece) => {
+                // Otherwise, this server has stepped down since it requested the piece.
+                if let Some(mut leading) = self.leading() {
+                    leading.on_piece(piece, out);
+                }
+            }
+            Input::Install(progress) => self.on_install(progress, out),
+            Input::Storage(pressure) => self.on_storage(pressure, out),
+            Input::TransferLeadership(target) => match self.leading() {
+                Some(mut leading) => leading.on_transfer_leadership(target, out),
+                None => self.server.note("no transfer: not the leader", out),
+            },
+        }
+        self.assert_invariants(&before, out);
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        let server = &self.server;
+        let role = match &self.state {
+            State::Follower => server.election.deadline,
+            State::Candidate(campaign) => server.election.deadline.min(campaign.retry_deadline),
+            State::Leader(leader) => leader.deadline(),
+        };
+        let doubt = server.recollection.deadline();
+        let waiting = !server.clients.proposals.is_empty() || !server.clients.reads.is_empty();
+        let retry = (waiting && !server.is_leader()).then_some(server.clients.retry_deadline);
+        let receiving = server.snapshots.receiving.as_ref().and_then(Receiving::deadline);
+        let requests = [server.clients.proposals.deadline(), server.clients.reads.deadline()];
+        [Some(role), doubt, retry, receiving].into_iter().chain(requests).flatten().min()
+    }
+
+    fn configuration(&self) -> &Arc<Configuration> {
+        self.server.newest_members()
+    }
+
+    fn decided_configuration(&self) -> &Arc<Configuration> {
+        self.server.configurations.decided(self.server.commit_index)
+    }
+
+    fn status(&self) -> Status {
+        self.describe()
+    }
+}
+
+impl Raft {
+    /// The leader's view of this server, if it is the leader. The functions that only a leader may run are on
+    /// [`Leading`].
+    pub(crate) fn leading(&mut self) -> Option<Leading<'_>> {
+        match &mut self.state {
+            State::Leader(leader) => Some(Leading { server: &mut self.server, leader }),
+            State::Follower | State::Candidate(_) => None,
+        }
+    }
+
+    /// The view of this server while it campaigns. The functions that count votes are on [`Campaigning`].
+    pub(crate) fn campaigning(&mut self) -> Option<Campaigning<'_>> {
+        match &mut self.state {
+            State::Candidate(campaign) => Some(Campaigning { server: &mut self.server, campaign }),
+            State::Follower | State::Leader(_) => None,
+        }
+    }
+
+    /// Routes a message by its term (§5.1), then by its kind and this server's role.
+    fn on_message(&mut self, from: NodeId, message: Message, out: &mut Output<Self>) {
+        // Any server of the cluster may be right, also one that this server does not know as a member (Diss. §4.1).
+        let server = &self.server;
+        if from == server.id {
+            return ignore(out, from, &message, "it is from this server itself");
+        }
+        if let Body::Recovery(run) = message.body {
+            return self.on_recovery(from, run, out);
+        }
+        if message.body.counts() && !self.is_of_newest_run(from, &message, out) {
+            return ignore(out, from, &message, "it is from an earlier run of its sender");
+        }
+        if let Body::RecoveryResponse(response) = message.body {
+            return self.on_recovery_response(from, message.term, response, out);
+        }
+        let server = &self.server;
+        if server.recollection.is_in_doubt() {
+            server.ask_unknown(from, out);
+            return ignore(out, from, &message, "this server may have forgotten what it promised");
+        }
+        if message.term < server.term {
+            return server.on_stale_message(from, &message, out);
+        }
+        if message.term > server.term {
+            if let Body::RequestVote(request) = &message.body
+                && !request.transfer
+                && server.hears_from_leader()
+            {
+                // Diss. §4.2.3: a server that hears from a leader neither votes nor adopts the term.
+                return ignore(out, from, &message, "there is a leader");
+            }
+            if server.messages_blocked() {
+                // Each new term would have to wait for the disk, and the server could promise nothing in any of them.
+                return ignore(out, from, &message, "the disk does not respond");
+            }
+            self.become_follower(message.term, "a higher term began", out);
+        }
+        self.on_current_message(from, message, out);
+    }
+
+    fn on_current_message(&mut self, from: NodeId, message: Message, out: &mut Output<Self>) {
+        let kind = message.kind();
+        match (message.body, self.leading()) {
+            // Only its term matters, and that is known now.
+            (Body::TermOver(_), _) => {
+                ignore_kind(out, from, kind, "it answers a request from an earlier term");
+            }
+            (Body::RequestVote(request), _) => self.on_request_vote(from, &request, out),
+            (Body::RequestVoteResponse(response), _) => self.on_request_vote_response(from, &response, out),
+            (Body::Removed(index), _) => self.on_removed(from, index, out),
+            (Body::AppendEntries(append), _) => self.on_append_entries(from, append, out),
+            (Body::InstallSnapshot(piece), _) => self.on_install_snapshot(from, piece, out),
+            (Body::TimeoutNow, _) => self.on_timeout_now(from, out),
+            (Body::ForwardRejected(rejected), _) => self.server.on_forward_rejected(&rejected, out),
+            (Body::ReadIndexResponse(response), _) => self.server.on_read_index_response(response, out),
+
+            // For leaders only.
+            (Body::AppendEntriesResponse(response), Some(mut leading)) => {
+                leading.on_append_entries_response(from, &response, out);
+            }
+            (Body::InstallSnapshotResponse(response), Some(mut leading)) => {
+                leading.on_install_snapshot_response(from, &response, out);
+            }
+            (Body::Forward(forward), Some(mut leading)) => leading.on_forward(from, forward, out),
+            (Body::ReadIndex(attempt), Some(mut leading)) => leading.on_read_index(from, attempt, out),
+            (Body::AppendEntriesResponse(_) | Body::Forward(_) | Body::ReadIndex(_), None) => {
+                ignore_kind(out, from, kind, "not a leader");
+            }
+            // Not traced: a leader that has stepped down gets one for every piece that was in flight. The other two were
+            // handled before, regardless of the term.
+            (Body::InstallSnapshotResponse(_), None) | (Body::Recovery(_) | Body::RecoveryResponse(_), _) => {
+            }
+        }
+    }
+
+    /// Runs everything that is due. Each part checks its own deadline, so an early call does nothing.
+    fn on_timeout(&mut self, out: &mut Output<Self>) {
+        self.on_doubt_timeout(out);
+        match self.leading().map(|mut leading| leading.on_timeout(out)) {
+            None => self.on_election_timeout(out),
+            Some(Err(StepDown(why))) => self.become_follower(self.server.term, why, out),
+            Some(Ok(())) => {}
+        }
+        let server = &mut self.server;
+        server.on_receiving_timeout(out);
+        if server.now >= server.clients.retry_deadline {
+            server.clients.retry_deadline = server.now + server.options.retry_interval();
+            if !server.is_leader() {
+                server.retry_requests(out);
+            }
+        }
+        server.reject_overdue(out);
+    }
+
+    /// Records up to `lsn` are on disk, so the promises in them count now (invariant 1).
+    fn on_durable(&mut self, lsn: Lsn, out: &mut Output<Self>) {
+        self.server.disk.on_durable(self.server.now, lsn);
+        self.server.log.on_durable(lsn);
+        match self.leading() {
+            Some(mut leading) => leading.advance_commit(out),
+            None => self.on_own_vote(out),
+        }
+    }
+
+    /// The state of the disk decides whether proposals are accepted, and whether this server should lead.
+    fn on_storage(&mut self, pressure: Pressure, out: &mut Output<Self>) {
+        let before = std::mem::replace(&mut self.server.disk.pressure, pressure);
+        if before == pressure {
+            return;
+        }
+        let what = match pressure {
+            Pressure::Ok => "the disk keeps up again",
+            Pressure::Slow => "the disk is slow: no new proposals",
+            Pressure::Full(Shortage::Disk) => "the disk is full: no new proposals",
+            Pressure::Full(Shortage::Descriptors) => "out of file descriptors: no new proposals",
+            Pressure::Full(Shortage::Memory) => "the system is out of memory: no new proposals",
+        };
+        self.server.note(what, out);
+        if pressure.is_full()
+            && let Some(mut leading) = self.leading()
+        {
+            leading.hand_over_leadership(BECAUSE_OF_DISK, out);
+        }
+    }
+}
+
+/// Read-only access for checks of invariants between servers.
+impl Raft {
+    /// The server's role.
+    pub fn role(&self) -> Role {
+        match &self.state {
+            State::Follower => Role::Follower,
+            State::Candidate(campaign) => campaign.role(),
+            State::Leader(_) => Role::Leader,
+        }
+    }
+
+    /// The current term.
+    pub fn term(&self) -> Term {
+        self.server.term
+    }
+
+    /// The server that got this server's vote in the current term.
+    pub fn voted_for(&self) -> Option<NodeId> {
+        self.server.election.voted_for
+    }
+
+    /// The highest index known to be committed.
+    pub fn commit_index(&self) -> Index {
+        self.server.commit_index
+    }
+
+    /// The index of the first entry in memory; earlier entries are covered by the snapshot.
+    pub fn first_index(&self) -> Index {
+        self.server.log.first_index()
+    }
+
+    /// The index of the last entry.
+    pub fn last_index(&self) -> Index {
+        self.server.log.last_index()
+    }
+
+    /// The term of the entry at `index`; also known for the last entry before those in memory.
+    pub fn term_at(&self, index: Index) -> Option<Term> {
+        self.server.log.term_at(index)
+    }
+
+    /// The members as of `index`.
+    pub fn configuration_at(&self, index: Index) -> &Configuration {
+        self.server.configurations.at(index)
+    }
+
+    /// The entry at `index`, if it is in memory.
+    pub fn entry(&self, index: Index) -> Option<&Entry> {
+        self.server.log.entry(index)
+    }
+}

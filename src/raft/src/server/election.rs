@@ -1,0 +1,348 @@
+//! Elections: §5.2, §5.4.1; pre-vote Diss. §9.6; leader stickiness Diss. §4.2.3.
+
+use std::collections::BTreeSet;
+
+use consensusctl_core::{Lsn, NodeId, Output, Role, Time, TraceEvent};
+
+use super::{Server, ignore_kind};
+use crate::message::{Body, RequestVote, RequestVoteResponse};
+use crate::protocol::{Raft, State};
+use crate::storage::record::Term;
+
+/// The state that a server has only while it campaigns.
+#[derive(Debug)]
+pub(crate) struct Campaign {
+    /// Whether it only asks if it could win an election, without changing its term (Diss. §9.6).
+    pub(crate) pre_vote: bool,
+    /// Whether the old leader requested the election.
+    pub(crate) transfer: bool,
+    /// The servers that granted their vote, including the candidate itself once its own vote is durable.
+    pub(crate) granted: BTreeSet<NodeId>,
+    /// The servers that refused their vote for the term. Refused pre-votes are not recorded, and the server is asked
+    /// again: it may have refused only because it still heard from a leader, and the refusal may belong to an earlier
+    /// campaign in the same term.
+    pub(crate) refused: BTreeSet<NodeId>,
+    /// When to ask again the servers that did not answer.
+    pub(crate) retry_deadline: Time,
+}
+
+impl Campaign {
+    pub(crate) fn role(&self) -> Role {
+        if self.pre_vote { Role::PreCandidate } else { Role::Candidate }
+    }
+}
+
+/// A server that campaigns. Only this view counts votes.
+#[derive(Debug)]
+pub(crate) struct Campaigning<'a> {
+    pub(crate) server: &'a mut Server,
+    pub(crate) campaign: &'a mut Campaign,
+}
+
+/// What a quorum has granted to a server that campaigns.
+#[derive(Debug)]
+enum Won {
+    PreVote,
+    Election(Elected),
+}
+
+/// The proof that a quorum has elected this server, without which it does not lead.
+#[derive(Debug)]
+pub(crate) struct Elected {
+    handed_over: bool,
+}
+
+impl Elected {
+    /// Whether the old leader requested the election.
+    pub(crate) fn is_handed_over(&self) -> bool {
+        self.handed_over
+    }
+}
+
+impl Campaigning<'_> {
+    /// What the votes counted so far have won.
+    fn won(&self) -> Option<Won> {
+        let Self { server, campaign } = self;
+        if !server.configuration().has_quorum(|id| campaign.granted.contains(&id)) {
+            return None;
+        }
+        if campaign.pre_vote {
+            return Some(Won::PreVote);
+        }
+        // A server does not lead without its own durable vote, or it might vote for another server after a crash. If a
+        // snapshot is saved in the meantime, term and vote are written again, and the election waits for that record,
+        // too.
+        let is_durable = campaign.granted.contains(&server.id) && server.disk.is_hard_state_durable();
+        is_durable.then_some(Won::Election(Elected { handed_over: campaign.transfer }))
+    }
+
+    /// §5.2: counts the vote of another server.
+    fn count_vote(&mut self, from: NodeId, response: &RequestVoteResponse) -> Option<Won> {
+        if response.granted {
+            self.campaign.refused.remove(&from);
+            self.campaign.granted.insert(from);
+        } else if !response.pre_vote && !self.campaign.granted.contains(&from) {
+            self.campaign.refused.insert(from);
+        }
+        self.won()
+    }
+
+    /// Counts the server's own vote if it is durable, like any other vote (invariant 1).
+    fn count_own_vote(&mut self) -> Option<Won> {
+        if self.campaign.pre_vote || !self.server.disk.is_hard_state_durable() {
+            return None;
+        }
+        self.campaign.granted.insert(self.server.id);
+        self.won()
+    }
+
+    /// Asks the servers that did not answer again.
+    fn on_timeout(&mut self, out: &mut Output<Raft>) {
+        let Self { server, campaign } = self;
+        if server.now >= campaign.retry_deadline {
+            campaign.retry_deadline = server.now + server.options.vote_retry();
+            if !server.messages_blocked() {
+                server.broadcast_request_vote(campaign, out);
+            }
+        }
+    }
+}
+
+impl Server {
+    /// Whether this server heard from a leader recently enough to refuse another one (Diss. §4.2.3). A leader counts as
+    /// hearing from itself: it steps down on its own when a quorum does not respond.
+    pub(crate) fn hears_from_leader(&self) -> bool {
+        let heard = self.now.since(self.election.last_heard) < self.options.election_timeout_min();
+        self.is_leader() || (self.election.leader.is_some() && heard)
+    }
+
+    /// Why this server must not lead, if it has got an older copy of its data.
+    pub(crate) fn may_have_forgotten(&self) -> Option<&'static str> {
+        if self.recollection.is_in_doubt() {
+            return Some("no campaign: it may have forgotten what it promised");
+        }
+        let lacks_entries = !self.recollection.is_up_to_date((self.log.last_term(), self.log.last_index()));
+        lacks_entries.then_some("no campaign: it may have forgotten entries that others have had")
+    }
+
+    /// A server whose disk has stalled could neither vote for itself nor write as a leader.
+    fn cannot_campaign(&self) -> Option<&'static str> {
+        let forgotten = self.may_have_forgotten();
+        if forgotten.is_some() {
+            return forgotten;
+        }
+        let stalled = self.disk.lag(self.now) >= self.options.election_timeout_max();
+        (stalled || !self.disk.is_hard_state_durable()).then_some("no campaign: the disk does not respond")
+    }
+
+    /// Whether this server may lead: it votes, and was not removed without knowing it.
+    fn may_campaign(&self) -> bool {
+        self.may_lead() && self.election.removed.is_none()
+    }
+
+    fn new_campaign(&self) -> Campaign {
+        Campaign {
+            pre_vote: false,
+            transfer: false,
+            granted: BTreeSet::new(),
+            refused: BTreeSet::new(),
+            retry_deadline: self.now + self.options.vote_retry(),
+        }
+    }
+
+    fn forget_silent_leader(&mut self) {
+        if self.election.leader.take().is_some() {
+            self.clients.reads.forget_attempts();
+        }
+    }
+
+    /// A server that was removed gets no more messages, and may not know why. It asks for votes that it cannot use, because
+    /// the answer says whether it was removed.
+    fn ask_whether_removed(&self, out: &mut Output<Raft>) {
+        let believes = self.configuration().get(self.id).is_some() && self.election.removed.is_none();
+        if believes && !self.messages_blocked() {
+            self.broadcast_request_vote(&Campaign { pre_vote: true, ..self.new_campaign() }, out);
+        }
+    }
+
+    /// Asks everyone who has not answered the campaign yet.
+    fn broadcast_request_vote(&self, campaign: &Campaign, out: &mut Output<Raft>) {
+        let request = RequestVote {
+            pre_vote: campaign.pre_vote,
+            transfer: campaign.transfer,
+            last_index: self.log.last_index(),
+            last_term: self.log.last_term(),
+        };
+        let voters = self.configuration().members().filter(|(id, member)| *id != self.id && member.votes());
+        for (peer, _) in voters {
+            if !campaign.granted.contains(&peer) && !campaign.refused.contains(&peer) {
+                self.send(peer, Body::RequestVote(request.clone()), Lsn::ZERO, out);
+            }
+        }
+    }
+}
+
+/// Changes of role.
+impl Raft {
+    /// Becomes a follower in `term`. Drops all state that only a leader or candidate has (§5.1).
+    pub(crate) fn become_follower(&mut self, term: Term, why: &'static str, out: &mut Output<Self>) {
+        let server = &mut self.server;
+        assert!(term >= server.term, "invariant 2: the term never goes back");
+        if term > server.term {
+            server.term = term;
+            server.election.voted_for = None;
+            server.election.leader = None;
+            server.write_hard_state(out);
+        }
+        match std::mem::replace(&mut self.state, State::Follower) {
+            State::Follower => return,
+            State::Candidate(_) => {}
+            State::Leader(_) => {
+                server.election.leader = None;
+                server.clients.reads.forget_attempts();
+                server.election.last_heard = server.now;
+            }
+        }
+        server.reset_election_timer();
+        server.trace_role(Role::Follower, why, out);
+    }
+
+    /// Notes that `leader` leads the current term and is alive.
+    pub(crate) fn follow(&mut self, leader: NodeId, out: &mut Output<Self>) {
+        if !matches!(self.state, State::Follower) {
+            self.become_follower(self.server.term, "another server leads this term", out);
+        }
+        let server = &mut self.server;
+        server.election.last_heard = server.now;
+        server.election.removed = None;
+        server.await_leader();
+        if server.election.leader != Some(leader) {
+            server.election.leader = Some(leader);
+            out.trace.push(TraceEvent::Follows { leader, epoch: server.term });
+            server.forward_all(out);
+        }
+    }
+
+    /// Asks whether it could win an election, before it disturbs others with a higher term (Diss. §9.6).
+    fn become_pre_candidate(&mut self, out: &mut Output<Self>) {
+        self.server.forget_silent_leader();
+        // A pre-vote promises nothing, so the server's own one counts immediately.
+        let granted = BTreeSet::from([self.server.id]);
+        let campaign = Campaign { pre_vote: true, granted, ..self.server.new_campaign() };
+        self.start_campaign(campaign, "no message from a leader for an election timeout", out);
+        let won = self.campaigning().and_then(|campaigning| campaigning.won());
+        self.follow_up(won, out);
+    }
+
+    /// Starts an election in a new term (§5.2). The server's own vote counts once it is durable.
+    pub(crate) fn become_candidate(&mut self, transfer: bool, why: &'static str, out: &mut Output<Self>) {
+        let server = &mut self.server;
+        assert!(!server.is_leader(), "a leader does not start an election");
+        server.term = server.term.next();
+        server.election.voted_for = Some(server.id);
+        server.election.leader = None;
+        server.clients.reads.forget_attempts();
+        server.write_hard_state(out);
+        server.reset_election_timer();
+        let campaign = Campaign { transfer, ..server.new_campaign() };
+        self.start_campaign(campaign, why, out);
+    }
+
+    fn start_campaign(&mut self, campaign: Campaign, why: &'static str, out: &mut Output<Self>) {
+        self.server.trace_role(campaign.role(), why, out);
+        self.server.broadcast_request_vote(&campaign, out);
+        self.state = State::Candidate(campaign);
+    }
+}
+
+/// Votes.
+impl Raft {
+    /// The election timer, or a candidate's retry timer, may have expired (§5.2).
+    pub(crate) fn on_election_timeout(&mut self, out: &mut Output<Self>) {
+        let server = &mut self.server;
+        if server.now >= server.election.deadline {
+            server.reset_election_timer();
+            server.ask_about_missing_entries(out);
+            if !server.may_campaign() {
+                server.forget_silent_leader();
+                server.ask_whether_removed(out);
+                if !matches!(self.state, State::Follower) {
+                    self.become_follower(self.server.term, "it no longer votes", out);
+                }
+            } else if let Some(why) = server.cannot_campaign() {
+                server.note(why, out);
+                server.forget_silent_leader();
+                if self.role() == Role::PreCandidate {
+                    self.become_follower(self.server.term, why, out);
+                }
+            } else {
+                self.become_pre_candidate(out);
+            }
+        } else if let Some(mut campaigning) = self.campaigning() {
+            campaigning.on_timeout(out);
+        }
+    }
+
+    /// §5.2, §5.4.1: at most one vote per term, and only for a candidate whose log is at least as up to date.
+    pub(crate) fn on_request_vote(&mut self, from: NodeId, request: &RequestVote, out: &mut Output<Self>) {
+        let server = &mut self.server;
+        let last = (request.last_term, request.last_index);
+        server.recollection.on_log(from, server.term, last);
+        let has_live_leader = server.hears_from_leader() && !request.transfer;
+        let up_to_date = server.log.is_up_to_date(request.last_index, request.last_term)
+            && server.recollection.is_up_to_date(last);
+        let may_vote = match server.election.voted_for {
+            _ if request.pre_vote => true,
+            // Not even for the one that the disk names: after an earlier rollback, the vote may have gone to another.
+            _ if server.recollection.may_have_voted(server.term) => false,
+            vote => vote.is_none_or(|node| node == from),
+        };
+        let granted = !has_live_leader && up_to_date && may_vote && server.is_trusted();
+        if granted && !request.pre_vote {
+            assert!(!server.is_leader(), "a leader has voted for itself");
+            if server.election.voted_for.is_none() {
+                server.election.voted_for = Some(from);
+                server.write_hard_state(out);
+            }
+            self.become_follower(self.server.term, "voted for another server", out);
+            self.server.reset_election_timer();
+        }
+        if !granted && let Some(index) = self.server.has_removed(from) {
+            return self.tell_removed(from, index, out);
+        }
+        let response = RequestVoteResponse { pre_vote: request.pre_vote, granted };
+        // The vote is in the newest record of term and vote, which every message waits for.
+        let vote = self.server.disk.hard_state();
+        self.server.send(from, Body::RequestVoteResponse(response), vote, out);
+    }
+
+    /// Handles a vote of the current term.
+    pub(crate) fn on_request_vote_response(
+        &mut self,
+        from: NodeId,
+        response: &RequestVoteResponse,
+        out: &mut Output<Self>,
+    ) {
+        let campaigning = self.campaigning().filter(|one| one.campaign.pre_vote == response.pre_vote);
+        let Some(mut campaigning) = campaigning else {
+            return ignore_kind(out, from, "RequestVoteResponse", "no such election is in progress");
+        };
+        let won = campaigning.count_vote(from, response);
+        self.follow_up(won, out);
+    }
+
+    /// This server's own vote may have become durable.
+    pub(crate) fn on_own_vote(&mut self, out: &mut Output<Self>) {
+        let won = self.campaigning().and_then(|mut campaigning| campaigning.count_own_vote());
+        self.follow_up(won, out);
+    }
+
+    /// Changes the role if a quorum has granted its votes.
+    fn follow_up(&mut self, won: Option<Won>, out: &mut Output<Self>) {
+        match won {
+            None => {}
+            Some(Won::PreVote) => self.become_candidate(false, "a quorum would vote for it", out),
+            Some(Won::Election(elected)) => self.become_leader(&elected, out),
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The follower's side of replication: §5.3.
+
+use consensusctl_core::{Index, Lsn, NodeId, Output, TraceEvent};
+
+use super::{Server, ignore_kind};
+use crate::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Body};
+use crate::protocol::Raft;
+use crate::storage::record::Entry;
+
+impl Raft {
+    /// §5.3: appends the leader's entries if the entry before them matches, and commits up to what the message proves
+    /// to match.
+    pub(crate) fn on_append_entries(&mut self, from: NodeId, append: AppendEntries, out: &mut Output<Self>) {
+        if self.server.is_leader() {
+            return ignore_kind(out, from, "AppendEntries", "this server is the leader of this term");
+        }
+        self.follow(from, out);
+        self.server.check_for_loss(append.prev_index, append.prev_term, out);
+        append.entries.iter().for_each(|entry| self.server.check_for_loss(entry.index, entry.term, out));
+        let (round, reply) = (append.round, append.reply);
+        if let Some((outcome, promise)) = self.server.try_append(from, append, out)
+            && reply
+        {
+            let response = AppendEntriesResponse { round, data: self.server.data, outcome };
+            self.server.send(from, Body::AppendEntriesResponse(response), promise, out);
+        }
+    }
+}
+
+impl Server {
+    /// Returns the response, and the record that it must wait for; `None` if the message contradicts a committed entry.
+    fn try_append(
+        &mut self,
+        from: NodeId,
+        append: AppendEntries,
+        out: &mut Output<Raft>,
+    ) -> Option<(AppendOutcome, Lsn)> {
+        let AppendEntries { prev_index, prev_term, commit, mut entries, .. } = append;
+        let last_new = Index(prev_index.0 + entries.len() as u64);
+        let base = self.log.base_index();
+        if prev_index >= base && self.log.term_at(prev_index) != Some(prev_term) {
+            let (index, term) = self.log.last_not_above(prev_index, prev_term);
+            return Some((AppendOutcome::Conflict { prev_index, index, term }, Lsn::ZERO));
+        }
+        // Entries up to the base are committed, so any leader's log matches there.
+        if prev_index < base {
+            entries.retain(|entry| entry.index > base);
+        }
+        self.abandon_receiving(out);
+        if entries.is_empty() {
+            // Without new entries to promise, the response reports what is already durable, and does not wait.
+            self.commit_to(commit.min(last_new), out);
+            return Some((AppendOutcome::Matched(last_new.min(self.log.durable_index())), Lsn::ZERO));
+        }
+        if self.contradicts_committed(&entries) {
+            ignore_kind(out, from, "AppendEntries", "it contradicts a committed entry");
+            return None;
+        }
+        // What leaders add themselves fits into the reserved space. Without a no-op, a cluster whose disks are all full
+        // could not even serve reads after an election.
+        let is_small = entries.iter().all(|entry| entry.proposal().is_none());
+        if self.disk.pressure.is_full() && last_new > self.log.last_index() && !is_small {
+            return Some((AppendOutcome::Full, Lsn::ZERO));
+        }
+        self.append_new(entries, out);
+        self.commit_to(commit.min(last_new), out);
+        Some((AppendOutcome::Matched(last_new), self.log.lsn_at(last_new)))
+    }
+
+    /// A committed entry is never replaced (State Machine Safety, §5.4.3); a peer that requests this is faulty.
+    fn contradicts_committed(&self, entries: &[Entry]) -> bool {
+        entries
+            .iter()
+            .take_while(|entry| entry.index <= self.commit_index)
+            .any(|entry| self.log.term_at(entry.index) != Some(entry.term))
+    }
+
+    /// §5.3: a conflicting entry is replaced, together with all entries after it. A matching entry stays, and so do the
+    /// entries after it, because a delayed message must not undo later ones.
+    fn append_new(&mut self, entries: Vec<Entry>, out: &mut Output<Raft>) {
+        for entry in entries {
+            match self.log.term_at(entry.index) {
+                Some(term) if term == entry.term => continue,
+                Some(_) => {
+                    assert!(entry.index > self.commit_index, "a committed entry is never replaced");
+                    out.trace
+                        .push(TraceEvent::Noted { what: "replaced uncommitted entries", index: entry.index });
+                    self.log.truncate_from(entry.index);
+                    self.configurations.truncate_from(entry.index);
+                }
+                None => {}
+            }
+            self.append_to_log(entry, out);
+        }
+    }
+}

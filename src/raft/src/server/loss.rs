@@ -1,0 +1,55 @@
+//! Notices that committed entries were lost, which takes a fault outside the fault model.
+//!
+//! If a server forgets what it has acknowledged and nobody notices it, a leader can be elected that lacks committed entries. It
+//! then replaces them on the servers that still have them. These cannot undo that election, but they must not keep silent. The
+//! check needs no log, only a [`CommitPoint`]: by leader completeness (§5.4.3), the log of every leader from its term on goes
+//! through it, and terms never decrease along a log.
+//!
+//! Left out: a leader's snapshot that ends after the commit point says nothing about the entries in it.
+
+use std::cmp::Ordering;
+
+use consensusctl_core::{CommitPoint, Index, LostCommit, Output, TraceEvent};
+
+use super::Server;
+use crate::protocol::Raft;
+use crate::storage::record::Term;
+
+impl Server {
+    /// Notes the commit index, which has just grown.
+    pub(crate) fn note_commit_point(&mut self) {
+        if self.log.term_at(self.commit_index) == Some(self.term) {
+            let point = CommitPoint { epoch: self.term, index: self.commit_index };
+            self.commit_point = self.commit_point.max(Some(point));
+        }
+    }
+
+    /// The leader of the current term has an entry of `term` at `index`. Reports if that rules out a committed one.
+    pub(crate) fn check_for_loss(&mut self, index: Index, term: Term, out: &mut Output<Raft>) {
+        let Some(point) = self.commit_point.filter(|point| point.epoch <= self.term) else { return };
+        let fits = match index.cmp(&point.index) {
+            Ordering::Less => term <= point.epoch,
+            Ordering::Equal => term == point.epoch,
+            Ordering::Greater => term >= point.epoch,
+        };
+        if fits {
+            return;
+        }
+        if self.lost.is_none() {
+            out.trace
+                .push(TraceEvent::Noted { what: "the leader lacks committed entries", index: point.index });
+        }
+        let lost = self.lost.get_or_insert(LostCommit { index: point.index.0, is_executed: false });
+        lost.is_executed |= index <= self.commit_index && self.log.term_at(index) != Some(term);
+    }
+
+    /// Why this server cannot follow the leader, for `status`.
+    pub(crate) fn why_diverged(&self) -> Option<String> {
+        self.lost.filter(|lost| lost.is_executed).map(|lost| {
+            format!(
+                "has executed entries up to index {} that the leader lacks: acknowledged writes were lost",
+                lost.index
+            )
+        })
+    }
+}

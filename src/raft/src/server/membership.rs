@@ -1,0 +1,262 @@
+//! Changes of the members (§6, Diss. §4), always by joint consensus.
+//!
+//! A server uses the newest configuration in its log, whether or not it is committed. If the entry is replaced, the
+//! configuration before it applies again. [`Configuration`] decides what the next step of a change is. This module
+//! decides when the leader may take it: when the configuration before it is committed, and an entry of the leader's own
+//! term, too (erratum to §4.1, 2015).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use consensusctl_core::{Change, ChangeError, Configuration, Index, Lsn, NodeId, Observed, Output, Proposal};
+
+use super::Server;
+use super::leader::Leading;
+use super::progress::Progress;
+use crate::message::Body;
+use crate::protocol::Raft;
+use crate::storage::record::{Entry, Payload};
+
+/// The configurations in the log.
+#[derive(Debug)]
+pub(crate) struct Configurations {
+    /// In order of their indices. The first one applies at the log's base, or was there from the start.
+    history: VecDeque<Arc<Configuration>>,
+}
+
+impl Configurations {
+    pub(crate) fn new(first: Configuration) -> Self {
+        Self { history: VecDeque::from([Arc::new(first)]) }
+    }
+
+    /// The newest one, which applies.
+    pub(crate) fn latest(&self) -> &Arc<Configuration> {
+        self.history.back().expect("there is always one")
+    }
+
+    /// The newest one up to `index`.
+    pub(crate) fn at(&self, index: Index) -> &Arc<Configuration> {
+        let later = self.history.iter().rev().skip_while(|one| one.index > index);
+        later.chain(self.history.front()).next().expect("there is always one")
+    }
+
+    /// The newest one that is known to be committed. A leader appends one only when the one before it is, so this holds for the
+    /// second newest even after a restart, when `commit_index` is that of the snapshot.
+    pub(crate) fn decided(&self, commit_index: Index) -> &Arc<Configuration> {
+        let second_newest = self.history.iter().rev().nth(1).map_or(Index::ZERO, |one| one.index);
+        self.at(commit_index.max(second_newest))
+    }
+
+    /// The newest one up to `index`, and all later ones.
+    fn since(&self, index: Index) -> impl Iterator<Item = &Arc<Configuration>> {
+        let first = self.at(index).index;
+        self.history.iter().filter(move |one| one.index >= first)
+    }
+
+    /// Notes an entry that was appended to the log.
+    pub(crate) fn append(&mut self, entry: &Entry) {
+        if let Payload::Configuration(configuration, _) = &entry.payload {
+            self.history.push_back(Arc::clone(configuration));
+        }
+    }
+
+    /// The entries from `index` on were removed.
+    pub(crate) fn truncate_from(&mut self, index: Index) {
+        while self.history.len() > 1 && self.latest().index >= index {
+            self.history.pop_back();
+        }
+    }
+
+    /// The log now begins after `base`.
+    pub(crate) fn compact_to(&mut self, base: Index) {
+        while self.history.get(1).is_some_and(|second| second.index <= base) {
+            self.history.pop_front();
+        }
+    }
+
+    /// An installed snapshot contains this configuration. Those after `index`, the snapshot's own, stay.
+    pub(crate) fn install(&mut self, configuration: &Configuration, index: Index) {
+        self.history.retain(|later| later.index > index);
+        self.history.push_front(Arc::new(configuration.clone()));
+    }
+}
+
+impl Server {
+    /// The configuration that applies.
+    pub(crate) fn configuration(&self) -> &Configuration {
+        self.configurations.latest()
+    }
+
+    /// Whether a configuration that is not replaced for certain names this server's data directory. Otherwise, the server may
+    /// have forgotten votes and acknowledgements, so it must not vote.
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.configurations.since(self.commit_index).any(|one| one.trusts(self.id, self.data))
+    }
+
+    /// Whether this server may still be needed as a leader. That includes one that removes itself: until this is
+    /// committed, it may be the only one whose log is up to date (Diss. §4.2.2).
+    pub(crate) fn may_lead(&self) -> bool {
+        let votes = |one: &Arc<Configuration>| one.is_voter(self.id) && one.trusts(self.id, self.data);
+        self.configurations.since(self.commit_index).any(votes)
+    }
+
+    /// Whether this server counts towards quorums.
+    pub(crate) fn is_voter(&self) -> bool {
+        self.configuration().is_voter(self.id) && self.configuration().trusts(self.id, self.data)
+    }
+
+    /// Whether another server counts. One that was not heard in this term has confirmed nothing yet, so it counts only
+    /// as reachable.
+    pub(crate) fn counts(&self, id: NodeId, peer: &Progress) -> bool {
+        peer.data.is_none_or(|data| self.configuration().trusts(id, data))
+    }
+
+    /// Whether a server was removed, as far as this one knows for certain.
+    pub(crate) fn has_removed(&self, id: NodeId) -> Option<Index> {
+        let committed = self.configurations.at(self.commit_index);
+        let removed = committed.index > Index::ZERO && committed.index <= self.commit_index;
+        (removed && committed.get(id).is_none()).then_some(committed.index)
+    }
+}
+
+impl Leading<'_> {
+    /// Checks an operator's request, and returns the configuration with which the change begins.
+    pub(crate) fn plan_change(&self, change: &Change) -> Result<Configuration, ChangeError> {
+        if self.server.commit_index < self.leader.term_start {
+            return Err(ChangeError::NewLeader);
+        }
+        let now = self.server.configuration();
+        if now.index > self.server.commit_index {
+            return Err(ChangeError::InProgress);
+        }
+        let planned = now.towards(change)?;
+        // New members are waited for, but those who vote already are needed at once.
+        if !planned.will_have_quorum(|id| !now.is_voter(id) || self.responds(id)) {
+            return Err(ChangeError::NoQuorum);
+        }
+        Ok(planned.next(|id| self.observe(id)).unwrap_or(planned))
+    }
+
+    /// Takes the next step of a change, if there is one and it may be taken now.
+    pub(crate) fn advance_configuration(&mut self, out: &mut Output<Raft>) {
+        let server = &*self.server;
+        let now = server.configuration();
+        let is_committed = server.commit_index >= self.leader.term_start && now.index <= server.commit_index;
+        if !is_committed || self.leader.transfer.is_some() {
+            return;
+        }
+        if let Some(next) = now.next(|id| self.observe(id)) {
+            // Without a quorum of the incoming voters, nothing could be committed any longer.
+            if next.is_joint() && !next.has_quorum(|id| self.responds(id)) {
+                return;
+            }
+            self.append_configuration(next, None, out);
+            self.broadcast_append_entries(out);
+        } else if !server.is_voter() {
+            // Diss. §4.2.2: a leader that has removed itself manages the cluster until this is committed.
+            self.hand_over_leadership("transfers leadership because it was removed", out);
+        }
+    }
+
+    /// Whether a server has responded to this leader recently, with the data that the configuration names. If it was not
+    /// heard in this term, it may have lost its data, and a quorum that needs it would never agree.
+    fn responds(&self, id: NodeId) -> bool {
+        let trusted = |data| self.server.configuration().trusts(id, data);
+        let responds = |peer: &Progress| self.server.is_active(peer) && peer.data.is_some_and(trusted);
+        id == self.server.id || self.leader.peers.get(&id).is_some_and(responds)
+    }
+
+    /// What this server knows about another one, or about itself.
+    fn observe(&self, id: NodeId) -> Observed {
+        if id == self.server.id {
+            return Observed { data: Some(self.server.data), caught_up: true };
+        }
+        let Some(peer) = self.leader.peers.get(&id) else { return Observed::default() };
+        // It must have the entry that names its directory, or it would refuse its vote to the next candidate.
+        let caught_up = peer.catch_up.done && peer.match_index >= self.server.configuration().index;
+        Observed { data: peer.data, caught_up }
+    }
+
+    /// Appends a configuration, with the operator's request if it is the first step of a change.
+    pub(crate) fn append_configuration(
+        &mut self,
+        mut next: Configuration,
+        proposal: Option<Proposal>,
+        out: &mut Output<Raft>,
+    ) {
+        let index = self.server.log.last_index().next();
+        next.index = index;
+        let now = self.server.configuration();
+        assert!(
+            now.index <= self.server.commit_index,
+            "invariant 9: one configuration is committed before the next"
+        );
+        assert!(
+            now.overlaps(&next),
+            "invariant 9: quorums of neighbouring configurations have a member in common"
+        );
+        self.append_entry(Payload::Configuration(Arc::new(next), proposal), out);
+        let (server, peers) = (&*self.server, &mut self.leader.peers);
+        for id in server.configuration().ids().filter(|id| *id != server.id) {
+            peers.entry(id).or_insert_with(|| Progress::new(server.log.last_index().prev(), server.now));
+        }
+    }
+
+    /// Members that have left get no more entries once that is committed and they were told.
+    pub(crate) fn forget_removed_peers(&mut self) {
+        let configuration = self.server.configurations.latest();
+        if configuration.index <= self.server.commit_index {
+            self.leader.peers.retain(|id, _| configuration.get(*id).is_some());
+        }
+    }
+
+    /// Measures how far the new members have caught up.
+    pub(crate) fn advance_rounds(&mut self) {
+        let (server, patience) = (&*self.server, self.server.options.election_timeout_min());
+        for (id, peer) in &mut self.leader.peers {
+            if !server.configuration().is_voter(*id) {
+                peer.catch_up.advance(peer.match_index, server.log.last_index(), server.now, patience);
+            }
+        }
+    }
+}
+
+impl Raft {
+    /// Another server reports that this one was removed at `index`.
+    pub(crate) fn on_removed(&mut self, from: NodeId, index: Index, out: &mut Output<Self>) {
+        let server = &mut self.server;
+        if index > server.configuration().index && server.election.removed.is_none() {
+            server.election.removed = Some(index);
+            server.note("this server was removed from the cluster", out);
+        } else {
+            super::ignore_kind(
+                out,
+                from,
+                "RequestVoteResponse",
+                "it is older than this server's configuration",
+            );
+        }
+    }
+
+    /// Answers a request for a vote from a server that was removed and does not know it.
+    pub(crate) fn tell_removed(&self, to: NodeId, index: Index, out: &mut Output<Self>) {
+        self.server.send(to, Body::Removed(index), Lsn::ZERO, out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_configuration_with_a_successor_is_decided() {
+        let at = |index| {
+            let mut configuration = Configuration::default();
+            configuration.index = Index(index);
+            Arc::new(configuration)
+        };
+        let configurations = Configurations { history: [0, 4, 7].map(at).into() };
+        assert_eq!(configurations.decided(Index::ZERO).index, Index(4));
+        assert_eq!(configurations.decided(Index(7)).index, Index(7));
+    }
+}

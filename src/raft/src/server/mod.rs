@@ -1,0 +1,196 @@
+//! [`Server`]: what a server has and does in every role.
+
+pub(crate) mod election;
+mod follower;
+pub(crate) mod invariants;
+pub(crate) mod leader;
+mod loss;
+pub(crate) mod membership;
+mod progress;
+pub(crate) mod proposals;
+pub(crate) mod reads;
+mod replication;
+pub(crate) mod rollback;
+pub(crate) mod snapshot;
+mod status;
+pub(crate) mod transfer;
+
+use std::time::Duration;
+
+use consensusctl_core::{
+    CommitPoint, DataId, Index, LostCommit, Lsn, Message as _, NodeId, Outgoing, Output, Role, SnapshotMeta,
+    Time, TraceEvent,
+};
+use membership::Configurations;
+use proposals::Proposals;
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::Rng as _;
+use reads::Reads;
+use rollback::Recollection;
+use snapshot::Receiving;
+
+use crate::message::crash_vector::CrashVector;
+use crate::message::{Body, Message, Rpc};
+use crate::options::Options;
+use crate::protocol::Raft;
+use crate::storage::disk::Disk;
+use crate::storage::log::Log;
+use crate::storage::record::{Entry, Record, Term};
+
+/// The state that a server has in every role (§5, Figure 2: "state on all servers").
+#[derive(Debug)]
+pub(crate) struct Server {
+    pub(crate) id: NodeId,
+    /// Its data directory, which holds its promises.
+    pub(crate) data: DataId,
+    pub(crate) configurations: Configurations,
+    pub(crate) options: Options,
+    /// The time of the last input.
+    pub(crate) now: Time,
+
+    pub(crate) term: Term,
+    pub(crate) log: Log,
+    pub(crate) disk: Disk,
+    pub(crate) commit_index: Index,
+    pub(crate) applied: Index,
+    /// The newest one of this run, or of earlier ones.
+    pub(crate) commit_point: Option<CommitPoint>,
+    pub(crate) lost: Option<LostCommit>,
+
+    pub(crate) recollection: Recollection,
+    pub(crate) election: Election,
+    pub(crate) clients: Clients,
+    pub(crate) snapshots: Snapshots,
+}
+
+/// Whom the server has voted for and follows, and when it campaigns itself.
+#[derive(Debug)]
+pub(crate) struct Election {
+    /// Its vote in the current term.
+    pub(crate) voted_for: Option<NodeId>,
+    /// The leader of the current term, if known.
+    pub(crate) leader: Option<NodeId>,
+    /// When a message from a leader last arrived; initially, when this server started.
+    pub(crate) last_heard: Time,
+    pub(crate) deadline: Time,
+    /// The index at which this server was removed, if another server has said so.
+    pub(crate) removed: Option<Index>,
+    /// Recovery had to assume a term, whose record must be written.
+    pub(crate) term_pending: bool,
+    /// For random timeouts.
+    pub(crate) rng: ChaCha8Rng,
+}
+
+/// The requests of this server's clients.
+#[derive(Debug)]
+pub(crate) struct Clients {
+    pub(crate) proposals: Proposals,
+    pub(crate) reads: Reads,
+    /// How long each may take.
+    pub(crate) timeout: Duration,
+    /// When to resend requests that the leader did not answer.
+    pub(crate) retry_deadline: Time,
+}
+
+/// The snapshots that this server takes and receives.
+#[derive(Debug)]
+pub(crate) struct Snapshots {
+    /// The newest durable one.
+    pub(crate) newest: Option<SnapshotMeta>,
+    /// The checkpoint that was requested and is not durable yet.
+    pub(crate) requested: Option<Index>,
+    pub(crate) receiving: Option<Receiving>,
+    /// Recovery discarded the log, and the reset must be written to disk before the next entry.
+    pub(crate) reset_pending: bool,
+}
+
+impl Server {
+    /// Whether this server leads the current term (invariant 7).
+    pub(crate) fn is_leader(&self) -> bool {
+        self.election.leader == Some(self.id)
+    }
+
+    /// Whether messages are blocked because the disk does not respond. Callers should then postpone everything that can
+    /// wait.
+    pub(crate) fn messages_blocked(&self) -> bool {
+        self.disk.blocks_messages(self.now, self.options.election_timeout_min())
+    }
+
+    /// A message that promises the records up to `promise`.
+    pub(crate) fn outgoing(&self, to: NodeId, body: Body, promise: Lsn) -> Outgoing<Message> {
+        let runs = if body.counts() { self.recollection.runs.clone() } else { CrashVector::default() };
+        Outgoing { to, message: Message { term: self.term, runs, body }, after: self.disk.after(promise) }
+    }
+
+    /// Sends a message that promises the records up to `promise`. Drops it if messages are blocked, because they would
+    /// pile up while they wait for the disk.
+    pub(crate) fn send(&self, to: NodeId, body: Body, promise: Lsn, out: &mut Output<Raft>) {
+        if !self.messages_blocked() {
+            out.messages.push(self.outgoing(to, body, promise));
+        }
+    }
+
+    /// A request from an earlier term is answered, so that its sender learns the current term (§5.1). Without an
+    /// answer, a server with the only up-to-date log could keep asking in its old term forever.
+    pub(crate) fn on_stale_message(&self, from: NodeId, message: &Message, out: &mut Output<Raft>) {
+        let rpc = match &message.body {
+            Body::RequestVote(_) => Rpc::RequestVote,
+            Body::AppendEntries(_) => Rpc::AppendEntries,
+            Body::InstallSnapshot(_) => Rpc::InstallSnapshot,
+            _ => return ignore(out, from, message, "its term is over"),
+        };
+        self.send(from, Body::TermOver(rpc), Lsn::ZERO, out);
+    }
+
+    /// Writes term and vote as one record.
+    pub(crate) fn write_hard_state(&mut self, out: &mut Output<Raft>) -> Lsn {
+        let runs = self.recollection.runs.clone();
+        let record = Record::HardState { term: self.term, voted_for: self.election.voted_for, runs };
+        self.disk.write(self.now, record, &mut out.records)
+    }
+
+    /// Appends an entry to the log, in memory and on disk.
+    pub(crate) fn append_to_log(&mut self, entry: Entry, out: &mut Output<Raft>) {
+        let lsn = self.disk.write(self.now, Record::Entry(entry.clone()), &mut out.records);
+        self.configurations.append(&entry);
+        self.log.append(entry, lsn);
+    }
+
+    /// Restarts the election timer with a new random timeout (§5.2).
+    pub(crate) fn reset_election_timer(&mut self) {
+        self.draw_election_timeout(1);
+    }
+
+    /// The same after a message from the leader. Clients wait for this timeout if the leader fails, so it is drawn from the
+    /// first third of the range. Should that split the vote, the next ones use all of it.
+    pub(crate) fn await_leader(&mut self) {
+        self.draw_election_timeout(3);
+    }
+
+    fn draw_election_timeout(&mut self, divisor: u64) {
+        let min = self.options.election_timeout_min();
+        let spread = self.options.election_timeout_max().saturating_sub(min).as_micros() as u64 / divisor;
+        let random = if spread == 0 { 0 } else { self.election.rng.next_u64() % spread };
+        self.election.deadline = self.now + min + Duration::from_micros(random);
+    }
+
+    /// Traces that this server has a new role.
+    pub(crate) fn trace_role(&self, role: Role, why: &'static str, out: &mut Output<Raft>) {
+        out.trace.push(TraceEvent::Became { role, epoch: self.term, why });
+    }
+
+    /// Traces something about this server.
+    pub(crate) fn note(&self, what: &'static str, out: &mut Output<Raft>) {
+        out.trace.push(TraceEvent::Noted { what, index: self.log.last_index() });
+    }
+}
+
+/// Traces that a message was ignored.
+pub(crate) fn ignore(out: &mut Output<Raft>, from: NodeId, message: &Message, why: &'static str) {
+    ignore_kind(out, from, message.kind(), why);
+}
+
+/// Like [`ignore`], for handlers that no longer have the whole message.
+pub(crate) fn ignore_kind(out: &mut Output<Raft>, from: NodeId, kind: &'static str, why: &'static str) {
+    out.trace.push(TraceEvent::Ignored { from, kind, why });
+}

@@ -1,0 +1,189 @@
+//! What a leader knows about each follower, and how it sends entries to it.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use consensusctl_core::{DataId, Index, SnapshotMeta, Time};
+
+use crate::options::Options;
+
+/// What a leader knows about a follower.
+#[derive(Debug)]
+pub(crate) struct Progress {
+    /// The follower's data directory; `None` until it responds.
+    pub(crate) data: Option<DataId>,
+    /// How far it has caught up, if it does not vote yet.
+    pub(crate) catch_up: CatchUp,
+    /// The highest index that is durable on the follower.
+    pub(crate) match_index: Index,
+    /// The next entry to send.
+    pub(crate) next_index: Index,
+    pub(crate) mode: Mode,
+    /// The follower's disk is full: it gets entries only with heartbeats.
+    pub(crate) full: bool,
+    /// The last index and the size in bytes of each unanswered message with entries.
+    inflight: VecDeque<(Index, usize)>,
+    inflight_bytes: usize,
+    /// When it last responded to any message.
+    pub(crate) last_heard: Time,
+    /// The highest round that it confirmed.
+    pub(crate) round: u64,
+    /// The highest commit index that was sent to it.
+    pub(crate) commit_sent: Index,
+}
+
+/// How entries are sent to a follower.
+#[derive(Debug)]
+pub(crate) enum Mode {
+    /// One message at a time, until the position where the logs match is known.
+    Probe {
+        /// Whether that message is in flight.
+        waiting: bool,
+    },
+    /// Messages in a row, without waiting for responses.
+    Replicate,
+    /// The entries that it needs are gone, so it gets the snapshot.
+    Snapshot(Sending),
+}
+
+/// A snapshot that is being sent to a follower.
+#[derive(Debug)]
+pub(crate) struct Sending {
+    pub(crate) meta: SnapshotMeta,
+    /// The follower has stored all pieces below this one.
+    pub(crate) next: u32,
+    /// All pieces below this one were requested from the store.
+    pub(crate) asked: u32,
+    /// How many requested pieces have not been read yet.
+    pub(crate) reading: u32,
+    /// When to resend unconfirmed pieces.
+    pub(crate) deadline: Time,
+    /// The number of retries since a piece was last confirmed.
+    pub(crate) retries: u32,
+}
+
+impl Progress {
+    /// The progress of a follower when a new leader starts with a log that ends at `last_index`.
+    pub(crate) fn new(last_index: Index, now: Time) -> Self {
+        Self {
+            data: None,
+            catch_up: CatchUp::default(),
+            match_index: Index::ZERO,
+            next_index: last_index.next(),
+            mode: Mode::Probe { waiting: false },
+            full: false,
+            inflight: VecDeque::new(),
+            inflight_bytes: 0,
+            last_heard: now,
+            round: 0,
+            commit_sent: Index::ZERO,
+        }
+    }
+
+    /// Whether another message with entries may be sent now.
+    pub(crate) fn has_room(&self, options: &Options) -> bool {
+        match self.mode {
+            Mode::Probe { waiting } => !waiting && !self.full,
+            Mode::Replicate => {
+                self.inflight.len() < options.max_inflight_messages
+                    && self.inflight_bytes < options.max_inflight_bytes
+            }
+            Mode::Snapshot(_) => false,
+        }
+    }
+
+    /// Records that entries up to `last` were sent.
+    pub(crate) fn on_sent(&mut self, last: Index, bytes: usize) {
+        match &mut self.mode {
+            Mode::Probe { waiting } => *waiting = true,
+            Mode::Replicate => {
+                self.inflight.push_back((last, bytes));
+                self.inflight_bytes += bytes;
+                self.next_index = last.next();
+            }
+            Mode::Snapshot(_) => {}
+        }
+    }
+
+    /// Records that the follower has everything up to `index`. `base` is where the leader's log in memory begins.
+    pub(crate) fn on_matched(&mut self, index: Index, base: Index) {
+        let progressed = index > self.match_index;
+        self.match_index = self.match_index.max(index);
+        self.next_index = self.next_index.max(self.match_index.next());
+        while let Some((last, bytes)) = self.inflight.front()
+            && *last <= index
+        {
+            self.inflight_bytes -= bytes;
+            self.inflight.pop_front();
+        }
+        self.full &= !progressed;
+        match self.mode {
+            Mode::Probe { .. } if !self.full => self.mode = Mode::Replicate,
+            Mode::Snapshot(_) if self.match_index >= base => {
+                self.next_index = self.match_index.next();
+                self.mode = Mode::Replicate;
+            }
+            _ => {}
+        }
+    }
+
+    /// Starts probing again from `next_index`.
+    pub(crate) fn become_probe(&mut self, next_index: Index, waiting: bool) {
+        self.next_index = next_index.max(self.match_index.next());
+        self.clear_inflight();
+        self.mode = Mode::Probe { waiting };
+    }
+
+    /// Starts sending the snapshot `meta`.
+    pub(crate) fn become_snapshot(&mut self, meta: SnapshotMeta, deadline: Time) {
+        self.clear_inflight();
+        self.mode = Mode::Snapshot(Sending { meta, next: 0, asked: 0, reading: 0, deadline, retries: 0 });
+    }
+
+    /// The snapshot that is being sent to the follower.
+    pub(crate) fn sending(&self) -> Option<&Sending> {
+        match &self.mode {
+            Mode::Snapshot(sending) => Some(sending),
+            Mode::Probe { .. } | Mode::Replicate => None,
+        }
+    }
+
+    fn clear_inflight(&mut self) {
+        self.inflight.clear();
+        self.inflight_bytes = 0;
+    }
+
+    /// What the leader is doing for the follower, for `status`.
+    pub(crate) fn state(&self) -> &'static str {
+        match self.mode {
+            _ if self.full => "disk full",
+            Mode::Probe { .. } => "probing",
+            Mode::Replicate => "replicating",
+            Mode::Snapshot(_) => "sending snapshot",
+        }
+    }
+}
+
+/// How far a new member has caught up (Diss. §4.2.1). The leader replicates its log in rounds: each one ends when the
+/// member has everything that was in the log when the round began.
+#[derive(Debug, Default)]
+pub(crate) struct CatchUp {
+    /// The index at which the current round ends, and when it began.
+    round: Option<(Index, Time)>,
+    /// Whether the last round was short enough for the member not to delay the others.
+    pub(crate) done: bool,
+}
+
+impl CatchUp {
+    /// Notes that the member has everything up to `matched`, while the log ends at `last`.
+    pub(crate) fn advance(&mut self, matched: Index, last: Index, now: Time, patience: Duration) {
+        match self.round {
+            Some((end, began)) if matched < end => self.done &= now.since(began) < patience,
+            Some((_, began)) => {
+                self.done = now.since(began) < patience;
+                self.round = Some((last, now));
+            }
+            None => self.round = Some((last, now)),
+        }
+    }
+}

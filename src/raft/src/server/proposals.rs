@@ -1,0 +1,299 @@
+//! Clients' proposals on their way into the leader's log.
+//!
+//! Every server keeps the proposals of its own clients until they are committed or time out. It passes them to the
+//! leader, and does so again after a leader change or when there is no answer for a while. That is safe, because an id
+//! is executed only once, however often it is in the log. Only the answer "never executed" needs care. It is given only
+//! when the proposal cannot be in any log. Either it never left this server and never entered its log, or it was
+//! forwarded once, and the leader that received it refused it. To make sure of the second case, a leader accepts each
+//! [`Forward`] at most once.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use consensusctl_core::{
+    Change, Committed, Lsn, NodeId, Output, Pressure, Proposal, RejectReason, Rejection, RequestId, Time,
+};
+
+use super::leader::Leading;
+use super::{Server, ignore_kind};
+use crate::message::{Attempt, Body, Forward, ForwardRejected};
+use crate::protocol::Raft;
+use crate::storage::record::{Payload, proposal_size};
+
+/// The proposals of this server's clients that are waiting to be committed.
+#[derive(Debug)]
+pub(crate) struct Proposals {
+    waiting: BTreeMap<RequestId, Waiting>,
+    /// In order of arrival. Answered proposals are removed when they reach the front.
+    deadlines: VecDeque<(Time, RequestId)>,
+    bytes: usize,
+    attempt: Attempt,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    proposal: Proposal,
+    /// How many times it was forwarded, and when it was last forwarded.
+    forwards: u32,
+    forwarded_at: Time,
+    /// Whether it was ever in this server's own log.
+    logged: bool,
+}
+
+impl Proposals {
+    pub(crate) fn new(incarnation: u64) -> Self {
+        let attempt = Attempt { incarnation, counter: 0 };
+        Self { waiting: BTreeMap::new(), deadlines: VecDeque::new(), bytes: 0, attempt }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        self.deadlines.front().map(|(deadline, _)| *deadline)
+    }
+
+    fn ids(&self) -> Vec<RequestId> {
+        self.waiting.keys().copied().collect()
+    }
+
+    fn insert(&mut self, proposal: Proposal, deadline: Time) {
+        self.bytes += proposal_size(&proposal);
+        self.deadlines.push_back((deadline, proposal.id));
+        let waiting = Waiting { forwards: 0, forwarded_at: Time::ZERO, logged: false, proposal };
+        self.waiting.insert(waiting.proposal.id, waiting);
+    }
+
+    fn remove(&mut self, id: RequestId) -> Option<Waiting> {
+        let waiting = self.waiting.remove(&id)?;
+        self.bytes -= proposal_size(&waiting.proposal);
+        // Remove answered proposals from the front of the deadline queue; they are nearly always there.
+        while let Some((_, front)) = self.deadlines.front()
+            && !self.waiting.contains_key(front)
+        {
+            self.deadlines.pop_front();
+        }
+        Some(waiting)
+    }
+}
+
+impl Raft {
+    /// Handles new commands from this server's clients.
+    pub(crate) fn on_propose(&mut self, proposals: Vec<Proposal>, out: &mut Output<Self>) {
+        let ids = self.server.accept_proposals(proposals, out);
+        match self.leading() {
+            Some(mut leading) => leading.append_own(&ids, out),
+            None => self.server.forward(&ids, out),
+        }
+    }
+}
+
+/// Appending.
+impl Leading<'_> {
+    /// Appends proposals of this server's clients. During a leadership transfer, they wait for its outcome.
+    fn append_own(&mut self, ids: &[RequestId], out: &mut Output<Raft>) {
+        if ids.is_empty() || self.leader.transfer.is_some() {
+            return;
+        }
+        for id in ids {
+            let Some(waiting) = self.server.clients.proposals.waiting.get_mut(id) else { continue };
+            let is_new = !std::mem::replace(&mut waiting.logged, true) && waiting.forwards == 0;
+            let proposal = waiting.proposal.clone();
+            if let Err(reason) = self.append_proposal(proposal, out)
+                && is_new
+            {
+                self.server.clients.proposals.remove(*id);
+                self.server.reject(*id, reason, true, out);
+            }
+        }
+        self.broadcast_append_entries(out);
+    }
+
+    /// §5.3: the leader appends the command to its log, unless its uncommitted part already contains it. Refuses changes of
+    /// the members that cannot begin now.
+    fn append_proposal(&mut self, proposal: Proposal, out: &mut Output<Raft>) -> Result<(), RejectReason> {
+        let id = proposal.id;
+        if self.leader.tail.contains(&id) {
+            return Ok(());
+        }
+        if let Some(change) = Change::in_command(&proposal.command) {
+            let next = self.plan_change(&change).map_err(RejectReason::Change)?;
+            self.append_configuration(next, Some(proposal), out);
+        } else {
+            self.append_entry(Payload::Command(proposal), out);
+        }
+        self.leader.tail.insert(id);
+        Ok(())
+    }
+
+    /// Handles commands from a follower's clients.
+    pub(crate) fn on_forward(&mut self, from: NodeId, forward: Forward, out: &mut Output<Raft>) {
+        if self.leader.forwards.get(&from).is_some_and(|last| *last >= forward.attempt) {
+            return ignore_kind(out, from, "Forward", "it is a duplicate");
+        }
+        self.leader.forwards.insert(from, forward.attempt);
+        if self.leader.transfer.is_some() {
+            return ignore_kind(out, from, "Forward", "leadership is being transferred");
+        }
+        let mut rejected: Vec<(RejectReason, RequestId)> = Vec::new();
+        for proposal in forward.proposals {
+            let id = proposal.id;
+            let appended =
+                self.server.may_append(&proposal).and_then(|()| self.append_proposal(proposal, out));
+            if let Err(reason) = appended {
+                rejected.push((reason, id));
+            }
+        }
+        for same in rejected.chunk_by(|a, b| a.0 == b.0) {
+            let (reason, ids) = (same[0].0, same.iter().map(|(_, id)| *id).collect());
+            let rejected = ForwardRejected { ids, reason };
+            self.server.send(from, Body::ForwardRejected(rejected), Lsn::ZERO, out);
+        }
+        self.broadcast_append_entries(out);
+    }
+
+    /// Takes up all waiting requests of this server's clients: its term begins, or it accepts proposals again.
+    pub(crate) fn append_all(&mut self, out: &mut Output<Raft>) {
+        self.append_own(&self.server.clients.proposals.ids(), out);
+        self.server.clients.reads.forget_attempts();
+        self.request_own_reads(out);
+    }
+}
+
+/// Accepting and forwarding.
+impl Server {
+    /// Keeps the proposals that this server can accept, and returns their ids. Rejects the others.
+    fn accept_proposals(&mut self, proposals: Vec<Proposal>, out: &mut Output<Raft>) -> Vec<RequestId> {
+        self.arm_retry();
+        let deadline = self.now + self.clients.timeout;
+        let mut ids = Vec::with_capacity(proposals.len());
+        for proposal in proposals {
+            let id = proposal.id;
+            if let Err(reason) = self.admit(&proposal) {
+                self.reject(id, reason, true, out);
+            } else {
+                self.clients.proposals.insert(proposal, deadline);
+                ids.push(id);
+            }
+        }
+        ids
+    }
+
+    /// Checks whether this server can accept another proposal from its clients.
+    fn admit(&self, proposal: &Proposal) -> Result<(), RejectReason> {
+        let waiting = &self.clients.proposals;
+        if waiting.waiting.len() >= self.options.max_pending_requests
+            || waiting.bytes >= self.options.max_pending_bytes
+        {
+            return Err(RejectReason::TooManyRequests);
+        }
+        self.may_append(proposal)
+    }
+
+    /// Checks whether this server's disk and log can take the proposal.
+    fn may_append(&self, proposal: &Proposal) -> Result<(), RejectReason> {
+        if proposal.command.len() > self.options.max_request_bytes {
+            return Err(RejectReason::TooLarge);
+        }
+        match self.disk.pressure {
+            Pressure::Ok if self.log.bytes() >= self.options.max_log_bytes && self.is_leader() => {
+                Err(RejectReason::TooManyRequests)
+            }
+            Pressure::Ok => Ok(()),
+            Pressure::Slow => Err(RejectReason::StorageSlow),
+            Pressure::Full(_) => Err(RejectReason::StorageFull),
+        }
+    }
+
+    /// Forwards proposals of this server's clients to the leader, if it is known. If messages are blocked, the retry
+    /// timer forwards them once the disk responds.
+    fn forward(&mut self, ids: &[RequestId], out: &mut Output<Raft>) {
+        let Some(leader) = self.election.leader.filter(|_| !self.messages_blocked()) else { return };
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for id in ids {
+            let Some(waiting) = self.clients.proposals.waiting.get_mut(id) else { continue };
+            let size = proposal_size(&waiting.proposal);
+            waiting.forwards += 1;
+            waiting.forwarded_at = self.now;
+            let proposal = waiting.proposal.clone();
+            if !batch.is_empty() && bytes + size > self.options.max_append_bytes {
+                self.send_forward(leader, std::mem::take(&mut batch), out);
+                bytes = 0;
+            }
+            bytes += size;
+            batch.push(proposal);
+        }
+        if !batch.is_empty() {
+            self.send_forward(leader, batch, out);
+        }
+    }
+
+    fn send_forward(&mut self, leader: NodeId, proposals: Vec<Proposal>, out: &mut Output<Raft>) {
+        self.clients.proposals.attempt.counter += 1;
+        let forward = Forward { attempt: self.clients.proposals.attempt, proposals };
+        self.send(leader, Body::Forward(forward), Lsn::ZERO, out);
+    }
+
+    /// The leader refused some proposals. A proposal that was also forwarded at another time, or was in this server's
+    /// own log, may still be executed, so it keeps waiting.
+    pub(crate) fn on_forward_rejected(&mut self, rejected: &ForwardRejected, out: &mut Output<Raft>) {
+        for id in &rejected.ids {
+            let refused = |waiting: &Waiting| waiting.forwards == 1 && !waiting.logged;
+            if self.clients.proposals.waiting.get(id).is_some_and(refused) {
+                self.clients.proposals.remove(*id);
+                self.reject(*id, rejected.reason, true, out);
+            }
+        }
+    }
+
+    /// Passes all waiting requests of this server's clients to the leader, because there is a new one.
+    pub(crate) fn forward_all(&mut self, out: &mut Output<Raft>) {
+        self.forward(&self.clients.proposals.ids(), out);
+        self.clients.reads.forget_attempts();
+        self.ask_read_index(out);
+    }
+
+    /// Restarts the retry timer if no other request is waiting, because the old deadline may have passed.
+    pub(crate) fn arm_retry(&mut self) {
+        if self.clients.proposals.is_empty() && self.clients.reads.is_empty() {
+            self.clients.retry_deadline = self.now + self.options.retry_interval();
+        }
+    }
+
+    /// Resends requests that the leader has not answered for a while, because a message may have been lost.
+    pub(crate) fn retry_requests(&mut self, out: &mut Output<Raft>) {
+        let patience = self.options.retry_interval();
+        let unanswered = |waiting: &&Waiting| self.now.since(waiting.forwarded_at) >= patience;
+        let waiting = self.clients.proposals.waiting.values().filter(unanswered);
+        let ids: Vec<RequestId> = waiting.map(|waiting| waiting.proposal.id).collect();
+        self.forward(&ids, out);
+        self.retry_reads(patience, out);
+    }
+
+    /// Removes committed proposals from the waiting ones: the store answers their clients.
+    pub(crate) fn forget_committed(&mut self, committed: &[Committed]) {
+        for proposal in committed.iter().flat_map(|slot| &slot.proposals) {
+            if proposal.id.origin == self.id {
+                self.clients.proposals.remove(proposal.id);
+            }
+        }
+    }
+
+    /// Rejects the proposals and reads that have timed out.
+    pub(crate) fn reject_overdue(&mut self, out: &mut Output<Raft>) {
+        self.reject_overdue_reads(out);
+        while let Some((deadline, id)) = self.clients.proposals.deadlines.front().copied()
+            && deadline <= self.now
+        {
+            self.clients.proposals.deadlines.pop_front();
+            let Some(waiting) = self.clients.proposals.remove(id) else { continue };
+            let kept = waiting.forwards == 0 && !waiting.logged;
+            let reason = if kept { RejectReason::NoLeader } else { RejectReason::TimedOut };
+            self.reject(id, reason, kept, out);
+        }
+    }
+
+    fn reject(&self, id: RequestId, reason: RejectReason, never_executed: bool, out: &mut Output<Raft>) {
+        out.rejected.push((id, Rejection { reason, never_executed, leader: self.election.leader }));
+    }
+}

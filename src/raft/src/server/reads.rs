@@ -1,0 +1,220 @@
+//! Linearizable reads without the log: ReadIndex, Diss. §6.4.
+//!
+//! A read point is the leader's commit index at some moment after the read arrived, provided that the server was still
+//! the leader at that moment. To confirm this, the leader numbers *rounds*: every `AppendEntries` carries the newest
+//! round, and the response repeats it. The read point is confirmed when a quorum has responded, in the same term, to a
+//! round that started after the read arrived. One round serves all waiting reads. Reads that arrive during a round wait
+//! for the next one, which starts as soon as the current one ends.
+
+use std::time::Duration;
+
+use consensusctl_core::{Lsn, NodeId, Output, ReadId, RejectReason, Rejection, Time};
+
+use super::leader::Leading;
+use super::{Server, ignore_kind};
+use crate::message::{Attempt, Body, ReadIndexResponse};
+use crate::protocol::Raft;
+
+/// The reads of this server's clients that are waiting for a read point.
+#[derive(Debug)]
+pub(crate) struct Reads {
+    groups: Vec<Group>,
+    attempt: Attempt,
+    waiting: usize,
+}
+
+/// Reads that arrived together.
+#[derive(Debug)]
+struct Group {
+    ids: Vec<ReadId>,
+    deadline: Time,
+    /// The current attempt to get a read point for them, and when it was made.
+    asked: Option<(Attempt, Time)>,
+}
+
+/// A request for a read point, from a peer or from this server itself.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadRequest {
+    node: NodeId,
+    attempt: Attempt,
+}
+
+impl Reads {
+    pub(crate) fn new(incarnation: u64) -> Self {
+        Self { groups: Vec::new(), attempt: Attempt { incarnation, counter: 0 }, waiting: 0 }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// When the oldest read times out. Groups are in order of arrival, and the timeout is the same for all.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        self.groups.first().map(|group| group.deadline)
+    }
+
+    /// Forgets all attempts, because there is no longer a leader that could answer them.
+    pub(crate) fn forget_attempts(&mut self) {
+        self.groups.iter_mut().for_each(|group| group.asked = None);
+    }
+
+    /// Forgets attempts made before `limit`: they count as lost.
+    fn forget_attempts_before(&mut self, limit: Time) {
+        for group in &mut self.groups {
+            group.asked = group.asked.filter(|(_, at)| *at > limit);
+        }
+    }
+
+    /// Starts a new attempt for all reads that have none.
+    fn new_attempt(&mut self, now: Time) -> Option<Attempt> {
+        if self.groups.iter().all(|group| group.asked.is_some()) {
+            return None;
+        }
+        self.attempt.counter += 1;
+        for group in self.groups.iter_mut().filter(|group| group.asked.is_none()) {
+            group.asked = Some((self.attempt, now));
+        }
+        Some(self.attempt)
+    }
+
+    /// Removes and returns the reads for which `wanted` holds.
+    fn take(&mut self, wanted: impl Fn(&Group) -> bool) -> Vec<ReadId> {
+        let taken: Vec<ReadId> =
+            self.groups.extract_if(.., |group| wanted(group)).flat_map(|group| group.ids).collect();
+        self.waiting -= taken.len();
+        taken
+    }
+}
+
+impl Raft {
+    /// Handles requests for a read point from this server's clients.
+    pub(crate) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Output<Self>) {
+        let server = &mut self.server;
+        if ids.is_empty() {
+            return;
+        }
+        if server.clients.reads.waiting + ids.len() > server.options.max_pending_requests {
+            let rejection = server.read_rejection(RejectReason::TooManyRequests);
+            return out.reads.extend(ids.into_iter().map(|id| (id, Err(rejection.clone()))));
+        }
+        server.arm_retry();
+        server.clients.reads.waiting += ids.len();
+        server.clients.reads.groups.push(Group {
+            ids,
+            deadline: server.now + server.clients.timeout,
+            asked: None,
+        });
+        match self.leading() {
+            Some(mut leading) => leading.request_own_reads(out),
+            None => self.server.ask_read_index(out),
+        }
+    }
+}
+
+/// Rounds of read confirmation.
+impl Leading<'_> {
+    /// Diss. §6.4: a follower requests a read point on behalf of its clients.
+    pub(crate) fn on_read_index(&mut self, from: NodeId, attempt: Attempt, out: &mut Output<Raft>) {
+        if self.leader.reads.len() >= self.server.options.max_pending_requests {
+            return ignore_kind(out, from, "ReadIndex", "too many reads are waiting");
+        }
+        self.join_round(ReadRequest { node: from, attempt }, out);
+    }
+
+    /// Requests a read point for the reads of this server's own clients. They wait for the next round like all others.
+    pub(crate) fn request_own_reads(&mut self, out: &mut Output<Raft>) {
+        if let Some(attempt) = self.server.new_read_attempt() {
+            self.join_round(ReadRequest { node: self.server.id, attempt }, out);
+        }
+    }
+
+    fn join_round(&mut self, request: ReadRequest, out: &mut Output<Raft>) {
+        self.leader.reads.push(request);
+        self.advance_read_round(out);
+    }
+
+    /// Ends the current round if a quorum has confirmed it, and starts the next one if reads are waiting. No round
+    /// starts before the term's no-op is committed: until then, the commit index may be behind an earlier leader's
+    /// (Diss. §6.4).
+    pub(crate) fn advance_read_round(&mut self, out: &mut Output<Raft>) {
+        while self.has_quorum_confirmed_round() {
+            self.finish_read_round(out);
+            let leader = &mut *self.leader;
+            if leader.reads.is_empty() || self.server.commit_index < leader.term_start {
+                return;
+            }
+            leader.round += 1;
+            leader.confirming = Some((self.server.commit_index, std::mem::take(&mut leader.reads)));
+            for peer in self.followers() {
+                self.send_empty(peer, true, out);
+            }
+        }
+    }
+
+    fn has_quorum_confirmed_round(&self) -> bool {
+        self.server.configuration().has_quorum(|id| match self.leader.peers.get(&id) {
+            Some(peer) => peer.round >= self.leader.round && self.server.counts(id, peer),
+            None => id == self.server.id,
+        })
+    }
+
+    /// Answers the reads of a confirmed round.
+    fn finish_read_round(&mut self, out: &mut Output<Raft>) {
+        let Some((index, requests)) = self.leader.confirming.take() else { return };
+        for ReadRequest { node, attempt } in requests {
+            let response = ReadIndexResponse { attempt, index };
+            if node == self.server.id {
+                self.server.on_read_index_response(response, out);
+            } else {
+                self.server.send(node, Body::ReadIndexResponse(response), Lsn::ZERO, out);
+            }
+        }
+    }
+}
+
+impl Server {
+    /// Asks the leader for a read point.
+    pub(crate) fn ask_read_index(&mut self, out: &mut Output<Raft>) {
+        if let Some(leader) = self.election.leader
+            && let Some(attempt) = self.new_read_attempt()
+        {
+            self.send(leader, Body::ReadIndex(attempt), Lsn::ZERO, out);
+        }
+    }
+
+    /// Starts a new attempt for all reads that have none, unless its messages would be blocked.
+    fn new_read_attempt(&mut self) -> Option<Attempt> {
+        if self.messages_blocked() { None } else { self.clients.reads.new_attempt(self.now) }
+    }
+
+    /// Asks again, with a new attempt, for reads that have been unanswered for `patience`.
+    pub(crate) fn retry_reads(&mut self, patience: Duration, out: &mut Output<Raft>) {
+        let limit = Time::from_origin(self.now.since_origin().saturating_sub(patience));
+        self.clients.reads.forget_attempts_before(limit);
+        self.ask_read_index(out);
+    }
+
+    /// Handles the leader's answer to an attempt of this server. If the attempt was given up, no reads match it.
+    pub(crate) fn on_read_index_response(&mut self, response: ReadIndexResponse, out: &mut Output<Raft>) {
+        let ReadIndexResponse { attempt, index } = response;
+        let ids = self.clients.reads.take(|group| group.asked.is_some_and(|(asked, _)| asked == attempt));
+        out.reads.extend(ids.into_iter().map(|id| (id, Ok(index))));
+    }
+
+    /// Rejects the reads that have timed out.
+    pub(crate) fn reject_overdue_reads(&mut self, out: &mut Output<Raft>) {
+        let now = self.now;
+        if self.clients.reads.deadline().is_none_or(|deadline| deadline > now) {
+            return;
+        }
+        let reason =
+            if self.election.leader.is_some() { RejectReason::TimedOut } else { RejectReason::NoLeader };
+        let rejection = self.read_rejection(reason);
+        let ids = self.clients.reads.take(|group| group.deadline <= now);
+        out.reads.extend(ids.into_iter().map(|id| (id, Err(rejection.clone()))));
+    }
+
+    fn read_rejection(&self, reason: RejectReason) -> Rejection {
+        Rejection { reason, never_executed: true, leader: self.election.leader }
+    }
+}

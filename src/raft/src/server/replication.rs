@@ -1,0 +1,218 @@
+//! Replication from the leader's side, and commitment (§5.3, §5.4.2, Diss. §10.2).
+
+use consensusctl_core::{Index, Lsn, NodeId, Output};
+
+use super::leader::Leading;
+use super::progress::{Mode, Progress};
+use super::{Server, ignore_kind};
+use crate::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Body};
+use crate::protocol::Raft;
+use crate::storage::record::{Entry, Term};
+
+/// Sending.
+impl Leading<'_> {
+    /// Sends every follower its missing entries, as far as its window allows.
+    pub(crate) fn broadcast_append_entries(&mut self, out: &mut Output<Raft>) {
+        for peer in self.followers() {
+            self.send_append_entries(peer, out);
+        }
+    }
+
+    /// Sends `to` its missing entries, as far as its window allows. They do not wait for this server's own disk (Diss.
+    /// §10.2.1): sending an entry does not promise it.
+    pub(crate) fn send_append_entries(&mut self, to: NodeId, out: &mut Output<Raft>) {
+        loop {
+            let Some(peer) = self.leader.peers.get(&to) else { return };
+            let gone = peer.next_index <= self.server.log.base_index();
+            // This includes a follower whose disk was full. Its next entry is gone, so there is nothing smaller to
+            // offer. Heartbeats can only ask about the base, so the answers would never show that there is space again.
+            if gone && matches!(peer.mode, Mode::Probe { waiting: false }) {
+                return self.start_snapshot(to, out);
+            }
+            if !peer.has_room(&self.server.options) || peer.next_index > self.server.log.last_index() {
+                return;
+            }
+            if gone {
+                return self.start_snapshot(to, out);
+            }
+            self.send_entries(to, out);
+        }
+    }
+
+    /// Sends `to` one message with the next entries.
+    pub(crate) fn send_entries(&mut self, to: NodeId, out: &mut Output<Raft>) {
+        let (server, round) = (&*self.server, self.leader.round);
+        let Some(peer) = self.leader.peers.get_mut(&to) else { return };
+        let first = peer.next_index;
+        // A follower whose disk was full gets a single entry, to find out whether it has space again.
+        let most = if peer.full { 1 } else { server.options.max_append_entries };
+        let entries = server.log.slice(first, most, server.options.max_append_bytes);
+        let (Some(last), Some(prev_term)) = (entries.last(), server.log.term_at(first.prev())) else {
+            return;
+        };
+        let last = last.index;
+        peer.on_sent(last, server.log.bytes_between(first.prev(), last));
+        let commit = server.commit_index.min(last);
+        peer.commit_sent = peer.commit_sent.max(commit);
+        let prev_index = first.prev();
+        let append = AppendEntries { prev_index, prev_term, commit, round, reply: true, entries };
+        out.messages.push(server.outgoing(to, Body::AppendEntries(append), Lsn::ZERO));
+    }
+
+    /// Sends `to` a message without entries: a heartbeat, a round of read confirmation, or (without `reply`) a notice
+    /// of a higher commit index. The commit index that it carries does not exceed the entry that it asks the follower
+    /// to match.
+    pub(crate) fn send_empty(&mut self, to: NodeId, reply: bool, out: &mut Output<Raft>) {
+        let (server, round) = (&*self.server, self.leader.round);
+        let Some(peer) = self.leader.peers.get_mut(&to) else { return };
+        let prev_index = peer.next_index.prev().max(server.log.base_index());
+        let prev_term = server.log.term_at(prev_index).expect("entries sent to a follower are in the log");
+        let commit = server.commit_index.min(prev_index);
+        peer.commit_sent = peer.commit_sent.max(commit);
+        let append = AppendEntries { prev_index, prev_term, commit, round, reply, entries: Vec::new() };
+        out.messages.push(server.outgoing(to, Body::AppendEntries(append), Lsn::ZERO));
+    }
+
+    /// Sends `to` the commit index, if it has entries that it does not know to be committed.
+    fn send_commit(&mut self, to: NodeId, out: &mut Output<Raft>) {
+        let Some(peer) = self.leader.peers.get(&to) else { return };
+        let news = self.server.commit_index.min(peer.next_index.prev()) > peer.commit_sent;
+        if news && matches!(peer.mode, Mode::Replicate) {
+            self.send_empty(to, false, out);
+        }
+    }
+}
+
+/// Responses, and what they commit.
+impl Leading<'_> {
+    /// §5.3, §5.4: handles the response: the follower has the entries, or reports where the logs may match.
+    pub(crate) fn on_append_entries_response(
+        &mut self,
+        from: NodeId,
+        response: &AppendEntriesResponse,
+        out: &mut Output<Raft>,
+    ) {
+        const KIND: &str = "AppendEntriesResponse";
+        let log = &self.server.log;
+        let Some(peer) = self.leader.peers.get_mut(&from) else { return };
+        if response.round > self.leader.round {
+            return ignore_kind(out, from, KIND, "it answers a round that has not started");
+        }
+        if matches!(response.outcome, AppendOutcome::Matched(index) if index > log.last_index()) {
+            return ignore_kind(out, from, KIND, "it matches beyond the end of the log");
+        }
+        if peer.data.is_some_and(|data| data > response.data) {
+            // Ids grow with time. The member would lose its vote for a message that is merely late.
+            return ignore_kind(out, from, KIND, "it is from an earlier data directory");
+        }
+        if peer.data.is_some_and(|data| data != response.data) {
+            // It has another data directory now, so nothing that it has confirmed counts any longer.
+            *peer = Progress::new(log.last_index(), self.server.now);
+        }
+        peer.data = Some(response.data);
+        // Not earlier, because a refused response must not confirm anything.
+        peer.last_heard = self.server.now;
+        peer.round = peer.round.max(response.round);
+        match response.outcome {
+            AppendOutcome::Matched(index) => {
+                peer.on_matched(index, log.base_index());
+                self.advance_commit(out);
+                self.continue_transfer(from, out);
+            }
+            AppendOutcome::Conflict { prev_index, index, term } => {
+                self.back_off(from, prev_index, (index, term), out);
+            }
+            AppendOutcome::Full => {
+                peer.full = true;
+                peer.become_probe(peer.match_index.next(), true);
+            }
+        }
+        self.send_append_entries(from, out);
+        self.send_commit(from, out);
+        self.advance_read_round(out);
+    }
+
+    /// §5.3, §5.4.2: commits the entries that a quorum has on disk; this server counts only as far as its own disk.
+    /// Only entries of the current term are committed by counting, and entries of earlier terms together with them
+    /// (Figure 8).
+    pub(crate) fn advance_commit(&mut self, out: &mut Output<Raft>) {
+        let server = &mut *self.server;
+        let peers = &self.leader.peers;
+        let held_by_quorum = server.configuration().quorum_index(|id| match peers.get(&id) {
+            Some(peer) if server.counts(id, peer) => peer.match_index,
+            None if id == server.id => server.log.durable_index(),
+            _ => Index::ZERO,
+        });
+        if held_by_quorum <= server.commit_index || server.log.term_at(held_by_quorum) != Some(server.term) {
+            return;
+        }
+        let first_new = out.committed.len();
+        server.commit_to(held_by_quorum, out);
+        for proposal in out.committed[first_new..].iter().flat_map(|slot| &slot.proposals) {
+            self.leader.tail.remove(&proposal.id);
+        }
+        let sets_members = out.committed[first_new..].iter().any(|slot| slot.configuration.is_some());
+        self.broadcast_commit(out);
+        self.advance_read_round(out);
+        if sets_members {
+            self.forget_removed_peers();
+            self.advance_configuration(out);
+        }
+    }
+
+    /// Notifies the followers immediately, because their clients are waiting, too.
+    fn broadcast_commit(&mut self, out: &mut Output<Raft>) {
+        for to in self.followers() {
+            self.send_append_entries(to, out);
+            self.send_commit(to, out);
+        }
+    }
+
+    /// §5.3 (end), with the follower's hint: the last position that could match is the leader's last entry whose term
+    /// is not above the hint's. Each exchange skips at least one whole term on one side.
+    fn back_off(&mut self, from: NodeId, prev_index: Index, hint: (Index, Term), out: &mut Output<Raft>) {
+        let log = &self.server.log;
+        let Some(peer) = self.leader.peers.get_mut(&from) else { return };
+        // A heartbeat asks about the base if the follower's next entry has been compacted in the meantime.
+        let newest = peer.next_index.prev().max(log.base_index());
+        let relevant = match peer.mode {
+            Mode::Probe { .. } => prev_index == newest,
+            Mode::Replicate => prev_index > peer.match_index && prev_index <= newest,
+            // It will match once it has the snapshot.
+            Mode::Snapshot(_) => return,
+        };
+        if !relevant || hint.0 > prev_index {
+            return ignore_kind(out, from, "AppendEntriesResponse", "the conflict is already resolved");
+        }
+        let base = (log.base_index(), log.base_term());
+        let next_index = if hint.0 < base.0 {
+            hint.0.next()
+        } else {
+            match log.last_not_above(hint.0, hint.1) {
+                // Not even the base can match: the entries before it are gone.
+                (index, term) if index == base.0 && term > hint.1 => index,
+                (index, _) => index.next(),
+            }
+        };
+        // Always move back, so that a follower with strange answers is not probed at the same position forever.
+        peer.become_probe(next_index.min(prev_index.max(Index(1))), false);
+    }
+}
+
+impl Server {
+    /// Commits up to `index`: hands the new entries to the store, in order (§5.3), and requests a snapshot when one is
+    /// due. Does nothing while a received snapshot is about to replace the store's state (invariant 8).
+    pub(crate) fn commit_to(&mut self, index: Index, out: &mut Output<Raft>) {
+        if index <= self.commit_index || self.is_installing() {
+            return;
+        }
+        assert!(index <= self.log.last_index(), "invariant 4: committed entries are in the log");
+        let from = std::mem::replace(&mut self.commit_index, index);
+        let committed = self.log.range(from, index).map(Entry::to_committed);
+        let first_new = out.committed.len();
+        out.committed.extend(committed);
+        self.forget_committed(&out.committed[first_new..]);
+        self.request_checkpoint_if_due(out);
+        self.note_commit_point();
+    }
+}

@@ -1,0 +1,313 @@
+//! Strict protection against rollbacks: a server that restarts may have got an older copy of its data directory.
+//!
+//! Such a server has forgotten votes and acknowledgements, and cannot tell. With
+//! [`RollbackProtection::Strict`], it therefore promises nothing at first, and asks the others (the recovery protocol of
+//! Liskov and Cowling, "Viewstamped Replication Revisited", 2012, §4.3). It waits until every quorum to which it may have
+//! belonged includes one that has answered. In a cluster of n servers with quorums of q, these are n - q + 1 others. Then it
+//! knows enough to keep any promise that it may have forgotten:
+//!
+//! - **Votes.** If a quorum elected a leader with its vote, one of those who answered was in that leader's term. So the
+//!   server votes only in later terms than those of the answers.
+//! - **Entries.** If a quorum committed an entry that the server had acknowledged, one of those who answered has it. So the
+//!   server votes only for logs that are at least as up to date as the best one in the answers.
+//! - **Promises on their way.** A leader or candidate may have counted a promise of the server's earlier run, and still wait
+//!   for others to form a quorum. So all answers that count carry a [`CrashVector`]: whoever counts them drops what an
+//!   earlier run of a server has promised. Those who have answered the server know its new run, durably.
+//!
+//! This protects against one rollback at a time: until the server has caught up, the others must not be rolled back, too. It does
+//! not protect a server that sees no reason to ask: one with a new directory, or with a copy in which no other server votes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use consensusctl_core::{Configuration, Index, Lsn, NodeId, Output, Setup, Time};
+
+use super::progress::Progress;
+use super::{Server, ignore_kind};
+use crate::message::crash_vector::CrashVector;
+use crate::message::{Body, Message, RecoveryResponse};
+use crate::options::RollbackProtection;
+use crate::protocol::{Raft, State};
+use crate::storage::record::Term;
+
+/// What a server knows about runs of servers, and about promises that it may have forgotten.
+#[derive(Debug)]
+pub(crate) struct Recollection {
+    /// The newest run of each server that this one has heard of.
+    pub(crate) runs: CrashVector,
+    /// This run.
+    run: u64,
+    /// When to ask the others again. `None` if the server knows enough.
+    asks_at: Option<Time>,
+    /// What the others have answered.
+    answers: BTreeMap<NodeId, Answer>,
+    /// The server may have voted in the terms up to this one.
+    last_forgotten: Term,
+}
+
+/// What another server has answered.
+#[derive(Debug)]
+struct Answer {
+    term: Term,
+    /// The term and the index of its last entry.
+    last: (Term, Index),
+    configuration: Arc<Configuration>,
+    /// Whether that is committed.
+    is_committed: bool,
+}
+
+impl Recollection {
+    /// At the start of a run. `runs` are those on disk.
+    pub(crate) fn new(setup: &Setup<Raft>, mut runs: CrashVector) -> Self {
+        let is_strict = setup.options.rollback_protection == RollbackProtection::Strict;
+        if is_strict || !runs.is_empty() {
+            runs.note(setup.id, setup.incarnation);
+        }
+        Self {
+            runs,
+            run: setup.incarnation,
+            asks_at: (is_strict && setup.restarted).then_some(setup.now),
+            answers: BTreeMap::new(),
+            last_forgotten: Term::ZERO,
+        }
+    }
+
+    /// Whether the server may have forgotten promises, and must not make new ones.
+    pub(crate) const fn is_in_doubt(&self) -> bool {
+        self.asks_at.is_some()
+    }
+
+    /// When to ask the others again.
+    pub(crate) const fn deadline(&self) -> Option<Time> {
+        self.asks_at
+    }
+
+    /// Whether a log has all entries that this server may have acknowledged and forgotten.
+    pub(crate) fn is_up_to_date(&self, last: (Term, Index)) -> bool {
+        self.answers.values().all(|answer| answer.last <= last)
+    }
+
+    /// Whether the server may have voted in a term, and forgotten it.
+    pub(crate) fn may_have_voted(&self, term: Term) -> bool {
+        term <= self.last_forgotten
+    }
+
+    /// Another server asks for a vote. If a later leader has replaced entries at its end, they were not committed.
+    pub(crate) fn on_log(&mut self, id: NodeId, term: Term, last: (Term, Index)) {
+        if let Some(answer) = self.answers.get_mut(&id)
+            && term > answer.term
+        {
+            answer.last = answer.last.min(last);
+        }
+    }
+}
+
+impl Server {
+    /// The configurations whose quorums the server may have belonged to: the one that it knows, and all later ones that
+    /// it was told about. None that a committed one has replaced: whoever knows that one knows what was decided before.
+    fn possible_configurations(&self) -> impl Iterator<Item = &Arc<Configuration>> {
+        let own = self.configurations.latest();
+        let answers = self.recollection.answers.values();
+        let committed =
+            answers.clone().filter(|answer| answer.is_committed).map(|answer| answer.configuration.index);
+        let oldest = committed.max().unwrap_or_default();
+        let told = answers.map(|answer| &answer.configuration).filter(|told| told.index >= own.index);
+        told.chain([own]).filter(move |one| one.index >= oldest)
+    }
+
+    /// The newest members that this server has heard of. After a restart, it may have to ask some that it does not know yet.
+    pub(crate) fn newest_members(&self) -> &Arc<Configuration> {
+        let told = self.recollection.answers.values().map(|answer| &answer.configuration);
+        let own = self.configurations.latest();
+        told.filter(|told| told.index > own.index).max_by_key(|told| told.index).unwrap_or(own)
+    }
+
+    /// Whether every quorum to which this server may have belonged includes one that has answered.
+    fn knows_enough(&self) -> bool {
+        let answered = |id| self.recollection.answers.contains_key(&id);
+        self.possible_configurations().all(|one| one.quorums_include(self.id, answered))
+    }
+
+    /// An entry that only a learner has is not committed. To insist on it would prevent every election, because the learner cannot
+    /// lead.
+    fn drop_answers_of_learners(&mut self) {
+        let possible: Vec<_> = self.possible_configurations().cloned().collect();
+        let known = self.configuration().index;
+        self.recollection.answers.retain(|id, answer| {
+            answer.is_committed && answer.configuration.index > known
+                || possible.iter().any(|one| one.is_voter(*id))
+        });
+    }
+
+    /// Asks those who have not answered yet, or whose answer may be replaced by a better one.
+    fn ask_others(&mut self, out: &mut Output<Raft>) {
+        self.recollection.asks_at = Some(self.now + self.options.vote_retry());
+        let members: BTreeSet<NodeId> = self.possible_configurations().flat_map(|one| one.ids()).collect();
+        let is_final =
+            |id: &NodeId| self.recollection.answers.get(id).is_some_and(|answer| answer.is_committed);
+        let asked: Vec<NodeId> = members.into_iter().filter(|id| *id != self.id && !is_final(id)).collect();
+        for to in asked {
+            self.send(to, Body::Recovery(self.recollection.run), Lsn::ZERO, out);
+        }
+    }
+
+    /// Asks a server that this one does not know as a member. All those that it knows may have been replaced.
+    pub(crate) fn ask_unknown(&self, id: NodeId, out: &mut Output<Raft>) {
+        let is_known = self.possible_configurations().any(|one| one.get(id).is_some());
+        if !is_known && !self.recollection.answers.contains_key(&id) {
+            self.send(id, Body::Recovery(self.recollection.run), Lsn::ZERO, out);
+        }
+    }
+
+    /// Whether this server promises nothing before another one has told it what it may have forgotten.
+    pub(crate) fn asks_others(&self) -> bool {
+        self.recollection.is_in_doubt() && !self.knows_enough()
+    }
+
+    /// Asks again those who had more entries than this server has. They may have got an older copy themselves since. If these
+    /// entries were never committed, nobody has them any longer, and nobody could be elected.
+    pub(crate) fn ask_about_missing_entries(&self, out: &mut Output<Raft>) {
+        if self.recollection.is_in_doubt() || self.messages_blocked() {
+            return;
+        }
+        let own = (self.log.last_term(), self.log.last_index());
+        for (to, _) in self.recollection.answers.iter().filter(|(_, answer)| answer.last > own) {
+            self.send(*to, Body::Recovery(self.recollection.run), Lsn::ZERO, out);
+        }
+    }
+
+    /// Why this server makes no promises, for `status`.
+    pub(crate) fn why_in_doubt(&self) -> Option<String> {
+        self.recollection.is_in_doubt().then(|| {
+            let answers = self.recollection.answers.len();
+            let needed = self.possible_configurations().map(|one| one.others_to_ask(self.id)).max();
+            format!(
+                "no vote since the restart: {answers} of the {} others needed have said what may be missing here \
+                 (rollback_protection = \"strict\")",
+                needed.unwrap_or_default()
+            )
+        })
+    }
+}
+
+impl Raft {
+    /// Asks the others again if that is due.
+    pub(crate) fn on_doubt_timeout(&mut self, out: &mut Output<Self>) {
+        if self.server.recollection.deadline().is_some_and(|deadline| self.server.now >= deadline) {
+            self.server.ask_others(out);
+            self.end_doubt(out); // Nobody else may be needed.
+        }
+    }
+
+    /// Another server has restarted, and asks what this one knows.
+    pub(crate) fn on_recovery(&mut self, from: NodeId, run: u64, out: &mut Output<Self>) {
+        const KIND: &str = "Recovery";
+        if run < self.server.recollection.runs.run_of(from) {
+            return ignore_kind(out, from, KIND, "it is from an earlier run");
+        }
+        if !self.server.is_trusted() {
+            return ignore_kind(out, from, KIND, "this server has lost its data");
+        }
+        self.note_runs(&CrashVector::from_iter([(from, run)]), out);
+        let (server, log) = (&self.server, &self.server.log);
+        let response = RecoveryResponse {
+            run,
+            last_index: log.last_index(),
+            last_term: log.last_term(),
+            configuration: Arc::clone(server.configurations.latest()),
+            is_committed: server.configuration().index <= server.commit_index,
+        };
+        // Entries that are lost in a crash must not be missed later.
+        server.send(from, Body::RecoveryResponse(response), log.lsn_at(log.last_index()), out);
+    }
+
+    /// Another server says what it knows.
+    pub(crate) fn on_recovery_response(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        response: RecoveryResponse,
+        out: &mut Output<Self>,
+    ) {
+        let recollection = &mut self.server.recollection;
+        if response.run != recollection.run {
+            return ignore_kind(out, from, "RecoveryResponse", "nothing was asked");
+        }
+        let RecoveryResponse { last_term, last_index, configuration, is_committed, .. } = response;
+        if !recollection.is_in_doubt() {
+            // Each answer to this run would have been enough, so the one that demands the least counts.
+            if let Some(answer) = recollection.answers.get_mut(&from) {
+                answer.last = answer.last.min((last_term, last_index));
+            }
+            return;
+        }
+        let answer = Answer { term, last: (last_term, last_index), configuration, is_committed };
+        recollection.answers.insert(from, answer);
+        self.end_doubt(out);
+    }
+
+    /// The server makes promises again once it knows enough.
+    fn end_doubt(&mut self, out: &mut Output<Self>) {
+        if !self.server.knows_enough() {
+            return;
+        }
+        let terms = self.server.recollection.answers.values().map(|answer| answer.term);
+        let term = terms.chain([self.server.term]).max().unwrap_or_default();
+        self.become_follower(term, "the others are in a later term", out);
+        let server = &mut self.server;
+        server.drop_answers_of_learners();
+        (server.recollection.asks_at, server.recollection.last_forgotten) = (None, term);
+        server.election.last_heard = server.now;
+        server.reset_election_timer();
+        server.note("knows again what it may have promised", out);
+    }
+
+    /// Notes the runs in a message that counts. Returns whether it does: not if it is from an earlier run of its
+    /// sender, or a vote for an earlier run of this server. A sender without strict protection may have heard of no
+    /// runs at all.
+    pub(crate) fn is_of_newest_run(
+        &mut self,
+        from: NodeId,
+        message: &Message,
+        out: &mut Output<Self>,
+    ) -> bool {
+        let known = &self.server.recollection.runs;
+        if message.runs == *known || message.runs.is_empty() {
+            return true;
+        }
+        let id = self.server.id;
+        let is_vote = matches!(message.body, Body::RequestVoteResponse(_));
+        if message.runs.run_of(from) < known.run_of(from)
+            || is_vote && message.runs.run_of(id) < known.run_of(id)
+        {
+            return false;
+        }
+        self.note_runs(&message.runs, out);
+        true
+    }
+
+    /// Notes runs of other servers. What earlier ones have promised to this server no longer counts.
+    fn note_runs(&mut self, runs: &CrashVector, out: &mut Output<Self>) {
+        let server = &mut self.server;
+        let known = &mut server.recollection.runs;
+        let others = runs.iter().filter(|(id, _)| *id != server.id);
+        let newer: Vec<NodeId> = others.filter(|(id, run)| known.note(*id, *run)).map(|(id, _)| id).collect();
+        if newer.is_empty() {
+            return;
+        }
+        known.note(server.id, server.recollection.run);
+        server.write_hard_state(out);
+        match &mut self.state {
+            State::Follower => {}
+            State::Candidate(campaign) => {
+                campaign.granted.retain(|id| !newer.contains(id));
+                campaign.refused.retain(|id| !newer.contains(id));
+            }
+            State::Leader(leader) => {
+                for (_, peer) in leader.peers.iter_mut().filter(|(id, _)| newer.contains(id)) {
+                    *peer = Progress::new(server.log.last_index(), server.now);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,413 @@
+//! Snapshots: taking them, compacting the log, and sending and receiving them in pieces (§7, Diss. §5).
+
+use consensusctl_core::text::counted;
+use consensusctl_core::{
+    Index, Install, InstallProgress, Lsn, NodeId, Output, PieceRequest, SnapshotMeta, SnapshotPiece, Time,
+    TraceEvent,
+};
+
+use super::leader::Leading;
+use super::membership::Configurations;
+use super::progress::{Mode, Progress, Sending};
+use super::{Server, ignore_kind};
+use crate::message::{Body, InstallOutcome, InstallSnapshot, InstallSnapshotResponse};
+use crate::protocol::Raft;
+use crate::storage::record::{Record, Term};
+
+/// How many times unconfirmed pieces are resent to a follower before the leader switches to a newer snapshot, which
+/// starts from the first piece.
+const RETRIES: u32 = 3;
+
+/// How many retry intervals a follower waits for the next piece. It should be longer than a leader with a slow disk needs
+/// to read the pieces for several followers: otherwise, the transfer starts again each time.
+const PATIENCE: u32 = 8;
+
+/// A snapshot that this server is receiving from a leader.
+#[derive(Debug)]
+pub(crate) struct Receiving {
+    from: NodeId,
+    meta: SnapshotMeta,
+    /// All pieces below this one were handed to the store. Once it has them all, the installation cannot be cancelled:
+    /// the store is about to replace its state, and must not get entries before it reports the result.
+    handed: u32,
+    /// When to give up waiting for the next piece.
+    deadline: Time,
+}
+
+impl Receiving {
+    fn is_complete(&self) -> bool {
+        self.handed == self.meta.pieces
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        (!self.is_complete()).then_some(self.deadline)
+    }
+
+    /// For `status`.
+    pub(crate) fn describe(&self) -> String {
+        format!(
+            "receiving the snapshot at index {} from node {}: {} of {}",
+            self.meta.index,
+            self.from,
+            self.handed,
+            counted(self.meta.pieces.into(), "piece", "pieces")
+        )
+    }
+}
+
+/// Taking snapshots.
+impl Raft {
+    /// Handles a durable snapshot of this server's own state by compacting the log below it. Keeps a tail for followers
+    /// that are slightly behind. Also keeps the entries that follow an older snapshot that is still being sent, unless
+    /// memory is short.
+    pub(crate) fn on_saved(&mut self, meta: SnapshotMeta, out: &mut Output<Self>) {
+        let oldest_sending = self.leading().and_then(|leading| leading.oldest_sending());
+        let server = &mut self.server;
+        if server.snapshots.requested.is_some_and(|wanted| wanted <= meta.index) {
+            server.snapshots.requested = None;
+        }
+        if meta.index <= server.snapshot_index() || meta.index > server.commit_index {
+            return;
+        }
+        let mut point = server.log.compaction_point(meta.index, server.options.keep_log_bytes);
+        if server.log.bytes() < server.options.max_log_bytes / 2 {
+            point = oldest_sending.map_or(point, |sending| point.min(sending));
+        }
+        out.trace.push(TraceEvent::Noted { what: "took a snapshot", index: meta.index });
+        server.snapshots.newest = Some(meta);
+        server.log.compact_to(point);
+        server.configurations.compact_to(server.log.base_index());
+        server.retain_needed(out);
+        // The log may have outgrown its limit in the meantime. Then the leader refuses proposals, so no further commit
+        // would request the next snapshot.
+        server.request_checkpoint_if_due(out);
+    }
+}
+
+impl Server {
+    /// Requests a snapshot at the commit index if the log has grown enough since the last one.
+    pub(crate) fn request_checkpoint_if_due(&mut self, out: &mut Output<Raft>) {
+        let last = self.snapshot_index();
+        let grown = self.log.bytes_between(last, self.commit_index) >= self.options.snapshot_log_bytes;
+        if self.snapshots.requested.is_none() && grown {
+            self.snapshots.requested = Some(self.commit_index);
+            out.checkpoint = Some(self.commit_index);
+        }
+    }
+
+    pub(crate) fn snapshot_index(&self) -> Index {
+        self.snapshots.newest.as_ref().map_or(Index::ZERO, |meta| meta.index)
+    }
+
+    /// Allows the log on disk to drop records older than the first entry in memory. Writes term and vote again at the
+    /// end, so that their record does not keep old segments alive.
+    fn retain_needed(&mut self, out: &mut Output<Raft>) {
+        let hard_state = self.write_hard_state(out);
+        out.retain_from = Some(self.log.first_lsn().map_or(hard_state, |first| first.min(hard_state)));
+    }
+
+    /// Writes the [`Record::Reset`] that is missing after a crash between the installation of a snapshot and that
+    /// record. It must be on disk before the next entry. So must a term that recovery had to assume.
+    pub(crate) fn write_pending_records(&mut self, out: &mut Output<Raft>) {
+        if std::mem::take(&mut self.election.term_pending) {
+            self.write_hard_state(out);
+        }
+        if std::mem::take(&mut self.snapshots.reset_pending) {
+            self.reset_log(self.log.base_index(), self.log.base_term(), out);
+        }
+    }
+
+    /// Discards the log, in memory and on disk, and continues after `index`.
+    fn reset_log(&mut self, index: Index, term: Term, out: &mut Output<Raft>) {
+        let hard_state = self.write_hard_state(out);
+        let lsn = self.disk.write(self.now, Record::Reset { index, term }, &mut out.records);
+        self.log.reset(index, term, lsn);
+        out.retain_from = Some(hard_state);
+    }
+}
+
+/// Sending snapshots.
+impl Leading<'_> {
+    /// The oldest snapshot that is being sent to a follower.
+    fn oldest_sending(&self) -> Option<Index> {
+        let active = self.leader.peers.values().filter(|peer| self.server.is_active(peer));
+        active.filter_map(Progress::sending).map(|sending| sending.meta.index).min()
+    }
+
+    /// Starts sending the newest snapshot to `to`, because its missing entries are gone.
+    pub(crate) fn start_snapshot(&mut self, to: NodeId, out: &mut Output<Raft>) {
+        let deadline = self.server.now + self.server.options.retry_interval();
+        let Some(meta) = &self.server.snapshots.newest else { return };
+        let Some(peer) = self.leader.peers.get_mut(&to) else { return };
+        peer.become_snapshot(meta.clone(), deadline);
+        out.trace.push(TraceEvent::Noted { what: "started sending a snapshot", index: meta.index });
+        self.request_pieces(to, out);
+    }
+
+    fn sending(&mut self, to: NodeId) -> Option<&mut Sending> {
+        match &mut self.leader.peers.get_mut(&to)?.mode {
+            Mode::Snapshot(sending) => Some(sending),
+            Mode::Probe { .. } | Mode::Replicate => None,
+        }
+    }
+
+    /// Requests pieces from the store, up to a limit of pieces that `to` has not confirmed. The same limit applies to those
+    /// that are not read yet: late answers can make the transfer begin again and again, faster than the disk reads.
+    fn request_pieces(&mut self, to: NodeId, out: &mut Output<Raft>) {
+        let window = self.server.options.max_inflight_pieces;
+        let Some(sending) = self.sending(to) else { return };
+        let limit = sending.next.saturating_add(window).min(sending.meta.pieces);
+        while sending.asked < limit && sending.reading < window {
+            out.pieces.push(PieceRequest { to, index: sending.meta.index, number: sending.asked });
+            (sending.asked, sending.reading) = (sending.asked + 1, sending.reading + 1);
+        }
+    }
+
+    /// Sends a piece that was read. If the snapshot no longer exists, starts sending the newest one instead.
+    pub(crate) fn on_piece(&mut self, piece: SnapshotPiece, out: &mut Output<Raft>) {
+        let newest = self.server.snapshot_index();
+        let Some(sending) = self.sending(piece.peer) else { return };
+        if sending.meta.index != piece.meta.index {
+            return;
+        }
+        sending.reading = sending.reading.saturating_sub(1);
+        match piece.data {
+            _ if piece.number < sending.next => {}
+            Some(data) => {
+                let meta = sending.meta.clone();
+                let install = InstallSnapshot { meta, number: piece.number, data };
+                self.server.send(piece.peer, Body::InstallSnapshot(install), Lsn::ZERO, out);
+            }
+            None if newest > sending.meta.index => return self.start_snapshot(piece.peer, out),
+            None => {}
+        }
+        self.request_pieces(piece.peer, out);
+    }
+
+    /// Handles a follower's progress report (§7).
+    pub(crate) fn on_install_snapshot_response(
+        &mut self,
+        from: NodeId,
+        response: &InstallSnapshotResponse,
+        out: &mut Output<Raft>,
+    ) {
+        let server = &*self.server;
+        let deadline = server.now + server.options.retry_interval();
+        let Some(peer) = self.leader.peers.get_mut(&from) else { return };
+        peer.last_heard = server.now;
+        let Mode::Snapshot(sending) = &mut peer.mode else { return };
+        if response.index != sending.meta.index || response.index > server.log.last_index() {
+            return ignore_kind(out, from, "InstallSnapshotResponse", "it is about another snapshot");
+        }
+        match response.outcome {
+            // The follower has restarted, or received another leader's snapshot in the meantime.
+            InstallOutcome::Next(0) if sending.next > 0 => (sending.next, sending.asked) = (0, 0),
+            InstallOutcome::Next(next) if next > sending.next && next <= sending.asked => {
+                sending.next = next;
+                (sending.deadline, sending.retries) = (deadline, 0);
+            }
+            InstallOutcome::Failed => {
+                // Wait for the retry timer, because the cause, such as a full disk, probably still exists.
+                (sending.next, sending.asked, sending.deadline) = (0, sending.meta.pieces, deadline);
+            }
+            InstallOutcome::Done => {
+                peer.on_matched(response.index, server.log.base_index());
+                if matches!(peer.mode, Mode::Snapshot(_)) {
+                    // A newer snapshot was taken in the meantime, and the log after this one is gone.
+                    return self.start_snapshot(from, out);
+                }
+                return self.send_append_entries(from, out);
+            }
+            InstallOutcome::Next(_) => {}
+        }
+        self.request_pieces(from, out);
+    }
+
+    /// Resends pieces when none was confirmed for a while, unless some have not even been read. Switches to a newer
+    /// snapshot if that has not helped, or if the follower has no pieces of the older one. While the follower is not heard,
+    /// nothing is read for it: that would delay this server's own next snapshot. Heartbeats show when it is back.
+    pub(crate) fn retry_snapshot(&mut self, to: NodeId, out: &mut Output<Raft>) {
+        let (now, newest) = (self.server.now, self.server.snapshot_index());
+        let deadline = now + self.server.options.retry_interval();
+        let is_active = self.leader.peers.get(&to).is_some_and(|peer| self.server.is_active(peer));
+        let Some(sending) = self.sending(to) else { return };
+        if now < sending.deadline || !is_active {
+            return;
+        }
+        if sending.reading > 0 {
+            sending.deadline = deadline;
+            return;
+        }
+        if newest > sending.meta.index && (sending.next == 0 || sending.retries >= RETRIES) {
+            return self.start_snapshot(to, out);
+        }
+        sending.retries += 1;
+        sending.asked = sending.next;
+        sending.deadline = deadline;
+        self.request_pieces(to, out);
+    }
+}
+
+/// Receiving snapshots.
+impl Raft {
+    /// §7: accepts a piece of the leader's snapshot, unless the log already contains everything in it.
+    pub(crate) fn on_install_snapshot(
+        &mut self,
+        from: NodeId,
+        piece: InstallSnapshot,
+        out: &mut Output<Self>,
+    ) {
+        if self.server.is_leader() {
+            return ignore_kind(out, from, "InstallSnapshot", "this server is the leader of this term");
+        }
+        self.follow(from, out);
+        self.server.check_for_loss(piece.meta.index, piece.meta.epoch, out);
+        let server = &mut self.server;
+        let index = piece.meta.index;
+        if index <= server.commit_index {
+            // A late or repeated snapshot must not remove entries that were acknowledged after it.
+            return server.answer_install(from, index, InstallOutcome::Done, out);
+        }
+        if server.log_continues(&piece.meta) {
+            // The entries after it stay.
+            server.abandon_receiving(out);
+            server.commit_to(index, out);
+            return server.answer_install(from, index, InstallOutcome::Done, out);
+        }
+        server.receive_piece(from, piece, out);
+    }
+
+    /// Handles the store's progress report about a received snapshot.
+    pub(crate) fn on_install(&mut self, progress: InstallProgress, out: &mut Output<Self>) {
+        match progress {
+            InstallProgress::Stored { index, next } => self.server.on_stored(index, next, out),
+            InstallProgress::Done(meta) => self.on_installed(meta, out),
+            InstallProgress::Failed { index, .. } => self.server.on_install_failed(index, out),
+        }
+    }
+
+    /// §7: the snapshot has replaced the store's state. The log continues after it: with the entries that follow if it
+    /// has the snapshot's last entry, otherwise empty.
+    fn on_installed(&mut self, meta: SnapshotMeta, out: &mut Output<Self>) {
+        assert!(
+            meta.index > self.server.commit_index,
+            "invariant 8: nothing is committed while a snapshot is being installed"
+        );
+        out.trace.push(TraceEvent::Noted { what: "installed a snapshot", index: meta.index });
+        if self.server.is_leader() && !self.server.log_continues(&meta) {
+            self.become_follower(self.server.term, "its log lacks committed entries", out);
+        }
+        self.server.continue_after(meta, out);
+        if let Some(mut leading) = self.leading() {
+            leading.advance_commit(out);
+        }
+    }
+}
+
+impl Server {
+    /// Whether the log has the snapshot's last entry, and therefore all before it.
+    fn log_continues(&self, meta: &SnapshotMeta) -> bool {
+        self.log.term_at(meta.index) == Some(meta.epoch)
+    }
+
+    /// Continues after an installed snapshot.
+    fn continue_after(&mut self, meta: SnapshotMeta, out: &mut Output<Raft>) {
+        let from = self.snapshots.receiving.take().map(|receiving| receiving.from);
+        let index = meta.index;
+        if self.log_continues(&meta) {
+            self.log.compact_to(index);
+            self.configurations.install(&meta.configuration, index);
+            self.retain_needed(out);
+        } else {
+            self.configurations = Configurations::new(meta.configuration.clone());
+            self.reset_log(index, meta.epoch, out);
+        }
+        self.commit_index = index;
+        self.applied = self.applied.max(index);
+        self.snapshots.newest = Some(meta);
+        self.snapshots.requested = None;
+        if let Some(leader) = self.election.leader.filter(|leader| from == Some(*leader)) {
+            self.answer_install(leader, index, InstallOutcome::Done, out);
+        }
+    }
+
+    fn receive_piece(&mut self, from: NodeId, piece: InstallSnapshot, out: &mut Output<Raft>) {
+        let deadline = self.now + self.options.retry_interval() * PATIENCE;
+        let same = |receiving: &Receiving| receiving.from == from && receiving.meta == piece.meta;
+        if self.is_installing() && !self.snapshots.receiving.as_ref().is_some_and(same) {
+            return ignore_kind(out, from, "InstallSnapshot", "another snapshot is being installed");
+        }
+        if !self.snapshots.receiving.as_ref().is_some_and(same) {
+            out.trace
+                .push(TraceEvent::Noted { what: "started receiving a snapshot", index: piece.meta.index });
+            self.snapshots.receiving =
+                Some(Receiving { from, meta: piece.meta.clone(), handed: 0, deadline });
+        }
+        let Some(receiving) = &mut self.snapshots.receiving else { return };
+        if piece.number == receiving.handed {
+            receiving.handed += 1;
+            receiving.deadline = deadline;
+            let InstallSnapshot { meta, number, data } = piece;
+            let piece = SnapshotPiece { peer: from, meta, number, data: Some(data) };
+            out.install.push(Install { piece, repair: false });
+        } else if !receiving.is_complete() {
+            let outcome = InstallOutcome::Next(receiving.handed);
+            self.answer_install(from, piece.meta.index, outcome, out);
+        }
+    }
+
+    fn answer_install(&self, to: NodeId, index: Index, outcome: InstallOutcome, out: &mut Output<Raft>) {
+        let promise = match outcome {
+            InstallOutcome::Done => self.log.lsn_at(index),
+            _ => Lsn::ZERO,
+        };
+        let response = InstallSnapshotResponse { index, outcome };
+        self.send(to, Body::InstallSnapshotResponse(response), promise, out);
+    }
+
+    fn on_stored(&mut self, index: Index, next: u32, out: &mut Output<Raft>) {
+        let Some(receiving) = &self.snapshots.receiving else { return };
+        // The last piece is confirmed by the end of the installation.
+        if receiving.meta.index == index
+            && next < receiving.meta.pieces
+            && self.election.leader == Some(receiving.from)
+        {
+            self.answer_install(receiving.from, index, InstallOutcome::Next(next), out);
+        }
+    }
+
+    fn on_install_failed(&mut self, index: Index, out: &mut Output<Raft>) {
+        let Some(receiving) = self.snapshots.receiving.take_if(|receiving| receiving.meta.index == index)
+        else {
+            return;
+        };
+        out.trace.push(TraceEvent::Noted { what: "could not install a snapshot", index });
+        if self.election.leader == Some(receiving.from) {
+            self.answer_install(receiving.from, index, InstallOutcome::Failed, out);
+        }
+    }
+
+    /// Whether the store has all pieces of a snapshot and is about to replace its state with it.
+    pub(crate) fn is_installing(&self) -> bool {
+        self.snapshots.receiving.as_ref().is_some_and(Receiving::is_complete)
+    }
+
+    /// Gives up an incomplete snapshot, because it is no longer needed or no longer arrives.
+    pub(crate) fn abandon_receiving(&mut self, out: &mut Output<Raft>) {
+        if let Some(receiving) = self.snapshots.receiving.take_if(|receiving| !receiving.is_complete()) {
+            out.trace.push(TraceEvent::Noted {
+                what: "gave up receiving a snapshot",
+                index: receiving.meta.index,
+            });
+        }
+    }
+
+    /// Gives up a snapshot if no piece of it has arrived for a while, because its leader is gone.
+    pub(crate) fn on_receiving_timeout(&mut self, out: &mut Output<Raft>) {
+        let due =
+            self.snapshots.receiving.as_ref().and_then(Receiving::deadline).is_some_and(|at| at <= self.now);
+        if due {
+            self.abandon_receiving(out);
+        }
+    }
+}

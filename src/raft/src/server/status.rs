@@ -1,0 +1,161 @@
+//! How the server sees itself and the cluster, in neutral terms.
+
+use std::time::Duration;
+
+use consensusctl_core::text::counted;
+use consensusctl_core::{DataId, Index, NodeId, PeerStatus, Pressure, Standing, Status};
+
+use super::Server;
+use super::election::Campaign;
+use super::leader::Leader;
+use super::progress::{Mode, Progress};
+use crate::protocol::{Raft, State};
+
+impl Raft {
+    pub(crate) fn describe(&self) -> Status {
+        let server = &self.server;
+        let peers = match &self.state {
+            State::Leader(leader) => server.describe_peers(leader),
+            State::Follower | State::Candidate(_) => Vec::new(),
+        };
+        Status {
+            role: self.role(),
+            epoch: server.term.0,
+            leader: server.election.leader.map(|leader| leader.0),
+            last: server.log.last_index().0,
+            committed: server.commit_index.0,
+            applied: server.applied.0,
+            snapshot: server.snapshot_index().0,
+            details: [].into(),
+            peers,
+            why: self.why(),
+            convicted: Vec::new(),
+            suspicions: Vec::new(),
+            needs_key: false,
+            receiving: None,
+            lost: server.lost,
+        }
+    }
+
+    /// The data directory, the match index and the next index of each follower, as the leader sees them; empty if this
+    /// server is not the leader.
+    pub(crate) fn progress(&self) -> impl Iterator<Item = (NodeId, Option<DataId>, Index, Index)> {
+        let peers = if let State::Leader(leader) = &self.state { Some(&leader.peers) } else { None };
+        peers.into_iter().flatten().map(|(id, peer)| (*id, peer.data, peer.match_index, peer.next_index))
+    }
+
+    /// The reasons why this server, or the cluster as it sees it, is not healthy.
+    fn why(&self) -> Vec<String> {
+        let server = &self.server;
+        let mut why: Vec<String> = server.why_not_counted().into_iter().collect();
+        match &self.state {
+            State::Follower if !why.is_empty() => {}
+            State::Leader(leader) => server.why_leader(leader, &mut why),
+            State::Candidate(campaign) => server.why_campaign(campaign, &mut why),
+            State::Follower if server.election.leader.is_none() => {
+                why.push(format!(
+                    "no leader known for {}",
+                    seconds(server.now.since(server.election.last_heard))
+                ));
+            }
+            State::Follower => {}
+        }
+        if let Some(receiving) = &server.snapshots.receiving {
+            why.push(receiving.describe());
+        }
+        match server.disk.pressure {
+            Pressure::Ok => {}
+            Pressure::Slow => why.push("the disk is slow: new writes are refused".to_owned()),
+            Pressure::Full(what) => why.push(format!("{}: new writes are refused", what.in_words())),
+        }
+        let lag = server.disk.lag(server.now);
+        if lag >= server.options.election_timeout_min() {
+            why.push(format!("the disk has not answered for {}", seconds(lag)));
+        }
+        why
+    }
+}
+
+impl Server {
+    fn describe_peers(&self, leader: &Leader) -> Vec<PeerStatus> {
+        let describe = |(id, peer): (&NodeId, &Progress)| PeerStatus {
+            id: id.0,
+            matched: peer.match_index.0,
+            active: self.is_active(peer),
+            state: peer.state().into(),
+            why: self.why_peer(peer),
+        };
+        leader.peers.iter().map(describe).collect()
+    }
+
+    /// Why this server does not take part, although it runs.
+    fn why_not_counted(&self) -> Option<String> {
+        if let Some(why) = self.why_in_doubt().or_else(|| self.why_diverged()) {
+            return Some(why);
+        }
+        if self.may_lead() && self.election.removed.is_none() {
+            return None;
+        }
+        let configuration = self.configuration();
+        let what = match configuration.get(self.id) {
+            None if configuration.is_empty() => "waits for the cluster to add it: it has no data yet",
+            None => "was removed from the cluster",
+            Some(_) if self.election.removed.is_some() => "was removed from the cluster",
+            Some(_) if !self.is_trusted() => "has lost its data, and does not vote until it has caught up",
+            Some(member) if member.standing() == Standing::Joining => "does not vote until it has caught up",
+            Some(_) => return None,
+        };
+        Some(what.to_owned())
+    }
+
+    fn why_campaign(&self, campaign: &Campaign, why: &mut Vec<String>) {
+        let what = if campaign.pre_vote { "pre-vote" } else { "vote" };
+        let (granted, refused) = (campaign.granted.len(), campaign.refused.len());
+        let leaderless = seconds(self.now.since(self.election.last_heard));
+        let needed = self.configuration().tally(|id| campaign.granted.contains(&id)).needed;
+        why.push(format!(
+            "no leader known for {leaderless}: {what} got {granted} of {needed} needed, {refused} refused"
+        ));
+        let answered = self
+            .configuration()
+            .tally(|id| id == self.id || campaign.granted.contains(&id) || campaign.refused.contains(&id));
+        if !answered.is_quorum() {
+            why.push(format!("no quorum: {} of {} reachable", answered.agree, answered.voters));
+        }
+    }
+
+    /// Why a follower is not healthy, as its leader sees it.
+    fn why_peer(&self, peer: &Progress) -> Option<String> {
+        if !self.is_active(peer) {
+            let silence = seconds(self.now.since(peer.last_heard));
+            return Some(format!("has not answered the leader for {silence}"));
+        }
+        if peer.full {
+            return Some("takes no entries: its disk is full".to_owned());
+        }
+        let Mode::Snapshot(sending) = &peer.mode else { return None };
+        let (sent, all) = (sending.next, counted(sending.meta.pieces.into(), "piece", "pieces"));
+        Some(format!("is receiving a snapshot: {sent} of {all}"))
+    }
+
+    fn why_leader(&self, leader: &Leader, why: &mut Vec<String>) {
+        let reachable = leader.reachable(self, self.options.election_timeout_min());
+        if !reachable.is_quorum() {
+            why.push(format!("no quorum: {} of {} reachable", reachable.agree, reachable.voters));
+        }
+        if self.commit_index < leader.term_start {
+            why.push("the term's first entry is not committed yet".to_owned());
+        }
+        if self.log.bytes() >= self.options.max_log_bytes {
+            why.push("the log is full: new writes are refused until a snapshot is saved".to_owned());
+        }
+        if let Some(transfer) = leader.transfer {
+            why.push(format!("leadership is being transferred to node {}", transfer.target));
+        }
+    }
+}
+
+/// Formats a duration for display.
+fn seconds(duration: Duration) -> String {
+    format!("{:.1} s", duration.as_secs_f64())
+}

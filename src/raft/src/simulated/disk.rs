@@ -1,0 +1,120 @@
+//! The contents of a node's disk, derived from the records written to it.
+
+use std::collections::VecDeque;
+
+use consensusctl_core::{DataId, Index, Lsn, NodeId};
+
+use crate::protocol::Raft;
+use crate::storage::record::Term;
+
+/// The state that a log on disk represents: term, vote, and the terms of the entries after a base.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Disk {
+    pub(super) term: Term,
+    pub(super) voted_for: Option<NodeId>,
+    pub(super) base: Index,
+    pub(super) base_term: Term,
+    pub(super) terms: Vec<Term>,
+}
+
+impl Disk {
+    /// The state that a replica has read from its disk.
+    pub(super) fn of(replica: &Raft) -> Self {
+        let base = replica.first_index().prev();
+        let term = |index| replica.term_at(index).unwrap_or_default();
+        Self {
+            term: replica.term(),
+            voted_for: replica.voted_for(),
+            base,
+            base_term: term(base),
+            terms: (base.next().0..=replica.last_index().0).map(Index).map(term).collect(),
+        }
+    }
+
+    pub(super) fn last_index(&self) -> Index {
+        Index(self.base.0 + self.terms.len() as u64)
+    }
+
+    pub(super) fn term_at(&self, index: Index) -> Option<Term> {
+        if index == self.base {
+            return Some(self.base_term);
+        }
+        let position = index.0.checked_sub(self.base.0 + 1)?;
+        self.terms.get(position as usize).copied()
+    }
+
+    pub(super) fn apply(&mut self, change: Change) {
+        match change {
+            Change::HardState(term, voted_for) => (self.term, self.voted_for) = (term, voted_for),
+            Change::Entry(index, term) => {
+                if index <= self.base || index > self.last_index().next() {
+                    // The log continues after a snapshot that is already on disk; the reset is still being written.
+                    (self.base, self.base_term) = (index.prev(), Term::ZERO);
+                    self.terms.clear();
+                }
+                self.terms.truncate((index.0 - self.base.0 - 1) as usize);
+                self.terms.push(term);
+            }
+            Change::Reset(index, term) => {
+                (self.base, self.base_term) = (index, term);
+                self.terms.clear();
+            }
+        }
+    }
+}
+
+/// A record without its content.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Change {
+    HardState(Term, Option<NodeId>),
+    Entry(Index, Term),
+    Reset(Index, Term),
+}
+
+/// What the watch knows about a node.
+#[derive(Debug, Default)]
+pub(super) struct View {
+    /// The data directory to which all of this refers.
+    pub(super) data: DataId,
+    /// The run in which the directory was replaced by an older copy with the same id.
+    pub(super) run: u64,
+    /// Whether the votes that were forgotten with it may still bind the server.
+    pub(super) forgot_votes: bool,
+    pub(super) durable: Disk,
+    pub(super) written: Disk,
+    /// Records that are written but not durable yet.
+    pub(super) pending: VecDeque<(Lsn, Change)>,
+    /// The newest durable snapshot.
+    pub(super) snapshot: (Index, Term),
+    /// The replica's state after the last step.
+    pub(super) term: Term,
+    pub(super) commit: Index,
+    pub(super) last: Index,
+    pub(super) leads: bool,
+    /// The last entry, if the replica leads and its entries exceed the limit.
+    pub(super) full_at: Option<Index>,
+}
+
+impl View {
+    /// Whether the entry and everything before it are on the node's disk, in the log or in a snapshot.
+    pub(super) fn holds(&self, index: Index, term: Term) -> bool {
+        index <= self.snapshot.0 || index < self.durable.base || self.durable.term_at(index) == Some(term)
+    }
+}
+
+/// Whether the state of a restarted replica matches the disk, given its newest snapshot.
+pub(super) fn matches(disk: &Disk, replica: &Raft, (snapshot, epoch): (Index, Term)) -> bool {
+    let (term, vote) = if disk.term >= epoch { (disk.term, disk.voted_for) } else { (epoch, None) };
+    if (replica.term(), replica.voted_for()) != (term, vote) {
+        return false;
+    }
+    let fits =
+        disk.term_at(snapshot) == Some(epoch) || (disk.base == snapshot && disk.base_term == Term::ZERO);
+    if !fits {
+        return replica.last_index() == snapshot;
+    }
+    let last = disk.last_index();
+    replica.last_index() == last
+        && (snapshot.next().0..=last.0)
+            .all(|index| replica.term_at(Index(index)) == disk.term_at(Index(index)))
+}

@@ -1,0 +1,330 @@
+//! [`RaftWatch`] and the invariants that it checks (§5, Figure 3).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use consensusctl_core::simulation::{Checked, Fingerprint, Simulated as _, Violation};
+use consensusctl_core::{Configuration, DataId, Encode as _, Index, NodeId, Protocol as _};
+
+use super::disk::{Change, View};
+use super::waste::Waste;
+use crate::message::{Body, Message};
+use crate::protocol::Raft;
+use crate::storage::record::{Entry, Term};
+
+/// An entry as the first node wrote it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Known {
+    term: Term,
+    print: u64,
+    prev_term: Option<Term>,
+    node: NodeId,
+}
+
+/// Checks Raft's invariants.
+#[derive(Debug)]
+pub struct RaftWatch {
+    pub(super) views: Vec<View>,
+    /// What was in the data directories that were lost.
+    pub(super) lost: BTreeMap<(NodeId, Option<DataId>), Vec<View>>,
+    pub(super) leaders: BTreeMap<Term, NodeId>,
+    /// All votes that were ever durable, by term, voter, and the voter's data directory.
+    pub(super) votes: BTreeMap<(Term, NodeId, DataId), NodeId>,
+    /// The newest round of read confirmation that each leader has sent in each term.
+    pub(super) rounds: BTreeMap<(Term, NodeId), u64>,
+    /// The terms in which each server has asked for votes (`false`) or pre-votes (`true`).
+    pub(super) campaigns: BTreeSet<(Term, NodeId, bool)>,
+    pub(super) waste: Waste,
+    /// The entries known at each index, one per term. Indices start at 1.
+    pub(super) entries: Vec<Vec<Known>>,
+    /// For each index, starting at 1: the term of the committed entry, and the highest term that had a leader when the
+    /// entry was first seen as committed. It was committed in that term or an earlier one.
+    pub(super) committed: Vec<(Term, Term)>,
+    /// The newest committed configuration.
+    pub(super) configuration: Option<Arc<Configuration>>,
+}
+
+impl RaftWatch {
+    pub(super) fn view(&mut self, node: NodeId) -> &mut View {
+        &mut self.views[node.prev().0 as usize]
+    }
+
+    /// A response has the term of its request. It must not confirm a round of read confirmation that the leader of that
+    /// term has not started (Diss. §6.4), and must not grant or refuse a vote that was not requested in that term
+    /// (§5.2).
+    pub(super) fn answers_its_request(&mut self, node: NodeId, to: NodeId, message: &Message) -> Checked {
+        let term = message.term;
+        let newest = match &message.body {
+            Body::AppendEntries(append) => {
+                let newest = self.rounds.entry((term, node)).or_default();
+                *newest = append.round.max(*newest);
+                return Ok(());
+            }
+            Body::AppendEntriesResponse(response) => (self.rounds.get(&(term, to)), response.round),
+            Body::RequestVote(request) => {
+                self.campaigns.insert((term, node, request.pre_vote));
+                return Ok(());
+            }
+            Body::RequestVoteResponse(response) => {
+                return if self.campaigns.contains(&(term, to, response.pre_vote)) {
+                    Ok(())
+                } else {
+                    let detail = format!(
+                        "node {node} answers a vote request of node {to} in term {term}, but there was none"
+                    );
+                    Err(Violation::new("answers-its-request", detail))
+                };
+            }
+            _ => return Ok(()),
+        };
+        match newest {
+            (Some(newest), round) if round <= *newest => Ok(()),
+            (newest, round) => Err(Violation::new(
+                "answers-its-request",
+                format!(
+                    "node {node} confirms round {round} of node {to} in term {term}, but the newest is {}",
+                    newest.map_or("none".to_owned(), u64::to_string)
+                ),
+            )),
+        }
+    }
+
+    /// A server that has got an older copy of its disk may vote again in terms of which none of those who answered it
+    /// has heard: nobody counts the old votes any longer.
+    pub(super) fn release_forgotten_votes(&mut self, node: NodeId, replica: &Raft) {
+        let recollection = &replica.server.recollection;
+        let view = &mut self.views[node.prev().0 as usize];
+        if view.forgot_votes && !recollection.is_in_doubt() {
+            view.forgot_votes = false;
+            let data = view.data;
+            self.votes.retain(|(term, voter, of), _| {
+                (*voter, *of) != (node, data) || recollection.may_have_voted(*term)
+            });
+        }
+    }
+
+    /// Log matching: if two logs have an entry with the same index and term, it is the same entry and has the same
+    /// predecessor. By induction, all entries before it are the same, too.
+    pub(super) fn log_matching(&mut self, node: NodeId, entry: &Entry, prev_term: Option<Term>) -> Checked {
+        let mut print = Fingerprint::default();
+        entry.proposal().iter().for_each(|proposal| print.proposal(proposal));
+        entry.configuration().iter().for_each(|configuration| print.bytes(&configuration.to_bytes()));
+        let position = entry.index.prev().0 as usize;
+        if self.entries.len() <= position {
+            self.entries.resize(position + 1, Vec::new());
+        }
+        let known = self.entries[position].iter_mut().find(|known| known.term == entry.term);
+        let Some(known) = known else {
+            self.entries[position].push(Known { term: entry.term, print: print.value(), prev_term, node });
+            return Ok(());
+        };
+        let same_before = known.prev_term.is_none() || prev_term.is_none() || known.prev_term == prev_term;
+        known.prev_term = known.prev_term.or(prev_term);
+        if known.print == print.value() && same_before {
+            return Ok(());
+        }
+        Err(Violation::new(
+            "log-matching",
+            format!(
+                "entry {}@{} of node {node} follows term {prev_term:?} but that of node {} differs or follows \
+                 term {:?}",
+                entry.index, entry.term, known.node, known.prev_term
+            ),
+        ))
+    }
+
+    /// A leader whose entries take more memory than allowed adds no commands until it can remove some. Its last
+    /// proposals may exceed the limit. All servers remove the entries that a snapshot covers, except for a tail that is
+    /// far below the limit.
+    pub(super) fn full_log_stays(&mut self, node: NodeId, replica: &Raft, led: bool) -> Checked {
+        let most = replica.server.options.max_log_bytes;
+        let log = &replica.server.log;
+        let (last, bytes) = (replica.last_index(), log.bytes());
+        let covered = log.bytes_between(log.first_index().prev(), replica.server.snapshot_index());
+        if covered > most {
+            let detail = format!(
+                "node {node} keeps {covered} bytes of entries that a snapshot covers, but the limit is {most}"
+            );
+            return Err(Violation::new("log-is-bounded", detail));
+        }
+        let is_full = replica.leads() && led && bytes >= most;
+        let view = self.view(node);
+        let adds_command = replica.entry(last).is_some_and(|entry| entry.proposal().is_some());
+        if let Some(full_at) = view.full_at.filter(|full_at| is_full && *full_at < last && adds_command) {
+            let detail = format!(
+                "leader {node} adds entry {last} after {full_at}, but its log already exceeds {most} bytes"
+            );
+            return Err(Violation::new("log-is-bounded", detail));
+        }
+        view.full_at = is_full.then_some(last);
+        Ok(())
+    }
+
+    /// Leader append-only: a leader never replaces or removes an entry of its log.
+    pub(super) fn leader_append_only(&self, node: NodeId, change: Change) -> Checked {
+        let view = &self.views[node.prev().0 as usize];
+        let broken = match change {
+            Change::Entry(index, term) => {
+                view.leads
+                    && term == view.term
+                    && view.written.term == term
+                    && index <= view.written.last_index()
+            }
+            Change::HardState(..) | Change::Reset(..) => false,
+        };
+        if !broken {
+            return Ok(());
+        }
+        let last = view.written.last_index();
+        Err(Violation::new(
+            "leader-append-only",
+            format!(
+                "node {node} leads term {} and writes {change:?}, but its log already ends at {last}",
+                view.term
+            ),
+        ))
+    }
+
+    /// Election safety: a term has at most one leader. Leader completeness: the leader has every entry that was
+    /// committed in an earlier term (§5.4.3).
+    pub(super) fn new_leader(&mut self, node: NodeId, replica: &Raft) -> Checked {
+        let term = replica.term();
+        let first = *self.leaders.entry(term).or_insert(node);
+        if first != node {
+            let detail = format!("nodes {first} and {node} both lead term {term}");
+            return Err(Violation::new("election-safety", detail));
+        }
+        // A late leader of an earlier term need not have entries that were committed in a later term.
+        let earlier = self.committed.iter().rposition(|(_, by)| *by < term);
+        let Some(position) = earlier else { return self.elected(node, replica) };
+        let (last, wanted) = (Index(position as u64 + 1), Some(self.committed[position].0));
+        let found = replica.term_at(last);
+        if last >= replica.first_index() && found != wanted {
+            return Err(Violation::new(
+                "leader-completeness",
+                format!(
+                    "node {node} leads term {term} without the committed entry {last}@{wanted:?}: it has {found:?} \
+                     there"
+                ),
+            ));
+        }
+        self.elected(node, replica)
+    }
+
+    /// A leader has a quorum of durable votes, because votes must not count before they are durable. Only the votes in
+    /// the directories that the configuration names count.
+    fn elected(&self, node: NodeId, replica: &Raft) -> Checked {
+        let (term, configuration) = (replica.term(), replica.configuration());
+        let votes = configuration.tally(|id| {
+            let data = configuration.get(id).and_then(|member| member.data);
+            data.is_some_and(|data| self.votes.get(&(term, id, data)) == Some(&node))
+        });
+        let mut undecided = (replica.commit_index().0..=replica.last_index().0).map(Index);
+        let may_lead = undecided.any(|index| replica.configuration_at(index).is_voter(node));
+        if votes.is_quorum() && may_lead {
+            return Ok(());
+        }
+        Err(Violation::new(
+            "durable-before-counted",
+            format!("node {node} leads term {term} with these durable votes: {votes:?}"),
+        ))
+    }
+
+    /// Configurations that are committed one after another have quorums that meet, and there is one for each index.
+    pub(super) fn neighbours_overlap(&mut self, next: &Arc<Configuration>) -> Checked {
+        let newest = self.configuration.as_ref().filter(|newest| newest.index >= next.index);
+        if newest.is_some() {
+            return Ok(());
+        }
+        let before = self.configuration.replace(Arc::clone(next));
+        if before.as_ref().is_none_or(|before| before.overlaps(next)) {
+            return Ok(());
+        }
+        let detail =
+            format!("{next:?} follows {before:?}, but their quorums need not have a member in common");
+        Err(Violation::new("neighbouring-quorums-meet", detail))
+    }
+
+    /// A leader commits only entries of its own term by counting (§5.4.2), and only if a quorum has them on disk.
+    pub(super) fn leader_commit(&self, node: NodeId, replica: &Raft) -> Checked {
+        let commit = replica.commit_index();
+        let Some(term) = replica.term_at(commit) else { return Ok(()) };
+        if term != replica.term() {
+            return Err(Violation::new(
+                "commit-own-term",
+                format!(
+                    "node {node} leads term {} and commits entry {commit}@{term} by counting",
+                    replica.term()
+                ),
+            ));
+        }
+        // The one that applied before this step: the leader may have appended the next one.
+        let configuration = replica.configuration_at(self.views[node.prev().0 as usize].last);
+        let holders = configuration.tally(|id| {
+            let data = configuration.get(id).and_then(|member| member.data);
+            let view = &self.views[id.prev().0 as usize];
+            // An acknowledgement may arrive after its sender has lost its data.
+            let lost = self.lost.get(&(id, data)).into_iter().flatten();
+            let mut views = lost.chain((data == Some(view.data)).then_some(view));
+            views.any(|view| view.holds(commit, term))
+        });
+        if holders.is_quorum() {
+            return Ok(());
+        }
+        Err(Violation::new(
+            "durable-before-counted",
+            format!(
+                "node {node} commits entry {commit}@{term}, but too few voters have it on disk: {holders:?}"
+            ),
+        ))
+    }
+
+    /// A leader's match index for a follower covers only entries on the follower's disk (Figure 2: matchIndex starts at
+    /// zero). A follower that knows a later term may have replaced them since. The leader never sends these entries
+    /// again.
+    pub(super) fn matched_is_held(&self, node: NodeId, replica: &Raft) -> Checked {
+        for (peer, data, index, next) in replica.progress() {
+            if data.is_some_and(|data| data != self.views[peer.prev().0 as usize].data) {
+                continue; // The leader does not know yet that this server has lost its data.
+            }
+            if replica.server.recollection.runs.run_of(peer) < self.views[peer.prev().0 as usize].run {
+                continue; // Or that it has got an older copy.
+            }
+            if next <= index {
+                let detail = format!(
+                    "node {node} is about to send entry {next} to node {peer}, which has confirmed those up to {index}"
+                );
+                return Err(Violation::new("matched-is-not-sent-again", detail));
+            }
+            let confirmed = self.waste.confirmed(node, peer, replica.term());
+            if index > confirmed {
+                let detail = format!(
+                    "node {node} believes that node {peer} has entry {index}, but in term {} that node has only confirmed \
+                     those up to {confirmed}",
+                    replica.term()
+                );
+                return Err(Violation::new("matched-is-confirmed", detail));
+            }
+            let view = &self.views[peer.prev().0 as usize];
+            let below_log = index < replica.first_index();
+            let held = index == Index::ZERO
+                || view.written.term > replica.term()
+                || replica.term_at(index).map_or(below_log, |term| view.holds(index, term));
+            if !held {
+                return Err(Violation::new(
+                    "matched-is-held",
+                    format!(
+                        "node {node} leads term {} and believes that node {peer} has entry {index}, but it is not on \
+                         that node's disk",
+                        replica.term()
+                    ),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn missing(node: NodeId, what: &str) -> Violation {
+        Violation::new("durable-before-sent", format!("node {node} {what}, but that is not on its disk"))
+    }
+}

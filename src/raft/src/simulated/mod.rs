@@ -1,0 +1,108 @@
+//! Raft in the simulator: its settings, descriptions for traces, and the invariants over all nodes (§5, Figure 3).
+//!
+//! For each node, the watch tracks what must be on its disk (`durable`) and what has been written so far (`written`).
+//! It uses only the records, not the replica's state. So a promise is checked against the disk, not against what the
+//! replica believes.
+
+pub(crate) mod describe;
+mod disk;
+mod invariants;
+mod waste;
+mod watch;
+
+use consensusctl_core::Role;
+use consensusctl_core::simulation::{Dice, Simulated};
+use invariants::RaftWatch;
+
+use crate::message::Message;
+use crate::options::{Options, RollbackProtection};
+use crate::protocol::Raft;
+use crate::storage::record::Record;
+
+impl Simulated for Raft {
+    type Watch = RaftWatch;
+
+    // Small clusters are more frequent. Even sizes tolerate no more faults than the next smaller odd size.
+    const SIZES: &'static [usize] = &[1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 5, 6, 7, 8, 9];
+
+    const ONLY_LEADER_HELPS: bool = true;
+
+    fn segments_kib(_nodes: usize) -> &'static [u64] {
+        &[4, 8, 16, 24, 64, 128]
+    }
+
+    fn most_pending(options: &Options) -> usize {
+        options.max_pending_requests
+    }
+
+    // The one that is being saved, and the next one.
+    fn most_states(_: &Options, _: usize) -> usize {
+        2
+    }
+
+    // Snapshots are taken long before this limit is reached.
+    fn most_logged(options: &Options, _: usize) -> usize {
+        options.max_log_bytes
+    }
+
+    /// For each follower: the entries, the commit index, a round for reads, forwarded requests, and heartbeats, all with
+    /// responses.
+    fn most_messages(nodes: u64, calls: u64, time_us: u64) -> u64 {
+        let heartbeats = time_us / 1000 / Options::default().heartbeat_interval_ms;
+        (nodes - 1) * (10 * calls + 2 * heartbeats)
+    }
+
+    /// Those between the leader and its followers.
+    fn most_links(nodes: u64) -> u64 {
+        nodes - 1
+    }
+
+    const MOST_BYTES: u64 = 1_500;
+
+    // A leader that cannot reach a quorum is replaced, and that may take several attempts.
+    const MOST_ELECTIONS: u64 = 6;
+
+    // One for each slot, and a few for snapshots.
+    const SYNCS_PER_TEN_SLOTS: u64 = 15;
+
+    // Check-quorum (Diss. §6.2).
+    const RESIGNS_WITHOUT_QUORUM: bool = true;
+
+    fn tolerates(nodes: usize) -> usize {
+        (nodes - 1) / 2
+    }
+
+    fn small_options(dice: &mut Dice) -> Options {
+        use RollbackProtection::{Anchor, Strict};
+        const KIB: usize = 1024;
+        let snapshot_log_bytes = *dice.pick(&[2, 8, 32, 128]) * KIB;
+        let keep_log_bytes = *dice.pick(&[0, 1, 4, 16]) * KIB;
+        Options {
+            max_append_entries: *dice.pick(&[1, 4, 64]),
+            max_append_bytes: *dice.pick(&[KIB, 8 * KIB]),
+            max_inflight_messages: *dice.pick(&[1, 4, 64]),
+            max_inflight_bytes: *dice.pick(&[2 * KIB, 64 * KIB]),
+            max_request_bytes: 4 * KIB,
+            max_pending_requests: *dice.pick(&[4, 1000]),
+            max_pending_bytes: 64 * KIB,
+            snapshot_log_bytes,
+            keep_log_bytes,
+            max_log_bytes: 2 * (snapshot_log_bytes + keep_log_bytes) + *dice.pick(&[8, 64]) * KIB,
+            max_inflight_pieces: *dice.pick(&[1, 2, 4]),
+            rollback_protection: *dice.pick(&[Anchor, Anchor, Anchor, Strict]),
+            ..Options::default()
+        }
+    }
+
+    fn describe(message: &Message) -> String {
+        describe::message(message)
+    }
+
+    fn describe_record(record: &Record) -> String {
+        describe::record(record)
+    }
+
+    fn leads(&self) -> bool {
+        self.role() == Role::Leader
+    }
+}

@@ -1,0 +1,220 @@
+//! Checks that a leader does not send the same things again and again, even if everything turns out right in the end.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::{DataId, Index, NodeId};
+
+use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, InstallSnapshotResponse, Message};
+use crate::options::Options;
+use crate::storage::record::{Entry, Term};
+
+/// How many times a leader may repeat entries, or a piece of a snapshot, while the follower answers nothing. It need
+/// not be zero, because an answer may have arrived while messages were waiting for the leader's own disk.
+const MOST_REPEATS: u32 = 10;
+
+/// How many times a leader may go back before it finds where the logs match. Each time, it skips at least one term
+/// (§5.3), and few terms begin while a follower is away.
+const MOST_STEPS: u32 = 20;
+
+/// What each leader has sent to each follower, and what the follower has answered.
+#[derive(Debug, Default)]
+pub(super) struct Waste {
+    links: BTreeMap<(NodeId, NodeId), Link>,
+    /// The newest run of each other node that a node has heard of. A leader begins again with a follower that has a new one.
+    runs: BTreeMap<(NodeId, NodeId), u64>,
+    /// The number of steps of leaders so far.
+    leader_steps: u64,
+}
+
+/// A follower, as far as its leader can know in its term.
+#[derive(Debug, Default)]
+struct Link {
+    term: Term,
+    /// The follower's data directory. If it has another one, the leader begins again.
+    data: Option<DataId>,
+    /// The highest index that the follower has confirmed.
+    matched: Index,
+    /// The last index and the size of each unanswered message with entries, if each begins where the one before ends.
+    unanswered: VecDeque<(Index, usize)>,
+    /// The highest index sent since the last answer, where the last entries began, and how many times the leader has
+    /// started again at or before that position.
+    sent: Index,
+    began: Index,
+    repeats: u32,
+    /// The step of the last repeat. Messages that waited for the leader's own disk leave together, with those from before
+    /// and after the leader has changed its mind, so only one repeat counts for each step.
+    last_repeat: u64,
+    /// How many times each piece of a snapshot was sent since the last answer.
+    pieces: BTreeMap<(Index, u32), u32>,
+    /// Whether the follower's disk was full. Then it gets an entry with each heartbeat.
+    full: bool,
+    /// Where the leader last assumed the logs to match, and how many times it has gone back since the follower last
+    /// confirmed that.
+    assumed: Index,
+    steps: u32,
+}
+
+impl Waste {
+    /// `None` for a late message of an earlier term.
+    fn link(&mut self, leader: NodeId, follower: NodeId, term: Term) -> Option<&mut Link> {
+        let link = self.links.entry((leader, follower)).or_default();
+        if link.term < term {
+            *link = Link { term, ..Link::default() };
+        }
+        (link.term == term).then_some(link)
+    }
+
+    /// A node has lost its data, and with it what it knew as a leader.
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.links.retain(|(leader, _), _| *leader != node);
+    }
+
+    /// A node sends a message.
+    pub(super) fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> Checked {
+        let wrong = match &message.body {
+            Body::AppendEntries(append) => {
+                let step = self.leader_steps;
+                self.link(node, to, message.term).and_then(|link| link.append(append, step))
+            }
+            Body::InstallSnapshot(piece) => {
+                let link = self.link(node, to, message.term);
+                link.and_then(|link| link.piece(piece.meta.index, piece.number))
+            }
+            _ => None,
+        };
+        wrong.map_or(Ok(()), |(invariant, what)| {
+            Err(Violation::new(invariant, format!("leader {node} sends node {to} {what}")))
+        })
+    }
+
+    /// A message has arrived at a node.
+    pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
+        let asks = if let Body::Recovery(run) = message.body { Some((from, run)) } else { None };
+        for (other, run) in message.runs.iter().chain(asks) {
+            let known = self.runs.entry((node, other)).or_default();
+            if run > *known {
+                *known = run;
+                self.links.remove(&(node, other));
+            }
+        }
+        match &message.body {
+            Body::AppendEntriesResponse(response) => {
+                if let Some(link) =
+                    self.link(node, from, message.term).filter(|link| link.data <= Some(response.data))
+                {
+                    if link.data.is_some_and(|data| data != response.data) {
+                        *link = Link { term: message.term, ..Link::default() };
+                    }
+                    link.data = Some(response.data);
+                    link.answered(response.outcome);
+                }
+            }
+            Body::InstallSnapshotResponse(response) => {
+                if let Some(link) = self.link(node, from, message.term) {
+                    link.installs(response);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The highest index that a follower has confirmed to this leader in its term.
+    pub(super) fn confirmed(&self, leader: NodeId, follower: NodeId, term: Term) -> Index {
+        let link = self.links.get(&(leader, follower)).filter(|link| link.term == term);
+        link.map_or(Index::ZERO, |link| link.matched)
+    }
+
+    /// Counts a step of a leader. After it, the unanswered messages to each follower are within its window.
+    pub(super) fn windows(&mut self, node: NodeId, options: &Options) -> Checked {
+        self.leader_steps += 1;
+        for ((_, to), link) in self.links.range((node, NodeId::ZERO)..(node.next(), NodeId::ZERO)) {
+            let count = link.unanswered.len();
+            // Another message may be sent as long as those before it do not fill the window.
+            let before: usize = link.unanswered.iter().rev().skip(1).map(|(_, bytes)| bytes).sum();
+            if count > options.max_inflight_messages || before >= options.max_inflight_bytes {
+                let detail = format!(
+                    "{count} messages from leader {node} to node {to} are unanswered, with {before} bytes of entries \
+                     before the last one, but the limits are {} messages and {} bytes",
+                    options.max_inflight_messages, options.max_inflight_bytes
+                );
+                return Err(Violation::new("messages-under-way-are-bounded", detail));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Link {
+    /// The leader sends entries or a heartbeat. Returns the violated invariant, and what is wrong with the message.
+    fn append(&mut self, append: &AppendEntries, step: u64) -> Option<(&'static str, String)> {
+        let prev = append.prev_index;
+        self.steps += u32::from(prev < self.assumed);
+        self.assumed = prev;
+        if self.steps > MOST_STEPS {
+            let what = format!("entries from earlier and earlier positions, now after {prev}");
+            return Some(("refusals-end", what));
+        }
+        let last = append.entries.last()?.index;
+        if prev < self.sent && prev <= self.began && !self.full && step != self.last_repeat {
+            (self.repeats, self.last_repeat) = (self.repeats + 1, step);
+        }
+        self.began = prev;
+        if self.repeats > MOST_REPEATS {
+            let what = format!("the entries after {prev} again and again, but gets no answer");
+            return Some(("repeats-follow-answers", what));
+        }
+        self.sent = self.sent.max(last);
+        if last <= self.matched {
+            return None; // The answer was faster than this message, which waited for the leader's own disk.
+        }
+        // A leader that does not know where the logs match sends from the same position again.
+        if self.unanswered.back().is_some_and(|(last, _)| *last != prev) {
+            self.unanswered.clear();
+        }
+        self.unanswered.push_back((last, append.entries.iter().map(Entry::size).sum()));
+        None
+    }
+
+    /// The leader sends a piece of a snapshot.
+    fn piece(&mut self, index: Index, number: u32) -> Option<(&'static str, String)> {
+        self.unanswered.clear();
+        let times = self.pieces.entry((index, number)).or_default();
+        *times += 1;
+        (*times > MOST_REPEATS + 1).then(|| {
+            let what = format!("piece {number} of snapshot {index} again and again, but gets no answer");
+            ("repeats-follow-answers", what)
+        })
+    }
+
+    /// The follower has answered something.
+    fn heard(&mut self) {
+        (self.sent, self.repeats) = (Index::ZERO, 0);
+        self.pieces.clear();
+    }
+
+    fn installs(&mut self, response: &InstallSnapshotResponse) {
+        self.heard();
+        if response.outcome == InstallOutcome::Done {
+            self.matched = self.matched.max(response.index);
+        }
+    }
+
+    fn answered(&mut self, outcome: AppendOutcome) {
+        self.heard();
+        match outcome {
+            AppendOutcome::Matched(index) => {
+                self.steps = 0;
+                if index > self.matched {
+                    (self.matched, self.full) = (index, false);
+                }
+                while self.unanswered.pop_front_if(|(last, _)| *last <= index).is_some() {}
+            }
+            AppendOutcome::Conflict { .. } => self.unanswered.clear(),
+            AppendOutcome::Full => {
+                self.unanswered.clear();
+                self.full = true;
+            }
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! The events that the watch receives, and the invariants that they are checked against.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::simulation::{Checked, Simulated as _, Violation, Watch};
+use consensusctl_core::{Committed, DataId, Index, Lsn, NodeId, SnapshotMeta};
+
+use super::disk::{Change, Disk, View, matches};
+use super::invariants::RaftWatch;
+use super::waste::Waste;
+use crate::message::{AppendOutcome, Body, InstallOutcome, Message};
+use crate::protocol::Raft;
+use crate::storage::record::{Record, Term};
+
+impl Watch<Raft> for RaftWatch {
+    fn new(nodes: &[NodeId], _founding: usize, _liars: &[NodeId]) -> Self {
+        Self {
+            views: nodes.iter().map(|_| View::default()).collect(),
+            lost: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+            votes: BTreeMap::new(),
+            rounds: BTreeMap::new(),
+            campaigns: BTreeSet::new(),
+            waste: Waste::default(),
+            entries: Vec::new(),
+            committed: Vec::new(),
+            configuration: None,
+        }
+    }
+
+    fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> Checked {
+        let change = match &record {
+            Record::HardState { term, voted_for, .. } => Change::HardState(*term, *voted_for),
+            Record::Entry(entry) => Change::Entry(entry.index, entry.term),
+            Record::Reset { index, term } => Change::Reset(*index, *term),
+        };
+        self.leader_append_only(node, change)?;
+        if let Record::Entry(entry) = &record {
+            let prev_term = self.view(node).written.term_at(entry.index.prev());
+            self.log_matching(node, entry, prev_term)?;
+        }
+        let view = self.view(node);
+        view.written.apply(change);
+        view.pending.push_back((lsn, change));
+        Ok(())
+    }
+
+    fn durable(&mut self, node: NodeId, up_to: Lsn) -> Checked {
+        let view = &mut self.views[node.prev().0 as usize];
+        while let Some((_, change)) = view.pending.pop_front_if(|(lsn, _)| *lsn <= up_to) {
+            let before = (view.durable.term, view.durable.voted_for);
+            view.durable.apply(change);
+            let Change::HardState(term, Some(vote)) = change else { continue };
+            let first = *self.votes.entry((term, node, view.data)).or_insert(vote);
+            // Writing again what an older copy of the disk says is not a new vote.
+            if first != vote && before != (term, Some(vote)) {
+                return Err(Violation::new(
+                    "one-vote-a-term",
+                    format!(
+                        "node {node} votes for node {vote} in term {term}, after a durable vote for node {first}"
+                    ),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn emptied(&mut self, node: NodeId, data: DataId) {
+        // Nothing is expected of it any longer, but its old votes must not count.
+        let before = std::mem::replace(self.view(node), View { data, ..View::default() });
+        self.lost.entry((node, Some(before.data))).or_default().push(before);
+        self.waste.forget(node);
+    }
+
+    fn replaced(&mut self, node: NodeId, data: DataId, replica: &Raft, snapshot: Option<&SnapshotMeta>) {
+        self.emptied(node, data);
+        let view = self.view(node);
+        view.run = replica.server.recollection.runs.run_of(node);
+        view.forgot_votes = true;
+        view.snapshot = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
+        view.written = Disk::of(replica);
+        view.durable = view.written.clone();
+        (view.term, view.commit, view.last) = (replica.term(), replica.commit_index(), replica.last_index());
+    }
+
+    fn snapshot(&mut self, node: NodeId, meta: &SnapshotMeta) {
+        let view = self.view(node);
+        view.snapshot = view.snapshot.max((meta.index, meta.epoch));
+    }
+
+    /// Terms, votes and acknowledgements must be durable before they leave a node.
+    fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> Checked {
+        let view = &self.views[node.prev().0 as usize];
+        let term = message.term;
+        if view.durable.term.max(view.snapshot.1) < term {
+            return Err(Self::missing(node, &format!("announces term {term}")));
+        }
+        self.answers_its_request(node, to, message)?;
+        self.waste.sent(node, to, message)?;
+        let view = &self.views[node.prev().0 as usize];
+        let held = view.durable.last_index().max(view.snapshot.0);
+        let missing = match &message.body {
+            Body::RequestVoteResponse(response) if response.granted && !response.pre_vote => {
+                let voted = self.votes.get(&(term, node, view.data)) == Some(&to);
+                (!voted).then(|| format!("grants its vote in term {term} to node {to}"))
+            }
+            // Entries acknowledged in an earlier term may have been replaced since.
+            Body::AppendEntriesResponse(response) => match response.outcome {
+                AppendOutcome::Matched(index) if view.durable.term == term && index > held => {
+                    Some(format!("acknowledges entries up to {index}"))
+                }
+                _ => None,
+            },
+            Body::InstallSnapshotResponse(response)
+                if response.outcome == InstallOutcome::Done && response.index > held =>
+            {
+                Some(format!("acknowledges the snapshot at index {}", response.index))
+            }
+            _ => None,
+        };
+        missing.map_or(Ok(()), |what| Err(Self::missing(node, &what)))
+    }
+
+    fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
+        self.waste.arrived(node, from, message);
+    }
+
+    /// State machine safety, in Raft's terms: all entries committed at an index have the same term.
+    fn committed(&mut self, node: NodeId, slot: &Committed) -> Checked {
+        if let Some(configuration) = &slot.configuration {
+            self.neighbours_overlap(configuration)?;
+        }
+        let position = slot.index.prev().0 as usize;
+        match self.committed.get(position) {
+            None => {
+                let by = self.leaders.keys().next_back().copied().unwrap_or_default();
+                self.committed.push((slot.epoch, by));
+            }
+            Some((term, _)) if *term == slot.epoch => {}
+            Some((term, _)) => {
+                return Err(Violation::new(
+                    "state-machine-safety",
+                    format!(
+                        "node {node} commits {}@{}, but an entry of term {term} was committed there",
+                        slot.index, slot.epoch
+                    ),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Term and commit index never go back. A leader is checked when it is elected, and when it commits.
+    fn stepped(&mut self, node: NodeId, replica: &Raft) -> Checked {
+        replica.assert_log_invariants();
+        self.release_forgotten_votes(node, replica);
+        let view = &self.views[node.prev().0 as usize];
+        let (term, commit, leads) = (replica.term(), replica.commit_index(), replica.leads());
+        if term < view.term || commit < view.commit {
+            return Err(Violation::new(
+                "monotonic",
+                format!(
+                    "node {node} goes back from term {} to {term}, or from commit index {} to {commit}",
+                    view.term, view.commit
+                ),
+            ));
+        }
+        let (led, before) = (view.leads && view.term == term, view.commit);
+        self.full_log_stays(node, replica, led)?;
+        if leads && !led {
+            self.new_leader(node, replica)?;
+        }
+        if leads {
+            self.waste.windows(node, &replica.server.options)?;
+            self.matched_is_held(node, replica)?;
+        }
+        if leads && commit > before {
+            self.leader_commit(node, replica)?;
+        }
+        if let Some(lost) = replica.server.lost {
+            let detail =
+                format!("node {node} reports that the leader lacks the committed entry {}", lost.index);
+            return Err(Violation::new("leader-completeness", detail));
+        }
+        let view = self.view(node);
+        (view.term, view.commit, view.leads) = (term, commit, leads);
+        view.last = replica.last_index();
+        Ok(())
+    }
+
+    /// Everything that was durable is still there after a restart. The disk may also have a prefix of the pending
+    /// writes.
+    fn restarted(&mut self, node: NodeId, replica: &Raft, snapshot: Option<&SnapshotMeta>) -> Checked {
+        let view = self.view(node);
+        let newest = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
+        let pending = std::mem::take(&mut view.pending);
+        let mut disk = view.durable.clone();
+        let mut found = matches(&disk, replica, newest);
+        for (_, change) in pending {
+            if found {
+                break;
+            }
+            disk.apply(change);
+            found = matches(&disk, replica, newest);
+        }
+        if !found || newest.0 < view.snapshot.0 {
+            return Err(Violation::new(
+                "promises-survive",
+                format!(
+                    "node {node} restarts with term {}, vote {:?}, entries up to {} and snapshot {}, but these were \
+                     durable: term {}, vote {:?}, entries up to {}@{:?} and snapshot {}",
+                    replica.term(),
+                    replica.voted_for(),
+                    replica.last_index(),
+                    newest.0,
+                    view.durable.term,
+                    view.durable.voted_for,
+                    view.durable.last_index(),
+                    view.durable.term_at(view.durable.last_index()),
+                    view.snapshot.0
+                ),
+            ));
+        }
+        if replica.last_index() == newest.0 && disk.last_index() != newest.0 {
+            // The log did not match the snapshot and was discarded.
+            (disk.base, disk.base_term) = newest;
+            disk.terms.clear();
+        }
+        // Everything found on disk is durable now, including votes.
+        let vote = disk.voted_for.map(|vote| ((disk.term, node, view.data), vote));
+        view.snapshot = newest;
+        view.written = disk.clone();
+        view.durable = disk;
+        (view.term, view.commit, view.leads) = (replica.term(), replica.commit_index(), false);
+        view.last = replica.last_index();
+        view.full_at = None;
+        self.votes.extend(vote);
+        Ok(())
+    }
+
+    fn elections(&self) -> u64 {
+        self.leaders.len() as u64
+    }
+}

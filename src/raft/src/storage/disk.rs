@@ -1,0 +1,111 @@
+//! The records that this server has written, and those that are known to be durable.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use consensusctl_core::{Lsn, Pressure, Time};
+
+use super::record::Record;
+
+/// Numbers the records, and tracks which of them are durable.
+#[derive(Debug)]
+pub(crate) struct Disk {
+    /// The number of the next record. Never goes back (contract invariant 2).
+    next: Lsn,
+    /// All records up to this one are durable.
+    durable: Lsn,
+    /// The newest record of term and vote.
+    hard_state: Lsn,
+    /// Writes that are not durable yet: the last record written at each point in time, and that time.
+    waiting: VecDeque<(Lsn, Time)>,
+    /// When the pending probe of the disk was sent.
+    probed: Option<Time>,
+    /// When the disk last responded.
+    answered: Time,
+    /// Whether the disk can take more writes.
+    pub(crate) pressure: Pressure,
+}
+
+impl Disk {
+    /// Starts with all records below `next` durable.
+    pub(crate) fn new(next: Lsn, now: Time) -> Self {
+        Self {
+            next,
+            durable: next.prev(),
+            hard_state: Lsn::ZERO,
+            waiting: VecDeque::new(),
+            probed: None,
+            answered: now,
+            pressure: Pressure::Ok,
+        }
+    }
+
+    /// Numbers a record and hands it to the log on disk.
+    pub(crate) fn write(&mut self, now: Time, record: Record, records: &mut Vec<(Lsn, Record)>) -> Lsn {
+        let lsn = self.next;
+        self.next = lsn.next();
+        if matches!(record, Record::HardState { .. }) {
+            self.hard_state = lsn;
+        }
+        match self.waiting.back_mut() {
+            Some((last, at)) if *at == now => *last = lsn,
+            _ => self.waiting.push_back((lsn, now)),
+        }
+        records.push((lsn, record));
+        lsn
+    }
+
+    /// Notes that all records up to `lsn` are on disk.
+    pub(crate) fn on_durable(&mut self, now: Time, lsn: Lsn) {
+        (self.probed, self.answered) = (None, now);
+        assert!(lsn < self.next, "record {lsn} was reported as durable, but never written");
+        self.durable = self.durable.max(lsn);
+        while self.waiting.front().is_some_and(|(last, _)| *last <= self.durable) {
+            self.waiting.pop_front();
+        }
+    }
+
+    /// Whether all records up to `lsn` are on disk.
+    pub(crate) fn is_durable(&self, lsn: Lsn) -> bool {
+        lsn <= self.durable
+    }
+
+    /// The newest record of term and vote.
+    pub(crate) fn hard_state(&self) -> Lsn {
+        self.hard_state
+    }
+
+    /// Whether the current term and vote are durable.
+    pub(crate) fn is_hard_state_durable(&self) -> bool {
+        self.is_durable(self.hard_state)
+    }
+
+    /// The record that must be durable before a message that promises the records up to `lsn` is sent. Every message
+    /// contains the sender's term, so none is sent before the term is durable.
+    pub(crate) fn after(&self, lsn: Lsn) -> Lsn {
+        let needed = lsn.max(self.hard_state);
+        if self.is_durable(needed) { Lsn::ZERO } else { needed }
+    }
+
+    /// Whether all messages have been blocked for at least `patience`, because the term waits for a disk that does not
+    /// respond. New messages would only pile up.
+    pub(crate) fn blocks_messages(&self, now: Time, patience: Duration) -> bool {
+        !self.is_hard_state_durable() && self.lag(now) >= patience
+    }
+
+    /// How long the oldest write or probe has been pending.
+    pub(crate) fn lag(&self, now: Time) -> Duration {
+        let written = self.waiting.front().map(|(_, since)| *since);
+        written.into_iter().chain(self.probed).min().map_or(Duration::ZERO, |since| now.since(since))
+    }
+
+    /// Whether a probe of the disk is due, because nothing has been written for `interval`. If so, the probe counts as
+    /// sent.
+    pub(crate) fn probe(&mut self, now: Time, interval: Duration) -> bool {
+        let due = self.waiting.is_empty() && self.probed.is_none() && now.since(self.answered) >= interval;
+        if due {
+            self.probed = Some(now);
+        }
+        due
+    }
+}

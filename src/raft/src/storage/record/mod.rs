@@ -1,0 +1,221 @@
+//! The state that a server must not lose: its term and vote, and its log.
+
+use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+use consensusctl_core::{
+    Committed, Configuration, Decode, DecodeError, Encode, Epoch, Index, NodeId, Proposal, Reader, RequestId,
+    WallTime, put_bytes,
+};
+
+use crate::message::crash_vector::CrashVector;
+
+/// Raft's name for an epoch.
+pub type Term = Epoch;
+
+/// The approximate size of a message's fixed fields on the network.
+pub(crate) const HEADER_BYTES: usize = 64;
+
+/// An entry of the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// Its position.
+    pub index: Index,
+    /// The term in which a leader created it.
+    pub term: Term,
+    /// Its content.
+    pub payload: Payload,
+}
+
+/// The content of an entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Payload {
+    /// No command. The first entry of a leader's term; committing it also commits the entries of earlier terms (Diss.
+    /// §6.4).
+    Noop,
+    /// A client's command.
+    Command(Proposal),
+    /// The configuration that applies from here on (§6), and the operator's request for it, if it is the first step of a
+    /// change.
+    Configuration(Arc<Configuration>, Option<Proposal>),
+}
+
+impl Entry {
+    /// The approximate size of the entry in bytes, in memory, on disk or on the network.
+    pub fn size(&self) -> usize {
+        const FIXED_BYTES: usize = 24;
+        let configuration = self.configuration().map_or(0, |configuration| configuration.size());
+        FIXED_BYTES + configuration + self.proposal().map_or(0, proposal_size)
+    }
+
+    /// The entry as a slot for the store.
+    pub(crate) fn to_committed(&self) -> Committed {
+        Committed {
+            index: self.index,
+            epoch: self.term,
+            proposals: self.proposal().cloned().into_iter().collect(),
+            configuration: self.configuration().cloned(),
+        }
+    }
+
+    /// The command, if the entry has one.
+    pub fn proposal(&self) -> Option<&Proposal> {
+        match &self.payload {
+            Payload::Noop => None,
+            Payload::Command(proposal) => Some(proposal),
+            Payload::Configuration(_, proposal) => proposal.as_ref(),
+        }
+    }
+
+    /// The configuration, if the entry sets a new one.
+    pub fn configuration(&self) -> Option<&Arc<Configuration>> {
+        match &self.payload {
+            Payload::Configuration(configuration, _) => Some(configuration),
+            Payload::Noop | Payload::Command(_) => None,
+        }
+    }
+
+    /// The id of its command.
+    pub fn id(&self) -> Option<RequestId> {
+        self.proposal().map(|proposal| proposal.id)
+    }
+}
+
+/// A record of the log on disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Record {
+    /// The current term and the vote in it: one record, because a crash between two would let a server vote twice.
+    HardState {
+        /// The current term.
+        term: Term,
+        /// The server that got this server's vote in that term.
+        voted_for: Option<NodeId>,
+        /// The newest run of each server that this one has heard of. Empty without strict protection against rollbacks.
+        runs: CrashVector,
+    },
+    /// An entry. It replaces all earlier records of entries at its index and above.
+    Entry(Entry),
+    /// Discards all earlier entries. The log continues after this position; the snapshot covers everything up to it.
+    Reset {
+        /// The snapshot's index.
+        index: Index,
+        /// Its term.
+        term: Term,
+    },
+}
+
+/// The approximate size of a proposal in bytes, in memory, on disk or on the network.
+pub(crate) fn proposal_size(proposal: &Proposal) -> usize {
+    HEADER_BYTES + proposal.command.len()
+}
+
+const NOOP: u8 = 0;
+const COMMAND: u8 = 1;
+const CONFIGURATION: u8 = 2;
+
+impl Encode for Entry {
+    fn encode(&self, buf: &mut BytesMut) {
+        self.index.encode(buf);
+        self.term.encode(buf);
+        match &self.payload {
+            Payload::Noop => buf.put_u8(NOOP),
+            Payload::Command(proposal) => {
+                buf.put_u8(COMMAND);
+                put_proposal(buf, proposal);
+            }
+            Payload::Configuration(configuration, proposal) => {
+                buf.put_u8(CONFIGURATION);
+                configuration.encode(buf);
+                buf.put_u8(proposal.is_some().into());
+                if let Some(proposal) = proposal {
+                    put_proposal(buf, proposal);
+                }
+            }
+        }
+    }
+}
+
+impl Decode for Entry {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let index = Index::decode(reader)?;
+        let term = Epoch::decode(reader)?;
+        let payload = match reader.u8()? {
+            NOOP => Payload::Noop,
+            COMMAND => Payload::Command(proposal(reader)?),
+            CONFIGURATION => {
+                let configuration = Configuration::decode(reader)?;
+                let proposal = if reader.bool()? { Some(proposal(reader)?) } else { None };
+                Payload::Configuration(Arc::new(configuration), proposal)
+            }
+            other => return Err(DecodeError::Invalid { what: "an entry's payload", value: other.into() }),
+        };
+        Ok(Self { index, term, payload })
+    }
+}
+
+fn put_proposal(buf: &mut BytesMut, proposal: &Proposal) {
+    proposal.id.encode(buf);
+    proposal.time.encode(buf);
+    put_bytes(buf, &proposal.command);
+}
+
+fn proposal(reader: &mut Reader) -> Result<Proposal, DecodeError> {
+    let (id, time) = (RequestId::decode(reader)?, WallTime::decode(reader)?);
+    Ok(Proposal { id, time, command: reader.bytes()? })
+}
+
+const HARD_STATE: u8 = 1;
+const ENTRY: u8 = 2;
+const RESET: u8 = 3;
+/// Like [`HARD_STATE`], followed by a crash vector that is not empty.
+const HARD_STATE_WITH_RUNS: u8 = 4;
+
+impl Encode for Record {
+    fn encode(&self, buf: &mut BytesMut) {
+        match self {
+            Self::HardState { term, voted_for, runs } => {
+                buf.put_u8(if runs.is_empty() { HARD_STATE } else { HARD_STATE_WITH_RUNS });
+                term.encode(buf);
+                buf.put_u8(voted_for.is_some().into());
+                if let Some(node) = voted_for {
+                    node.encode(buf);
+                }
+                if !runs.is_empty() {
+                    runs.encode(buf);
+                }
+            }
+            Self::Entry(entry) => {
+                buf.put_u8(ENTRY);
+                entry.encode(buf);
+            }
+            Self::Reset { index, term } => {
+                buf.put_u8(RESET);
+                index.encode(buf);
+                term.encode(buf);
+            }
+        }
+    }
+}
+
+impl Decode for Record {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        match reader.u8()? {
+            tag @ (HARD_STATE | HARD_STATE_WITH_RUNS) => {
+                let term = Epoch::decode(reader)?;
+                let voted_for = if reader.bool()? { Some(NodeId::decode(reader)?) } else { None };
+                let has_runs = tag == HARD_STATE_WITH_RUNS;
+                let runs = if has_runs { CrashVector::decode(reader)? } else { CrashVector::default() };
+                if has_runs && runs.is_empty() {
+                    return Err(DecodeError::Invalid { what: "the length of a crash vector", value: 0 });
+                }
+                Ok(Self::HardState { term, voted_for, runs })
+            }
+            ENTRY => Entry::decode(reader).map(Self::Entry),
+            RESET => Ok(Self::Reset { index: Index::decode(reader)?, term: Epoch::decode(reader)? }),
+            other => Err(DecodeError::Invalid { what: "a Raft record's tag", value: other.into() }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

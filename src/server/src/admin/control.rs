@@ -1,0 +1,325 @@
+//! `ControlService`: reports the status of a node and injects faults into it.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_client::proto::pb::control as pb;
+use consensusctl_client::proto::pb::control::control_service_server::ControlService;
+use consensusctl_client::proto::pb::control::set_disk_fault_request::Fault;
+use consensusctl_core::transport::Subject;
+use consensusctl_core::{
+    Decode as _, Digest, Encode as _, Index, MemberChange, NodeId, Proofs, WantedMember,
+};
+use consensusctl_engine::telemetry::{ConfigurationReport, Position, Recorded};
+use consensusctl_net::tls::{Caller, Credentials};
+use consensusctl_net::transport::{Direction, Effect, Rule};
+use consensusctl_node::Handle;
+use consensusctl_wal::{DiskFault, RealDisk, replace_file};
+use tonic::{Request, Response, Status};
+use zeroize::Zeroizing;
+
+use super::leadership::{TRANSFER_TIMEOUT, TransferError, transfer};
+use crate::etcd::errors::node_error;
+use crate::etcd::membership::change_members;
+
+/// How many events one response contains at most. They fit into a message of the default size.
+const MAX_EVENTS: usize = 4096;
+
+/// Serves control calls for one node.
+#[derive(Clone)]
+pub(crate) struct Control {
+    node: Handle,
+}
+
+impl Control {
+    /// Serves for `node`.
+    pub(crate) fn new(node: Handle) -> Self {
+        Self { node }
+    }
+
+    /// Refuses a fault unless it comes from the operator, and the node runs in laboratory mode.
+    fn admit_fault<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        admit_operator(request)?;
+        if self.node.laboratory() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "node {} does not run in laboratory mode, so it refuses faults: use a cluster that was started with \
+             `cluster up`",
+            self.node.id()
+        )))
+    }
+
+    /// A peer of this node, by id.
+    fn peer(&self, id: NodeId) -> Result<NodeId, Status> {
+        if id == self.node.id() {
+            return Err(Status::invalid_argument(format!("node {id} cannot be cut off from itself")));
+        }
+        self.member(id)
+    }
+
+    /// The status for a transfer that failed.
+    fn transfer_error(&self, error: TransferError) -> Status {
+        let me = self.node.id();
+        match error {
+            TransferError::NotLeader(leader) => {
+                let leader = leader.map_or("it knows of no leader".to_owned(), |id| format!("node {id} is"));
+                Status::failed_precondition(format!("node {me} is not the leader: {leader}"))
+            }
+            TransferError::NoSuccessor => Status::unavailable(format!(
+                "no other node became the leader within {}, so node {me} may still lead: check that the others are \
+                 reachable and up to date",
+                humantime::format_duration(TRANSFER_TIMEOUT)
+            )),
+            TransferError::Node(error) => node_error(error),
+        }
+    }
+
+    fn member(&self, id: NodeId) -> Result<NodeId, Status> {
+        let members = self.node.members();
+        if members.iter().any(|member| member.id == id) {
+            return Ok(id);
+        }
+        let known: Vec<String> = members.iter().map(|member| member.id.to_string()).collect();
+        Err(Status::invalid_argument(format!(
+            "node {id} is not a member of the cluster: its nodes are {}",
+            known.join(", ")
+        )))
+    }
+
+    /// A peer of this node, by address.
+    fn peer_at(&self, address: &str) -> Result<NodeId, Status> {
+        let members = self.node.members();
+        if let Some(member) = members.iter().find(|member| member.address == address) {
+            return self.peer(member.id);
+        }
+        let known: Vec<&str> = members.iter().map(|member| member.address.as_str()).collect();
+        Err(Status::invalid_argument(format!(
+            "no node of the cluster has the address {address:?}: its nodes are at {}",
+            known.join(", ")
+        )))
+    }
+}
+
+/// Writes a node's credentials to their file. If that is a symbolic link, it stays one.
+fn store(file: &Path, pem: &str) -> Result<(), Status> {
+    let file = file.canonicalize().unwrap_or_else(|_| file.to_owned());
+    replace_file(&RealDisk, &file, pem.as_bytes())
+        .map_err(|error| Status::failed_precondition(error.to_string()))
+}
+
+#[tonic::async_trait]
+impl ControlService for Control {
+    async fn ping(&self, _: Request<pb::PingRequest>) -> Result<Response<pb::PingResponse>, Status> {
+        Ok(Response::new(pb::PingResponse {
+            node_id: self.node.id().0,
+            cluster_id: self.node.cluster_id(),
+            protocol: self.node.protocol().to_owned(),
+            incarnation: self.node.incarnation(),
+        }))
+    }
+
+    async fn get_status(
+        &self,
+        request: Request<pb::GetStatusRequest>,
+    ) -> Result<Response<pb::GetStatusResponse>, Status> {
+        admit_operator(&request)?;
+        let status = self.node.status(!request.into_inner().brief).await.map_err(node_error)?;
+        Ok(Response::new((&status).into()))
+    }
+
+    async fn set_certificate(
+        &self,
+        request: Request<pb::SetCertificateRequest>,
+    ) -> Result<Response<pb::SetCertificateResponse>, Status> {
+        admit_operator(&request)?;
+        let (node, pem) = (self.node.clone(), Zeroizing::new(request.into_inner().pem));
+        let replace = move || {
+            let invalid =
+                |_| Status::invalid_argument(format!("these are not the credentials of node {}", node.id()));
+            Credentials::of(Subject::Node(node.id()), &pem).map_err(invalid)?;
+            // The file comes first, so that a restart cannot bring the old ones back.
+            node.credentials().file().map_or(Ok(()), |file| store(file, &pem))?;
+            node.credentials().replace(&pem).map_err(invalid)
+        };
+        tokio::task::spawn_blocking(replace).await.map_err(|panic| Status::internal(panic.to_string()))??;
+        Ok(Response::new(pb::SetCertificateResponse {}))
+    }
+
+    async fn sign_state(
+        &self,
+        request: Request<pb::SignStateRequest>,
+    ) -> Result<Response<pb::SignStateResponse>, Status> {
+        let state = Digest::from_bytes(request.into_inner().digest);
+        let state = state.map_err(|_| Status::invalid_argument("a digest has 32 bytes"))?;
+        let seal = self.node.sign_state(&state).await.map_err(node_error)?;
+        let seal =
+            seal.ok_or_else(|| Status::not_found(format!("this node cannot sign the state {state}")))?;
+        Ok(Response::new(pb::SignStateResponse { seal: seal.to_bytes() }))
+    }
+
+    async fn get_events(
+        &self,
+        request: Request<pb::GetEventsRequest>,
+    ) -> Result<Response<pb::GetEventsResponse>, Status> {
+        admit_operator(&request)?;
+        let pb::GetEventsRequest { from, limit, run } = request.into_inner();
+        let limit = if limit == 0 { MAX_EVENTS } else { MAX_EVENTS.min(limit as usize) };
+        let Recorded { events, next, skipped } = self.node.events(Position { run, next: from }, limit);
+        let events = events.into_iter().map(Into::into).collect();
+        Ok(Response::new(pb::GetEventsResponse { events, next: next.next, skipped, run: next.run }))
+    }
+
+    async fn get_evidence(
+        &self,
+        request: Request<pb::GetEvidenceRequest>,
+    ) -> Result<Response<pb::GetEvidenceResponse>, Status> {
+        admit_operator(&request)?;
+        let Proofs { mut pieces, members } = self.node.evidence().await.map_err(node_error)?;
+        let (total, number) = (pieces.len(), request.into_inner().number as usize);
+        let piece = if number < total { pieces.swap_remove(number) } else { Bytes::new() };
+        let members = if number == 0 { members } else { Bytes::new() };
+        Ok(Response::new(pb::GetEvidenceResponse { total: total as u64, piece, members }))
+    }
+
+    async fn set_partition(
+        &self,
+        request: Request<pb::SetPartitionRequest>,
+    ) -> Result<Response<pb::SetPartitionResponse>, Status> {
+        self.admit_fault(&request)?;
+        let request = request.into_inner();
+        let ids = request.blocked_node_ids.iter().map(|&id| self.peer(NodeId(id)));
+        let addresses = request.blocked_addresses.iter().map(|address| self.peer_at(address));
+        // All or nothing: an unknown node leaves the partition unchanged.
+        let blocked: BTreeSet<NodeId> = ids.chain(addresses).collect::<Result<_, _>>()?;
+        self.node.set_blocked(&blocked.into_iter().collect::<Vec<_>>());
+        let blocked_node_ids = self.node.blocked().iter().map(|id| id.0).collect();
+        Ok(Response::new(pb::SetPartitionResponse { blocked_node_ids }))
+    }
+
+    async fn set_link_faults(
+        &self,
+        request: Request<pb::SetLinkFaultsRequest>,
+    ) -> Result<Response<pb::SetLinkFaultsResponse>, Status> {
+        self.admit_fault(&request)?;
+        let rules = request.into_inner().faults.into_iter().map(|fault| {
+            let rule = rule_of(fault).map_err(Status::invalid_argument)?;
+            rule.peer.map_or(Ok(()), |peer| self.peer(peer).map(drop))?;
+            Ok(rule)
+        });
+        // All or nothing: an invalid fault leaves the links unchanged.
+        let rules = rules.collect::<Result<_, Status>>()?;
+        self.node.set_link_rules(rules);
+        Ok(Response::new(pb::SetLinkFaultsResponse {}))
+    }
+
+    async fn set_disk_fault(
+        &self,
+        request: Request<pb::SetDiskFaultRequest>,
+    ) -> Result<Response<pb::SetDiskFaultResponse>, Status> {
+        self.admit_fault(&request)?;
+        self.node.set_disk_fault(fault_of(request.into_inner().fault));
+        Ok(Response::new(pb::SetDiskFaultResponse {}))
+    }
+
+    async fn set_misbehaviour(
+        &self,
+        request: Request<pb::SetMisbehaviourRequest>,
+    ) -> Result<Response<pb::SetMisbehaviourResponse>, Status> {
+        self.admit_fault(&request)?;
+        let misbehaviour = request.into_inner().misbehaviour.map(TryInto::try_into);
+        let misbehaviour = misbehaviour.transpose().map_err(Status::invalid_argument)?;
+        self.node.misbehave(misbehaviour).await.map_err(node_error)?.map_err(Status::invalid_argument)?;
+        Ok(Response::new(pb::SetMisbehaviourResponse {}))
+    }
+
+    async fn change_members(
+        &self,
+        request: Request<pb::ChangeMembersRequest>,
+    ) -> Result<Response<pb::ChangeMembersResponse>, Status> {
+        admit_operator(&request)?;
+        let pb::ChangeMembersRequest { set, remove, if_configuration } = request.into_inner();
+        let wanted = |member: pb::WantedMember| WantedMember {
+            id: NodeId(member.id),
+            address: Some(member.address).filter(|address| !address.is_empty()),
+            votes: !member.learner,
+        };
+        let change = MemberChange {
+            set: set.into_iter().map(wanted).collect(),
+            remove: remove.into_iter().map(NodeId).collect(),
+            if_index: if_configuration.map(Index),
+        };
+        let configuration = change_members(&self.node, &change).await?;
+        Ok(Response::new(pb::ChangeMembersResponse {
+            configuration: Some(ConfigurationReport::from(&*configuration).into()),
+        }))
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: Request<pb::TransferLeadershipRequest>,
+    ) -> Result<Response<pb::TransferLeadershipResponse>, Status> {
+        admit_operator(&request)?;
+        // This is not a fault: operators use it before a restart, in any cluster.
+        let to = match request.into_inner().to {
+            0 => None,
+            id => Some(self.member(NodeId(id))?),
+        };
+        let leader = transfer(&self.node, to).await.map_err(|error| self.transfer_error(error))?;
+        Ok(Response::new(pb::TransferLeadershipResponse { leader }))
+    }
+}
+
+/// Refuses everyone but the operator of the cluster.
+fn admit_operator<T>(request: &Request<T>) -> Result<(), Status> {
+    if request.extensions().get::<Caller>().is_some_and(|caller| caller.is(Subject::Operator)) {
+        return Ok(());
+    }
+    Err(Status::permission_denied(
+        "only the operator of the cluster can do this: connect with the operator's certificate, keys/operator.pem",
+    ))
+}
+
+/// The rule for a link fault, which applies to outgoing messages.
+fn rule_of(fault: pb::LinkFault) -> Result<Rule, String> {
+    use pb::link_fault::Effect as Wire;
+    let probability = |number: f64| {
+        let is_valid = (0.0..=1.0).contains(&number);
+        if is_valid {
+            Ok(number)
+        } else {
+            Err(format!("invalid probability {number}: it must be from 0 to 1"))
+        }
+    };
+    let effect = match fault.effect.ok_or("a link fault needs an effect")? {
+        Wire::Drop(number) => Effect::Drop(probability(number)?),
+        Wire::Delay(pb::LinkDelay { by_ms, jitter_ms }) => {
+            Effect::Delay { by: Duration::from_millis(by_ms), jitter: Duration::from_millis(jitter_ms) }
+        }
+        Wire::Duplicate(number) => Effect::Duplicate(probability(number)?),
+        Wire::Reorder(pb::LinkReorder { probability: number, by_ms }) => {
+            Effect::Reorder { probability: probability(number)?, by: Duration::from_millis(by_ms) }
+        }
+        Wire::Throttle(bytes_per_second) => Effect::Throttle { bytes_per_second },
+    };
+    Ok(Rule {
+        peer: Some(fault.to).filter(|to| *to != 0).map(NodeId),
+        direction: Some(Direction::Out),
+        kind: Some(fault.kind).filter(|kind| !kind.is_empty()),
+        effect,
+    })
+}
+
+fn fault_of(fault: Option<Fault>) -> DiskFault {
+    match fault {
+        None | Some(Fault::SlowMs(0) | Fault::Stall(false) | Fault::Fail(false) | Fault::Full(false)) => {
+            DiskFault::Ok
+        }
+        Some(Fault::SlowMs(by)) => DiskFault::Slow(Duration::from_millis(by)),
+        Some(Fault::Stall(true)) => DiskFault::Stall,
+        Some(Fault::Fail(true)) => DiskFault::Fail,
+        Some(Fault::Full(true)) => DiskFault::Full,
+    }
+}

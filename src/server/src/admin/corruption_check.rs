@@ -1,0 +1,245 @@
+//! [`DataCheck`]: finds nodes whose data differs from that of the others, as etcd does with `--corrupt-check-time`.
+//!
+//! Where replicas may lie, they compare their states with every checkpoint, and replace a wrong one. Elsewhere, a node
+//! that has executed something wrongly, because of a memory error for example, would not be noticed. So the leader asks
+//! all nodes for a hash of their keys at the same revision: after it was elected, after a node has returned, and every hour. A node that
+//! differs from a majority gets the alarm `CORRUPT`, and no longer serves clients. If there is no majority, nobody can
+//! tell which data is right, and the whole cluster refuses writes. So it does if a node reports that committed writes
+//! [were lost](consensusctl_core::Status::lost).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use consensusctl_client::proto::pb::etcdserverpb::HashKvRequest;
+use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use consensusctl_core::{Answers, NodeId, Role};
+use consensusctl_kv::{Alarm, AlarmKind, Maintenance, Store};
+use consensusctl_net::tls::Credentials;
+use consensusctl_node::{Handle, Member, NodeError};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tonic::transport::Endpoint;
+
+/// How long after its election a leader compares the data. By then, clients have found it.
+const FIRST_CHECK: Duration = Duration::from_secs(10);
+/// How often it does so again. A check reads all keys on each node.
+const CHECK_INTERVAL: Duration = Duration::from_hours(1);
+/// The least time between two checks, however often nodes come and go. A returning node may have entries from another leader of
+/// the same term, if a third one has forgotten its vote; Raft itself cannot tell.
+const MIN_INTERVAL: Duration = Duration::from_mins(1);
+/// How often a node looks whether it has an alarm.
+const ALARM_INTERVAL: Duration = Duration::from_secs(1);
+/// How long to wait for the hash of a node, which may have to catch up first.
+const HASH_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node gets another second for each this many bytes in its store. A small machine is about ten times as fast.
+const HASHED_PER_SECOND: u64 = 16 << 20;
+/// How long to wait before a node is asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// The services that need the node's data.
+const CLIENT_SERVICES: [&str; 6] = [
+    "/etcdserverpb.KV/",
+    "/etcdserverpb.Watch/",
+    "/etcdserverpb.Lease/",
+    "/v3lockpb.Lock/",
+    "/v3electionpb.Election/",
+    "/consensusctl.session.v1.SessionService/",
+];
+
+/// Checks a node's data until this is dropped. Without a node, there is nothing to check.
+#[derive(Default)]
+pub(crate) struct DataCheck {
+    /// Whether this node's data is known to be wrong.
+    is_wrong: Arc<AtomicBool>,
+    task: JoinSet<()>,
+}
+
+impl DataCheck {
+    /// Starts to check. Must be called within a tokio runtime.
+    pub(crate) fn start(node: &Handle, credentials: Credentials) -> Self {
+        let mut check = Self::default();
+        if node.answers() == Answers::ByNode {
+            let is_wrong = Arc::clone(&check.is_wrong);
+            check.task.spawn(
+                Checker {
+                    node: node.clone(),
+                    credentials,
+                    is_wrong,
+                    due: None,
+                    not_before: Instant::now(),
+                    absent: BTreeSet::new(),
+                    has_reported_loss: false,
+                }
+                .run(),
+            );
+        }
+        check
+    }
+
+    /// What the services need to know about the result.
+    pub(crate) fn verdict(&self) -> DataVerdict {
+        DataVerdict(Arc::clone(&self.is_wrong))
+    }
+}
+
+/// Whether a node's data is known to be wrong.
+#[derive(Clone)]
+pub(crate) struct DataVerdict(Arc<AtomicBool>);
+
+impl DataVerdict {
+    pub(crate) fn is_wrong(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Whether to refuse a call to this path, because it needs data that is wrong.
+    pub(crate) fn forbids(&self, path: &str) -> bool {
+        self.is_wrong() && CLIENT_SERVICES.iter().any(|service| path.starts_with(service))
+    }
+}
+
+struct Checker {
+    node: Handle,
+    /// For asking the other nodes.
+    credentials: Credentials,
+    is_wrong: Arc<AtomicBool>,
+    /// When to compare the data, if this node leads.
+    due: Option<Instant>,
+    not_before: Instant,
+    /// The peers that it did not hear at the last look.
+    absent: BTreeSet<u64>,
+    has_reported_loss: bool,
+}
+
+impl Checker {
+    /// Runs until the node has stopped.
+    async fn run(mut self) {
+        let mut interval = interval(ALARM_INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            interval.tick().await;
+            match self.check().await {
+                Err(NodeError::Stopped) => return,
+                // The next check tries again.
+                Err(NodeError::Rejected(why)) => {
+                    tracing::debug!(reason = ?why.reason, "cannot compare the nodes' data");
+                }
+                Ok(()) => {}
+            }
+        }
+    }
+
+    async fn check(&mut self) -> Result<(), NodeError> {
+        let store = self.node.store().await?;
+        let (me, revision) = (self.node.id(), store.revision());
+        let limit = hash_timeout(store.memory());
+        let has_alarm = has_alarm(&store, me);
+        drop(store);
+        let replica = self.node.status(false).await?.replica;
+        self.is_wrong
+            .store(has_alarm || replica.lost.is_some_and(|lost| lost.is_executed), Ordering::Relaxed);
+        if let Some(lost) = replica.lost.filter(|_| !self.has_reported_loss) {
+            tracing::error!(index = lost.index, "the cluster has lost writes that were committed");
+            self.raise(Alarm { kind: AlarmKind::Corrupt, member: NodeId::ZERO }).await?;
+            self.has_reported_loss = true;
+            self.node.note_loss_reported()?;
+        }
+        if replica.role != Role::Leader {
+            self.due = None;
+            return Ok(());
+        }
+        let now = Instant::now();
+        let due = self.due.get_or_insert(now + FIRST_CHECK);
+        if replica.peers.iter().any(|peer| peer.active && self.absent.contains(&peer.id)) {
+            *due = self.not_before.max(now + FIRST_CHECK).min(*due);
+        }
+        self.absent = replica.peers.iter().filter(|peer| !peer.active).map(|peer| peer.id).collect();
+        if now < *due {
+            return Ok(());
+        }
+        (*due, self.not_before) = (now + CHECK_INTERVAL, now + MIN_INTERVAL);
+        let members = self.node.members();
+        for alarm in alarms(&self.hashes(revision, limit).await, members.len()) {
+            tracing::error!(node = alarm.member.0, revision, "the nodes' data differs");
+            self.raise(alarm).await?;
+        }
+        Ok(())
+    }
+
+    async fn raise(&self, alarm: Alarm) -> Result<(), NodeError> {
+        self.node.maintain(Maintenance::Raise(alarm)).await.map(drop)
+    }
+
+    /// The hashes of all nodes that respond within `limit`.
+    async fn hashes(&self, revision: i64, limit: Duration) -> BTreeMap<NodeId, u32> {
+        let mut asked = JoinSet::new();
+        // An absent one may be refused for good reasons, and is compared when it returns.
+        for member in self.node.members().iter().filter(|member| !self.absent.contains(&member.id.0)).cloned()
+        {
+            let (id, credentials) = (member.id, self.credentials.clone());
+            asked.spawn(async move {
+                Some((id, timeout(limit, hash(member, credentials, revision)).await.ok()?))
+            });
+        }
+        asked.join_all().await.into_iter().flatten().collect()
+    }
+}
+
+/// How long to wait for the hash of a store that takes this much memory. With a fixed time, large stores would never be
+/// compared.
+fn hash_timeout(memory: u64) -> Duration {
+    HASH_TIMEOUT + Duration::from_secs(memory / HASHED_PER_SECOND)
+}
+
+/// Whether the data of a node is known to be wrong.
+fn has_alarm(store: &Store, member: NodeId) -> bool {
+    store.alarms().any(|alarm| alarm == Alarm { kind: AlarmKind::Corrupt, member })
+}
+
+/// Asks a node until it responds.
+async fn hash(member: Member, credentials: Credentials, revision: i64) -> u32 {
+    let endpoint = Endpoint::from_shared(format!("https://{}", member.address))
+        .and_then(|endpoint| endpoint.tls_config(credentials.to_node(member.id)));
+    loop {
+        if let Ok(endpoint) = &endpoint {
+            let mut client = MaintenanceClient::new(endpoint.connect_lazy());
+            if let Ok(response) = client.hash_kv(HashKvRequest { revision }).await {
+                return response.into_inner().hash;
+            }
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// The alarms to raise because of these hashes, in a cluster with this many members.
+fn alarms(hashes: &BTreeMap<NodeId, u32>, members: usize) -> Vec<Alarm> {
+    let count = |hash: &u32| hashes.values().filter(|other| *other == hash).count();
+    let alarm = |member| Alarm { kind: AlarmKind::Corrupt, member };
+    if let Some(right) = hashes.values().find(|hash| 2 * count(hash) > members) {
+        return hashes.iter().filter(|(_, hash)| *hash != right).map(|(id, _)| alarm(*id)).collect();
+    }
+    // Without a majority, the nodes that did not respond might decide.
+    if hashes.len() == members { vec![alarm(NodeId::ZERO)] } else { Vec::new() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_majority_decides_whose_data_is_wrong() {
+        let check = |hashes: &[u32], members, wrong: &[u64]| {
+            let hashes = (1..).map(NodeId).zip(hashes.iter().copied()).collect();
+            let found: Vec<u64> = alarms(&hashes, members).into_iter().map(|alarm| alarm.member.0).collect();
+            assert_eq!(found, wrong, "{hashes:?} of {members}");
+        };
+        check(&[7, 7, 7], 3, &[]);
+        check(&[7, 8, 7], 3, &[2]);
+        check(&[7, 8, 7, 9, 7], 5, &[2, 4]);
+        check(&[7, 8], 3, &[]); // The third node may agree with either.
+        check(&[7, 8], 2, &[0]);
+        check(&[7, 8, 9], 3, &[0]);
+        check(&[7], 1, &[]);
+    }
+}

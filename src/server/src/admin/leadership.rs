@@ -1,0 +1,52 @@
+//! Transfers leadership, for operators and for etcd's `MoveLeader`.
+
+use std::time::Duration;
+
+use consensusctl_core::{NodeId, Role};
+use consensusctl_node::{Handle, NodeError};
+
+/// How long a transfer may take. If the successor can be reached, it catches up and is elected well within a second.
+pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How often to check whether the transfer is done, since the replica does not announce a new leader.
+const TRANSFER_POLL: Duration = Duration::from_millis(5);
+
+/// Why leadership was not transferred.
+#[derive(Debug)]
+pub(crate) enum TransferError {
+    /// The node is not the leader. It may know who is.
+    NotLeader(Option<u64>),
+    /// No other node became the leader in time. The node may still lead.
+    NoSuccessor,
+    /// The node could not respond.
+    Node(NodeError),
+}
+
+impl From<NodeError> for TransferError {
+    fn from(error: NodeError) -> Self {
+        Self::Node(error)
+    }
+}
+
+/// Transfers leadership from `node` to another member, or to one of the node's choice. Returns the new leader.
+pub(crate) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<u64, TransferError> {
+    let me = node.id();
+    let status = node.status(false).await?.replica;
+    if status.role != Role::Leader {
+        return Err(TransferError::NotLeader(status.leader));
+    }
+    if to == Some(me) {
+        return Ok(me.0);
+    }
+    node.transfer_leadership(to)?;
+    let transferred = async {
+        loop {
+            let status = node.status(false).await?.replica;
+            if let Some(leader) = status.leader.filter(|&leader| leader != me.0) {
+                return Ok(leader);
+            }
+            tokio::time::sleep(TRANSFER_POLL).await;
+        }
+    };
+    tokio::time::timeout(TRANSFER_TIMEOUT, transferred).await.unwrap_or(Err(TransferError::NoSuccessor))
+}

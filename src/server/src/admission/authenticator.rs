@@ -1,0 +1,306 @@
+//! [`Authenticator`]: finds out who a caller is, before anything is ordered for them.
+//!
+//! The store decides who may do what, when it executes a request. This is only the door in front of it, and may let in
+//! someone whom the store then refuses. It exists to bound what callers without a login can cost:
+//!
+//! 1. While auth is known to be enabled, they get nothing but the port's [shared read](ReadPoints).
+//! 2. Whatever tests a secret, a password or a token that the port has not seen, waits in one [`FairQueue`]. A failure keeps
+//!    its permit for a while, so guessing is slow, however many callers guess and whether or not they wait for the answer.
+//!    Addresses that have failed lately share one turn, and so do connections, so they delay nobody else for long. On a node,
+//!    no holder of a permit waits for the cluster.
+//! 3. A token that has become invalid is let in for about [`RECHECK`] longer, whatever its calls do.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use consensusctl_client::proto::pb::etcdserverpb::ResponseHeader;
+use consensusctl_client::proto::{Bearer, MAX_NAME_BYTES};
+use consensusctl_client::{User, sign_token, unix_seconds};
+use consensusctl_kv::{Action, AuthOp, AuthResponse, AuthResult, Credential, KvError, Op, Response};
+use consensusctl_node::NodeError;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::fair_queue::{FairQueue, Flow, Permit};
+use crate::backend::identity::{Claim, Identity};
+use crate::backend::read_points::{RECHECK, ReadPoints};
+use crate::backend::upstream::Server;
+use crate::etcd::errors::{ExecuteResult, mismatch, node_error, store_error, store_error_of};
+
+/// How many secrets are worked on at the same time. A password takes 19 MiB of memory and a processor for a while.
+const MAX_LOGINS: usize = 2;
+
+/// How long a failure keeps its permit. With [`MAX_LOGINS`], this allows a port ten guesses a second.
+const PENALTY: Duration = Duration::from_millis(200);
+
+/// How long a failure is remembered. There can be 600 in this time.
+const FAILURE_MEMORY: Duration = Duration::from_mins(1);
+
+/// How long a challenge keeps its permit. A gateway has to ask the cluster for each.
+const CHALLENGE_PAUSE: Duration = Duration::from_millis(20);
+
+/// How many valid tokens a port remembers, and how many invalid ones.
+const MAX_TOKENS: usize = 16_384;
+
+/// The text of a token.
+type Text = Arc<[u8]>;
+
+/// The authenticator of a port.
+pub(crate) struct Authenticator {
+    server: Server,
+    pub(crate) read_points: ReadPoints,
+    logins: FairQueue,
+    /// Who has failed lately, oldest first.
+    failures: Arc<Mutex<VecDeque<(Instant, Flow)>>>,
+    /// Where these wait first: other connections of their addresses, and the connections themselves.
+    demoted: [FairQueue; 2],
+    tokens: Mutex<Tokens>,
+}
+
+/// The tokens that were checked. Invalid ones are kept apart, so that they cannot displace the others.
+#[derive(Default)]
+struct Tokens {
+    /// Each with the time at which its last check began.
+    valid: BTreeMap<Text, (Identity, Instant)>,
+    /// To repeat one of these is no new guess.
+    invalid: BTreeSet<Text>,
+}
+
+/// What is known about a token.
+enum Verdict {
+    Valid(Identity),
+    /// It was invalid before, or is no token at all.
+    Invalid,
+    /// It was found to be invalid just now.
+    Refuted,
+}
+
+impl Tokens {
+    fn record(&mut self, text: Text, verdict: &Verdict) {
+        if let Verdict::Valid(identity) = verdict {
+            if self.valid.len() >= MAX_TOKENS {
+                // Those that are in use were checked a moment ago.
+                self.valid.retain(|_, (_, checked)| checked.elapsed() < 2 * RECHECK);
+            }
+            if self.valid.len() >= MAX_TOKENS {
+                self.valid.pop_first();
+            }
+            self.valid.insert(text, (identity.clone(), Instant::now()));
+        } else {
+            if self.invalid.len() >= MAX_TOKENS {
+                self.invalid.clear();
+            }
+            self.valid.remove(&text);
+            self.invalid.insert(text);
+        }
+    }
+}
+
+impl Authenticator {
+    /// Must be called within a tokio runtime.
+    pub(crate) fn new(server: Server) -> Self {
+        let read_points = ReadPoints::start(server.clone());
+        Self {
+            server,
+            read_points,
+            logins: FairQueue::new(MAX_LOGINS),
+            failures: Arc::default(),
+            demoted: [1, 1].map(FairQueue::new),
+            tokens: Mutex::default(),
+        }
+    }
+
+    /// The identity of a caller. Refuses one without a valid login while auth is enabled.
+    pub(crate) async fn identify(
+        self: &Arc<Self>,
+        claim: &Claim,
+        flow: Option<&Flow>,
+    ) -> Result<Identity, Status> {
+        let refusal = match claim {
+            Claim::Local => return Ok(Identity::default()),
+            Claim::Certificate(name) => return Ok(Credential::Certificate(name.clone()).into()),
+            Claim::Anonymous => KvError::UserEmpty,
+            Claim::Token(text) => {
+                let verdict = match self.known(text.as_bytes()) {
+                    Some(known) => known,
+                    // In a box, because space for it would make every call larger.
+                    None => Box::pin(self.check_new(text.as_bytes().into(), flow)).await?,
+                };
+                match verdict {
+                    // The cluster's clock lags, and stands still without a quorum.
+                    Verdict::Valid(identity) if identity.expires().is_none_or(|end| unix_seconds() < end) => {
+                        return Ok(identity);
+                    }
+                    _ => KvError::InvalidAuthToken,
+                }
+            }
+        };
+        // Auth may have been disabled a moment ago, or enabled without a gateway's knowledge. In that case, the store would
+        // refuse a bad token too, but with the error for a missing one.
+        let is_unsure = refusal == KvError::InvalidAuthToken && matches!(self.server, Server::Gateway(_));
+        if (is_unsure || self.read_points.needs_login())
+            && Box::pin(self.read_points.next()).await?.auth.enabled
+        {
+            return Err(store_error(refusal));
+        }
+        Ok(Identity::default())
+    }
+
+    /// What was found out about a token earlier. If that was a while ago, checks it again in the background.
+    fn known(self: &Arc<Self>, text: &[u8]) -> Option<Verdict> {
+        let mut tokens = self.tokens();
+        let Some((identity, checked)) = tokens.valid.get_mut(text) else {
+            return tokens.invalid.contains(text).then_some(Verdict::Invalid);
+        };
+        if checked.elapsed() >= RECHECK {
+            *checked = Instant::now();
+            let (this, text, identity) = (Arc::clone(self), Text::from(text), identity.clone());
+            tokio::spawn(async move {
+                if let Ok(Verdict::Refuted) = this.verify(identity).await {
+                    this.tokens().valid.remove(&text);
+                }
+            });
+        }
+        Some(Verdict::Valid(identity.clone()))
+    }
+
+    /// Checks a token that is not known. A node needs no quorum to accept one, but catches up before it refuses one: the
+    /// user may be new.
+    async fn check_new(self: &Arc<Self>, text: Text, flow: Option<&Flow>) -> Result<Verdict, Status> {
+        let Some(bearer) = Bearer::from_text(&text) else { return Ok(Verdict::Invalid) };
+        if let Server::Node(_) = self.server {
+            self.read_points.catch_up_once().await?;
+            match self.attempt(Arc::clone(&text), bearer.clone(), flow, false).await? {
+                Verdict::Refuted => self.read_points.catch_up().await?,
+                verdict => return Ok(verdict),
+            }
+        }
+        self.attempt(text, bearer, flow, true).await
+    }
+
+    /// Checks a token when it is the caller's turn. A failure is remembered only if the attempt `is_last`.
+    async fn attempt(
+        self: &Arc<Self>,
+        text: Text,
+        bearer: Bearer,
+        flow: Option<&Flow>,
+        is_last: bool,
+    ) -> Result<Verdict, Status> {
+        let this = Arc::clone(self);
+        let check = async move {
+            // Many calls with one token may have been waiting.
+            if let Some(known) = this.known(&text) {
+                return Ok(known);
+            }
+            let Some(identity) = this.server.identity(bearer) else { return Ok(Verdict::Invalid) };
+            let verdict = this.verify(identity).await?;
+            if is_last || matches!(verdict, Verdict::Valid(_)) {
+                this.tokens().record(text, &verdict);
+            }
+            Ok::<_, Status>(verdict)
+        };
+        self.in_turn(flow, check, |verdict| matches!(verdict, Ok(Verdict::Refuted)).then_some(PENALTY))
+            .await?
+    }
+
+    /// Asks the store whether it accepts an identity.
+    async fn verify(&self, identity: Identity) -> Result<Verdict, Status> {
+        match self.server.read_own(identity.clone(), Op::Auth(AuthOp::Check(Action::LogIn)), 0).await {
+            Ok(_) => Ok(Verdict::Valid(identity)),
+            Err(status) if store_error_of(&status).is_some_and(KvError::is_denial) => Ok(Verdict::Refuted),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Checks a password, and returns the text of a token with the header for the response.
+    pub(crate) async fn log_in(
+        self: &Arc<Self>,
+        user: User,
+        flow: Option<&Flow>,
+    ) -> Result<(String, ResponseHeader), Status> {
+        let (challenge, header) = match self.challenge(user.name.clone(), flow).await? {
+            (Response::Auth(AuthResponse { revision, result: AuthResult::Challenge(challenge) }), header) => {
+                (challenge, header.at(revision))
+            }
+            (other, _) => return Err(mismatch(&other)),
+        };
+        // Earlier versions could set the empty password.
+        if user.password.is_empty() {
+            return Err(store_error(KvError::AuthFailed));
+        }
+        let this = Arc::clone(self);
+        let check = async move {
+            let bearer = Bearer::Token(sign_token(user, challenge).await);
+            let text = bearer.to_text();
+            let verdict = this.verify(this.server.identity(bearer).unwrap_or_default()).await?;
+            let Verdict::Valid(_) = verdict else { return Ok(None) };
+            this.tokens().record(text.as_bytes().into(), &verdict);
+            Ok::<_, Status>(Some(text))
+        };
+        let token = self.in_turn(flow, check, |token| matches!(token, Ok(None)).then_some(PENALTY)).await??;
+        Ok((token.ok_or_else(|| store_error(KvError::AuthFailed))?, header))
+    }
+
+    /// Answers the question with which a login begins.
+    pub(crate) async fn challenge(&self, name: String, flow: Option<&Flow>) -> ExecuteResult {
+        if name.len() > MAX_NAME_BYTES {
+            return Err(store_error(KvError::AuthFailed));
+        }
+        let (server, op) = (self.server.clone(), Op::Auth(AuthOp::Challenge(name)));
+        let read = async move { server.read_own(Identity::default(), op, 0).await };
+        if let Server::Gateway(_) = self.server {
+            return self.in_turn(flow, read, |_| Some(CHALLENGE_PAUSE)).await?;
+        }
+        self.read_points.catch_up().await?;
+        read.await
+    }
+
+    /// Does work on a secret when it is the caller's turn. Once begun, it keeps its permit even if the caller gives up, and
+    /// then for as long as `pause` says about its result.
+    pub(crate) async fn in_turn<T: Send + 'static>(
+        &self,
+        flow: Option<&Flow>,
+        work: impl Future<Output = T> + Send + 'static,
+        pause: fn(&T) -> Option<Duration>,
+    ) -> Result<T, Status> {
+        let (flow, failures) = (flow.cloned().unwrap_or_default(), Arc::clone(&self.failures));
+        let permit = self.wait_for_turn(&flow).await;
+        let work = tokio::spawn(async move {
+            let result = work.await;
+            let pause = pause(&result);
+            if pause == Some(PENALTY) {
+                failures.lock().unwrap_or_else(PoisonError::into_inner).push_back((Instant::now(), flow));
+            }
+            if let Some(pause) = pause {
+                sleep(pause).await;
+            }
+            drop(permit);
+            result
+        });
+        work.await.map_err(|_| node_error(NodeError::Stopped))
+    }
+
+    /// Waits for a permit. A caller whose address or connection fails in the meantime waits again, with the others like it.
+    async fn wait_for_turn(&self, flow: &Flow) -> (Permit, Option<Permit>) {
+        let (mut queue, shared) = (None::<usize>, Flow::default());
+        loop {
+            let first = match queue {
+                Some(queue) => Some(self.demoted[queue].acquire(flow).await),
+                None => None,
+            };
+            let permit = self.logins.acquire(if first.is_some() { &shared } else { flow }).await;
+            let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+            failures.retain(|(at, _)| at.elapsed() < FAILURE_MEMORY);
+            let related = failures.iter().filter(|(_, failed)| failed.principal == flow.principal);
+            let now = related.map(|(_, failed)| usize::from(failed == flow)).max();
+            if now <= std::mem::replace(&mut queue, now) {
+                return (permit, first);
+            }
+        }
+    }
+
+    fn tokens(&self) -> MutexGuard<'_, Tokens> {
+        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

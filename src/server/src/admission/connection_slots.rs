@@ -1,0 +1,375 @@
+//! [`ConnectionSlots`]: limits the connections to the ports of this process, and chooses which one to close for a new
+//! one.
+//!
+//! Each connection takes a file descriptor. A process has a limited number of them, and a node needs some for its log
+//! and its links: without one, it cannot begin the next log segment. So ports use only a share of the process's
+//! descriptors. When all slots are in use, a new connection is still accepted, and another one is closed instead:
+//! of the address that has the most, the one that has been idle the longest.
+//! This way clients lose connections that they open and do not use, while members, which
+//! have proved who they are, always keep theirs. In addition, a connection that is not yet HTTP/2 must send something
+//! every few seconds.
+//!
+//! Connections also share a limit on the memory for their calls. When little is left, those that hold much are read slowly.
+//! When the limit is exceeded, a connection is closed: of the address that holds the most, the one that holds the most.
+//! Links between members hold none of it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
+
+use consensusctl_net::log_throttle::RepeatedWarning;
+use nix::sys::resource::{Resource, getrlimit};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::fair_queue::{Flow, Principal};
+use super::throttle::{Budget, Throttle};
+
+/// At least this many descriptors stay free for logs, snapshots, links and everything else, if the process may have
+/// many.
+const RESERVED_DESCRIPTORS: u64 = 256;
+
+/// More connections than any process needs.
+const MAX_CONNECTIONS: u64 = 65_536;
+
+/// How much memory calls and their messages may take: enough for 256 of the largest requests.
+const MAX_HELD_BYTES: usize = 512 << 20;
+
+/// While all connections together hold more than the first number, those that hold more than the second, and more than an
+/// equal share, are read slowly.
+const SCARCE_BYTES: usize = MAX_HELD_BYTES / 4 * 3;
+const MUCH_BYTES: usize = 1 << 20;
+
+/// The connection slots of a process's ports.
+#[derive(Clone)]
+pub(crate) struct ConnectionSlots(Arc<Shared>);
+
+struct Shared {
+    capacity: usize,
+    /// The origin for times of activity.
+    start: Instant,
+    open: Mutex<OpenConnections>,
+    /// Notified when a slot becomes free.
+    freed: Notify,
+    /// How much memory all connections hold together.
+    held: AtomicUsize,
+    budget: Arc<Budget>,
+}
+
+#[derive(Default)]
+struct OpenConnections {
+    next: u64,
+    slots: BTreeMap<u64, Arc<State>>,
+    /// The connection that has been told to close, until it has.
+    closing: Option<u64>,
+    /// Logged when connections are closed for others.
+    warning: RepeatedWarning,
+    /// Logged when connections are closed because of their memory.
+    memory_warning: RepeatedWarning,
+}
+
+struct State {
+    /// When something was last received, in milliseconds.
+    last_active: AtomicU64,
+    /// How much memory the connection holds.
+    held: AtomicUsize,
+    /// Whether the connection is that of a member, which is never closed to free its slot.
+    is_kept: AtomicBool,
+    flow: Flow,
+    evicted: Notify,
+}
+
+/// A connection's slot. Dropping it frees the slot.
+pub(crate) struct ConnectionSlot {
+    number: u64,
+    state: Arc<State>,
+    throttle: Arc<Throttle>,
+    slots: ConnectionSlots,
+}
+
+impl ConnectionSlots {
+    /// The slots of this process: one for each descriptor that it may have, less a reserve. All ports share them, as
+    /// they share the descriptors.
+    pub(crate) fn of_this_process() -> Self {
+        static SLOTS: LazyLock<ConnectionSlots> = LazyLock::new(|| {
+            // If the system does not report a limit, assume the usual one.
+            let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
+            ConnectionSlots::new(capacity_of(limit))
+        });
+        SLOTS.clone()
+    }
+
+    fn new(capacity: usize) -> Self {
+        let open = Mutex::default();
+        let (freed, held) = (Notify::new(), AtomicUsize::new(0));
+        Self(Arc::new(Shared {
+            capacity,
+            start: Instant::now(),
+            open,
+            freed,
+            held,
+            budget: Arc::new(Budget::new()),
+        }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, OpenConnections> {
+        self.0.open.lock().expect("no panic while the lock is held")
+    }
+
+    fn now(&self) -> u64 {
+        self.0.start.elapsed().as_millis() as u64
+    }
+
+    /// Takes a slot for an accepted connection. If none is free, another connection is closed.
+    pub(crate) async fn take(&self, caller: IpAddr) -> ConnectionSlot {
+        loop {
+            let freed = self.0.freed.notified();
+            if let Some(slot) = self.try_take(caller) {
+                return slot;
+            }
+            freed.await;
+        }
+    }
+
+    fn try_take(&self, caller: IpAddr) -> Option<ConnectionSlot> {
+        let mut open = self.lock();
+        if open.slots.len() >= self.0.capacity {
+            open.evict_longest_idle(self.0.capacity);
+            return None;
+        }
+        open.next += 1;
+        let number = open.next;
+        let flow = Flow::new(caller, number);
+        let throttle = Arc::new(Throttle::new(Arc::clone(&self.0.budget), flow.clone()));
+        let state = State {
+            last_active: AtomicU64::new(self.now()),
+            held: AtomicUsize::new(0),
+            is_kept: false.into(),
+            flow,
+            evicted: Notify::new(),
+        };
+        let state = Arc::new(state);
+        open.slots.insert(number, Arc::clone(&state));
+        Some(ConnectionSlot { number, state, throttle, slots: self.clone() })
+    }
+}
+
+impl OpenConnections {
+    /// Tells a connection to close, unless another is already closing: of the address whose connections have the most `weight`
+    /// together, the one with the lowest `key`. One without weight stays. Returns whether it did.
+    fn evict<K: Ord>(&mut self, weight: impl Fn(&State) -> usize, key: impl Fn(&State) -> K) -> bool {
+        if self.closing.is_some() {
+            return false;
+        }
+        let clients = self.slots.iter().filter(|(_, slot)| weight(slot) > 0);
+        let mut weights = BTreeMap::<&Principal, usize>::new();
+        for (_, slot) in clients.clone() {
+            *weights.entry(&slot.flow.principal).or_default() += weight(slot);
+        }
+        let rank = |slot: &State| (Reverse(weights.get(&slot.flow.principal).copied()), key(slot));
+        let Some((number, slot)) = clients.min_by_key(|(_, slot)| rank(slot)) else { return false };
+        slot.evicted.notify_one();
+        self.closing = Some(*number);
+        true
+    }
+
+    fn evict_largest(&mut self) {
+        let held = |slot: &State| slot.held.load(Ordering::Relaxed);
+        if self.evict(held, |slot| Reverse(held(slot)))
+            && let Some(evicted) = self.memory_warning.record(Instant::now())
+        {
+            tracing::warn!(
+                "requests and unread responses take more than {} MiB: closed {evicted} connections that had \
+                 the most",
+                MAX_HELD_BYTES >> 20
+            );
+        }
+    }
+
+    fn evict_longest_idle(&mut self, capacity: usize) {
+        if self.evict(
+            |slot| (!slot.is_kept.load(Ordering::Acquire)).into(),
+            |slot| slot.last_active.load(Ordering::Acquire),
+        ) && let Some(evicted) = self.warning.record(Instant::now())
+        {
+            tracing::warn!(
+                "all {capacity} connection slots are in use: closed {evicted} that had been idle the longest (raise the \
+                 limit of open files with `ulimit -n`, or find out which clients open so many connections)"
+            );
+        }
+    }
+}
+
+impl ConnectionSlot {
+    /// Notes that something was received.
+    pub(crate) fn record_activity(&self) {
+        self.state.last_active.store(self.slots.now(), Ordering::Release);
+    }
+
+    /// Makes sure that the connection is not closed to free its slot.
+    pub(crate) fn keep(&self) {
+        self.state.is_kept.store(true, Ordering::Release);
+        self.throttle.on_answer();
+        self.throttle.on_drained();
+    }
+
+    pub(crate) fn flow(&self) -> &Flow {
+        &self.state.flow
+    }
+
+    pub(crate) fn throttle(&self) -> &Arc<Throttle> {
+        &self.throttle
+    }
+
+    /// Whether the connection holds much memory while little is left.
+    pub(crate) fn holds_scarce_memory(&self) -> bool {
+        self.slots.0.held.load(Ordering::Relaxed) > SCARCE_BYTES
+            && self.state.held.load(Ordering::Relaxed)
+                > MUCH_BYTES.max(SCARCE_BYTES / self.slots.lock().slots.len().max(1))
+    }
+
+    /// The connection's memory.
+    pub(crate) fn memory(&self) -> ConnectionMemory {
+        ConnectionMemory { state: Arc::clone(&self.state), slots: self.slots.clone() }
+    }
+
+    /// Completes when the connection must close to make room for another.
+    pub(crate) fn evicted(&self) -> impl Future<Output = ()> + Send + Sync + use<> {
+        let state = Arc::clone(&self.state);
+        async move { state.evicted.notified().await }
+    }
+}
+
+impl Drop for ConnectionSlot {
+    fn drop(&mut self) {
+        let mut open = self.slots.lock();
+        open.slots.remove(&self.number);
+        open.closing.take_if(|closing| *closing == self.number);
+        self.slots.0.freed.notify_one();
+    }
+}
+
+/// The memory of a connection, as far as it is counted. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct ConnectionMemory {
+    state: Arc<State>,
+    slots: ConnectionSlots,
+}
+
+/// Memory that a connection holds. Dropping this frees it.
+pub(crate) struct HeldMemory {
+    bytes: usize,
+    memory: ConnectionMemory,
+}
+
+impl HeldMemory {
+    /// Holds nothing yet.
+    pub(crate) fn new(memory: ConnectionMemory) -> Self {
+        Self { bytes: 0, memory }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Holds this much more.
+    pub(crate) fn add(&mut self, bytes: usize) {
+        self.set(self.bytes + bytes);
+    }
+
+    /// Changes how much is held. If all connections together hold too much, one is closed.
+    pub(crate) fn set(&mut self, bytes: usize) {
+        let ConnectionMemory { state, slots } = &self.memory;
+        // If less is held than before, the sums wrap around to the right result.
+        let change = bytes.wrapping_sub(self.bytes);
+        state.held.fetch_add(change, Ordering::Relaxed);
+        let all = slots.0.held.fetch_add(change, Ordering::Relaxed).wrapping_add(change);
+        if bytes > self.bytes && all > MAX_HELD_BYTES {
+            slots.lock().evict_largest();
+        }
+        self.bytes = bytes;
+    }
+}
+
+impl Drop for HeldMemory {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// How many connections a process may serve with this limit of descriptors: half of a low limit, most of a high one.
+fn capacity_of(limit: u64) -> usize {
+    limit.saturating_sub(RESERVED_DESCRIPTORS).max(limit / 2).clamp(1, MAX_CONNECTIONS) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    const CALLER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    #[tokio::test]
+    async fn an_address_with_many_connections_displaces_only_its_own() {
+        let slots = ConnectionSlots::new(3);
+        let all =
+            [slots.take([127, 0, 0, 2].into()).await, slots.take(CALLER).await, slots.take(CALLER).await];
+        assert!(slots.take(CALLER).now_or_never().is_none());
+        assert_eq!(slots.lock().closing, Some(all[1].number));
+    }
+
+    #[test]
+    fn some_descriptors_are_left_for_logs_and_links() {
+        assert_eq!([1, 128, 512, 1024].map(capacity_of), [1, 64, 256, 768]);
+        assert_eq!(capacity_of(u64::MAX), 65_536);
+    }
+
+    #[tokio::test]
+    async fn the_address_that_holds_the_most_memory_is_slowed_down_and_then_loses_a_connection() {
+        let slots = ConnectionSlots::new(4);
+        let [one, two] = [slots.take(CALLER).await, slots.take(CALLER).await];
+        let [third, other] =
+            [slots.take([127, 0, 0, 3].into()).await, slots.take([127, 0, 0, 2].into()).await];
+        // A member gets no more memory than others.
+        one.keep();
+        let mut held = [&third, &one, &two, &other].map(|slot| HeldMemory::new(slot.memory()));
+        for (held, sixteenths) in held.iter_mut().zip([5, 0, 3, 5]) {
+            held.set(MAX_HELD_BYTES / 16 * sixteenths);
+        }
+        let slowed = [&one, &two, &other].map(ConnectionSlot::holds_scarce_memory);
+        assert_eq!(slowed, [false, false, true], "only the last has more than an equal share");
+        assert_eq!(slots.lock().closing, None, "there is enough memory");
+        held[1].set(MAX_HELD_BYTES / 16 * 3 + 1);
+        assert_eq!(
+            slots.lock().closing,
+            Some(one.number),
+            "although another address has a larger connection"
+        );
+        drop(held);
+        assert_eq!(slots.0.held.load(Ordering::Relaxed), 0);
+    }
+
+    #[tokio::test]
+    async fn the_connection_that_was_idle_longest_is_closed() {
+        let slots = ConnectionSlots::new(3);
+        let mut slots_in_use = Vec::new();
+        // The second connection has been idle the longest.
+        for last_active in [7, 3, 5] {
+            let slot = slots.take(CALLER).await;
+            slot.state.last_active.store(last_active, Ordering::Release);
+            slots_in_use.push(slot);
+        }
+        let waiting = tokio::spawn({
+            let slots = slots.clone();
+            async move { slots.take(CALLER).await }
+        });
+        slots_in_use[1].evicted().await;
+        assert!(!waiting.is_finished(), "no slot is free before it has closed");
+        slots_in_use.remove(1);
+        let _fourth = waiting.await.unwrap();
+        assert_eq!(slots.lock().slots.len(), 3);
+    }
+}

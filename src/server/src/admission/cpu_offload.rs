@@ -1,0 +1,55 @@
+//! Work that is cheap to ask for and takes a lot of processor time: TLS handshakes, and messages that are compressed.
+//!
+//! Each kind has one thread, so that everyone else need not wait for it.
+
+use std::sync::LazyLock;
+
+use axum::body::{Body, HttpBody as _};
+use axum::response::Response;
+use consensusctl_node::NodeError;
+use http_body_util::{BodyExt as _, StreamBody};
+use tokio::runtime::{self, Runtime};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::etcd::errors::node_error;
+
+/// The threads, which all ports of this process share. Members need the first one, too.
+pub(crate) static HANDSHAKES: LazyLock<Runtime> = LazyLock::new(|| thread("handshakes"));
+static COMPRESSION: LazyLock<Runtime> = LazyLock::new(|| thread("compression"));
+
+fn thread(name: &str) -> Runtime {
+    let runtime =
+        runtime::Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build();
+    runtime.expect("the system can start a thread")
+}
+
+/// Serves a compressed request on its thread, which then also decodes its messages and encodes the response. This stops when the
+/// result is dropped.
+pub(crate) async fn serve_aside(serving: impl Future<Output = Response> + Send + 'static) -> Response {
+    let (mut responded, response) = oneshot::channel();
+    COMPRESSION.spawn(async move {
+        let response = tokio::select! {
+            response = serving => response,
+            () = responded.closed() => return,
+        };
+        if response.body().is_end_stream() {
+            // An error, whose status is in the headers. Clients look for it there only if nothing follows.
+            return drop(responded.send(response));
+        }
+        let (parts, mut body) = response.into_parts();
+        let (frames, sent) = mpsc::channel(1);
+        let passed = Body::new(StreamBody::new(ReceiverStream::new(sent)));
+        // An error means that the caller has given up.
+        let _ = responded.send(Response::from_parts(parts, passed));
+        while let Some(frame) = tokio::select! {
+            frame = body.frame() => frame,
+            () = frames.closed() => return,
+        } {
+            if frames.send(frame).await.is_err() {
+                return;
+            }
+        }
+    });
+    response.await.unwrap_or_else(|_| node_error(NodeError::Stopped).into_http())
+}

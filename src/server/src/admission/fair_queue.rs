@@ -1,0 +1,224 @@
+//! [`FairQueue`]: a semaphore whose waiters are served in round robin.
+//!
+//! Anyone can open hundreds of connections, and make thousands of calls on each. In the order of arrival, everyone would
+//! wait for those who ask for the most. So principals take turns, and within a principal its connections do. The calls of
+//! one connection keep their order. Nobody is refused, and the queue remembers nothing about those who no longer wait.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use tokio::sync::oneshot;
+
+/// Who asks for a resource: a principal, on one of its connections. The default is this process itself. Cheap to clone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Flow {
+    pub(crate) principal: Principal,
+    connection: u64,
+}
+
+/// Those between whom resources are shared equally.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Principal {
+    #[default]
+    Local,
+    Address(IpAddr),
+    User(Arc<str>),
+}
+
+impl Flow {
+    /// The flow of a connection from this address. With IPv6, one host usually has a whole /64.
+    pub(crate) fn new(address: IpAddr, connection: u64) -> Self {
+        let address = match address.to_canonical() {
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            address @ IpAddr::V4(_) => address,
+        };
+        Self { principal: Principal::Address(address), connection }
+    }
+
+    /// The same connection, used by this user. The name must be authenticated: each name gets a share of its own.
+    pub(crate) fn as_user(&self, name: &str) -> Self {
+        Self { principal: Principal::User(name.into()), connection: self.connection }
+    }
+}
+
+/// A fixed number of permits. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct FairQueue(Arc<Mutex<State>>);
+
+/// Invariant: if anyone waits, no permit is free.
+#[derive(Debug)]
+struct State {
+    free: usize,
+    next_ticket: u64,
+    /// By principal, connection and ticket.
+    waiting: RoundRobin<Principal, RoundRobin<u64, BTreeMap<u64, oneshot::Sender<()>>>>,
+}
+
+/// One of a queue's permits. When it is dropped, the next waiter gets it.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    queue: FairQueue,
+    /// Its place in the queue, until [`FairQueue::acquire`] returns.
+    place: Option<(Flow, u64)>,
+}
+
+impl FairQueue {
+    pub(crate) fn new(capacity: usize) -> Self {
+        Self(Arc::new(Mutex::new(State { free: capacity, next_ticket: 0, waiting: RoundRobin::default() })))
+    }
+
+    /// Waits for a permit. Cancel safe: a waiter that gives up leaves nothing behind.
+    pub(crate) async fn acquire(&self, flow: &Flow) -> Permit {
+        let waiter = self.lock().take_or_enqueue(flow);
+        let mut permit = Permit { queue: self.clone(), place: None };
+        if let Some((ticket, granted)) = waiter {
+            permit.place = Some((flow.clone(), ticket));
+            granted.await.expect("a waiter leaves the queue only with a permit, or when it is dropped");
+            permit.place = None;
+        }
+        permit
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("no panic while the lock is held")
+    }
+}
+
+impl State {
+    fn take_or_enqueue(&mut self, flow: &Flow) -> Option<(u64, oneshot::Receiver<()>)> {
+        if self.free > 0 {
+            self.free -= 1;
+            return None;
+        }
+        let (grant, granted) = oneshot::channel();
+        self.next_ticket += 1;
+        self.waiting.entry(&flow.principal).entry(&flow.connection).insert(self.next_ticket, grant);
+        Some((self.next_ticket, granted))
+    }
+
+    /// Takes a waiter out of the queue, if it is still there.
+    fn remove(&mut self, flow: &Flow, ticket: u64) -> Option<oneshot::Sender<()>> {
+        let connections = self.waiting.get_mut(&flow.principal)?;
+        let tickets = connections.get_mut(&flow.connection)?;
+        let waiter = tickets.remove(&ticket);
+        if tickets.is_empty() {
+            connections.remove(&flow.connection);
+        }
+        if connections.order.is_empty() {
+            self.waiting.remove(&flow.principal);
+        }
+        waiter
+    }
+
+    /// Takes the waiter whose turn it is out of the queue.
+    fn pop(&mut self) -> Option<oneshot::Sender<()>> {
+        let (principal, connections) = self.waiting.rotate()?;
+        let (connection, tickets) = connections.rotate()?;
+        let ticket = *tickets.first_key_value()?.0;
+        self.remove(&Flow { principal, connection }, ticket)
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut state = self.queue.lock();
+        if self.place.as_ref().is_some_and(|(flow, ticket)| state.remove(flow, *ticket).is_some()) {
+            return;
+        }
+        let Some(grant) = state.pop() else { return state.free += 1 };
+        drop(state);
+        // If that waiter is giving up just now, it no longer finds its place, and passes the permit on.
+        let _ = grant.send(());
+    }
+}
+
+/// A map whose keys take turns.
+#[derive(Debug, Default)]
+struct RoundRobin<K, V> {
+    /// Each value with the position of its key in `order`.
+    entries: BTreeMap<K, (u64, V)>,
+    order: BTreeMap<u64, K>,
+    last: u64,
+}
+
+impl<K: Ord + Clone, V: Default> RoundRobin<K, V> {
+    /// The value of a key. A new key comes last.
+    fn entry(&mut self, key: &K) -> &mut V {
+        let (_, value) = self.entries.entry(key.clone()).or_insert_with(|| {
+            self.last += 1;
+            self.order.insert(self.last, key.clone());
+            (self.last, V::default())
+        });
+        value
+    }
+
+    fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        self.entries.get_mut(key).map(|(_, value)| value)
+    }
+
+    fn remove(&mut self, key: &K) {
+        if let Some((position, _)) = self.entries.remove(key) {
+            self.order.remove(&position);
+        }
+    }
+
+    /// The first entry, which then comes last.
+    fn rotate(&mut self) -> Option<(K, &mut V)> {
+        let (_, key) = self.order.pop_first()?;
+        let (position, value) = self.entries.get_mut(&key)?;
+        self.last += 1;
+        *position = self.last;
+        self.order.insert(self.last, key.clone());
+        Some((key, value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    fn flow(address: &str, connection: u64) -> Flow {
+        Flow::new(address.parse().unwrap(), connection)
+    }
+
+    /// The order in which these flows get the only permit, if they ask in the given order.
+    fn order_of(flows: &[Flow]) -> Vec<usize> {
+        let queue = FairQueue::new(1);
+        let first = queue.acquire(&Flow::default()).now_or_never().unwrap();
+        let mut waiting: Vec<_> = flows.iter().map(|flow| Box::pin(queue.acquire(flow).fuse())).collect();
+        let mut next =
+            || waiting.iter_mut().enumerate().find_map(|(n, call)| Some((n, call.now_or_never()?)));
+        assert!(next().is_none());
+        drop(first);
+        std::iter::from_fn(next).map(|(number, _)| number).collect()
+    }
+
+    #[test]
+    fn principals_take_turns_and_within_them_connections() {
+        let (one, two, other) = (flow("10.0.0.1", 1), flow("10.0.0.1", 2), flow("10.0.0.2", 3));
+        let user = one.as_user("alice");
+        let flows = [&one, &one, &one, &two, &other, &other, &user].map(Flow::clone);
+        assert_eq!(order_of(&flows), [0, 4, 6, 3, 5, 1, 2]);
+    }
+
+    #[test]
+    fn an_ipv6_network_is_one_principal() {
+        assert_eq!(flow("2001:db8::1:2:3:4", 1), flow("2001:db8::5", 1));
+        assert_eq!(flow("::ffff:192.0.2.1", 1), flow("192.0.2.1", 1));
+    }
+
+    #[test]
+    fn waiters_that_give_up_take_no_memory_and_lose_no_permit() {
+        let (queue, flow) = (FairQueue::new(1), Flow::default());
+        let first = queue.acquire(&flow).now_or_never().unwrap();
+        assert!(queue.acquire(&flow).now_or_never().is_none());
+        assert!(queue.lock().waiting.entries.is_empty());
+        let mut granted = Box::pin(queue.acquire(&flow));
+        assert!(granted.as_mut().now_or_never().is_none());
+        drop((first, granted));
+        assert_eq!(queue.lock().free, 1);
+    }
+}

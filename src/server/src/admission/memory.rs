@@ -1,0 +1,268 @@
+//! Makes calls count towards their connection's memory, from their first byte until their response has been sent.
+//!
+//! A message can be many megabytes long, and a connection can have thousands of them on their way. Without a limit, a
+//! client could take all memory by beginning requests that it never ends, or, with a few bytes for each, by asking for
+//! large values that it never reads.
+//!
+//! A message takes up to a hundred times its size once it is decoded. So a large one is passed on only after its caller has been
+//! authenticated.
+
+use std::io::{self, Write};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::Request;
+use axum::http::HeaderMap;
+use flate2::write::GzDecoder;
+use futures_util::stream::{self, StreamExt as _};
+use http_body::{Frame, SizeHint};
+use http_body_util::{BodyExt as _, StreamBody};
+use tokio::task::JoinSet;
+use tonic::Status;
+
+use super::connection_slots::{ConnectionMemory, HeldMemory};
+use super::throttle::Throttle;
+use crate::backend::calls::MAX_MESSAGE_BYTES;
+use crate::listener::connection::ConnectionInfo;
+
+/// The length of the prefix of a gRPC message: a flag and the length of the rest.
+pub(crate) const PREFIX: usize = 5;
+
+/// The largest message of a caller who has not been authenticated, after decompression. It is also the largest frame of HTTP/2.
+pub(crate) const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
+
+/// Smaller parts of responses do not count, because that would cost more than they do.
+const SMALL: usize = 1024;
+
+/// What a call takes until its response has been sent, apart from its headers and messages.
+const CALL: usize = 3 << 10;
+
+/// What a call takes in addition if it goes through the gRPC library, which has buffers for both directions.
+const BUFFERS: usize = 12 << 10;
+
+/// What it takes to measure a compressed message while it arrives.
+const INFLATER: usize = 80 << 10;
+
+/// The memory that a request takes until its response has been sent, apart from its messages.
+pub(crate) fn hold_for_call(headers: &HeaderMap, memory: ConnectionMemory) -> HeldMemory {
+    let headers: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    let mut held = HeldMemory::new(memory);
+    held.set(CALL + headers);
+    held
+}
+
+/// The memory that the commands of a batch take while they are executed: each about as much as a call, and its bytes.
+pub(crate) fn hold_for_batch(commands: &[Bytes], memory: ConnectionMemory) -> HeldMemory {
+    let mut held = HeldMemory::new(memory);
+    held.set(commands.iter().map(|command| CALL + command.len()).sum());
+    held
+}
+
+/// Counts a request until it and the result have been dropped. Its largest message counts for all this time: it may wait for
+/// its turn, and the buffer of a stream never shrinks. Without gRPC, the whole body is one message. A large message waits
+/// for `authenticated`, whose error ends the request.
+pub(crate) fn count_request(
+    request: Request,
+    is_grpc: bool,
+    memory: ConnectionMemory,
+    authenticated: impl Future<Output = Result<(), Status>> + Send + 'static,
+) -> (Request, Arc<Mutex<HeldMemory>>) {
+    let mut held = hold_for_call(request.headers(), memory);
+    held.add(BUFFERS);
+    let (fixed, held) = (held.bytes(), Arc::new(Mutex::new(held)));
+    if request.body().is_end_stream() {
+        return (request, held);
+    }
+    let (parts, body) = request.into_parts();
+    let state = (body, ArrivingMessages::new(is_grpc), Arc::clone(&held), Some(authenticated));
+    let frames =
+        stream::try_unfold(state, move |(mut body, mut messages, held, mut authenticated)| async move {
+            let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
+            if let Some(data) = frame.data_ref() {
+                messages.advance(data);
+                held.lock().expect("no panic while the lock is held").set(fixed + messages.largest);
+            }
+            if let Some(authenticated) =
+                authenticated.take_if(|_| messages.longest > MAX_UNAUTHENTICATED_BYTES)
+            {
+                // In a task, because a stream that is blocked on sending would keep its turn among the logins for ever.
+                let mut task = JoinSet::new();
+                task.spawn(authenticated);
+                task.join_next().await.transpose()?.transpose()?;
+            }
+            Ok(Some((frame, (body, messages, held, authenticated))))
+        });
+    (Request::from_parts(parts, Body::new(StreamBody::new(frames.fuse()))), held)
+}
+
+/// Passes on the body of a response. Its parts count until they have been sent, and `call` is kept until the body has ended.
+pub(crate) fn count_response(
+    body: impl HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + Unpin + 'static,
+    call: impl Send + Unpin + 'static,
+    connection: &ConnectionInfo,
+) -> Body {
+    let (memory, throttle) = (connection.memory.clone(), Arc::clone(&connection.throttle));
+    Body::new(CountedResponse { body, _call: call, memory, throttle, is_sending: false })
+}
+
+struct CountedResponse<B, C> {
+    body: B,
+    _call: C,
+    memory: ConnectionMemory,
+    throttle: Arc<Throttle>,
+    /// Whether the last frame was data. The library asks for the next one once the client has room for that.
+    is_sending: bool,
+}
+
+impl<B: HttpBody<Data = Bytes> + Unpin, C: Unpin> HttpBody for CountedResponse<B, C> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        if std::mem::take(&mut self.is_sending) {
+            self.throttle.on_answer();
+        }
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        frame.map_ok(|frame| {
+            frame.map_data(|data| {
+                self.is_sending = true;
+                if data.len() < SMALL {
+                    return data;
+                }
+                let mut held = HeldMemory::new(self.memory.clone());
+                held.set(data.len());
+                Bytes::from_owner(UnsentData { data, _held: held })
+            })
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// A part of a response, which is dropped when it has been sent.
+struct UnsentData {
+    data: Bytes,
+    _held: HeldMemory,
+}
+
+impl AsRef<[u8]> for UnsentData {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// Follows the messages of a request.
+#[derive(Default)]
+struct ArrivingMessages {
+    /// How many bytes of the current one have arrived, with the prefix.
+    arrived: usize,
+    /// Its length without the prefix, as far as that has arrived.
+    length: usize,
+    /// Measures it, if it is compressed. The size in its trailer could be a lie.
+    inflater: Option<GzDecoder<Counter>>,
+    /// The most memory that one of them can have taken.
+    largest: usize,
+    /// The greatest length of one of them, as far as it has arrived or was inflated.
+    longest: usize,
+}
+
+/// Counts bytes, and refuses them once there are more than a message may have.
+struct Counter(usize);
+
+impl Write for Counter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0 > MAX_MESSAGE_BYTES {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl ArrivingMessages {
+    fn new(is_grpc: bool) -> Self {
+        if is_grpc {
+            Self::default()
+        } else {
+            Self { arrived: PREFIX, length: usize::MAX / 2, ..Self::default() }
+        }
+    }
+
+    fn advance(&mut self, mut data: &[u8]) {
+        while let Some((first, rest)) = data.split_first() {
+            if self.arrived < PREFIX {
+                if self.arrived == 0 {
+                    self.inflater = (*first != 0).then(|| GzDecoder::new(Counter(0)));
+                } else {
+                    self.length = (self.length << 8) | usize::from(*first);
+                }
+                self.arrived += 1;
+                data = rest;
+            } else {
+                let more = data.len().min(PREFIX + self.length - self.arrived);
+                self.arrived += more;
+                if let Some(inflater) = &mut self.inflater {
+                    // The gRPC library reports what is wrong with the message.
+                    let _ = inflater.write_all(&data[..more]);
+                }
+                data = &data[more..];
+            }
+            self.largest = self.largest.max(self.arrived + self.inflater.as_ref().map_or(0, |_| INFLATER));
+            self.longest = self.longest.max(self.arrived);
+            if self.arrived == PREFIX + self.length {
+                let inflated = self.inflater.as_mut().map_or(0, |inflater| {
+                    let _ = inflater.try_finish();
+                    inflater.get_ref().0
+                });
+                let largest = self.largest.max(self.arrived + inflated.min(MAX_MESSAGE_BYTES));
+                *self = Self { largest, longest: self.longest.max(inflated), ..Self::default() };
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_message_counts_with_what_it_inflates_to() {
+        let compressed = |bytes: usize| {
+            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+            encoder.write_all(&vec![0; bytes]).unwrap();
+            // What follows the trailer looks like the size of a small message.
+            let message = [encoder.finish().unwrap(), vec![1, 0, 0, 0]].concat();
+            [&[1][..], &(message.len() as u32).to_be_bytes(), &message].concat()
+        };
+        let largest = |is_grpc, body: &[u8], piece| {
+            let mut messages = ArrivingMessages::new(is_grpc);
+            body.chunks(piece).for_each(|piece| messages.advance(piece));
+            messages.largest
+        };
+        // A message of three bytes, and an empty one.
+        let plain = [0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0, 0, 0];
+        for piece in [1, 100] {
+            assert_eq!([7, 8, 13].map(|bytes| largest(true, &plain[..bytes], piece)), [7, 8, 8]);
+            assert_eq!(largest(false, &plain, piece), PREFIX + 13);
+            for (size, counted) in [(10_000, INFLATER), (1 << 20, 1 << 20), (3 << 20, MAX_MESSAGE_BYTES)] {
+                let body = compressed(size);
+                assert_eq!(largest(true, &body, piece), body.len() + counted);
+            }
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! Admission control: bounds on the connections, memory and CPU time that callers can take.
+
+pub(crate) mod authenticator;
+pub(crate) mod connection_slots;
+pub(crate) mod cpu_offload;
+pub(crate) mod fair_queue;
+pub(crate) mod memory;
+pub(crate) mod stream_limit;
+pub(crate) mod throttle;

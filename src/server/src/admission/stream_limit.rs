@@ -1,0 +1,202 @@
+//! [`StreamLimit`]: a fixed bound on what streams hold, shared fairly.
+//!
+//! A stream need never end, so waiting in a [fair queue](super::fair_queue) could take forever. Instead, when the limit is
+//! reached, a stream of the principal that holds the most is ended, if that is more than the caller would hold. Otherwise
+//! the same applies between the caller's own connections. Only a caller that already has its fair share is refused.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
+
+use futures_util::stream::{BoxStream, Stream, StreamExt as _, poll_fn};
+use futures_util::task::AtomicWaker;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tonic::Status;
+
+use super::fair_queue::{Flow, Principal};
+
+/// A number of units that the streams of a port share. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct StreamLimit(Arc<Mutex<Holdings>>);
+
+/// Who holds how many units. No entry is zero.
+#[derive(Debug, Default)]
+struct Holdings {
+    free: usize,
+    principals: BTreeMap<Principal, usize>,
+    flows: BTreeMap<Flow, usize>,
+    streams: BTreeMap<(Flow, u64), (usize, Arc<Notify>)>,
+}
+
+/// A stream that can hold units, and can be ended to make room for others. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Holder {
+    key: (Flow, u64),
+    evicted: Arc<Notify>,
+}
+
+/// Units that are held until this is dropped, or their stream is evicted.
+#[derive(Debug)]
+pub(crate) struct Share {
+    limit: StreamLimit,
+    key: (Flow, u64),
+    units: usize,
+}
+
+impl StreamLimit {
+    pub(crate) fn new(units: usize) -> Self {
+        Self(Arc::new(Mutex::new(Holdings { free: units, ..Holdings::default() })))
+    }
+
+    /// Takes at least one unit, from others if necessary. `None` if that would not be fair.
+    pub(crate) fn take(&self, holder: &Holder, units: usize) -> Option<Share> {
+        let (mut holdings, (flow, _)) = (self.lock(), &holder.key);
+        while holdings.free < units {
+            let (key, evicted) = holdings.victim(flow, units)?;
+            holdings.release(&key, usize::MAX);
+            evicted.notify_one();
+        }
+        holdings.free -= units;
+        *holdings.principals.entry(flow.principal.clone()).or_default() += units;
+        *holdings.flows.entry(flow.clone()).or_default() += units;
+        holdings.streams.entry(holder.key.clone()).or_insert_with(|| (0, Arc::clone(&holder.evicted))).0 +=
+            units;
+        Some(Share { limit: self.clone(), key: holder.key.clone(), units })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Holdings> {
+        self.0.lock().expect("no panic while the lock is held")
+    }
+}
+
+impl Holdings {
+    /// The stream that has to make room for this flow: the largest of its connection, and of equals the newest.
+    fn victim(&self, flow: &Flow, units: usize) -> Option<((Flow, u64), Arc<Notify>)> {
+        let wanted = |held: Option<&usize>| held.unwrap_or(&0) + units;
+        let (richest, held) = self.principals.iter().max_by_key(|(_, held)| **held)?;
+        let (principal, least) = if *held > wanted(self.principals.get(&flow.principal)) {
+            (richest, 0)
+        } else {
+            (&flow.principal, wanted(self.flows.get(flow)))
+        };
+        let flows = self.flows.iter().filter(|(flow, held)| flow.principal == *principal && **held > least);
+        let (flow, _) = flows.max_by_key(|(_, held)| **held)?;
+        let streams = self.streams.range((flow.clone(), 0)..=(flow.clone(), u64::MAX));
+        let (key, (_, evicted)) = streams.max_by_key(|(_, (held, _))| *held)?;
+        Some((key.clone(), Arc::clone(evicted)))
+    }
+
+    /// Frees units of a stream, as far as it still holds them.
+    fn release(&mut self, key: &(Flow, u64), units: usize) {
+        let Some((held, _)) = self.streams.get_mut(key) else { return };
+        let units = units.min(*held);
+        *held -= units;
+        if *held == 0 {
+            self.streams.remove(key);
+        }
+        subtract(&mut self.flows, &key.0, units);
+        subtract(&mut self.principals, &key.0.principal, units);
+        self.free += units;
+    }
+}
+
+fn subtract<K: Ord>(totals: &mut BTreeMap<K, usize>, key: &K, units: usize) {
+    let total = totals.get_mut(key).expect("each stream counts towards its flow and its principal");
+    *total -= units;
+    if *total == 0 {
+        totals.remove(key);
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.limit.lock().release(&self.key, self.units);
+    }
+}
+
+impl Holder {
+    pub(crate) fn new(flow: Flow) -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self { key: (flow, NEXT.fetch_add(1, Ordering::Relaxed)), evicted: Arc::default() }
+    }
+
+    /// Passes on a stream's responses until it is evicted. They are then dropped at once, even if the client does not read.
+    pub(crate) fn serve<T: 'static>(
+        self,
+        responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    ) -> BoxStream<'static, Result<T, Status>> {
+        let shared = Arc::new((Mutex::new(Some(responses.boxed())), AtomicWaker::new()));
+        let (weak, mut eviction) = (Arc::downgrade(&shared), JoinSet::new());
+        eviction.spawn(async move {
+            self.evicted.notified().await;
+            if let Some((responses, reader)) = weak.upgrade().as_deref() {
+                *responses.lock().expect("no panic while the lock is held") = None;
+                reader.wake();
+            }
+        });
+        let next = poll_fn(move |context| {
+            let ((responses, reader), _aborted_with_the_stream) = (&*shared, &eviction);
+            reader.register(context.waker());
+            match &mut *responses.lock().expect("no panic while the lock is held") {
+                Some(responses) => responses.poll_next_unpin(context),
+                // With this code, clients continue on another stream.
+                None => Poll::Ready(Some(Err(Status::unavailable(EVICTED)))),
+            }
+        });
+        next.boxed()
+    }
+}
+
+const EVICTED: &str = "this port has reached its limit for streams, and this client had more than its share";
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    fn flow(host: u8, connection: u64) -> Flow {
+        Flow::new([10, 0, 0, host].into(), connection)
+    }
+
+    /// How many streams each flow has in the end, if they open as many as they can, one flow after the other.
+    fn shares_of<const N: usize>(flows: [Flow; N]) -> [usize; N] {
+        let limit = StreamLimit::new(12);
+        let open = |flow: &Flow| {
+            let holder = Holder::new(flow.clone());
+            Some((limit.take(&holder, 1)?, holder))
+        };
+        let streams = flows.map(|flow| std::iter::from_fn(|| open(&flow)).collect::<Vec<_>>());
+        let is_open = |(_, holder): &&(Share, Holder)| holder.evicted.notified().now_or_never().is_none();
+        let shares = streams.map(|streams| streams.iter().filter(is_open).count());
+        let holdings = limit.lock();
+        assert_eq!((holdings.free, holdings.principals.len(), holdings.flows.len()), (12, 0, 0));
+        shares
+    }
+
+    #[test]
+    fn principals_get_equal_shares_and_within_them_connections() {
+        assert_eq!(shares_of([flow(1, 1), flow(1, 2)]), [6, 6]);
+        assert_eq!(shares_of([flow(1, 1), flow(1, 2), flow(1, 3), flow(2, 4)]), [2, 2, 2, 6]);
+        assert_eq!(shares_of([flow(2, 4), flow(1, 1), flow(1, 2), flow(1, 3)]), [6, 2, 2, 2]);
+        assert_eq!(shares_of([flow(1, 1), flow(1, 2), flow(1, 3).as_user("root")]), [3, 3, 6]);
+    }
+
+    #[tokio::test]
+    async fn an_evicted_stream_is_dropped_although_nobody_reads_it() {
+        let (limit, holder) = (StreamLimit::new(10), Holder::new(flow(1, 1)));
+        let share = limit.take(&holder, 10);
+        let (mut sender, receiver) = oneshot::channel::<()>();
+        let mut responses = holder.serve(receiver.into_stream().map(|_| Ok(())));
+        let other = Holder::new(flow(2, 2));
+        assert!(limit.take(&other, 10).is_none(), "it would have as much");
+        let _taken = limit.take(&other, 9).unwrap();
+        sender.closed().await;
+        assert_eq!(responses.next().await.unwrap().unwrap_err().message(), EVICTED);
+        drop(share);
+        assert_eq!(limit.lock().free, 1);
+    }
+}

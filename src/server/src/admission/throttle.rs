@@ -1,0 +1,252 @@
+//! [`Throttle`]: bounds the processor time for work that leads to no answer.
+//!
+//! Handshakes, floods of frames and requests without an end never reach the queue for calls. So the work for a *new*
+//! connection is paid from a [`Budget`], a token bucket that all connections share, and is refunded when a call on the
+//! connection is answered. Clients therefore leave the budget full, however many there are. While it is empty, new
+//! connections wait for it in a [`FairQueue`]. No call is refused, and nothing is remembered about an address.
+//!
+//! A connection is new until it has taken an answer and has nothing more to send, and again after a flood of control frames.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::fair_queue::{FairQueue, Flow};
+
+/// The budget grows by 1/50 of a core, up to [`BURST`].
+const SLOWDOWN: u32 = 50;
+
+/// Enough for a thousand clients that arrive at the same time, or for as many bytes as connections may hold in memory.
+const BURST: Duration = Duration::from_secs(1);
+
+/// How much work a connection may owe before it has to pay: enough for a client's first calls.
+const CREDIT: Duration = Duration::from_micros(500);
+
+/// The longest wait for the budget before a read, and before a connection is opened. Members have the second one, too,
+/// because they are not known by then.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+const MAX_FIRST_WAIT: Duration = Duration::from_millis(300);
+
+/// Roughly what each piece of work costs.
+const OPENING: Duration = Duration::from_micros(500);
+const READ: Duration = Duration::from_micros(5);
+const BYTE: Duration = Duration::from_nanos(1);
+const HEADER_BYTE: Duration = Duration::from_nanos(20);
+const CONTROL_FRAME: Duration = Duration::from_micros(2);
+const CALL: Duration = Duration::from_micros(50);
+const DECOMPRESSION: Duration = Duration::from_millis(2);
+
+/// This many control frames are a flood, not counting one for each call, and a few for each write and each KiB written.
+const FLOOD: usize = 256;
+
+/// How many reads of keys a connection may have in progress until it is established. A few bytes can ask for megabytes.
+const FIRST_RANGES: usize = 2;
+
+/// The frames that a connection has sent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Frames {
+    /// Those that begin a call, and their size.
+    pub(crate) calls: usize,
+    pub(crate) header_bytes: usize,
+    /// Those that neither begin a call nor carry data. Long ones count several times.
+    pub(crate) control: usize,
+}
+
+/// The processor time that new connections may take.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    /// When the bucket will be full again.
+    full_at: Mutex<Instant>,
+    queue: FairQueue,
+}
+
+impl Budget {
+    pub(crate) fn new() -> Self {
+        Self { full_at: Mutex::new(Instant::now()), queue: FairQueue::new(1) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Instant> {
+        self.full_at.lock().expect("no panic while the lock is held")
+    }
+
+    /// If the bucket is empty, until when.
+    fn empty_until(&self) -> Option<Instant> {
+        let now = Instant::now();
+        let left = self.lock().saturating_duration_since(now).checked_sub(BURST * SLOWDOWN)?;
+        Some(now + left)
+    }
+
+    /// Waits until the bucket is not empty, and takes from it.
+    async fn take(&self, flow: &Flow, work: Duration) {
+        let mut _turn = None;
+        if self.empty_until().is_some() {
+            _turn = Some(self.queue.acquire(flow).await);
+            if let Some(end) = self.empty_until() {
+                sleep_until(end).await;
+            }
+        }
+        let mut full_at = self.lock();
+        *full_at = Instant::now().max(*full_at) + work * SLOWDOWN;
+    }
+
+    fn refund(&self, work: Duration) {
+        let mut full_at = self.lock();
+        *full_at = full_at.checked_sub(work * SLOWDOWN).unwrap_or_else(Instant::now);
+    }
+}
+
+/// A connection's account with the budget.
+#[derive(Debug)]
+pub(crate) struct Throttle {
+    budget: Arc<Budget>,
+    flow: Flow,
+    account: Mutex<Account>,
+    /// Closed when the connection is first established.
+    first_ranges: Arc<Semaphore>,
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    stage: Stage,
+    owed: Duration,
+    /// What the next answer refunds.
+    paid: Duration,
+    /// The control frames that count towards a [`FLOOD`].
+    control_frames: usize,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Unanswered,
+    Answered,
+    Established,
+}
+
+impl Throttle {
+    pub(crate) fn new(budget: Arc<Budget>, flow: Flow) -> Self {
+        Self { budget, flow, account: Mutex::default(), first_ranges: Arc::new(Semaphore::new(FIRST_RANGES)) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Account> {
+        self.account.lock().expect("no panic while the lock is held")
+    }
+
+    pub(crate) fn is_new(&self) -> bool {
+        self.lock().stage != Stage::Established
+    }
+
+    /// Waits until the connection may be opened.
+    pub(crate) async fn open(&self) {
+        self.pay_within(OPENING, MAX_FIRST_WAIT).await;
+    }
+
+    /// Waits until the connection has paid what it owes.
+    pub(crate) async fn pay(&self) {
+        let owed = std::mem::take(&mut self.lock().owed);
+        self.pay_within(owed, MAX_WAIT).await;
+    }
+
+    async fn pay_within(&self, work: Duration, limit: Duration) {
+        if timeout(limit, self.budget.take(&self.flow, work)).await.is_ok() {
+            self.lock().paid += work;
+        }
+    }
+
+    /// Waits until a read of keys may begin. The result must be kept until its response has been sent.
+    pub(crate) async fn begin_range(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.first_ranges).acquire_owned().await.ok()
+    }
+
+    /// Notes what was read. Returns whether the connection must [pay](Self::pay) before it is read again.
+    pub(crate) fn on_read(&self, frames: Frames, bytes: usize) -> bool {
+        let mut account = self.lock();
+        account.control_frames = (account.control_frames + frames.control).saturating_sub(frames.calls);
+        if account.control_frames > FLOOD {
+            (account.stage, account.control_frames) = (Stage::Unanswered, 0);
+        }
+        if account.stage == Stage::Established {
+            return false;
+        }
+        account.owed += READ
+            + BYTE * bytes as u32
+            + HEADER_BYTE * frames.header_bytes as u32
+            + CONTROL_FRAME * frames.control as u32
+            + CALL * frames.calls as u32;
+        account.owed > CREDIT
+    }
+
+    /// Notes a call whose messages are compressed.
+    pub(crate) fn on_compressed_call(&self) {
+        let mut account = self.lock();
+        if account.stage != Stage::Established {
+            account.owed += DECOMPRESSION;
+        }
+    }
+
+    /// Notes a write, to which the client may respond with control frames.
+    pub(crate) fn on_written(&self, bytes: usize) {
+        let mut account = self.lock();
+        account.control_frames = account.control_frames.saturating_sub(4 + (bytes >> 10));
+    }
+
+    /// Notes that the caller has taken an answer, or has proved to be a member.
+    pub(crate) fn on_answer(&self) {
+        let mut account = self.lock();
+        if account.stage != Stage::Established {
+            account.stage = Stage::Answered;
+            self.budget.refund(std::mem::take(&mut account.paid));
+        }
+    }
+
+    /// Notes that there is nothing to read.
+    pub(crate) fn on_drained(&self) {
+        let mut account = self.lock();
+        if account.stage == Stage::Answered {
+            self.budget.refund(account.paid);
+            *account = Account { stage: Stage::Established, ..Account::default() };
+            self.first_ranges.close();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    const FLOODING: Frames = Frames { calls: 0, header_bytes: 0, control: FLOOD + 1 };
+
+    #[tokio::test]
+    async fn only_work_without_an_answer_empties_the_budget() {
+        let budget = Arc::new(Budget::new());
+        let [client, attacker] = [(); 2].map(|()| Throttle::new(Arc::clone(&budget), Flow::default()));
+        let calls = Frames { calls: 1_000_000, ..Frames::default() };
+        assert!(client.on_read(calls, 0));
+        client.pay().await;
+        client.on_answer();
+        assert!(budget.empty_until().is_none());
+        assert!(attacker.on_read(calls, 0));
+        attacker.pay().await;
+        assert!(attacker.open().now_or_never().is_none(), "the budget is empty");
+        // No wait is without end.
+        attacker.open().await;
+    }
+
+    #[test]
+    fn a_client_that_waits_for_its_answers_pays_nothing_unless_it_floods() {
+        let throttle = Throttle::new(Arc::new(Budget::new()), Flow::default());
+        throttle.on_drained();
+        throttle.on_answer();
+        assert!(throttle.is_new(), "it may be sending calls without end");
+        throttle.on_drained();
+        for _ in 0..1000 {
+            throttle.on_written(100);
+            assert!(!throttle.on_read(Frames { calls: 100, header_bytes: 10_000, control: 102 }, 1 << 20));
+        }
+        assert!(throttle.on_read(FLOODING, 0) && throttle.is_new());
+    }
+}

@@ -1,0 +1,100 @@
+//! What calls of all services for clients have in common: checks, sessions, deadlines and spans.
+
+use std::pin::pin;
+
+use consensusctl_client::proto::session_of;
+use consensusctl_kv::{Command, Limits, Op, validate};
+use consensusctl_net::spans::RequestSpan;
+use opentelemetry::KeyValue;
+use tonic::metadata::MetadataMap;
+
+use super::Backend;
+use super::deadline::Deadline;
+use super::upstream::Server;
+use crate::etcd::errors::{ExecuteResult, malformed, store_error, too_large};
+
+/// The largest request: the same as etcd's default.
+pub(crate) const MAX_REQUEST_BYTES: usize = 3 << 19;
+
+/// The largest message that is decoded. As in etcd, this is slightly more than the largest request, so that a request
+/// just above the limit gets a proper error.
+pub(crate) const MAX_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (512 << 10);
+
+impl Backend {
+    /// Checks and proposes a write, and waits for its execution.
+    pub(crate) async fn propose(&self, op: Op, bytes: usize, metadata: &MetadataMap) -> ExecuteResult {
+        let session = session_of(metadata).map_err(malformed)?;
+        self.propose_command(Command { session, op }, bytes, metadata).await
+    }
+
+    /// The same for a write whose session is not in the metadata.
+    pub(crate) async fn propose_command(
+        &self,
+        command: Command,
+        bytes: usize,
+        metadata: &MetadataMap,
+    ) -> ExecuteResult {
+        if bytes > MAX_REQUEST_BYTES {
+            self.identify().await?;
+            // etcd reports any other mistake first.
+            validate(&command.op, &Limits::default()).map_err(store_error)?;
+            return Err(too_large());
+        }
+        let span = self.span(&command.op, metadata);
+        let answer = pin!(self.execute(command, bytes));
+        within(span, pin!(Deadline::of(metadata).enforce(self, true, answer))).await
+    }
+
+    /// Checks a read and serves it, linearizably or from state that may be old.
+    pub(crate) async fn query(
+        &self,
+        op: Op,
+        bytes: usize,
+        serializable: bool,
+        metadata: &MetadataMap,
+    ) -> ExecuteResult {
+        let span = self.span(&op, metadata);
+        let answer = pin!(async {
+            if serializable { self.read_serializable(op, bytes).await } else { self.read(op, bytes).await }
+        });
+        within(span, pin!(Deadline::of(metadata).enforce(self, false, answer))).await
+    }
+
+    /// Begins the span of a call, if spans are exported.
+    fn span(&self, op: &Op, metadata: &MetadataMap) -> Option<Box<RequestSpan>> {
+        RequestSpan::begin(metadata, || {
+            let server = match self.server() {
+                Server::Node(node) => format!("node {}", node.id()),
+                Server::Gateway(_) => "gateway".to_owned(),
+            };
+            let cluster = KeyValue::new("consensusctl.cluster.id", format!("{:016x}", self.cluster_id()));
+            (span_name(op), vec![cluster, KeyValue::new("consensusctl.server", server)])
+        })
+    }
+}
+
+/// Waits for an answer, within the span if there is one.
+async fn within(
+    span: Option<Box<RequestSpan>>,
+    answer: impl Future<Output = ExecuteResult>,
+) -> ExecuteResult {
+    match span {
+        // In a box, because space for it would make every call larger.
+        Some(span) => Box::pin(span.run(answer)).await,
+        None => answer.await,
+    }
+}
+
+fn span_name(op: &Op) -> &'static str {
+    match op {
+        Op::Range(_) => "range",
+        Op::Put(_) => "put",
+        Op::DeleteRange(_) => "delete",
+        Op::Txn(_) => "txn",
+        Op::Compact(_) => "compact",
+        Op::Lease(_) => "lease",
+        Op::Alarm(_) => "alarm",
+        Op::Auth(_) => "auth",
+        _ => "command",
+    }
+}

@@ -1,0 +1,115 @@
+//! [`Deadline`]: ensures a response before the caller gives up.
+//!
+//! Callers use `grpc-timeout` to say how long they wait. If there is no response by then, the caller's library creates
+//! an error of its own, which does not contain the reason, such as a missing leader. So the response is sent a little
+//! earlier. Callers that set no timeout get a response after the cluster's request timeout.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use super::Backend;
+use super::upstream::Server;
+use crate::etcd::errors::ExecuteResult;
+
+/// The header with the caller's timeout: see "Requests" in the specification of gRPC over HTTP/2.
+pub(crate) const TIMEOUT: &str = "grpc-timeout";
+/// How much earlier the response is sent, so that it arrives in time: a tenth of the timeout, but at most this.
+const MARGIN: Duration = Duration::from_millis(250);
+
+/// How long a caller may be kept waiting; `None` if it did not say.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Deadline(Option<Duration>);
+
+impl Deadline {
+    /// The caller's deadline. A malformed timeout is ignored.
+    pub(crate) fn of(metadata: &MetadataMap) -> Self {
+        Self(timeout(metadata).map(|time| time.saturating_sub((time / 10).min(MARGIN))))
+    }
+
+    /// Waits for the answer until the deadline, and then returns an error that says why there is none. `writes` is
+    /// whether the command may still be executed.
+    pub(crate) async fn enforce(
+        self,
+        backend: &Backend,
+        writes: bool,
+        answer: Pin<&mut impl Future<Output = ExecuteResult>>,
+    ) -> ExecuteResult {
+        let Some(time) = self.0 else { return answer.await };
+        match tokio::time::timeout(time, answer).await {
+            Ok(answer) => answer,
+            // In a box, because space for it would make every call larger.
+            Err(_) => Err(Box::pin(backend.deadline_exceeded(writes)).await),
+        }
+    }
+}
+
+/// How long a caller waits, less a little time in which a response that is already under way can still arrive. Responses of
+/// the services come earlier.
+pub(crate) fn latest_response(metadata: &MetadataMap) -> Option<Duration> {
+    let time = timeout(metadata)?;
+    Some(time.saturating_sub((time / 20).min(MARGIN / 2)))
+}
+
+/// How long a caller waits, if it says so.
+fn timeout(metadata: &MetadataMap) -> Option<Duration> {
+    duration(metadata.get(TIMEOUT)?.to_str().ok()?)
+}
+
+/// Parses at most eight digits and a unit.
+fn duration(text: &str) -> Option<Duration> {
+    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let digits = (1..=8).contains(&number.len()) && number.bytes().all(|byte| byte.is_ascii_digit());
+    let number: u64 = number.parse().ok().filter(|_| digits)?;
+    Some(match unit {
+        "H" => Duration::from_hours(number),
+        "M" => Duration::from_mins(number),
+        "S" => Duration::from_secs(number),
+        "m" => Duration::from_millis(number),
+        "u" => Duration::from_micros(number),
+        "n" => Duration::from_nanos(number),
+        _ => return None,
+    })
+}
+
+impl Backend {
+    /// The error for a caller whose deadline has passed.
+    async fn deadline_exceeded(&self, writes: bool) -> Status {
+        match self.server() {
+            Server::Node(node) => {
+                let leaderless = node.status(false).await.is_ok_and(|status| status.replica.leader.is_none());
+                crate::etcd::errors::deadline_exceeded(leaderless, writes)
+            }
+            // There, the leader's identity would only be one replica's claim.
+            Server::Gateway(_) => crate::etcd::errors::deadline_exceeded(false, writes),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_is_sent_shortly_before_the_caller_gives_up() {
+        let deadline = |text: &str| {
+            let mut metadata = MetadataMap::new();
+            metadata.insert(TIMEOUT, text.parse().unwrap());
+            Deadline::of(&metadata).0
+        };
+        let millis = |number| Some(Duration::from_millis(number));
+        assert_eq!(deadline("5S"), millis(4750));
+        assert_eq!(deadline("4999939u"), Some(Duration::from_micros(4_749_939)));
+        assert_eq!(deadline("100m"), millis(90));
+        assert_eq!(deadline("1H"), millis(3_600_000 - 250));
+        assert_eq!(deadline("2M"), millis(120_000 - 250));
+        assert_eq!(deadline("1000n"), Some(Duration::from_nanos(900)));
+        assert_eq!(deadline("0S"), Some(Duration::ZERO));
+        for wrong in ["", "S", "5", "5s", "-5S", "+5S", "123456789S", "5 S"] {
+            assert_eq!(deadline(wrong), None, "{wrong:?}");
+        }
+        assert_eq!(Deadline::of(&MetadataMap::new()), Deadline(None));
+    }
+}

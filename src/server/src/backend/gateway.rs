@@ -1,0 +1,236 @@
+//! [`Gateway`]: etcd's API, served by a client of the cluster next to an application.
+//!
+//! A gateway returns only what its client accepts: where clients count votes, only what at least f + 1 replicas agree
+//! on. This decides which parts of etcd's responses it can fill in:
+//!
+//! - The revision is part of the vote.
+//! - Term and index differ between honest replicas, so each would only be one replica's claim. They are zero. The
+//!   gateway names itself as the responding member and as the leader, because it accepts writes.
+//! - The members are those in the configuration. They have no client URLs, so that clients that look for more endpoints
+//!   do not bypass the gateway. The gateway itself is in the list too, with the URL at which the caller reached it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensusctl_client::Client;
+use consensusctl_client::proto::Header;
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_core::NodeId;
+use consensusctl_engine::telemetry::Histogram;
+use consensusctl_kv::{AuthOp, Command, Op, Renewal, Token};
+use consensusctl_node::Member;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::gateway_feed::Feed;
+use crate::etcd::errors::{ExecuteResult, client_error, store_error, too_many_requests};
+use crate::etcd::version::VERSION;
+
+/// The limit of concurrent calls, in units of [`UNIT`]: this many short calls, or fewer long ones. It is several times
+/// what a replica keeps for one client. Commands above the limit wait, and other calls are refused.
+const MAX_UNITS: usize = 4096;
+
+/// A call takes one unit, and another for each time that its request fills this many bytes. In total, at most 64 MiB of
+/// requests are in progress.
+const UNIT: usize = 16 * 1024;
+
+fn units_of(bytes: usize) -> u32 {
+    1 + (bytes / UNIT) as u32
+}
+
+/// The settings of a gateway.
+#[derive(Clone, Debug)]
+pub struct GatewayConfig {
+    /// The client that passes on the requests of anonymous callers. Those of users take its connections.
+    pub client: Client,
+    /// The client that watches the cluster, which may have logged in.
+    pub watcher: Client,
+    /// The cluster's id; 0 if it is not known.
+    pub cluster_id: u64,
+    /// The client's id; 0 if clients have no id.
+    pub id: NodeId,
+    /// The cluster's members; empty if they are not known.
+    pub members: Vec<Member>,
+}
+
+/// A gateway. Clones share the limit of concurrent calls.
+#[derive(Clone, Debug)]
+pub(crate) struct Gateway(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    config: GatewayConfig,
+    feed: Feed,
+    units: Semaphore,
+    requests: Histogram,
+}
+
+impl Gateway {
+    pub(crate) fn new(config: GatewayConfig) -> Self {
+        let feed = Feed::new(config.watcher.clone());
+        Self(Arc::new(Shared {
+            config,
+            feed,
+            units: Semaphore::new(MAX_UNITS),
+            requests: Histogram::default(),
+        }))
+    }
+
+    /// The client for a caller who has this token.
+    pub(crate) fn client_for(&self, token: &Token) -> Client {
+        self.0.config.client.acting_for(Some(token))
+    }
+
+    /// Executes a command on the cluster, with the caller's client if they have one.
+    pub(crate) async fn execute(
+        &self,
+        client: Option<&Client>,
+        command: Command,
+        bytes: usize,
+    ) -> ExecuteResult {
+        let _permit = self.0.units.acquire_many(units_of(bytes)).await;
+        let began = Instant::now();
+        // Each scrape of the metrics causes a shared read, which must not count as a request.
+        let counts = command.op != Op::Auth(AuthOp::Status);
+        let reply = client.unwrap_or(&self.0.config.client).execute(command).await.map_err(client_error)?;
+        if counts {
+            self.0.requests.add(began.elapsed());
+        }
+        Ok((reply.map_err(store_error)?, self.base_header()))
+    }
+
+    /// How long the cluster took to answer commands.
+    pub(crate) fn requests(&self) -> &Histogram {
+        &self.0.requests
+    }
+
+    /// The remaining time of a lease.
+    pub(crate) async fn remaining_time(
+        &self,
+        client: Option<&Client>,
+        renewal: Renewal,
+    ) -> Result<Duration, Status> {
+        let _permit = self.admit(0)?;
+        client.unwrap_or(&self.0.config.client).remaining_time(renewal).await.map_err(client_error)
+    }
+
+    /// The id of its client; 0 if clients have no id.
+    pub(crate) fn id(&self) -> NodeId {
+        self.0.config.id
+    }
+
+    /// The changes of the cluster.
+    pub(crate) fn feed(&self) -> &Feed {
+        &self.0.feed
+    }
+
+    fn admit(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Status> {
+        self.0.units.try_acquire_many(units_of(bytes)).map_err(|_| too_many_requests())
+    }
+
+    /// The header for the store's responses.
+    pub(crate) fn base_header(&self) -> Header {
+        let GatewayConfig { cluster_id, id, .. } = self.0.config;
+        Header { cluster_id, member_id: id, epoch: 0 }
+    }
+
+    /// The status, given the cluster's current header, or why there is none.
+    pub(crate) fn status(&self, header: Result<pb::ResponseHeader, Status>) -> pb::StatusResponse {
+        let (header, errors) = match header {
+            Ok(header) => (header, Vec::new()),
+            Err(status) => (self.base_header().at(0), vec![status.message().to_owned()]),
+        };
+        // While the cluster responds, this gateway accepts writes, so it counts as the leader.
+        let leader = if errors.is_empty() { self.0.config.id.0 } else { 0 };
+        pb::StatusResponse {
+            header: Some(header),
+            version: VERSION.to_owned(),
+            leader,
+            errors,
+            ..Default::default()
+        }
+    }
+
+    /// The configured members, and the gateway, which the caller reached at `local_addr`.
+    pub(crate) fn members(&self, local_addr: Option<SocketAddr>) -> pb::MemberListResponse {
+        let GatewayConfig { id, members, .. } = &self.0.config;
+        let replicas = members.iter().map(|member| pb::Member {
+            id: member.id.0,
+            name: format!("node-{}", member.id),
+            peer_ur_ls: vec![format!("https://{}", member.address)],
+            ..Default::default()
+        });
+        let gateway = pb::Member {
+            id: id.0,
+            name: "gateway".to_owned(),
+            client_ur_ls: local_addr.iter().map(|address| format!("http://{address}")).collect(),
+            ..Default::default()
+        };
+        // As in etcd, the header has no revision here, since the response is not about the store.
+        pb::MemberListResponse {
+            header: Some(self.base_header().at(0)),
+            members: replicas.chain([gateway]).collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_client::Options;
+    use consensusctl_client::proto::OUTCOME;
+    use tonic::Code;
+
+    use super::*;
+
+    /// A gateway to a cluster that is not running.
+    async fn gateway() -> Gateway {
+        let options = Options { timeout: Duration::from_millis(50), ..Options::default() };
+        let client = Client::connect(&["127.0.0.1:1"], options).await.unwrap();
+        let member = |id: u64| Member { id: NodeId(id), address: format!("10.0.0.{id}:6001") };
+        let members = [1, 2, 3, 4].map(member).to_vec();
+        let watcher = client.clone();
+        Gateway::new(GatewayConfig { client, watcher, cluster_id: 7, id: NodeId(1002), members })
+    }
+
+    async fn read(gateway: &Gateway) -> Status {
+        gateway.execute(None, Command { session: None, op: Op::Auth(AuthOp::Status) }, 0).await.unwrap_err()
+    }
+
+    fn outcome(status: &Status) -> &str {
+        status.metadata().get(OUTCOME).unwrap().to_str().unwrap()
+    }
+
+    #[tokio::test]
+    async fn calls_in_progress_are_bounded_by_number_and_by_bytes() {
+        let gateway = gateway().await;
+        let large = gateway.admit(MAX_UNITS / 2 * UNIT).unwrap();
+        let short: Vec<_> = std::iter::from_fn(|| gateway.admit(100).ok()).collect();
+        assert_eq!(short.len(), MAX_UNITS / 2 - 1);
+        assert!(futures_util::FutureExt::now_or_never(read(&gateway)).is_none());
+        let refused = gateway.admit(0).unwrap_err();
+        assert_eq!((refused.code(), outcome(&refused)), (Code::ResourceExhausted, "never-executed"));
+        assert_eq!(refused.message(), "etcdserver: too many requests");
+        drop(large);
+        assert!(gateway.admit(100).is_ok());
+    }
+
+    #[tokio::test]
+    async fn without_a_cluster_calls_fail_and_the_status_says_why() {
+        let gateway = gateway().await;
+        let error = read(&gateway).await;
+        assert_eq!((error.code(), outcome(&error)), (Code::Unavailable, "never-executed"));
+        let status = gateway.status(Err(error));
+        assert_eq!(status.errors.len(), 1, "{status:?}");
+        assert_eq!(status.header.unwrap().member_id, 1002);
+    }
+
+    #[tokio::test]
+    async fn only_the_gateway_has_a_client_url() {
+        let members = gateway().await.members(Some("127.0.0.1:2379".parse().unwrap())).members;
+        let urls: Vec<_> = members.iter().flat_map(|member| &member.client_ur_ls).collect();
+        assert_eq!(urls, ["http://127.0.0.1:2379"]);
+        assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2, 3, 4, 1002]);
+    }
+}

@@ -1,0 +1,187 @@
+//! [`Feed`]: the changes of a cluster, for the watches of a gateway.
+//!
+//! A gateway has no store, so a single watch of all keys serves all of its callers. It returns what the gateway's
+//! [`Client`] accepts, and runs only while someone watches. Changes that are no longer among the latest are requested
+//! from the cluster.
+
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use consensusctl_client::{Client, WatchEnd};
+use consensusctl_kv::{AuthOp, AuthResult, Change, Changes, KeyRange, NOTICE_BYTES, Recent, Update};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use crate::etcd::errors::deadline_exceeded;
+
+/// How long a gateway waits to receive what the cluster has executed.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How many reads of past changes may be in progress. Each takes a stream of every replica.
+const MAX_PAST_READS: usize = 16;
+
+/// How many reports of changes may wait for a read of the permissions. While there are more, the watch is not read.
+const MAX_UNCONFIRMED: usize = 256;
+
+/// How long to wait before the cluster is asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Reads changes. The inner error ends only the watch that needs them.
+pub(crate) type PastChanges = Pin<Box<dyn Future<Output = Result<Result<Changes, WatchEnd>, Status>> + Send>>;
+
+/// A gateway's changes. Clones share them.
+#[derive(Clone, Debug)]
+pub(crate) struct Feed {
+    client: Client,
+    publisher: Arc<watch::Sender<Recent>>,
+    past_reads: Arc<Semaphore>,
+    /// Whether a task is publishing changes.
+    is_running: Arc<Mutex<bool>>,
+}
+
+/// Follows a gateway's changes.
+pub(crate) struct GatewayFollower {
+    client: Client,
+    past_reads: Arc<Semaphore>,
+    recent: watch::Receiver<Recent>,
+}
+
+impl Feed {
+    pub(crate) fn new(client: Client) -> Self {
+        let past_reads = Arc::new(Semaphore::new(MAX_PAST_READS));
+        Self { client, publisher: Arc::default(), past_reads, is_running: Arc::default() }
+    }
+
+    /// Follows the changes. [`GatewayFollower::recent`] then includes everything that was executed before the call.
+    pub(crate) async fn follow(&self) -> Result<GatewayFollower, Status> {
+        let follower = GatewayFollower {
+            client: self.client.clone(),
+            past_reads: Arc::clone(&self.past_reads),
+            recent: self.publisher.subscribe(),
+        };
+        let was_running = std::mem::replace(&mut *self.running(), true);
+        if !was_running {
+            tokio::spawn(self.clone().run());
+        }
+        follower.sync().await?;
+        Ok(follower)
+    }
+
+    fn running(&self) -> std::sync::MutexGuard<'_, bool> {
+        self.is_running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Publishes changes for as long as anyone follows them.
+    async fn run(self) {
+        let mut permissions = 0;
+        loop {
+            if let Err(why) = self.publish(&mut permissions).await {
+                self.client.check_login();
+                tracing::debug!(%why, "restarting the watch on the cluster");
+                sleep(RETRY_PAUSE).await;
+            }
+            let mut running = self.running();
+            // Anyone who subscribes from now on sees that no task is running.
+            if self.publisher.receiver_count() == 0 {
+                *running = false;
+                return;
+            }
+        }
+    }
+
+    /// Callers watch with the rights of the gateway's own user, so the gateway has to notice when they lose theirs. It
+    /// publishes changes only after it has read the permissions again, once for all that have arrived in the meantime.
+    async fn publish(&self, permissions: &mut u64) -> Result<(), WatchEnd> {
+        let revision = self.client.revision().await.map_err(WatchEnd::Refused)?;
+        let mut watch = self.client.watch(&KeyRange::ALL, revision + 1);
+        let mut unconfirmed = vec![Update::Jump(revision)];
+        loop {
+            let confirming = std::mem::take(&mut unconfirmed);
+            let mut status = pin!(self.client.auth(AuthOp::Status));
+            let status = loop {
+                tokio::select! {
+                    status = &mut status, if !confirming.is_empty() => break Some(status),
+                    changes = watch.next(), if unconfirmed.len() < MAX_UNCONFIRMED => match changes? {
+                        // Mere progress reveals nothing.
+                        changes if changes.changes.is_empty() && confirming.is_empty() => self.push(Update::Changes(changes)),
+                        changes => unconfirmed.push(Update::Changes(changes)),
+                    },
+                    () = self.publisher.closed() => return Ok(()),
+                }
+                if confirming.is_empty() {
+                    break None;
+                }
+            };
+            if let Some(AuthResult::Status(status)) = status.transpose().map_err(WatchEnd::Refused)? {
+                if std::mem::replace(permissions, status.version()) != status.version() {
+                    self.push(Update::Permissions);
+                }
+                for update in confirming {
+                    self.push(update);
+                }
+            }
+        }
+    }
+
+    fn push(&self, update: Update) {
+        self.publisher.send_modify(|recent| recent.push(update));
+    }
+}
+
+impl GatewayFollower {
+    /// The latest changes.
+    pub(crate) fn recent(&mut self) -> Recent {
+        self.recent.borrow_and_update().clone()
+    }
+
+    /// Waits for changes that [`recent`](Self::recent) has not returned yet.
+    pub(crate) async fn changed(&mut self) -> Result<(), Status> {
+        self.recent.changed().await.map_err(|_| deadline_exceeded(true, false))
+    }
+
+    /// Reads changes from revision `from` on.
+    pub(crate) fn past(&self, keys: KeyRange, from: i64) -> PastChanges {
+        let (client, until) = (self.client.clone(), self.recent.borrow().through());
+        let past_reads = Arc::clone(&self.past_reads);
+        Box::pin(async move {
+            let _permit = past_reads.acquire().await.map_err(|_| deadline_exceeded(false, false))?;
+            Ok(read_past(&client, &keys, from, until).await)
+        })
+    }
+
+    /// Waits until [`recent`](Self::recent) includes everything that the cluster had executed before the call.
+    pub(crate) fn sync(&self) -> impl Future<Output = Result<(), Status>> + Send + use<> {
+        let (client, mut recent) = (self.client.clone(), self.recent.clone());
+        async move {
+            // Clients do not continue after an error that says that the gateway is busy.
+            let revision = client.revision().await.map_err(|_| deadline_exceeded(false, false))?;
+            let reached = timeout(SYNC_TIMEOUT, recent.wait_for(|recent| recent.through() >= revision)).await;
+            match reached {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(_)) | Err(_) => Err(deadline_exceeded(false, false)),
+            }
+        }
+    }
+}
+
+/// Requests changes from revision `from` on, at least up to revision `until` unless they are too large.
+async fn read_past(client: &Client, keys: &KeyRange, from: i64, until: i64) -> Result<Changes, WatchEnd> {
+    let mut watch = client.watch(keys, from);
+    let mut past = Changes { through: from - 1, changes: Vec::new() };
+    let mut bytes = 0;
+    while past.through < until && bytes < NOTICE_BYTES {
+        match watch.next().await {
+            Ok(Changes { through, changes }) => {
+                bytes += changes.iter().map(Change::bytes).sum::<usize>();
+                past.through = through;
+                past.changes.extend(changes);
+            }
+            // The next read ends for the same reason.
+            Err(_) if past.through >= from => break,
+            Err(end) => return Err(end),
+        }
+    }
+    Ok(past)
+}

@@ -1,0 +1,80 @@
+//! Who makes a call: the [`Claim`] that comes with it, and the [`Identity`] under which it is passed on.
+
+use std::sync::Arc;
+
+use consensusctl_client::Client;
+use consensusctl_client::proto::{ANONYMOUS, TOKEN};
+use consensusctl_kv::Credential;
+use consensusctl_net::tls::Caller;
+use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
+
+/// Where callers of etcd's API over plain HTTP put their token.
+const AUTHORIZATION: &str = "authorization";
+
+/// Which user a caller claims to be.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Claim {
+    /// This process itself. It need not authenticate, and has no rights of its own.
+    Local,
+    /// Unauthenticated.
+    Anonymous,
+    /// A token, which has not been checked.
+    Token(MetadataValue<Ascii>),
+    /// The name in a client's certificate, which TLS has checked.
+    Certificate(String),
+}
+
+impl Claim {
+    /// The claim of a call: its token, or else the certificate of its connection. `vouches` is whether the cluster accepts
+    /// this server's word for what a certificate says. Those of members and of the operator are no user's.
+    pub(crate) fn of(metadata: &MetadataMap, caller: Option<&Caller>, vouches: bool) -> Self {
+        match metadata.get(TOKEN).or_else(|| metadata.get(AUTHORIZATION)) {
+            Some(token) if token == ANONYMOUS => Self::Anonymous,
+            Some(token) => Self::Token(token.clone()),
+            None => {
+                let client = caller.filter(|caller| vouches && caller.subject().is_none());
+                client
+                    .and_then(Caller::name)
+                    .map_or(Self::Anonymous, |name| Self::Certificate(name.to_owned()))
+            }
+        }
+    }
+}
+
+/// How a server acts for a caller. The default is anonymous.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Identity {
+    /// What a node adds to the caller's requests.
+    pub(crate) credential: Credential,
+    /// The client with which a gateway passes them on, if the caller has a token. It has a session of its own.
+    pub(crate) client: Option<Arc<Client>>,
+    /// Whether the caller may only read, and the credential must stay out of the log; see
+    /// [`Token::read_only`](consensusctl_kv::Token::read_only).
+    pub(crate) is_read_only: bool,
+}
+
+impl Identity {
+    /// The name of the user.
+    pub(crate) fn user(&self) -> Option<&str> {
+        match &self.credential {
+            Credential::Anonymous => None,
+            Credential::Delegation(delegation) => Some(delegation.user()),
+            Credential::Certificate(name) => Some(name),
+        }
+    }
+
+    /// When the token expires, if there is one, in seconds since 1970.
+    pub(crate) fn expires(&self) -> Option<u64> {
+        if let Credential::Delegation(delegation) = &self.credential {
+            Some(delegation.expires())
+        } else {
+            None
+        }
+    }
+}
+
+impl From<Credential> for Identity {
+    fn from(credential: Credential) -> Self {
+        Self { credential, ..Self::default() }
+    }
+}

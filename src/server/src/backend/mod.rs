@@ -1,0 +1,419 @@
+//! [`Backend`]: executes the requests of the services, in the name of a caller.
+//!
+//! A request is authenticated, validated, waits for its turn, and is then passed on to the store, which authorizes it.
+
+pub(crate) mod calls;
+pub(crate) mod deadline;
+pub(crate) mod gateway;
+pub(crate) mod gateway_feed;
+pub(crate) mod identity;
+pub(crate) mod read_points;
+pub(crate) mod session;
+pub(crate) mod subscription;
+pub(crate) mod upstream;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensusctl_client::proto::Header;
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::{User, hash_password};
+use consensusctl_core::Answers;
+use consensusctl_core::transport::Subject;
+use consensusctl_engine::telemetry::NodeStatus;
+use consensusctl_kv::{
+    Action, AuthOp, AuthResponse, AuthResult, Command, KvError, Limits, Op, Password, RangeResponse, Renewal,
+    Response, SystemPrincipal, validate,
+};
+use consensusctl_node::Handle;
+use identity::{Claim, Identity};
+use read_points::ReadPoint;
+use tokio::time::timeout;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Extensions, Request, Status};
+use upstream::Server;
+
+use crate::admission::authenticator::Authenticator;
+use crate::admission::connection_slots::{ConnectionMemory, HeldMemory};
+use crate::admission::fair_queue::{FairQueue, Flow, Permit};
+use crate::etcd::errors::{ExecuteResult, deadline_exceeded, node_error, store_error, store_error_of};
+use crate::etcd::membership;
+use crate::etcd::version::VERSION;
+use crate::listener::connection::ConnectionInfo;
+
+/// How long a gateway waits for the cluster before its status reports that it does not respond: less than etcd's tools wait
+/// for a status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many calls of clients are executed at the same time: enough to use the capacity of a cluster. A call whose turn has
+/// come waits for these, so more would only add latency.
+const MAX_EXECUTING: usize = 1024;
+
+/// The same where replicas may lie. There, it takes longer to execute a call, and if too many wait, replicas suspect that
+/// their primary is withholding them.
+const MAX_VOTED: usize = 256;
+
+/// How many tasks may continue after their callers have given up. Each may hold a large request.
+const MAX_DETACHED: usize = 64;
+
+/// Executes the requests of the services, in the name of a caller.
+#[derive(Clone)]
+pub(crate) struct Backend {
+    server: Server,
+    authenticator: Arc<Authenticator>,
+    /// Which user the caller claims to be.
+    claim: Claim,
+    /// The member or operator whose certificate the caller has.
+    subject: Option<Subject>,
+    /// For what the whole cluster does, which may have to wait for it, and for what the server does alone.
+    queue: FairQueue,
+    local_queue: FairQueue,
+    detached: FairQueue,
+    /// The caller's flow; `None` for the operator and this process, whose requests do not wait for others.
+    flow: Option<Flow>,
+    /// What the requests of the caller's connection take.
+    memory: Option<ConnectionMemory>,
+}
+
+impl Backend {
+    /// Executes requests with `server`, for this process itself. Must be called within a tokio runtime.
+    pub(crate) fn new(server: Server) -> Self {
+        let most = match &server {
+            Server::Node(node) if node.answers() == Answers::ByVote => MAX_VOTED,
+            _ => MAX_EXECUTING,
+        };
+        let (queue, local_queue) = (FairQueue::new(most), FairQueue::new(MAX_EXECUTING));
+        let authenticator = Arc::new(Authenticator::new(server.clone()));
+        Self {
+            server,
+            authenticator,
+            claim: Claim::Local,
+            subject: None,
+            queue,
+            local_queue,
+            detached: FairQueue::new(MAX_DETACHED),
+            flow: None,
+            memory: None,
+        }
+    }
+
+    /// What serves the port.
+    pub(crate) fn server(&self) -> &Server {
+        &self.server
+    }
+
+    /// The same for the caller of a request.
+    pub(crate) fn on_behalf_of<T>(&self, request: &Request<T>) -> Self {
+        self.for_caller(request.metadata(), request.extensions())
+    }
+
+    /// The same for the caller of a request with this metadata and these extensions.
+    pub(crate) fn for_caller(&self, metadata: &MetadataMap, extensions: &Extensions) -> Self {
+        let vouches = matches!(&self.server, Server::Node(node) if node.answers() == Answers::ByNode);
+        let connection = extensions.get::<ConnectionInfo>();
+        Self {
+            claim: Claim::of(metadata, connection.map(|connection| &connection.caller), vouches),
+            subject: connection.and_then(|connection| connection.caller.subject()),
+            memory: connection.map(|connection| connection.memory.clone()),
+            flow: connection.and_then(ConnectionInfo::client_flow),
+            ..self.clone()
+        }
+    }
+
+    /// The id of the cluster; 0 if it is not known.
+    pub(crate) fn cluster_id(&self) -> u64 {
+        match &self.server {
+            Server::Node(node) => node.cluster_id(),
+            Server::Gateway(gateway) => gateway.base_header().cluster_id,
+        }
+    }
+
+    /// The caller's identity. Refuses one without a login while auth is known to be enabled.
+    pub(crate) async fn identify(&self) -> Result<Identity, Status> {
+        self.authenticator.identify(&self.claim, self.flow.as_ref()).await
+    }
+
+    /// Which user the caller claims to be.
+    pub(crate) fn claim(&self) -> &Claim {
+        &self.claim
+    }
+
+    /// When the streams of the caller must end, in seconds since 1970. Read-only proofs are given to replicas, which must not
+    /// be able to keep watching for ever once they have been removed. Other clients cannot be expected to log in again.
+    pub(crate) async fn end_of_streams(&self) -> Result<Option<u64>, Status> {
+        self.identify().await.map(|identity| identity.expires().filter(|_| identity.is_read_only))
+    }
+
+    /// Authenticates the caller, and returns the flow that their streams count towards.
+    pub(crate) async fn flow(&self) -> Result<Flow, Status> {
+        Ok(self.flow_of(&self.identify().await?).unwrap_or_default())
+    }
+
+    /// Waits for the permit of a task that continues even if the caller gives up.
+    pub(crate) async fn detach(&self) -> Result<Permit, Status> {
+        Ok(self.detached.acquire(&self.flow().await?).await)
+    }
+
+    fn flow_of(&self, identity: &Identity) -> Option<Flow> {
+        let flow = self.flow.as_ref()?;
+        // While auth is disabled, anyone can make up names.
+        let user = identity.user().filter(|_| self.authenticator.read_points.needs_login());
+        Some(user.map_or_else(|| flow.clone(), |user| flow.as_user(user)))
+    }
+
+    /// The same for a command that many calls share, which must not wait behind the other calls of one of them.
+    pub(crate) fn without_flow(&self) -> Self {
+        Self { flow: None, ..self.clone() }
+    }
+
+    /// Counts what a request was decoded to, before it waits for anything. Its bytes are counted already.
+    fn hold(&self, op: &Op) -> Option<HeldMemory> {
+        let bytes = Some(op.list_bytes()).filter(|bytes| *bytes > 0)?;
+        let mut held = HeldMemory::new(self.memory.clone()?);
+        held.set(bytes);
+        Some(held)
+    }
+
+    /// Authenticates the caller, validates their operation, and waits for its turn.
+    async fn admit(&self, op: &Op, queue: &FairQueue) -> Result<(Identity, Option<Permit>), Status> {
+        let identity = self.identify().await?;
+        validate(op, &Limits::default()).map_err(store_error)?;
+        let Some(flow) = self.flow_of(&identity) else { return Ok((identity, None)) };
+        let permit = Some(queue.acquire(&flow).await);
+        Ok((identity, permit))
+    }
+
+    /// Orders and executes a command. `bytes` is the size of the request.
+    pub(crate) async fn execute(&self, command: Command, bytes: usize) -> ExecuteResult {
+        let _held = self.hold(&command.op);
+        let (identity, mut permit) = self.admit(&command.op, &self.queue).await?;
+        if identity.is_read_only {
+            return Err(store_error(KvError::PermissionDenied));
+        }
+        self.server.holding(&mut permit).execute(identity, command, bytes).await
+    }
+
+    /// Reads linearizably. `op` must not write.
+    pub(crate) async fn read(&self, op: Op, bytes: usize) -> ExecuteResult {
+        // In a box, because space for it would make every read larger.
+        if op.is_public()
+            && let Some(answer) = Box::pin(self.read_public(&op)).await?
+        {
+            return Ok(answer);
+        }
+        let _held = self.hold(&op);
+        let (identity, mut permit) = self.admit(&op, &self.queue).await?;
+        if identity.is_read_only {
+            Box::pin(self.authenticator.read_points.catch_up()).await?;
+            Box::pin(self.server.holding(&mut permit).read_own(identity, op, bytes)).await
+        } else {
+            self.server.holding(&mut permit).read(identity, op, bytes).await
+        }
+    }
+
+    /// Reads state that may be old, if this is a node.
+    pub(crate) async fn read_serializable(&self, op: Op, bytes: usize) -> ExecuteResult {
+        if let Server::Gateway(_) = self.server {
+            return Box::pin(self.read(op, bytes)).await;
+        }
+        let _held = self.hold(&op);
+        self.authenticator.read_points.catch_up_once().await?;
+        let (identity, mut permit) = self.admit(&op, &self.local_queue).await?;
+        self.server.holding(&mut permit).read_own(identity, op, bytes).await
+    }
+
+    /// Answers what anyone may ask, without a read of the caller's own. Returns `None` if they may have one.
+    async fn read_public(&self, op: &Op) -> Result<Option<(Response, Header)>, Status> {
+        match (op, &self.claim) {
+            (Op::Auth(AuthOp::Challenge(name)), _) => {
+                return self.authenticator.challenge(name.clone(), self.flow.as_ref()).await.map(Some);
+            }
+            (Op::Range(_), Claim::Local | Claim::Token(_) | Claim::Certificate(_)) => return Ok(None),
+            _ => {}
+        }
+        let ReadPoint { auth, revision, header } = self.read_point().await?;
+        let response = match op {
+            Op::Auth(_) => Response::Auth(AuthResponse { revision, result: AuthResult::Status(auth) }),
+            _ if auth.enabled => Response::Range(RangeResponse { revision, ..RangeResponse::default() }),
+            _ => return Ok(None),
+        };
+        Ok(Some((response, header)))
+    }
+
+    /// The state of the cluster at some moment after this call, from the read that all callers share.
+    pub(crate) async fn read_point(&self) -> Result<ReadPoint, Status> {
+        self.authenticator.read_points.next().await
+    }
+
+    /// Refuses a caller who may not do this, by the permissions at some moment after this call.
+    pub(crate) async fn check(&self, action: Action) -> Result<(), Status> {
+        // A gateway asks the cluster in any case.
+        if matches!(self.server, Server::Node(_)) && !self.is_open(&action) {
+            self.authenticator.read_points.catch_up().await?;
+        }
+        self.check_own(action).await
+    }
+
+    /// The same by a node's own state, once it has caught up since its start. This needs no quorum.
+    pub(crate) async fn check_own(&self, action: Action) -> Result<(), Status> {
+        if self.is_open(&action) {
+            return Ok(());
+        }
+        let identity = self.identify().await?;
+        if identity.is_read_only && !action.is_read_only() {
+            return Err(store_error(KvError::PermissionDenied));
+        }
+        let (op, read_points) = (Op::Auth(AuthOp::Check(action)), &self.authenticator.read_points);
+        read_points.catch_up_once().await?;
+        let checked = self.server.read_own(identity.clone(), op.clone(), 0).await;
+        if checked.is_ok() || matches!(self.server, Server::Gateway(_)) {
+            return checked.map(drop);
+        }
+        // The permission may be new.
+        read_points.catch_up().await?;
+        self.server.read_own(identity, op, 0).await.map(drop)
+    }
+
+    /// Waits until a node has executed its own log. Where a leader says what is committed, that takes a quorum after each start.
+    pub(crate) async fn await_own_data(&self) -> Result<(), Status> {
+        if !matches!(&self.server, Server::Node(node) if node.answers() == Answers::ByNode) {
+            return Ok(());
+        }
+        self.authenticator.read_points.catch_up_once().await.map_err(|why| {
+            let what =
+                "this node has reached no quorum since its start, so its store lacks what is only in its log";
+            Status::failed_precondition(format!("{}; {what}", why.message()))
+        })
+    }
+
+    /// Whether the caller's certificate alone allows this.
+    fn is_open(&self, action: &Action) -> bool {
+        let Server::Node(node) = &self.server else { return false };
+        let is_trusted = |id| node.answers() == Answers::ByNode && node.configuration().get(id).is_some();
+        match self.subject {
+            Some(Subject::Operator) => action.is_open_to(SystemPrincipal::Operator),
+            Some(Subject::Node(id)) => is_trusted(id) && action.is_open_to(SystemPrincipal::Member),
+            None => false,
+        }
+    }
+
+    /// Checks a user's password, and returns the text of a token with the header for the response.
+    pub(crate) async fn log_in(&self, user: User) -> Result<(String, pb::ResponseHeader), Status> {
+        self.authenticator.log_in(user, self.flow.as_ref()).await
+    }
+
+    /// What the store keeps of a new password. Refuses callers who may not set one, because this is a lot of work.
+    pub(crate) async fn hash_password(&self, password: String) -> Result<Password, Status> {
+        self.check_own(Action::SetPassword).await?;
+        self.authenticator.in_turn(self.flow.as_ref(), hash_password(password), |_| None).await
+    }
+
+    /// The remaining time of a lease.
+    pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Status> {
+        match &self.server {
+            Server::Node(node) => node.remaining_time(renewal).await.map_err(node_error),
+            Server::Gateway(gateway) => {
+                gateway.remaining_time(self.identify().await?.client.as_deref(), renewal).await
+            }
+        }
+    }
+
+    /// The header for a response about the current state of the store.
+    pub(crate) async fn header(&self) -> Result<pb::ResponseHeader, Status> {
+        match &self.server {
+            Server::Node(node) => Ok(header_at(node, &node.status(false).await.map_err(node_error)?)),
+            Server::Gateway(_) => self.read_point().await.map(|point| point.header.at(point.revision)),
+        }
+    }
+
+    /// The header for the responses of a stream that begins now, without a revision.
+    pub(crate) async fn stream_header(&self) -> Result<Header, Status> {
+        match &self.server {
+            Server::Node(node) => {
+                let epoch = node.status(false).await.map_err(node_error)?.replica.epoch;
+                Ok(Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch })
+            }
+            Server::Gateway(gateway) => Ok(gateway.base_header()),
+        }
+    }
+
+    /// Whether the node knows a leader, or the cluster answers the gateway.
+    pub(crate) async fn has_leader(&self) -> bool {
+        match &self.server {
+            Server::Node(node) => {
+                node.status(false).await.is_ok_and(|status| status.replica.leader.is_some())
+            }
+            Server::Gateway(_) => {
+                // A gateway that is busy says nothing about the cluster.
+                self.header().await.map_or_else(|error| error.code() == Code::ResourceExhausted, |_| true)
+            }
+        }
+    }
+
+    /// The status of the node or gateway.
+    pub(crate) async fn status(&self) -> Result<pb::StatusResponse, Status> {
+        match &self.server {
+            Server::Node(node) => {
+                self.check_own(Action::Inspect).await?;
+                let status = node.status(false).await.map_err(node_error)?;
+                Ok(status_of(node, status, node.bytes_on_disk().await))
+            }
+            Server::Gateway(gateway) => {
+                let header = async {
+                    self.check_own(Action::Inspect).await?;
+                    self.header().await
+                };
+                match timeout(STATUS_TIMEOUT, header)
+                    .await
+                    .unwrap_or_else(|_| Err(deadline_exceeded(false, false)))
+                {
+                    Err(refusal) if store_error_of(&refusal).is_some() => Err(refusal),
+                    // Anyone may learn that the cluster does not respond.
+                    header => Ok(gateway.status(header)),
+                }
+            }
+        }
+    }
+
+    /// The members of the cluster. `local_addr` is the address at which the caller reached this port.
+    pub(crate) async fn members(
+        &self,
+        local_addr: Option<SocketAddr>,
+    ) -> Result<pb::MemberListResponse, Status> {
+        match &self.server {
+            Server::Node(node) => {
+                let status = node.status(false).await.map_err(node_error)?;
+                Ok(members_of(node, &status))
+            }
+            Server::Gateway(gateway) => Ok(gateway.members(local_addr)),
+        }
+    }
+}
+
+fn header_at(node: &Handle, status: &NodeStatus) -> pb::ResponseHeader {
+    let header = Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch: status.replica.epoch };
+    header.at(status.revision)
+}
+
+fn status_of(node: &Handle, status: NodeStatus, on_disk: u64) -> pb::StatusResponse {
+    let header = Some(header_at(node, &status));
+    let NodeStatus { replica: status, store_bytes, .. } = status;
+    pb::StatusResponse {
+        header,
+        version: VERSION.to_owned(),
+        db_size: on_disk as i64,
+        leader: status.leader.unwrap_or(0),
+        raft_index: status.committed,
+        raft_term: status.epoch,
+        raft_applied_index: status.applied,
+        errors: status.why,
+        db_size_in_use: store_bytes as i64,
+        is_learner: node.configuration().get(node.id()).is_some_and(|member| !member.votes()),
+    }
+}
+
+fn members_of(node: &Handle, status: &NodeStatus) -> pb::MemberListResponse {
+    let members = membership::members(&node.configuration());
+    pb::MemberListResponse { header: Some(header_at(node, status)), members }
+}

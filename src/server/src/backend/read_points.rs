@@ -1,0 +1,181 @@
+//! [`ReadPoints`]: one linearizable read that all callers of a port share.
+//!
+//! Anyone may ask whether the cluster responds, and whether it needs a login. If each such call had a read of its own,
+//! callers without a login could fill the order of a PBFT cluster. The same read tells a node how far it has to come before
+//! its own state may decide who can do what.
+//!
+//! # Invariants
+//!
+//! 1. A caller gets the result of a read that began after its call.
+//! 2. One read is in progress at a time, and at most one begins in each [`INTERVAL`].
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use consensusctl_client::proto::Header;
+use consensusctl_core as consensus;
+use consensusctl_core::Index;
+use consensusctl_kv::{AuthOp, AuthResponse, AuthResult, AuthStatus, Op, Response};
+use consensusctl_node::NodeError;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+
+use super::identity::Identity;
+use super::upstream::Server;
+use crate::etcd::errors::{mismatch, node_error};
+
+/// The least time from the beginning of one read to that of the next.
+const INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a port goes by what it has found out, about auth or about a token, before it asks again.
+pub(crate) const RECHECK: Duration = Duration::from_secs(5);
+
+/// How often a node that has had no read point since its start looks whether it can get one.
+const START_POLL: Duration = Duration::from_millis(25);
+
+/// The state of the cluster at some moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadPoint {
+    pub(crate) auth: AuthStatus,
+    pub(crate) revision: i64,
+    pub(crate) header: Header,
+}
+
+/// The shared reads of a port, which end when this is dropped.
+pub(crate) struct ReadPoints {
+    shared: Arc<Shared>,
+    _task: JoinSet<()>,
+}
+
+struct Shared {
+    server: Server,
+    wanted: Notify,
+    rounds: watch::Sender<Rounds>,
+    /// The first read point since the start.
+    first: OnceLock<Index>,
+}
+
+struct Rounds {
+    begun: u64,
+    ended: u64,
+    /// The result of the last round that has ended.
+    result: Result<ReadPoint, Status>,
+    /// Whether auth was enabled at the last read point; `true` before the first.
+    needs_login: bool,
+    /// When the last round began.
+    began: Instant,
+}
+
+impl ReadPoints {
+    /// Must be called within a tokio runtime.
+    pub(crate) fn start(server: Server) -> Self {
+        let rounds = watch::Sender::new(Rounds {
+            begun: 0,
+            ended: 0,
+            result: Err(stopped()),
+            needs_login: true,
+            began: Instant::now(),
+        });
+        let shared = Arc::new(Shared { server, wanted: Notify::new(), rounds, first: OnceLock::new() });
+        let mut task = JoinSet::new();
+        task.spawn(Arc::clone(&shared).run());
+        Self { shared, _task: task }
+    }
+
+    /// A read point that includes everything that was acknowledged before this call.
+    pub(crate) async fn next(&self) -> Result<ReadPoint, Status> {
+        let mut rounds = self.shared.rounds.subscribe();
+        let wanted = rounds.borrow().begun + 1;
+        self.shared.wanted.notify_one();
+        rounds.wait_for(|rounds| rounds.ended >= wanted).await.map_err(|_| stopped())?.result.clone()
+    }
+
+    /// Waits until a node's own state includes everything that was acknowledged before this call.
+    pub(crate) async fn catch_up(&self) -> Result<(), Status> {
+        let point = self.next().await?;
+        let Server::Node(node) = &self.shared.server else { return Ok(()) };
+        node.wait_until_applied(point.auth.applied).await.map_err(node_error)
+    }
+
+    /// Waits until a node has caught up once since its start. Before that, its state may be from before `auth enable`.
+    pub(crate) async fn catch_up_once(&self) -> Result<(), Status> {
+        match (&self.shared.server, self.shared.first.get()) {
+            (Server::Node(node), Some(first)) => node.wait_until_applied(*first).await.map_err(node_error),
+            (Server::Gateway(_), _) => Ok(()),
+            // In a box, because space for it would make every call larger.
+            (Server::Node(_), None) => Box::pin(self.catch_up()).await,
+        }
+    }
+
+    /// Whether auth is enabled, as far as is known without asking.
+    pub(crate) fn needs_login(&self) -> bool {
+        match &self.shared.server {
+            Server::Node(node) => node.needs_login(),
+            Server::Gateway(_) => {
+                let rounds = self.shared.rounds.borrow();
+                if rounds.began.elapsed() >= RECHECK {
+                    self.shared.wanted.notify_one();
+                }
+                rounds.needs_login
+            }
+        }
+    }
+}
+
+impl Shared {
+    async fn run(self: Arc<Self>) {
+        loop {
+            self.wait_until_wanted().await;
+            let pause = sleep(INTERVAL);
+            self.rounds
+                .send_modify(|rounds| (rounds.begun, rounds.began) = (rounds.begun + 1, Instant::now()));
+            let result = self.read().await;
+            self.rounds.send_modify(|rounds| {
+                if let Ok(point) = &result {
+                    self.first.get_or_init(|| point.auth.applied);
+                    rounds.needs_login = point.auth.enabled;
+                }
+                (rounds.ended, rounds.result) = (rounds.begun, result);
+            });
+            pause.await;
+        }
+    }
+
+    /// A node gets its first read point without being asked, so that it can serve serializable reads when it has lost
+    /// the quorum.
+    async fn wait_until_wanted(&self) {
+        while let (Server::Node(node), None) = (&self.server, self.first.get()) {
+            if timeout(START_POLL, self.wanted.notified()).await.is_ok() {
+                return;
+            }
+            match node.status(false).await {
+                Ok(status) if can_read(&status.replica) => return,
+                Ok(_) => {}
+                Err(_) => break,
+            }
+        }
+        self.wanted.notified().await;
+    }
+
+    async fn read(&self) -> Result<ReadPoint, Status> {
+        match self.server.read(Identity::default(), Op::Auth(AuthOp::Status), 0).await? {
+            (Response::Auth(AuthResponse { revision, result: AuthResult::Status(auth) }), header) => {
+                Ok(ReadPoint { auth, revision, header })
+            }
+            (other, _) => Err(mismatch(&other)),
+        }
+    }
+}
+
+/// Whether a read is likely to succeed. One that waits for replicas which are still starting would make a PBFT replica
+/// suspect its primary.
+fn can_read(replica: &consensus::Status) -> bool {
+    let reporting = replica.peers.iter().filter(|peer| peer.matched > 0).count();
+    replica.leader.is_some() && replica.applied > 0 && 2 * reporting >= replica.peers.len()
+}
+
+fn stopped() -> Status {
+    node_error(NodeError::Stopped)
+}

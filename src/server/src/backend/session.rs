@@ -1,0 +1,133 @@
+//! `SessionService`: opens sessions, and executes commands in the store's own encoding.
+
+use std::pin::pin;
+
+use bytes::Bytes;
+use consensusctl_client::proto::pb::session::session_service_server::SessionService;
+use consensusctl_client::proto::pb::session::{
+    BatchRequest, BatchResponse, BatchResult, ExecuteRequest, ExecuteResponse, OpenRequest, OpenResponse,
+};
+use consensusctl_client::proto::{Execution, MAX_BATCH_COMMANDS, outcome_of, session_of};
+use consensusctl_core::{Decode, Encode};
+use consensusctl_kv as kv;
+use consensusctl_kv::{Command, KvError, Op, Reply};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status};
+
+use super::Backend;
+use super::deadline::Deadline;
+use crate::admission::memory::hold_for_batch;
+use crate::etcd::errors::{malformed, store_error, store_error_of, too_large};
+use crate::listener::connection::ConnectionInfo;
+
+/// The replies to reads are left out if those of a batch would exceed this size. Otherwise, a small request for many ranges
+/// could take gigabytes.
+const MAX_REPLY_BYTES: usize = 4 << 20;
+
+/// Serves `SessionService`.
+#[derive(Clone)]
+pub(crate) struct Sessions {
+    backend: Backend,
+}
+
+impl Sessions {
+    /// Serves requests with `backend`.
+    pub(crate) fn new(backend: Backend) -> Self {
+        Self { backend }
+    }
+}
+
+#[tonic::async_trait]
+impl SessionService for Sessions {
+    async fn open(&self, request: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {
+        let command = Command { session: None, op: Op::OpenSession };
+        let backend = self.backend.on_behalf_of(&request);
+        let answer = pin!(backend.execute(command, 0));
+        match Deadline::of(request.metadata()).enforce(&self.backend, true, answer).await? {
+            (kv::Response::OpenSession(opened), _) => {
+                Ok(Response::new(OpenResponse { session: opened.session }))
+            }
+            (other, _) => unreachable!("opening a session returned {other:?}"),
+        }
+    }
+
+    async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, ExecuteRequest { command }) = request.into_parts();
+        let bytes = command.len();
+        let op = Op::from_bytes(command).map_err(|_| store_error(KvError::Malformed))?;
+        let session = session_of(&metadata).map_err(malformed)?;
+        let response = serve(&backend, Command { session, op }, bytes, &metadata).await?;
+        Ok(Response::new(ExecuteResponse { reply: Reply::Ok(response).to_bytes() }))
+    }
+
+    async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, extensions, BatchRequest { commands }) = request.into_parts();
+        if commands.len() > MAX_BATCH_COMMANDS {
+            return Err(too_large());
+        }
+        let connection = extensions.get::<ConnectionInfo>();
+        let mut held = connection.map(|connection| hold_for_batch(&commands, connection.memory.clone()));
+        let mut results = vec![BatchResult::default(); commands.len()];
+        let (backend, metadata) = (&backend, &metadata);
+        let serve = |(place, bytes)| async move { (place, serve_in_batch(backend, bytes, metadata).await) };
+        let mut answers: FuturesUnordered<_> = commands.into_iter().enumerate().map(serve).collect();
+        let mut bytes = 0;
+        while let Some((place, (is_read, result))) = answers.next().await {
+            if is_read && bytes + result.reply.len() > MAX_REPLY_BYTES {
+                continue;
+            }
+            bytes += result.reply.len();
+            if let Some(held) = &mut held {
+                held.add(result.reply.len());
+            }
+            results[place] = result;
+        }
+        Ok(Response::new(BatchResponse { results }))
+    }
+}
+
+/// Executes a command that a client has encoded.
+async fn serve(
+    backend: &Backend,
+    command: Command,
+    bytes: usize,
+    metadata: &MetadataMap,
+) -> Result<kv::Response, Status> {
+    let (response, _) = if command.op.is_read_only() {
+        backend.query(command.op, bytes, false, metadata).await?
+    } else {
+        backend.propose_command(command, bytes, metadata).await?
+    };
+    Ok(response)
+}
+
+/// Executes a command of a batch. Also returns whether it only reads, so that its reply may be left out.
+async fn serve_in_batch(backend: &Backend, command: Bytes, metadata: &MetadataMap) -> (bool, BatchResult) {
+    let bytes = command.len();
+    let Ok(command) = Command::from_bytes(command) else {
+        return (false, result_of(Err(store_error(KvError::Malformed))));
+    };
+    // There may be no room for its reply, which could then not be had again.
+    let op = &command.op;
+    if op.may_write_and_return_much() || matches!(op, Op::Put(put) if put.prev_kv) {
+        return (false, BatchResult { reply: Bytes::new(), never_executed: true });
+    }
+    (op.is_read_only(), result_of(serve(backend, command, bytes, metadata).await))
+}
+
+fn result_of(answer: Result<kv::Response, Status>) -> BatchResult {
+    let reply = match answer {
+        Ok(response) => Reply::Ok(response),
+        Err(status) => {
+            let Some(error) = store_error_of(&status) else {
+                let never_executed = outcome_of(&status) == Some(Execution::NeverExecuted);
+                return BatchResult { reply: Bytes::new(), never_executed };
+            };
+            Err(error)
+        }
+    };
+    BatchResult { reply: reply.to_bytes(), never_executed: false }
+}

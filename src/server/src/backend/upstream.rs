@@ -1,0 +1,83 @@
+//! [`Server`]: passes requests on to the store, under an identity. It refuses nobody: see [`Backend`](super::Backend).
+
+use std::sync::Arc;
+
+use consensusctl_client::proto::{Bearer, Header};
+use consensusctl_kv::{Command, Credential, Op, Payload, Read};
+use consensusctl_node::{Answer, Handle, NodeError};
+
+use super::gateway::Gateway;
+use super::identity::Identity;
+use crate::admission::fair_queue::Permit;
+use crate::etcd::errors::{ExecuteResult, node_error, store_error};
+
+/// What serves a port: a node of the cluster, or a gateway, which is a client of the cluster.
+#[derive(Clone)]
+pub(crate) enum Server {
+    /// The node that serves the port.
+    Node(Handle),
+    /// A gateway next to an application.
+    Gateway(Gateway),
+}
+
+impl Server {
+    /// The identity under which this server acts for whoever has sent it this secret, which may be forged.
+    pub(crate) fn identity(&self, bearer: Bearer) -> Option<Identity> {
+        let is_read_only = matches!(bearer, Bearer::ReadOnly(_));
+        let (delegation, client) = match (self, bearer) {
+            (Self::Node(node), Bearer::Token(token)) => (token.delegate_to(node.id()), None),
+            (Self::Node(_), Bearer::ReadOnly(delegation)) => (delegation, None),
+            (Self::Gateway(gateway), Bearer::Token(token)) => {
+                (token.delegate_to(gateway.id()), Some(Arc::new(gateway.client_for(&token))))
+            }
+            (Self::Gateway(_), Bearer::ReadOnly(_)) => return None,
+        };
+        Some(Identity { credential: Credential::Delegation(Arc::new(delegation)), client, is_read_only })
+    }
+
+    /// The same server for a request with this permit. A node takes the permit, and keeps it even if the caller gives up.
+    pub(crate) fn holding(&self, permit: &mut Option<Permit>) -> Self {
+        match self {
+            Self::Node(node) => Self::Node(node.holding(permit.take())),
+            Self::Gateway(_) => self.clone(),
+        }
+    }
+
+    /// Orders and executes a command. `bytes` is the size of the request.
+    pub(crate) async fn execute(&self, identity: Identity, command: Command, bytes: usize) -> ExecuteResult {
+        match self {
+            Self::Node(node) => {
+                response(node, node.execute(&Payload::Client(identity.credential, command)).await)
+            }
+            // In a box, because space for it would make every call to a node larger.
+            Self::Gateway(gateway) => {
+                Box::pin(gateway.execute(identity.client.as_deref(), command, bytes)).await
+            }
+        }
+    }
+
+    /// Reads linearizably. `op` must not write.
+    pub(crate) async fn read(&self, identity: Identity, op: Op, bytes: usize) -> ExecuteResult {
+        match self {
+            Self::Node(node) => response(node, node.read(Read { credential: identity.credential, op }).await),
+            Self::Gateway(_) => Box::pin(self.execute(identity, Command { session: None, op }, bytes)).await,
+        }
+    }
+
+    /// Reads a node's own state, which may be old. A gateway has no state of its own, and its purpose is that callers need
+    /// not trust a single replica, so it reads linearizably, which is always correct.
+    pub(crate) async fn read_own(&self, identity: Identity, op: Op, bytes: usize) -> ExecuteResult {
+        match self {
+            Self::Node(node) => {
+                response(node, node.read_serializable(Read { credential: identity.credential, op }).await)
+            }
+            Self::Gateway(_) => Box::pin(self.read(identity, op, bytes)).await,
+        }
+    }
+}
+
+fn response(node: &Handle, answer: Result<Answer, NodeError>) -> ExecuteResult {
+    let Answer { reply, epoch } = answer.map_err(node_error)?;
+    let header = Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch };
+    Ok((reply.map_err(store_error)?, header))
+}

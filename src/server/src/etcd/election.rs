@@ -1,0 +1,136 @@
+//! etcd's `Election` service.
+
+use consensusctl_client::proto::pb::v3electionpb::election_server::Election;
+use consensusctl_client::proto::pb::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse,
+};
+use futures_util::stream::BoxStream;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use super::errors::too_many_streams;
+use super::wait_queue::Queue;
+use crate::admission::stream_limit::{Holder, StreamLimit};
+use crate::backend::Backend;
+use crate::backend::subscription::Follower;
+
+/// The maximum number of observers' streams on a port.
+const MAX_STREAMS: usize = 4096;
+
+/// Serves etcd's `Election`.
+#[derive(Clone)]
+pub(crate) struct ElectionService {
+    backend: Backend,
+    streams: StreamLimit,
+}
+
+impl ElectionService {
+    /// Serves requests with `backend`.
+    pub(crate) fn new(backend: Backend) -> Self {
+        Self { backend, streams: StreamLimit::new(MAX_STREAMS) }
+    }
+}
+
+#[tonic::async_trait]
+impl Election for ElectionService {
+    async fn campaign(
+        &self,
+        request: Request<CampaignRequest>,
+    ) -> Result<Response<CampaignResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let CampaignRequest { name, lease, value } = request.into_inner();
+        let queue = Queue::new(&backend, &name);
+        let mut place = queue.enter(lease, value).await?;
+        let header = queue.wait_for_turn(&place).await?;
+        place.keep();
+        let leader = LeaderKey { name, key: place.key.clone(), rev: place.revision, lease: place.lease };
+        Ok(Response::new(CampaignResponse { header: Some(header), leader: Some(leader) }))
+    }
+
+    async fn proclaim(
+        &self,
+        request: Request<ProclaimRequest>,
+    ) -> Result<Response<ProclaimResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let ProclaimRequest { leader, value } = request.into_inner();
+        let LeaderKey { name, key, rev, .. } = leader.ok_or_else(no_key)?;
+        let (is_leader, header) = Queue::new(&backend, &name).replace(key, rev, value).await?;
+        if !is_leader {
+            return Err(not_leader());
+        }
+        Ok(Response::new(ProclaimResponse { header: Some(header) }))
+    }
+
+    async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (first, revision, header) = Queue::new(&backend, &request.into_inner().name).first().await?;
+        // The code and the text are those of etcd.
+        let kv = first.ok_or_else(|| Status::unknown("election: no leader"))?;
+        Ok(Response::new(LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.into()) }))
+    }
+
+    type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
+
+    async fn observe(
+        &self,
+        request: Request<LeaderRequest>,
+    ) -> Result<Response<Self::ObserveStream>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let holder = Holder::new(backend.flow().await?);
+        let permit =
+            self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("observer", MAX_STREAMS))?;
+        let queue = Queue::new(&backend, &request.into_inner().name);
+        let follower = Follower::start(&self.backend).await?;
+        let (responses, stream) = mpsc::channel(1);
+        tokio::spawn(async move {
+            tokio::select! {
+                Err(status) = observe(&queue, follower, &responses) => {
+                    // The client may be gone.
+                    let _ = responses.send(Err(status)).await;
+                }
+                () = responses.closed() => {}
+            }
+            drop(permit);
+        });
+        Ok(Response::new(holder.serve(ReceiverStream::new(stream))))
+    }
+
+    async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let LeaderKey { name, key, rev, .. } = request.into_inner().leader.ok_or_else(no_key)?;
+        let header = Queue::new(&backend, &name).leave(key, rev).await?;
+        Ok(Response::new(ResignResponse { header: Some(header) }))
+    }
+}
+
+/// Reports each leader and its values until an error occurs. If they change quickly, some may be left out.
+async fn observe(
+    queue: &Queue,
+    mut follower: Follower,
+    responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
+) -> Result<(), Status> {
+    let mut reported = 0;
+    loop {
+        let (first, revision, header) = queue.first().await?;
+        if let Some(kv) = first.as_ref().filter(|kv| kv.mod_revision != reported) {
+            reported = kv.mod_revision;
+            let response = LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.clone().into()) };
+            if responses.send(Ok(response)).await.is_err() {
+                return Ok(());
+            }
+        }
+        queue.changed(&mut follower, first.as_ref(), revision).await?;
+    }
+}
+
+/// The code and the text are those of etcd.
+fn not_leader() -> Status {
+    Status::unknown("election: not leader")
+}
+
+/// The code and the text are those of etcd.
+fn no_key() -> Status {
+    Status::unknown("\"leader\" field must be provided")
+}

@@ -1,0 +1,256 @@
+//! Converts errors to gRPC statuses with etcd's codes and texts.
+
+use consensusctl_client as client;
+use consensusctl_client::proto::{
+    Execution, Header, Malformed, Reason, reason_of, set_leader, set_outcome, set_reason,
+};
+use consensusctl_core::{ChangeError, RejectReason, Rejection};
+use consensusctl_kv::{ErrorClass, KvError, Response};
+use consensusctl_node::NodeError;
+use tonic::{Code, Status};
+
+/// The store's response and its header, or the error for the caller.
+pub(crate) type ExecuteResult = Result<(Response, Header), Status>;
+
+/// The status for a message that is not a valid request.
+pub(crate) fn malformed(error: Malformed) -> Status {
+    let code = match error {
+        Malformed::EmptyOp | Malformed::Sort | Malformed::Compare | Malformed::Session | Malformed::State => {
+            Code::InvalidArgument
+        }
+    };
+    never_executed(code, error.to_string())
+}
+
+/// The status for a request that the store refused.
+pub(crate) fn store_error(error: KvError) -> Status {
+    let code = match error.class() {
+        ErrorClass::InvalidArgument => Code::InvalidArgument,
+        ErrorClass::NotFound => Code::NotFound,
+        ErrorClass::OutOfRange => Code::OutOfRange,
+        ErrorClass::ResourceExhausted => Code::ResourceExhausted,
+        ErrorClass::FailedPrecondition => Code::FailedPrecondition,
+        ErrorClass::DataLoss => Code::DataLoss,
+        ErrorClass::Unauthenticated => Code::Unauthenticated,
+        ErrorClass::PermissionDenied => Code::PermissionDenied,
+    };
+    let mut status = Status::new(code, error.to_string());
+    set_outcome(
+        &mut status,
+        if error.never_executed() { Execution::NeverExecuted } else { Execution::Unknown },
+    );
+    set_reason(&mut status, error);
+    status
+}
+
+/// The error for a response of the wrong kind. This happens only if a session's number was used for two different
+/// commands: the second one got the response to the first.
+pub(crate) fn mismatch(other: &Response) -> Status {
+    let kind = match other {
+        Response::Range(_) => "a read",
+        Response::Put(_) => "a put",
+        Response::DeleteRange(_) => "a deletion",
+        Response::Txn(_) => "a transaction",
+        Response::Compact(_) => "a compaction",
+        Response::OpenSession(_) => "the opening of a session",
+        Response::Lease(_) => "an operation on leases",
+        Response::Alarm(_) => "an operation on alarms",
+        Response::Auth(_) => "an operation on users",
+        Response::Freeze(_) => "a copy of the state",
+        Response::Change(_) => "a membership change",
+    };
+    Status::failed_precondition(format!(
+        "this sequence number of the session was already used for {kind}: each command needs its own number"
+    ))
+}
+
+/// The store's error, if that is why a call has failed.
+pub(crate) fn store_error_of(status: &Status) -> Option<KvError> {
+    if let Some(Reason::Store(error)) = reason_of(status) { Some(error) } else { None }
+}
+
+/// The status for a request that the node did not complete.
+pub(crate) fn node_error(error: NodeError) -> Status {
+    match error {
+        NodeError::Rejected(rejection) => rejected(&rejection),
+        NodeError::Stopped => {
+            rejected(&Rejection { reason: RejectReason::Stopping, never_executed: false, leader: None })
+        }
+    }
+}
+
+/// The status for a request that a gateway's client did not complete.
+pub(crate) fn client_error(error: client::Error) -> Status {
+    match error {
+        // Callers know etcd's texts. The client's own may have more details.
+        client::Error::Refused { reason: Some(Reason::Rejected(reason)), .. } => {
+            never_executed_because(reason)
+        }
+        client::Error::Refused { reason, message, .. } => unavailable(message, reason),
+        client::Error::Unreachable { message } => unavailable(message, Some(Reason::Unreachable)),
+        client::Error::Unknown { message } => {
+            tracing::debug!(%message, "the outcome of a command is unknown");
+            rejected(&Rejection { reason: RejectReason::TimedOut, never_executed: false, leader: None })
+        }
+    }
+}
+
+fn unavailable(message: String, reason: Option<Reason>) -> Status {
+    let mut status = never_executed(Code::Unavailable, message);
+    if let Some(reason) = reason {
+        set_reason(&mut status, reason);
+    }
+    status
+}
+
+/// The status for a request to a node whose data is known to be wrong.
+pub(crate) fn wrong_data() -> Status {
+    let message = "the data of this node differs from that of the others: use another node. Once it is repaired, run `kv alarm disarm`".to_owned();
+    unavailable(message, None)
+}
+
+/// The status for a caller whose deadline came before the cluster's own. A write may still be executed.
+pub(crate) fn deadline_exceeded(leaderless: bool, writes: bool) -> Status {
+    let reason = if leaderless { RejectReason::NoLeader } else { RejectReason::TimedOut };
+    rejected(&Rejection { reason, never_executed: !writes, leader: None })
+}
+
+/// The status for a stream that requires a leader, while there is none.
+pub(crate) fn no_leader() -> Status {
+    never_executed_because(RejectReason::NoLeader)
+}
+
+/// The status for a stream above the limit for streams of its kind.
+pub(crate) fn too_many_streams(kind: &str, limit: usize) -> Status {
+    let text = format!("this port already serves {limit} {kind} streams, which is the limit");
+    never_executed(Code::ResourceExhausted, text)
+}
+
+/// The status for a request above the size limit.
+pub(crate) fn too_large() -> Status {
+    never_executed_because(RejectReason::TooLarge)
+}
+
+/// The correct error if `error` means that the gRPC library refused a message, because it exceeds the size limit or is
+/// nested deeper than any transaction may be.
+///
+/// Only the text identifies these errors, because the library uses the same codes for others. It is also the only
+/// source of the two lengths in etcd's error.
+pub(crate) fn invalid_message(error: &Status) -> Option<Status> {
+    if error.message().ends_with("recursion limit reached") {
+        return Some(store_error(KvError::TooManyOps));
+    }
+    if error.message().starts_with("Error decompressing: size limit") {
+        let text = "grpc: received message after decompression larger than max".to_owned();
+        return Some(never_executed(Code::ResourceExhausted, text));
+    }
+    let lengths = error.message().strip_prefix("Error, decoded message length too large: found ")?;
+    let (found, limit) = lengths.strip_suffix(" bytes")?.split_once(" bytes, the limit is: ")?;
+    let text = format!("grpc: received message larger than max ({found} vs. {limit})");
+    let mut status = never_executed(Code::ResourceExhausted, text);
+    set_reason(&mut status, RejectReason::TooLarge);
+    Some(status)
+}
+
+/// The status for a call that was meant for another cluster.
+pub(crate) fn other_cluster(here: u64, meant: u64) -> Status {
+    let text =
+        format!("this node belongs to the cluster {here:016x}, but the call is for the cluster {meant:016x}");
+    never_executed(Code::FailedPrecondition, text)
+}
+
+/// The status for a request above the limit of concurrent requests.
+pub(crate) fn too_many_requests() -> Status {
+    never_executed_because(RejectReason::TooManyRequests)
+}
+
+/// The code and etcd's text for a reason.
+const fn etcd_error(reason: RejectReason) -> (Code, &'static str) {
+    match reason {
+        RejectReason::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
+        RejectReason::TimedOut => (Code::Unavailable, "etcdserver: request timed out"),
+        RejectReason::TooManyRequests => (Code::ResourceExhausted, "etcdserver: too many requests"),
+        RejectReason::TooLarge => (Code::InvalidArgument, "etcdserver: request is too large"),
+        // etcd has no error for this: there, such a write waits and times out.
+        RejectReason::StorageSlow => {
+            (Code::Unavailable, "etcdserver: the disk is too slow: too many writes are waiting")
+        }
+        RejectReason::StorageFull => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+        RejectReason::Stopping => (Code::Unavailable, "etcdserver: server stopped"),
+        // Nodes repeat changes that are refused for one of the first three reasons.
+        RejectReason::Change(ChangeError::Outdated | ChangeError::InProgress | ChangeError::NewLeader) => {
+            (Code::Unavailable, "etcdserver: the members are being changed: try again")
+        }
+        RejectReason::Change(ChangeError::NoVoters) => (
+            Code::FailedPrecondition,
+            "etcdserver: re-configuration failed due to not enough started members",
+        ),
+        RejectReason::Change(ChangeError::NoQuorum) => (
+            Code::Unavailable,
+            "etcdserver: unhealthy cluster: too many of the members that would vote do not respond",
+        ),
+        RejectReason::Change(ChangeError::Demotion) => {
+            (Code::FailedPrecondition, "etcdserver: a voter cannot become a learner")
+        }
+        RejectReason::Change(ChangeError::RemovedId) => {
+            (Code::FailedPrecondition, "etcdserver: the id of a removed member cannot be used again")
+        }
+    }
+}
+
+fn rejected(rejection: &Rejection) -> Status {
+    let (code, text) = etcd_error(rejection.reason);
+    let mut status = Status::new(code, text);
+    let outcome = if rejection.never_executed { Execution::NeverExecuted } else { Execution::Unknown };
+    set_outcome(&mut status, outcome);
+    set_reason(&mut status, rejection.reason);
+    if let Some(leader) = rejection.leader {
+        set_leader(&mut status, leader);
+    }
+    status
+}
+
+fn never_executed_because(reason: RejectReason) -> Status {
+    rejected(&Rejection { reason, never_executed: true, leader: None })
+}
+
+fn never_executed(code: Code, text: String) -> Status {
+    let mut status = Status::new(code, text);
+    set_outcome(&mut status, Execution::NeverExecuted);
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_client::proto::outcome_of;
+
+    use super::*;
+
+    #[test]
+    fn a_refusal_by_the_cluster_has_the_same_status_as_on_a_node() {
+        let few = "1 of 4 replicas could be reached";
+        for (reason, message, code, text) in [
+            (RejectReason::NoLeader.into(), "no leader", Code::Unavailable, "etcdserver: no leader"),
+            (
+                RejectReason::TooManyRequests.into(),
+                "too many requests; 2 of 4 replicas answered",
+                Code::ResourceExhausted,
+                "etcdserver: too many requests",
+            ),
+            (Reason::Unreachable, few, Code::Unavailable, few),
+        ] {
+            let (message, endpoint) = (message.to_owned(), "h:1".to_owned());
+            let status = client_error(client::Error::Refused { reason: Some(reason), message, endpoint });
+            assert_eq!((status.code(), status.message()), (code, text));
+            assert_eq!(outcome_of(&status), Some(Execution::NeverExecuted));
+            assert_eq!(reason_of(&status), Some(reason));
+        }
+    }
+
+    #[test]
+    fn an_unknown_outcome_stays_unknown() {
+        let status = client_error(client::Error::Unknown { message: "0 of 4 replicas answered".to_owned() });
+        assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: request timed out"));
+        assert_eq!(outcome_of(&status), Some(Execution::Unknown));
+    }
+}

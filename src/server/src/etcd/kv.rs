@@ -1,0 +1,168 @@
+//! etcd's `KV` service.
+
+use std::pin::pin;
+
+use consensusctl_client::proto::Header;
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::proto::pb::etcdserverpb::kv_server::Kv;
+use consensusctl_client::proto::pb::etcdserverpb::request_op;
+use consensusctl_kv as kv;
+use consensusctl_kv::{Command, CompactionResponse, Op};
+use prost::Message;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status};
+
+use super::errors::{ExecuteResult, deadline_exceeded, malformed, mismatch};
+use crate::backend::Backend;
+use crate::backend::deadline::Deadline;
+
+/// Serves etcd's `KV`.
+#[derive(Clone)]
+pub(crate) struct KvService {
+    backend: Backend,
+}
+
+impl KvService {
+    /// Serves requests with `backend`.
+    pub(crate) fn new(backend: Backend) -> Self {
+        Self { backend }
+    }
+}
+
+/// A request that reads or writes keys.
+pub(crate) trait KvCall: Message + Default + 'static {
+    type Response: Message;
+
+    /// Executes the request with the backend of its caller.
+    fn execute(
+        self,
+        backend: &Backend,
+        metadata: &MetadataMap,
+    ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
+}
+
+impl KvCall for pb::RangeRequest {
+    type Response = pb::RangeResponse;
+
+    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+        let (serializable, bytes) = (self.serializable, self.encoded_len());
+        let op = Op::Range(self.try_into().map_err(malformed)?);
+        match backend.query(op, bytes, serializable, metadata).await? {
+            (kv::Response::Range(range), header) => Ok(header.range(range)),
+            (other, _) => Err(mismatch(&other)),
+        }
+    }
+}
+
+impl KvCall for pb::PutRequest {
+    type Response = pb::PutResponse;
+
+    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+        let bytes = self.encoded_len();
+        let op = Op::Put(self.try_into().map_err(malformed)?);
+        match backend.propose(op, bytes, metadata).await? {
+            (kv::Response::Put(put), header) => Ok(header.put(put)),
+            (other, _) => Err(mismatch(&other)),
+        }
+    }
+}
+
+impl KvCall for pb::DeleteRangeRequest {
+    type Response = pb::DeleteRangeResponse;
+
+    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+        let bytes = self.encoded_len();
+        match backend.propose(Op::DeleteRange(self.into()), bytes, metadata).await? {
+            (kv::Response::DeleteRange(delete), header) => Ok(header.delete(delete)),
+            (other, _) => Err(mismatch(&other)),
+        }
+    }
+}
+
+impl KvCall for pb::TxnRequest {
+    type Response = pb::TxnResponse;
+
+    async fn execute(self, backend: &Backend, metadata: &MetadataMap) -> Result<Self::Response, Status> {
+        let (serializable, bytes) = (is_serializable(&self), self.encoded_len());
+        let txn: kv::TxnRequest = self.try_into().map_err(malformed)?;
+        let answer = if txn.is_read_only() {
+            backend.query(Op::Txn(txn), bytes, serializable, metadata).await?
+        } else {
+            backend.propose(Op::Txn(txn), bytes, metadata).await?
+        };
+        match answer {
+            (kv::Response::Txn(txn), header) => Ok(header.txn(txn)),
+            (other, _) => Err(mismatch(&other)),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Kv for KvService {
+    async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
+        self.serve(request).await
+    }
+
+    async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
+        self.serve(request).await
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<pb::DeleteRangeRequest>,
+    ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+        self.serve(request).await
+    }
+
+    async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
+        self.serve(request).await
+    }
+
+    async fn compact(
+        &self,
+        request: Request<pb::CompactionRequest>,
+    ) -> Result<Response<pb::CompactionResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, message) = request.into_parts();
+        let (physical, bytes) = (message.physical, message.encoded_len());
+        let mut answer = backend.propose(Op::Compact(message.into()), bytes, &metadata).await?;
+        if physical {
+            let complete = pin!(complete(&backend, answer));
+            answer = Deadline::of(&metadata).enforce(&self.backend, true, complete).await?;
+        }
+        match answer {
+            (kv::Response::Compact(compaction), header) => Ok(Response::new(header.compact(compaction))),
+            (other, _) => Err(mismatch(&other)),
+        }
+    }
+}
+
+impl KvService {
+    async fn serve<C: KvCall>(&self, request: Request<C>) -> Result<Response<C::Response>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, call) = request.into_parts();
+        call.execute(&backend, &metadata).await.map(Response::new)
+    }
+}
+
+/// Continues a compaction until all old versions are gone, and returns its last answer.
+async fn complete(backend: &Backend, mut answer: (kv::Response, Header)) -> ExecuteResult {
+    while let (kv::Response::Compact(CompactionResponse { pending: true, .. }), _) = answer {
+        let next = Command { session: None, op: Op::ContinueCompaction };
+        // The compaction has already taken effect.
+        answer = backend.execute(next, 0).await.map_err(|_| deadline_exceeded(false, true))?;
+    }
+    Ok(answer)
+}
+
+/// Whether a read-only transaction may be served from state that may be old. This is so if every read in it, including
+/// nested ones, is serializable. A transaction that only compares is linearizable.
+fn is_serializable(txn: &pb::TxnRequest) -> bool {
+    let mut ops = txn.success.iter().chain(&txn.failure).peekable();
+    ops.peek().is_some()
+        && ops.all(|op| match &op.request {
+            Some(request_op::Request::RequestRange(range)) => range.serializable,
+            Some(request_op::Request::RequestTxn(nested)) => is_serializable(nested),
+            _ => false,
+        })
+}

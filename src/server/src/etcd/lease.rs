@@ -1,0 +1,274 @@
+//! etcd's `Lease` service.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use consensusctl_client::proto::Header;
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::proto::pb::etcdserverpb::lease_server::Lease;
+use consensusctl_kv as kv;
+use consensusctl_kv::{Command, KvError, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Op, Renewal};
+use consensusctl_node::NodeError;
+use futures_util::future::join_all;
+use futures_util::stream::BoxStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::errors::{mismatch, node_error, store_error_of, too_many_streams};
+use crate::admission::connection_slots::HeldMemory;
+use crate::admission::stream_limit::{Holder, StreamLimit};
+use crate::backend::Backend;
+use crate::listener::connection::ConnectionInfo;
+
+/// The maximum number of streams of keep-alives on a port.
+const MAX_STREAMS: usize = 16_384;
+
+/// How many keep-alives of a stream may be waiting for their responses. While there are more, the stream is not read.
+const MAX_WAITING: usize = 1024;
+
+/// Roughly how much memory each of them takes.
+const WAITING_BYTES: usize = 192;
+
+/// The maximum number of keep-alives that share a command.
+const MAX_BATCH: usize = 4096;
+
+/// Serves etcd's `Lease`.
+#[derive(Clone)]
+pub(crate) struct LeaseService {
+    backend: Backend,
+    streams: StreamLimit,
+    keep_alives: mpsc::Sender<KeepAlive>,
+}
+
+/// A request to keep a lease alive.
+struct KeepAlive {
+    id: i64,
+    /// That of its caller.
+    backend: Arc<Backend>,
+    reply: oneshot::Sender<KeptAlive>,
+}
+
+/// The response to a keep-alive.
+type KeptAlive = Result<pb::LeaseKeepAliveResponse, Status>;
+
+impl LeaseService {
+    /// Serves requests with `backend`. Must be called within a tokio runtime.
+    pub(crate) fn new(backend: Backend) -> Self {
+        let (keep_alives, waiting) = mpsc::channel(MAX_BATCH);
+        tokio::spawn(keep_alive(waiting));
+        Self { backend, streams: StreamLimit::new(MAX_STREAMS), keep_alives }
+    }
+}
+
+/// Proposes keep-alives. All that are waiting share a command with those that have the same token or certificate.
+async fn keep_alive(mut waiting: mpsc::Receiver<KeepAlive>) {
+    let mut batch = Vec::new();
+    while waiting.recv_many(&mut batch, MAX_BATCH).await > 0 {
+        let mut groups: BTreeMap<_, Vec<KeepAlive>> = BTreeMap::new();
+        for request in batch.drain(..) {
+            groups.entry(request.backend.claim().clone()).or_default().push(request);
+        }
+        join_all(groups.into_values().map(renew_together)).await;
+    }
+}
+
+async fn renew_together(requests: Vec<KeepAlive>) {
+    let ids = requests.iter().map(|request| request.id).collect();
+    let answer = renew(&requests[0].backend.without_flow(), ids).await;
+    // A lease that the user may not renew must not end their other streams.
+    let is_denied = answer.as_ref().err().and_then(store_error_of) == Some(KvError::PermissionDenied);
+    for (number, KeepAlive { id, backend, mut reply }) in requests.into_iter().enumerate() {
+        if !is_denied {
+            // The client may be gone.
+            let _ = reply.send(kept_alive(&answer, number, id));
+            continue;
+        }
+        tokio::spawn(async move {
+            tokio::select! {
+                answer = renew(&backend, vec![id]) => drop(reply.send(kept_alive(&answer, 0, id))),
+                () = reply.closed() => {}
+            }
+        });
+    }
+}
+
+/// The header and the time to live of each lease.
+type Renewed = Result<(pb::ResponseHeader, Vec<i64>), Status>;
+
+async fn renew(backend: &Backend, ids: Vec<i64>) -> Renewed {
+    let bytes = ids.len() * size_of::<i64>();
+    let command = Command { session: None, op: Op::Lease(LeaseOp::KeepAlive(ids)) };
+    match lease_answer(backend.execute(command, bytes).await?)? {
+        (LeaseResponse { revision, result: LeaseResult::KeptAlive(ttls) }, header) => {
+            Ok((header.at(revision), ttls))
+        }
+        (other, _) => Err(unexpected(&other)),
+    }
+}
+
+/// The response to the keep-alive with this `number` in its command.
+fn kept_alive(answer: &Renewed, number: usize, id: i64) -> KeptAlive {
+    let (header, ttls) = answer.as_ref().map_err(Clone::clone)?;
+    Ok(pb::LeaseKeepAliveResponse {
+        header: Some(*header),
+        id,
+        ttl: ttls.get(number).copied().unwrap_or_default(),
+    })
+}
+
+#[tonic::async_trait]
+impl Lease for LeaseService {
+    async fn lease_grant(
+        &self,
+        request: Request<pb::LeaseGrantRequest>,
+    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, pb::LeaseGrantRequest { id, ttl }) = request.into_parts();
+        let id = if id == 0 { rand::random_range(1..=i64::MAX) } else { id };
+        let answer = backend.propose(Op::Lease(LeaseOp::Grant { id, ttl }), 0, &metadata).await?;
+        match lease_answer(answer)? {
+            (LeaseResponse { revision, result: LeaseResult::Granted { id, ttl } }, header) => {
+                let header = Some(header.at(revision));
+                Ok(Response::new(pb::LeaseGrantResponse { header, id, ttl, error: String::new() }))
+            }
+            (other, _) => Err(unexpected(&other)),
+        }
+    }
+
+    async fn lease_revoke(
+        &self,
+        request: Request<pb::LeaseRevokeRequest>,
+    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, pb::LeaseRevokeRequest { id }) = request.into_parts();
+        let answer = backend.propose(Op::Lease(LeaseOp::Revoke(id)), 0, &metadata).await?;
+        let (response, header) = lease_answer(answer)?;
+        Ok(Response::new(pb::LeaseRevokeResponse { header: Some(header.at(response.revision)) }))
+    }
+
+    type LeaseKeepAliveStream = BoxStream<'static, KeptAlive>;
+
+    async fn lease_keep_alive(
+        &self,
+        request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
+    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+        let backend = Arc::new(self.backend.on_behalf_of(&request));
+        let holder = Holder::new(backend.flow().await?);
+        let permit =
+            self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("keep-alive", MAX_STREAMS))?;
+        let held = ConnectionInfo::hold_memory(request.extensions());
+        let (responses, stream) = mpsc::channel(1);
+        let keep_alives = self.keep_alives.clone();
+        tokio::spawn(async move {
+            if let Err(status) =
+                serve_stream(request.into_inner(), backend, &keep_alives, &responses, held).await
+            {
+                // The client may be gone.
+                let _ = responses.send(Err(status)).await;
+            }
+            drop(permit);
+        });
+        Ok(Response::new(holder.serve(ReceiverStream::new(stream))))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: Request<pb::LeaseTimeToLiveRequest>,
+    ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, pb::LeaseTimeToLiveRequest { id, keys }) = request.into_parts();
+        let answer = backend.query(Op::Lease(LeaseOp::Show { id, keys }), 0, false, &metadata).await?;
+        let (LeaseResponse { revision, result }, header) = lease_answer(answer)?;
+        let header = Some(header.at(revision));
+        let LeaseResult::Shown(Some(LeaseInfo { ttl, renewal, keys })) = result else {
+            // As in etcd, an unknown lease is not an error here.
+            return Ok(Response::new(pb::LeaseTimeToLiveResponse {
+                header,
+                id,
+                ttl: -1,
+                ..Default::default()
+            }));
+        };
+        let remaining = backend.remaining_time(Renewal { number: renewal, lease: id, ttl }).await?;
+        Ok(Response::new(pb::LeaseTimeToLiveResponse {
+            header,
+            id,
+            ttl: remaining.as_secs() as i64,
+            granted_ttl: ttl,
+            keys,
+        }))
+    }
+
+    async fn lease_leases(
+        &self,
+        request: Request<pb::LeaseLeasesRequest>,
+    ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let answer = backend.query(Op::Lease(LeaseOp::List), 0, false, request.metadata()).await?;
+        match lease_answer(answer)? {
+            (LeaseResponse { revision, result: LeaseResult::Listed(ids) }, header) => {
+                let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
+                Ok(Response::new(pb::LeaseLeasesResponse { header: Some(header.at(revision)), leases }))
+            }
+            (other, _) => Err(unexpected(&other)),
+        }
+    }
+}
+
+/// Responds to the keep-alives of a stream, in their order, until the client is gone.
+async fn serve_stream(
+    mut requests: Streaming<pb::LeaseKeepAliveRequest>,
+    backend: Arc<Backend>,
+    keep_alives: &mpsc::Sender<KeepAlive>,
+    responses: &mpsc::Sender<KeptAlive>,
+    mut held: Option<HeldMemory>,
+) -> Result<(), Status> {
+    let mut waiting = VecDeque::new();
+    let mut ended = false;
+    while !ended || !waiting.is_empty() {
+        if let Some(held) = &mut held {
+            held.set(waiting.len() * WAITING_BYTES);
+        }
+        tokio::select! {
+                    request = requests.message(), if !ended && waiting.len() < MAX_WAITING => match request? {
+                        Some(request) => {
+                            // If this takes time, the stream waits for it, and not everyone's next command.
+                    backend.identify().await?;
+                    let (reply, response) = oneshot::channel();
+                            let request = KeepAlive { id: request.id, backend: Arc::clone(&backend), reply };
+        keep_alives.send(request).await.map_err(|_| node_error(NodeError::Stopped))?;
+                            waiting.push_back(response);
+                        }
+                        None => ended = true,
+                    },
+                    response = next_response(&mut waiting) => {
+                        if responses.send(Ok(response?)).await.is_err() {
+                            return Ok(());
+                        }
+                    }
+                    () = responses.closed() => return Ok(()),
+                }
+    }
+    Ok(())
+}
+
+/// Waits for the first response, if any is expected.
+async fn next_response(waiting: &mut VecDeque<oneshot::Receiver<KeptAlive>>) -> KeptAlive {
+    let Some(first) = waiting.front_mut() else { return std::future::pending().await };
+    let response = first.await;
+    waiting.pop_front();
+    response.unwrap_or_else(|_| Err(node_error(NodeError::Stopped)))
+}
+
+/// The part of the store's answer that is about leases.
+fn lease_answer((response, header): (kv::Response, Header)) -> Result<(LeaseResponse, Header), Status> {
+    match response {
+        kv::Response::Lease(response) => Ok((response, header)),
+        other => Err(mismatch(&other)),
+    }
+}
+
+fn unexpected(other: &LeaseResponse) -> Status {
+    mismatch(&kv::Response::Lease(other.clone()))
+}

@@ -1,0 +1,84 @@
+//! etcd's `Lock` service, and the same lock for a [`Client`].
+
+use bytes::Bytes;
+use consensusctl_client::Client;
+use consensusctl_client::proto::pb::v3lockpb::lock_server::Lock;
+use consensusctl_client::proto::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use consensusctl_core::NodeId;
+use consensusctl_kv as kv;
+use consensusctl_kv::{DeleteRangeRequest, Op};
+use tonic::{Request, Response, Status};
+
+use super::errors::mismatch;
+use super::wait_queue::Queue;
+use crate::backend::Backend;
+use crate::backend::gateway::{Gateway, GatewayConfig};
+use crate::backend::upstream::Server;
+
+/// Serves etcd's `Lock`.
+#[derive(Clone)]
+pub(crate) struct LockService {
+    backend: Backend,
+}
+
+impl LockService {
+    /// Serves requests with `backend`.
+    pub(crate) fn new(backend: Backend) -> Self {
+        Self { backend }
+    }
+}
+
+#[tonic::async_trait]
+impl Lock for LockService {
+    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let LockRequest { name, lease } = request.into_inner();
+        let queue = Queue::new(&backend, &name);
+        let mut place = queue.enter(lease, Bytes::new()).await?;
+        let header = queue.wait_for_turn(&place).await?;
+        place.keep();
+        Ok(Response::new(LockResponse { header: Some(header), key: place.key.clone() }))
+    }
+
+    async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, UnlockRequest { key }) = request.into_parts();
+        let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+        match backend.propose(Op::DeleteRange(delete), 0, &metadata).await? {
+            (kv::Response::DeleteRange(deleted), header) => {
+                Ok(Response::new(UnlockResponse { header: Some(header.at(deleted.revision)) }))
+            }
+            (other, _) => Err(mismatch(&other)),
+        }
+    }
+}
+
+/// A lock that this process holds. If it is dropped, the lock is kept until its lease ends.
+#[derive(Debug)]
+pub struct HeldLock {
+    key: Bytes,
+    revision: i64,
+}
+
+impl HeldLock {
+    /// Waits until this process holds the lock, which lasts for as long as the caller keeps the lease alive.
+    pub async fn acquire(client: Client, name: &[u8], lease: i64) -> Result<Self, Status> {
+        let watcher = client.clone();
+        let config = GatewayConfig { client, watcher, cluster_id: 0, id: NodeId::ZERO, members: Vec::new() };
+        let queue = Queue::new(&Backend::new(Server::Gateway(Gateway::new(config))), name);
+        let mut place = queue.enter(lease, Bytes::new()).await?;
+        let revision = queue.wait_for_turn(&place).await?.revision;
+        place.keep();
+        Ok(Self { key: place.key.clone(), revision })
+    }
+
+    /// The store's revision when the lock was acquired. Each later holder has a higher one.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// The key that exists for as long as the lock is held.
+    pub fn key(&self) -> &[u8] {
+        &self.key
+    }
+}

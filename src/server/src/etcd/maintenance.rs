@@ -1,0 +1,295 @@
+//! etcd's `Maintenance` and `Cluster` services, as far as they apply here.
+
+use std::sync::Arc;
+
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::proto::pb::etcdserverpb::alarm_request::AlarmAction;
+use consensusctl_client::proto::pb::etcdserverpb::cluster_server::Cluster;
+use consensusctl_client::proto::pb::etcdserverpb::maintenance_server::Maintenance;
+use consensusctl_client::proto::state_of;
+use consensusctl_core::{Digest, NodeId, Role};
+use consensusctl_kv as kv;
+use consensusctl_kv::{Action, Alarm, AlarmKind, AlarmOp, AlarmResponse, KvError, Op, Store};
+use consensusctl_net::tls::Caller;
+use consensusctl_node::{Handle, NodeError};
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tonic::{Request, Response, Status};
+
+use super::errors::{malformed, mismatch, node_error, store_error, too_many_streams};
+use super::{membership, snapshot};
+use crate::admin::leadership::{TransferError, transfer};
+use crate::backend::Backend;
+use crate::backend::upstream::Server;
+
+/// How many copies of the store the calls to a port may use at the same time. Each of them keeps an old state in memory.
+const MAX_COPIES: usize = 4;
+
+/// Serves what concerns one server instead of the store: its status, its data, and the cluster's members.
+#[derive(Clone)]
+pub(crate) struct MaintenanceService {
+    backend: Backend,
+    copies: Arc<Semaphore>,
+}
+
+impl MaintenanceService {
+    /// Serves requests with `backend`.
+    pub(crate) fn new(backend: Backend) -> Self {
+        Self { backend, copies: Arc::new(Semaphore::new(MAX_COPIES)) }
+    }
+
+    /// Hashes a copy of the store, without delaying other tasks. Returns its header, its last compaction, and the hash.
+    async fn hash_copy(
+        &self,
+        hash: impl FnOnce(&mut Store) -> Result<Digest, KvError> + Send + 'static,
+    ) -> Result<(pb::ResponseHeader, i64, u32), Status> {
+        // The semaphore is never closed.
+        let permit = Arc::clone(&self.copies).acquire_owned().await.map_err(|_| stopped())?;
+        let mut store = self.node()?.store().await.map_err(node_error)?;
+        let header = self.backend.stream_header().await?.at(store.revision());
+        let compacted = store.compacted();
+        let digest = spawn_blocking(move || {
+            let _permit = permit;
+            hash(&mut store)
+        });
+        // This fails only if the runtime is shutting down.
+        let digest = digest.await.map_err(|_| stopped())?.map_err(store_error)?;
+        Ok((header, compacted, to_32_bits(digest)))
+    }
+
+    /// An alarm for the node's own disk while it is full. It is not part of the store: others have space, and this node
+    /// could not write it.
+    async fn full_disk(&self) -> Option<Alarm> {
+        let Server::Node(node) = self.backend.server() else { return None };
+        let status = node.status(false).await.ok()?;
+        status.disk_full.then(|| Alarm { kind: AlarmKind::NoSpace, member: node.id() })
+    }
+
+    /// Refuses a caller who may not do this.
+    async fn check<T>(&self, request: &Request<T>, action: Action) -> Result<(), Status> {
+        self.backend.on_behalf_of(request).check(action).await
+    }
+
+    /// The node that is asked. A gateway has no data and no role, and which node to believe is up to the caller.
+    fn node(&self) -> Result<&Handle, Status> {
+        match self.backend.server() {
+            Server::Node(node) => Ok(node),
+            Server::Gateway(_) => Err(Status::unimplemented(
+                "a gateway has no data of its own: send this call to a node of the cluster",
+            )),
+        }
+    }
+}
+
+fn stopped() -> Status {
+    node_error(NodeError::Stopped)
+}
+
+/// etcd's hashes have only 32 bits.
+fn to_32_bits(digest: Digest) -> u32 {
+    let [first, second, third, fourth, ..] = digest.0;
+    u32::from_be_bytes([first, second, third, fourth])
+}
+
+/// Converts an error to the one that etcd returns.
+fn transfer_error(error: TransferError) -> Status {
+    match error {
+        TransferError::NotLeader(_) => Status::failed_precondition("etcdserver: not leader"),
+        TransferError::NoSuccessor => {
+            Status::unknown("etcdserver: request timed out, leader transfer took too long")
+        }
+        TransferError::Node(error) => node_error(error),
+    }
+}
+
+#[tonic::async_trait]
+impl Maintenance for MaintenanceService {
+    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, request) = request.into_parts();
+        let (action, wanted) = (request.action(), request.alarm());
+        let alarm = Alarm::try_from(pb::AlarmMember { member_id: request.member_id, alarm: request.alarm });
+        let op = match (action, alarm) {
+            (AlarmAction::Get, _) => AlarmOp::List,
+            (AlarmAction::Activate, Ok(alarm)) => AlarmOp::Raise(alarm),
+            (AlarmAction::Deactivate, Ok(alarm)) => AlarmOp::Disarm(alarm),
+            (AlarmAction::Activate, Err(_)) => {
+                return Err(Status::invalid_argument("the alarm must be NOSPACE or CORRUPT"));
+            }
+            // As in etcd, there is nothing to disarm.
+            (AlarmAction::Deactivate, Err(_)) => {
+                backend.check(Action::Administer).await?;
+                let header = Some(self.backend.header().await?);
+                return Ok(Response::new(pb::AlarmResponse { header, alarms: Vec::new() }));
+            }
+        };
+        let answer = if op == AlarmOp::List {
+            backend.query(Op::Alarm(op), 0, false, &metadata).await?
+        } else {
+            backend.propose(Op::Alarm(op), 0, &metadata).await?
+        };
+        match answer {
+            (kv::Response::Alarm(AlarmResponse { revision, alarms }), header) => {
+                let disk = if op == AlarmOp::List { self.full_disk().await } else { None };
+                let alarms = alarms.into_iter().chain(disk).map(pb::AlarmMember::from);
+                let is_wanted =
+                    |alarm: &pb::AlarmMember| wanted == pb::AlarmType::None || alarm.alarm() == wanted;
+                let header = Some(header.at(revision));
+                Ok(Response::new(pb::AlarmResponse { header, alarms: alarms.filter(is_wanted).collect() }))
+            }
+            (other, _) => Err(mismatch(&other)),
+        }
+    }
+
+    async fn status(
+        &self,
+        request: Request<pb::StatusRequest>,
+    ) -> Result<Response<pb::StatusResponse>, Status> {
+        self.backend.on_behalf_of(&request).status().await.map(Response::new)
+    }
+
+    async fn defragment(
+        &self,
+        request: Request<pb::DefragmentRequest>,
+    ) -> Result<Response<pb::DefragmentResponse>, Status> {
+        self.check(&request, Action::Administer).await?;
+        let header = self.backend.header().await?;
+        Ok(Response::new(pb::DefragmentResponse { header: Some(header) }))
+    }
+
+    async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
+        self.check(&request, Action::Hash).await?;
+        let (header, _, hash) = self.hash_copy(|store| Ok(store.digest())).await?;
+        Ok(Response::new(pb::HashResponse { header: Some(header), hash }))
+    }
+
+    async fn hash_kv(
+        &self,
+        request: Request<pb::HashKvRequest>,
+    ) -> Result<Response<pb::HashKvResponse>, Status> {
+        self.check(&request, Action::Hash).await?;
+        let revision = request.into_inner().revision;
+        let (header, compact_revision, hash) = self.hash_copy(move |store| store.hash_kv(revision)).await?;
+        Ok(Response::new(pb::HashKvResponse { header: Some(header), hash, compact_revision }))
+    }
+
+    type SnapshotStream = snapshot::Responses;
+
+    async fn snapshot(
+        &self,
+        request: Request<pb::SnapshotRequest>,
+    ) -> Result<Response<Self::SnapshotStream>, Status> {
+        self.check(&request, Action::Snapshot).await?;
+        self.backend.await_own_data().await?;
+        let permit = Arc::clone(&self.copies).try_acquire_owned();
+        let permit = permit.map_err(|_| too_many_streams("snapshot", MAX_COPIES))?;
+        let wanted = state_of(request.metadata()).map_err(malformed)?;
+        snapshot::send(self.node()?, permit, wanted).await.map(Response::new)
+    }
+
+    async fn move_leader(
+        &self,
+        request: Request<pb::MoveLeaderRequest>,
+    ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
+        self.check(&request, Action::Administer).await?;
+        let (node, to) = (self.node()?, NodeId(request.into_inner().target_id));
+        let is_member = node.members().iter().any(|member| member.id == to);
+        // The order of the checks is that of etcd.
+        let leads = node.status(false).await.map_err(node_error)?.replica.role == Role::Leader;
+        if leads && !is_member {
+            return Err(Status::failed_precondition("etcdserver: bad leader transferee"));
+        }
+        let next = transfer(node, Some(to)).await.map_err(transfer_error)?;
+        if next != to.0 {
+            return Err(transfer_error(TransferError::NoSuccessor));
+        }
+        let header = self.backend.header().await?;
+        Ok(Response::new(pb::MoveLeaderResponse { header: Some(header) }))
+    }
+
+    async fn downgrade(
+        &self,
+        _: Request<pb::DowngradeRequest>,
+    ) -> Result<Response<pb::DowngradeResponse>, Status> {
+        Err(Status::unimplemented(
+            "a cluster cannot be downgraded: older versions do not read the data of newer ones",
+        ))
+    }
+}
+
+#[tonic::async_trait]
+impl Cluster for MaintenanceService {
+    async fn member_list(
+        &self,
+        request: Request<pb::MemberListRequest>,
+    ) -> Result<Response<pb::MemberListResponse>, Status> {
+        self.backend.on_behalf_of(&request).check_own(Action::Inspect).await?;
+        let mut response = self.backend.members(request.local_addr()).await?;
+        // A client that uses TLS should use it for the other members, too.
+        if request.extensions().get::<Caller>().is_some_and(|caller| caller.is_encrypted) {
+            for url in response.members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
+                *url = url.replacen("http://", "https://", 1);
+            }
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn member_add(
+        &self,
+        request: Request<pb::MemberAddRequest>,
+    ) -> Result<Response<pb::MemberAddResponse>, Status> {
+        check_urls(&request.get_ref().peer_ur_ls)?;
+        self.check(&request, Action::Administer).await?;
+        let (node, request) = (self.node()?, request.into_inner());
+        let id = membership::add(node, &request.peer_ur_ls, request.is_learner).await?;
+        let (header, members) = self.members_now().await?;
+        let member = members.iter().find(|member| member.id == id.0).cloned();
+        Ok(Response::new(pb::MemberAddResponse { header, member, members }))
+    }
+
+    async fn member_remove(
+        &self,
+        request: Request<pb::MemberRemoveRequest>,
+    ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
+        self.check(&request, Action::Administer).await?;
+        membership::remove(self.node()?, NodeId(request.into_inner().id)).await?;
+        let (header, members) = self.members_now().await?;
+        Ok(Response::new(pb::MemberRemoveResponse { header, members }))
+    }
+
+    async fn member_update(
+        &self,
+        request: Request<pb::MemberUpdateRequest>,
+    ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
+        check_urls(&request.get_ref().peer_ur_ls)?;
+        self.check(&request, Action::Administer).await?;
+        let request = request.get_ref();
+        membership::update(self.node()?, NodeId(request.id), &request.peer_ur_ls).await?;
+        let (header, members) = self.members_now().await?;
+        Ok(Response::new(pb::MemberUpdateResponse { header, members }))
+    }
+
+    async fn member_promote(
+        &self,
+        request: Request<pb::MemberPromoteRequest>,
+    ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
+        self.check(&request, Action::Administer).await?;
+        membership::promote(self.node()?, NodeId(request.into_inner().id)).await?;
+        let (header, members) = self.members_now().await?;
+        Ok(Response::new(pb::MemberPromoteResponse { header, members }))
+    }
+}
+
+/// Refuses a long list before its call waits for anything. It takes many times the memory that was counted for its message.
+fn check_urls(urls: &[String]) -> Result<(), Status> {
+    const MAX_URLS: usize = 16;
+    if urls.len() > MAX_URLS { Err(super::errors::too_large()) } else { Ok(()) }
+}
+
+impl MaintenanceService {
+    /// The members after a change.
+    async fn members_now(&self) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
+        let list = self.backend.members(None).await?;
+        Ok((list.header, list.members))
+    }
+}

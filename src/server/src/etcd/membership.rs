@@ -1,0 +1,107 @@
+//! Changes the members, for operators and for etcd's `Cluster` service.
+
+use std::sync::Arc;
+
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_core as consensus;
+use consensusctl_core::{Configuration, MemberChange, NodeId, Standing, UnsuitableChange, WantedMember};
+use consensusctl_net::transport::is_valid_address;
+use consensusctl_node::{Handle, Member, MemberChangeError};
+use tonic::{Code, Status};
+
+use super::errors::node_error;
+
+/// Begins a change of the members. Returns the configuration with which it begins.
+pub(crate) async fn change_members(
+    node: &Handle,
+    change: &MemberChange,
+) -> Result<Arc<Configuration>, Status> {
+    let addresses = change.set.iter().filter_map(|member| member.address.as_ref());
+    if let Some(invalid) = addresses.into_iter().find(|address| !is_valid_address(address)) {
+        return Err(Status::invalid_argument(format!("{invalid:?} is not an address: use host:port")));
+    }
+    node.change_members(change).await.map_err(|error| {
+        let code = match error {
+            MemberChangeError::Node(error) => return node_error(error),
+            MemberChangeError::Unsuitable(UnsuitableChange::NotAMember(_)) => Code::NotFound,
+            MemberChangeError::Unsuitable(UnsuitableChange::NoAddress(_)) => Code::InvalidArgument,
+            MemberChangeError::Unsuitable(UnsuitableChange::AddressInUse(..)) => Code::AlreadyExists,
+            MemberChangeError::Unsuitable(UnsuitableChange::Outdated(_)) => Code::FailedPrecondition,
+            MemberChangeError::NeedsSignature(_) => Code::PermissionDenied,
+        };
+        Status::new(code, error.to_string())
+    })
+}
+
+/// etcd's `MemberAdd`: adds a node, and returns its id. A node's id is in its certificate, so the caller has to start the
+/// new node with this one.
+pub(crate) async fn add(node: &Handle, urls: &[String], learner: bool) -> Result<NodeId, Status> {
+    let address = address_of(urls)?;
+    let configuration = node.configuration();
+    if configuration.members().any(|(_, member)| member.address == address) {
+        return Err(Status::failed_precondition("etcdserver: Peer URLs already exists"));
+    }
+    let id = configuration.next_id();
+    set(node, WantedMember { id, address: Some(address), votes: !learner }).await?;
+    Ok(id)
+}
+
+/// etcd's `MemberRemove`.
+pub(crate) async fn remove(node: &Handle, id: NodeId) -> Result<(), Status> {
+    find(node, id)?;
+    let change = MemberChange { remove: vec![id], ..MemberChange::default() };
+    change_members(node, &change).await.map(drop)
+}
+
+/// etcd's `MemberUpdate`.
+pub(crate) async fn update(node: &Handle, id: NodeId, urls: &[String]) -> Result<(), Status> {
+    let address = Some(address_of(urls)?);
+    find(node, id)?;
+    let votes = standing(node, id) != Some(Standing::Learner);
+    set(node, WantedMember { id, address, votes }).await
+}
+
+/// etcd's `MemberPromote`. The member votes as soon as it has caught up.
+pub(crate) async fn promote(node: &Handle, id: NodeId) -> Result<(), Status> {
+    find(node, id)?;
+    if standing(node, id) != Some(Standing::Learner) {
+        return Err(Status::failed_precondition("etcdserver: can only promote a learner member"));
+    }
+    set(node, WantedMember { id, address: None, votes: true }).await
+}
+
+async fn set(node: &Handle, member: WantedMember) -> Result<(), Status> {
+    let change = MemberChange { set: vec![member], ..MemberChange::default() };
+    change_members(node, &change).await.map(drop)
+}
+
+fn standing(node: &Handle, id: NodeId) -> Option<Standing> {
+    node.configuration().get(id).map(consensus::Member::standing)
+}
+
+fn find(node: &Handle, id: NodeId) -> Result<Member, Status> {
+    let found = node.members().into_iter().find(|member| member.id == id);
+    found.ok_or_else(|| Status::not_found("etcdserver: member not found"))
+}
+
+/// The address in the first of these URLs.
+fn address_of(urls: &[String]) -> Result<String, Status> {
+    let url = urls.first().map(|url| url.split_once("://").map_or(&**url, |(_, rest)| rest));
+    let address =
+        url.map(|url| url.trim_end_matches('/').to_owned()).filter(|address| is_valid_address(address));
+    address.ok_or_else(|| Status::invalid_argument("etcdserver: given member URLs are invalid"))
+}
+
+/// The members in etcd's form.
+pub(crate) fn members(configuration: &Configuration) -> Vec<pb::Member> {
+    let member = |(id, member): (NodeId, &consensus::Member)| pb::Member {
+        id: id.0,
+        // etcd's clients recognize by this that a member was never started.
+        name: member.data.map_or_else(String::new, |_| format!("node-{id}")),
+        // One port serves peers and clients. Clients may use TLS; peers always do.
+        peer_ur_ls: vec![format!("https://{}", member.address)],
+        client_ur_ls: vec![format!("http://{}", member.address)],
+        is_learner: !member.votes(),
+    };
+    configuration.members().map(member).collect()
+}

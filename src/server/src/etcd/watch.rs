@@ -1,0 +1,397 @@
+//! etcd's `Watch` service.
+//!
+//! A stream begins at a read point. From then on, changes of permissions arrive in one order with the changes of keys, so
+//! a stream is checked again before it is sent anything that follows one. If it fails this check, it ends with an error
+//! after which clients open another stream, and create their watches again.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::proto::pb::etcdserverpb::watch_create_request::FilterType;
+use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
+use consensusctl_client::proto::{Header, REQUIRE_LEADER};
+use consensusctl_client::{WatchEnd, unix_seconds};
+use consensusctl_kv::{
+    Action, KeyRange, KvError, Notice, NoticeKind, TOKEN_LIFETIME, WatchError, WatchRequest, Watches,
+};
+use consensusctl_node::NodeError;
+use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
+use tokio::sync::watch;
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, timeout};
+use tokio_stream::Stream;
+use tokio_stream::wrappers::IntervalStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::errors::{no_leader, node_error, store_error_of, too_many_streams};
+use crate::admission::stream_limit::{Holder, Share, StreamLimit};
+use crate::backend::Backend;
+use crate::backend::gateway_feed::PastChanges;
+use crate::backend::subscription::Follower;
+
+/// The maximum number of streams on a port. For a client that does not read, up to one notice stays in memory, so this
+/// limits all notices to 512 MiB.
+const MAX_STREAMS: usize = 4096;
+
+/// How much memory the keys of all watches of a port may take, in units of [`MEMORY_UNIT`]: 256 MiB.
+const MAX_MEMORY: usize = 512 * 1024;
+
+/// The size of a unit of this memory, in bytes. A watch takes one unit, and one more for each unit that its keys fill.
+const MEMORY_UNIT: usize = 512;
+
+/// How often watches that requested progress get the revision if there are no changes; the same as in etcd.
+const PROGRESS_INTERVAL: Duration = Duration::from_mins(10);
+
+/// How long a caller without a login has to send the request that is then refused.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often to check whether there is a leader, while a stream requires one.
+const LEADER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How many checks in a row must find no leader before such streams end. An election takes less time.
+const LEADERLESS_CHECKS: u32 = 3;
+
+/// Serves etcd's `Watch`.
+#[derive(Clone)]
+pub(crate) struct WatchService {
+    backend: Backend,
+    streams: StreamLimit,
+    memory: StreamLimit,
+    /// Whether there is a leader. Up to date only while there are receivers.
+    has_leader: Arc<watch::Sender<bool>>,
+    /// Turns true when the port is closed.
+    stopped: watch::Receiver<bool>,
+}
+
+impl WatchService {
+    /// Serves the changes of `backend` until `stopped` turns true. Must be called within a tokio runtime.
+    pub(crate) fn new(backend: Backend, stopped: watch::Receiver<bool>) -> Self {
+        let has_leader = Arc::new(watch::Sender::new(true));
+        tokio::spawn(look_for_leader(backend.clone(), Arc::downgrade(&has_leader)));
+        let [streams, memory] = [MAX_STREAMS, MAX_MEMORY].map(StreamLimit::new);
+        Self { backend, streams, memory, has_leader, stopped }
+    }
+}
+
+/// Keeps `has_leader` up to date while it has receivers, until it is dropped.
+async fn look_for_leader(backend: Backend, has_leader: Weak<watch::Sender<bool>>) {
+    let mut interval = interval(LEADER_INTERVAL);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut leaderless = 0;
+    loop {
+        interval.tick().await;
+        let Some(sender) = has_leader.upgrade() else { return };
+        let is_missing = sender.receiver_count() > 0 && !backend.has_leader().await;
+        leaderless = if is_missing { leaderless + 1 } else { 0 };
+        let found = leaderless < LEADERLESS_CHECKS;
+        sender.send_if_modified(|has_leader| std::mem::replace(has_leader, found) != found);
+    }
+}
+
+#[tonic::async_trait]
+impl pb::watch_server::Watch for WatchService {
+    type WatchStream = Pin<Box<dyn Stream<Item = Result<pb::WatchResponse, Status>> + Send>>;
+
+    async fn watch(
+        &self,
+        request: Request<Streaming<pb::WatchRequest>>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, requests) = request.into_parts();
+        let leader = if metadata.get(REQUIRE_LEADER).is_some_and(|value| value == "true") {
+            if !self.backend.has_leader().await {
+                return Err(no_leader());
+            }
+            self.has_leader.send_if_modified(|has_leader| !std::mem::replace(has_leader, true));
+            Some(self.has_leader.subscribe())
+        } else {
+            None
+        };
+        if let Err(status) = backend.check(Action::LogIn).await {
+            let why = store_error_of(&status).ok_or(status)?;
+            return Ok(Response::new(
+                once(refuse(requests, self.backend.stream_header().await?, why)).chain(linger()).boxed(),
+            ));
+        }
+        let holder = Holder::new(backend.flow().await?);
+        let permit = self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("watch", MAX_STREAMS))?;
+        let mut follower = Follower::start(&self.backend).await?;
+        let session = Session {
+            checked: follower.recent().permissions(),
+            header: self.backend.stream_header().await?,
+            follower,
+            watches: Watches::default(),
+            memory: self.memory.clone(),
+            holder: holder.clone(),
+            permits: BTreeMap::new(),
+            requests: select_all([requests]),
+            signals: signals(leader, self.stopped.clone(), backend.end_of_streams().await?),
+            past: JoinSet::new(),
+            backend,
+            waiting: None,
+            is_settled: false,
+            _permit: permit,
+        };
+        // The connection's own task runs the session, which saves waking another one for each change.
+        Ok(Response::new(holder.serve(unfold(Some(Box::new(session)), |session| async {
+            let mut session = session?;
+            let response = session.next().await;
+            let session = response.is_ok().then_some(session);
+            Some((response, session))
+        }))))
+    }
+}
+
+/// Keeps a stream open for a moment after its refusal. If both end at once, etcd's client may miss the refusal, and wait for ever.
+fn linger<T>() -> impl Stream<Item = T> {
+    once(tokio::time::sleep(Duration::from_millis(500))).flat_map(|()| futures_util::stream::empty())
+}
+
+/// Refuses the first watch of a caller without a login, in the way in which etcd does: its clients then log in again.
+async fn refuse(
+    mut requests: Streaming<pb::WatchRequest>,
+    header: Header,
+    why: KvError,
+) -> Result<pb::WatchResponse, Status> {
+    drop(timeout(REFUSAL_TIMEOUT, requests.message()).await);
+    Ok(response(header, Notice { id: -1, revision: 0, what: NoticeKind::Refused(WatchError::Denied(why)) }))
+}
+
+/// Completes when a watch can be created, or with the reason why the client may not read its keys. A success has the
+/// [count of changes to permissions](consensusctl_kv::Recent::permissions) from before the check.
+type Admission = Pin<Box<dyn Future<Output = Result<Result<u64, KvError>, Status>> + Send>>;
+
+/// A stream of watches. It ends when it is dropped, because the client is gone.
+struct Session {
+    header: Header,
+    follower: Follower,
+    watches: Watches,
+    /// The memory that all watches of the port may take, and how much of it each watch of this stream takes.
+    memory: StreamLimit,
+    permits: BTreeMap<i64, Share>,
+    holder: Holder,
+    /// A `SelectAll` polls a stream only when that has woken it. So these two cost nothing while changes are passed on.
+    requests: SelectAll<Streaming<pb::WatchRequest>>,
+    signals: SelectAll<BoxStream<'static, Signal>>,
+    /// Reads changes for a watch, even while the client does not read.
+    past: JoinSet<<PastChanges as Future>::Output>,
+    /// Asks the store what the client may read.
+    backend: Backend,
+    /// All watches were checked after this many changes to permissions.
+    checked: u64,
+    /// A request that is handled once it is known whether the client may read the keys, and once everything that the
+    /// client may know about has arrived.
+    waiting: Option<(RequestUnion, Admission)>,
+    /// Whether all changes so far were passed on, so that only an event can cause another response.
+    is_settled: bool,
+    _permit: Share,
+}
+
+impl Session {
+    /// The next response, or the error that ends the stream. Called only while the client reads: otherwise, nothing is
+    /// done for it.
+    async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
+        loop {
+            if let Some(notice) = self.watches.next_notice() {
+                if let NoticeKind::Compacted(_) | NoticeKind::Failed(_) = &notice.what {
+                    self.permits.remove(&notice.id);
+                }
+                return Ok(response(self.header, notice));
+            }
+            if self.is_settled {
+                self.handle_event().await?;
+            }
+            let recent = self.follower.recent();
+            if self.watches.are_ahead_of(&recent) {
+                // The client was sent wrong changes. It continues with the correct state on a new stream.
+                return Err(node_error(NodeError::Stopped));
+            }
+            if recent.permissions() != self.checked {
+                let check = self.backend.check_own(Action::Watch(self.watches.keys().cloned().collect()));
+                Box::pin(check).await.map_err(|why| {
+                    Status::unavailable(format!(
+                        "permissions have changed, so watch again: {}",
+                        why.message()
+                    ))
+                })?;
+                self.checked = recent.permissions();
+            }
+            self.is_settled = !self.watches.advance(&recent);
+            if let Some(lacking) = self.watches.next_read() {
+                self.past.spawn(self.follower.past(lacking.keys, lacking.from));
+            }
+            if !self.is_settled {
+                // Many changes take a while, and other tasks must not wait for all of them.
+                yield_now().await;
+            }
+        }
+    }
+
+    /// Waits for the next event, and handles it.
+    async fn handle_event(&mut self) -> Result<(), Status> {
+        tokio::select! {
+                    // A client may end its requests and still listen.
+                    Some(request) = self.requests.next(), if self.waiting.is_none() => {
+                        // As in etcd, a request of an unknown kind has no effect.
+                        if let Some(request) = request?.request_union {
+                            self.on_request(request);
+                        }
+                    }
+                    admitted = admitted(&mut self.waiting) => match admitted? {
+                        (request, Ok(checked)) => {
+        self.checked = self.checked.min(checked);
+        self.carry_out(request);
+        }
+                        (_, Err(why)) => self.watches.refuse(WatchError::Denied(why), &self.follower.recent()),
+                    },
+                    changed = self.follower.changed() => changed?,
+                    Some(read) = self.past.join_next() => {
+                        match read.map_err(|error| Status::internal(error.to_string()))?? {
+                            Ok(changes) => self.watches.on_read(Ok(changes), &self.follower.recent()),
+                            Err(WatchEnd::Compacted(end)) => self.watches.on_read(Err(end), &self.follower.recent()),
+                            Err(end) => self.watches.on_failed_read(end.to_string()),
+                        }
+                    }
+                    Some(signal) = self.signals.next() => match signal {
+                        Signal::Progress => self.watches.notify_progress(),
+                        Signal::End(why) => return Err(why),
+                    },
+                }
+        Ok(())
+    }
+
+    fn on_request(&mut self, request: RequestUnion) {
+        let RequestUnion::CreateRequest(create) = &request else { return self.carry_out(request) };
+        // The client may already know about changes that have not arrived here. A watch from now on must not return
+        // these, and no watch begins at an earlier revision than the client has seen.
+        let recent = self.follower.recent();
+        let checked = recent.permissions();
+        let has_arrived = (1..=recent.through()).contains(&create.start_revision);
+        let synced = (!has_arrived).then(|| self.follower.sync());
+        let (backend, keys) = (self.backend.clone(), watch_request(create).keys);
+        let admission = async move {
+            if let Some(synced) = synced {
+                synced.await?;
+            }
+            match backend.check_own(Action::Watch(vec![keys])).await {
+                Ok(()) => Ok(Ok(checked)),
+                Err(status) => store_error_of(&status).map(Err).ok_or(status),
+            }
+        };
+        self.waiting = Some((request, Box::pin(admission)));
+    }
+
+    fn carry_out(&mut self, request: RequestUnion) {
+        match request {
+            RequestUnion::CreateRequest(create) => self.create(watch_request(&create)),
+            RequestUnion::CancelRequest(cancel) => {
+                self.watches.cancel(cancel.watch_id);
+                self.permits.remove(&cancel.watch_id);
+            }
+            RequestUnion::ProgressRequest(_) => self.watches.request_progress(),
+        }
+    }
+
+    fn create(&mut self, request: WatchRequest) {
+        let recent = self.follower.recent();
+        let units = 1 + (request.keys.key.len() + request.keys.range_end.len()) / MEMORY_UNIT;
+        let Some(permit) = self.memory.take(&self.holder, units) else {
+            return self.watches.refuse(WatchError::NoMemory, &recent);
+        };
+        if let Some(id) = self.watches.create(request, &recent) {
+            self.permits.insert(id, permit);
+        }
+    }
+}
+
+/// Waits until the waiting request can be handled, if there is one. Returns it, and whether the client may read the keys.
+async fn admitted(
+    waiting: &mut Option<(RequestUnion, Admission)>,
+) -> Result<(RequestUnion, Result<u64, KvError>), Status> {
+    let Some((_, admission)) = waiting else { return std::future::pending().await };
+    let admitted = admission.await?;
+    match waiting.take() {
+        Some((request, _)) => Ok((request, admitted)),
+        None => std::future::pending().await,
+    }
+}
+
+/// What happens to a stream apart from requests and changes.
+enum Signal {
+    /// It is time for progress notifications.
+    Progress,
+    /// The stream must end.
+    End(Status),
+}
+
+/// The signals for a stream. `leader` is given if the client requires one, and `expires` is in seconds since 1970.
+fn signals(
+    leader: Option<watch::Receiver<bool>>,
+    stopped: watch::Receiver<bool>,
+    expires: Option<u64>,
+) -> SelectAll<BoxStream<'static, Signal>> {
+    let end_when = |mut flag: watch::Receiver<bool>, value: bool, why: fn() -> Status| {
+        let end = async move {
+            // An error means that the port is no longer served.
+            drop(flag.wait_for(|flag| *flag == value).await);
+            Signal::End(why())
+        };
+        once(end).boxed()
+    };
+    let progress = IntervalStream::new(interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL));
+    let closed = end_when(stopped, true, || node_error(NodeError::Stopped));
+    let mut signals = select_all([progress.map(|_| Signal::Progress).boxed(), closed]);
+    signals.extend(leader.map(|has_leader| end_when(has_leader, false, no_leader)));
+    signals.extend(expires.map(|expires| {
+        let end = sleep(Duration::from_secs(expires.saturating_sub(unix_seconds()).min(TOKEN_LIFETIME)));
+        once(end).map(|()| Signal::End(Status::unavailable("the token has expired: watch again"))).boxed()
+    }));
+    signals
+}
+
+/// Converts a request. As in etcd, an empty key is the smallest one, and unknown filters have no effect.
+fn watch_request(create: &pb::WatchCreateRequest) -> WatchRequest {
+    let filters: Vec<FilterType> = create.filters().collect();
+    // Copies, because a slice would keep the whole message in memory.
+    let key = if create.key.is_empty() { KeyRange::ALL.key } else { Bytes::copy_from_slice(&create.key) };
+    WatchRequest {
+        id: create.watch_id,
+        keys: KeyRange { key, range_end: Bytes::copy_from_slice(&create.range_end) },
+        start_revision: create.start_revision,
+        prev_kv: create.prev_kv,
+        no_put: filters.contains(&FilterType::Noput),
+        no_delete: filters.contains(&FilterType::Nodelete),
+        progress_notify: create.progress_notify,
+        fragment: create.fragment,
+    }
+}
+
+fn response(header: Header, notice: Notice) -> pb::WatchResponse {
+    let Notice { id, revision, what } = notice;
+    let response =
+        pb::WatchResponse { header: Some(header.at(revision)), watch_id: id, ..pb::WatchResponse::default() };
+    match what {
+        NoticeKind::Created => pb::WatchResponse { created: true, ..response },
+        NoticeKind::Refused(error) => {
+            pb::WatchResponse { created: true, canceled: true, cancel_reason: error.to_string(), ..response }
+        }
+        NoticeKind::Cancelled => pb::WatchResponse { canceled: true, ..response },
+        NoticeKind::Failed(reason) => pb::WatchResponse { canceled: true, cancel_reason: reason, ..response },
+        NoticeKind::Compacted(compacted) => pb::WatchResponse {
+            canceled: true,
+            compact_revision: compacted.revision,
+            cancel_reason: KvError::Compacted.to_string(),
+            ..response
+        },
+        NoticeKind::Changes { changes, prev_kv, more } => {
+            let events =
+                changes.iter().map(|change| consensusctl_client::proto::to_event(change, prev_kv)).collect();
+            pb::WatchResponse { events, fragment: more, ..response }
+        }
+        NoticeKind::Progress => response,
+    }
+}

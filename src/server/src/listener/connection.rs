@@ -1,0 +1,333 @@
+//! A client's or peer's connection that this side can close.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use consensusctl_core::transport::Subject;
+use consensusctl_net::tls::{Caller, ServerStream};
+use consensusctl_net::transport::{Gate, Gathered};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep};
+use tonic::transport::server::Connected;
+
+use super::h2_authority::AuthorityRewriter;
+use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlot, HeldMemory};
+use crate::admission::fair_queue::Flow;
+use crate::admission::throttle::Throttle;
+
+/// How long a connection may be idle before it becomes HTTP/2. After that, HTTP/2's own pings find out whether the
+/// other end is still there.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time between the reads of a connection that holds much memory while little is left.
+const MEMORY_PAUSE: Duration = Duration::from_millis(10);
+
+/// How much the HTTP/1 library buffers at most, for example of headers that never end.
+const HTTP1_BUFFER: usize = 408 << 10;
+
+/// A connection that closes when its shutdown signal is sent or dropped. The server runs each connection in its own
+/// task, which outlives the server; without this, a node that was killed within its process would keep communicating.
+/// The connection also closes when it must make room for another one, or is idle for too long before it becomes HTTP/2,
+/// unless a [response](ConnectionInfo::keep_open) is in progress.
+///
+/// While the node is paused, nothing is read or written, so that clients find it as silent as a process after SIGSTOP.
+pub(crate) struct Connection {
+    stream: Gathered<ServerStream>,
+    gate: Gate,
+    /// Completes when the gate opens; `None` while it is open.
+    paused: Option<Signal>,
+    slot: ConnectionSlot,
+    /// Completes when the connection may be read again; `None` if it need not wait.
+    delay: Option<Signal>,
+    /// What the HTTP/1 library may have buffered since the last response.
+    buffered: HeldMemory,
+    /// Fires when the connection has been idle for too long; `None` once it is HTTP/2.
+    idle_timer: Option<Pin<Box<Sleep>>>,
+    /// Has clones while a response is in progress that may take a long time.
+    kept_open: Arc<()>,
+    rewriter: AuthorityRewriter,
+    /// Completes when the connection must be closed; `None` afterwards.
+    cut: Option<Signal>,
+    /// How many bytes were read since other tasks last had a turn.
+    read_in_turn: usize,
+}
+
+type Signal = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
+
+/// How much is read before it is the turn of other tasks. This much can contain hundreds of frames, which take a tenth of
+/// a millisecond or two. The runtime itself would let a connection continue for a thousand times as long.
+const TURN_BYTES: usize = 4 << 10;
+
+impl Connection {
+    /// Wraps `stream` so that it pauses with `gate` and closes on `shutdown`.
+    pub(crate) fn new(
+        stream: ServerStream,
+        slot: ConnectionSlot,
+        gate: Gate,
+        mut shutdown: watch::Receiver<bool>,
+    ) -> Self {
+        let (evicted, distrusted) = (slot.evicted(), stream.distrusted());
+        let cut = async move {
+            tokio::select! {
+                // An error means that the sender, and so the server, is gone.
+                _ = shutdown.wait_for(|cut| *cut) => {}
+                () = evicted => {}
+                () = distrusted => {}
+            }
+        };
+        let idle_timer = Some(Box::pin(tokio::time::sleep(IDLE_TIMEOUT)));
+        let (kept_open, rewriter) = (Arc::default(), AuthorityRewriter::new());
+        let cut: Option<Signal> = Some(Box::pin(cut));
+        let (stream, buffered) = (Gathered::new(stream), HeldMemory::new(slot.memory()));
+        let (paused, delay) = (None, None);
+        Self {
+            stream,
+            gate,
+            paused,
+            slot,
+            delay,
+            buffered,
+            idle_timer,
+            kept_open,
+            rewriter,
+            cut,
+            read_in_turn: 0,
+        }
+    }
+
+    /// Reads what has arrived, but only a little if the connection has to pay for it.
+    fn poll_bytes(&mut self, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if !self.slot.throttle().is_new() {
+            return self.rewriter.poll_read(self.stream.get_mut(), context, buf);
+        }
+        let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(TURN_BYTES)));
+        ready!(self.rewriter.poll_read(self.stream.get_mut(), context, &mut part))?;
+        let bytes = part.filled().len();
+        buf.advance(bytes);
+        Poll::Ready(Ok(()))
+    }
+
+    /// Notes what was read, and decides whether the next read has to wait. Members may send as much as they like.
+    fn note_read(&mut self, bytes: usize) {
+        self.read_in_turn += bytes;
+        self.slot.record_activity();
+        let frames = self.rewriter.take_frames();
+        if self.rewriter.is_http2() {
+            self.idle_timer = None;
+        } else if let Some(idle_timer) = &mut self.idle_timer {
+            idle_timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
+            self.buffered.set((self.buffered.bytes() + bytes).min(HTTP1_BUFFER));
+        }
+        if self.stream.get_ref().caller().subject().is_some() {
+            return;
+        }
+        if self.slot.throttle().on_read(frames, bytes) {
+            let throttle = Arc::clone(self.slot.throttle());
+            self.delay = Some(Box::pin(async move { throttle.pay().await }));
+        } else if self.slot.holds_scarce_memory() {
+            self.delay = Some(Box::pin(tokio::time::sleep(MEMORY_PAUSE)));
+        }
+    }
+
+    /// Ready when the connection may be read, or with an error if its caller has gone in the meantime.
+    fn poll_delay(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Some(delay) = &mut self.delay else { return Poll::Ready(Ok(())) };
+        ready!(delay.as_mut().poll(context));
+        self.delay = None;
+        Poll::Ready(self.stream.get_ref().check_reset())
+    }
+
+    /// Ready when the gate is open.
+    fn poll_gate(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        while self.paused.is_some() || self.gate.is_paused() {
+            let gate = self.gate.clone();
+            let paused =
+                self.paused.get_or_insert_with(|| Box::pin(async move { gate.wait_until_open().await }));
+            ready!(paused.as_mut().poll(context));
+            self.paused = None;
+        }
+        Poll::Ready(())
+    }
+
+    /// Ready once the connection has been idle for too long.
+    fn poll_idle(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let Some(idle_timer) = &mut self.idle_timer else { return Poll::Pending };
+        while idle_timer.as_mut().poll(context).is_ready() {
+            if Arc::strong_count(&self.kept_open) == 1 && !self.gate.is_paused() {
+                return Poll::Ready(());
+            }
+            idle_timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
+        }
+        Poll::Pending
+    }
+
+    /// Restarts the idle timer after a write: a large response may take a long time.
+    fn note_written(&mut self, written: &Poll<io::Result<usize>>) {
+        let Poll::Ready(Ok(bytes)) = written else { return };
+        self.slot.throttle().on_written(*bytes);
+        if let Some(idle_timer) = &mut self.idle_timer {
+            idle_timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
+            self.buffered.set(0);
+        }
+    }
+
+    /// The result of an operation, or an error if it has to wait and the connection must be closed.
+    fn unless_cut<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        result: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        match result {
+            Poll::Pending => self.poll_cut(context).map(Err),
+            ready @ Poll::Ready(_) => ready,
+        }
+    }
+
+    /// Ready with an error once the connection must be closed.
+    fn poll_cut(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
+        let is_idle = self.poll_idle(context).is_ready();
+        if let Some(cut) = &mut self.cut {
+            if !is_idle && cut.as_mut().poll(context).is_pending() {
+                return Poll::Pending;
+            }
+            self.cut = None;
+        }
+        Poll::Ready(io::ErrorKind::ConnectionAborted.into())
+    }
+}
+
+impl AsyncRead for Connection {
+    /// The shutdown signal is checked only when there is nothing to read, or when it is the turn of other tasks.
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.poll_gate(context).is_pending() {
+            return self.poll_cut(context).map(Err);
+        }
+        if self.poll_delay(context)?.is_pending() {
+            return self.poll_cut(context).map(Err);
+        }
+        if self.read_in_turn >= TURN_BYTES {
+            self.read_in_turn = 0;
+            context.waker().wake_by_ref();
+            return self.poll_cut(context).map(Err);
+        }
+        let filled = buf.filled().len();
+        match self.poll_bytes(context, buf) {
+            Poll::Pending => {
+                self.slot.throttle().on_drained();
+                self.read_in_turn = 0;
+                self.poll_cut(context).map(Err)
+            }
+            ready @ Poll::Ready(_) => {
+                self.note_read(buf.filled().len() - filled);
+                ready
+            }
+        }
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        if self.poll_gate(context).is_pending() {
+            return self.poll_cut(context).map(Err);
+        }
+        let written = Pin::new(&mut self.stream).poll_write(context, buf);
+        self.note_written(&written);
+        self.unless_cut(context, written)
+    }
+
+    /// Also checks the shutdown signal: if a client sends something during a response, the server does not read.
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Poll::Ready(cut) = self.poll_cut(context) {
+            return Poll::Ready(Err(cut));
+        }
+        ready!(self.poll_gate(context));
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let ended = Pin::new(&mut self.stream).poll_shutdown(context);
+        self.unless_cut(context, ended)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}
+
+impl Connected for Connection {
+    type ConnectInfo = ConnectionInfo;
+
+    fn connect_info(&self) -> ConnectionInfo {
+        let caller = self.stream.get_ref().connect_info();
+        let (kept_open, memory) = (Arc::downgrade(&self.kept_open), self.slot.memory());
+        let (flow, throttle) = (self.slot.flow().clone(), Arc::clone(self.slot.throttle()));
+        ConnectionInfo { caller, memory, flow, throttle, kept_open }
+    }
+}
+
+/// What the services know about the connection of a call: an extension of its request.
+#[derive(Clone)]
+pub(crate) struct ConnectionInfo {
+    pub(crate) caller: Caller,
+    pub(crate) memory: ConnectionMemory,
+    pub(crate) flow: Flow,
+    pub(crate) throttle: Arc<Throttle>,
+    kept_open: Weak<()>,
+}
+
+impl ConnectionInfo {
+    /// The flow, unless the caller is the operator. A member that uses the services for clients is a client.
+    pub(crate) fn client_flow(&self) -> Option<Flow> {
+        (self.caller.subject() != Some(Subject::Operator)).then(|| self.flow.clone())
+    }
+
+    /// A count of memory for the connection of a request, if it has one.
+    pub(crate) fn hold_memory(request: &tonic::Extensions) -> Option<HeldMemory> {
+        request.get::<Self>().map(|connection| HeldMemory::new(connection.memory.clone()))
+    }
+
+    /// Keeps the connection open while the result exists, even if nothing is sent. `None` if it is closed already.
+    pub(crate) fn keep_open(&self) -> Option<Arc<()>> {
+        self.kept_open.upgrade()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::admission::connection_slots::ConnectionSlots;
+
+    #[tokio::test]
+    async fn an_idle_connection_stays_open_while_a_response_is_in_progress() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (stream, caller) = listener.accept().await.unwrap();
+        let (_stop, stopped) = watch::channel(false);
+        let slot = ConnectionSlots::of_this_process().take(caller.ip()).await;
+        let mut connection = Connection::new(stream.into(), slot, Gate::new(), stopped);
+        let response = connection.connect_info().keep_open();
+        let read = async |connection: &mut Connection, limit| {
+            connection.idle_timer = Some(Box::pin(tokio::time::sleep(Duration::ZERO)));
+            timeout(limit, connection.read_u8()).await
+        };
+        assert!(read(&mut connection, Duration::from_millis(50)).await.is_err(), "still open");
+        drop(response);
+        assert!(read(&mut connection, Duration::from_mins(1)).await.expect("closed").is_err());
+    }
+}

@@ -1,0 +1,125 @@
+//! The shortcut for the calls that clients make most: reads and writes whose message arrives in one piece.
+//!
+//! The router and the gRPC library are made for streams, and wrap each call in a dozen layers. For a small message, these take
+//! longer than consensus does. The shortcut decodes the message and executes it. It handles nothing that is unusual: a
+//! compressed, long or malformed message takes the usual way, so that each error is produced in one place only.
+
+use std::convert::Infallible;
+
+use axum::body::{Body, Bytes};
+use axum::http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use axum::response::Response;
+use bytes::{BufMut as _, BytesMut};
+use futures_util::stream::{self, StreamExt as _};
+use http_body::{Body as _, Frame};
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use prost::Message;
+use tonic::Status;
+
+use super::connection::ConnectionInfo;
+use crate::admission::connection_slots::HeldMemory;
+use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response};
+
+/// The body of a request, as the gRPC library passes it on.
+pub(crate) type RequestBody = tonic::body::Body;
+
+/// Reads a body that consists of one frame with one uncompressed message. Any other body is returned as it was. The message
+/// counts towards `held`, because the client decides when the body ends.
+pub(crate) async fn read_message<M: Message + Default>(
+    mut body: RequestBody,
+    held: &mut HeldMemory,
+) -> Result<M, RequestBody> {
+    let mut read: Option<Bytes> = None;
+    while !body.is_end_stream()
+        && let Some(frame) = body.frame().await
+    {
+        match frame.as_ref().ok().and_then(Frame::data_ref) {
+            Some(data) if data.is_empty() => {}
+            Some(data)
+                if read.is_none() && data.len() <= MAX_UNAUTHENTICATED_BYTES && is_one_message(data) =>
+            {
+                held.add(data.len());
+                // A slice would keep the connection's whole buffer in memory.
+                read = Some(Bytes::copy_from_slice(data));
+            }
+            _ => return Err(put_back(read, Some(frame), body)),
+        }
+    }
+    let message = read.as_ref().and_then(|data| M::decode(data.slice(PREFIX..)).ok());
+    message.ok_or_else(|| put_back(read, None, RequestBody::empty()))
+}
+
+/// Whether these are the prefix of an uncompressed message, and exactly that message.
+fn is_one_message(data: &[u8]) -> bool {
+    matches!(data, [0, a, b, c, d, rest @ ..] if u32::from_be_bytes([*a, *b, *c, *d]) as usize == rest.len())
+}
+
+/// A body that begins with what was already read from `rest`.
+fn put_back(
+    data: Option<Bytes>,
+    next: Option<Result<Frame<Bytes>, Status>>,
+    rest: RequestBody,
+) -> RequestBody {
+    let read = data.map(Frame::data).map(Ok).into_iter().chain(next);
+    RequestBody::new(StreamBody::new(stream::iter(read).chain(BodyStream::new(rest))))
+}
+
+/// The response of a call that has succeeded. `call` is held until it has been sent.
+pub(crate) fn respond(
+    message: &impl Message,
+    call: impl Send + Unpin + 'static,
+    connection: &ConnectionInfo,
+) -> Response {
+    let length = message.encoded_len();
+    let mut data = BytesMut::with_capacity(PREFIX + length);
+    data.put_u8(0);
+    data.put_u32(u32::try_from(length).expect("the store limits the size of its responses"));
+    message.encode(&mut data).expect("the buffer has room for the message");
+    let mut trailers = HeaderMap::with_capacity(1);
+    trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
+    let frames = [Frame::data(data.freeze()), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
+    let body: Body = count_response(StreamBody::new(stream::iter(frames)), call, connection);
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_client::proto::pb::etcdserverpb::PutRequest;
+
+    use super::*;
+    use crate::admission::connection_slots::ConnectionSlots;
+
+    /// The message in a body with these frames, or else the bytes of the body that is returned.
+    async fn read(frames: &[&[u8]]) -> Result<PutRequest, Vec<u8>> {
+        let frames: Vec<_> = frames.iter().map(|data| Frame::data(Bytes::copy_from_slice(data))).collect();
+        let body = RequestBody::new(StreamBody::new(stream::iter(frames).map(Ok::<_, Status>)));
+        let slot = ConnectionSlots::of_this_process().take([127, 0, 0, 1].into()).await;
+        match read_message(body, &mut HeldMemory::new(slot.memory())).await {
+            Ok(message) => Ok(message),
+            Err(body) => Err(body.collect().await.unwrap().to_bytes().to_vec()),
+        }
+    }
+
+    #[tokio::test]
+    async fn only_one_whole_message_takes_the_shortcut_and_nothing_else_is_changed() {
+        let message = [0, 0, 0, 0, 3, 0x0a, 1, b'k'];
+        let put = PutRequest { key: "k".into(), ..PutRequest::default() };
+        assert_eq!(read(&[&message]).await, Ok(put.clone()));
+        assert_eq!(read(&[&[], &message, &[]]).await, Ok(put));
+        let (compressed, malformed) = ([1, 0, 0, 0, 3, 0x0a, 1, b'k'], [0, 0, 0, 0, 3, 0x0a, 2, b'k']);
+        let others: [&[&[u8]]; 7] = [
+            &[],
+            &[&compressed],
+            &[&malformed],
+            &[&message[..3], &message[3..]],
+            &[&message[..7]],
+            &[&message, &message, &message],
+            &[&[message, message].concat()],
+        ];
+        for frames in others {
+            assert_eq!(read(frames).await, Err(frames.concat()));
+        }
+    }
+}

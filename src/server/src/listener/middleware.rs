@@ -1,0 +1,234 @@
+//! What happens to every request of a port before and after its service: checks, and responses as etcd would send them.
+
+use std::net::IpAddr;
+
+use axum::extract::Request;
+use axum::http::header::{CONTENT_TYPE, HOST, HeaderMap, ORIGIN};
+use axum::http::uri::Authority;
+use axum::http::{Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use consensusctl_client::proto::CLUSTER;
+use consensusctl_core::transport::Subject;
+use consensusctl_net::tls::ClientPolicy;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+
+use super::connection::ConnectionInfo;
+use crate::admin::corruption_check::DataVerdict;
+use crate::admission::cpu_offload::serve_aside;
+use crate::admission::memory::{count_request, count_response};
+use crate::backend::Backend;
+use crate::etcd::errors::{invalid_message, other_cluster, wrong_data};
+use crate::etcd::json_gateway::{is_json, metadata_of};
+
+/// The compression of a request's messages, and the ones that its sender accepts for responses.
+const ENCODING: &str = "grpc-encoding";
+const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
+
+/// What everyone can ask for: whether the port serves.
+const OPEN_TO_ALL: [&str; 3] = ["/health", "/version", "/grpc.health.v1.Health/"];
+
+/// Whose requests a port accepts.
+#[derive(Clone, Copy)]
+pub(crate) struct Admission {
+    /// The cluster that the port belongs to; 0 if that is unknown.
+    pub(crate) cluster_id: u64,
+    pub(crate) clients: ClientPolicy,
+}
+
+impl Admission {
+    /// Checks who sends a request and to whom. Returns the response if the request is refused.
+    pub(crate) fn refusal<B>(self, request: &Request<B>) -> Option<Response> {
+        let Self { cluster_id, clients } = self;
+        if !is_from_here(request.headers()) {
+            let words = "requests from web pages are accepted only if the page was loaded from this port, at an IP address \
+                         or at localhost\n";
+            return Some((StatusCode::FORBIDDEN, words).into_response());
+        }
+        // A client's configuration may contain a wrong address.
+        let meant =
+            request.headers().get(CLUSTER).and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
+        if let Some(meant) = meant.filter(|id| *id != cluster_id && cluster_id != 0) {
+            return Some(other_cluster(cluster_id, meant).into_http());
+        }
+        let ConnectionInfo { caller, .. } = request.extensions().get()?;
+        let why = clients.check(caller).err()?;
+        let is_open = OPEN_TO_ALL.iter().any(|path| request.uri().path().starts_with(path));
+        (!is_open).then(|| refuse(why, request.headers()))
+    }
+}
+
+/// Counts the memory that a request and its response take, and tells the service which connection it came from. The path says
+/// how the body will be read; the caller's content type does not.
+pub(crate) async fn serve_admitted<F>(
+    backend: Backend,
+    mut request: Request,
+    serve: impl FnOnce(Request) -> F,
+) -> Response
+where
+    F: Future<Output = Response> + Send + 'static,
+{
+    let mut counted = None;
+    if let Some(connection) = request.extensions().get::<ConnectionInfo>().cloned() {
+        // The library looks for this type when it is asked for the caller's address.
+        request.extensions_mut().insert(connection.caller.addresses.clone());
+        request.extensions_mut().insert(connection.caller.clone());
+        let path = request.uri().path();
+        let (is_json, is_for_peers) = (is_json(path), is_for_peers(path));
+        if connection.caller.subject().is_none_or(|subject| subject != Subject::Operator && !is_for_peers) {
+            let headers = request.headers();
+            let metadata =
+                if is_json { metadata_of(headers) } else { MetadataMap::from_headers(headers.clone()) };
+            let backend = backend.for_caller(&metadata, request.extensions());
+            // A PBFT client proves its key before its stream is read.
+            let authenticated =
+                async move { if is_for_peers { Ok(()) } else { backend.identify().await.map(drop) } };
+            let call;
+            (request, call) = count_request(request, !is_json, connection.memory.clone(), authenticated);
+            if is_compressed(&request) {
+                connection.throttle.on_compressed_call();
+            }
+            counted = Some((call, connection));
+        }
+    }
+    let response =
+        if is_compressed(&request) { serve_aside(serve(request)).await } else { serve(request).await };
+    let Some((call, connection)) = counted else { return response };
+    if is_answer(&response) {
+        connection.throttle.on_answer();
+    }
+    response.map(|body| count_response(body, call, &connection))
+}
+
+/// Whether a path is that of a service of the transport, which has its own checks and limits.
+fn is_for_peers(path: &str) -> bool {
+    let service = path.strip_prefix("/consensusctl.");
+    service.is_some_and(|service| !service.starts_with("session.") && !service.starts_with("control."))
+}
+
+/// Whether a response answers a well-formed call, if only with an error. The messages of a gRPC call that succeeds count only
+/// once the caller takes them.
+pub(crate) fn is_answer(response: &Response) -> bool {
+    if !is_grpc(response.headers()) {
+        return response.status().is_success()
+            || response.extensions().get().is_some_and(|code| is_outcome(*code));
+    }
+    response
+        .headers()
+        .get(Status::GRPC_STATUS)
+        .is_some_and(|code| is_outcome(Code::from_bytes(code.as_bytes())))
+}
+
+/// Whether an error is about the state of the cluster, and not about the call or its caller.
+fn is_outcome(code: Code) -> bool {
+    use Code::{AlreadyExists, NotFound, OutOfRange, Unavailable, Unknown};
+    matches!(code, NotFound | AlreadyExists | OutOfRange | Unavailable | Unknown)
+}
+
+/// Whether a request does not come from a foreign web page. Browsers let any page send requests to any address, including
+/// those that only this machine can reach, and name the page's origin. A foreign page can also use a name that it
+/// redirects to this machine once it is loaded, so other names than `localhost` are not trusted.
+fn is_from_here(headers: &HeaderMap) -> bool {
+    let Some(origin) = headers.get(ORIGIN) else { return true };
+    let page = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, page)| page);
+    let here = headers.get(HOST).and_then(|host| host.to_str().ok());
+    let Some(page) = page.filter(|page| Some(*page) == here) else { return false };
+    page.parse::<Authority>().is_ok_and(|page| {
+        let host = page.host().trim_start_matches('[').trim_end_matches(']');
+        host == "localhost" || host.parse::<IpAddr>().is_ok()
+    })
+}
+
+/// Makes the library respond as etcd does. It compresses responses only if the request is compressed, because many
+/// clients accept compressed responses without their users having asked for it. It also replaces two of the library's
+/// errors: the one for an unknown method, which has no text, and the one for a message that is too large, which has
+/// another code. Refuses calls that need data which is known to be wrong.
+pub(crate) async fn as_in_etcd<F: Future<Output = Response>>(
+    data: DataVerdict,
+    mut request: Request,
+    serve: impl FnOnce(Request) -> F,
+) -> Response {
+    if data.forbids(request.uri().path()) {
+        return wrong_data().into_http();
+    }
+    if !is_compressed(&request) {
+        request.headers_mut().remove(ACCEPT_ENCODING);
+    }
+    let uri = request.uri().clone();
+    let response = serve(request).await;
+    let Some(status) = Status::from_header_map(response.headers()) else { return response };
+    match status.code() {
+        Code::Unimplemented if status.message().is_empty() => unimplemented(&uri),
+        Code::OutOfRange | Code::Internal | Code::ResourceExhausted => match invalid_message(&status) {
+            Some(status) => status.into_http(),
+            None => response,
+        },
+        _ => response,
+    }
+}
+
+/// Whether the messages of a request may be compressed.
+fn is_compressed<B>(request: &Request<B>) -> bool {
+    request.headers().get(ENCODING).is_some_and(|encoding| encoding != "identity")
+}
+
+/// Whether a request is a gRPC call without compression.
+pub(crate) fn is_plain_grpc<B>(request: &Request<B>) -> bool {
+    request.method() == Method::POST && is_grpc(request.headers()) && !is_compressed(request)
+}
+
+/// Responds to a caller that the port does not accept, in a way that it understands.
+fn refuse(why: &str, headers: &HeaderMap) -> Response {
+    if is_grpc(headers) {
+        Status::unauthenticated(why).into_http()
+    } else {
+        (StatusCode::FORBIDDEN, format!("{why}\n")).into_response()
+    }
+}
+
+/// Responds to requests for unknown services with an explanation, which the library's own response lacks.
+pub(crate) async fn not_served(request: Request) -> Response {
+    if !is_grpc(request.headers()) {
+        let words = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; \
+                     there is also GET /health, /version and /metrics\n";
+        return (StatusCode::NOT_FOUND, words).into_response();
+    }
+    unimplemented(request.uri())
+}
+
+fn is_grpc(headers: &HeaderMap) -> bool {
+    headers.get(CONTENT_TYPE).is_some_and(|content| content.as_bytes().starts_with(b"application/grpc"))
+}
+
+fn unimplemented(uri: &Uri) -> Response {
+    Status::unimplemented(format!(
+        "{} is not supported: the supported services are KV, Watch, Lease, Lock, Election, Auth, Maintenance and \
+         Cluster",
+        uri.path()
+    ))
+    .into_http()
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn only_pages_from_this_port_are_accepted() {
+        let accepts = |origin: &'static str, host: &'static str| {
+            let headers = [(ORIGIN, origin), (HOST, host)];
+            let headers = headers.into_iter().map(|(name, value)| (name, HeaderValue::from_static(value)));
+            is_from_here(&headers.collect())
+        };
+        assert!(is_from_here(&HeaderMap::new()), "no browser");
+        for host in ["127.0.0.1:5001", "localhost:5001", "[::1]:5001", "10.0.0.1"] {
+            assert!(accepts(String::leak(format!("http://{host}")), host), "{host}");
+        }
+        assert!(!accepts("http://example.org", "127.0.0.1:5001"));
+        assert!(!accepts("http://127.0.0.1:8000", "127.0.0.1:5001"));
+        assert!(!accepts("null", "127.0.0.1:5001"));
+        assert!(!accepts("http://example.org:5001", "example.org:5001"), "the name may have been redirected");
+    }
+}

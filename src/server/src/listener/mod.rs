@@ -1,0 +1,338 @@
+//! Serves a port: a node's port, for peers, clients and control, or a gateway's, for clients.
+
+pub(crate) mod connection;
+mod fast_path;
+mod h2_authority;
+mod middleware;
+mod router;
+
+use std::convert::Infallible;
+use std::io;
+use std::panic::resume_unwind;
+use std::time::Duration;
+
+use connection::Connection;
+use consensusctl_client::proto::pb::control::control_service_server::ControlServiceServer;
+use consensusctl_client::proto::pb::etcdserverpb::auth_server::AuthServer;
+use consensusctl_client::proto::pb::etcdserverpb::cluster_server::ClusterServer;
+use consensusctl_client::proto::pb::etcdserverpb::kv_server::KvServer;
+use consensusctl_client::proto::pb::etcdserverpb::lease_server::LeaseServer;
+use consensusctl_client::proto::pb::etcdserverpb::maintenance_server::MaintenanceServer;
+use consensusctl_client::proto::pb::etcdserverpb::watch_server::WatchServer;
+use consensusctl_client::proto::pb::session::session_service_server::SessionServiceServer;
+use consensusctl_client::proto::pb::v3electionpb::election_server::ElectionServer;
+use consensusctl_client::proto::pb::v3lockpb::lock_server::LockServer;
+use consensusctl_net::log_throttle::RepeatedWarning;
+use consensusctl_net::tls::{ClientPolicy, ServerStream, ServerTls};
+use consensusctl_net::transport::{Acceptor, Gate};
+use consensusctl_node::{CLIENT_THREADS, Node};
+use middleware::Admission;
+use router::Front;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, timeout};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::codec::CompressionEncoding;
+use tonic::service::Routes;
+use tonic::transport::Server;
+
+use crate::admin::control::Control;
+use crate::admin::corruption_check::DataCheck;
+use crate::admin::health::HealthService;
+use crate::admin::reflection::with_reflection;
+use crate::admission::connection_slots::{ConnectionSlot, ConnectionSlots};
+use crate::admission::cpu_offload::HANDSHAKES;
+use crate::backend::calls::MAX_MESSAGE_BYTES;
+use crate::backend::gateway::{Gateway, GatewayConfig};
+use crate::backend::session::Sessions;
+use crate::backend::{Backend, upstream};
+use crate::etcd::auth::AuthService;
+use crate::etcd::election::ElectionService;
+use crate::etcd::kv::KvService;
+use crate::etcd::lease::LeaseService;
+use crate::etcd::lock::LockService;
+use crate::etcd::maintenance::MaintenanceService;
+use crate::etcd::watch::WatchService;
+
+/// How long calls in progress may continue when a node stops. Peers' streams never end by themselves, so an orderly
+/// stop takes this long whenever a peer is connected.
+const GRACE: Duration = Duration::from_millis(250);
+
+/// How many calls one connection may have in progress. Clients put all their writers on one connection. HTTP/2's usual
+/// limit of 100 or 200 would queue their calls at the client, where they cannot be batched.
+const MAX_CALLS: u32 = 16_384;
+
+/// How much a sender may send ahead on one stream and on one connection.
+#[derive(Clone, Copy)]
+struct Windows {
+    stream: u32,
+    connection: u32,
+}
+
+/// A batch of entries or a piece of a snapshot should not need a round trip for every 64 KiB, HTTP/2's default.
+const FOR_MEMBERS: Windows = Windows { stream: 2 << 20, connection: 16 << 20 };
+
+/// What clients send ahead takes memory until a service reads it, and there can be thousands of clients.
+const FOR_CLIENTS: Windows = Windows { stream: 256 << 10, connection: 1 << 20 };
+
+/// How long a client may be silent before it is pinged, so that connections of vanished clients do not accumulate.
+const KEEPALIVE: Duration = Duration::from_secs(30);
+
+/// How many accepted connections may wait to be served.
+const ACCEPT_QUEUE: usize = 64;
+
+/// The time limit for the first byte and the TLS handshake.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long to wait after the system refused a connection, for example because no file descriptor is left.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// How many connections may wait to be accepted; the system may have a lower limit. If there are more, clients try again
+/// only after a second. The default of 128 is not enough for hundreds of clients that arrive at the same time.
+const BACKLOG: i32 = 4096;
+
+/// Why a port is no longer served.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot serve: {0}")]
+pub struct ServeError(#[from] tonic::transport::Error);
+
+/// Serves peers, clients and control on one port until `shutdown`. Calls in progress then have a moment to finish. If
+/// the future is dropped instead, all connections break immediately. The future does not borrow the node, which may be
+/// stopped or killed in the meantime.
+pub fn serve<F>(
+    node: &Node,
+    clients: ClientPolicy,
+    listener: TcpListener,
+    shutdown: F,
+) -> impl Future<Output = Result<(), ServeError>> + use<F>
+where
+    F: Future<Output = ()>,
+{
+    let handle = node.handle();
+    let port = Port { listener, acceptor: Some(node.acceptor()), clients, gate: node.gate() };
+    let backend = Backend::new(upstream::Server::Node(handle.clone()));
+    let data_check = DataCheck::start(&handle, handle.credentials().clone());
+    let stop = watch::Sender::new(false);
+    let routes = with_clients(node.peer_routes(), &backend, &data_check, &stop)
+        .add_service(ControlServiceServer::new(Control::new(handle)));
+    serve_routes(routes, backend, data_check, port, stop, shutdown, GRACE)
+}
+
+/// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS if
+/// `tls` is given.
+pub async fn serve_gateway(
+    config: GatewayConfig,
+    tls: Option<ServerTls>,
+    listener: TcpListener,
+    shutdown: impl Future<Output = ()>,
+    grace: Duration,
+) -> Result<(), ServeError> {
+    let backend = Backend::new(upstream::Server::Gateway(Gateway::new(config)));
+    let stop = watch::Sender::new(false);
+    let data_check = DataCheck::default();
+    let routes = with_clients(Routes::default(), &backend, &data_check, &stop);
+    let (acceptor, clients) = (tls.map(Acceptor::new), ClientPolicy::default());
+    let port = Port { listener, acceptor, clients, gate: Gate::new() };
+    serve_routes(routes, backend, data_check, port, stop, shutdown, grace).await
+}
+
+/// Adds services with etcd's limit for requests, and with gzip for clients that use it.
+macro_rules! with_services {
+    ($routes:expr, $($server:ident($service:expr)),+ $(,)?) => {
+        $routes$(.add_service(
+            $server::new($service)
+                .max_decoding_message_size(MAX_MESSAGE_BYTES)
+                .accept_compressed(CompressionEncoding::Gzip)
+                .send_compressed(CompressionEncoding::Gzip)
+        ))+
+    };
+}
+
+/// Adds the services for clients. Streams of watches end when `stop` turns true.
+fn with_clients(
+    routes: Routes,
+    backend: &Backend,
+    data_check: &DataCheck,
+    stop: &watch::Sender<bool>,
+) -> Routes {
+    let maintenance = MaintenanceService::new(backend.clone());
+    let routes = with_services!(
+        routes,
+        KvServer(KvService::new(backend.clone())),
+        AuthServer(AuthService::new(backend.clone())),
+        LeaseServer(LeaseService::new(backend.clone())),
+        LockServer(LockService::new(backend.clone())),
+        ElectionServer(ElectionService::new(backend.clone())),
+        WatchServer(WatchService::new(backend.clone(), stop.subscribe())),
+        SessionServiceServer(Sessions::new(backend.clone())),
+        MaintenanceServer(maintenance.clone()),
+        ClusterServer(maintenance),
+    );
+    with_reflection(routes.add_service(HealthService::new(backend.clone(), data_check.verdict()).service()))
+}
+
+async fn serve_routes(
+    routes: Routes,
+    backend: Backend,
+    data_check: DataCheck,
+    port: Port,
+    stop: watch::Sender<bool>,
+    shutdown: impl Future<Output = ()>,
+    grace: Duration,
+) -> Result<(), ServeError> {
+    let admission = Admission { cluster_id: backend.cluster_id(), clients: port.clients };
+    let front = Front::new(admission, data_check.verdict(), routes, backend);
+    // Dropped at the end of this function, or with its future, which closes all connections.
+    let (disconnect, disconnected) = watch::channel(false);
+    let (members, from_members) = mpsc::channel(ACCEPT_QUEUE);
+    let (clients, from_clients) = mpsc::channel(ACCEPT_QUEUE);
+    let accepted = Accepted { members, clients };
+    let serve_each = |connections: mpsc::Receiver<(ServerStream, ConnectionSlot)>, windows| {
+        let (gate, disconnected) = (port.gate.clone(), disconnected.clone());
+        let incoming = ReceiverStream::new(connections)
+            .map(move |(stream, slot)| Connection::new(stream, slot, gate.clone(), disconnected.clone()))
+            .map(Ok::<_, Infallible>);
+        let stopped = wait_for_signal(stop.subscribe());
+        builder(windows).serve_with_incoming_shutdown(front.clone(), incoming, stopped)
+    };
+    let mut servers = JoinSet::new();
+    servers.spawn(serve_each(from_members, FOR_MEMBERS));
+    servers.spawn_on(serve_each(from_clients, FOR_CLIENTS), CLIENT_THREADS.handle());
+    let served = async {
+        while let Some(end) = servers.join_next().await {
+            match end.map_err(JoinError::try_into_panic) {
+                Ok(end) => end?,
+                Err(Ok(panic)) => resume_unwind(panic),
+                // The runtime is shutting down.
+                Err(Err(_)) => {}
+            }
+        }
+        Ok::<_, tonic::transport::Error>(())
+    };
+    let accepting = async move {
+        tokio::select! {
+            () = shutdown => {}
+            () = port.accept(accepted) => {}
+        }
+        stop.send_replace(true);
+        tokio::time::sleep(grace).await;
+    };
+    let end = tokio::select! {
+        end = served => end,
+        () = accepting => Ok(()),
+    };
+    drop((disconnect, data_check));
+    Ok(end?)
+}
+
+fn builder(windows: Windows) -> Server {
+    Server::builder()
+        // For calls over plain HTTP.
+        .accept_http1(true)
+        .max_concurrent_streams(MAX_CALLS)
+        .initial_stream_window_size(windows.stream)
+        .initial_connection_window_size(windows.connection)
+        .http2_keepalive_interval(Some(KEEPALIVE))
+}
+
+async fn wait_for_signal(mut signal: watch::Receiver<bool>) {
+    let _ = signal.wait_for(|on| *on).await;
+}
+
+/// Where accepted connections go: members have a server of their own.
+#[derive(Clone)]
+struct Accepted {
+    members: mpsc::Sender<(ServerStream, ConnectionSlot)>,
+    clients: mpsc::Sender<(ServerStream, ConnectionSlot)>,
+}
+
+/// Where connections come from.
+struct Port {
+    listener: TcpListener,
+    /// Without one, connections cannot use TLS.
+    acceptor: Option<Acceptor>,
+    clients: ClientPolicy,
+    gate: Gate,
+}
+
+impl Port {
+    /// Accepts connections until the server no longer takes them.
+    async fn accept(self, accepted: Accepted) {
+        if let Err(error) = SockRef::from(&self.listener).listen(BACKLOG) {
+            tracing::warn!(%error, "cannot let more connections wait");
+        }
+        let (slots, mut warning) = (ConnectionSlots::of_this_process(), RepeatedWarning::default());
+        let mut opening = JoinSet::new();
+        while !accepted.clients.is_closed() {
+            while opening.try_join_next().is_some() {}
+            match self.listener.accept().await {
+                Ok((stream, caller)) => {
+                    let slot = slots.take(caller.ip()).await;
+                    let (acceptor, gate) = (self.acceptor.clone(), self.gate.clone());
+                    let opened = open(stream, slot, acceptor, gate, accepted.clone());
+                    opening.spawn_on(opened, HANDSHAKES.handle());
+                }
+                Err(error) => {
+                    if warning.record(Instant::now()).is_some() {
+                        tracing::warn!(%error, "cannot accept connections");
+                    }
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+}
+
+/// Passes a connection on after the first byte and any TLS handshake. If this takes too long, the connection is closed.
+async fn open(
+    stream: TcpStream,
+    slot: ConnectionSlot,
+    acceptor: Option<Acceptor>,
+    gate: Gate,
+    accepted: Accepted,
+) {
+    let opened = async {
+        gate.wait_until_open().await;
+        let stream = async {
+            // A health check that only connects costs nothing.
+            stream.peek(&mut [0]).await.ok().filter(|bytes| *bytes > 0)?;
+            slot.throttle().open().await;
+            let stream = prepare(stream).ok()?;
+            match acceptor {
+                Some(acceptor) => acceptor.accept(stream).await.ok(),
+                None => Some(stream.into()),
+            }
+        };
+        timeout(OPENING_TIMEOUT, stream).await.ok()?
+    };
+    let opened = tokio::select! {
+        opened = opened => opened,
+        () = slot.evicted() => None,
+    };
+    if let Some(mut stream) = opened {
+        let server = if stream.caller().subject().is_some() {
+            slot.keep();
+            accepted.members
+        } else {
+            if let Err(error) = stream.move_to(CLIENT_THREADS.handle()) {
+                tracing::debug!(%error, "the protocol's threads have to wait for a client's connection");
+            }
+            accepted.clients
+        };
+        // An error means that the server has stopped.
+        let _ = server.send((stream, slot)).await;
+    }
+}
+
+/// Disables batching of small packets, because responses are small and should be sent immediately. Lets the system find
+/// out whether the other end still exists: HTTP/1.1, unlike HTTP/2, has no pings.
+fn prepare(stream: TcpStream) -> io::Result<TcpStream> {
+    // The caller may have gone by now.
+    stream.take_error()?.map_or(Ok(()), Err)?;
+    stream.set_nodelay(true)?;
+    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
+    Ok(stream)
+}

@@ -1,0 +1,118 @@
+//! [`Front`]: takes the requests of a port, and passes them to their services.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::Request;
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use futures_util::FutureExt as _;
+use tonic::codegen::Service;
+use tonic::metadata::MetadataMap;
+use tonic::service::Routes;
+
+use super::connection::ConnectionInfo;
+use super::fast_path::{RequestBody, read_message, respond};
+use super::middleware::{Admission, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted};
+use crate::admin::corruption_check::DataVerdict;
+use crate::admin::health::HealthService;
+use crate::admission::memory::hold_for_call;
+use crate::backend::Backend;
+use crate::etcd::json_gateway::with_json;
+use crate::etcd::kv::KvCall;
+
+type Responding = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
+
+/// All services of a port. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Front(Arc<Services>);
+
+struct Services {
+    admission: Admission,
+    data: DataVerdict,
+    backend: Backend,
+    router: Router,
+}
+
+impl Front {
+    /// Serves `services`, and etcd's API over plain HTTP.
+    pub(crate) fn new(admission: Admission, data: DataVerdict, services: Routes, backend: Backend) -> Self {
+        let verdict = data.clone();
+        let answer =
+            move |request, next: Next| as_in_etcd(verdict.clone(), request, |request| next.run(request));
+        let services = services.into_axum_router().layer(from_fn(answer));
+        let router = HealthService::new(backend.clone(), data.clone())
+            .with_http(with_json(&services))
+            .fallback(not_served);
+        Self(Arc::new(Services { admission, data, backend, router }))
+    }
+
+    /// The usual way, through the router.
+    fn route(&self, request: Request<RequestBody>) -> Responding {
+        let mut router = self.0.router.clone();
+        let serve = move |request: Request<Body>| router.call(request).map(|Ok(response)| response);
+        Box::pin(serve_admitted(self.0.backend.clone(), request.map(Body::new), serve).map(Ok))
+    }
+
+    /// Takes the [shortcut](super::fast_path) if the call allows it.
+    async fn take_shortcut<C: KvCall>(self, request: Request<RequestBody>) -> Result<Response, Infallible> {
+        let (mut parts, body) = request.into_parts();
+        let Some(connection) = parts.extensions.get::<ConnectionInfo>() else {
+            return self.route(Request::from_parts(parts, body)).await;
+        };
+        let mut held = hold_for_call(&parts.headers, connection.memory.clone());
+        let call = match read_message::<C>(body, &mut held).await {
+            Ok(call) => call,
+            Err(body) => {
+                drop(held);
+                return self.route(Request::from_parts(parts, body)).await;
+            }
+        };
+        let metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
+        let backend = self.0.backend.for_caller(&metadata, &parts.extensions);
+        let is_range = parts.uri.path().ends_with("/Range");
+        let permit = if is_range { connection.throttle.begin_range().await } else { None };
+        Ok(match call.execute(&backend, &metadata).await {
+            Ok(response) => respond(&response, (held, permit), connection),
+            Err(status) => {
+                let response = status.into_http();
+                if is_answer(&response) {
+                    connection.throttle.on_answer();
+                }
+                response
+            }
+        })
+    }
+}
+
+impl Service<Request<RequestBody>> for Front {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = Responding;
+
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<RequestBody>) -> Responding {
+        if let Some(refusal) = self.0.admission.refusal(&request) {
+            return Box::pin(std::future::ready(Ok(refusal)));
+        }
+        let path = request.uri().path();
+        if !is_plain_grpc(&request) || self.0.data.forbids(path) {
+            return self.route(request);
+        }
+        match path.strip_prefix("/etcdserverpb.KV/") {
+            Some("Put") => Box::pin(self.clone().take_shortcut::<pb::PutRequest>(request)),
+            Some("Range") => Box::pin(self.clone().take_shortcut::<pb::RangeRequest>(request)),
+            Some("Txn") => Box::pin(self.clone().take_shortcut::<pb::TxnRequest>(request)),
+            Some("DeleteRange") => Box::pin(self.clone().take_shortcut::<pb::DeleteRangeRequest>(request)),
+            _ => self.route(request),
+        }
+    }
+}

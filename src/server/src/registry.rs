@@ -1,0 +1,278 @@
+//! The protocols that a program offers, for code that chooses one by name at run time.
+//!
+//! An [`Entry`] holds everything that differs between protocols: how to start a node, which options its section of the
+//! configuration has, how to print its log records, which terms it uses, which faults it tolerates, and the defaults
+//! for the command line.
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use consensusctl_client as client;
+use consensusctl_client::{Client, VoterConfig};
+use consensusctl_core::text::counted;
+use consensusctl_core::transport::Wire;
+use consensusctl_core::{
+    Answers, Behaviour, Configuration, Decode, Founder, InvalidOption, JudgeEvidence, Message, Misbehaviour,
+    NodeId, Protocol, ProvenMembers, Role, TrustedCluster,
+};
+use consensusctl_engine as engine;
+use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
+use consensusctl_kv::Rules;
+use consensusctl_node::{Node, NodeConfig, StartError};
+use consensusctl_wal::{RealDisk, WalError, WalOptions};
+
+/// A protocol, as the rest of the crate sees it.
+#[derive(Debug)]
+pub struct Entry {
+    /// Its name on the command line, in the configuration and in data directories.
+    pub name: &'static str,
+    /// The faults that it tolerates, in a few words.
+    pub tolerates: &'static str,
+    /// How many nodes each additional fault takes. To tolerate `f` faults, a cluster needs `nodes_per_fault * f + 1`
+    /// nodes.
+    pub nodes_per_fault: u64,
+    /// The default number of nodes in a cluster.
+    pub default_nodes: u64,
+    /// The default port of node 1. Node 2 has the next port, and so on.
+    pub default_port: u16,
+    /// Its own terms for what the crate's shared code has neutral terms for.
+    pub words: Vocabulary,
+    /// Whether its members and clients sign their messages, and so need keys.
+    pub signs: bool,
+    /// Whether nodes can join and leave a running cluster.
+    pub members_change: bool,
+    /// How it writes an epoch.
+    pub show_epoch: fn(u64) -> String,
+    /// The names of its messages.
+    pub message_kinds: &'static [&'static str],
+    /// The ways in which a node can be made to lie. The first is the default. Empty if the protocol tolerates only
+    /// crashes.
+    pub behaviours: &'static [Behaviour],
+    /// Checks that a node can be made to lie in this way.
+    pub check_misbehaviour: fn(&Misbehaviour) -> Result<(), String>,
+    /// Creates a client that signs its requests and counts votes. `None` if clients trust a single node.
+    pub connect: Option<Connect>,
+    /// Creates a client that sends two different requests with the same id, for scenarios. See [`client::EquivocatingClient`].
+    pub connect_equivocating: Option<Connect>,
+    /// The rules for its nodes' stores. See [`engine::rules`].
+    pub rules: fn(&[NodeId], usize, usize) -> Rules,
+    /// Reads the data of nodes that do not run. See [`engine::salvage`].
+    pub salvage: fn(&[Survivor], &TrustedCluster, &Rules, SalvageReport<'_>) -> Option<Salvage>,
+    /// Writes the data directory of a founding member of a new cluster. See [`Backup::found`].
+    pub found: Found,
+    /// Starts a node. Must be called within a tokio runtime.
+    pub start: fn(NodeConfig) -> Result<Node, StartError>,
+    /// Checks the protocol's section of the configuration.
+    pub check_options: fn(&toml::Table) -> Result<(), InvalidOption>,
+    /// The protocol's section of the configuration, with all defaults.
+    pub default_options: fn() -> toml::Table,
+    /// Formats a log record for people.
+    pub render_record: fn(&[u8]) -> String,
+    /// Checks a piece of evidence and explains it.
+    pub judge_evidence: JudgeEvidence,
+    /// Checks the proofs of changes of the members, and returns the last configuration.
+    pub proven_members: fn(&TrustedCluster, &Bytes) -> Result<ProvenMembers, String>,
+}
+
+/// Creates a client that counts votes. Must be called within a tokio runtime.
+pub type Connect = fn(&VoterConfig, client::Options) -> Result<Client, client::Error>;
+
+/// Writes the data directory of one of the founding members of a new cluster.
+pub type Found = fn(&mut Backup, &Path, (&Founder, &Configuration), WalOptions) -> Result<(), WalError>;
+
+/// A protocol's own terms for what the crate's shared code has neutral terms for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Vocabulary {
+    /// The node that orders the commands.
+    pub leader: &'static str,
+    /// Any other node.
+    pub follower: &'static str,
+    /// A node that is trying to replace the leader.
+    pub candidate: &'static str,
+    /// The period of one leader. Each new one has a higher number.
+    pub epoch: &'static str,
+    /// A position in the agreed order.
+    pub index: &'static str,
+    /// The fields that only this protocol's status has, each with a short column title.
+    pub details: &'static [(&'static str, &'static str)],
+}
+
+impl Vocabulary {
+    /// The protocol's term for a role, given the neutral one. Unknown terms are returned unchanged.
+    pub fn role<'a>(&self, neutral: &'a str) -> &'a str {
+        if neutral == Role::Leader.name() {
+            self.leader
+        } else if neutral == Role::Follower.name() {
+            self.follower
+        } else if neutral == Role::Candidate.name() {
+            self.candidate
+        } else {
+            neutral
+        }
+    }
+}
+
+/// The parts of an [`Entry`] that the protocol's own type does not define. The fields are those of the entry.
+#[derive(Clone, Copy, Debug)]
+#[expect(missing_docs, reason = "documented in `Entry`")]
+pub struct Profile {
+    pub tolerates: &'static str,
+    pub nodes_per_fault: u64,
+    pub default_nodes: u64,
+    pub default_port: u16,
+    pub words: Vocabulary,
+    pub connect: Option<Connect>,
+    pub connect_equivocating: Option<Connect>,
+}
+
+/// The protocols of this process.
+static REGISTERED: OnceLock<Vec<&'static Entry>> = OnceLock::new();
+
+/// Sets the protocols that this process knows. The first is the default. Only the first call has an effect.
+///
+/// The list belongs to the process, not to a handle, because protocols are looked up by name wherever a configuration file, a
+/// backup or a supervisor's reply is read, and in shell completions.
+pub fn register(protocols: impl IntoIterator<Item = &'static Entry>) {
+    REGISTERED.get_or_init(|| protocols.into_iter().collect());
+}
+
+/// All protocols. Panics if none were [registered](register).
+pub fn protocols() -> impl Iterator<Item = &'static Entry> + Clone {
+    REGISTERED.get().expect("a program registers its protocols first").iter().copied()
+}
+
+impl Entry {
+    /// The behaviour of this name, or the default without a name.
+    pub fn behaviour(&self, name: Option<&str>) -> Option<&'static Behaviour> {
+        self.behaviours.iter().find(|behaviour| name.is_none_or(|name| behaviour.name == name))
+    }
+
+    /// The size of the smallest cluster that tolerates this number of faults.
+    pub const fn nodes_for(&self, faults: u64) -> u64 {
+        self.nodes_per_fault * faults + 1
+    }
+
+    /// How many faults a cluster of this size tolerates.
+    pub const fn max_faults(&self, nodes: u64) -> u64 {
+        nodes.saturating_sub(1) / self.nodes_per_fault
+    }
+
+    /// How many nodes of a cluster of this size may lie.
+    pub const fn liars(&self, nodes: usize) -> usize {
+        if self.signs { self.max_faults(nodes as u64) as usize } else { 0 }
+    }
+
+    /// The size of a quorum in a cluster of this size. Any two quorums share a node, and if nodes may lie, an honest
+    /// one.
+    pub const fn quorum(&self, nodes: u64) -> u64 {
+        let liars = if self.behaviours.is_empty() { 0 } else { self.max_faults(nodes) };
+        (nodes + 1 + liars).div_ceil(2)
+    }
+
+    /// How many faults a cluster of this size tolerates, as a sentence.
+    pub fn tolerance(&self, nodes: u64) -> String {
+        let size = format!("a cluster of {} tolerates", counted(nodes, "node", "nodes"));
+        match self.max_faults(nodes) {
+            0 => format!("{size} no faults; it takes {} nodes to tolerate one", self.nodes_for(1)),
+            faults => format!("{size} {}", counted(faults, "fault", "faults")),
+        }
+    }
+}
+
+/// The default protocol.
+pub fn default_protocol() -> &'static Entry {
+    protocols().next().expect("a program has at least one protocol")
+}
+
+/// Finds a protocol by its name.
+pub fn find(name: &str) -> Option<&'static Entry> {
+    protocols().find(|entry| entry.name == name)
+}
+
+/// Finds a protocol by its name. The error message lists the known ones.
+pub fn named(name: &str) -> Result<&'static Entry, String> {
+    let known = || protocols().map(|entry| entry.name).collect::<Vec<_>>().join(", ");
+    find(name).ok_or_else(|| format!("unknown protocol {name}; known protocols: {}", known()))
+}
+
+/// The names of the protocols whose nodes can be made to lie.
+pub fn byzantine_protocols() -> Vec<&'static str> {
+    protocols().filter(|entry| !entry.behaviours.is_empty()).map(|entry| entry.name).collect()
+}
+
+/// The entry of `P`.
+pub const fn entry<P: Wire>(profile: Profile) -> Entry {
+    Entry {
+        name: P::NAME,
+        tolerates: profile.tolerates,
+        nodes_per_fault: profile.nodes_per_fault,
+        default_nodes: profile.default_nodes,
+        default_port: profile.default_port,
+        words: profile.words,
+        signs: matches!(P::ANSWERS, Answers::ByVote),
+        members_change: P::MEMBERS_CHANGE,
+        show_epoch: P::show_epoch,
+        message_kinds: <P::Message as Message>::KINDS,
+        behaviours: P::BEHAVIOURS,
+        check_misbehaviour: P::check_misbehaviour,
+        connect: profile.connect,
+        connect_equivocating: profile.connect_equivocating,
+        rules: engine::rules::<P>,
+        salvage: |nodes, trusted, rules, report| {
+            engine::salvage::<P>(&RealDisk, nodes, trusted, rules, report)
+        },
+        found: |backup, dir, founder, options| backup.found::<P>(Arc::new(RealDisk), dir, founder, options),
+        start: Node::start::<P>,
+        check_options: check_options::<P>,
+        default_options: default_options::<P>,
+        render_record: render_record::<P>,
+        judge_evidence: P::judge_evidence,
+        proven_members: P::proven_members,
+    }
+}
+
+/// Checks that a setting is a whole number that is not negative.
+pub fn check_whole_number(name: &str, value: &toml::Value) -> Result<(), InvalidOption> {
+    match value {
+        toml::Value::Integer(0..) => Ok(()),
+        toml::Value::Integer(_) => Err(InvalidOption::new(name, "must not be negative")),
+        _ => Err(InvalidOption::new(name, format!("must be a whole number, not {value}"))),
+    }
+}
+
+fn check_options<P: Protocol>(section: &toml::Table) -> Result<(), InvalidOption> {
+    let defaults = default_options::<P>();
+    for (name, value) in section {
+        match defaults.get(name) {
+            Some(toml::Value::Integer(_)) => check_whole_number(name, value)?,
+            Some(_) => {}
+            None => {
+                let known: Vec<&str> = defaults.keys().map(String::as_str).collect();
+                let why = format!("is unknown, expected one of {}", known.join(", "));
+                return Err(InvalidOption::new(name, why));
+            }
+        }
+        // Alone, because an error of the whole section would not name the setting.
+        let alone: Result<P::Options, toml::de::Error> =
+            toml::Table::from_iter([(name.clone(), value.clone())]).try_into();
+        alone.map_err(|error| InvalidOption::new(name, format!("is invalid: {}", error.message())))?;
+    }
+    let options = section
+        .clone()
+        .try_into()
+        .map_err(|error: toml::de::Error| InvalidOption::new(P::NAME, error.message()))?;
+    P::check_options(&options)
+}
+
+fn default_options<P: Protocol>() -> toml::Table {
+    // This cannot fail: options are plain numbers and flags.
+    toml::Table::try_from(P::Options::default()).unwrap_or_default()
+}
+
+fn render_record<P: Protocol>(bytes: &[u8]) -> String {
+    match P::Record::from_bytes(Bytes::copy_from_slice(bytes)) {
+        Ok(record) => format!("{record:?}"),
+        Err(error) => format!("not a {} record: {error}", P::NAME),
+    }
+}

@@ -1,0 +1,178 @@
+//! Connections to a port: what they may send, and how they end.
+
+use std::time::Duration;
+
+use consensusctl_client::proto::pb::etcdserverpb::{PutRequest, RangeRequest};
+use consensusctl_kv::{Command, Op};
+use futures_util::FutureExt as _;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::rig::{TIMEOUT, client, http, kv, put, start};
+use crate::admission::fair_queue::{FairQueue, Flow};
+
+/// The types of some frames of HTTP/2.
+const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
+const WINDOW_UPDATE: u8 = 8;
+
+fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+    [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
+}
+
+/// A call, in HTTP/2 as Go clients write it.
+fn call(stream: u8, path: &str, authority: &str, message: &[u8]) -> Vec<u8> {
+    let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
+    // POST, http, the path, the authority, and the content type.
+    let block = [
+        vec![0x83, 0x86, 0x04],
+        text(path),
+        vec![0x41],
+        text(authority),
+        vec![0x0f, 0x10],
+        text("application/grpc"),
+    ];
+    let body = [&[0, 0, 0, 0, message.len() as u8], message].concat();
+    [frame(HEADERS, 4, stream, &block.concat()), frame(0, 1, stream, &body)].concat()
+}
+
+async fn connect(address: &str, settings: &[u8], calls: &[u8]) -> TcpStream {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    stream.write_all(&[preface, &*frame(SETTINGS, 0, 0, settings), calls].concat()).await.unwrap();
+    stream
+}
+
+/// The type and the stream of the next frame of a response.
+async fn next_frame(stream: &mut TcpStream) -> (u8, u8) {
+    loop {
+        let mut head = [0; 9];
+        tokio::time::timeout(TIMEOUT, stream.read_exact(&mut head)).await.unwrap().unwrap();
+        let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
+        stream.read_exact(&mut vec![0; length as usize]).await.unwrap();
+        if head[8] != 0 && head[3] != WINDOW_UPDATE {
+            return (head[3], head[8]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_caller_that_takes_no_answer_gets_only_two_ranges_read() {
+    let node = start(false).await;
+    let on_key = |stream, method| call(stream, &format!("/etcdserverpb.KV/{method}"), "a", &[0x0a, 1, b'k']);
+    let window = |bytes| [0, 4, 0, 0, 0, bytes];
+    let ranges = [1, 3, 5].map(|stream| on_key(stream, "Range")).concat();
+    let mut stream = connect(&node.address, &window(0), &ranges).await;
+    for _ in 0..2 {
+        assert_eq!(next_frame(&mut stream).await.0, HEADERS);
+    }
+    stream.write_all(&on_key(7, "Put")).await.unwrap();
+    assert_eq!(next_frame(&mut stream).await, (HEADERS, 7), "the third range still waits");
+    stream.write_all(&frame(SETTINGS, 0, 0, &window(255))).await.unwrap();
+    // The third range begins, and each of the four responses has data and trailers.
+    for _ in 0..9 {
+        next_frame(&mut stream).await;
+    }
+}
+
+#[tokio::test]
+async fn any_authority_is_accepted() {
+    let served = start(false).await;
+    for authority in [
+        "127.0.0.1:5001",
+        "http://127.0.0.1:5001",
+        "#initially=[http://127.0.0.1:5001;http://[::1]:5002]",
+        "a b",
+    ] {
+        let check = call(1, "/grpc.health.v1.Health/Check", authority, &[]);
+        let mut stream = connect(&served.address, &[], &check).await;
+        assert_eq!(next_frame(&mut stream).await, (HEADERS, 1), "{authority:?} is reset");
+    }
+}
+
+/// Such connections come from pools and health checks.
+#[tokio::test]
+async fn unused_connections_cost_the_clients_at_their_address_no_call() {
+    let node = start(false).await;
+    for _ in 0..100 {
+        let mut unused = TcpStream::connect(&node.address).await.unwrap();
+        unused.shutdown().await.unwrap();
+        unused.read_to_end(&mut Vec::new()).await.unwrap();
+    }
+    let (writer, reader) = (kv(&node).await, kv(&node).await);
+    let calls = (0..100).map(async |_| {
+        let (mut writer, mut reader) = (writer.clone(), reader.clone());
+        let put = writer.put(PutRequest { key: "k".into(), ..PutRequest::default() });
+        let range = reader.range(RangeRequest { key: "k".into(), ..RangeRequest::default() });
+        tokio::try_join!(put, range)
+    });
+    futures_util::future::try_join_all(calls).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
+    let node = start(true).await;
+    let (queue, flow) = (FairQueue::new(1), Flow::default());
+    let handle = node.node.handle();
+    node.node.pause();
+    let command = Command { session: None, op: Op::Put(put("a", "1")) }.into();
+    assert!(handle.holding(queue.acquire(&flow).await).execute(&command).now_or_never().is_none());
+    assert!(queue.acquire(&flow).now_or_never().is_none());
+    node.node.resume();
+    tokio::time::timeout(TIMEOUT, queue.acquire(&flow)).await.unwrap();
+}
+
+#[tokio::test]
+async fn garbage_on_the_port_does_no_harm() {
+    let node = start(true).await;
+    let client = client(&node).await;
+    for garbage in [
+        &b"\0"[..],
+        b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
+        &[0xff; 4096],
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xff\xff",
+    ] {
+        let mut stream = TcpStream::connect(&node.address).await.unwrap();
+        // The server may close the connection before everything is written.
+        let _ = stream.write_all(garbage).await;
+        let _ = stream.shutdown().await;
+        let mut answer = Vec::new();
+        let ended = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
+        ended.expect("the server closes the connection").ok();
+    }
+    client.put(put("a", "1")).await.unwrap();
+}
+
+/// Clients must find a node that is paused within its process as silent as a process after SIGSTOP. Otherwise, a watch
+/// would believe a node that reports no changes, and not move on to another one.
+#[tokio::test]
+async fn a_paused_node_is_silent_and_continues_where_it_was() {
+    let node = start(true).await;
+    // This call does not involve the node's threads.
+    let mut version = Box::pin(http(&node.address, "GET /version", ""));
+    node.node.pause();
+    let early = tokio::time::timeout(Duration::from_millis(200), &mut version).await;
+    assert!(early.is_err(), "a paused node answered: {early:?}");
+    node.node.resume();
+    let answer = tokio::time::timeout(TIMEOUT, version).await.expect("the node answers again");
+    assert_eq!(answer.0, 200);
+}
+
+#[tokio::test]
+async fn an_idle_connection_breaks_when_the_server_stops_or_is_dropped() {
+    for orderly in [true, false] {
+        let node = start(true).await;
+        let mut idle = TcpStream::connect(&node.address).await.unwrap();
+        client(&node).await.put(put("a", "1")).await.unwrap();
+        if orderly {
+            node.stop.send(()).unwrap();
+            tokio::time::timeout(TIMEOUT, node.server).await.expect("stops").unwrap().unwrap();
+        } else {
+            node.server.abort();
+        }
+        let mut answer = Vec::new();
+        let ended = tokio::time::timeout(TIMEOUT, idle.read_to_end(&mut answer)).await;
+        ended.expect("the connection breaks").ok();
+        assert!(TcpStream::connect(&node.address).await.is_err(), "the port is closed");
+    }
+}

@@ -1,0 +1,117 @@
+//! The control service.
+
+use consensusctl_client::proto::pb::control::control_service_client::ControlServiceClient;
+use consensusctl_client::proto::pb::control::{
+    SetDiskFaultRequest, SetMisbehaviourRequest, SetPartitionRequest,
+};
+use consensusctl_client::{ControlClient, Error};
+use consensusctl_core::{Misbehaviour, NodeId};
+use consensusctl_wal::DiskFault;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use super::rig::{Served, TIMEOUT, client, put, secure_channel, start, start_among};
+
+fn operator(node: &Served) -> ControlClient {
+    ControlClient::new(&node.address, Some(&node.operator())).unwrap()
+}
+
+/// The generated client, for the operator.
+async fn raw(node: &Served) -> ControlServiceClient<Channel> {
+    ControlServiceClient::new(secure_channel(node, &node.operator()).await)
+}
+
+#[tokio::test]
+async fn only_the_operator_can_inject_faults_and_see_details() {
+    let node = start(true).await;
+    let peer = node.credentials_of_peer();
+    for stranger in [
+        ControlClient::new(&node.address, None).unwrap(),
+        ControlClient::new(&node.address, Some(&peer)).unwrap(),
+        ControlClient::new(&node.address, Some(&node.credentials_of_client())).unwrap(),
+    ] {
+        let outcomes = [
+            stranger.set_partition(&[]).await.map(drop),
+            stranger.set_link_faults(&[]).await,
+            stranger.set_disk_fault(DiskFault::Fail).await,
+            stranger.set_misbehaviour(None).await,
+            stranger.status(true).await.map(drop),
+            stranger.evidence().await.map(drop),
+            stranger.transfer_leadership(None).await.map(drop),
+        ];
+        for outcome in outcomes {
+            let error = outcome.unwrap_err().to_string();
+            assert!(error.contains("only the operator of the cluster can do this"), "{error}");
+        }
+        assert_eq!(stranger.ping().await.unwrap().node, NodeId(1));
+    }
+}
+
+#[tokio::test]
+async fn a_node_reports_its_status() {
+    let node = start(true).await;
+    let control = operator(&node);
+    let pong = control.ping().await.unwrap();
+    assert_eq!((pong.node, &*pong.protocol), (NodeId(1), "raft"));
+    client(&node).await.put(put("a", "1")).await.unwrap();
+    let report = control.status(false).await.unwrap();
+    assert_eq!(
+        (report.id, report.replica.role.name(), report.replica.leader, report.revision),
+        (1, "leader", Some(1), 2)
+    );
+    assert_eq!(report.digest.unwrap().len(), 64);
+    assert_eq!(control.status(true).await.unwrap().digest, None, "a brief report");
+    let error = control.transfer_leadership(Some(NodeId(9))).await.unwrap_err();
+    assert!(error.to_string().contains("node 9 is not a member"), "{error}");
+    assert_eq!(control.transfer_leadership(Some(NodeId(1))).await.unwrap(), NodeId(1), "already the leader");
+}
+
+#[tokio::test]
+async fn a_partition_is_set_by_ids_and_addresses_and_all_or_nothing() {
+    let node = start_among(&[(2, "127.0.0.1:2"), (3, "127.0.0.1:3")], true).await;
+    let control = operator(&node);
+    assert_eq!(control.set_partition(&[NodeId(2)]).await.unwrap(), [NodeId(2)]);
+    for (wrong, words) in [(7, "node 7 is not a member"), (1, "cannot be cut off from itself")] {
+        let error = control.set_partition(&[NodeId(3), NodeId(wrong)]).await.unwrap_err();
+        assert!(matches!(&error, Error::Refused { message, .. } if message.contains(words)), "{error}");
+    }
+    assert_eq!(control.status(true).await.unwrap().blocked, [2], "unchanged");
+    let mut raw = raw(&node).await;
+    let by_address = |address: &str| SetPartitionRequest {
+        blocked_node_ids: vec![2],
+        blocked_addresses: vec![address.to_owned()],
+    };
+    let blocked = raw.set_partition(by_address("127.0.0.1:3")).await.unwrap().into_inner().blocked_node_ids;
+    assert_eq!(blocked, [2, 3]);
+    let status = raw.set_partition(by_address("127.0.0.1:9")).await.unwrap_err();
+    assert_eq!(status.code(), Code::InvalidArgument);
+    assert!(status.message().contains("127.0.0.1:9"), "{}", status.message());
+    assert_eq!(control.set_partition(&[]).await.unwrap(), []);
+    for fault in [DiskFault::Slow(TIMEOUT), DiskFault::Stall, DiskFault::Fail, DiskFault::Full, DiskFault::Ok]
+    {
+        control.set_disk_fault(fault).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn faults_are_refused_outside_laboratory_mode() {
+    let node = start(false).await;
+    let mut raw = raw(&node).await;
+    let status = raw.set_partition(SetPartitionRequest::default()).await.unwrap_err();
+    assert_eq!(status.code(), Code::FailedPrecondition);
+    assert!(status.message().contains("laboratory"), "{}", status.message());
+    let status = raw.set_disk_fault(SetDiskFaultRequest::default()).await.unwrap_err();
+    assert_eq!(status.code(), Code::FailedPrecondition);
+    let status = raw.set_misbehaviour(SetMisbehaviourRequest::default()).await.unwrap_err();
+    assert_eq!(status.code(), Code::FailedPrecondition);
+}
+
+#[tokio::test]
+async fn an_unsupported_misbehaviour_is_refused_and_clearing_it_is_not() {
+    let node = start(true).await;
+    let client = operator(&node);
+    let refused = client.set_misbehaviour(Some(&Misbehaviour::new("silent", 1))).await.unwrap_err();
+    assert!(refused.to_string().contains("tolerates crashes only"), "{refused}");
+    client.set_misbehaviour(None).await.unwrap();
+    assert_eq!(client.status(true).await.unwrap().misbehaviour, None);
+}

@@ -1,0 +1,108 @@
+//! What a port reports about itself: status, members, health, and unsupported services.
+
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::proto::pb::etcdserverpb::alarm_request::AlarmAction;
+use consensusctl_client::proto::pb::etcdserverpb::cluster_client::ClusterClient;
+use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use serde_json::json;
+use tonic::{Code, Request};
+
+use super::rig::{channel, http, start, start_among};
+
+#[tokio::test]
+async fn status_and_members_are_reported_as_by_etcd() {
+    let node = start(true).await;
+    let url = format!("http://{}", node.address);
+    let mut maintenance = MaintenanceClient::connect(url.clone()).await.unwrap();
+    let status = maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    assert_eq!((status.leader, status.raft_term), (1, 1));
+    assert!(status.version.starts_with("3.4."), "{}", status.version);
+    assert_eq!(status.header.unwrap().revision, 1, "an empty store");
+    let alarms = maintenance.alarm(pb::AlarmRequest::default()).await.unwrap().into_inner().alarms;
+    assert_eq!(alarms, []);
+    let request = |action: AlarmAction, alarm: pb::AlarmType, member_id| pb::AlarmRequest {
+        action: action.into(),
+        alarm: alarm.into(),
+        member_id,
+    };
+    let mut alarm = async |request| maintenance.alarm(request).await.map(|answer| answer.into_inner().alarms);
+    let (no_kind, space, corrupt) = (pb::AlarmType::None, pb::AlarmType::Nospace, pb::AlarmType::Corrupt);
+    let raised = pb::AlarmMember { member_id: 1, alarm: corrupt.into() };
+    assert_eq!(
+        alarm(request(AlarmAction::Activate, no_kind, 1)).await.unwrap_err().code(),
+        Code::InvalidArgument
+    );
+    assert_eq!(alarm(request(AlarmAction::Activate, space, 9)).await.unwrap_err().code(), Code::NotFound);
+    for (action, kind, expected) in [
+        (AlarmAction::Deactivate, no_kind, &[][..]),
+        (AlarmAction::Deactivate, corrupt, &[]),
+        (AlarmAction::Activate, corrupt, &[raised]),
+        (AlarmAction::Get, no_kind, &[raised]),
+        (AlarmAction::Get, space, &[]),
+        (AlarmAction::Deactivate, corrupt, &[raised]),
+        (AlarmAction::Get, corrupt, &[]),
+    ] {
+        assert_eq!(alarm(request(action, kind, 1)).await.unwrap(), expected, "{action:?} {kind:?}");
+    }
+    let mut cluster = ClusterClient::connect(url.clone()).await.unwrap();
+    let members = cluster.member_list(pb::MemberListRequest {}).await.unwrap().into_inner().members;
+    assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1]);
+    assert_eq!(members[0].client_ur_ls, [url]);
+}
+
+#[tokio::test]
+async fn health_and_version_are_served_over_http_and_grpc() {
+    use tonic_health::pb::HealthCheckRequest;
+    use tonic_health::pb::health_check_response::ServingStatus;
+    use tonic_health::pb::health_client::HealthClient;
+
+    let served = start(false).await;
+    assert_eq!(http(&served.address, "GET /health", "").await, (200, "{\"health\":\"true\"}".to_owned()));
+    let (status, version) = http(&served.address, "GET /version", "").await;
+    let version: serde_json::Value = serde_json::from_str(&version).unwrap();
+    let expected =
+        json!({"etcdserver": "3.4.0", "etcdcluster": "3.4.0", "consensusctl": env!("CARGO_PKG_VERSION")});
+    assert_eq!((status, version), (200, expected));
+    let (status, words) = http(&served.address, "GET /v2/keys", "").await;
+    let expected = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; there \
+                    is also GET /health, /version and /metrics\n";
+    assert_eq!((status, &*words), (404, expected));
+    let (status, metrics) = http(&served.address, "GET /metrics", "").await;
+    assert_eq!(status, 200);
+    for line in ["etcd_server_is_leader 1", "# TYPE etcd_server_proposals_applied_total gauge"] {
+        assert!(metrics.lines().any(|found| found == line), "{metrics}");
+    }
+
+    let mut health = HealthClient::new(channel(&served.address).await);
+    let of = |service: &str| HealthCheckRequest { service: service.to_owned() };
+    for service in ["", "etcdserverpb.KV"] {
+        let answer = health.check(of(service)).await.unwrap().into_inner();
+        assert_eq!(answer.status(), ServingStatus::Serving);
+    }
+    assert_eq!(health.check(of("other")).await.unwrap_err().code(), Code::NotFound);
+    let mut changes = health.watch(of("")).await.unwrap().into_inner();
+    assert_eq!(changes.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
+
+    let alone = start_among(&[(2, "127.0.0.1:1"), (3, "127.0.0.1:1")], false).await;
+    let (status, body) = http(&alone.address, "GET /health", "").await;
+    assert_eq!((status, body.contains("\"health\":\"false\"")), (503, true), "{body}");
+    let mut health = HealthClient::new(channel(&alone.address).await);
+    let answer = health.check(of("")).await.unwrap().into_inner();
+    assert_eq!(answer.status(), ServingStatus::NotServing);
+}
+
+#[tokio::test]
+async fn unknown_services_and_methods_get_an_explanation() {
+    let served = start(false).await;
+    let mut grpc = tonic::client::Grpc::new(channel(&served.address).await);
+    for path in ["/etcdserverpb.Auth/Other", "/etcdserverpb.Cluster/MemberMove"] {
+        grpc.ready().await.unwrap();
+        let codec = tonic_prost::ProstCodec::<pb::AlarmRequest, pb::AlarmResponse>::default();
+        let request = Request::new(pb::AlarmRequest::default());
+        let status = grpc.unary(request, path.parse().unwrap(), codec).await.unwrap_err();
+        assert_eq!(status.code(), Code::Unimplemented);
+        let words = "is not supported: the supported services are KV, Watch, Lease, Lock, Election, Auth, \
+                     Maintenance and Cluster";
+        assert_eq!(status.message(), format!("{path} {words}"));
+    }
+}

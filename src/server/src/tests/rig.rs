@@ -1,0 +1,161 @@
+//! A node of a test, with its server and clients.
+
+use std::time::Duration;
+
+use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
+use consensusctl_client::{Client, Options};
+use consensusctl_core::transport::Subject;
+use consensusctl_core::{Configuration, DataId, Keys, NodeId};
+use consensusctl_kv::{PutRequest, RangeRequest};
+use consensusctl_net::tls::{Authority, ClientPolicy, ClientTls, Credentials};
+use consensusctl_node::{DEFAULT_REQUEST_TIMEOUT, Member, Node, NodeConfig, StoreLimits};
+use consensusctl_raft::Raft;
+use consensusctl_wal::{DiskFault, WalOptions};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tonic::transport::Channel;
+
+use crate::{ServeError, serve};
+
+/// How long any step may take on a loaded machine.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A node and its server.
+pub(crate) struct Served {
+    pub(crate) address: String,
+    pub(super) stop: oneshot::Sender<()>,
+    pub(super) server: JoinHandle<Result<(), ServeError>>,
+    pub(super) node: Node,
+    authority: Authority,
+    _data: tempfile::TempDir,
+}
+
+impl Served {
+    /// The operator's credentials.
+    pub(super) fn operator(&self) -> ClientTls {
+        ClientTls::issued(&self.authority.issue_to_operator().unwrap()).unwrap()
+    }
+
+    /// The credentials of another node of the cluster.
+    pub(super) fn credentials_of_peer(&self) -> ClientTls {
+        ClientTls::issued(&self.authority.issue_to_node(NodeId(2), ["127.0.0.1"]).unwrap()).unwrap()
+    }
+
+    /// Those of a client without a certificate.
+    pub(super) fn tls_without_certificate(&self) -> ClientTls {
+        ClientTls::new(self.authority.certificate(), None).unwrap()
+    }
+
+    /// The credentials of a client.
+    pub(super) fn credentials_of_client(&self) -> ClientTls {
+        ClientTls::issued(&self.authority.issue_to_client("alice", Vec::new()).unwrap()).unwrap()
+    }
+}
+
+/// Starts the only member of a cluster, and waits until it is the leader.
+pub(crate) async fn start(laboratory: bool) -> Served {
+    let served = start_among(&[], laboratory).await;
+    let handle = served.node.handle();
+    while handle.status(false).await.unwrap().replica.committed == 0 {
+        tokio::task::yield_now().await;
+    }
+    served
+}
+
+/// Starts member 1. The other members are not running.
+pub(super) async fn start_among(others: &[(u64, &str)], laboratory: bool) -> Served {
+    start_for(ClientPolicy::Optional, others, laboratory).await
+}
+
+/// The same, with a port that accepts only these clients.
+pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], laboratory: bool) -> Served {
+    let data = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let authority = Authority::generate().unwrap();
+    let issued = authority.issue_to_node(NodeId(1), ["127.0.0.1"]).unwrap();
+    let members = std::iter::once((1, &*address)).chain(others.iter().copied());
+    let config = NodeConfig {
+        id: NodeId(1),
+        cluster_name: "test".to_owned(),
+        cluster_id: 7,
+        members: members
+            .map(|(id, address)| Member { id: NodeId(id), address: address.to_owned() })
+            .collect(),
+        founding: Configuration::founding(
+            std::iter::once((1, &*address))
+                .chain(others.iter().copied())
+                .map(|(id, address)| (NodeId(id), address.to_owned())),
+        ),
+        credentials: Credentials::of(Subject::Node(NodeId(1)), &issued).unwrap(),
+        clients,
+        keys: Keys::default(),
+        data_dir: data.path().join("node"),
+        create: Some(DataId::FOUNDING),
+        anchor: None,
+        laboratory,
+        record_events: true,
+        request_timeout: DEFAULT_REQUEST_TIMEOUT,
+        wal: WalOptions::with_segment_bytes(64 << 10),
+        store: StoreLimits::default(),
+        options: toml::Table::new(),
+        blocked: Vec::new(),
+        link_rules: Vec::new(),
+        disk_fault: DiskFault::Ok,
+        misbehaviour: None,
+    };
+    let node = Node::start::<Raft>(config).unwrap();
+    let (stop, stopped) = oneshot::channel::<()>();
+    let server = tokio::spawn(serve(&node, clients, listener, async {
+        let _ = stopped.await;
+    }));
+    Served { address, stop, server, node, authority, _data: data }
+}
+
+/// A client that does not repeat a call just because the machine is slow. A write that is repeated may find that its reply is
+/// no longer kept.
+pub(super) async fn client(node: &Served) -> Client {
+    let timeout = Duration::from_mins(2);
+    let options = Options { timeout, attempt_timeout: timeout, ..Options::default() };
+    Client::connect(&[&node.address], options).await.unwrap()
+}
+
+pub(super) async fn kv(node: &Served) -> KvClient<Channel> {
+    KvClient::connect(format!("http://{}", node.address)).await.unwrap()
+}
+
+/// A connection with TLS.
+pub(super) async fn secure_channel(node: &Served, tls: &ClientTls) -> Channel {
+    let endpoint = tonic::transport::Endpoint::new(format!("https://{}", node.address)).unwrap();
+    endpoint.tls_config(tls.to_host("127.0.0.1")).unwrap().connect().await.unwrap()
+}
+
+pub(super) async fn channel(address: &str) -> Channel {
+    tonic::transport::Endpoint::new(format!("http://{address}")).unwrap().connect().await.unwrap()
+}
+
+/// A port's response to plain HTTP: status and body. `call` is the method and the path, with more headers if needed.
+pub(super) async fn http(address: &str, call: &str, body: &str) -> (u16, String) {
+    let (call, headers) = call.split_once('\n').unwrap_or((call, ""));
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    // In this version of HTTP, the response is not divided into chunks, and ends with the connection.
+    let request = format!(
+        "{call} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}\r\n{headers}\r\n{body}",
+        body.len()
+    );
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    let status = response.split(' ').nth(1).unwrap().parse().unwrap();
+    (status, response.split_once("\r\n\r\n").unwrap().1.to_owned())
+}
+
+pub(super) fn put(key: &'static str, value: &'static str) -> PutRequest {
+    PutRequest { key: key.into(), value: value.into(), ..Default::default() }
+}
+
+pub(super) fn range(key: &'static str) -> RangeRequest {
+    RangeRequest { key: key.into(), ..Default::default() }
+}

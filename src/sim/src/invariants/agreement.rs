@@ -1,0 +1,204 @@
+//! The invariants of any protocol: the order of slots, the states of the stores, and read points.
+//!
+//! The agreed order also tells the checker in which order the clients' writes were executed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_check::{History, Witness};
+use consensusctl_core::simulation::{Checked, Fingerprint, Simulated, Violation};
+use consensusctl_core::{Committed, Decode, Digest, Encode as _, Epoch, Index, NodeId};
+use consensusctl_engine::electorate;
+use consensusctl_kv::{Answered, Command, Op, Payload, Rules, Store};
+
+use super::model::Answers;
+use crate::workload::watchers::Expected;
+
+/// What all nodes have agreed on so far, as reported by the first node.
+#[derive(Debug, Default)]
+pub(crate) struct Agreement {
+    /// The epoch and fingerprint of each slot, and the first node that executed it. Index 1 comes first.
+    slots: Vec<(Epoch, u64, NodeId)>,
+    /// The slots themselves.
+    order: Vec<Committed>,
+    /// The store's revision after each slot; zero if it is unknown.
+    revisions: Vec<(i64, NodeId)>,
+    digests: BTreeMap<Index, (Digest, NodeId)>,
+    pub(crate) compared: u64,
+}
+
+impl Agreement {
+    /// State machine safety: no two nodes execute different slots at the same index.
+    pub(crate) fn slot(&mut self, node: NodeId, slot: &Committed) -> Checked {
+        let mut print = Fingerprint::of(&slot.proposals);
+        slot.configuration.iter().for_each(|configuration| print.bytes(&configuration.to_bytes()));
+        let found = (slot.epoch, print.value());
+        let position = slot.index.prev().0 as usize;
+        match self.slots.get(position) {
+            Some((epoch, print, _)) if (*epoch, *print) == found => Ok(()),
+            Some((epoch, _, first)) => Err(Violation::new(
+                "state-machine-safety",
+                format!(
+                    "at index {} node {node} executes a slot of epoch {}, node {first} had executed another one, of \
+                     epoch {epoch}",
+                    slot.index, slot.epoch
+                ),
+            )),
+            None if position == self.slots.len() => {
+                self.slots.push((found.0, found.1, node));
+                self.order.push(slot.clone());
+                Ok(())
+            }
+            None => Err(Violation::new(
+                "order-without-gaps",
+                format!(
+                    "node {node} executes index {}, but no node executed index {}",
+                    slot.index,
+                    self.slots.len() + 1
+                ),
+            )),
+        }
+    }
+
+    /// The last index that any node has executed or is about to execute.
+    pub(crate) fn last(&self) -> Index {
+        Index(self.slots.len() as u64)
+    }
+
+    /// Executes the agreed slots once more, to find the command behind each revision and all changes, and to judge the
+    /// store's answers.
+    pub(crate) fn replay<P: Simulated>(
+        &self,
+        rules: &Rules,
+        liars: BTreeSet<NodeId>,
+        history: &History,
+    ) -> Checked<(Witness, Expected)> {
+        let (mut witness, mut answers) = (Witness::default(), Answers::new(rules.clone(), liars, history));
+        let mut store = Store::under(rules.clone());
+        for slot in &self.order {
+            if let Some(configuration) = &slot.configuration {
+                let (members, findings) = electorate::<P>(configuration);
+                store.change_members(members.clone(), findings);
+                answers.change_members(members, findings);
+            }
+            let executed = store.apply(slot);
+            for (proposal, (_, answered)) in slot.proposals.iter().zip(executed) {
+                let Answered::Now { reply, .. } = answered else { continue };
+                match Payload::from_bytes(proposal.command.clone()) {
+                    // The model knows no users, and auth is never enabled.
+                    Ok(Payload::Client(_, Command { op: Op::Auth(_), .. }) | Payload::Change(_)) | Err(_) => {
+                        continue;
+                    }
+                    Ok(Payload::Maintenance(maintenance)) => {
+                        answers.maintained(proposal.id.origin, &maintenance, &reply)?;
+                    }
+                    Ok(Payload::Client(_, command)) => {
+                        answers.executed(&command, &reply)?;
+                        if !matches!(command.op, Op::Lease(_)) {
+                            if let Ok(response) = &reply {
+                                witness.executed(command.op, response);
+                            }
+                            continue;
+                        }
+                    }
+                }
+                answers.ended_leases().for_each(|(revision, lease)| witness.lease_ended(revision, lease));
+            }
+        }
+        Ok((witness, answers.finish()?))
+    }
+
+    /// A linearizable read sees everything that was committed when it was requested, so its read point must not be
+    /// lower.
+    pub(crate) fn read_point(node: NodeId, at: Index, committed: Index) -> Checked {
+        if at >= committed {
+            return Ok(());
+        }
+        Err(Violation::new(
+            "read-points-are-fresh",
+            format!(
+                "node {node} reads at index {at}, though {committed} was committed when the read was requested"
+            ),
+        ))
+    }
+
+    /// Compares states at the same index by their revision. This is cheap enough for every slot.
+    pub(crate) fn revision(&mut self, node: NodeId, applied: Index, revision: i64) -> Checked {
+        let position = applied.0 as usize;
+        if self.revisions.len() <= position {
+            self.revisions.resize(position + 1, (0, NodeId::ZERO));
+        }
+        let (known, first) = self.revisions[position];
+        if known == 0 {
+            self.revisions[position] = (revision, node);
+        } else if known != revision {
+            return Err(Violation::new(
+                "equal-states",
+                format!(
+                    "after index {applied} node {node} is at revision {revision}, node {first} at {known}"
+                ),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Compares states at the same index by their digest.
+    pub(crate) fn digest(&mut self, node: NodeId, index: Index, digest: Digest) -> Checked {
+        let (known, first) = *self.digests.entry(index).or_insert((digest, node));
+        self.compared += u64::from(first != node);
+        if known == digest {
+            return Ok(());
+        }
+        Err(Violation::new(
+            "equal-states",
+            format!(
+                "after index {index} node {node} has the digest {}, node {first} has {}",
+                digest.short(),
+                known.short()
+            ),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::{Proposal, RequestId, WallTime};
+
+    use super::*;
+
+    fn slot(index: u64, command: &'static [u8]) -> Committed {
+        let id = RequestId { origin: NodeId(1), incarnation: 1, counter: 1 };
+        let proposal = Proposal { id, time: WallTime(0), command: command.into() };
+        Committed::new(Index(index), Epoch(1), vec![proposal])
+    }
+
+    #[test]
+    fn different_slots_at_one_index_are_found() {
+        let mut agreement = Agreement::default();
+        agreement.slot(NodeId(1), &slot(1, b"put a")).unwrap();
+        agreement.slot(NodeId(2), &slot(1, b"put a")).unwrap();
+        let violation = agreement.slot(NodeId(3), &slot(1, b"put b")).unwrap_err();
+        assert_eq!(violation.invariant, "state-machine-safety");
+        assert_eq!(agreement.slot(NodeId(1), &slot(3, b"")).unwrap_err().invariant, "order-without-gaps");
+        assert_eq!(agreement.last(), Index(1));
+    }
+
+    #[test]
+    fn a_read_point_below_the_last_committed_slot_is_found() {
+        Agreement::read_point(NodeId(1), Index(4), Index(4)).unwrap();
+        let violation = Agreement::read_point(NodeId(1), Index(3), Index(4)).unwrap_err();
+        assert_eq!(violation.invariant, "read-points-are-fresh");
+    }
+
+    #[test]
+    fn different_states_at_one_index_are_found() {
+        let mut agreement = Agreement::default();
+        agreement.revision(NodeId(1), Index(4), 9).unwrap();
+        assert_eq!(agreement.revision(NodeId(2), Index(4), 8).unwrap_err().invariant, "equal-states");
+        agreement.digest(NodeId(1), Index(4), Digest([1; 32])).unwrap();
+        assert_eq!(
+            agreement.digest(NodeId(2), Index(4), Digest([2; 32])).unwrap_err().invariant,
+            "equal-states"
+        );
+        assert_eq!(agreement.compared, 1);
+    }
+}

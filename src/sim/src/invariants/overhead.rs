@@ -1,0 +1,119 @@
+//! What the calm phase may cost. A cluster that does far more than necessary can still give the right answers.
+//!
+//! The limits are about twice the highest values that were measured; `docs/simulator.md` lists these.
+
+use consensusctl_core::Receiving;
+use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
+
+use crate::world::World;
+
+/// The messages from each node to each other one in addition to those for calls, for nodes that catch up.
+const MESSAGES_TO_CATCH_UP: u64 = 350;
+
+/// The bytes over each link in addition to those for calls, for the states and logs of nodes that catch up.
+const BYTES_TO_CATCH_UP: u64 = 500_000;
+
+/// The bytes over each link per second in addition, for heartbeats and status messages.
+const IDLE_BYTES: u64 = 5_000;
+
+/// The syncs of each node in addition to those for slots. A leader also tests its disk about once per second.
+const SYNCS_TO_CATCH_UP: u64 = 100;
+
+/// What a run has cost so far.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Effort {
+    at: u64,
+    elections: u64,
+    calls: u64,
+    slots: u64,
+    messages: u64,
+    bytes: u64,
+    syncs: u64,
+}
+
+/// If the clients write more during one snapshot than the log may hold, a node that is behind needs one snapshot after another.
+/// This is no waste, as long as each of them arrives completely.
+#[derive(Debug, Default)]
+pub(crate) struct Overload {
+    /// Whether a request was refused for lack of room since the faults ended.
+    pub(crate) has_begun: bool,
+    messages: u64,
+    bytes: u64,
+}
+
+impl Overload {
+    /// A node has received all of a snapshot.
+    pub(crate) fn received(&mut self, snapshot: Receiving) {
+        if self.has_begun {
+            self.messages += 2 * u64::from(snapshot.pieces);
+            self.bytes += snapshot.bytes;
+        }
+    }
+}
+
+impl<P: Simulated> World<P> {
+    /// What the honest nodes have done so far.
+    pub(crate) fn effort(&self) -> Effort {
+        let honest = self.observed.traffic.iter().filter(|((from, ..), _)| !self.nodes[*from].lies);
+        Effort {
+            at: self.now,
+            elections: self.observed.watch.elections(),
+            calls: self.observed.stats.operations + self.observed.stats.retries,
+            slots: self.observed.agreement.last().0,
+            messages: honest.map(|(_, count)| count).sum(),
+            bytes: self.observed.bytes,
+            syncs: self.observed.syncs,
+        }
+    }
+
+    /// At the end of a run: since the faults ended, the nodes have done no more than the calls needed.
+    pub(crate) fn no_wasted_effort(&self) -> Checked {
+        let Some(before) =
+            self.progress.effort_until_calm.filter(|_| !self.plan.participants.outside_the_fault_model)
+        else {
+            return Ok(());
+        };
+        let (now, nodes) = (self.effort(), self.plan.participants.nodes as u64);
+        let (calls, slots) = (now.calls - before.calls, now.slots - before.slots);
+        let election_bytes = P::election_bytes(&self.plan.settings, self.plan.participants.nodes);
+        let bounds = [
+            ("elections-end", "leaders were elected", now.elections - before.elections, P::MOST_ELECTIONS),
+            (
+                "messages-are-needed",
+                "messages were sent",
+                now.messages - before.messages,
+                P::most_messages(nodes, calls.max(slots), now.at - before.at)
+                    + MESSAGES_TO_CATCH_UP * nodes * (nodes - 1)
+                    + self.observed.overload.messages,
+            ),
+            (
+                "bytes-are-needed",
+                "bytes were sent",
+                now.bytes - before.bytes,
+                P::most_links(nodes)
+                    * (P::MOST_BYTES * calls.max(slots)
+                        + IDLE_BYTES * (now.at - before.at) / 1_000_000
+                        + (now.elections - before.elections) * election_bytes
+                        + BYTES_TO_CATCH_UP)
+                    + self.observed.overload.bytes,
+            ),
+            (
+                "syncs-are-needed",
+                "syncs were made",
+                now.syncs - before.syncs,
+                nodes * (P::SYNCS_PER_TEN_SLOTS * slots / 10 + SYNCS_TO_CATCH_UP),
+            ),
+        ];
+        for (invariant, what, count, most) in bounds {
+            if count > most {
+                let detail = format!(
+                    "{count} {what} for {calls} calls and retries in {slots} slots since the faults ended, but at most {most} are \
+                     expected; {}",
+                    self.busiest_link()
+                );
+                return Err(Violation::new(invariant, detail));
+            }
+        }
+        Ok(())
+    }
+}

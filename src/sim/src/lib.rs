@@ -1,0 +1,86 @@
+//! The deterministic simulator: a whole cluster in one thread, under a virtual clock. One seed determines all faults.
+//!
+//! # The idea
+//!
+//! The engine's four stages ([`consensusctl_engine`]) are plain structs, and so are the protocols. In production, a task and
+//! three threads carry the results of one stage to the next. Here, an event queue does so. Every hand-over, message,
+//! sync and request is an event at a random time, and a node may crash between any two effects of a stage. So the
+//! simulated code is the code of real nodes. The disk ([`consensusctl_wal::FaultyDisk`]) loses and tears data and fails, and
+//! the network and the clocks do everything that they may do.
+//!
+//! Equal [`RunOptions`] give exactly equal runs, on any machine and with any number of jobs. A [`Report`] contains a
+//! digest of everything that happened.
+//!
+//! | part | module |
+//! |---|---|
+//! | the nodes, and which of them lie | `participants` |
+//! | the event queue and the loop | `event`, `world` |
+//! | carrying results between stages | `stages` |
+//! | how long execution takes | `costs` |
+//! | the kinds of faults, a run's schedule, and their effects | `faults`, `schedule`, `chaos`, `network` |
+//! | the clients and their requests | `client`, `workload`, `watchers` |
+//! | the invariants of any protocol | `agreement`, `stages`, `answers`, `watchers`, `effort`; those of one protocol are in its own folder ([`Watch`]) |
+//! | single runs, sweeps, and reducing a failure | `run`, `sweep`, `shrink` |
+//! | which situations runs reach, and sweeps that look for new ones | `coverage`, `guided` |
+//!
+//! # Phases
+//!
+//! 1. *Faults*, for two thirds of the time: the invariants are checked after every step.
+//! 2. *Calm*: the faults end, except that a minority of the nodes may stay down or cut off, and that some links, a disk
+//!    and the clocks may stay imperfect. Every client must be served within a time limit (`progress`).
+//! 3. *Quiet*: the clients stop. All connected replicas must reach the same state (`convergence`), and
+//!    [`consensusctl_check`] judges the clients' history (`linearizability`).
+//!
+//! # Invariants
+//!
+//! They are checked incrementally: the cost of a check depends only on what the step changed. For any protocol:
+//!
+//! 1. `state-machine-safety`, `order-without-gaps`: all nodes execute the same slot at an index, in order.
+//! 2. `equal-states`: all nodes have the same revision after every slot, and the same digest at every checkpoint and
+//!    every 64 slots.
+//! 3. `record-numbers-once`: no record number is used twice, even after a restart.
+//! 4. `promises-survive`: nothing that was durable is missing after a restart.
+//! 5. `honest-messages-pass`, `records-decode`: no message or record of an honest node is refused.
+//! 6. `restart`, `disk-errors-have-causes`: a node starts after any crash, and stops only for a reason.
+//! 7. `reads-delay-no-commands`: the store does not wait for long reads.
+//! 8. `undurable-is-bounded`, `pending-is-bounded`, `states-are-released`, `records-are-released`,
+//!    `snapshots-are-deleted`, `segments-are-deleted`: what a node keeps stays within its limits.
+//! 9. `answers-are-right`: the store's answers equal those of a second implementation, [`consensusctl_kv::Model`].
+//! 10. `watches-miss-nothing`: each watch is sent all changes to its keys, once and in order.
+//! 11. `leases-last`, `leases-end`: a lease ends after its time, not before, and never because of liars alone.
+//! 12. `locks-exclude`: no two programs have the same lock at the same time.
+//! 13. `elections-end`, `messages-are-needed`, `syncs-are-needed`: without faults, the nodes do not do much more than the
+//!     calls need.
+//! 14. `panic`: no assertion fails.
+//!
+//! Each protocol's own invariants are documented in its `simulated` module, and all of them in `docs/simulator.md`.
+//!
+//! # Limits
+//!
+//! - gRPC, tokio and threads are not simulated. Scenarios on real clusters test these.
+//! - Directory entries are never lost. Whether a new file survives a crash depends only on the disk's model.
+//! - Clocks never go backward, because the contract excludes this.
+
+mod invariants;
+mod nemesis;
+mod run;
+mod search;
+mod simulator;
+mod stats;
+#[cfg(test)]
+mod tests;
+mod trace;
+mod workload;
+mod world;
+
+pub use nemesis::faults::{Fault, FaultMix};
+pub use nemesis::schedule::{Injection, Target};
+pub use run::{Failure, Report, RunOptions, run};
+pub use search::causality::{Chance, Chances, MOST_RUNS, when};
+pub use search::coverage::Coverage;
+pub use search::shrink::{Shrunk, shrink};
+pub use search::sweep::{Sweep, SweepReport, sweep};
+pub use simulator::Simulator;
+pub use stats::Stats;
+pub use trace::Tracing;
+pub use world::participants::{Participants, check_liars, parse_liar};

@@ -1,0 +1,471 @@
+//! The start and the end of each fault.
+
+use std::path::{Path, PathBuf};
+
+use consensusctl_core::simulation::{Checked, Dice, Simulated, Watch as _};
+use consensusctl_core::{Index, NodeId};
+use consensusctl_engine::Event;
+use consensusctl_engine::telemetry::EventKind;
+use consensusctl_wal as wal;
+use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, Inspection};
+
+use super::faults::Fault;
+use super::schedule::{Injection, Target};
+use crate::world::event::{SimEvent, Step};
+use crate::world::network::is_partition;
+use crate::world::node::{Availability, NodeCrash, PendingCrash, WrongState};
+use crate::world::{DATA_DIR, World};
+
+impl<P: Simulated> World<P> {
+    /// Starts a fault. If it has no effect, such as the crash of a node that is down, it is skipped and not counted.
+    pub(crate) fn inject(&mut self, position: usize) -> Checked {
+        let injection = self.plan.schedule[position].clone();
+        let n = match injection.target {
+            Target::Leader => self.leader().unwrap_or(0),
+            Target::Node(n) => n,
+        };
+        let mut dice = Dice::new(injection.seed, 1);
+        if !self.begin(n, &injection, &mut dice)? {
+            return Ok(());
+        }
+        *self.observed.stats.injected.entry(injection.fault.name()).or_default() += 1;
+        self.trace_at(n, EventKind::Fault, || format!("✗ {injection}"));
+        self.observed.recorder.fact(self.now, injection.to_string());
+        self.plan.schedule[position].target = Target::Node(n);
+        self.queue.at(self.now + injection.lasts, SimEvent::Heal(position));
+        Ok(())
+    }
+
+    fn begin(&mut self, n: usize, injection: &Injection, dice: &mut Dice) -> Checked<bool> {
+        let up = self.nodes[n].replica.is_some();
+        let away = injection.lasts;
+        match injection.fault {
+            Fault::Loss | Fault::Delay | Fault::Duplicate | Fault::Reorder | Fault::Clog => {
+                self.network.begin(injection, n);
+                Ok(true)
+            }
+            fault if is_partition(fault) => {
+                self.network.begin(injection, n);
+                Ok(true)
+            }
+            Fault::Kill | Fault::PowerLoss | Fault::TornWrites if up => {
+                let crash = crash_by(injection.fault, away, dice);
+                let effects = dice.below(*dice.clone().pick(&[1, 8, 40]));
+                self.nodes[n].pending_crash = Some(PendingCrash { effects, after: None, copy: None, crash });
+                Ok(true)
+            }
+            // A disk can have only one pending failure.
+            Fault::MidWrite | Fault::FailSync | Fault::FailWrite if self.nodes[n].storage.armed.is_some() => {
+                Ok(false)
+            }
+            Fault::MidWrite if up => {
+                self.nodes[n].disk.power_off_after(dice.below(12));
+                self.nodes[n].storage.armed = Some(crash_by(Fault::TornWrites, away, dice));
+                Ok(true)
+            }
+            Fault::FailSync | Fault::FailWrite if up => {
+                if injection.fault == Fault::FailSync {
+                    self.nodes[n].disk.fail_next_sync();
+                } else {
+                    self.nodes[n].disk.fail_next_write();
+                }
+                let kind = *dice.pick(&[Fault::Kill, Fault::PowerLoss, Fault::TornWrites]);
+                self.nodes[n].storage.armed = Some(crash_by(kind, away, dice));
+                Ok(true)
+            }
+            Fault::Blackout => {
+                for n in 0..self.nodes.len() {
+                    if self.nodes[n].replica.is_some() {
+                        let away = away / 4 + dice.below(away);
+                        let crash = crash_by(Fault::TornWrites, away, dice);
+                        self.crash(n, &crash);
+                    }
+                }
+                Ok(true)
+            }
+            Fault::Pause => {
+                self.nodes[n].pause.faults += 1;
+                Ok(true)
+            }
+            Fault::ClockRate | Fault::ClockJump => {
+                self.turn_clock(n, injection.fault, dice);
+                Ok(true)
+            }
+            Fault::SlowSync => {
+                self.nodes[n].storage.slow_sync =
+                    dice.between(5_000, *dice.clone().pick(&[20_000, 100_000, 800_000]));
+                Ok(true)
+            }
+            Fault::StallSync => {
+                self.nodes[n].storage.stalled += 1;
+                Ok(true)
+            }
+            Fault::FullDisk => {
+                let disk = &self.nodes[n].disk;
+                // A new file needs disk space and a file descriptor.
+                if dice.below(4) == 0 {
+                    disk.refuse_opens(true);
+                } else {
+                    disk.set_capacity(Some(disk.used() + dice.below(64 << 10)));
+                }
+                self.nodes[n].storage.full = true;
+                Ok(true)
+            }
+            Fault::Rot => Ok(self.begin_rot(n, away, dice)),
+            Fault::WrongState => Ok(self.begin_wrong_state(n)),
+            Fault::Transfer => self.transfer(dice),
+            Fault::Members => Ok(self.request_members(n, Some(dice))),
+            Fault::Wipe => Ok(self.wipe(n, away, dice)),
+            Fault::OldCopy => Ok(self.restore_old_copy(n, away, dice)),
+            // Crashes of nodes that are down.
+            _ => Ok(false),
+        }
+    }
+
+    fn turn_clock(&mut self, n: usize, fault: Fault, dice: &mut Dice) {
+        let rate = self.nodes[n].clock.rate();
+        if fault == Fault::ClockRate {
+            let rate = *dice.pick(&[300, 700, 950, 1050, 1500, 3000]);
+            self.nodes[n].clock.set(self.now, rate, 0);
+        } else {
+            let jump = *dice.pick(&[10_000, 300_000, 2_000_000, 60_000_000]);
+            self.nodes[n].clock.set(self.now, rate, dice.between(1, jump));
+        }
+        self.reset_timer(n);
+    }
+
+    /// After a change of the clock, the deadline is reached at another time.
+    fn reset_timer(&mut self, n: usize) {
+        if let Some(replica) = self.nodes[n].replica.as_mut() {
+            replica.core.timer_at = None;
+            self.set_timer(n);
+        }
+    }
+
+    fn transfer(&mut self, dice: &mut Dice) -> Checked<bool> {
+        let Some(leader) = self.leader().filter(|leader| self.nodes[*leader].pause.faults == 0) else {
+            return Ok(false);
+        };
+        let to = NodeId(dice.between(0, self.plan.participants.nodes as u64));
+        let to = Some(to).filter(|to| *to != NodeId::ZERO);
+        self.observed.watch.dismissed(self.nodes[leader].id);
+        self.core(leader, Event::TransferLeadership(to))?;
+        Ok(true)
+    }
+
+    /// A node's disk is replaced by an older copy, unless too many nodes are faulty already. The first time, only the
+    /// copy is made.
+    fn restore_old_copy(&mut self, n: usize, away: u64, dice: &mut Dice) -> bool {
+        if self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
+            return false;
+        }
+        if self.restarts_in_doubt() && !self.knows_its_place(n) {
+            return false;
+        }
+        let now = self.nodes[n].disk.crash(&Crash::Lose);
+        let Some(copy) = self.nodes[n].storage.copy.replace(now).filter(|_| self.may_get_old_copy()) else {
+            return false;
+        };
+        let crash = crash_by(Fault::PowerLoss, away, dice);
+        if self.restarts_in_doubt() && dice.chance(500) {
+            // The node forgets what it promises in the next election, and is back before it ends.
+            let crash = NodeCrash { away: dice.between(1_000, 200_000), ..crash };
+            let after = self.nodes[n].replica.as_ref().map(|replica| replica.sequencer.status().epoch);
+            let (effects, copy) = (dice.below(12), Some(copy));
+            self.nodes[n].pending_crash = Some(PendingCrash { effects, after, copy, crash });
+        } else {
+            self.crash_with_copy(n, &crash, copy);
+            if self.restarts_in_doubt()
+                && let Some(leader) = self.leader()
+                && dice.chance(500)
+            {
+                // It may be the only other node that has what was forgotten, and is back a little earlier or later.
+                let away = dice.between(away / 2, away + 1_000_000);
+                self.crash(leader, &crash_by(Fault::Kill, away, dice));
+            }
+        }
+        true
+    }
+
+    /// The node crashes, and its disk is replaced by an older copy.
+    pub(crate) fn crash_with_copy(&mut self, n: usize, crash: &NodeCrash, copy: FaultyDisk) {
+        let last = self.nodes[n].replica.as_ref().map_or(0, |replica| replica.sequencer.status().last);
+        self.crash(n, crash);
+        self.nodes[n].disk = copy;
+        self.nodes[n].storage.rolled_back = true;
+        if self.restarts_in_doubt() {
+            self.nodes[n].storage.had = Some(self.observed.agreement.last().max(Index(last)));
+        } else {
+            self.nodes[n].storage.data = self.new_data_id(n);
+            self.spend_key(n);
+        }
+    }
+
+    /// Damages the disk, unless too many nodes are faulty already.
+    fn begin_rot(&mut self, n: usize, away: u64, dice: &mut Dice) -> bool {
+        if self.spare() == 0 || self.nodes[n].replica.is_none() || self.nodes[n].lies {
+            return false;
+        }
+        self.nodes[n].storage.rot = Some(dice.any());
+        let crash = crash_by(Fault::TornWrites, away, dice);
+        self.crash(n, &crash);
+        true
+    }
+
+    /// Damages the state in memory, unless too many nodes are faulty already. The protocol must tolerate lies, so that
+    /// the other nodes can tell.
+    fn begin_wrong_state(&mut self, n: usize) -> bool {
+        if P::LIES.is_empty() || self.spare() == 0 || self.nodes[n].is_faulty() {
+            return false;
+        }
+        self.nodes[n].wrong_state = WrongState::Due;
+        self.observed.watch.memory_error(self.nodes[n].id);
+        true
+    }
+
+    /// A node loses its data, unless too many nodes are faulty already.
+    fn wipe(&mut self, n: usize, away: u64, dice: &mut Dice) -> bool {
+        if !self.may_lose_data() || self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
+            return false;
+        }
+        let crash = crash_by(Fault::PowerLoss, away, dice);
+        self.crash(n, &crash);
+        self.empty_disk(n);
+        self.spend_key(n);
+        true
+    }
+
+    /// Flips a bit of durable data, so that the node must notice it: in the newest snapshot, or in the log before its
+    /// last batch. Damage in the last batch looks like a torn write, which is outside the fault model.
+    pub(crate) fn damage(&mut self, n: usize) {
+        let Some(seed) = self.nodes[n].storage.rot.take() else { return };
+        let mut dice = Dice::new(seed, 2);
+        let mut places = Vec::new();
+        let mut segments = Vec::new();
+        let disk = self.disk(n);
+        let inspected =
+            wal::inspect(disk, Path::new(DATA_DIR), &Inspection::default(), &mut |entry| match entry {
+                wal::Entry::Segment(segment) => segments.push((segment.id, segment.file)),
+                wal::Entry::Batch(batch) if batch.state == BatchState::Ok && batch.bytes > 0 => {
+                    let file =
+                        segments.iter().find(|(id, _)| *id == batch.segment).map(|(_, file)| file.clone());
+                    places.push((file.unwrap_or_default(), batch.offset, batch.bytes));
+                }
+                wal::Entry::Batch(_) | wal::Entry::Record(_) => {}
+            });
+        places.pop();
+        places.extend(snapshot_files(disk));
+        if inspected.is_err() || places.is_empty() {
+            return;
+        }
+        let (file, offset, bytes) = dice.pick(&places).clone();
+        let at = offset + dice.below(bytes);
+        disk.rot(&file, at, 1 << dice.below(8));
+        self.nodes[n].storage.rotten = true;
+        self.trace_at(n, EventKind::Fault, || format!("✗ byte {at} of {} changes", file.display()));
+    }
+
+    /// Ends a fault.
+    pub(crate) fn heal(&mut self, position: usize) {
+        let injection = self.plan.schedule[position].clone();
+        let Target::Node(n) = injection.target else { return };
+        if self.progress.calm.is_some() {
+            return;
+        }
+        match injection.fault {
+            Fault::Kill | Fault::PowerLoss | Fault::TornWrites => {
+                // The node was idle all the time, so it crashes now.
+                if let Some(pending_crash) = self.nodes[n].pending_crash.take() {
+                    self.crash(n, &pending_crash.crash);
+                }
+            }
+            Fault::MidWrite => self.crash_armed(n),
+            Fault::Pause => self.resume(n),
+            Fault::ClockRate => {
+                self.nodes[n].clock.set(self.now, 1000, 0);
+                self.reset_timer(n);
+            }
+            Fault::SlowSync => self.nodes[n].storage.slow_sync = 0,
+            Fault::StallSync => self.release_sync(n),
+            Fault::FullDisk => {
+                self.nodes[n].disk.set_capacity(None);
+                self.nodes[n].disk.refuse_opens(false);
+                self.nodes[n].storage.full = false;
+            }
+            _ => self.network.end(injection.number),
+        }
+    }
+
+    /// The pending failure of the disk occurs now.
+    fn crash_armed(&mut self, n: usize) {
+        if let Some(crash) = self.nodes[n].storage.armed.clone() {
+            self.crash(n, &crash);
+        }
+    }
+
+    /// A paused node continues with everything that has arrived in the meantime.
+    fn resume(&mut self, n: usize) {
+        let node = &mut self.nodes[n];
+        node.pause.faults = node.pause.faults.saturating_sub(1);
+        if node.pause.faults == 0 {
+            if let Some(replica) = &mut node.replica {
+                // The store could not begin anything earlier.
+                replica.store.busy_until = replica.store.busy_until.max(self.now);
+            }
+            for what in std::mem::take(&mut node.pause.events) {
+                self.queue.immediately(what);
+            }
+        }
+    }
+
+    fn release_sync(&mut self, n: usize) {
+        let node = &mut self.nodes[n];
+        node.storage.stalled = node.storage.stalled.saturating_sub(1);
+        if node.storage.stalled > 0 {
+            return;
+        }
+        if node.replica.as_mut().is_some_and(|replica| std::mem::take(&mut replica.log.sync_waits)) {
+            let what = SimEvent::Node { node: n, life: node.life, step: Step::LogSynced };
+            self.queue.immediately(what);
+        }
+    }
+
+    /// Ends all faults, except that a minority of the nodes may stay down or cut off.
+    pub(crate) fn calm_down(&mut self, mut dice: Dice) {
+        self.network.heal();
+        for n in 0..self.nodes.len() {
+            self.nodes[n].disk.set_capacity(None);
+            self.nodes[n].disk.refuse_opens(false);
+            self.nodes[n].storage.full = false;
+            self.nodes[n].storage.slow_sync = 0;
+            self.nodes[n].storage.stalled = 1;
+            self.release_sync(n);
+            self.nodes[n].clock.set(self.now, 1000, 0);
+            self.reset_timer(n);
+            self.nodes[n].pause.faults = 1;
+            self.resume(n);
+            let pending_crash = self.nodes[n].pending_crash.take();
+            if let Some(pending_crash) = pending_crash {
+                self.crash(n, &pending_crash.crash);
+            }
+            if self.nodes[n].storage.armed.is_some() {
+                let crash = crash_by(Fault::PowerLoss, 0, &mut dice);
+                self.crash(n, &crash);
+            }
+            let away = dice.below(500_000);
+            let life = self.nodes[n].life;
+            self.queue.at(self.now + away, SimEvent::Restart { node: n, life });
+        }
+        self.leave_some_away(&mut dice);
+        self.leave_some_faults(&mut dice);
+        if self.trace.is_on() {
+            self.trace_elsewhere("world".to_owned(), EventKind::Heal, "the faults end".to_owned());
+        }
+    }
+
+    /// In some runs, some of the remaining healthy nodes stay down or cut off: at most as many as the protocol
+    /// tolerates in total.
+    fn leave_some_away(&mut self, dice: &mut Dice) {
+        let spare = self.spare();
+        let needs_all = self.restarts_in_doubt();
+        if spare == 0 || needs_all || self.plan.options.faults.is_none() || !dice.chance(500) {
+            return;
+        }
+        let mut order: Vec<usize> =
+            self.plan.gateways.iter().copied().filter(|n| !self.nodes[*n].is_faulty()).collect();
+        dice.shuffle(&mut order);
+        for n in order.into_iter().take(dice.between(1, spare as u64) as usize) {
+            if dice.chance(500) {
+                self.network.isolate(n);
+                self.trace_at(n, EventKind::Fault, || "✗ stays cut off".to_owned());
+            } else {
+                let crash = crash_by(Fault::PowerLoss, 0, dice);
+                self.crash(n, &crash);
+                self.nodes[n].availability = Availability::Retired;
+            }
+        }
+    }
+}
+
+/// The partitions that may stay, because they leave some nodes connected to each other.
+const PARTIAL: [Fault; 4] = [Fault::Bridge, Fault::Ring, Fault::OneWay, Fault::SeesAll];
+
+/// The number of the fault that stays. All others have lower ones.
+const STAYS: usize = usize::MAX;
+
+impl<P: Simulated> World<P> {
+    /// In some runs, a partial partition, a slow disk and different clocks stay to the end. A quorum is still connected,
+    /// so it must work.
+    fn leave_some_faults(&mut self, dice: &mut Dice) {
+        if !dice.chance(400) {
+            return;
+        }
+        let faults = self.plan.options.faults.clone();
+        let n = dice.below(self.plan.participants.nodes as u64) as usize;
+        let partitions: Vec<Fault> = PARTIAL.into_iter().filter(|fault| faults.has(*fault)).collect();
+        if !partitions.is_empty() && !self.restarts_in_doubt() {
+            let (fault, target) = (*dice.pick(&partitions), Target::Node(n));
+            let lasts = u64::MAX - self.now;
+            let injection = Injection { number: STAYS, at: self.now, lasts, fault, target, seed: dice.any() };
+            self.network.begin(&injection, n);
+            if self.will_suffice(&self.connected_nodes()) {
+                self.trace_at(n, EventKind::Fault, || format!("✗ {} stays", fault.name()));
+            } else {
+                self.network.end(STAYS);
+            }
+        }
+        if faults.has(Fault::SlowSync) && dice.chance(500) {
+            self.nodes[n].storage.slow_sync =
+                dice.between(5_000, 40_000).min(P::slowest_sync(&self.plan.settings));
+            self.trace_at(n, EventKind::Fault, || "✗ its disk stays slow".to_owned());
+        }
+        if faults.has(Fault::ClockRate) && dice.chance(500) {
+            for n in 0..self.nodes.len() {
+                self.nodes[n].clock.set(self.now, dice.between(800, 1250), 0);
+                self.reset_timer(n);
+            }
+        }
+    }
+
+    /// The largest group of honest nodes in service that all hear each other.
+    pub(crate) fn connected_nodes(&self) -> Vec<usize> {
+        let able: Vec<usize> =
+            self.plan.gateways.iter().copied().filter(|n| !self.nodes[*n].is_lost()).collect();
+        let heard: Vec<u32> = able
+            .iter()
+            .map(|a| (0..able.len()).filter(|b| self.hear_each_other(*a, able[*b])).map(|b| 1 << b).sum())
+            .collect();
+        let members = |group: u32| (0..able.len()).filter(move |at| group & 1 << at != 0);
+        let groups =
+            (0..1_u32 << able.len()).filter(|group| members(*group).all(|at| group & !heard[at] == 0));
+        let largest = groups.max_by_key(|group| group.count_ones()).unwrap_or_default();
+        members(largest).map(|at| able[at]).collect()
+    }
+
+    /// Whether messages pass between two nodes in both directions.
+    pub(crate) fn hear_each_other(&self, a: usize, b: usize) -> bool {
+        a == b || self.network.connects(a, b) && self.network.connects(b, a)
+    }
+}
+
+/// What a crash does to the disk.
+fn crash_by(fault: Fault, away: u64, dice: &mut Dice) -> NodeCrash {
+    let (disk, why) = match fault {
+        Fault::Kill => (None, "the process is killed"),
+        Fault::PowerLoss => (Some(Crash::Lose), "the power fails, and unsynced data is lost"),
+        _ => (Some(Crash::Random(dice.any())), "the power fails, and unsynced data is torn"),
+    };
+    NodeCrash { disk, away, why }
+}
+
+fn snapshot_files(disk: &wal::FaultyDisk) -> Vec<(PathBuf, u64, u64)> {
+    let dir = Path::new(DATA_DIR).join("snapshots");
+    let names = disk.list(&dir).unwrap_or_default();
+    let files = names.into_iter().map(|name| dir.join(name));
+    files
+        .filter_map(|file| {
+            let bytes = disk.open(&file, wal::OpenMode::Read).and_then(|open| open.len()).ok()?;
+            (bytes > 0).then_some((file, 0, bytes))
+        })
+        .collect()
+}

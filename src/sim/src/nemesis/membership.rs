@@ -1,0 +1,275 @@
+//! Changes of the members as faults: who counts, and how many nodes may fail in the meantime.
+
+use std::collections::BTreeSet;
+
+use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation, Watch as _};
+use consensusctl_core::{Answers, Change, Configuration, DataId, Index, NodeId, Scheme, Seat, SecretKey};
+use consensusctl_kv::Payload;
+use consensusctl_wal::FaultyDisk;
+
+use crate::world::node::{Caller, ClientRequest, KeyState, Storage};
+use crate::world::stages::encoded;
+use crate::world::{CLUSTER_ID, World};
+
+/// The client for whom someone requests a key, with a key of the operator that is void.
+const THIEF: NodeId = NodeId(6666);
+
+/// What was observed about the members so far.
+#[derive(Debug)]
+pub(crate) struct Members {
+    /// The newest configuration that any node has committed.
+    pub(crate) committed: Configuration,
+    /// The last change that was requested: which configuration it began with, and who should vote.
+    requested: Option<(Index, BTreeSet<NodeId>)>,
+    /// The nodes that have got a new key.
+    pub(crate) rekeyed: BTreeSet<NodeId>,
+}
+
+impl Members {
+    /// The members at the start of a run.
+    pub(crate) fn new(founding: impl IntoIterator<Item = NodeId>) -> Self {
+        Self {
+            committed: Configuration::without_addresses(founding),
+            requested: None,
+            rekeyed: BTreeSet::new(),
+        }
+    }
+
+    /// The groups of voters that may have to decide from now on, until the next change is requested: those that decide
+    /// now, and those that should decide once the changes so far are complete.
+    fn groups(&self) -> Vec<BTreeSet<NodeId>> {
+        let mut groups = self.committed.voters();
+        // If the request has begun, the configuration is another one.
+        if let Some((base, voters)) = &self.requested
+            && *base == self.committed.index
+        {
+            groups.push(voters.clone());
+        }
+        groups
+    }
+}
+
+impl<P: Simulated> World<P> {
+    /// A node has committed this configuration.
+    pub(crate) fn note_configuration(&mut self, configuration: &Configuration) -> Checked {
+        if configuration.keys.contains_key(&THIEF) {
+            let detail = format!(
+                "configuration {} was not signed with the operator's present key",
+                configuration.index
+            );
+            return Err(Violation::new("only-the-operator-changes", detail));
+        }
+        let members = &mut self.observed.members;
+        if configuration.index > members.committed.index {
+            if let Some(id) = forgotten_id(&members.committed, configuration) {
+                let detail =
+                    format!("configuration {} has forgotten that node {id} was removed", configuration.index);
+                return Err(Violation::new("ids-are-not-reused", detail));
+            }
+            members.committed = configuration.clone();
+            self.note_keys(configuration);
+        }
+        Ok(())
+    }
+
+    /// The honest nodes that are members: clients connect to these.
+    pub(crate) fn gateways(&self) -> Vec<usize> {
+        let is_member = |n: &usize| self.observed.members.committed.get(self.nodes[*n].id).is_some();
+        self.plan.gateways.iter().copied().filter(is_member).collect()
+    }
+
+    /// How many more nodes may become faulty permanently. A node that has lost its data counts as faulty until the others
+    /// count it again.
+    pub(crate) fn spare(&self) -> usize {
+        let fails = |id: &NodeId| {
+            let n = id.prev().0 as usize;
+            self.nodes[n].is_faulty() || !self.is_trusted(*id) || self.is_behind(n)
+        };
+        let spare = |group: BTreeSet<NodeId>| {
+            P::tolerates(group.len()).saturating_sub(group.iter().filter(|id| fails(id)).count())
+        };
+        self.observed.members.groups().into_iter().map(spare).min().unwrap_or(0)
+    }
+
+    /// Whether the others count a node. If not, it has lost its data or is new.
+    fn is_trusted(&self, id: NodeId) -> bool {
+        let n = id.prev().0 as usize;
+        if P::ANSWERS == Answers::ByVote {
+            return self.nodes[n].key == KeyState::Valid && !self.is_behind(n);
+        }
+        self.observed.members.committed.trusts(id, self.nodes[n].storage.data)
+    }
+
+    /// Whether a disk may be replaced by an older copy. If nobody notices it, this may happen to only one node at a time.
+    pub(crate) fn may_get_old_copy(&self) -> bool {
+        let is_first = !self.restarts_in_doubt() || !(0..self.nodes.len()).any(|n| self.is_behind(n));
+        is_first && self.may_lose_data()
+    }
+
+    /// Whether another node may lose data. Where a change of the members applies at once, the former ones are needed until the
+    /// present ones have the state.
+    pub(crate) fn may_lose_data(&self) -> bool {
+        let voters = self.observed.members.committed.voters().swap_remove(0);
+        let is_ready = |id: &NodeId| self.nodes[id.prev().0 as usize].is_faulty() || self.has_taken_over(*id);
+        self.spare() > 0 && (P::ANSWERS == Answers::ByNode || voters.iter().all(is_ready))
+    }
+
+    /// Whether a node knows the newest members, and has the state with which they began.
+    fn has_taken_over(&self, id: NodeId) -> bool {
+        let index = self.observed.members.committed.index;
+        let replica = self.nodes[id.prev().0 as usize].replica.as_ref();
+        index == Index::ZERO
+            || replica.is_some_and(|replica| {
+                replica.sequencer.protocol().configuration().index == index
+                    && replica.executor.store().applied() >= index
+            })
+    }
+
+    /// Whether a node knows that it is a member, and that others vote. With a copy from before that, it would not know whom to
+    /// ask, so this is outside the fault model of protocols that restart in doubt.
+    pub(crate) fn knows_its_place(&mut self, n: usize) -> bool {
+        let node = &mut self.nodes[n];
+        let Some(replica) = &mut node.replica else { return false };
+        let others_vote = |known: &Configuration| known.ids().any(|id| id != node.id && known.is_voter(id));
+        let (latest, applied) =
+            (replica.sequencer.protocol().configuration(), replica.executor.status(false).configuration);
+        latest.trusts(node.id, node.storage.data) && others_vote(latest) && others_vote(&applied)
+    }
+
+    /// Whether a node lacks something that it had before its disk was replaced by an older copy. Until then, the others must
+    /// not forget it, too.
+    fn is_behind(&self, n: usize) -> bool {
+        let applied = self.nodes[n].replica.as_ref().map(|replica| replica.executor.store().applied());
+        self.nodes[n].storage.had.is_some_and(|had| applied.is_none_or(|applied| applied < had))
+    }
+
+    /// Whether these nodes are enough for the cluster to work, whatever becomes of the last request.
+    pub(crate) fn will_suffice(&self, nodes: &[usize]) -> bool {
+        self.are_quorum(nodes, &self.observed.members.groups())
+    }
+
+    /// Whether these nodes are enough for the cluster to work now.
+    pub(crate) fn suffice(&self, nodes: &[usize]) -> bool {
+        let mut groups = self.observed.members.committed.voters();
+        // The last group does not decide yet: its members may be unable to catch up, because the leader cannot reach them.
+        groups.pop();
+        self.are_quorum(nodes, &groups)
+    }
+
+    fn are_quorum(&self, nodes: &[usize], groups: &[BTreeSet<NodeId>]) -> bool {
+        let has = |id: &NodeId| nodes.iter().any(|n| self.nodes[*n].id == *id) && self.is_trusted(*id);
+        groups
+            .iter()
+            .all(|group| group.iter().filter(|id| has(id)).count() + P::tolerates(group.len()) >= group.len())
+    }
+
+    /// An operator requests other voters, or without `dice` the same ones with their present keys.
+    /// Enough of them must work. Until it is known what became of a request, only the
+    /// same one is repeated.
+    pub(crate) fn request_members(&mut self, n: usize, dice: Option<&mut Dice>) -> bool {
+        if !P::MEMBERS_CHANGE || self.nodes[n].replica.is_none() {
+            return false;
+        }
+        let members = &self.observed.members;
+        let base = members.committed.index;
+        let repeated = members.requested.as_ref().filter(|(before, _)| *before == base);
+        let voters = match (repeated, dice) {
+            (Some((_, voters)), _) => voters.clone(),
+            (None, Some(dice)) => self.draw_voters(dice),
+            (None, None) => members.committed.voters().swap_remove(0),
+        };
+        let faulty = voters.iter().filter(|id| self.nodes[id.prev().0 as usize].is_faulty()).count();
+        if voters.is_empty() || faulty > P::tolerates(voters.len()) {
+            return false;
+        }
+        let seat = |(id, votes): (NodeId, bool)| {
+            (id, Seat { key: self.key_of(id), ..Seat::new(String::new(), votes) })
+        };
+        let members = voters.iter().map(|id| (*id, true)).chain(self.leaving(&voters));
+        let mut change = Change::new(base, members.map(seat).collect());
+        self.observed.members.requested = Some((base, voters));
+        let [present, void] = self.operator_keys();
+        if let Some(former) = self.observed.members.committed.removed().first() {
+            // This must be refused.
+            let mut reusing = change.clone();
+            reusing
+                .members
+                .insert(*former, Seat { key: self.key_of(*former), ..Seat::new(String::new(), false) });
+            self.request_change(n, reusing, &present);
+        }
+        if P::ANSWERS == Answers::ByVote {
+            let forged = Change { keys: [(THIEF, Some(void.public()))].into(), ..change.clone() };
+            self.request_change(n, forged, &void);
+            change.keys.insert(NodeId::OPERATOR, Some(void.public()));
+        }
+        self.request_change(n, change, &present);
+        true
+    }
+
+    fn request_change(&mut self, n: usize, change: Change, key: &SecretKey) {
+        let command = Payload::Change(change.sign(CLUSTER_ID, key));
+        self.request(n, Caller::Nobody, ClientRequest::Command(encoded(&command)));
+    }
+
+    /// The operator's present key, and another one. Where nodes may lie, they swap places with each change.
+    fn operator_keys(&self) -> [SecretKey; 2] {
+        let first = self.plan.keys[&NodeId::OPERATOR].secret().expect("the operator has a key").clone();
+        let second = SecretKey::from_seed(Scheme::Tag, first.seed().map(|byte| !byte));
+        let present = self.observed.members.committed.keys.get(&NodeId::OPERATOR);
+        if present == Some(&Some(second.public())) { [second, first] } else { [first, second] }
+    }
+
+    /// The members that stop voting. Where a change applies at once, they remain for a while, because the new ones may need
+    /// the data that they have: until those who vote now have all of it.
+    fn leaving(&self, voters: &BTreeSet<NodeId>) -> impl Iterator<Item = (NodeId, bool)> + use<P> {
+        let committed = &self.observed.members.committed;
+        let is_up_to_date = |id: &NodeId| {
+            let replica = self.nodes[id.prev().0 as usize].replica.as_ref();
+            replica.is_some_and(|replica| replica.sequencer.status().applied >= committed.index.0)
+        };
+        let now = committed.voters().swap_remove(0);
+        let all_needed = P::ANSWERS == Answers::ByVote;
+        let up_to_date = now.iter().all(is_up_to_date);
+        let stays = |id: &NodeId| all_needed && !voters.contains(id) && (now.contains(id) || !up_to_date);
+        committed.ids().filter(stays).map(|id| (id, false)).collect::<Vec<_>>().into_iter()
+    }
+
+    /// Half of the time, one node more or less. Otherwise, any others. Nodes that were removed keep running, but never return.
+    fn draw_voters(&self, dice: &mut Dice) -> BTreeSet<NodeId> {
+        let all = self.plan.participants.nodes as u64;
+        let mut voters: BTreeSet<NodeId> = self.observed.members.committed.voters().swap_remove(0);
+        let is_free = |id: &NodeId| !self.observed.members.committed.removed().contains(id);
+        if dice.chance(500) {
+            let one = NodeId(dice.between(1, all));
+            if !voters.remove(&one) && is_free(&one) {
+                voters.insert(one);
+            }
+            return voters;
+        }
+        let odds = dice.between(300, 1000);
+        (1..=all).map(NodeId).filter(|id| dice.chance(odds) && is_free(id)).collect()
+    }
+
+    /// The id of a data directory that a node creates now.
+    pub(crate) fn new_data_id(&self, n: usize) -> DataId {
+        DataId::new(self.wall_time().0, self.nodes[n].id.0 as u16)
+    }
+
+    /// The node's disk is replaced by an empty one, unless too many nodes are faulty already.
+    pub(crate) fn empty_disk(&mut self, n: usize) {
+        let data = self.new_data_id(n);
+        let node = &mut self.nodes[n];
+        node.disk = FaultyDisk::new();
+        let stalled = node.storage.stalled;
+        node.storage = Storage { data, stalled, ..Storage::default() };
+        let id = node.id;
+        self.observed.watch.emptied(id, data);
+    }
+}
+
+/// A former member that a later configuration has as a member again, or does not remember.
+fn forgotten_id(before: &Configuration, later: &Configuration) -> Option<NodeId> {
+    let left = before.ids().filter(|id| later.get(*id).is_none());
+    let mut former = left.chain(before.removed().iter().copied());
+    former.find(|id| later.get(*id).is_some() || !later.removed().contains(id))
+}

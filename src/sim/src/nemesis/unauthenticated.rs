@@ -1,0 +1,116 @@
+//! Strangers: callers without the right credentials, who try to open links to the nodes all the time.
+//!
+//! A stranger knows everything except private keys: the cluster's id and members, and each [`Introduction`] that was
+//! ever sent. A stranger may also be a member of another cluster, the operator, or a member that claims to be another
+//! one. No node may accept a link from any of them, so no message of theirs can have an effect. Nodes decide this with
+//! the same code as in production.
+
+use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation};
+use consensusctl_core::transport::{Identity, Introduction, Subject};
+use consensusctl_core::{Keys, NodeId};
+
+use crate::world::event::SimEvent;
+use crate::world::{CLUSTER_ID, World};
+
+/// The longest time between two attempts, in microseconds.
+const PAUSE_US: u64 = 1_000_000;
+
+/// What is wrong with a stranger's attempt.
+#[derive(Clone, Copy, Debug)]
+enum Flaw {
+    NoCertificate,
+    CertificateOfOperator,
+    CertificateOfAnotherMember,
+    OtherCluster,
+    OtherProtocol,
+    /// Sent to another node earlier.
+    OtherCallee,
+    /// A client's, signed for another node, or not at all. Only for protocols with keys.
+    WrongSignature,
+}
+
+impl<P: Simulated> World<P> {
+    /// What identifies a node, as in production: only protocols that tolerate lies have keys.
+    fn identity(&self, n: usize) -> Identity {
+        let node = &self.nodes[n];
+        let keys = if P::LIES.is_empty() { Keys::default() } else { self.plan.keys[&node.id].clone() };
+        Identity { cluster_id: CLUSTER_ID, me: node.id, protocol: P::NAME, instance: node.life.into(), keys }
+    }
+
+    /// A node that has started can open links to all others.
+    pub(crate) fn open_links(&self, n: usize) -> Checked {
+        let starting = self.identity(n);
+        let (me, proved) = (starting.me, Some(Subject::Node(starting.me)));
+        for other in (0..self.nodes.len()).filter(|other| self.nodes[*other].id != me) {
+            let other = self.identity(other);
+            if let Err(why) = other.admit(&starting.introduce(other.me), proved, true) {
+                let detail = format!("node {} refuses a link from node {me}: {why}", other.me);
+                return Err(Violation::new("honest-messages-pass", detail));
+            }
+        }
+        Ok(())
+    }
+
+    /// A stranger tries to open a link.
+    pub(crate) fn on_stranger(&mut self) -> Checked {
+        let dice = &mut self.strangers;
+        let nodes = self.plan.participants.nodes as u64;
+        if nodes < 2 {
+            return Ok(());
+        }
+        let callee = dice.below(nodes) as usize;
+        let claimed = (callee + dice.between(1, nodes - 1) as usize) % nodes as usize;
+        let mut flaws = vec![
+            Flaw::NoCertificate,
+            Flaw::CertificateOfOperator,
+            Flaw::CertificateOfAnotherMember,
+            Flaw::OtherCluster,
+            Flaw::OtherProtocol,
+            Flaw::OtherCallee,
+        ];
+        // Everyone knows the keys of the founding members, so these can stand for clients.
+        if !P::LIES.is_empty() && claimed < self.plan.participants.founding().len() {
+            flaws.push(Flaw::WrongSignature);
+        }
+        let flaw = *dice.pick(&flaws);
+        let next = self.now + dice.between(1, PAUSE_US);
+        self.queue.at(next, SimEvent::Stranger);
+        let (callee, claimed) = (self.identity(callee), self.identity(claimed));
+        let (said, proved) = attempt(flaw, &claimed, callee.me, &mut self.strangers);
+        let is_member = !matches!(flaw, Flaw::WrongSignature);
+        if callee.admit(&said, proved, is_member).is_ok() {
+            let detail = format!(
+                "node {} accepts a link from a stranger as node {}: {flaw:?}",
+                callee.me, said.caller
+            );
+            return Err(Violation::new("strangers-are-refused", detail));
+        }
+        self.observed.stats.strangers_refused += 1;
+        Ok(())
+    }
+}
+
+/// What a stranger says and proves. Everything is as the real member would do it, except for the flaw.
+fn attempt(
+    flaw: Flaw,
+    claimed: &Identity,
+    callee: NodeId,
+    dice: &mut Dice,
+) -> (Introduction, Option<Subject>) {
+    let mut said = claimed.introduce(callee);
+    let mut proved = Some(Subject::Node(claimed.me));
+    let other = NodeId(claimed.me.0 + dice.between(1, 9));
+    match flaw {
+        Flaw::NoCertificate => proved = None,
+        Flaw::CertificateOfOperator => proved = Some(Subject::Operator),
+        Flaw::CertificateOfAnotherMember => proved = Some(Subject::Node(other)),
+        Flaw::OtherCluster => said = Identity { cluster_id: dice.any(), ..claimed.clone() }.introduce(callee),
+        Flaw::OtherProtocol => said.protocol.push('2'),
+        Flaw::OtherCallee => said = claimed.introduce(NodeId(callee.0 + dice.between(1, 9))),
+        Flaw::WrongSignature if dice.chance(500) => said.signature = None,
+        Flaw::WrongSignature => {
+            said.signature = claimed.introduce(NodeId(callee.0 + dice.between(1, 9))).signature;
+        }
+    }
+    (said, proved)
+}

@@ -1,0 +1,279 @@
+//! A single run, from a seed to a report.
+
+use std::cell::RefCell;
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::Once;
+
+use consensusctl_check::{Header, History, Limits, Verdict, Witness};
+use consensusctl_core::simulation::{Checked, Fingerprint, Simulated, Violation};
+use consensusctl_core::text::counted;
+use consensusctl_core::{NodeId, Scheme};
+use consensusctl_engine::rules;
+use consensusctl_engine::telemetry::Event;
+
+use crate::nemesis::faults::FaultMix;
+use crate::nemesis::schedule::Injection;
+use crate::search::coverage::Coverage;
+use crate::stats::Stats;
+use crate::trace::{Trace, Tracing};
+use crate::world::participants::Participants;
+use crate::world::{Observed, World};
+
+/// The effort for checking a history. It is counted in steps, so that the verdict is the same on any machine.
+const CHECK_STEPS: u64 = 3_000_000;
+
+/// Selects a run. Equal options give equal runs.
+#[derive(Clone, Debug)]
+pub struct RunOptions {
+    /// Determines all random choices.
+    pub seed: u64,
+    /// Keeps the seed's cluster, settings and faults, but changes the timing and the requests, unless it is 0.
+    pub variant: u64,
+    /// The number of nodes; determined by the seed if it is `None`.
+    pub nodes: Option<usize>,
+    /// The lying nodes and their behaviours; determined by the seed if it is `None`.
+    pub malicious: Option<Vec<(NodeId, String)>>,
+    /// The signature scheme, if the protocol uses signatures.
+    pub signatures: Scheme,
+    /// The number of clients.
+    pub clients: usize,
+    /// The approximate number of calls that all clients start per second.
+    pub rate: u64,
+    /// How long clients work, in microseconds. The faults end after two thirds of this time.
+    pub time_us: u64,
+    /// The faults, and how often they occur.
+    pub faults: FaultMix,
+    /// Inject only the faults with these numbers; `None` for all.
+    pub keep: Option<Vec<usize>>,
+    /// From this time on, in microseconds, the network, the disks and the processors take other random times, which the number
+    /// selects.
+    pub fork: Option<(u64, u64)>,
+    /// How much of the run to trace.
+    pub tracing: Tracing,
+    /// Whether to record which situations the run reaches.
+    pub coverage: bool,
+}
+
+impl Default for RunOptions {
+    fn default() -> Self {
+        Self {
+            seed: 1,
+            variant: 0,
+            nodes: None,
+            malicious: None,
+            signatures: Scheme::Tag,
+            clients: 5,
+            rate: 50,
+            time_us: 60_000_000,
+            faults: FaultMix::default(),
+            keep: None,
+            fork: None,
+            tracing: Tracing::Off,
+            coverage: false,
+        }
+    }
+}
+
+impl RunOptions {
+    /// When the faults end.
+    pub(crate) fn calm_at(&self) -> u64 {
+        self.time_us / 3 * 2
+    }
+
+    /// The seed of everything that differs between variants.
+    pub(crate) fn variant_seed(&self) -> u64 {
+        if self.variant == 0 {
+            return self.seed;
+        }
+        let mut print = Fingerprint::default();
+        print.mix(self.seed);
+        print.mix(self.variant);
+        print.value()
+    }
+
+    pub(crate) fn header(&self, protocol: &str, participants: &Participants) -> Header {
+        let about = format!(
+            "{participants}, {}, faults {}",
+            counted(self.clients as u64, "client", "clients"),
+            self.faults
+        );
+        let source = format!("sim --seed {}", self.seed);
+        Header { protocol: protocol.to_owned(), source, started: String::new(), about }
+    }
+
+    /// The options of one run of a sweep.
+    #[must_use]
+    pub fn of(&self, report: &Report) -> Self {
+        Self { seed: report.seed, variant: report.variant, ..self.clone() }
+    }
+
+    /// The same options, with the participants named instead of determined by the seed.
+    #[must_use]
+    pub fn with<P: Simulated>(&self, participants: &Participants) -> Self {
+        let malicious = (!P::LIES.is_empty()).then(|| participants.malicious.clone());
+        Self { nodes: Some(participants.nodes), malicious, ..self.clone() }
+    }
+
+    /// The command that repeats the run.
+    pub fn command(&self, protocol: &str) -> String {
+        let variant = if self.variant == 0 { String::new() } else { format!(" --variant {}", self.variant) };
+        let nodes = self.nodes.map_or_else(String::new, |nodes| format!(" --nodes {nodes}"));
+        let malicious = self.malicious.as_ref().map_or_else(String::new, |liars| match liars.as_slice() {
+            [] => " --malicious none".to_owned(),
+            liars => {
+                let one = |(id, behaviour): &(NodeId, String)| format!(" --malicious {id}={behaviour}");
+                liars.iter().map(one).collect::<Vec<_>>().concat()
+            }
+        });
+        let signatures = match self.signatures {
+            Scheme::Tag => "",
+            Scheme::Ed25519 => " --signatures ed25519",
+        };
+        let faults = if self.faults == FaultMix::default() {
+            String::new()
+        } else {
+            format!(" --faults={}", self.faults)
+        };
+        let keep = self.keep.as_ref().map_or_else(String::new, |keep| {
+            let list: Vec<_> = keep.iter().map(ToString::to_string).collect();
+            let list = if list.is_empty() { "none".to_owned() } else { list.join(",") };
+            format!(" --keep={list}")
+        });
+        format!(
+            "consensusctl sim --protocol {protocol} --seed {}{variant}{nodes}{malicious}{signatures} --clients {} --rate {} --time {}ms{faults}{keep}",
+            self.seed,
+            self.clients,
+            self.rate,
+            self.time_us / 1000
+        )
+    }
+}
+
+/// The result of a run.
+#[derive(Clone, Debug)]
+pub struct Report {
+    /// Its seed.
+    pub seed: u64,
+    /// Its variant.
+    pub variant: u64,
+    /// Its nodes.
+    pub participants: Participants,
+    /// A digest of everything that happened: equal for equal runs, on any machine.
+    pub digest: u64,
+    /// Counts of what happened.
+    pub stats: Stats,
+    /// The violated invariant, if any.
+    pub failure: Option<Failure>,
+    /// Why there is no verdict on the clients' history, if there is none.
+    pub unknown: Option<String>,
+    /// The faults that were due before the end.
+    pub schedule: Vec<Injection>,
+    /// The situations that it reached, if requested.
+    pub coverage: Coverage,
+    /// The requested part of the trace.
+    pub trace: Vec<Event>,
+    /// The last change of each node's role before that part.
+    pub earlier_roles: Vec<Event>,
+    /// The clients' history.
+    pub history: History,
+}
+
+/// A violated invariant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The invariant's name. It is `linearizability` for the checker's verdict, and `panic` for a failed assertion.
+    pub invariant: &'static str,
+    /// What was observed.
+    pub detail: String,
+    /// When, in microseconds of the run.
+    pub at: u64,
+}
+
+/// Runs one seed.
+pub fn run<P: Simulated>(options: &RunOptions) -> Report {
+    let mut world = World::<P>::new(options.clone(), Trace::new(options.tracing));
+    let ended = catching(|| world.run());
+    let failure = ended.err().map(|violation| Failure {
+        invariant: violation.invariant,
+        detail: violation.detail,
+        at: world.now,
+    });
+    let stats = world.stats();
+    let World { plan, observed, nodes, now, mut trace, .. } = world;
+    let Observed { recorder, digest, agreement, coverage, .. } = observed;
+    let mut report = Report {
+        seed: options.seed,
+        variant: options.variant,
+        participants: plan.participants,
+        digest: digest.value(),
+        stats,
+        failure,
+        unknown: None,
+        schedule: plan.schedule.into_iter().filter(|injection| injection.at <= now).collect(),
+        coverage,
+        trace: trace.take(),
+        earlier_roles: trace.earlier_roles(),
+        history: recorder.finish(),
+    };
+    if report.failure.is_none() {
+        let replayed = {
+            let (members, liars) = (report.participants.founding(), report.participants.liars());
+            agreement.replay::<P>(
+                &rules::<P>(&members, plan.max_sessions, plan.compaction_step),
+                liars.into_iter().collect(),
+                &report.history,
+            )
+        };
+        let watched = replayed.and_then(|(witness, expected)| {
+            nodes.iter().try_for_each(|node| node.programs.watcher.judge(node.name(), &expected))?;
+            Ok(witness)
+        });
+        match watched {
+            Ok(witness) => judge(&mut report, &witness, now),
+            Err(Violation { invariant, detail }) => {
+                report.failure = Some(Failure { invariant, detail, at: now });
+            }
+        }
+    }
+    report
+}
+
+/// Checks the clients' history. The order that the nodes agreed on only guides the search.
+fn judge(report: &mut Report, witness: &Witness, now: u64) {
+    match consensusctl_check::check_with(&report.history, witness, &Limits::steps(CHECK_STEPS)) {
+        Verdict::Passed { .. } => {}
+        Verdict::Violated(explanation) => {
+            let (invariant, detail) = ("linearizability", explanation.to_string());
+            report.failure = Some(Failure { invariant, detail, at: now });
+        }
+        Verdict::Unknown(why) => report.unknown = Some(why),
+    }
+}
+
+thread_local! {
+    /// The message and the place of a panic that is caught here.
+    static CAUGHT: RefCell<Option<String>> = const { RefCell::new(None) };
+    static CATCHING: RefCell<bool> = const { RefCell::new(false) };
+}
+
+/// Turns a failed assertion in the tested code into a violation. Prints nothing to standard error.
+fn catching(work: impl FnOnce() -> Checked) -> Checked {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let before = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            if CATCHING.with_borrow(|catching| *catching) {
+                CAUGHT.set(Some(info.to_string()));
+            } else {
+                before(info);
+            }
+        }));
+    });
+    CATCHING.set(true);
+    let result = panic::catch_unwind(AssertUnwindSafe(work));
+    CATCHING.set(false);
+    result.unwrap_or_else(|_| {
+        let message = CAUGHT.take().unwrap_or_else(|| "unknown reason".to_owned());
+        Err(Violation::new("panic", message))
+    })
+}

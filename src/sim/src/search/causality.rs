@@ -1,0 +1,139 @@
+//! When a failure became inevitable: repeats a failed run up to some moment, and continues it with other randomness.
+//!
+//! From early moments, only a few of these continuations fail, because the failure needs some bad luck. From the moment at
+//! which it is inevitable, all of them do. What happened in between is usually the cause.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use consensusctl_core::simulation::Simulated;
+use consensusctl_engine::telemetry::Event;
+
+use crate::run::{Failure, Report, RunOptions, run};
+use crate::trace::Tracing;
+
+/// How many times a run is continued from each moment.
+const CONTINUATIONS: u64 = 20;
+
+/// The share of continuations that must fail for a failure to count as inevitable, in percent. Some get around it by chance.
+const INEVITABLE: u64 = 95;
+
+/// How many times the interval in which it becomes inevitable is halved.
+const HALVINGS: usize = 12;
+
+/// The shortest interval that is of interest, in microseconds.
+const SHORTEST: u64 = 100;
+
+/// How often a run fails in the same way if it continues differently from some moment on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Chance {
+    /// The moment, in microseconds of the run.
+    pub at: u64,
+    /// How many of the continuations failed.
+    pub failed: u64,
+    /// How many there were.
+    pub of: u64,
+}
+
+impl Chance {
+    fn is_inevitable(&self) -> bool {
+        self.failed * 100 >= self.of * INEVITABLE
+    }
+}
+
+/// How a failure became inevitable.
+#[derive(Clone, Debug)]
+pub struct Chances {
+    /// The chances from several moments, in order of time.
+    pub moments: Vec<Chance>,
+    /// What happened while it became inevitable.
+    pub events: Vec<Event>,
+}
+
+impl Chances {
+    /// The last moment at which the failure could still be avoided, and the first one at which it could not; `None` if it was
+    /// inevitable from the start, or never.
+    pub fn turn(&self) -> Option<(u64, u64)> {
+        let avoidable = self.moments.iter().rposition(|chance| !chance.is_inevitable())?;
+        Some((self.moments[avoidable].at, self.moments.get(avoidable + 1)?.at))
+    }
+}
+
+/// Finds out when the failure of a run became inevitable. `progress` is called after each run.
+pub fn when<P: Simulated>(
+    options: &RunOptions,
+    failing: &Report,
+    failure: &Failure,
+    progress: &(dyn Fn() + Sync),
+) -> Chances {
+    let options = RunOptions { tracing: Tracing::Off, ..options.with::<P>(&failing.participants) };
+    let chance = |at: u64| chance::<P>(&options, failure.invariant, at, progress);
+    let before = |time: u64| failure.at.saturating_sub(time);
+    let mut moments: Vec<u64> = (0..10).map(|tenth| failure.at / 10 * tenth).collect();
+    moments.extend([1_000_000, 100_000, 10_000, 1000, 0].map(before));
+    moments.sort_unstable();
+    moments.dedup();
+    let mut chances = Chances { moments: moments.into_iter().map(chance).collect(), events: Vec::new() };
+    for _ in 0..HALVINGS {
+        let Some((from, to)) = chances.turn().filter(|(from, to)| to - from > SHORTEST) else { break };
+        let middle = chance(from.midpoint(to));
+        let place = chances.moments.partition_point(|known| known.at < middle.at);
+        chances.moments.insert(place, middle);
+    }
+    if let Some((from, to)) = chances.turn() {
+        let traced = run::<P>(&RunOptions { tracing: Tracing::All, ..options.clone() });
+        chances.events =
+            traced.trace.into_iter().filter(|event| (from..=to).contains(&event.at_us)).collect();
+    }
+    chances
+}
+
+/// Continues a run several times from this moment on, on all cores.
+fn chance<P: Simulated>(
+    options: &RunOptions,
+    invariant: &str,
+    at: u64,
+    progress: &(dyn Fn() + Sync),
+) -> Chance {
+    let (next, failed) = (AtomicU64::new(0), Mutex::new(0));
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(|| {
+                loop {
+                    let number = next.fetch_add(1, Ordering::Relaxed);
+                    if number >= CONTINUATIONS {
+                        return;
+                    }
+                    let report = run::<P>(&RunOptions { fork: Some((at, number + 1)), ..options.clone() });
+                    let fails = report.failure.is_some_and(|failure| failure.invariant == invariant);
+                    *failed.lock().unwrap_or_else(PoisonError::into_inner) += u64::from(fails);
+                    progress();
+                }
+            });
+        }
+    });
+    Chance { at, failed: failed.into_inner().unwrap_or_else(PoisonError::into_inner), of: CONTINUATIONS }
+}
+
+/// The number of runs that [`when`] needs at most.
+pub const MOST_RUNS: u64 = CONTINUATIONS * (15 + HALVINGS as u64);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_turn_is_between_the_last_chance_and_certainty() {
+        let chances = |failed: &[u64]| Chances {
+            moments: failed
+                .iter()
+                .zip(0..)
+                .map(|(failed, at)| Chance { at, failed: *failed, of: 20 })
+                .collect(),
+            events: Vec::new(),
+        };
+        assert_eq!(chances(&[2, 0, 20, 9, 19, 20]).turn(), Some((3, 4)));
+        assert_eq!(chances(&[20, 20]).turn(), None, "from the start");
+        assert_eq!(chances(&[0, 3]).turn(), None, "never");
+    }
+}

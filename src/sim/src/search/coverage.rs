@@ -1,0 +1,81 @@
+//! What a run has reached: the paths through the protocol's code.
+//!
+//! A protocol reports why it changed its role, ignored a message, took a snapshot, and so on. These reports name nearly
+//! every branch of its handlers. What caused a report, and which report came before it on the same node, tells similar
+//! paths apart.
+
+use std::collections::BTreeSet;
+
+use consensusctl_core::simulation::Fingerprint;
+use consensusctl_core::{Message as _, Protocol, TraceEvent};
+use consensusctl_engine::Event;
+
+/// The situations that a run has reached, as hashes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Coverage(BTreeSet<u64>);
+
+impl Coverage {
+    /// A protocol has reported something. `before` is the previous report of the same node, and is replaced.
+    pub(crate) fn reached(&mut self, cause: &str, before: &mut u64, reported: &TraceEvent) {
+        let now = hash(&words(reported));
+        self.0.insert(now ^ hash(&[cause]).rotate_left(1));
+        self.0.insert(now ^ before.rotate_left(2));
+        *before = now;
+    }
+
+    /// Adds what another run has reached, and returns how much of it is new.
+    pub(crate) fn add(&mut self, other: &Self) -> usize {
+        let before = self.0.len();
+        self.0.extend(&other.0);
+        self.0.len() - before
+    }
+
+    /// The number of situations.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether nothing was reached.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+fn hash(words: &[&str]) -> u64 {
+    let mut print = Fingerprint::default();
+    for word in words {
+        print.bytes(word.as_bytes());
+    }
+    print.value()
+}
+
+/// A report, without what differs in each run.
+fn words(reported: &TraceEvent) -> [&str; 2] {
+    match reported {
+        TraceEvent::Became { role, why, .. } => [role.name(), why],
+        TraceEvent::Follows { .. } => ["follows", ""],
+        TraceEvent::Ignored { kind, why, .. } => [kind, why],
+        TraceEvent::Convicted { .. } => ["convicted", ""],
+        TraceEvent::Noted { what, .. } => [what, ""],
+    }
+}
+
+/// The kind of input that the protocol handled.
+pub(crate) fn cause<P: Protocol>(event: &Event<P>) -> &'static str {
+    match event {
+        Event::Message { message, .. } => message.get().kind(),
+        Event::Propose(_) => "propose",
+        Event::Read(_) => "read",
+        Event::Timeout => "timeout",
+        Event::Durable(_) => "durable",
+        Event::Storage(_) => "storage",
+        Event::Applied { .. } => "applied",
+        Event::Recalled(_) => "recalled",
+        Event::Checkpointed { .. } => "checkpointed",
+        Event::Saved(_) => "saved",
+        Event::Piece(_) => "piece",
+        Event::Install(_) => "install",
+        Event::Installed(_) => "installed",
+        Event::TransferLeadership(_) => "transfer",
+    }
+}

@@ -1,0 +1,7 @@
+//! Many runs: sweeps that look for a failure, and tools that reduce one to its cause.
+
+pub(crate) mod causality;
+pub(crate) mod coverage;
+mod guided;
+pub(crate) mod shrink;
+pub(crate) mod sweep;

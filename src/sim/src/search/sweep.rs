@@ -1,0 +1,132 @@
+//! Many runs, on several threads.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use consensusctl_core::simulation::Simulated;
+
+use super::guided::Guide;
+use crate::run::{Report, RunOptions, run};
+use crate::stats::Stats;
+
+/// The number of runs after which a guided sweep looks at the coverage. It does not depend on the number of threads, and
+/// so the results do not, either.
+const ROUND: u64 = 16;
+
+/// Selects the runs.
+#[derive(Clone, Debug)]
+pub struct Sweep {
+    /// The common options. Their seed is the first one.
+    pub options: RunOptions,
+    /// The number of seeds.
+    pub seeds: u64,
+    /// The number of threads. It does not affect the results.
+    pub jobs: usize,
+    /// Whether half of the runs are variants of the seeds that reached new situations.
+    pub guided: bool,
+}
+
+/// The result of a sweep.
+#[derive(Clone, Debug, Default)]
+pub struct SweepReport {
+    /// The number of runs.
+    pub runs: u64,
+    /// The sums of all counts.
+    pub stats: Stats,
+    /// The failed run with the lowest seed. All lower seeds were run.
+    pub failure: Option<Report>,
+    /// The number of violations of each invariant.
+    pub violations: BTreeMap<&'static str, u64>,
+    /// The seeds without a verdict on their history, with the reason.
+    pub unknown: Vec<(u64, String)>,
+}
+
+/// Runs the seeds in ascending order until one fails. If more nodes lie than the protocol tolerates, failures are
+/// expected: then it runs all seeds and counts them. `progress` is called after each run.
+pub fn sweep<P: Simulated>(sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> SweepReport {
+    if sweep.guided {
+        return guided_sweep::<P>(sweep, progress);
+    }
+    let (next, failed) = (AtomicU64::new(0), AtomicBool::new(false));
+    let outcome = Mutex::new(SweepReport::default());
+    std::thread::scope(|scope| {
+        for _ in 0..sweep.jobs.max(1) {
+            scope.spawn(|| {
+                while !failed.load(Ordering::Acquire) {
+                    let number = next.fetch_add(1, Ordering::AcqRel);
+                    if number >= sweep.seeds {
+                        return;
+                    }
+                    let seed = sweep.options.seed + number;
+                    let report = run::<P>(&RunOptions { seed, ..sweep.options.clone() });
+                    if report.failure.is_some() && !report.participants.outside_the_fault_model {
+                        failed.store(true, Ordering::Release);
+                    }
+                    outcome.lock().unwrap_or_else(PoisonError::into_inner).add(report);
+                    progress(seed);
+                }
+            });
+        }
+    });
+    let mut outcome = outcome.into_inner().unwrap_or_else(PoisonError::into_inner);
+    outcome.unknown.sort();
+    outcome
+}
+
+/// Runs seeds and variants until one fails.
+fn guided_sweep<P: Simulated>(sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> SweepReport {
+    let (mut outcome, mut guide) = (SweepReport::default(), Guide::default());
+    while outcome.runs < sweep.seeds && !outcome.has_failed() {
+        let round = guide.next_runs(&sweep.options, ROUND.min(sweep.seeds - outcome.runs));
+        for report in run_all::<P>(&round, sweep.jobs, progress) {
+            guide.learn(&report);
+            outcome.add(report);
+        }
+    }
+    outcome
+}
+
+/// Runs all options on several threads. The reports are in the same order.
+fn run_all<P: Simulated>(
+    options: &[RunOptions],
+    jobs: usize,
+    progress: &(dyn Fn(u64) + Sync),
+) -> Vec<Report> {
+    let (next, reports) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+    std::thread::scope(|scope| {
+        for _ in 0..jobs.max(1) {
+            scope.spawn(|| {
+                loop {
+                    let number = next.fetch_add(1, Ordering::AcqRel);
+                    let Some(options) = options.get(number) else { return };
+                    let report = run::<P>(options);
+                    reports.lock().unwrap_or_else(PoisonError::into_inner).insert(number, report);
+                    progress(options.seed);
+                }
+            });
+        }
+    });
+    reports.into_inner().unwrap_or_else(PoisonError::into_inner).into_values().collect()
+}
+
+impl SweepReport {
+    /// Whether a run failed that should have passed.
+    fn has_failed(&self) -> bool {
+        self.failure.as_ref().is_some_and(|report| !report.participants.outside_the_fault_model)
+    }
+
+    fn add(&mut self, report: Report) {
+        self.runs += 1;
+        self.stats.add(&report.stats);
+        if let Some(why) = &report.unknown {
+            self.unknown.push((report.seed, why.clone()));
+        }
+        if let Some(failure) = &report.failure {
+            *self.violations.entry(failure.invariant).or_default() += 1;
+        }
+        if report.failure.is_some() && self.failure.as_ref().is_none_or(|lowest| lowest.seed > report.seed) {
+            self.failure = Some(report);
+        }
+    }
+}

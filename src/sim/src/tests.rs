@@ -1,0 +1,214 @@
+//! Tests of whole runs.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::{NodeId, Scheme};
+use consensusctl_engine::telemetry::EventKind;
+use consensusctl_pbft::Pbft;
+use consensusctl_raft::Raft;
+
+use super::*;
+
+fn short(seed: u64) -> RunOptions {
+    RunOptions { seed, time_us: 15_000_000, ..RunOptions::default() }
+}
+
+fn passes(options: &RunOptions) -> Report {
+    let report = run::<Raft>(options);
+    let failure = report.failure.as_ref().map(|failure| format!("{}: {}", failure.invariant, failure.detail));
+    assert_eq!((failure, report.unknown.clone()), (None, None), "{}", options.command("raft"));
+    report
+}
+
+#[test]
+fn a_seed_gives_the_same_run_twice_with_or_without_a_trace() {
+    for seed in 1..=4 {
+        let (one, two) = (passes(&short(seed)), passes(&short(seed)));
+        assert_eq!((one.digest, &one.stats), (two.digest, &two.stats), "seed {seed}");
+        assert_eq!(one.history, two.history, "seed {seed}");
+        let traced = passes(&RunOptions { tracing: Tracing::Last(10), ..short(seed) });
+        assert_eq!((traced.digest, traced.trace.len()), (one.digest, 10), "seed {seed}");
+    }
+    assert_ne!(passes(&short(1)).digest, passes(&short(2)).digest);
+}
+
+#[test]
+fn the_number_of_jobs_changes_nothing() {
+    let runs = |jobs| {
+        let outcome = sweep::<Raft>(&Sweep { options: short(10), seeds: 6, jobs, guided: false }, &|_| {});
+        assert!(outcome.failure.is_none(), "{:?}", outcome.failure.map(|report| report.failure));
+        (outcome.runs, outcome.stats)
+    };
+    assert_eq!(runs(1), runs(3));
+}
+
+#[test]
+fn a_guided_sweep_varies_seeds_and_gives_the_same_results_with_any_number_of_jobs() {
+    let options = || RunOptions { time_us: 6_000_000, ..short(1) };
+    let runs = |jobs| {
+        let outcome = sweep::<Raft>(&Sweep { options: options(), seeds: 40, jobs, guided: true }, &|_| {});
+        assert!(outcome.failure.is_none(), "{:?}", outcome.failure.map(|report| report.failure));
+        (outcome.runs, outcome.stats)
+    };
+    let guided = runs(1);
+    assert_eq!(guided, runs(3));
+    let plain = sweep::<Raft>(&Sweep { options: options(), seeds: 40, jobs: 1, guided: false }, &|_| {});
+    assert_ne!(guided.1, plain.stats);
+}
+
+#[test]
+fn a_variant_has_the_same_cluster_and_faults() {
+    let plain = passes(&short(2));
+    let varied = passes(&RunOptions { variant: 1, ..short(2) });
+    assert_eq!(plain.participants, varied.participants);
+    // Who is hit may depend on who leads at that time.
+    let faults = |report: &Report| -> Vec<_> {
+        report.schedule.iter().map(|injection| (injection.at, injection.lasts, injection.fault)).collect()
+    };
+    assert_eq!(faults(&plain), faults(&varied));
+    assert_ne!(plain.digest, varied.digest);
+}
+
+#[test]
+fn faults_are_injected_and_counted() {
+    let options = RunOptions { faults: FaultMix::parse("crashes,partitions,links").unwrap(), ..short(1) };
+    let outcome = sweep::<Raft>(&Sweep { options, seeds: 60, jobs: 1, guided: false }, &|_| {});
+    let stats = outcome.stats;
+    assert!(outcome.failure.is_none());
+    assert!(stats.injected.len() > 12, "{:?}", stats.injected);
+    assert!(stats.crashes > 10 && stats.torn_writes > 0 && stats.lost_writes > 0, "{stats:?}");
+    assert!(stats.messages_lost > 100 && stats.messages_duplicated > 100, "{stats:?}");
+    assert!(stats.elections > 24 && stats.answered > 3000, "{stats:?}");
+}
+
+#[test]
+fn a_calm_run_answers_everything() {
+    let report = passes(&RunOptions { faults: FaultMix::none(), ..short(3) });
+    assert_eq!((report.stats.crashes, report.stats.unknown), (0, 0));
+    assert!(report.stats.snapshots > 0 || report.stats.answered > 300);
+}
+
+#[test]
+fn clusters_of_other_sizes_pass() {
+    for nodes in [1, 2, 3, 4, 7] {
+        passes(&RunOptions { nodes: Some(nodes), ..short(nodes as u64) });
+    }
+}
+
+fn with_liars(seed: u64, liars: &[(u64, &str)]) -> RunOptions {
+    let malicious = liars.iter().map(|(id, lie)| (NodeId(*id), (*lie).to_owned())).collect();
+    RunOptions { malicious: Some(malicious), time_us: 10_000_000, ..short(seed) }
+}
+
+fn pbft_passes(options: &RunOptions) -> Report {
+    let report = run::<Pbft>(options);
+    let failure = report.failure.as_ref().map(|failure| format!("{}: {}", failure.invariant, failure.detail));
+    assert_eq!(failure, None, "{} ({})", options.command("pbft"), report.participants);
+    report
+}
+
+#[test]
+fn replicas_that_may_lie_give_the_same_run_twice() {
+    for seed in [1, 3] {
+        let (one, two) = (pbft_passes(&short(seed)), pbft_passes(&short(seed)));
+        assert_eq!(
+            (one.digest, &one.stats, &one.participants),
+            (two.digest, &two.stats, &two.participants),
+            "seed {seed}"
+        );
+        let named = pbft_passes(&short(seed).with::<Pbft>(&one.participants));
+        assert_eq!(named.digest, one.digest, "seed {seed}: naming the participants changes nothing");
+    }
+}
+
+#[test]
+fn a_lying_primary_causes_at_most_two_view_changes() {
+    for seed in 1..=8 {
+        for lie in ["silent", "equivocate", "wrong-digest"] {
+            let nodes = Some(4 + seed as usize % 4);
+            let options = RunOptions { nodes, ..with_liars(seed, &[(1, lie)]) };
+            // Later, a command that takes long to execute may fill the small pools, so that honest primaries are replaced.
+            let options = RunOptions { time_us: 5_000_000, ..options };
+            let report = pbft_passes(&RunOptions { faults: FaultMix::none(), ..options });
+            assert!(report.stats.elections <= 2, "seed {seed}, {lie}: {}", report.stats.elections);
+            assert!(report.stats.answered > 100, "seed {seed}, {lie}: {}", report.stats.answered);
+        }
+    }
+}
+
+#[test]
+fn two_colluding_replicas_of_four_break_agreement_and_one_of_them_does_not() {
+    let run = |seed, liars: &[(u64, &str)]| {
+        let options = RunOptions { nodes: Some(4), faults: FaultMix::none(), ..with_liars(seed, liars) };
+        run::<Pbft>(&options)
+    };
+    let colluders = [(1, "equivocate"), (2, "accomplice")];
+    let broken = (1..=10).map(|seed| run(seed, &colluders)).filter(|report| {
+        assert!(report.participants.outside_the_fault_model);
+        report.failure.as_ref().is_some_and(|failure| failure.invariant == "agreement")
+    });
+    assert!(broken.count() >= 5);
+    for (seed, liar) in (1..=4).flat_map(|seed| colluders.map(|liar| (seed, liar))) {
+        let report = run(seed, &[liar]);
+        assert_eq!(report.failure, None, "seed {seed}, {liar:?}");
+        assert!(!report.participants.outside_the_fault_model);
+    }
+}
+
+#[test]
+fn real_signatures_pass_as_cheap_ones_do() {
+    let options = RunOptions { time_us: 3_000_000, signatures: Scheme::Ed25519, ..short(5) };
+    pbft_passes(&options);
+}
+
+/// What the diagram shows is true: nothing is invented, and no message arrives before it was sent.
+#[test]
+fn each_message_that_arrives_was_sent_before() {
+    let report = passes(&RunOptions { nodes: Some(3), tracing: Tracing::All, ..short(1) });
+    let mut all = BTreeMap::new();
+    let mut arrived = 0;
+    for event in &report.trace {
+        let Some(id) = event.id else { continue };
+        let ends = (event.place.clone(), event.peer.clone().unwrap());
+        match event.kind {
+            EventKind::Send => assert!(all.insert(id, (ends, event)).is_none(), "id {id} is used twice"),
+            EventKind::Receive => {
+                let ((from, to), send) = &all[&id];
+                assert_eq!(
+                    (to, Some(from)),
+                    (&ends.0, event.peer.as_ref()),
+                    "{event} is not the end of {send}"
+                );
+                assert_eq!((&event.message, &event.slots, &send.lost), (&send.message, &send.slots, &None));
+                arrived += 1;
+            }
+            _ => assert!(all.contains_key(&id), "{event} has a cause that was never sent"),
+        }
+    }
+    assert_eq!(all.len() as u64, report.stats.messages, "every message is in the trace");
+    assert!(arrived > 100);
+}
+
+#[test]
+fn the_end_of_a_trace_comes_with_the_roles_before_it() {
+    let traced = |tracing| passes(&RunOptions { nodes: Some(3), tracing, ..short(1) });
+    let (all, end) = (traced(Tracing::All).trace, traced(Tracing::Last(10)));
+    let changes = all[..all.len() - 10].iter().filter(|event| event.role.is_some());
+    let last: BTreeMap<_, _> = changes.map(|event| (&event.place, event)).collect();
+    assert!(end.earlier_roles.iter().eq(last.into_values()), "{:?}", end.earlier_roles);
+    assert!(end.earlier_roles.iter().any(|event| event.role.as_deref() == Some("leader")));
+}
+
+/// A run that continues differently from some moment on is the same until then.
+#[test]
+fn a_fork_changes_only_what_comes_after_it() {
+    let at = 3_000_000;
+    let traced = |fork| {
+        let report = passes(&RunOptions { fork, tracing: Tracing::All, ..short(5) });
+        let (before, after): (Vec<_>, Vec<_>) = report.trace.into_iter().partition(|event| event.at_us < at);
+        (before, after)
+    };
+    let (original, fork) = (traced(None), traced(Some((at, 1))));
+    assert!(original.0 == fork.0 && original.1 != fork.1);
+    assert!(fork == traced(Some((at, 1))) && fork.1 != traced(Some((at, 2))).1);
+}

@@ -1,0 +1,63 @@
+//! A readable trace of a run: one line for each event.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use consensusctl_engine::telemetry::{Event, MessageId};
+
+/// How much of a run is traced. Tracing costs more than the run itself, so sweeps do without it and repeat a failed
+/// run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tracing {
+    /// Nothing.
+    Off,
+    /// The last lines, at most this many.
+    Last(usize),
+    /// Everything.
+    All,
+}
+
+/// A node's name in a trace. Lying nodes are marked.
+pub(crate) fn marked(name: &str, lies: bool) -> String {
+    format!("{name}{}", if lies { " (lies)" } else { "" })
+}
+
+/// The lines so far.
+#[derive(Debug)]
+pub(crate) struct Trace {
+    tracing: Tracing,
+    lines: VecDeque<Event>,
+    /// For each place, the last change of its role among the lines that were dropped.
+    earlier_roles: BTreeMap<String, Event>,
+    /// The message that a node handles right now, and the name of its sender.
+    pub(crate) cause: Option<(MessageId, String)>,
+}
+
+impl Trace {
+    pub(crate) fn new(tracing: Tracing) -> Self {
+        Self { tracing, lines: VecDeque::new(), earlier_roles: BTreeMap::new(), cause: None }
+    }
+
+    pub(crate) fn is_on(&self) -> bool {
+        self.tracing != Tracing::Off
+    }
+
+    /// Adds a line.
+    pub(crate) fn push(&mut self, line: Event) {
+        if let Tracing::Last(limit) = self.tracing
+            && self.lines.len() == limit
+            && let Some(dropped) = self.lines.pop_front()
+            && dropped.role.is_some()
+        {
+            self.earlier_roles.insert(dropped.place.clone(), dropped);
+        }
+        self.lines.push_back(line);
+    }
+
+    pub(crate) fn earlier_roles(&self) -> Vec<Event> {
+        self.earlier_roles.values().cloned().collect()
+    }
+
+    pub(crate) fn take(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.lines).into()
+    }
+}

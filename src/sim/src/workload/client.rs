@@ -1,0 +1,298 @@
+//! The clients: what they request, how they retry, and what they know about the outcome.
+//!
+//! A client has one call at a time. If it uses a session, it repeats a write at other nodes until it gets an answer,
+//! because the store executes the write only once. Otherwise, it repeats only what was certainly not executed. If the
+//! outcome of a call cannot be known, it is recorded as unknown, and the client continues.
+
+use consensusctl_check::{Call, CallOutcome, Consistency, Ticket};
+use consensusctl_core::Answers;
+use consensusctl_core::simulation::{Dice, Simulated};
+use consensusctl_engine::telemetry::EventKind;
+use consensusctl_kv::{Command, KvError, Op, Reply, Response, SessionTag};
+
+use super::Workload;
+use crate::world::World;
+use crate::world::event::{Answer, SimEvent};
+use crate::world::node::{Caller, ClientRequest};
+use crate::world::phases::SERVED_BOUND;
+use crate::world::stages::encoded;
+
+/// The shortest time that a client waits for an attempt, in microseconds.
+const SHORTEST_ATTEMPT: u64 = 150_000;
+/// The longest time that a client waits for an attempt, in microseconds.
+const LONGEST_ATTEMPT: u64 = 1_500_000;
+/// The longest time that a client waits for an attempt if disks are slow once the faults have ended, in microseconds. The
+/// cluster is slow, too, but still serves everyone who waits.
+const LONGEST_SLOW_ATTEMPT: u64 = 6_000_000;
+/// A client makes no new attempt at a call once this much time has passed, in microseconds.
+const LONGEST_CALL: u64 = 4_000_000;
+
+/// A client.
+#[derive(Debug)]
+pub(crate) struct Client {
+    number: usize,
+    dice: Dice,
+    workload: Workload,
+    /// Whether it uses a session.
+    sessions: bool,
+    session: Option<u64>,
+    sequence: u64,
+    /// The mean time between an answer and the next call, in microseconds.
+    pause: u64,
+    /// How long it waits for an attempt, and for the whole call.
+    patience: (u64, u64),
+    /// The node that it tries first.
+    node: usize,
+    attempt: u64,
+    current: Option<Current>,
+    /// Whether it has got an answer to a call that started after the faults had ended.
+    pub(crate) served: bool,
+}
+
+/// A call in progress.
+#[derive(Debug)]
+struct Current {
+    ticket: Option<Ticket>,
+    op: Op,
+    tag: Option<SessionTag>,
+    consistency: Consistency,
+    began: u64,
+    until: u64,
+    /// Whether an attempt may have been executed without an answer.
+    maybe: bool,
+    attempts: u64,
+}
+
+impl Current {
+    fn reads(&self) -> bool {
+        self.op.is_read_only() && self.tag.is_none()
+    }
+
+    /// Whether another attempt is safe.
+    fn repeatable(&self) -> bool {
+        !self.maybe || self.tag.is_some() || self.reads()
+    }
+}
+
+impl Client {
+    /// A client whose calls are `pause` microseconds apart on average.
+    pub(crate) fn new(number: usize, mut dice: Dice, pause: u64, gateways: &[usize]) -> Self {
+        Self {
+            number,
+            sessions: dice.chance(500),
+            session: None,
+            sequence: 0,
+            pause,
+            patience: (dice.between(SHORTEST_ATTEMPT, LONGEST_ATTEMPT), dice.between(500_000, LONGEST_CALL)),
+            node: *dice.pick(gateways),
+            attempt: 0,
+            current: None,
+            served: false,
+            workload: Workload::new(number, &mut dice),
+            dice,
+        }
+    }
+
+    /// How long it waits for the next attempt. Once the faults have ended, every client waits up to `longest` at times.
+    fn attempt_patience(&mut self, longest: Option<u64>) -> u64 {
+        longest.map_or(self.patience.0, |longest| self.dice.between(SHORTEST_ATTEMPT, longest))
+    }
+
+    /// Turns to another node, because the last one did not answer.
+    fn turn_away(&mut self, gateways: &[usize]) {
+        let others: Vec<usize> = gateways.iter().copied().filter(|node| *node != self.node).collect();
+        if !others.is_empty() {
+            self.node = *self.dice.pick(&others);
+        }
+    }
+
+    /// How long a request or an answer takes.
+    pub(crate) fn delay(&mut self) -> u64 {
+        self.dice.between(50, 400)
+    }
+}
+
+impl<P: Simulated> World<P> {
+    /// Starts the client's next call, or the next attempt of the current one.
+    pub(crate) fn on_client(&mut self, c: usize) {
+        let now = self.now;
+        let client = &mut self.clients[c];
+        if client.current.is_none() {
+            if self.progress.quiet.is_some() {
+                return;
+            }
+            let (op, consistency) = if client.sessions && client.session.is_none() {
+                (Op::OpenSession, Consistency::Linearizable)
+            } else {
+                client.workload.next(&mut client.dice)
+            };
+            let tag = client.session.filter(|_| !op.is_read_only()).map(|session| {
+                client.sequence += 1;
+                SessionTag { session, sequence: client.sequence }
+            });
+            let call = Call { client: client.number as u64, session: tag, op: op.clone(), consistency };
+            let ticket = Some(self.observed.recorder.invoke(now, call));
+            let until = now + client.patience.1;
+            let current =
+                Current { ticket, op, tag, consistency, began: now, until, maybe: false, attempts: 0 };
+            client.current = Some(current);
+            self.observed.stats.operations += 1;
+        }
+        self.attempt(c);
+    }
+
+    fn attempt(&mut self, c: usize) {
+        let longest = if self.has_slow_disks() { LONGEST_SLOW_ATTEMPT } else { LONGEST_ATTEMPT };
+        let longest = self.progress.calm.map(|_| longest);
+        let client = &mut self.clients[c];
+        let patience = client.attempt_patience(longest);
+        let Some(current) = client.current.as_mut() else { return };
+        client.attempt += 1;
+        current.attempts += 1;
+        self.observed.stats.retries += u64::from(current.attempts > 1);
+        let attempt = client.attempt;
+        let request = match (current.consistency, current.reads()) {
+            (Consistency::Serializable, _) => ClientRequest::Serializable(current.op.clone()),
+            // A few reads are sent as commands, as some clients do. If clients count votes, all reads are.
+            (_, true) if P::ANSWERS == Answers::ByNode && !client.dice.chance(50) => {
+                ClientRequest::Linearizable(current.op.clone())
+            }
+            _ => ClientRequest::Command(encoded(&Command { session: current.tag, op: current.op.clone() })),
+        };
+        let node = client.node;
+        if self.trace.is_on() {
+            let text = format!("→ n{} {}", node + 1, Workload::describe(&current.op, current.tag));
+            self.trace_elsewhere(format!("client {c}"), EventKind::Client, text);
+        }
+        let delay = self.clients[c].delay();
+        let caller = Caller::Client { client: c, attempt };
+        self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
+        self.queue.at(self.now + patience, SimEvent::GiveUp { client: c, attempt });
+    }
+
+    /// Handles an answer. Answers to earlier attempts are ignored.
+    pub(crate) fn on_answer(&mut self, c: usize, attempt: u64, node: usize, answer: Answer) {
+        let client = &mut self.clients[c];
+        if client.attempt != attempt {
+            return;
+        }
+        let Some(current) = client.current.as_mut() else { return };
+        match answer {
+            Answer::Reply(reply) => self.on_reply(c, node, reply),
+            Answer::Unreachable => self.try_elsewhere(c, "the node is down"),
+            Answer::Broken => {
+                current.maybe = true;
+                self.try_elsewhere(c, "the connection broke");
+            }
+            Answer::Rejected(rejection) => {
+                current.maybe |= !rejection.never_executed;
+                // The client may turn away from the leader again below, and must not miss it like this forever.
+                let is_starving =
+                    !client.served && self.progress.calm.is_some_and(|calm| self.now > calm + SERVED_BOUND);
+                if let Some(leader) = rejection.leader.map(|leader| leader.prev().0 as usize)
+                    && !is_starving
+                    && self.plan.gateways.contains(&leader)
+                {
+                    client.node = leader;
+                }
+                self.try_elsewhere(c, "rejected");
+            }
+        }
+    }
+
+    fn on_reply(&mut self, c: usize, node: usize, reply: Reply) {
+        let client = &mut self.clients[c];
+        let Some(current) = client.current.as_ref() else { return };
+        let writes = !current.reads();
+        match reply {
+            Ok(response) => {
+                if let Response::OpenSession(opened) = &response {
+                    client.session = Some(opened.session);
+                    client.sequence = 0;
+                }
+                client.workload.learn(&response);
+                let counts = writes || current.consistency == Consistency::Linearizable;
+                client.served |= counts && self.progress.calm.is_some_and(|calm| calm <= current.began);
+                self.observed.stats.answered += 1;
+                self.end(c, Some(node), CallOutcome::Ok(response));
+            }
+            Err(error) => {
+                if error == KvError::SessionExpired {
+                    client.session = None;
+                }
+                if matches!(error, KvError::Compacted | KvError::FutureRevision) {
+                    client.workload.forget_revision();
+                }
+                // The session has executed the command before, but its reply may be gone.
+                if error.never_executed() {
+                    self.observed.stats.answered += 1;
+                    self.end(c, Some(node), CallOutcome::Error(error));
+                } else {
+                    self.observed.stats.unknown += 1;
+                    self.end(c, Some(node), CallOutcome::Unknown(error.to_string()));
+                }
+            }
+        }
+    }
+
+    /// The client stops waiting for an attempt, which may still be executed.
+    pub(crate) fn on_give_up(&mut self, c: usize, attempt: u64) {
+        let client = &mut self.clients[c];
+        if client.attempt != attempt {
+            return;
+        }
+        if let Some(current) = client.current.as_mut() {
+            current.maybe = true;
+            self.try_elsewhere(c, "no answer in time");
+        }
+    }
+
+    /// Tries another node if this is safe and there is time. Otherwise, the call ends without a reply.
+    fn try_elsewhere(&mut self, c: usize, why: &str) {
+        let (gateways, now) = (&self.gateways(), self.now);
+        let client = &mut self.clients[c];
+        let Some(current) = client.current.as_ref() else { return };
+        let is_unknown = current.maybe && !current.reads();
+        let repeats = current.repeatable() && now < current.until;
+        client.attempt += 1;
+        if repeats {
+            if client.dice.chance(700) {
+                client.turn_away(gateways);
+            }
+            let pause = client.dice.between(1000, 100_000);
+            self.queue.at(now + pause, SimEvent::Client(c));
+            return;
+        }
+        client.turn_away(gateways);
+        if is_unknown {
+            self.observed.stats.unknown += 1;
+            self.end(c, None, CallOutcome::Unknown(why.to_owned()));
+        } else {
+            self.observed.stats.refused += 1;
+            self.end(c, None, CallOutcome::Refused(why.to_owned()));
+        }
+    }
+
+    fn end(&mut self, c: usize, node: Option<usize>, outcome: CallOutcome) {
+        if self.trace.is_on() {
+            let text = match &outcome {
+                CallOutcome::Ok(response) => format!("done, at revision {}", response.revision()),
+                CallOutcome::Error(error) => format!("error: {error}"),
+                CallOutcome::Refused(why) => format!("not done: {why}"),
+                CallOutcome::Unknown(why) => format!("unknown: {why}"),
+            };
+            self.trace_elsewhere(format!("client {c}"), EventKind::Client, text);
+        }
+        if let CallOutcome::Ok(response) = &outcome {
+            self.mix(response.revision() as u64 ^ (c as u64) << 48);
+        }
+        let client = &mut self.clients[c];
+        let Some(mut current) = client.current.take() else { return };
+        if let Some(ticket) = current.ticket.take() {
+            self.observed.recorder.complete(self.now, ticket, node.map(|node| node as u64 + 1), outcome);
+        }
+        client.attempt += 1;
+        let pause = client.dice.below(2 * client.pause) + 1;
+        self.queue.at(self.now + pause, SimEvent::Client(c));
+    }
+}

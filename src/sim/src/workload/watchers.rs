@@ -1,0 +1,296 @@
+//! Clients that watch keys, and what they must have been sent at the end of a run.
+//!
+//! Each honest node serves one such client, with the engine's [`Watches`]. Now and then, the client cancels a watch and
+//! creates it again at an earlier or a later revision. If the node crashes, the client continues where it left off.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consensusctl_core::simulation::{Checked, Dice, Violation};
+use consensusctl_kv::{
+    Change, Changes, Compacted, KeyRange, Notice, NoticeKind, Recent, WatchRequest, Watches,
+};
+
+/// The maximum number of revisions that a watch goes back when it is created again.
+const GOES_BACK: u64 = 200;
+/// The maximum number of revisions that it goes forward.
+const GOES_FORWARD: u64 = 20;
+
+/// The node's side of a client's stream, until the node crashes.
+#[derive(Debug)]
+pub(crate) struct WatchStream {
+    pub(crate) recent: Recent,
+    pub(crate) watches: Watches,
+    /// Changes that were read for a watch and not handled yet.
+    pub(crate) past: Option<Result<Changes, Compacted>>,
+    /// Whether the stream will be served soon.
+    pub(crate) is_due: bool,
+}
+
+impl WatchStream {
+    pub(crate) fn new(recent_bytes: usize, notice_bytes: usize) -> Self {
+        let (recent, watches) = (Recent::new(recent_bytes), Watches::new(notice_bytes));
+        Self { recent, watches, past: None, is_due: false }
+    }
+}
+
+/// What the commands changed, in the order that the nodes agreed on.
+#[derive(Debug, Default)]
+pub(crate) struct Expected {
+    /// All changes, in order.
+    pub(crate) changes: Vec<Change>,
+    /// The revisions that were compacted.
+    pub(crate) compactions: BTreeSet<i64>,
+}
+
+/// A client that watches keys.
+#[derive(Debug)]
+pub(crate) struct Watcher {
+    dice: Dice,
+    /// The id of a watch is its position plus one.
+    watches: Vec<Watched>,
+    /// The revisions that were compacted, according to the node.
+    compactions: Vec<i64>,
+}
+
+#[derive(Debug)]
+struct Watched {
+    keys: KeyRange,
+    /// Whether the node has confirmed it. Until then, notices are about an earlier watch with the same id.
+    is_created: bool,
+    /// What it was sent, in parts without gaps. The last one continues.
+    parts: Vec<Part>,
+}
+
+#[derive(Debug, Default)]
+struct Part {
+    /// The first revision; 0 until the node has determined it.
+    from: i64,
+    /// Everything before this revision was sent.
+    next: i64,
+    changes: Vec<Arc<Change>>,
+}
+
+impl Watched {
+    fn current(&mut self) -> &mut Part {
+        self.parts.last_mut().expect("there is always a part")
+    }
+
+    /// Begins again at another revision, or at the next one if `from` is 0.
+    fn begin(&mut self, from: i64) {
+        self.is_created = false;
+        self.parts.push(Part { from, next: from, changes: Vec::new() });
+    }
+}
+
+impl Watcher {
+    pub(crate) fn new(dice: Dice) -> Self {
+        let range = |key, end| KeyRange { key: Bytes::from_static(key), range_end: Bytes::from_static(end) };
+        let watch = |keys| Watched { keys, is_created: false, parts: vec![Part::default()] };
+        let watches = [KeyRange::ALL, range(b"k00", b""), range(b"k01", b"k09")].map(watch).into();
+        Self { dice, watches, compactions: Vec::new() }
+    }
+
+    /// How long it takes, in microseconds, to receive what was sent. In the meantime, the node sends nothing else.
+    pub(crate) fn delay(&mut self, may_be_slow: bool) -> u64 {
+        if may_be_slow && self.dice.chance(100) { self.dice.below(3_000_000) } else { self.dice.below(1000) }
+    }
+
+    /// How long it takes to read changes for it, in microseconds.
+    pub(crate) fn reading_time(&mut self) -> u64 {
+        self.dice.below(20_000)
+    }
+
+    /// The requests that continue all watches on a new stream.
+    pub(crate) fn reconnect(&mut self) -> Vec<WatchRequest> {
+        self.watches.iter_mut().for_each(|watch| watch.is_created = false);
+        (0..self.watches.len()).map(|position| self.request(position)).collect()
+    }
+
+    fn request(&mut self, position: usize) -> WatchRequest {
+        let watch = &mut self.watches[position];
+        WatchRequest {
+            id: position as i64 + 1,
+            keys: watch.keys.clone(),
+            start_revision: watch.current().next,
+            prev_kv: true,
+            ..WatchRequest::default()
+        }
+    }
+
+    /// Whether it asks now up to which revision it has seen everything.
+    pub(crate) fn asks_for_progress(&mut self) -> bool {
+        self.dice.chance(50)
+    }
+
+    /// Sometimes cancels a watch and creates it again: returns the request, whose id is also that of the old watch.
+    pub(crate) fn begin_again(&mut self) -> Option<WatchRequest> {
+        let position = self.dice.below(self.watches.len() as u64) as usize;
+        let watch = &mut self.watches[position];
+        if !self.dice.chance(50) || !watch.is_created {
+            return None;
+        }
+        let shift = self.dice.below(GOES_BACK + GOES_FORWARD) as i64 - GOES_BACK as i64;
+        let from = if self.dice.chance(200) { 0 } else { (watch.current().next + shift).max(1) };
+        watch.begin(from);
+        Some(self.request(position))
+    }
+
+    /// Handles a notice. Returns a request if a watch has to be created again, because of a compaction. An error
+    /// describes what is wrong.
+    pub(crate) fn on_notice(&mut self, notice: Notice) -> Result<Option<WatchRequest>, String> {
+        let Notice { id, revision, what } = notice;
+        if what == NoticeKind::Progress {
+            for (position, watch) in self.watches.iter_mut().enumerate() {
+                if watch.is_created && (id == -1 || id == position as i64 + 1) {
+                    let part = watch.current();
+                    part.next = part.next.max(revision + 1);
+                }
+            }
+            return Ok(None);
+        }
+        let position = usize::try_from(id - 1).ok().filter(|position| *position < self.watches.len());
+        let position = position.ok_or_else(|| format!("there is no watch {id}, but it was sent {what:?}"))?;
+        let watch = &mut self.watches[position];
+        if !watch.is_created {
+            watch.is_created = what == NoticeKind::Created;
+            if watch.is_created && watch.current().next == 0 {
+                *watch.current() = Part { from: revision + 1, next: revision + 1, changes: Vec::new() };
+            }
+            return Ok(None);
+        }
+        let part = watch.current();
+        match what {
+            NoticeKind::Changes { changes, .. } => {
+                let revisions: Vec<i64> = changes.iter().map(|change| change.revision()).collect();
+                if revisions.first() < Some(&part.next)
+                    || revisions.last() > Some(&revision)
+                    || !revisions.is_sorted()
+                {
+                    let next = part.next;
+                    return Err(format!(
+                        "watch {id} was sent changes at revisions {revisions:?} in a notice up to {revision}, but \
+                         revision {next} comes next"
+                    ));
+                }
+                part.changes.extend(changes);
+                part.next = revision + 1;
+                Ok(None)
+            }
+            NoticeKind::Compacted(compacted) if compacted.revision > part.next => {
+                self.compactions.push(compacted.revision);
+                watch.begin(compacted.revision);
+                Ok(Some(self.request(position)))
+            }
+            what => Err(format!("watch {id}, which expects revision {} next, was sent {what:?}", part.next)),
+        }
+    }
+
+    /// Whether it knows that all watches have been sent everything up to a revision.
+    pub(crate) fn has_seen(&mut self, revision: i64) -> bool {
+        self.watches.iter_mut().all(|watch| watch.is_created && watch.current().next > revision)
+    }
+
+    /// The number of changes that it was sent.
+    pub(crate) fn changes(&self) -> u64 {
+        self.watches.iter().flat_map(|watch| &watch.parts).map(|part| part.changes.len() as u64).sum()
+    }
+
+    /// Each watch was sent the changes to its keys, once and in order, and compactions were not invented.
+    pub(crate) fn judge(&self, node: &str, expected: &Expected) -> Checked {
+        let wrong = |detail| Err(Violation::new("watches-miss-nothing", format!("at {node}, {detail}")));
+        if let Some(invented) = self.compactions.iter().find(|at| !expected.compactions.contains(at)) {
+            return wrong(format!("a watch ended because revision {invented} was compacted, but it was not"));
+        }
+        for watch in &self.watches {
+            for part in &watch.parts {
+                let (mut wanted, mut found) = (expected.select(&watch.keys, part), part.changes.iter());
+                loop {
+                    match (wanted.next(), found.next()) {
+                        (None, None) => break,
+                        (Some(wanted), Some(found)) if expected.allows(wanted, found) => {}
+                        (wanted, found) => {
+                            return wrong(format!(
+                                "the watch of {:?} from revision {} on was sent {found:?}, but {wanted:?} comes next",
+                                watch.keys, part.from
+                            ));
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Expected {
+    fn select<'a>(&'a self, keys: &'a KeyRange, part: &'a Part) -> impl Iterator<Item = &'a Change> {
+        let first = self.changes.partition_point(|change| change.revision() < part.from);
+        let inside = self.changes[first..].iter().take_while(|change| change.revision() < part.next);
+        inside.filter(|change| keys.contains(&change.kv.key))
+    }
+
+    /// Whether a change may be sent as `found`. A compaction at its revision removes the key before it.
+    fn allows(&self, wanted: &Change, found: &Change) -> bool {
+        let without_prev = || Change { prev_kv: None, ..wanted.clone() };
+        wanted == found || (self.compactions.contains(&wanted.revision()) && *found == without_prev())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_kv::KeyValue;
+
+    use super::*;
+
+    fn change(revision: i64, key: &'static str) -> Change {
+        let kv = KeyValue { key: key.into(), mod_revision: revision, ..KeyValue::default() };
+        Change { is_deletion: false, kv: kv.clone(), prev_kv: Some(kv) }
+    }
+
+    fn notice(revision: i64, what: NoticeKind) -> Notice {
+        Notice { id: 1, revision, what }
+    }
+
+    fn changes(changes: &[Change]) -> NoticeKind {
+        let changes = changes.iter().cloned().map(Arc::new).collect();
+        NoticeKind::Changes { changes, prev_kv: true, more: false }
+    }
+
+    /// A watcher whose first watch, of all keys, begins at revision 4.
+    fn watcher() -> Watcher {
+        let mut watcher = Watcher::new(Dice::new(1, 1));
+        assert_eq!(watcher.reconnect().len(), 3);
+        assert_eq!(watcher.on_notice(notice(3, NoticeKind::Created)), Ok(None));
+        watcher
+    }
+
+    #[test]
+    fn missing_and_wrong_changes_are_found() {
+        let all = vec![change(3, "a"), change(4, "a"), change(5, "b"), change(6, "a")];
+        let expected = Expected { changes: all.clone(), compactions: BTreeSet::from([5]) };
+        let sent = |sent: &[Change]| {
+            let mut watcher = watcher();
+            watcher.on_notice(notice(6, changes(sent))).unwrap();
+            watcher.judge("n1", &expected)
+        };
+        sent(&all[1..]).unwrap();
+        sent(&[all[1].clone(), all[3].clone()]).unwrap_err();
+        let without_prev = |change: &Change| Change { prev_kv: None, ..change.clone() };
+        sent(&[all[1].clone(), without_prev(&all[2]), all[3].clone()]).unwrap();
+        sent(&[without_prev(&all[1]), all[2].clone(), all[3].clone()]).unwrap_err();
+    }
+
+    #[test]
+    fn repeated_changes_and_invented_compactions_are_found() {
+        let mut watcher = watcher();
+        watcher.on_notice(notice(5, changes(&[change(5, "a")]))).unwrap();
+        watcher.on_notice(notice(6, changes(&[change(5, "a"), change(6, "a")]))).unwrap_err();
+        let compacted = |revision| NoticeKind::Compacted(Compacted { revision });
+        watcher.on_notice(notice(6, compacted(6))).unwrap_err();
+        let request = watcher.on_notice(notice(6, compacted(7))).unwrap().unwrap();
+        assert_eq!((request.id, request.start_revision), (1, 7));
+        watcher.judge("n1", &Expected::default()).unwrap_err();
+    }
+}

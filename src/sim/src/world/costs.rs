@@ -1,0 +1,165 @@
+//! How long the store and the checks of signatures take, in simulated time.
+//!
+//! A slot takes equally long on all nodes. In most runs execution is fast. In some runs each key that is read or written
+//! is expensive, so that listings and range deletions take a long time. In others, a few commands and listings take 50
+//! ms to several seconds, and everything behind them has to wait.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use consensusctl_core::simulation::Dice;
+use consensusctl_core::{Committed, Decode as _, Index};
+use consensusctl_kv::{
+    Op, Payload, RangeRequest, Reply, Response, Store, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
+};
+
+/// How expensive the store's work is in a run. All times are in microseconds.
+#[derive(Clone, Copy, Debug)]
+struct Prices {
+    command: u64,
+    /// For each key that is read or written.
+    key: u64,
+    /// This many commands and listings in a thousand are heavy.
+    heavy_per_mille: u64,
+    /// How long a heavy one takes.
+    heavy: (u64, u64),
+    /// How many others are between two heavy ones, at least.
+    apart: u64,
+}
+
+/// Heavy commands keep the store busy for less than a quarter of the time.
+const PRICES: [Prices; 5] = [
+    Prices { command: 5, key: 1, heavy_per_mille: 0, heavy: (0, 0), apart: 0 },
+    Prices { command: 20, key: 5, heavy_per_mille: 0, heavy: (0, 0), apart: 0 },
+    Prices { command: 50, key: 500, heavy_per_mille: 0, heavy: (0, 0), apart: 0 },
+    Prices { command: 20, key: 5, heavy_per_mille: 12, heavy: (50_000, 300_000), apart: 20 },
+    Prices { command: 20, key: 5, heavy_per_mille: 2, heavy: (500_000, 4_000_000), apart: 250 },
+];
+
+/// How long it may take to verify a signature, in microseconds. The last one is that of a very slow machine.
+const SIGNATURES: [u64; 4] = [0, 0, 50, 200];
+
+/// How long the work of all stores and the checks of signatures take.
+#[derive(Debug)]
+pub(crate) struct Costs {
+    dice: Dice,
+    prices: Prices,
+    /// How long it takes to verify a signature.
+    signature: u64,
+    slots: BTreeMap<Index, u64>,
+    /// How many commands and listings there were since the last heavy one.
+    light: u64,
+}
+
+impl Costs {
+    /// Continues with other random choices.
+    pub(crate) fn fork(&mut self, dice: Dice) {
+        self.dice = dice;
+    }
+
+    pub(crate) fn new(mut dice: Dice) -> Self {
+        let prices = *dice.pick(&PRICES);
+        let signature = *dice.pick(&SIGNATURES);
+        Self { dice, prices, signature, slots: BTreeMap::new(), light: 0 }
+    }
+
+    /// How long it takes to verify this number of signatures.
+    pub(crate) fn of_signatures(&self, count: u64) -> u64 {
+        count * self.signature
+    }
+
+    /// How long it takes to execute these slots on a store in this state. Slots that it has executed before take no
+    /// time.
+    pub(crate) fn of_slots(&mut self, slots: &[Committed], store: &Store) -> u64 {
+        let new = slots.iter().filter(|slot| slot.index > store.applied());
+        new.map(|slot| self.of_slot(slot, store)).sum()
+    }
+
+    fn of_slot(&mut self, slot: &Committed, store: &Store) -> u64 {
+        if let Some(cost) = self.slots.get(&slot.index) {
+            return *cost;
+        }
+        let mut cost = 1;
+        for proposal in &slot.proposals {
+            let keys = match Payload::from_bytes(proposal.command.clone()) {
+                Ok(Payload::Client(_, command)) => keys(&command.op, store),
+                Ok(Payload::Maintenance(_) | Payload::Change(_)) => 1,
+                Err(_) => 0,
+            };
+            cost += self.of_command(keys);
+        }
+        self.slots.insert(slot.index, cost);
+        cost
+    }
+
+    /// How long a read takes that got this reply. Only listings can be heavy.
+    pub(crate) fn of_read(&mut self, reply: &Reply, is_listing: bool) -> u64 {
+        let keys = match reply {
+            Ok(Response::Range(range)) => range.count as u64,
+            Ok(Response::Txn(txn)) => keys_read(txn),
+            _ => 0,
+        };
+        if is_listing { self.of_command(keys) } else { self.prices.command + keys * self.prices.key }
+    }
+
+    fn of_command(&mut self, keys: u64) -> u64 {
+        let Prices { command, key, heavy_per_mille, heavy: (low, high), apart } = self.prices;
+        self.light += 1;
+        let mut cost = command + keys * key;
+        // Several in a row would keep the store busy for longer than clients can wait.
+        if self.dice.chance(heavy_per_mille) && self.light > apart {
+            cost += self.dice.between(low, high);
+            self.light = 0;
+        }
+        cost
+    }
+}
+
+/// How many keys an operation reads or writes, at most.
+fn keys(op: &Op, store: &Store) -> u64 {
+    match op {
+        Op::Range(range) => keys_between(&range.key, &range.range_end, store),
+        Op::DeleteRange(delete) => keys_between(&delete.key, &delete.range_end, store),
+        Op::Txn(txn) => keys_of(txn, store),
+        Op::Put(_)
+        | Op::Compact(_)
+        | Op::ContinueCompaction
+        | Op::OpenSession
+        | Op::Lease(_)
+        | Op::Alarm(_)
+        | Op::Auth(_)
+        | Op::Freeze => 1,
+    }
+}
+
+fn keys_of(txn: &TxnRequest, store: &Store) -> u64 {
+    let compared = txn.compare.iter().map(|compare| keys_between(&compare.key, &compare.range_end, store));
+    let of_branch = |branch: &[TxnOp]| -> u64 {
+        let of_each = branch.iter().map(|op| match op {
+            TxnOp::Range(range) => keys_between(&range.key, &range.range_end, store),
+            TxnOp::DeleteRange(delete) => keys_between(&delete.key, &delete.range_end, store),
+            TxnOp::Put(_) => 1,
+            TxnOp::Txn(nested) => keys_of(nested, store),
+        });
+        of_each.sum()
+    };
+    compared.sum::<u64>() + of_branch(&txn.success).max(of_branch(&txn.failure))
+}
+
+fn keys_between(key: &Bytes, range_end: &Bytes, store: &Store) -> u64 {
+    if range_end.is_empty() {
+        return 1;
+    }
+    let (key, range_end) = (key.clone(), range_end.clone());
+    let count = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
+    store.range(&count).map_or(0, |range| range.count as u64)
+}
+
+fn keys_read(txn: &TxnResponse) -> u64 {
+    let of_each = txn.responses.iter().map(|response| match response {
+        TxnOpResponse::Range(range) => range.count as u64,
+        TxnOpResponse::Txn(nested) => keys_read(nested),
+        TxnOpResponse::Put(_) | TxnOpResponse::DeleteRange(_) => 1,
+    });
+    of_each.sum()
+}

@@ -1,0 +1,182 @@
+//! The events of the simulated world, in order of time.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+
+use consensusctl_core::simulation::Simulated;
+use consensusctl_core::{Checked, NodeId, Rejection};
+use consensusctl_engine as engine;
+use consensusctl_engine::Ticket;
+use consensusctl_engine::telemetry::MessageId;
+use consensusctl_kv::{Changes, Compacted, Reply};
+use consensusctl_wal::{Preparation, Prepared};
+
+use super::node::{Caller, ClientRequest};
+
+/// An event.
+pub(crate) enum SimEvent<P: Simulated> {
+    /// For a node, if it has not crashed since.
+    Node {
+        node: usize,
+        life: u32,
+        step: Step<P>,
+    },
+    /// A message reaches a node, whether or not it has crashed since.
+    Deliver {
+        from: usize,
+        to: usize,
+        id: MessageId,
+        message: P::Message,
+    },
+    /// A request reaches a node, whether or not it has crashed since.
+    Request {
+        node: usize,
+        caller: Caller,
+        request: ClientRequest,
+    },
+    /// An answer reaches a client.
+    Answer {
+        caller: Caller,
+        node: usize,
+        answer: Answer,
+    },
+    /// A client has waited long enough for this attempt.
+    GiveUp {
+        client: usize,
+        attempt: u64,
+    },
+    /// A client starts its next call, or the next attempt.
+    Client(usize),
+    /// A fault starts or ends.
+    Inject(usize),
+    Heal(usize),
+    /// A crashed node restarts.
+    Restart {
+        node: usize,
+        life: u32,
+    },
+    /// The operator attends to a node that needs a new key.
+    Recover(usize),
+    /// Someone without the right credentials tries to open a link.
+    Stranger,
+    /// The run enters its next phase.
+    Phase(Phase),
+}
+
+/// The next step of one of a node's stages.
+pub(crate) enum Step<P: Simulated> {
+    /// The signatures of a message have been checked.
+    Message { from: NodeId, sent: Sent, message: Checked<P::Message> },
+    /// The core handles an event.
+    Core(engine::Event<P>),
+    /// The core's timer, which was set for this time, expires.
+    Timer(u64),
+    /// The core handles the waiting requests.
+    Wake,
+    /// The log thread writes everything that is waiting.
+    LogWrite,
+    /// The log thread's sync returns.
+    LogSynced,
+    /// The next segment is created.
+    Prepare(Box<Preparation>),
+    /// The next segment is ready.
+    Prepared(Box<Prepared>),
+    /// Operations that failed because the disk was full are tried again.
+    Retry,
+    /// The store thread begins its next piece of work.
+    Execute,
+    /// The store thread has finished its current piece of work.
+    Executed,
+    /// The query thread has finished a read.
+    Reply(Ticket, Reply),
+    /// The archive does one piece of work.
+    Archive,
+    /// The task that ends leases looks at them.
+    Leases,
+    /// The client that watches keys is served.
+    Watches,
+    /// Past changes were read for a watch.
+    PastRead(Box<Result<Changes, Compacted>>),
+}
+
+/// Which message it is, and the position of the node that sent it. Twins have the same id.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sent {
+    pub(crate) by: usize,
+    pub(crate) id: MessageId,
+}
+
+/// What a client learns about an attempt.
+#[derive(Clone, Debug)]
+pub(crate) enum Answer {
+    /// The store's reply.
+    Reply(Reply),
+    /// The store will not reply to this attempt.
+    Rejected(Rejection),
+    /// The node is down, so the attempt was never started.
+    Unreachable,
+    /// The connection broke. The attempt may still be executed.
+    Broken,
+}
+
+/// The phases of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// The faults end, except at a minority of the nodes.
+    Calm,
+    /// By now, every client must have been served.
+    Served,
+    /// Clients start no more calls.
+    Quiet,
+    /// Checks whether all states are equal.
+    Converge,
+}
+
+/// Events in order of time. If times are equal, the event that was added first comes first.
+pub(crate) struct Queue<P: Simulated> {
+    heap: BinaryHeap<Reverse<(u64, u64, usize)>>,
+    /// The events. The heap contains only their positions, because moving an event costs more.
+    slots: Vec<Option<SimEvent<P>>>,
+    free: Vec<usize>,
+    /// The events that happen immediately.
+    ready: VecDeque<SimEvent<P>>,
+    added: u64,
+}
+
+impl<P: Simulated> Queue<P> {
+    pub(crate) fn new() -> Self {
+        Self {
+            heap: BinaryHeap::new(),
+            slots: Vec::new(),
+            free: Vec::new(),
+            ready: VecDeque::new(),
+            added: 0,
+        }
+    }
+
+    pub(crate) fn at(&mut self, time: u64, what: SimEvent<P>) {
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        });
+        self.slots[slot] = Some(what);
+        self.heap.push(Reverse((time, self.added, slot)));
+        self.added += 1;
+    }
+
+    /// Adds an event that happens before all others, at the current time.
+    pub(crate) fn immediately(&mut self, what: SimEvent<P>) {
+        self.ready.push_back(what);
+    }
+
+    /// The next event and its time, which is `now` for immediate events.
+    pub(crate) fn pop(&mut self, now: u64) -> Option<(u64, SimEvent<P>)> {
+        if let Some(what) = self.ready.pop_front() {
+            return Some((now, what));
+        }
+        let Reverse((time, _, slot)) = self.heap.pop()?;
+        self.free.push(slot);
+        let what = self.slots[slot].take().expect("each entry of the heap has its own slot");
+        Some((time, what))
+    }
+}

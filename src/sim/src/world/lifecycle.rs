@@ -1,0 +1,204 @@
+//! How nodes start, with what is on their disks, and how they stop.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use consensusctl_core::Configuration;
+use consensusctl_core::simulation::{Checked, Fingerprint, Simulated, Violation, Watch as _};
+use consensusctl_core::text::counted;
+use consensusctl_engine as engine;
+use consensusctl_engine::telemetry::EventKind;
+use consensusctl_engine::{EngineConfig, OpenError, Opened};
+use consensusctl_wal::{Anchor, Crash, Disk as _, WalError, WalOptions};
+
+use super::event::{Answer, SimEvent, Step};
+use super::node::{Availability, Caller, NodeCrash, Replica};
+use super::stages::REQUEST_TIMEOUT;
+use super::{CLUSTER_ID, DATA_DIR, World};
+
+impl<P: Simulated> World<P> {
+    /// Opens a node's data directory and starts the node.
+    pub(crate) fn start(&mut self, n: usize) -> Checked {
+        self.damage(n);
+        let node = &self.nodes[n];
+        if node.availability != Availability::InService {
+            return Ok(());
+        }
+        let mut salt = Fingerprint::seeded(self.plan.options.seed);
+        salt.mix(node.id.0);
+        salt.mix(node.life.into());
+        if n >= self.plan.participants.nodes {
+            salt.mix(n as u64); // A twin has other dice.
+        }
+        let known = node.storage.known().filter(|_| !self.restarts_in_doubt());
+        let config = EngineConfig::<P> {
+            keys: self.plan.keys[&node.id].clone(),
+            id: node.id,
+            cluster_id: CLUSTER_ID,
+            configuration: Configuration::without_addresses(self.plan.participants.founding()),
+            data_dir: DATA_DIR.into(),
+            create: (!node.storage.initialised).then_some(node.storage.data),
+            known: known.map(|anchor| (anchor, node.storage.data)),
+            set_aside: None,
+            committed: node.storage.committed,
+            started: self.wall_time(),
+            seed: salt.value(),
+            now: node.clock.at(self.now),
+            request_timeout: REQUEST_TIMEOUT,
+            wal: WalOptions { salt: salt.value(), ..self.plan.wal },
+            piece_bytes: self.plan.piece_bytes,
+            max_sessions: self.plan.max_sessions,
+            compaction_step: self.plan.compaction_step,
+            options: self.plan.settings.clone(),
+            misbehaviour: self.plan.participants.misbehaviour(node.id, self.plan.options.seed),
+        };
+        match engine::open(Arc::new(node.disk.clone()), config) {
+            Ok(opened) => self.started(n, opened),
+            Err(error) => self.did_not_start(n, &error),
+        }
+    }
+
+    fn started(&mut self, n: usize, opened: Opened<P>) -> Checked {
+        let in_doubt = self.restarts_in_doubt();
+        let node = &mut self.nodes[n];
+        self.observed.stats.restarts += u64::from(node.life > 0);
+        self.observed.stats.torn_writes += u64::from(opened.recovery.torn.is_some());
+        node.storage.data = opened.data_dir.data_id();
+        let first = !std::mem::replace(&mut node.storage.initialised, true);
+        node.storage.rotten = false;
+        let (recovery, snapshot) = (opened.recovery.clone(), opened.archive.newest());
+        let last_lsn = recovery.last_lsn;
+        // A node that has lost records by its own fault takes its disk for an older copy, too. That is no excuse.
+        if std::mem::take(&mut node.storage.rolled_back) && (recovery.is_old_copy || in_doubt) {
+            self.observed.stats.old_copies += 1;
+            let protocol = opened.sequencer.protocol();
+            self.observed.watch.replaced(node.id, node.storage.data, protocol, snapshot.as_ref());
+        } else if first {
+            assert_eq!(recovery.records, 0, "an empty disk holds no records");
+        } else {
+            if last_lsn < node.storage.highest_lsn {
+                return Err(Violation::new(
+                    "promises-survive",
+                    format!(
+                        "node {} restarts with records up to {last_lsn}, but record {} was durable",
+                        node.id, node.storage.highest_lsn
+                    ),
+                ));
+            }
+            if !node.lies {
+                self.observed.watch.found(node.id, last_lsn)?;
+                self.observed.watch.restarted(node.id, opened.sequencer.protocol(), snapshot.as_ref())?;
+            }
+        }
+        node.storage.highest_lsn = last_lsn;
+        let (data_id, incarnation) = (node.storage.data, recovery.incarnation);
+        node.storage.anchor = Some(Anchor { data_id, incarnation, last_lsn });
+        let old_segments = node.disk.list(&Path::new(DATA_DIR).join("wal")).map_or(0, |files| files.len());
+        node.replica = Some(Box::new(Replica::new(opened, old_segments)));
+        let (life, index) = (node.life, recovery.snapshot.unwrap_or_default());
+        self.trace_life(n, true, || {
+            let torn = if recovery.torn.is_some() { ", after a torn batch" } else { "" };
+            format!(
+                "starts: snapshot {index}, {} up to {last_lsn}{torn}",
+                counted(recovery.records as u64, "record", "records")
+            )
+        });
+        // First, the log thread prepares the next segment.
+        self.queue.immediately(SimEvent::Node { node: n, life, step: Step::LogWrite });
+        self.set_timer(n);
+        self.open_stream(n);
+        self.start_leases(n);
+        self.open_links(n)
+    }
+
+    /// A node must refuse to start if its disk is damaged. It also cannot start if the disk is full or fails.
+    fn did_not_start(&mut self, n: usize, error: &OpenError) -> Checked {
+        let node = &mut self.nodes[n];
+        if std::mem::take(&mut node.storage.rotten) {
+            node.availability = Availability::Damaged;
+            self.observed.stats.rot_detected += 1;
+            self.trace_at(n, EventKind::Life, || format!("does not start: {error}"));
+            return Ok(());
+        }
+        let full = matches!(error, OpenError::Wal(error) if error.shortage().is_some());
+        if full && node.storage.full {
+            let what = SimEvent::Restart { node: n, life: node.life };
+            self.queue.at(self.now + 500_000, what);
+            return Ok(());
+        }
+        if let Some(crash) = node.storage.armed.take() {
+            self.crash(n, &crash);
+            return Ok(());
+        }
+        Err(Violation::new("restart", format!("node {} does not start: {error}", node.id)))
+    }
+
+    /// A stage got an error from the disk. The node stops, as in production.
+    pub(crate) fn disk_failed(&mut self, n: usize, error: &WalError) -> Checked {
+        match self.nodes[n].storage.armed.take() {
+            Some(crash) => {
+                self.trace_at(n, EventKind::Life, || format!("stops: {error}"));
+                self.crash(n, &crash);
+                Ok(())
+            }
+            None => Err(Violation::new(
+                "disk-errors-have-causes",
+                format!("node {} stops on a healthy disk: {error}", self.nodes[n].id),
+            )),
+        }
+    }
+
+    /// Crashes the node if a crash is due between the current two effects. Returns whether it did.
+    pub(crate) fn crash_if_due(&mut self, n: usize) -> bool {
+        let node = &mut self.nodes[n];
+        let Some(pending_crash) = node.pending_crash.as_mut() else { return false };
+        let epoch = || node.replica.as_ref().map(|replica| replica.sequencer.status().epoch);
+        if pending_crash.after.is_some() && epoch() <= pending_crash.after {
+            return false;
+        }
+        if pending_crash.effects > 0 {
+            pending_crash.effects -= 1;
+            return false;
+        }
+        let (crash, copy) = (pending_crash.crash.clone(), pending_crash.copy.take());
+        self.observed.stats.crashes_between_effects += 1;
+        // Another node may have become faulty in the meantime.
+        match copy.filter(|_| self.may_get_old_copy()) {
+            Some(copy) => self.crash_with_copy(n, &crash, copy),
+            None => self.crash(n, &crash),
+        }
+        true
+    }
+
+    /// The node loses everything that is not on its disk.
+    pub(crate) fn crash(&mut self, n: usize, crash: &NodeCrash) {
+        self.observed.stats.crashes += 1;
+        self.trace_life(n, false, || format!("✗ crash: {}", crash.why));
+        let node = &mut self.nodes[n];
+        let committed = node.replica.as_ref().and_then(|replica| replica.sequencer.protocol().commit_point());
+        node.storage.committed = node.storage.committed.max(committed);
+        let unsynced = node.replica.as_ref().is_some_and(|replica| replica.log.syncing);
+        let callers: Vec<Caller> = node.replica.take().map_or_else(Vec::new, |replica| {
+            let asked = replica.core.requests.iter().map(|(caller, _)| *caller);
+            replica.core.waiting.values().copied().chain(asked).collect()
+        });
+        node.pending_crash = None;
+        node.life += 1;
+        node.pause.events.clear();
+        // A pending failure of the disk was meant for this life, so the next life gets a healthy disk with the same
+        // contents.
+        let armed = node.storage.armed.take().map(|_| Crash::Keep);
+        if let Some(crash) = crash.disk.as_ref().or(armed.as_ref()) {
+            self.observed.stats.lost_writes += u64::from(unsynced);
+            let full = node.storage.full.then(|| node.disk.used());
+            node.disk = node.disk.crash(crash);
+            node.disk.set_capacity(full);
+        }
+        let what = SimEvent::Restart { node: n, life: node.life };
+        self.queue.at(self.now + crash.away, what);
+        for caller in callers {
+            self.answer(n, caller, Answer::Broken);
+        }
+        self.mix(n as u64 | 0xdead << 32);
+    }
+}

@@ -1,0 +1,461 @@
+//! The simulated world: all nodes, the network, the clients, and the event queue.
+
+mod costs;
+pub(crate) mod event;
+mod lifecycle;
+pub(crate) mod network;
+pub(crate) mod node;
+pub(crate) mod participants;
+pub(crate) mod phases;
+pub(crate) mod stages;
+
+use std::collections::BTreeMap;
+
+use consensusctl_check::Recorder;
+use consensusctl_core::simulation::{Checked, Dice, Fingerprint, Simulated, Violation, Watch as _};
+use consensusctl_core::{Keys, Message as _, NodeId, WallTime};
+use consensusctl_engine::telemetry::MessageId;
+use consensusctl_kv::{COMPACTION_STEP, MAX_SESSIONS, NOTICE_BYTES, PIECE_BYTES};
+use consensusctl_wal::{FaultyDisk, WalOptions};
+use costs::Costs;
+use event::{Answer, Phase, Queue, Sent, SimEvent};
+use network::{Fate, Network};
+use node::{Caller, Node, Programs};
+use participants::Participants;
+use phases::SERVED_BOUND;
+
+use crate::invariants::agreement::Agreement;
+use crate::invariants::overhead::{Effort, Overload};
+use crate::nemesis::faults::Fault;
+use crate::nemesis::membership::Members;
+use crate::nemesis::schedule;
+use crate::nemesis::schedule::Injection;
+use crate::run::RunOptions;
+use crate::search::coverage::Coverage;
+use crate::stats::Stats;
+use crate::trace::Trace;
+use crate::workload::client::Client;
+use crate::workload::leases::Holder;
+use crate::workload::lockers::Locker;
+use crate::workload::watchers::Watcher;
+
+/// How long each sender reaches the same twin, in microseconds: several request timers.
+const TWINS_PERIOD_US: u64 = 2_000_000;
+
+/// No run needs more steps per simulated second. Above this, something is looping.
+const STEPS_PER_SECOND: u64 = 200_000;
+
+/// The node's data directory on its disk.
+pub(crate) const DATA_DIR: &str = "/data";
+/// The id of the simulated cluster.
+pub(crate) const CLUSTER_ID: u64 = 1;
+
+/// The streams of a run's seed.
+#[derive(Clone, Copy)]
+pub(crate) enum Stream {
+    Faults = 1,
+    Network,
+    Handover,
+    Settings,
+    Clocks,
+    Calm,
+    Twins,
+    Execution,
+    Strangers,
+    Clients = 1000,
+    Watchers = 2000,
+    Holders = 3000,
+    Lockers = 4000,
+    Operator = 5000,
+}
+
+/// A run in progress.
+pub(crate) struct World<P: Simulated> {
+    pub(crate) plan: Plan<P>,
+    pub(crate) progress: Progress,
+    pub(crate) observed: Observed<P>,
+    pub(crate) now: u64,
+    pub(crate) queue: Queue<P>,
+    pub(crate) network: Network,
+    pub(crate) nodes: Vec<Node<P>>,
+    pub(crate) clients: Vec<Client>,
+    pub(crate) trace: Trace,
+    pub(crate) handover: Dice,
+    pub(crate) strangers: Dice,
+    pub(crate) costs: Costs,
+}
+
+/// What is decided before a run begins.
+pub(crate) struct Plan<P: Simulated> {
+    pub(crate) options: RunOptions,
+    pub(crate) participants: Participants,
+    pub(crate) keys: BTreeMap<NodeId, Keys>,
+    /// The nodes to which clients connect: the honest ones.
+    pub(crate) gateways: Vec<usize>,
+    pub(crate) schedule: Vec<Injection>,
+    pub(crate) settings: P::Options,
+    pub(crate) wal: WalOptions,
+    /// The longest time that the archive needs for a piece of a snapshot, in microseconds.
+    pub(crate) piece_delay: u64,
+    /// The approximate size of these pieces. If they are small, a state has many.
+    pub(crate) piece_bytes: usize,
+    /// How many bytes of changes a node keeps for watches, and the approximate size of its notices.
+    pub(crate) recent_bytes: usize,
+    pub(crate) notice_bytes: usize,
+    /// How many sessions the stores keep.
+    pub(crate) max_sessions: usize,
+    pub(crate) compaction_step: usize,
+    /// Whether programs attach keys to leases, and take locks.
+    pub(crate) leased_keys: bool,
+}
+
+/// How far a run is.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    /// When the faults ended.
+    pub(crate) calm: Option<u64>,
+    /// What the run had cost until then.
+    pub(crate) effort_until_calm: Option<Effort>,
+    /// When the clients stopped.
+    pub(crate) quiet: Option<u64>,
+    /// When a leader last proposed a step of a compaction.
+    pub(crate) compacting: u64,
+    pub(crate) done: bool,
+}
+
+/// What was observed so far, for the invariants and the report.
+pub(crate) struct Observed<P: Simulated> {
+    pub(crate) watch: P::Watch,
+    pub(crate) agreement: Agreement,
+    pub(crate) members: Members,
+    pub(crate) recorder: Recorder,
+    pub(crate) digest: Fingerprint,
+    pub(crate) stats: Stats,
+    pub(crate) coverage: Coverage,
+    /// What the protocol of each node reported last, as a hash.
+    pub(crate) reported: BTreeMap<usize, u64>,
+    /// How many messages of each kind were sent over each link, by the positions of sender and receiver.
+    pub(crate) traffic: BTreeMap<(usize, usize, &'static str), u64>,
+    /// The size of all messages of honest nodes, in bytes.
+    pub(crate) bytes: u64,
+    /// How many times honest nodes have synced their logs.
+    pub(crate) syncs: u64,
+    pub(crate) overload: Overload,
+}
+
+impl<P: Simulated> World<P> {
+    pub(crate) fn new(options: RunOptions, trace: Trace) -> Self {
+        let seed = options.seed;
+        let variant = options.variant_seed();
+        let stream = |stream: Stream| Dice::new(seed, stream as u64);
+        let varied = |stream: Stream| Dice::new(variant, stream as u64);
+        let participants = Participants::draw::<P>(&options);
+        let (members, liars) = (participants.members(), participants.liars());
+        let gateways: Vec<usize> =
+            (0..participants.nodes).filter(|n| !liars.contains(&members[*n])).collect();
+        let mut settings = stream(Stream::Settings);
+        let mut clocks = stream(Stream::Clocks);
+        let leased_keys = stream(Stream::Holders).chance(250);
+        let programs = |id: NodeId| Programs {
+            watcher: Watcher::new(Dice::new(variant, Stream::Watchers as u64 + id.0)),
+            holder: Holder::new(id, leased_keys, Dice::new(variant, Stream::Holders as u64 + id.0)),
+            locker: Locker::new(id, Dice::new(variant, Stream::Lockers as u64 + id.0)),
+        };
+        let node = |id: &NodeId| Node::new(*id, clocks.below(1 << 40), liars.contains(id), programs(*id));
+        let mut nodes: Vec<_> = members.iter().map(node).collect();
+        nodes.extend(participants.twins().map(|id| Node::twin(id, clocks.below(1 << 40), programs(id))));
+        let mut streams = stream(Stream::Watchers);
+        let wal = WalOptions::with_segment_bytes(*settings.pick(P::segments_kib(participants.nodes)) << 10);
+        let rate = P::rate(options.rate, participants.nodes).max(1);
+        let pause = 1_000_000 * options.clients as u64 / rate;
+        let client = |number| {
+            let dice = Dice::new(variant, Stream::Clients as u64 + number as u64);
+            Client::new(number, dice, pause, &gateways)
+        };
+        let clients = (0..options.clients).map(client).collect();
+        let mut schedule = {
+            let faults = options.faults.of_interest(!P::LIES.is_empty(), P::MEMBERS_CHANGE);
+            schedule::draw(&mut stream(Stream::Faults), &faults, participants.nodes, options.calm_at())
+        };
+        if let Some(keep) = &options.keep {
+            schedule.retain(|injection| keep.contains(&injection.number));
+        }
+        let protocol = P::small_options(&mut settings);
+        if P::restarts_in_doubt(&protocol) {
+            // With one node less, the others would wait for it. So there are more old copies instead.
+            let needs_all = [Fault::Rot, Fault::Wipe];
+            for injection in schedule.iter_mut().filter(|injection| needs_all.contains(&injection.fault)) {
+                injection.fault = Fault::OldCopy;
+            }
+            schedule.retain(|injection| options.faults.has(injection.fault));
+        }
+        let observed = Observed {
+            watch: P::Watch::new(&members, participants.founding().len(), &liars),
+            agreement: Agreement::default(),
+            members: Members::new(participants.founding()),
+            recorder: Recorder::new(options.header(P::NAME, &participants)),
+            digest: Fingerprint::default(),
+            stats: Stats::default(),
+            coverage: Coverage::default(),
+            reported: BTreeMap::new(),
+            traffic: BTreeMap::new(),
+            bytes: 0,
+            syncs: 0,
+            overload: Overload::default(),
+        };
+        let plan = Plan {
+            schedule,
+            settings: protocol,
+            // If snapshots are slow, the log grows by whole segments in the meantime.
+            piece_delay: *settings.pick(&[3_000, 3_000, P::SLOW_PIECE_US]),
+            piece_bytes: *settings.pick(&[512, 4096, PIECE_BYTES]),
+            recent_bytes: *streams.pick(&[1 << 10, 16 << 10, 8 << 20]),
+            notice_bytes: *streams.pick(&[1 << 10, NOTICE_BYTES]),
+            max_sessions: *streams.pick(&[2, MAX_SESSIONS]),
+            // A compaction is complete at once, or takes hundreds of slots.
+            compaction_step: *streams.pick(&[4, 20, COMPACTION_STEP]),
+            leased_keys,
+            wal,
+            keys: participants::keys(seed, options.signatures, &members, participants.founding().len()),
+            participants,
+            gateways,
+            options,
+        };
+        Self {
+            plan,
+            progress: Progress::default(),
+            observed,
+            now: 0,
+            queue: Queue::new(),
+            network: Network::new(nodes.len(), varied(Stream::Network)),
+            nodes,
+            clients,
+            trace,
+            handover: varied(Stream::Handover),
+            strangers: varied(Stream::Strangers),
+            costs: Costs::new(varied(Stream::Execution)),
+        }
+    }
+
+    /// The time that all wall clocks show.
+    pub(crate) fn wall_time(&self) -> WallTime {
+        WallTime(1_000_000 + self.now / 1000)
+    }
+
+    /// Whether a node that restarts asks the others what it may have forgotten.
+    pub(crate) fn restarts_in_doubt(&self) -> bool {
+        P::restarts_in_doubt(&self.plan.settings)
+    }
+
+    /// Runs until the end, or until an invariant is violated.
+    pub(crate) fn run(&mut self) -> Checked {
+        // These join later, if at all.
+        for n in self.plan.participants.founding().len()..self.plan.participants.nodes {
+            self.empty_disk(n);
+        }
+        for node in 0..self.nodes.len() {
+            self.start(node)?;
+        }
+        for client in 0..self.clients.len() {
+            self.queue.at(1000 + client as u64 * 997, SimEvent::Client(client));
+        }
+        for position in 0..self.plan.schedule.len() {
+            self.queue.at(self.plan.schedule[position].at, SimEvent::Inject(position));
+        }
+        self.queue.at(1, SimEvent::Stranger);
+        let calm = self.plan.options.calm_at();
+        self.queue.at(calm, SimEvent::Phase(Phase::Calm));
+        self.queue.at(calm + SERVED_BOUND, SimEvent::Phase(Phase::Served));
+        self.queue.at(self.plan.options.time_us.max(calm), SimEvent::Phase(Phase::Quiet));
+        while !self.progress.done {
+            let Some((time, what)) = self.queue.pop(self.now) else { break };
+            self.now = time;
+            if let Some((_, number)) = self.plan.options.fork.take_if(|(at, _)| *at <= time) {
+                self.fork(number);
+            }
+            self.observed.stats.steps += 1;
+            if self.observed.stats.steps > (time / 1_000_000 + 10) * STEPS_PER_SECOND {
+                let detail = format!(
+                    "the nodes do more and more while hardly any time passes; {}",
+                    self.busiest_link()
+                );
+                return Err(Violation::new("time-moves-on", detail));
+            }
+            self.dispatch(what)?;
+        }
+        Ok(())
+    }
+
+    /// Continues with other random times.
+    fn fork(&mut self, number: u64) {
+        let seed = self.plan.options.variant_seed() ^ number.rotate_right(8);
+        let stream = |stream: Stream| Dice::new(seed, stream as u64);
+        self.network.fork(stream(Stream::Network));
+        self.handover = stream(Stream::Handover);
+        self.costs.fork(stream(Stream::Execution));
+    }
+
+    fn dispatch(&mut self, what: SimEvent<P>) -> Checked {
+        match what {
+            SimEvent::Node { node, life, step } => {
+                if !self.nodes[node].runs(life) {
+                    return Ok(());
+                }
+                if self.nodes[node].pause.faults > 0 {
+                    self.nodes[node].pause.events.push(SimEvent::Node { node, life, step });
+                    return Ok(());
+                }
+                self.mix(node as u64 | u64::from(life) << 8);
+                self.step(node, step)
+            }
+            SimEvent::Deliver { from, to, id, message } => {
+                if self.nodes[to].replica.is_none() {
+                    self.observed.stats.messages_lost += 1;
+                    return Ok(());
+                }
+                if self.nodes[to].pause.faults > 0 {
+                    self.nodes[to].pause.events.push(SimEvent::Deliver { from, to, id, message });
+                    return Ok(());
+                }
+                self.mix((from as u64) << 16 | (to as u64) << 24 | 1);
+                self.deliver(to, Sent { by: from, id }, message)
+            }
+            SimEvent::Request { node, caller, request } => {
+                if self.nodes[node].replica.is_none() {
+                    self.answer(node, caller, Answer::Unreachable);
+                    return Ok(());
+                }
+                if self.nodes[node].pause.faults > 0 {
+                    self.nodes[node].pause.events.push(SimEvent::Request { node, caller, request });
+                    return Ok(());
+                }
+                self.request(node, caller, request);
+                Ok(())
+            }
+            SimEvent::Answer { caller, node, answer } => match caller {
+                Caller::Client { client, attempt } => {
+                    self.on_answer(client, attempt, node, answer);
+                    Ok(())
+                }
+                Caller::Locker { node, number } => self.on_lock_answer(node, number, &answer),
+                Caller::Nobody => Ok(()),
+            },
+            SimEvent::GiveUp { client, attempt } => {
+                self.on_give_up(client, attempt);
+                Ok(())
+            }
+            SimEvent::Client(client) => {
+                self.on_client(client);
+                Ok(())
+            }
+            SimEvent::Inject(position) => self.inject(position),
+            SimEvent::Heal(position) => {
+                self.heal(position);
+                Ok(())
+            }
+            SimEvent::Restart { node, life } => {
+                if self.nodes[node].life == life && self.nodes[node].replica.is_none() {
+                    return self.start(node);
+                }
+                Ok(())
+            }
+            SimEvent::Recover(node) => {
+                self.recover_member(node);
+                Ok(())
+            }
+            SimEvent::Stranger => self.on_stranger(),
+            SimEvent::Phase(phase) => self.enter(phase),
+        }
+    }
+
+    /// Adds to the digest of everything that happened.
+    pub(crate) fn mix(&mut self, value: u64) {
+        self.observed.digest.mix(value ^ self.now << 1);
+    }
+
+    /// Passes a message to the network.
+    pub(crate) fn transmit(&mut self, from: usize, to: usize, message: P::Message) {
+        *self.observed.traffic.entry((from, to, message.kind())).or_default() += 1;
+        if !self.nodes[from].lies {
+            self.observed.bytes += message.size() as u64;
+        }
+        let fate = self.network.route(self.now, from, to);
+        self.network.sent += 1;
+        let id = MessageId(self.network.sent);
+        self.trace_sent(from, to, id, &message, fate);
+        match fate {
+            Fate::Lost(_) => self.observed.stats.messages_lost += 1,
+            Fate::At(at) => self.queue.at(at, SimEvent::Deliver { from, to, id, message }),
+            Fate::Twice(at, again) => {
+                self.observed.stats.messages_duplicated += 1;
+                self.queue.at(at, SimEvent::Deliver { from, to, id, message: message.clone() });
+                self.queue.at(again, SimEvent::Deliver { from, to, id, message });
+            }
+        }
+    }
+
+    /// The nodes that a message reaches: if the receiver runs twice, one of the twins or both. Each sender reaches the
+    /// same ones for a while, so that each twin sees a different part of the cluster.
+    pub(crate) fn places(&self, from: usize, to: usize) -> Vec<usize> {
+        let id = self.nodes[to].id;
+        let twin = (self.plan.participants.nodes..self.nodes.len()).find(|twin| self.nodes[*twin].id == id);
+        let Some(twin) = twin else { return vec![to] };
+        let period = self.now / TWINS_PERIOD_US;
+        let seed = self.plan.options.seed ^ period << 32 ^ (from as u64) << 8 ^ to as u64;
+        match Dice::new(seed, Stream::Twins as u64).below(5) {
+            0 | 1 => vec![to],
+            2 | 3 => vec![twin],
+            _ => vec![to, twin],
+        }
+    }
+
+    /// Sends an answer to whoever waits for it.
+    pub(crate) fn answer(&mut self, node: usize, caller: Caller, answer: Answer) {
+        let delay = match caller {
+            Caller::Client { client, .. } => self.clients[client].delay(),
+            Caller::Locker { node, .. } => self.nodes[node].programs.locker.delay(),
+            Caller::Nobody => return,
+        };
+        self.queue.at(self.now + delay, SimEvent::Answer { caller, node, answer });
+    }
+
+    /// The counts so far.
+    pub(crate) fn stats(&self) -> Stats {
+        Stats {
+            simulated_us: self.now,
+            elections: self.observed.watch.elections(),
+            messages_delayed: self.network.delayed,
+            messages_reordered: self.network.reordered,
+            digests_compared: self.observed.agreement.compared,
+            changes_watched: self.nodes.iter().map(|node| node.programs.watcher.changes()).sum(),
+            locks_taken: self.nodes.iter().map(|node| node.programs.locker.taken).sum(),
+            ..self.observed.stats.clone()
+        }
+    }
+
+    /// The node that considers itself the leader; the one with the highest epoch if there are several.
+    pub(crate) fn leader(&self) -> Option<usize> {
+        let leads = |n: &usize| {
+            let replica = self.nodes[*n].replica.as_ref()?;
+            replica.sequencer.protocol().leads().then(|| replica.sequencer.status().epoch)
+        };
+        (0..self.nodes.len()).filter(|n| leads(n).is_some()).max_by_key(|n| leads(n))
+    }
+
+    /// Where most messages were sent.
+    pub(crate) fn busiest_link(&self) -> String {
+        let busiest = self.observed.traffic.iter().max_by_key(|(_, count)| **count);
+        busiest.map_or("no messages were sent".to_owned(), |((from, to, kind), count)| {
+            let (from, to) = (&self.nodes[*from].name(), &self.nodes[*to].name());
+            format!(
+                "most messages are {kind} from {from} to {to}, {count} of {}",
+                self.observed.stats.messages
+            )
+        })
+    }
+
+    /// A node's disk, for faults.
+    pub(crate) fn disk(&self, n: usize) -> &FaultyDisk {
+        &self.nodes[n].disk
+    }
+}

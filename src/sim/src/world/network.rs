@@ -1,0 +1,261 @@
+//! The network between the nodes: partitions, and links that lose, delay, duplicate and reorder messages.
+
+use consensusctl_core::simulation::Dice;
+
+use crate::nemesis::faults::Fault;
+use crate::nemesis::schedule::Injection;
+
+/// What the network does with a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fate {
+    /// It is lost.
+    Lost(Fault),
+    /// It arrives at this time, in microseconds of the run.
+    At(u64),
+    /// It arrives twice, at these times.
+    Twice(u64, u64),
+}
+
+/// All links, one for each direction.
+#[derive(Debug)]
+pub(crate) struct Network {
+    nodes: usize,
+    dice: Dice,
+    /// The shortest and the longest delay on a healthy link, in microseconds.
+    delay: (u64, u64),
+    /// The number of partitions that cut each link, with one row for each sender.
+    cut: Vec<u16>,
+    /// When the last message of each link arrives. A healthy link keeps the order.
+    last: Vec<u64>,
+    link_faults: Vec<LinkFault>,
+    /// The number of messages so far.
+    pub(crate) sent: u64,
+    /// The number of delayed messages, and of those that arrive out of order.
+    pub(crate) delayed: u64,
+    pub(crate) reordered: u64,
+}
+
+/// A fault that affects some links.
+#[derive(Debug)]
+struct LinkFault {
+    number: usize,
+    fault: Fault,
+    links: Vec<bool>,
+    /// How many messages in a thousand are affected.
+    per_mille: u64,
+    /// The additional delay, in microseconds.
+    delay: (u64, u64),
+    until: u64,
+}
+
+impl Network {
+    pub(crate) fn new(nodes: usize, mut dice: Dice) -> Self {
+        let low = *dice.pick(&[50, 100, 200, 1000]);
+        let high = low * dice.between(2, 6);
+        Self {
+            nodes,
+            dice,
+            delay: (low, high),
+            cut: vec![0; nodes * nodes],
+            last: vec![0; nodes * nodes],
+            link_faults: Vec::new(),
+            sent: 0,
+            delayed: 0,
+            reordered: 0,
+        }
+    }
+
+    /// Continues with other random delays.
+    pub(crate) fn fork(&mut self, dice: Dice) {
+        self.dice = dice;
+    }
+
+    /// Whether messages from one node can reach another.
+    pub(crate) fn connects(&self, from: usize, to: usize) -> bool {
+        self.cut[from * self.nodes + to] == 0
+    }
+
+    /// Determines what happens to a message.
+    pub(crate) fn route(&mut self, now: u64, from: usize, to: usize) -> Fate {
+        let link = from * self.nodes + to;
+        if self.cut[link] > 0 {
+            return Fate::Lost(Fault::Isolate);
+        }
+        let mut at = now + self.dice.between(self.delay.0, self.delay.1);
+        let (mut keeps_order, mut again) = (true, None);
+        for link_fault in &self.link_faults {
+            if !link_fault.links[link] {
+                continue;
+            }
+            if link_fault.fault == Fault::Clog {
+                at = at.max(link_fault.until);
+                self.delayed += 1;
+                continue;
+            }
+            if !self.dice.chance(link_fault.per_mille) {
+                continue;
+            }
+            match link_fault.fault {
+                Fault::Loss => return Fate::Lost(Fault::Loss),
+                Fault::Duplicate => again = Some(self.dice.between(link_fault.delay.0, link_fault.delay.1)),
+                _ => {
+                    at += self.dice.between(link_fault.delay.0, link_fault.delay.1);
+                    keeps_order = false;
+                    self.delayed += 1;
+                }
+            }
+        }
+        if keeps_order {
+            at = at.max(self.last[link]);
+            self.last[link] = at;
+        } else {
+            self.reordered += 1;
+        }
+        again.map_or(Fate::At(at), |later| Fate::Twice(at, at + later))
+    }
+
+    /// Starts a fault.
+    pub(crate) fn begin(&mut self, injection: &Injection, node: usize) {
+        let mut dice = Dice::new(injection.seed, 0);
+        let links = self.links_of(injection.fault, node, &mut dice);
+        let (mut per_mille, most_ms) = match injection.fault {
+            Fault::Loss => (*dice.pick(&[20, 100, 300, 700]), 1),
+            Fault::Duplicate => (*dice.pick(&[50, 200, 500]), *dice.pick(&[5, 100, 2000])),
+            Fault::Reorder => (*dice.pick(&[200, 600]), *dice.pick(&[5, 20, 60])),
+            _ => (*dice.pick(&[20, 100, 400]), *dice.pick(&[50, 400, 1000, 3000])),
+        };
+        let mut delay = (1, most_ms * 1000);
+        if injection.fault == Fault::Duplicate && dice.chance(300) {
+            // Everything arrives again in the same order, such as all pieces of a snapshot.
+            let later = dice.between(100_000, 4_000_000);
+            (per_mille, delay) = (1000, (later, later));
+        }
+        if is_partition(injection.fault) {
+            links.iter().zip(&mut self.cut).filter(|(struck, _)| **struck).for_each(|(_, cut)| *cut += 1);
+        }
+        self.link_faults.push(LinkFault {
+            number: injection.number,
+            fault: injection.fault,
+            links,
+            per_mille: if is_partition(injection.fault) { 0 } else { per_mille },
+            delay,
+            until: injection.at + injection.lasts,
+        });
+    }
+
+    /// Ends the fault with this number.
+    pub(crate) fn end(&mut self, number: usize) {
+        let (ended, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.link_faults)
+            .into_iter()
+            .partition(|link_fault| link_fault.number == number);
+        self.link_faults = rest;
+        for link_fault in ended.iter().filter(|link_fault| is_partition(link_fault.fault)) {
+            let struck = link_fault.links.iter().zip(&mut self.cut).filter(|(struck, _)| **struck);
+            struck.for_each(|(_, cut)| *cut -= 1);
+        }
+    }
+
+    /// Ends all faults.
+    pub(crate) fn heal(&mut self) {
+        self.link_faults.clear();
+        self.cut.fill(0);
+    }
+
+    /// Cuts a node off permanently.
+    pub(crate) fn isolate(&mut self, node: usize) {
+        for other in (0..self.nodes).filter(|other| *other != node) {
+            self.cut[node * self.nodes + other] += 1;
+            self.cut[other * self.nodes + node] += 1;
+        }
+    }
+
+    /// The links that a fault affects.
+    fn links_of(&self, fault: Fault, node: usize, dice: &mut Dice) -> Vec<bool> {
+        let mut order: Vec<usize> = (0..self.nodes).collect();
+        dice.shuffle(&mut order);
+        let mut place = vec![0; self.nodes];
+        order.iter().enumerate().for_each(|(position, node)| place[*node] = position);
+        let half = dice.between(1, (self.nodes as u64 - 1).max(1)) as usize;
+        let towards = dice.chance(500);
+        let is_affected = |from: usize, to: usize| match fault {
+            Fault::Halves => (place[from] < half) != (place[to] < half),
+            Fault::Isolate => from == node || to == node,
+            Fault::Bridge => from != node && to != node && (place[from] < half) != (place[to] < half),
+            Fault::Ring => {
+                let apart = place[from].abs_diff(place[to]);
+                apart != 1 && apart != self.nodes - 1
+            }
+            Fault::OneWay if towards => to == node && place[from] < half,
+            Fault::OneWay => from == node && place[to] < half,
+            Fault::SeesAll => from != node && to != node,
+            Fault::Clog => from == node && place[to] == place[node].wrapping_add(1) % self.nodes,
+            // All other faults affect either all links or those of one node.
+            _ => half.is_multiple_of(2) || from == node || to == node,
+        };
+        let links = (0..self.nodes).flat_map(|from| (0..self.nodes).map(move |to| (from, to)));
+        links.map(|(from, to)| from != to && is_affected(from, to)).collect()
+    }
+}
+
+/// Whether the fault cuts links.
+pub(crate) fn is_partition(fault: Fault) -> bool {
+    matches!(
+        fault,
+        Fault::Halves | Fault::Isolate | Fault::Bridge | Fault::Ring | Fault::OneWay | Fault::SeesAll
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nemesis::schedule::Target;
+
+    fn network(fault: Fault, node: usize) -> Network {
+        let mut network = Network::new(5, Dice::new(1, 1));
+        let injection =
+            Injection { number: 0, at: 0, lasts: 1_000_000, fault, target: Target::Node(node), seed: 9 };
+        network.begin(&injection, node);
+        network
+    }
+
+    fn connected(network: &Network, node: usize) -> usize {
+        (0..5).filter(|other| *other != node && network.connects(node, *other)).count()
+    }
+
+    #[test]
+    fn partitions_have_their_shapes() {
+        let isolated = network(Fault::Isolate, 2);
+        assert_eq!((connected(&isolated, 2), connected(&isolated, 0)), (0, 3));
+        let ring = network(Fault::Ring, 0);
+        assert!((0..5).all(|node| connected(&ring, node) == 2));
+        let hub = network(Fault::SeesAll, 3);
+        assert_eq!((connected(&hub, 3), connected(&hub, 0)), (4, 1));
+        let bridge = network(Fault::Bridge, 1);
+        assert_eq!(connected(&bridge, 1), 4);
+        assert!((0..5).any(|node| connected(&bridge, node) < 4));
+    }
+
+    #[test]
+    fn an_ended_partition_leaves_nothing_behind() {
+        for fault in [Fault::Halves, Fault::OneWay, Fault::Bridge] {
+            let mut network = network(fault, 1);
+            assert!((0..5).any(|node| connected(&network, node) < 4), "{fault:?}");
+            network.end(0);
+            assert!((0..5).all(|node| connected(&network, node) == 4), "{fault:?}");
+        }
+    }
+
+    #[test]
+    fn a_healthy_link_keeps_the_order_and_a_clogged_one_holds_back() {
+        let mut healthy = Network::new(2, Dice::new(1, 1));
+        let times: Vec<_> = (0..100).map(|now| healthy.route(now, 0, 1)).collect();
+        let at =
+            |fate: &Fate| if let Fate::At(at) = fate { *at } else { panic!("lost or duplicated: {fate:?}") };
+        assert!(times.windows(2).all(|pair| at(&pair[0]) <= at(&pair[1])));
+        let mut clogged = Network::new(2, Dice::new(1, 1));
+        let fault = Fault::Clog;
+        let lasts = 500_000;
+        clogged.begin(&Injection { number: 0, at: 0, lasts, fault, target: Target::Node(0), seed: 0 }, 0);
+        assert!(at(&clogged.route(0, 0, 1)) >= lasts);
+    }
+}

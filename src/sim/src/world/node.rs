@@ -1,0 +1,435 @@
+//! A simulated node: the engine's stages, a disk that can fail, and a clock.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core::simulation::Simulated;
+use consensusctl_core::{CommitPoint, DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, Time};
+use consensusctl_engine::{
+    Archive, Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, Ticket,
+};
+use consensusctl_kv::Op;
+use consensusctl_wal::{Anchor, DataDir, FaultyDisk, Prepared};
+
+use super::event::SimEvent;
+use crate::workload::leases::{Holder, LeaseTimes};
+use crate::workload::lockers::Locker;
+use crate::workload::watchers::{WatchStream, Watcher};
+
+/// A node's clock. It has its own rate and can jump forward.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Clock {
+    /// When it was last set, in microseconds of the run, and the time that it showed then.
+    set_at: u64,
+    showed: u64,
+    /// Its rate, in thousandths of the simulated time.
+    rate: u64,
+}
+
+impl Clock {
+    pub(crate) fn new(showed: u64) -> Self {
+        Self { set_at: 0, showed, rate: 1000 }
+    }
+
+    fn micros(&self, now: u64) -> u64 {
+        self.showed + (now - self.set_at) * self.rate / 1000
+    }
+
+    /// The time that the clock shows.
+    pub(crate) fn at(&self, now: u64) -> Time {
+        Time::from_origin(Duration::from_micros(self.micros(now)))
+    }
+
+    /// When the clock will show `time`, but always later than `now`.
+    pub(crate) fn when(&self, now: u64, time: Time) -> u64 {
+        let wanted = time.since_origin().as_nanos().div_ceil(1000) as u64;
+        let ahead = wanted.saturating_sub(self.micros(now));
+        now + (ahead * 1000).div_ceil(self.rate).max(1)
+    }
+
+    /// Sets the rate in thousandths, and moves the clock forward by `jump` microseconds.
+    pub(crate) fn set(&mut self, now: u64, rate: u64, jump: u64) {
+        *self = Self { set_at: now, showed: self.micros(now) + jump, rate };
+    }
+
+    /// Since when it has shown the right amount of time; `u64::MAX` if it does not.
+    pub(crate) fn exact_since(&self) -> u64 {
+        if self.rate == 1000 { self.set_at } else { u64::MAX }
+    }
+
+    /// Its rate, in thousandths.
+    pub(crate) fn rate(&self) -> u64 {
+        self.rate
+    }
+}
+
+/// A client's request to a node.
+#[derive(Clone, Debug)]
+pub(crate) enum ClientRequest {
+    /// Execute an encoded command.
+    Command(Bytes),
+    /// Read everything that was acknowledged before.
+    Linearizable(Op),
+    /// Read the current state of the node.
+    Serializable(Op),
+}
+
+/// Who waits for the answer to a request, and which request it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Caller {
+    /// A client, with one of its attempts.
+    Client { client: usize, attempt: u64 },
+    /// The program at a node that takes locks.
+    Locker { node: usize, number: u64 },
+    /// Nobody.
+    Nobody,
+}
+
+/// Whether a node takes part in the run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Availability {
+    /// It is running, or will be after its restart.
+    InService,
+    /// It refused to start because its disk is damaged, and is lost permanently.
+    Damaged,
+    /// It stays down until the end of the run.
+    Retired,
+}
+
+/// Whether a node's state was damaged in memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WrongState {
+    /// It was not.
+    Correct,
+    /// The digest of its next checkpoint will be wrong.
+    Due,
+    /// A wrong digest was reported, so the node counts as faulty until the end of the run.
+    Reported,
+}
+
+/// Whether a node may use its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyState {
+    /// It may.
+    Valid,
+    /// It has forgotten some of what it signed with it.
+    Spent,
+    /// It has a new one, which the members have not accepted yet.
+    New,
+}
+
+/// A scheduled crash.
+#[derive(Clone, Debug)]
+pub(crate) struct PendingCrash {
+    /// The number of effects before it occurs.
+    pub(crate) effects: u64,
+    /// They are counted once the node is in a later epoch than this one: while it votes, if all goes well.
+    pub(crate) after: Option<u64>,
+    /// The older copy by which the disk is replaced.
+    pub(crate) copy: Option<FaultyDisk>,
+    /// What happens then.
+    pub(crate) crash: NodeCrash,
+}
+
+/// What a crash does to unsynced data, and how long the node stays down.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeCrash {
+    /// `None` if only the process dies, so that written data survives.
+    pub(crate) disk: Option<consensusctl_wal::Crash>,
+    pub(crate) away: u64,
+    pub(crate) why: &'static str,
+}
+
+/// A node of the simulated cluster.
+pub(crate) struct Node<P: Simulated> {
+    pub(crate) id: NodeId,
+    name: String,
+    /// Whether it was told to lie. Then no invariant applies to it.
+    pub(crate) lies: bool,
+    pub(crate) disk: FaultyDisk,
+    pub(crate) storage: Storage,
+    pub(crate) key: KeyState,
+    pub(crate) clock: Clock,
+    /// The number of its crashes. Events of an earlier life are dropped.
+    pub(crate) life: u32,
+    pub(crate) replica: Option<Box<Replica<P>>>,
+    pub(crate) availability: Availability,
+    /// Whether a digest of its state is wrong.
+    pub(crate) wrong_state: WrongState,
+    pub(crate) pause: Pause<P>,
+    pub(crate) pending_crash: Option<PendingCrash>,
+    pub(crate) programs: Programs,
+}
+
+/// What is wrong with a node's disk, and what must be on it.
+#[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+pub(crate) struct Storage {
+    /// The id of its data directory. If its disk was replaced by an older copy, the id that the directory gets when the node
+    /// notices it.
+    pub(crate) data: DataId,
+    /// How far the node was in its last life.
+    pub(crate) anchor: Option<Anchor>,
+    /// What it knew to be committed in earlier lives.
+    pub(crate) committed: Option<CommitPoint>,
+    /// An older copy of its disk.
+    pub(crate) copy: Option<FaultyDisk>,
+    /// Whether it was replaced by that copy since the last start.
+    pub(crate) rolled_back: bool,
+    /// The last slot that may have been on it when it was replaced.
+    pub(crate) had: Option<Index>,
+    /// Whether the node has a data directory, so that a missing one is an error.
+    pub(crate) initialised: bool,
+    /// If the disk will be damaged before the next start, the seed that determines where.
+    pub(crate) rot: Option<u64>,
+    /// Whether it was damaged since the last start.
+    pub(crate) rotten: bool,
+    pub(crate) full: bool,
+    /// The disk is about to fail; this is what happens then.
+    pub(crate) armed: Option<NodeCrash>,
+    /// How much longer than usual a sync takes, in microseconds.
+    pub(crate) slow_sync: u64,
+    /// The number of faults that stall its syncs.
+    pub(crate) stalled: u32,
+    /// The highest record number that was durable in any life.
+    pub(crate) highest_lsn: Lsn,
+}
+
+impl Storage {
+    /// How far the node was, as it is known outside its disk.
+    pub(crate) fn known(&self) -> Option<Anchor> {
+        self.anchor.map(|anchor| Anchor { last_lsn: self.highest_lsn, ..anchor })
+    }
+}
+
+/// The faults that pause a node.
+pub(crate) struct Pause<P: Simulated> {
+    /// Their number.
+    pub(crate) faults: u32,
+    /// The events that arrived in the meantime.
+    pub(crate) events: Vec<SimEvent<P>>,
+}
+
+/// The programs that use a node.
+#[derive(Debug)]
+pub(crate) struct Programs {
+    /// Watches keys.
+    pub(crate) watcher: Watcher,
+    /// Holds leases.
+    pub(crate) holder: Holder,
+    /// Takes locks.
+    pub(crate) locker: Locker,
+}
+
+impl<P: Simulated> Node<P> {
+    pub(crate) fn new(id: NodeId, shows: u64, lies: bool, programs: Programs) -> Self {
+        Self {
+            id,
+            name: format!("n{id}"),
+            lies,
+            disk: FaultyDisk::new(),
+            storage: Storage::default(),
+            key: KeyState::Valid,
+            clock: Clock::new(shows),
+            life: 0,
+            replica: None,
+            availability: Availability::InService,
+            wrong_state: WrongState::Correct,
+            pause: Pause { faults: 0, events: Vec::new() },
+            pending_crash: None,
+            programs,
+        }
+    }
+
+    /// A second replica with the same id and key, but with its own disk. The two do not know about each other, and
+    /// together they lie.
+    pub(crate) fn twin(id: NodeId, shows: u64, programs: Programs) -> Self {
+        Self { name: format!("n{id}'"), ..Self::new(id, shows, true, programs) }
+    }
+
+    /// Its name in traces and messages.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Whether it is one of the faulty nodes that the protocol must tolerate: until the end of the run, or until it has a new key.
+    pub(crate) fn is_faulty(&self) -> bool {
+        self.lies || self.is_lost() || self.key != KeyState::Valid || self.wrong_state != WrongState::Correct
+    }
+
+    /// Whether it is lost permanently, or will be when it tries to start.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.availability != Availability::InService || self.storage.rot.is_some()
+    }
+
+    /// Whether it is running and has not crashed since this life started.
+    pub(crate) fn runs(&self, life: u32) -> bool {
+        self.life == life && self.replica.is_some()
+    }
+}
+
+/// The stages of a running node, and the state of its threads.
+pub(crate) struct Replica<P: Simulated> {
+    pub(crate) sequencer: Sequencer<P>,
+    pub(crate) logger: Logger,
+    pub(crate) executor: Executor,
+    pub(crate) archive: Archive,
+    pub(crate) checker: P::Checker,
+    pub(crate) core: CoreThread<P>,
+    pub(crate) log: LogThread,
+    pub(crate) store: StoreThread,
+    pub(crate) leases: LeaseTimes,
+    /// The stream of the client that watches keys, unless the node lies.
+    pub(crate) stream: Option<WatchStream>,
+    /// Keeps the directory locked.
+    _data_dir: DataDir,
+}
+
+impl<P: Simulated> Replica<P> {
+    /// A node that has just started. Its log has this many segments.
+    pub(crate) fn new(opened: Opened<P>, segments: usize) -> Self {
+        let Opened { sequencer, logger, executor, archive, checker, data_dir, recovery } = opened;
+        Self {
+            sequencer,
+            logger,
+            executor,
+            archive,
+            checker,
+            core: CoreThread::new(recovery.incarnation),
+            log: LogThread::new(recovery.last_lsn, segments),
+            store: StoreThread::default(),
+            leases: LeaseTimes::default(),
+            stream: None,
+            _data_dir: data_dir,
+        }
+    }
+}
+
+/// The thread that runs the protocol.
+pub(crate) struct CoreThread<P: Simulated> {
+    pub(crate) incarnation: u64,
+    pub(crate) effects: Effects<P>,
+    /// The time for which the timer is set.
+    pub(crate) timer_at: Option<u64>,
+    /// When the last delayed report to the core arrives.
+    pub(crate) reports_at: u64,
+    /// The requests that wait until the core wakes up.
+    pub(crate) requests: Vec<(Caller, ClientRequest)>,
+    pub(crate) waking: bool,
+    pub(crate) waiting: BTreeMap<Ticket, Caller>,
+    /// The commands of this node's clients that are neither rejected nor handed to the store.
+    pub(crate) pending: BTreeSet<RequestId>,
+    pub(crate) commands: u64,
+    pub(crate) reads: u64,
+    /// For each read that waits for its read point: the last index that was committed on any node when it was
+    /// requested.
+    pub(crate) asked_at: BTreeMap<ReadId, Index>,
+    pub(crate) contact: Contact,
+}
+
+/// A node's contact with the others.
+#[derive(Debug, Default)]
+pub(crate) struct Contact {
+    /// When the last message of each other node arrived, by this node's clock.
+    pub(crate) heard: BTreeMap<NodeId, Time>,
+    /// How many times in a row this node's timer has expired while it led without a quorum.
+    pub(crate) alone: u32,
+    /// For each sender, when the checks of its messages so far are done.
+    pub(crate) checked_at: BTreeMap<usize, u64>,
+}
+
+impl<P: Simulated> CoreThread<P> {
+    fn new(incarnation: u64) -> Self {
+        Self {
+            incarnation,
+            effects: Effects::default(),
+            timer_at: None,
+            reports_at: 0,
+            requests: Vec::new(),
+            waking: false,
+            waiting: BTreeMap::new(),
+            pending: BTreeSet::new(),
+            commands: 0,
+            reads: 0,
+            asked_at: BTreeMap::new(),
+            contact: Contact::default(),
+        }
+    }
+}
+
+/// The thread that writes the log.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+pub(crate) struct LogThread {
+    pub(crate) last_lsn: Lsn,
+    /// The records that are not durable yet as far as the log thread has reported, and their bytes.
+    pub(crate) undurable: VecDeque<(Lsn, usize)>,
+    pub(crate) undurable_bytes: usize,
+    /// The records of this life that the protocol still needs, with the bytes that they take in the log.
+    pub(crate) logged: VecDeque<(Lsn, usize)>,
+    pub(crate) logged_bytes: usize,
+    /// The number of segments that earlier lives left, until the protocol needs none of their records.
+    pub(crate) old_segments: usize,
+    /// Whether a write is due, or a sync is in progress.
+    pub(crate) busy: bool,
+    /// Whether a segment is being prepared, and old ones deleted.
+    pub(crate) preparing: bool,
+    pub(crate) prepared: Option<Prepared>,
+    pub(crate) pressure: Pressure,
+    /// Whether a batch is written but not synced.
+    pub(crate) syncing: bool,
+    /// Whether a sync is waiting for a stalled disk.
+    pub(crate) sync_waits: bool,
+}
+
+impl LogThread {
+    /// It is busy at first, because it prepares the next segment.
+    fn new(last_lsn: Lsn, old_segments: usize) -> Self {
+        Self {
+            last_lsn,
+            undurable: VecDeque::new(),
+            undurable_bytes: 0,
+            logged: VecDeque::new(),
+            logged_bytes: 0,
+            old_segments,
+            busy: true,
+            preparing: false,
+            prepared: None,
+            pressure: Pressure::Ok,
+            syncing: false,
+            sync_waits: false,
+        }
+    }
+}
+
+/// The threads that execute commands, serve reads and save snapshots.
+#[derive(Default)]
+pub(crate) struct StoreThread {
+    pub(crate) done: Executed,
+    /// The work, and when it was handed over.
+    pub(crate) work: VecDeque<(u64, ExecutorWork)>,
+    pub(crate) busy: bool,
+    /// When the store would have been done with all slots so far if it had executed nothing else.
+    pub(crate) busy_until: u64,
+    /// The reads of several keys that have not been served yet.
+    pub(crate) listings: BTreeSet<ReadId>,
+    /// When the query thread will be done with all its reads.
+    pub(crate) queries_busy_until: u64,
+    pub(crate) archiving: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_keeps_its_rate_and_never_goes_back() {
+        let mut clock = Clock::new(100);
+        assert_eq!(clock.at(50), Time::from_origin(Duration::from_micros(150)));
+        clock.set(50, 2000, 1000);
+        assert_eq!(clock.at(50), Time::from_origin(Duration::from_micros(1150)));
+        assert_eq!(clock.at(60), Time::from_origin(Duration::from_micros(1170)));
+        assert_eq!(clock.when(60, Time::from_origin(Duration::from_micros(1270))), 110);
+        assert_eq!(clock.when(60, Time::ZERO), 61, "a time in the past comes at the next instant");
+    }
+}

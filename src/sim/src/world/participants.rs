@@ -1,0 +1,274 @@
+//! The nodes of a run, and which of them lie.
+//!
+//! In addition to the protocol's own behaviours, there are **twins**: a node that runs twice with the same id and key.
+//! Each twin is honest as far as it knows, but together they contradict each other (Twins, OPODIS'21).
+//!
+//! For protocols that tolerate lies, the size of the cluster, the behaviour and the liar's place follow from the seed's
+//! number by rotation. So every few dozen seeds in a row contain each behaviour, and a few hundred contain it at each
+//! place and in clusters of different sizes.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use consensusctl_core::simulation::{Dice, Simulated};
+use consensusctl_core::text::counted;
+use consensusctl_core::{Behaviour, Keys, Misbehaviour, NodeId, Scheme, SecretKey};
+
+use crate::nemesis::faults::Fault;
+use crate::run::RunOptions;
+
+/// Of ten seeds in a row, this many have an adversary.
+const WITH_ADVERSARY: u64 = 7;
+
+/// How many runs in a thousand have several adversaries, if the cluster tolerates that.
+const SEVERAL_PER_MILLE: u64 = 400;
+
+/// The behaviour of a node that runs twice.
+pub(crate) const TWIN: &str = "twin";
+
+/// The streams of a run's seed that determine the participants. They are separate from the others, so that naming an
+/// adversary on the command line changes nothing else.
+#[derive(Clone, Copy)]
+enum Stream {
+    Nodes = 500,
+    Liars,
+    Keys,
+    Late,
+}
+
+/// The nodes of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Participants {
+    /// The number of nodes.
+    pub nodes: usize,
+    /// The lying ones and their behaviours, in ascending order of ids.
+    pub malicious: Vec<(NodeId, String)>,
+    /// How many nodes join only later. The cluster starts with the others.
+    pub late: usize,
+    /// Whether there are more of them than the protocol tolerates, so that nothing is guaranteed.
+    pub outside_the_fault_model: bool,
+}
+
+impl Participants {
+    /// Chooses what the options leave open: the size, and at most as many adversaries as the protocol tolerates.
+    pub(crate) fn draw<P: Simulated>(options: &RunOptions) -> Self {
+        let rotation = Rotation::of(options.seed, P::SIZES.len(), P::LIES.len() + 1);
+        let nodes = options.nodes.unwrap_or_else(|| {
+            let mut dice = Dice::new(options.seed, Stream::Nodes as u64);
+            if P::LIES.is_empty() { *dice.pick(P::SIZES) } else { P::SIZES[rotation.size] }
+        });
+        let mut malicious =
+            options.malicious.clone().unwrap_or_else(|| adversaries::<P>(options.seed, nodes, &rotation));
+        malicious.sort();
+        let outside_the_fault_model = malicious.len() > P::tolerates(nodes);
+        let late = if P::MEMBERS_CHANGE && options.faults.has(Fault::Members) {
+            let mut dice = Dice::new(options.seed, Stream::Late as u64);
+            let most = (0..nodes).rev().find(|late| P::tolerates(nodes - late) >= malicious.len());
+            let late = dice.below(nodes as u64) as usize;
+            if dice.chance(400) { late.min(most.unwrap_or(0)) } else { 0 }
+        } else {
+            0
+        };
+        Self { nodes, malicious, late, outside_the_fault_model }
+    }
+
+    /// The ids of the members that the cluster starts with.
+    pub(crate) fn founding(&self) -> Vec<NodeId> {
+        (1..=(self.nodes - self.late) as u64).map(NodeId).collect()
+    }
+
+    /// The ids of all nodes.
+    pub(crate) fn members(&self) -> Vec<NodeId> {
+        (1..=self.nodes as u64).map(NodeId).collect()
+    }
+
+    /// The ids of the lying nodes.
+    pub(crate) fn liars(&self) -> Vec<NodeId> {
+        self.malicious.iter().map(|(id, _)| *id).collect()
+    }
+
+    /// The ids of the nodes that run twice.
+    pub(crate) fn twins(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.malicious.iter().filter(|(_, behaviour)| behaviour == TWIN).map(|(id, _)| *id)
+    }
+
+    /// The node's misbehaviour. Twins have none.
+    pub(crate) fn misbehaviour(&self, id: NodeId, seed: u64) -> Option<Misbehaviour> {
+        let mut liars = self.malicious.iter().filter(|(_, behaviour)| behaviour != TWIN);
+        let (_, behaviour) = liars.find(|(liar, _)| *liar == id)?;
+        Some(Misbehaviour::new(behaviour, seed ^ id.0.rotate_left(32)))
+    }
+
+    /// The lying nodes in the form that `--malicious` takes; `none` if there are none.
+    pub fn liars_in_words(&self) -> String {
+        let liars: Vec<_> = self.malicious.iter().map(|(id, lie)| format!("{id}={lie}")).collect();
+        if liars.is_empty() { "none".to_owned() } else { liars.join(", ") }
+    }
+}
+
+impl fmt::Display for Participants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&counted(self.nodes as u64, "node", "nodes"))?;
+        if self.late > 0 {
+            write!(f, ", {} of them join later", self.late)?;
+        }
+        if !self.malicious.is_empty() {
+            write!(f, ", malicious {}", self.liars_in_words())?;
+        }
+        f.write_str(if self.outside_the_fault_model { ", outside the fault model" } else { "" })
+    }
+}
+
+/// The place of the first adversary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Place {
+    /// The primary of the first view.
+    Primary,
+    /// The primary of the next view.
+    Next,
+    /// Any other node.
+    Backup,
+}
+
+/// What follows from a seed's number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Rotation {
+    /// The position of the cluster's size among the possible ones.
+    size: usize,
+    /// The position of the behaviour, and the place; `None` if all nodes are honest.
+    adversary: Option<(usize, Place)>,
+}
+
+impl Rotation {
+    /// Behaviours change with each seed, and places once all behaviours have had their turn. The sizes advance by a step
+    /// that has no divisor in common with their number, and by one more when all combinations have had their turn.
+    fn of(seed: u64, sizes: usize, behaviours: usize) -> Self {
+        const SIZE_STEP: usize = 7;
+        let (ten, rest) = (seed / 10, seed % 10);
+        // The number of this seed among those with an adversary, or among those without.
+        let number = if rest < WITH_ADVERSARY {
+            ten * WITH_ADVERSARY + rest
+        } else {
+            ten * (10 - WITH_ADVERSARY) + rest - WITH_ADVERSARY
+        } as usize;
+        let place = [Place::Primary, Place::Next, Place::Backup][number / behaviours % 3];
+        let size = (number % sizes * SIZE_STEP + number / behaviours / 3) % sizes;
+        Self { size, adversary: (rest < WITH_ADVERSARY).then_some((number % behaviours, place)) }
+    }
+}
+
+fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &Rotation) -> Vec<(NodeId, String)> {
+    let mut dice = Dice::new(seed, Stream::Liars as u64);
+    let tolerated = P::tolerates(nodes) as u64;
+    let Some((behaviour, place)) = rotation.adversary.filter(|_| !P::LIES.is_empty() && tolerated > 0) else {
+        return Vec::new();
+    };
+    let mut others: Vec<u64> = (1..=nodes as u64).collect();
+    let first = match place {
+        Place::Primary => others.remove(0),
+        Place::Next => others.remove(1),
+        Place::Backup => others.remove(dice.between(2, nodes as u64 - 1) as usize),
+    };
+    dice.shuffle(&mut others);
+    let several = tolerated > 1 && dice.chance(SEVERAL_PER_MILLE);
+    let more = if several { dice.between(1, tolerated - 1) } else { 0 };
+    let lie = |id, number| (NodeId(id), P::LIES.get(number).copied().unwrap_or(TWIN).to_owned());
+    let mut liars = vec![lie(first, behaviour)];
+    liars.extend(others.into_iter().take(more as usize).map(|id| {
+        let number = dice.below(P::LIES.len() as u64 + 1) as usize;
+        lie(id, number)
+    }));
+    liars
+}
+
+/// Parses an adversary as given on the command line: `ID=BEHAVIOUR`. [`check_liars`] checks both.
+pub fn parse_liar(text: &str) -> Result<(NodeId, String), String> {
+    let (id, behaviour) = text.split_once('=').ok_or("expected ID=BEHAVIOUR, such as 1=equivocate")?;
+    let id = id.parse().ok().filter(|id| *id > 0).ok_or("the id must be a number from 1 on")?;
+    Ok((NodeId(id), behaviour.to_owned()))
+}
+
+/// Refuses liars that are not nodes of the cluster, are named twice, or have an unknown behaviour. At least one node
+/// must be honest. If the number of nodes is open, this checks against the smallest possible cluster.
+pub fn check_liars<P: Simulated>(liars: &[(NodeId, String)], nodes: Option<usize>) -> Result<(), String> {
+    check(liars, nodes.unwrap_or_else(|| P::SIZES.iter().copied().min().unwrap_or(1)), P::BEHAVIOURS)
+}
+
+fn check(liars: &[(NodeId, String)], nodes: usize, behaviours: &[Behaviour]) -> Result<(), String> {
+    for (position, (id, behaviour)) in liars.iter().enumerate() {
+        if behaviour != TWIN || behaviours.is_empty() {
+            Misbehaviour::new(behaviour, 0).check(behaviours)?;
+        }
+        if id.0 > nodes as u64 {
+            return Err(format!("there is no node {id}: set the number of nodes with --nodes"));
+        }
+        if liars[..position].iter().any(|(earlier, _)| earlier == id) {
+            return Err(format!("node {id} is named twice"));
+        }
+    }
+    if liars.len() >= nodes { Err("at least one node must be honest".to_owned()) } else { Ok(()) }
+}
+
+/// The keys of all nodes and of the operator, each with its own secret key. Everyone knows the public ones of the founding
+/// members and the operator.
+pub(crate) fn keys(seed: u64, scheme: Scheme, all: &[NodeId], founding: usize) -> BTreeMap<NodeId, Keys> {
+    let mut dice = Dice::new(seed, Stream::Keys as u64);
+    let secrets: BTreeMap<NodeId, SecretKey> = all
+        .iter()
+        .chain([&NodeId::OPERATOR])
+        .map(|id| (*id, SecretKey::from_seed(scheme, secret(&mut dice))))
+        .collect();
+    let known = all.iter().take(founding).chain([&NodeId::OPERATOR]);
+    let public: BTreeMap<_, _> = known.map(|id| (*id, secrets[id].public())).collect();
+    secrets.into_iter().map(|(id, secret)| (id, Keys::new(secret, public.clone()))).collect()
+}
+
+/// The seed of a secret key.
+pub(crate) fn secret(dice: &mut Dice) -> [u8; 32] {
+    let mut bytes = [0; 32];
+    bytes.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&dice.any().to_le_bytes()));
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn liars_are_read_and_checked() {
+        assert_eq!(parse_liar("2=silent"), Ok((NodeId(2), "silent".to_owned())));
+        assert!(parse_liar("silent").is_err() && parse_liar("0=silent").is_err());
+        let silent = Behaviour::new("silent", consensusctl_core::Proof::Never, "");
+        let liar = |id| (NodeId(id), "silent".to_owned());
+        assert_eq!(check(&[liar(1), liar(2)], 4, &[silent]), Ok(()));
+        let twin = (NodeId(1), TWIN.to_owned());
+        assert_eq!(check(std::slice::from_ref(&twin), 4, &[silent]), Ok(()));
+        assert!(check(&[twin], 4, &[]).is_err(), "twins need a protocol that tolerates lies");
+        assert!(check(&[liar(5)], 4, &[silent]).unwrap_err().contains("no node 5"));
+        assert!(check(&[liar(1), liar(1)], 4, &[silent]).unwrap_err().contains("twice"));
+        assert!(check(&[liar(1)], 4, &[]).unwrap_err().contains("no behaviour `silent`"));
+    }
+
+    #[test]
+    fn a_few_hundred_seeds_contain_each_behaviour_at_each_place_in_many_clusters() {
+        let (sizes, behaviours) = (25, 16);
+        let mut seen: BTreeMap<(usize, Place), std::collections::BTreeSet<usize>> = BTreeMap::new();
+        for seed in 1..=600 {
+            let Rotation { size, adversary } = Rotation::of(seed, sizes, behaviours);
+            if let Some(adversary) = adversary {
+                seen.entry(adversary).or_default().insert(size);
+            }
+        }
+        assert_eq!(seen.len(), 3 * behaviours);
+        assert!(seen.values().all(|sizes| sizes.len() >= 8), "{seen:?}");
+    }
+
+    #[test]
+    fn each_node_has_a_key_of_its_own() {
+        let members = [NodeId(1), NodeId(2)];
+        let keys = keys(7, Scheme::Tag, &members, 2);
+        let signature = keys[&NodeId(1)].secret().unwrap().sign(b"promise");
+        assert!(keys[&NodeId(2)].public(NodeId(1)).unwrap().verify(b"promise", &signature));
+        assert!(!keys[&NodeId(1)].public(NodeId(2)).unwrap().verify(b"promise", &signature));
+    }
+}

@@ -1,0 +1,231 @@
+//! The phases of a run, and what must hold at the end of each.
+
+use std::path::Path;
+
+use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation};
+use consensusctl_wal::Disk as _;
+
+use super::event::{Phase, SimEvent};
+use super::stages::RECORD_OVERHEAD;
+use super::{DATA_DIR, Stream, World};
+
+/// How long it may take, in microseconds, until every client is served after the faults have ended. This is enough for
+/// several election timeouts, client timeouts, and the transfer of a snapshot. With slow disks, it may take twice as long,
+/// and faulty nodes may lead first, one after another.
+pub(crate) const SERVED_BOUND: u64 = 15_000_000;
+
+/// How long it may take, in microseconds, until all connected replicas have the same state once the clients stop.
+const CONVERGED_BOUND: u64 = 30_000_000;
+
+/// How long a compaction may continue after that, in microseconds: two steps per second, and one for each of 4096 buckets.
+const COMPACTED_BOUND: u64 = 2_048_000_000;
+
+/// How often convergence is checked, in microseconds.
+const CONVERGE_EVERY: u64 = 50_000;
+
+/// How many segments a log may have in addition to those that its records fill: the current one, the next one, and those
+/// at both ends of what was deleted.
+const SPARE_SEGMENTS: usize = 4;
+
+/// How many snapshots a node may have on its disk: the newest one, its next one and a received one.
+const MOST_SNAPSHOTS: usize = 3;
+
+impl<P: Simulated> World<P> {
+    /// The run enters its next phase.
+    pub(crate) fn enter(&mut self, phase: Phase) -> Checked {
+        match phase {
+            Phase::Calm => {
+                self.progress.calm = Some(self.now);
+                self.progress.effort_until_calm = Some(self.effort());
+                let dice = Dice::new(self.plan.options.seed, Stream::Calm as u64);
+                self.calm_down(dice);
+                Ok(())
+            }
+            Phase::Served if self.now < self.served_by() => {
+                self.queue.at(self.served_by(), SimEvent::Phase(Phase::Served));
+                Ok(())
+            }
+            Phase::Served => self.all_served(),
+            Phase::Quiet if self.unserved().is_empty() => {
+                self.progress.quiet = Some(self.now);
+                self.queue.at(self.now + CONVERGE_EVERY, SimEvent::Phase(Phase::Converge));
+                Ok(())
+            }
+            Phase::Quiet => {
+                self.queue.at(self.now + CONVERGE_EVERY, SimEvent::Phase(Phase::Quiet));
+                Ok(())
+            }
+            Phase::Converge => self.converge(),
+        }
+    }
+
+    /// Progress: every client has been served since the faults ended.
+    fn all_served(&self) -> Checked {
+        let unserved = self.unserved();
+        if unserved.is_empty() {
+            return Ok(());
+        }
+        let detail = format!(
+            "{} s after the faults ended, clients {unserved:?} have not been served; {}",
+            (self.now - self.plan.options.calm_at()) / 1_000_000,
+            self.waits()
+        );
+        Err(Violation::new("progress", detail))
+    }
+
+    /// When every client must have been served.
+    fn served_by(&self) -> u64 {
+        let bound = if self.has_slow_disks() { 2 * SERVED_BOUND } else { SERVED_BOUND };
+        let faulty = P::tolerates(self.plan.participants.nodes) as u64;
+        // A leader whose log is full refuses clients until it has saved a snapshot, while it may read one for each follower.
+        let snapshots = if self.observed.overload.has_begun { self.nodes.len() as u64 } else { 1 };
+        self.plan.options.calm_at()
+            + bound
+            + snapshots * self.snapshot_time()
+            + faulty * P::longest_view_change(&self.plan.settings)
+    }
+
+    /// How long it may take to read or write all pieces of the largest snapshot, in microseconds.
+    fn snapshot_time(&self) -> u64 {
+        let pieces =
+            self.nodes.iter().filter_map(|node| Some(node.replica.as_ref()?.archive.newest()?.pieces));
+        u64::from(pieces.max().unwrap_or_default()) * self.plan.piece_delay
+    }
+
+    /// Whether a disk stays slow, or each piece of a snapshot takes long.
+    pub(crate) fn has_slow_disks(&self) -> bool {
+        self.plan.piece_delay >= P::SLOW_PIECE_US || self.nodes.iter().any(|node| node.storage.slow_sync > 0)
+    }
+
+    fn unserved(&self) -> Vec<usize> {
+        (0..self.clients.len()).filter(|client| !self.clients[*client].served).collect()
+    }
+
+    /// Convergence: all connected replicas have executed the same, with the same result, and none of them was left behind
+    /// in an earlier epoch.
+    fn converge(&mut self) -> Checked {
+        let able = self.able_to_converge();
+        let mut states = Vec::new();
+        for n in &able {
+            let id = self.nodes[*n].id;
+            let Some(replica) = self.nodes[*n].replica.as_mut() else { continue };
+            let store = replica.executor.status(true);
+            if let Some(digest) = store.digest {
+                self.observed.agreement.digest(id, store.applied, digest)?;
+                states.push((id, store.applied, digest));
+            }
+        }
+        let differ = states.windows(2).find(|pair| (pair[0].1, pair[0].2) != (pair[1].1, pair[1].2));
+        let are_equal = differ.is_none() && states.len() == able.len() && self.suffice(&able);
+        let uninformed = if are_equal { self.uninformed(&able) } else { None };
+        let left_behind = self.left_behind(&able);
+        let holding = self.holds_leases(&able);
+        if let (Some((_, applied, digest)), None, None) = (states.first(), uninformed, holding)
+            && are_equal
+            && left_behind.is_none()
+        {
+            self.observed.digest.mix(applied.0);
+            self.observed.digest.bytes(&digest.0);
+            self.progress.done = true;
+            self.no_wasted_effort()?;
+            return self.logs_are_short(&able);
+        }
+        // The steps of a compaction are writes, too. Slow disks may not deliver a snapshot before the next one is due.
+        let quiet = self.progress.quiet.unwrap_or(self.now);
+        let since = self.now - self.progress.compacting.clamp(quiet, quiet + COMPACTED_BOUND);
+        // One node may have to read two snapshots for all others: the one that is under way, and its last one.
+        if since > CONVERGED_BOUND + 2 * self.nodes.len() as u64 * self.snapshot_time() {
+            if let Some(n) = holding.filter(|_| are_equal) {
+                let detail = format!("{} has leases that nobody keeps alive", self.nodes[n].name());
+                return Err(Violation::new("leases-end", detail));
+            }
+            let name = |n: usize| self.nodes[n].name();
+            let who = match (differ, uninformed, left_behind) {
+                (Some([(one, ..), (other, ..)]), ..) => format!("nodes {one} and {other} stay different"),
+                (_, Some(n), _) => format!("the watches at {} are missing changes", name(n)),
+                (.., Some(n)) => format!("{} knows no leader, although the others have one", name(n)),
+                _ => "there is no connected quorum of running nodes".to_owned(),
+            };
+            return Err(Violation::new("convergence", format!("{who}; {}", self.waits())));
+        }
+        self.queue.at(self.now + CONVERGE_EVERY, SimEvent::Phase(Phase::Converge));
+        Ok(())
+    }
+
+    /// The first of these replicas that has no leader although another one has one in the same epoch or a later one. A
+    /// replica in a later epoch than the others is not left behind: they may follow it later.
+    fn left_behind(&self, able: &[usize]) -> Option<usize> {
+        let status = |n: &usize| Some(self.nodes[*n].replica.as_ref()?.sequencer.status());
+        let led = able.iter().filter_map(status).filter(|status| status.leader.is_some());
+        let latest = led.map(|status| status.epoch).max()?;
+        able.iter().copied().find(|n| status(n).is_some_and(|it| it.leader.is_none() && it.epoch <= latest))
+    }
+
+    /// The replicas that can get everything that they lack.
+    fn able_to_converge(&self) -> Vec<usize> {
+        if !P::ONLY_LEADER_HELPS {
+            let members = self.gateways();
+            return self.connected_nodes().into_iter().filter(|n| members.contains(n)).collect();
+        }
+        let Some(leader) = self.leader() else { return Vec::new() };
+        let able = self.gateways().into_iter();
+        able.filter(|n| !self.nodes[*n].is_lost() && self.hear_each_other(*n, leader)).collect()
+    }
+
+    /// The logs contain only what the last snapshot lacks, and have no more segments than these records need. Snapshots
+    /// replace each other. A log may be longer on nodes that are cut off, or whose disk is still writing.
+    fn logs_are_short(&self, connected: &[usize]) -> Checked {
+        let most = P::most_logged(&self.plan.settings, self.plan.participants.nodes);
+        for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.lies) {
+            let Some(replica) = &node.replica else { continue };
+            let files = |kind| node.disk.list(&Path::new(DATA_DIR).join(kind)).map_or(0, |files| files.len());
+            let bytes = replica.log.logged_bytes - replica.log.logged.len() * RECORD_OVERHEAD;
+            if bytes > most && !replica.store.archiving && connected.contains(&n) {
+                let detail = format!(
+                    "node {} still needs {bytes} bytes of records, but only {most} are expected",
+                    node.id
+                );
+                return Err(Violation::new("records-are-released", detail));
+            }
+            let snapshots = files("snapshots");
+            if snapshots > MOST_SNAPSHOTS {
+                let detail = format!("node {} has {snapshots} snapshots on its disk", node.id);
+                return Err(Violation::new("snapshots-are-deleted", detail));
+            }
+            let segments = files("wal");
+            // Two segments in a row are at least half full, because the next record did not fit.
+            let needed = 2 * replica.log.logged_bytes / self.plan.wal.segment_bytes as usize;
+            let is_busy = replica.log.busy || replica.log.preparing;
+            if segments > needed + replica.log.old_segments + SPARE_SEGMENTS && !is_busy {
+                let detail = format!(
+                    "node {} keeps {segments} segments for {} bytes of records",
+                    node.id, replica.log.logged_bytes
+                );
+                return Err(Violation::new("segments-are-deleted", detail));
+            }
+        }
+        Ok(())
+    }
+
+    /// What each node is waiting for, according to its status.
+    pub(crate) fn waits(&self) -> String {
+        let nodes = self.nodes.iter().map(|node| {
+            let Some(replica) = &node.replica else {
+                return format!("{} is down ({:?})", node.name(), node.availability);
+            };
+            let status = replica.sequencer.status();
+            format!(
+                "{} is {} of epoch {}, leader {:?}, last {}, committed {}, applied {}: {}",
+                node.name(),
+                status.role.name(),
+                status.epoch,
+                status.leader,
+                status.last,
+                status.committed,
+                replica.executor.store().applied(),
+                if status.why.is_empty() { "healthy".to_owned() } else { status.why.join("; ") }
+            )
+        });
+        nodes.collect::<Vec<_>>().join("\n  ")
+    }
+}

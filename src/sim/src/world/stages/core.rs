@@ -1,0 +1,413 @@
+//! The core: messages, requests, timers and reports.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core as consensus;
+use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
+use consensusctl_core::{
+    Checked as Valid, Decode as _, Message as _, NodeId, Proposal, ReadId, RejectReason, RequestId, WallTime,
+};
+use consensusctl_engine::telemetry::EventKind;
+use consensusctl_engine::{Effects, Event, ExecutorWork, Ticket};
+
+use crate::invariants::agreement::Agreement;
+use crate::search::coverage;
+use crate::world::World;
+use crate::world::event::{Answer, Sent, SimEvent, Step};
+use crate::world::node::{Caller, ClientRequest};
+
+impl<P: Simulated> World<P> {
+    /// Checks a message that has arrived, and passes it to the core once the time for its signatures has passed. The
+    /// messages of one sender are checked one after another.
+    pub(crate) fn deliver(&mut self, to: usize, sent: Sent, message: P::Message) -> Checked {
+        let (from, client) = (sent.by, P::client_of(&message));
+        // Liars stop with the other clients. Under load, a replica with a slow disk is always behind the others.
+        if self.progress.quiet.is_some() && self.nodes[from].lies && client.is_some() {
+            return Ok(());
+        }
+        let (sender, receiver) = (self.nodes[from].id, self.nodes[to].id);
+        let verified = self.plan.keys[&receiver].uses().verifications;
+        let checked = P::check(&self.replica(to).checker, sender, message);
+        let cost = self.costs.of_signatures(self.plan.keys[&receiver].uses().verifications - verified);
+        let now = self.now;
+        let done = self.replica(to).core.contact.checked_at.entry(from).or_default();
+        *done = now.max(*done) + cost;
+        let delay = *done - now;
+        match checked {
+            Ok(message) if delay > 0 => {
+                self.later(to, delay, Step::Message { from: sender, sent, message });
+                Ok(())
+            }
+            Ok(message) => self.arrived(to, sender, sent, message),
+            Err(_) if self.nodes[from].lies => {
+                self.observed.stats.lies_refused += 1;
+                self.note_refused(to, sender);
+                Ok(())
+            }
+            // A request does not name the members, so it may meet a node that knows another key of its client.
+            Err(_) if client.is_some_and(|client| self.observed.members.rekeyed.contains(&client)) => Ok(()),
+            Err(refused) => Err(Violation::new(
+                "honest-messages-pass",
+                format!("node {} refuses a message of node {sender}: {refused}", self.nodes[to].id),
+            )),
+        }
+    }
+
+    /// Passes a checked message to the core.
+    pub(super) fn arrived(
+        &mut self,
+        n: usize,
+        from: NodeId,
+        sent: Sent,
+        message: Valid<P::Message>,
+    ) -> Checked {
+        let now = self.nodes[n].clock.at(self.now);
+        self.replica(n).core.contact.heard.insert(from, now);
+        if !self.nodes[n].lies {
+            self.observed.watch.arrived(self.nodes[n].id, from, message.get());
+        }
+        self.trace.cause = self.trace.is_on().then(|| (sent.id, self.nodes[sent.by].name().to_owned()));
+        let handled = self.core(n, Event::Message { from, message });
+        self.trace.cause = None;
+        handled
+    }
+
+    /// Check-quorum: a leader that does not hear from a quorum resigns after a few heartbeats.
+    fn leads_a_quorum(&mut self, n: usize) -> Checked {
+        let (now, id) = (self.nodes[n].clock.at(self.now), self.nodes[n].id);
+        let replica = self.replica(n);
+        let heard = &replica.core.contact.heard;
+        let is_heard = |peer| heard.get(&peer).is_some_and(|heard| now <= *heard + HEARD_RECENTLY);
+        let configuration = replica.sequencer.protocol().configuration();
+        let recent = configuration.ids().filter(|peer| is_heard(*peer)).count();
+        if configuration.has_quorum(|peer| peer == id || is_heard(peer))
+            || !replica.sequencer.protocol().leads()
+        {
+            replica.core.contact.alone = 0;
+            return Ok(());
+        }
+        replica.core.contact.alone += 1;
+        if replica.core.contact.alone <= TIMEOUTS_ALONE {
+            return Ok(());
+        }
+        let detail = format!(
+            "node {} still leads, but has heard only from {recent} others in the last {} s",
+            self.nodes[n].id,
+            HEARD_RECENTLY.as_secs_f64()
+        );
+        Err(Violation::new("leaders-have-a-quorum", detail))
+    }
+
+    /// Reports a refused message to the core, as the links do.
+    pub(super) fn note_refused(&mut self, n: usize, from: consensus::NodeId) {
+        let now = self.nodes[n].clock.at(self.now);
+        self.replica(n).sequencer.note_refused(now, from, 1);
+    }
+
+    /// Queues a client's request. The core handles it when it wakes up, together with all others that have arrived by
+    /// then.
+    pub(crate) fn request(&mut self, n: usize, caller: Caller, request: ClientRequest) {
+        let replica = self.replica(n);
+        replica.core.requests.push((caller, request));
+        if !std::mem::replace(&mut replica.core.waking, true) {
+            self.hand_over(n, Step::Wake);
+        }
+    }
+
+    pub(super) fn wake(&mut self, n: usize) -> Checked {
+        let (id, now, committed) = (self.nodes[n].id, self.now, self.observed.agreement.last());
+        let replica = self.replica(n);
+        replica.core.waking = false;
+        let (mut proposals, mut reads, mut work) = (Vec::new(), Vec::new(), Vec::new());
+        for (caller, request) in std::mem::take(&mut replica.core.requests) {
+            match request {
+                ClientRequest::Command(command) => {
+                    replica.core.commands += 1;
+                    let request = RequestId {
+                        origin: id,
+                        incarnation: replica.core.incarnation,
+                        counter: replica.core.commands,
+                    };
+                    replica.core.waiting.insert(Ticket::Command(request), caller);
+                    replica.core.pending.insert(request);
+                    proposals.push(Proposal { id: request, time: WallTime(now / 1000), command });
+                }
+                ClientRequest::Linearizable(op) => {
+                    replica.core.reads += 1;
+                    let id = ReadId(replica.core.reads);
+                    replica.core.waiting.insert(Ticket::Read(id), caller);
+                    replica.core.asked_at.insert(id, committed);
+                    reads.push((id, op.into()));
+                }
+                ClientRequest::Serializable(op) => {
+                    replica.core.reads += 1;
+                    let id = ReadId(replica.core.reads);
+                    replica.core.waiting.insert(Ticket::Read(id), caller);
+                    work.push(ExecutorWork::Read { id, read: op.into(), at: consensus::Index::ZERO });
+                }
+            }
+        }
+        for work in work {
+            self.give_store(n, work);
+        }
+        let life = self.nodes[n].life;
+        if !proposals.is_empty() {
+            self.observed.watch.proposed(id, &proposals);
+            self.core(n, Event::Propose(proposals))?;
+        }
+        if !reads.is_empty() && self.nodes[n].runs(life) {
+            self.core(n, Event::Read(reads))?;
+        }
+        Ok(())
+    }
+
+    /// The timer that was set for `at` expires. An earlier timer is ignored: if it set another one, there would be more
+    /// and more timers.
+    pub(super) fn on_timer(&mut self, n: usize, at: u64) -> Checked {
+        let (clock, now) = (self.nodes[n].clock, self.now);
+        let replica = self.replica(n);
+        if replica.core.timer_at != Some(at) {
+            return Ok(());
+        }
+        replica.core.timer_at = None;
+        if replica.sequencer.deadline().is_some_and(|deadline| deadline <= clock.at(now)) {
+            self.core(n, Event::Timeout)?;
+            let is_judged =
+                P::RESIGNS_WITHOUT_QUORUM && !self.nodes[n].lies && self.nodes[n].replica.is_some();
+            return if is_judged { self.leads_a_quorum(n) } else { Ok(()) };
+        }
+        self.set_timer(n);
+        Ok(())
+    }
+
+    /// Sets a timer for the protocol's deadline.
+    pub(crate) fn set_timer(&mut self, n: usize) {
+        let node = &mut self.nodes[n];
+        let Some(replica) = node.replica.as_mut() else { return };
+        let Some(deadline) = replica.sequencer.deadline() else { return };
+        let at = node.clock.when(self.now, deadline);
+        if replica.core.timer_at.is_none_or(|timer| timer > at) {
+            replica.core.timer_at = Some(at);
+            self.queue.at(at, SimEvent::Node { node: n, life: node.life, step: Step::Timer(at) });
+        }
+    }
+
+    /// The sequencer handles an event, and its effects are carried out.
+    pub(crate) fn core(&mut self, n: usize, event: Event<P>) -> Checked {
+        if self.trace.is_on() {
+            self.trace_event(n, &event);
+        }
+        let node = &mut self.nodes[n];
+        let now = node.clock.at(self.now);
+        let (id, life) = (node.id, node.life);
+        let replica = self.nodes[n].replica.as_mut().expect("steps reach only running nodes");
+        let mut effects = std::mem::take(&mut replica.core.effects);
+        let cause = coverage::cause(&event);
+        replica.sequencer.handle(now, event, &mut effects);
+        let logs = !effects.log.is_empty();
+        self.watch_records(n, &effects)?;
+        let replica = self.nodes[n].replica.as_ref().expect("the node is running");
+        if !self.nodes[n].lies {
+            self.observed.watch.stepped(id, replica.sequencer.protocol())?;
+        }
+        if self.plan.options.coverage && !self.nodes[n].lies {
+            let before = self.observed.reported.entry(n).or_default();
+            effects.trace.iter().for_each(|reported| self.observed.coverage.reached(cause, before, reported));
+        }
+        self.carry_out(n, &mut effects)?;
+        if self.nodes[n].runs(life) {
+            self.replica(n).core.effects = effects;
+            if logs {
+                self.wake_log(n);
+            }
+            self.set_timer(n);
+        }
+        Ok(())
+    }
+
+    /// Record numbers are never reused. The protocol's own invariants also see every record.
+    pub(super) fn watch_records(&mut self, n: usize, effects: &Effects<P>) -> Checked {
+        if effects.log.is_empty() {
+            return Ok(());
+        }
+        let node = &mut self.nodes[n];
+        let replica = node.replica.as_mut().expect("only running nodes have effects");
+        let mut told = Vec::new();
+        for (lsn, bytes) in &effects.log.records {
+            if *lsn != replica.log.last_lsn.next() || *lsn <= node.storage.highest_lsn {
+                return Err(Violation::new(
+                    "record-numbers-once",
+                    format!(
+                        "node {} writes record {lsn} after record {}; record {} was durable before",
+                        node.id, replica.log.last_lsn, node.storage.highest_lsn
+                    ),
+                ));
+            }
+            replica.log.last_lsn = *lsn;
+            replica.log.undurable.push_back((*lsn, bytes.len()));
+            replica.log.undurable_bytes += bytes.len();
+            replica.log.logged.push_back((*lsn, bytes.len() + RECORD_OVERHEAD));
+            replica.log.logged_bytes += bytes.len() + RECORD_OVERHEAD;
+            let record = P::Record::from_bytes(bytes.clone()).map_err(|error| {
+                Violation::new("records-decode", format!("node {}, record {lsn}: {error}", node.id))
+            })?;
+            if self.trace.is_on() {
+                told.push(format!("writes {lsn}: {}", P::describe_record(&record)));
+            }
+            if !node.lies {
+                self.observed.watch.wrote(node.id, *lsn, record)?;
+            }
+        }
+        if let Some(retain_from) = effects.log.retain_from {
+            while let Some((_, bytes)) = replica.log.logged.pop_front_if(|(lsn, _)| *lsn < retain_from) {
+                replica.log.logged_bytes -= bytes;
+                replica.log.old_segments = 0;
+            }
+        }
+        let (id, waiting) = (node.id, replica.log.undurable_bytes);
+        let protocol = replica.sequencer.protocol();
+        let most =
+            protocol.most_undurable(&self.plan.settings, self.plan.participants.nodes).filter(|_| !node.lies);
+        for what in told {
+            self.trace_at(n, EventKind::Disk, || what);
+        }
+        if let Some(most) = most.filter(|most| waiting > *most) {
+            return Err(Violation::new(
+                "undurable-is-bounded",
+                format!(
+                    "{waiting} bytes of records wait for the disk of node {id}, but at most {most} are allowed"
+                ),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Carries out the effects one by one. The node may crash between any two of them.
+    pub(super) fn carry_out(&mut self, n: usize, effects: &mut Effects<P>) -> Checked {
+        if !effects.log.is_empty() {
+            let work = std::mem::take(&mut effects.log);
+            if self.crash_if_due(n) {
+                return Ok(());
+            }
+            self.replica(n).logger.push(work);
+        }
+        let id = self.nodes[n].id;
+        for (to, message) in effects.send.drain(..) {
+            if self.crash_if_due(n) {
+                return Ok(());
+            }
+            if !self.nodes[n].lies {
+                self.observed.watch.sent(id, to, &message)?;
+            }
+            self.send(n, to, &message);
+        }
+        for work in effects.execute.drain(..) {
+            if self.crash_if_due(n) {
+                return Ok(());
+            }
+            self.watch_work(n, &work)?;
+            self.trace_commit(n, &work);
+            self.give_store(n, work);
+        }
+        for work in effects.archive.drain(..) {
+            if self.crash_if_due(n) {
+                return Ok(());
+            }
+            self.give_archive(n, work);
+        }
+        for (ticket, reply) in effects.answered.drain(..) {
+            self.no_longer_pending(n, ticket);
+            if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
+                self.answer(n, caller, Answer::Reply(reply));
+            }
+        }
+        for (ticket, rejection) in effects.rejected.drain(..) {
+            self.observed.overload.has_begun |=
+                self.progress.calm.is_some() && rejection.reason == RejectReason::TooManyRequests;
+            self.no_longer_pending(n, ticket);
+            if let Ticket::Read(id) = ticket {
+                self.replica(n).core.asked_at.remove(&id);
+            }
+            if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
+                self.answer(n, caller, Answer::Rejected(rejection));
+            }
+        }
+        for event in &effects.trace {
+            self.trace_decision(n, event);
+        }
+        effects.trace.clear();
+        let (pending, most) = (self.replica(n).core.pending.len(), P::most_pending(&self.plan.settings));
+        if pending > most && !self.nodes[n].lies {
+            let detail = format!(
+                "{pending} commands of its clients wait at node {id}, but at most {most} are allowed"
+            );
+            return Err(Violation::new("pending-is-bounded", detail));
+        }
+        Ok(())
+    }
+
+    fn no_longer_pending(&mut self, n: usize, ticket: Ticket) {
+        if let Ticket::Command(id) = ticket {
+            self.replica(n).core.pending.remove(&id);
+        }
+    }
+
+    pub(super) fn watch_work(&mut self, n: usize, work: &ExecutorWork) -> Checked {
+        let (node, lies) = (self.nodes[n].id, self.nodes[n].lies);
+        match work {
+            ExecutorWork::Commit(_) if lies => Ok(()),
+            // The protocol's own checks come first, because they describe violations better.
+            ExecutorWork::Commit(slots) => slots.iter().try_for_each(|slot| {
+                for proposal in &slot.proposals {
+                    self.no_longer_pending(n, Ticket::Command(proposal.id));
+                }
+                self.observed.watch.committed(node, slot)?;
+                slot.configuration
+                    .iter()
+                    .try_for_each(|configuration| self.note_configuration(configuration))?;
+                self.observed.agreement.slot(node, slot)
+            }),
+            ExecutorWork::Read { id, at, .. } => {
+                let committed = self.replica(n).core.asked_at.remove(id).unwrap_or_default();
+                Agreement::read_point(node, *at, committed)
+            }
+            ExecutorWork::Checkpoint(_)
+            | ExecutorWork::Continue
+            | ExecutorWork::Recall(_)
+            | ExecutorWork::Replace { .. } => Ok(()),
+        }
+    }
+
+    pub(super) fn send(&mut self, from: usize, to: consensus::NodeId, message: &P::Message) {
+        let to = to.prev().0 as usize;
+        self.observed.stats.messages += 1;
+        if to >= self.plan.participants.nodes {
+            // The message is for an external client. There are none here: all clients call a node, which acts for them.
+            self.observed.stats.messages_lost += 1;
+            return;
+        }
+        self.mix(message.size() as u64 ^ (to as u64) << 32);
+        for place in self.places(from, to) {
+            self.transmit(from, place, message.clone());
+        }
+    }
+}
+
+/// How long a message proves that a leader can reach its sender: twice the longest election timeout.
+const HEARD_RECENTLY: Duration = Duration::from_millis(1200);
+
+/// How many times the timer of a leader without a quorum may expire. A new leader may wait for answers for an election
+/// timeout, and not all of these times are heartbeats.
+const TIMEOUTS_ALONE: u32 = 40;
+
+/// The maximum number of bytes that a record takes in a segment in addition to its own: a batch header and padding.
+pub(crate) const RECORD_OVERHEAD: usize = 64;
+
+/// How long a node waits before it rejects an unanswered request.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Encodes a command.
+pub(crate) fn encoded(command: &impl consensusctl_core::Encode) -> Bytes {
+    consensusctl_core::Encode::to_bytes(command)
+}

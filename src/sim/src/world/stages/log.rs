@@ -1,0 +1,123 @@
+//! The log thread.
+
+use consensusctl_core::Pressure;
+use consensusctl_core::simulation::{Checked, Simulated, Watch as _};
+use consensusctl_engine::Event;
+use consensusctl_engine::telemetry::EventKind;
+use consensusctl_wal::Preparation;
+
+use super::FULL_DISK_RETRY;
+use crate::world::World;
+use crate::world::event::Step;
+
+impl<P: Simulated> World<P> {
+    pub(super) fn wake_log(&mut self, n: usize) {
+        let replica = self.replica(n);
+        if !std::mem::replace(&mut replica.log.busy, true) {
+            self.hand_over(n, Step::LogWrite);
+        }
+    }
+
+    pub(super) fn log_write(&mut self, n: usize) -> Checked {
+        if self.crash_if_due(n) {
+            return Ok(());
+        }
+        if let Some(prepared) = self.replica(n).log.prepared.take() {
+            self.replica(n).log.preparing = false;
+            match self.replica(n).logger.prepared(prepared) {
+                Ok(room) => self.report_pressure(n, room),
+                Err(error) => return self.disk_failed(n, &error),
+            }
+        }
+        match self.replica(n).logger.write() {
+            Ok(true) => {
+                self.replica(n).log.syncing = true;
+                let delay = self.sync_delay(n);
+                self.later(n, delay, Step::LogSynced);
+                Ok(())
+            }
+            Ok(false) => {
+                self.end_of_turn(n, false);
+                Ok(())
+            }
+            Err(error) => self.disk_failed(n, &error),
+        }
+    }
+
+    pub(super) fn sync_delay(&mut self, n: usize) -> u64 {
+        let rare = if self.handover.chance(10) { self.handover.between(1000, 30_000) } else { 0 };
+        self.handover.between(100, 600) + rare + self.nodes[n].storage.slow_sync
+    }
+
+    /// The sync returns. Only now is its data durable.
+    pub(super) fn log_synced(&mut self, n: usize) -> Checked {
+        if self.nodes[n].storage.stalled > 0 {
+            self.replica(n).log.sync_waits = true;
+            return Ok(());
+        }
+        if self.crash_if_due(n) {
+            return Ok(());
+        }
+        self.replica(n).log.syncing = false;
+        let logged = match self.replica(n).logger.sync() {
+            Ok(logged) => logged,
+            Err(error) => return self.disk_failed(n, &error),
+        };
+        self.trace_at(n, EventKind::Disk, || format!("durable up to {}", logged.durable));
+        self.mix(logged.durable.0);
+        self.observed.syncs += u64::from(!self.nodes[n].lies);
+        self.nodes[n].storage.highest_lsn = logged.durable;
+        let replica = self.replica(n);
+        while let Some((_, bytes)) = replica.log.undurable.pop_front_if(|(lsn, _)| *lsn <= logged.durable) {
+            replica.log.undurable_bytes -= bytes;
+        }
+        if !self.nodes[n].lies {
+            self.observed.watch.durable(self.nodes[n].id, logged.durable)?;
+        }
+        self.report(n, Event::Durable(logged.durable));
+        self.report_pressure(n, logged.pressure);
+        self.end_of_turn(n, true);
+        Ok(())
+    }
+
+    /// After each turn of the log thread, a segment may have to be prepared, and more records may be waiting. Records
+    /// that did not fit wait for the next segment, or until the full disk is tried again.
+    pub(super) fn end_of_turn(&mut self, n: usize, wrote: bool) {
+        let replica = self.replica(n);
+        replica.log.busy = false;
+        let more = replica.log.prepared.is_some() || (wrote && !replica.logger.is_idle());
+        if let Some(preparation) = replica.logger.preparation() {
+            replica.log.preparing = true;
+            let delay = self.handover.between(100, 5000);
+            self.later(n, delay, Step::Prepare(Box::new(preparation)));
+        }
+        if more {
+            self.wake_log(n);
+        }
+    }
+
+    pub(super) fn report_pressure(&mut self, n: usize, pressure: Pressure) {
+        if std::mem::replace(&mut self.replica(n).log.pressure, pressure) != pressure {
+            self.report(n, Event::Storage(pressure));
+        }
+    }
+
+    pub(super) fn prepare(&mut self, n: usize, preparation: Preparation) {
+        if self.crash_if_due(n) {
+            return;
+        }
+        let prepared = preparation.run();
+        if prepared.failure().is_some_and(|error| error.shortage().is_some()) {
+            self.later(n, FULL_DISK_RETRY, Step::Retry);
+        }
+        self.hand_over(n, Step::Prepared(Box::new(prepared)));
+    }
+
+    pub(super) fn retry(&mut self, n: usize) {
+        let replica = self.replica(n);
+        replica.logger.retry();
+        replica.archive.retry();
+        self.wake_archive(n);
+        self.wake_log(n);
+    }
+}

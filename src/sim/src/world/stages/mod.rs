@@ -1,0 +1,85 @@
+//! The work of a node's tasks and threads in production, one event at a time: they carry the results of one stage to
+//! the next.
+//!
+//! Each result is delayed by a random time, which is often zero. The node may crash between any two effects of a stage.
+
+mod core;
+mod leases;
+mod log;
+mod snapshots;
+mod store;
+mod traces;
+mod watches;
+
+pub(crate) use core::{RECORD_OVERHEAD, REQUEST_TIMEOUT, encoded};
+
+use consensusctl_core::simulation::{Checked, Simulated};
+
+use super::World;
+use super::event::{SimEvent, Step};
+use super::node::Replica;
+
+/// How long the archive waits before it tries a full disk again, in microseconds; the same as in production.
+const FULL_DISK_RETRY: u64 = 500_000;
+
+impl<P: Simulated> World<P> {
+    /// Carries out a step of a running node.
+    pub(crate) fn step(&mut self, n: usize, step: Step<P>) -> Checked {
+        match step {
+            Step::Message { from, sent, message } => self.arrived(n, from, sent, message),
+            Step::Core(event) => self.core(n, event),
+            Step::Timer(at) => self.on_timer(n, at),
+            Step::Wake => self.wake(n),
+            Step::LogWrite => self.log_write(n),
+            Step::LogSynced => self.log_synced(n),
+            Step::Prepare(preparation) => {
+                self.prepare(n, *preparation);
+                Ok(())
+            }
+            Step::Prepared(prepared) => {
+                self.replica(n).log.prepared = Some(*prepared);
+                self.wake_log(n);
+                Ok(())
+            }
+            Step::Retry => {
+                self.retry(n);
+                Ok(())
+            }
+            Step::Execute => self.execute(n),
+            Step::Executed => self.executed(n),
+            Step::Reply(ticket, reply) => {
+                self.reply(n, ticket, reply);
+                Ok(())
+            }
+            Step::Archive => self.archive(n),
+            Step::Leases => self.check_leases(n),
+            Step::Watches => self.serve_watches(n),
+            Step::PastRead(result) => {
+                self.past_read(n, *result);
+                Ok(())
+            }
+        }
+    }
+
+    /// The stages of a running node. Steps of other nodes have been dropped.
+    fn replica(&mut self, n: usize) -> &mut Replica<P> {
+        self.nodes[n].replica.as_mut().expect("steps reach only running nodes")
+    }
+
+    /// Passes work to the next stage, immediately or after a moment.
+    fn hand_over(&mut self, n: usize, step: Step<P>) {
+        let what = SimEvent::Node { node: n, life: self.nodes[n].life, step };
+        if self.handover.chance(700) {
+            self.queue.immediately(what);
+        } else {
+            let most = if self.handover.chance(20) { 20_000 } else { 300 };
+            let delay = self.handover.between(1, most);
+            self.queue.at(self.now + delay, what);
+        }
+    }
+
+    fn later(&mut self, n: usize, delay: u64, step: Step<P>) {
+        let what = SimEvent::Node { node: n, life: self.nodes[n].life, step };
+        self.queue.at(self.now + delay, what);
+    }
+}

@@ -1,0 +1,92 @@
+//! The archive thread.
+
+use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
+use consensusctl_engine::telemetry::EventKind;
+use consensusctl_engine::{ArchiveWork, Archived, Event, ExecutorWork};
+
+use super::FULL_DISK_RETRY;
+use crate::world::World;
+use crate::world::event::Step;
+
+/// How long work may take that concerns no piece, in microseconds.
+const QUICK: u64 = 50;
+
+impl<P: Simulated> World<P> {
+    pub(super) fn give_archive(&mut self, n: usize, work: ArchiveWork) {
+        self.replica(n).archive.push(work);
+        self.wake_archive(n);
+    }
+
+    pub(super) fn wake_archive(&mut self, n: usize) {
+        let replica = self.replica(n);
+        if !std::mem::replace(&mut replica.store.archiving, true) {
+            let longest = if replica.archive.is_next_quick() { QUICK } else { self.plan.piece_delay };
+            let delay = self.handover.between(20, longest);
+            self.later(n, delay, Step::Archive);
+        }
+    }
+
+    pub(super) fn archive(&mut self, n: usize) -> Checked {
+        if self.crash_if_due(n) {
+            return Ok(());
+        }
+        let archived = match self.replica(n).archive.step() {
+            Ok(archived) => archived,
+            Err(error) => return self.disk_failed(n, &error),
+        };
+        self.states_are_released(n)?;
+        let replica = self.replica(n);
+        replica.store.archiving = false;
+        let idle = replica.archive.is_idle();
+        if let Some(archived) = archived {
+            self.archived(n, archived);
+        }
+        if !idle {
+            self.wake_archive(n);
+        }
+        Ok(())
+    }
+
+    fn states_are_released(&mut self, n: usize) -> Checked {
+        let most = P::most_states(&self.plan.settings, self.plan.participants.nodes);
+        let states = self.replica(n).archive.kept();
+        if states <= most || self.nodes[n].lies {
+            return Ok(());
+        }
+        let detail = format!(
+            "node {} keeps {states} states in memory, but at most {most} are allowed",
+            self.nodes[n].id
+        );
+        Err(Violation::new("states-are-released", detail))
+    }
+
+    pub(super) fn archived(&mut self, n: usize, archived: Archived) {
+        let id = self.nodes[n].id;
+        match archived {
+            Archived::Saved(meta) => {
+                self.observed.stats.snapshots += 1;
+                if !self.nodes[n].lies {
+                    self.observed.watch.snapshot(id, &meta);
+                }
+                self.trace_at(n, EventKind::Snapshot, || {
+                    format!("snapshot of index {} is durable", meta.index)
+                });
+                self.report(n, Event::Saved(meta));
+            }
+            Archived::Piece(piece) => self.report(n, Event::Piece(piece)),
+            Archived::Progress(progress) => self.report(n, Event::Install(progress)),
+            Archived::Received { meta, store, repair } => {
+                let received = self.replica(n).sequencer.status().receiving;
+                self.observed.overload.received(received.unwrap_or_default());
+                if !self.nodes[n].lies {
+                    self.observed.watch.snapshot(id, &meta);
+                }
+                self.trace_at(n, EventKind::Snapshot, || {
+                    format!("received the snapshot of index {}", meta.index)
+                });
+                self.give_store(n, ExecutorWork::Replace { meta, store, repair });
+            }
+            Archived::Full => self.later(n, FULL_DISK_RETRY, Step::Retry),
+        }
+    }
+}

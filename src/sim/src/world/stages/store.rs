@@ -1,0 +1,222 @@
+//! The store thread, and the query thread next to it.
+//!
+//! The store thread does one piece of work at a time. Its results leave once the time that the work takes has passed,
+//! and everything behind it waits. Reads that may take a long time are served by the query thread.
+
+use consensusctl_core as consensus;
+use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
+use consensusctl_core::{RejectReason, Rejection};
+use consensusctl_engine::telemetry::EventKind;
+use consensusctl_engine::{Event, Executed, ExecutorWork, Query, Ticket};
+use consensusctl_kv::Reply;
+
+use crate::world::World;
+use crate::world::event::{Answer, SimEvent, Step};
+use crate::world::node::WrongState;
+
+/// The interval, in slots, at which digests are compared.
+const DIGEST_EVERY: u64 = 64;
+
+/// How much later than necessary the store may begin to execute a slot, in microseconds. This allows for the hand-over
+/// and for reads of single keys.
+const MAX_DELAY: u64 = 100_000;
+
+/// How long a step of unfinished work takes, in microseconds: long enough for slots to overtake a checkpoint.
+const STEP: u64 = 500;
+
+impl<P: Simulated> World<P> {
+    pub(super) fn give_store(&mut self, n: usize, work: ExecutorWork) {
+        let now = self.now;
+        let replica = self.replica(n);
+        if let ExecutorWork::Read { id, read, .. } = &work
+            && !read.op.reads_one_key()
+        {
+            replica.store.listings.insert(*id);
+        }
+        replica.store.work.push_back((now, work));
+        if !std::mem::replace(&mut replica.store.busy, true) {
+            self.hand_over(n, Step::Execute);
+        }
+    }
+
+    /// The store thread begins its next piece of work.
+    pub(super) fn execute(&mut self, n: usize) -> Checked {
+        if self.crash_if_due(n) {
+            return Ok(());
+        }
+        let Some((since, work)) = self.next_work(n) else {
+            self.replica(n).store.busy = false;
+            return Ok(());
+        };
+        let node = &mut self.nodes[n];
+        let replica = node.replica.as_mut().expect("steps reach only running nodes");
+        let mut cost = match &work {
+            ExecutorWork::Commit(slots) => self.costs.of_slots(slots, replica.executor.store()),
+            ExecutorWork::Continue => STEP,
+            _ => 0,
+        };
+        if !matches!(work, ExecutorWork::Read { .. }) {
+            let earliest = replica.store.busy_until.max(since);
+            let delay = self.now.saturating_sub(earliest);
+            if delay > MAX_DELAY && !node.lies {
+                return Err(Violation::new(
+                    "reads-delay-no-commands",
+                    format!(
+                        "the store of node {} begins to execute slots {} ms after it was done with everything before \
+                         them",
+                        node.id,
+                        delay / 1000
+                    ),
+                ));
+            }
+            replica.store.busy_until = earliest + cost;
+        }
+        let mut done = std::mem::take(&mut replica.store.done);
+        replica.executor.handle(work, &mut done);
+        for (ticket, reply) in &done.answers {
+            if let Ticket::Read(id) = ticket {
+                cost += self.costs.of_read(reply, replica.store.listings.remove(id));
+            }
+        }
+        self.note_renewals(n);
+        self.compare_states(n, &done)?;
+        self.replica(n).store.done = done;
+        self.later(n, cost, Step::Executed);
+        Ok(())
+    }
+
+    /// The next piece of work, and since when it has been waiting. Slots are executed only up to the next one at which
+    /// digests are compared.
+    fn next_work(&mut self, n: usize) -> Option<(u64, ExecutorWork)> {
+        let replica = self.replica(n);
+        let (since, mut work) = replica.store.work.pop_front()?;
+        if let ExecutorWork::Commit(slots) = &mut work
+            && let Some(end) = slots.iter().position(|slot| slot.index.0.is_multiple_of(DIGEST_EVERY))
+            && end + 1 < slots.len()
+        {
+            let rest = slots.split_off(end + 1);
+            replica.store.work.push_front((since, ExecutorWork::Commit(rest)));
+        }
+        Some((since, work))
+    }
+
+    /// After the same slot, all honest nodes have the same state.
+    fn compare_states(&mut self, n: usize, done: &Executed) -> Checked {
+        let Some(index) = done.applied.filter(|_| !self.nodes[n].lies) else { return Ok(()) };
+        let id = self.nodes[n].id;
+        let replica = self.replica(n);
+        let (revision, sessions) = (replica.executor.store().revision(), replica.executor.store().sessions());
+        let digest = index.0.is_multiple_of(DIGEST_EVERY).then(|| replica.executor.status(true).digest);
+        self.observed.agreement.revision(id, index, revision)?;
+        if sessions > self.plan.max_sessions {
+            let most = self.plan.max_sessions;
+            let detail = format!("node {id} keeps {sessions} sessions, but at most {most} are allowed");
+            return Err(Violation::new("sessions-are-bounded", detail));
+        }
+        digest.flatten().map_or(Ok(()), |digest| self.observed.agreement.digest(id, index, digest))
+    }
+
+    /// The store thread is done with a piece of work: its results leave, and it begins the next one.
+    pub(super) fn executed(&mut self, n: usize) -> Checked {
+        let mut done = std::mem::take(&mut self.replica(n).store.done);
+        for (ticket, reply) in done.answers.drain(..) {
+            self.reply(n, ticket, reply);
+        }
+        for query in done.queries.drain(..) {
+            self.begin_query(n, &query);
+        }
+        for ticket in done.unanswered.drain(..) {
+            if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
+                let (reason, leader) = (RejectReason::TimedOut, None);
+                let unknown = Rejection { reason, never_executed: false, leader };
+                self.answer(n, caller, Answer::Rejected(unknown));
+            }
+        }
+        for work in done.archive.drain(..) {
+            self.give_archive(n, work);
+        }
+        if std::mem::take(&mut done.unfinished) {
+            self.give_store(n, ExecutorWork::Continue);
+        }
+        self.publish(n, &mut done);
+        self.report_executed(n, &mut done)?;
+        self.replica(n).store.done = done;
+        self.execute(n)
+    }
+
+    /// Reports to the core in the same order as in production.
+    fn report_executed(&mut self, n: usize, done: &mut Executed) -> Checked {
+        let (id, lies) = (self.nodes[n].id, self.nodes[n].lies);
+        if let Some(installed) = done.installed.take() {
+            self.observed.stats.installs += 1;
+            self.report(n, Event::Installed(installed));
+        }
+        if let Some(index) = done.applied.take() {
+            let outcomes = std::mem::take(&mut done.outcomes);
+            if !lies {
+                self.observed.watch.executed(id, &outcomes)?;
+            }
+            self.report(n, Event::Applied { index, outcomes });
+        }
+        if !done.recalled.is_empty() {
+            self.report(n, Event::Recalled(std::mem::take(&mut done.recalled)));
+        }
+        if let Some((index, digest)) = done.checkpointed.take() {
+            if !lies {
+                self.observed.agreement.digest(id, index, digest)?;
+            }
+            let digest = self.damaged(n, index, digest);
+            self.report(n, Event::Checkpointed { index, digest });
+        }
+        Ok(())
+    }
+
+    /// The query thread serves reads one after the other, each from the state that it was given.
+    fn begin_query(&mut self, n: usize, query: &Query) {
+        let reply = query.answer();
+        let (now, cost) = (self.now, self.costs.of_read(&reply, true));
+        let replica = self.replica(n);
+        replica.store.listings.remove(&query.id);
+        replica.store.queries_busy_until = replica.store.queries_busy_until.max(now) + cost;
+        let delay = replica.store.queries_busy_until - now;
+        self.later(n, delay, Step::Reply(Ticket::Read(query.id), reply));
+    }
+
+    /// Answers the client that is waiting for a reply from the store, if there still is one.
+    pub(super) fn reply(&mut self, n: usize, ticket: Ticket, reply: Reply) {
+        if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
+            self.answer(n, caller, Answer::Reply(reply));
+        }
+    }
+
+    /// The digest that is reported to the core: a wrong one, once, if the node's state was damaged in memory.
+    fn damaged(
+        &mut self,
+        n: usize,
+        index: consensus::Index,
+        mut digest: consensus::Digest,
+    ) -> consensus::Digest {
+        if self.nodes[n].wrong_state == WrongState::Due {
+            self.nodes[n].wrong_state = WrongState::Reported;
+            digest.0[0] ^= 0xff;
+            self.trace_at(n, EventKind::Fault, || format!("✗ its state at index {index} is damaged"));
+        }
+        digest
+    }
+
+    /// Sends a report to the core, immediately or after a moment. Reports arrive in the order in which they were sent, as
+    /// through a channel.
+    pub(super) fn report(&mut self, n: usize, event: Event<P>) {
+        let delay = if self.handover.chance(700) { 0 } else { self.handover.between(1, 300) };
+        let (now, life) = (self.now, self.nodes[n].life);
+        let replica = self.replica(n);
+        let event = SimEvent::Node { node: n, life, step: Step::Core(event) };
+        if delay == 0 && replica.core.reports_at < now {
+            self.queue.immediately(event);
+        } else {
+            replica.core.reports_at = replica.core.reports_at.max(now + delay);
+            let at = replica.core.reports_at;
+            self.queue.at(at, event);
+        }
+    }
+}

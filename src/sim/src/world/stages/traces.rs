@@ -1,0 +1,184 @@
+//! The texts of trace lines.
+
+use consensusctl_core::simulation::Simulated;
+use consensusctl_core::{InstallProgress, Message as _, NodeId, Pressure, TraceEvent};
+use consensusctl_engine::telemetry::{EventKind, MessageId};
+use consensusctl_engine::{Event, ExecutorWork, telemetry};
+
+use crate::nemesis::faults::Fault;
+use crate::trace::marked;
+use crate::world::World;
+use crate::world::network::Fate;
+
+impl<P: Simulated> World<P> {
+    /// Adds a trace line for an event at a node.
+    pub(crate) fn trace_at(&mut self, n: usize, kind: EventKind, what: impl FnOnce() -> String) {
+        if self.trace.is_on() {
+            let event = self.event_at(n, kind, what());
+            self.trace.push(event);
+        }
+    }
+
+    /// Adds a trace line for a node that has just started or crashed, with its role from now on. The protocol reports only
+    /// later changes.
+    pub(crate) fn trace_life(&mut self, n: usize, runs: bool, what: impl FnOnce() -> String) {
+        if self.trace.is_on() {
+            let replica = self.nodes[n].replica.as_ref().filter(|_| runs);
+            let role = replica.map_or("down", |replica| replica.sequencer.status().role.name());
+            let event = self.event_at(n, EventKind::Life, what());
+            self.trace.push(telemetry::Event { role: Some(role.into()), ..event });
+        }
+    }
+
+    /// An event at a node.
+    fn event_at(&self, n: usize, kind: EventKind, text: String) -> telemetry::Event {
+        let node = &self.nodes[n];
+        telemetry::Event {
+            node: Some(node.id.0),
+            lies: node.lies,
+            ..telemetry::Event::new(self.now, node.name(), kind, text)
+        }
+    }
+
+    /// Adds a trace line for an event that does not belong to a node.
+    pub(crate) fn trace_elsewhere(&mut self, place: String, kind: EventKind, text: String) {
+        self.trace.push(telemetry::Event::new(self.now, place, kind, text));
+    }
+
+    /// Adds a trace line for a message that a node sends, and for what the network will do with it.
+    pub(crate) fn trace_sent(
+        &mut self,
+        from: usize,
+        to: usize,
+        id: MessageId,
+        message: &P::Message,
+        fate: Fate,
+    ) {
+        if !self.trace.is_on() {
+            return;
+        }
+        let (lost, end) = match fate {
+            Fate::Lost(Fault::Isolate) => (Some("the link is cut"), ", lost: the link is cut"),
+            Fate::Lost(fault) => (Some(fault.name()), ", lost"),
+            Fate::At(_) => (None, ""),
+            Fate::Twice(..) => (None, ", twice"),
+        };
+        let (name, lies) = (self.nodes[to].name().to_owned(), self.nodes[to].lies);
+        let text = format!("→ {} {}{end}", marked(&name, lies), P::describe(message));
+        self.trace.push(telemetry::Event {
+            message: Some(message.kind().into()),
+            id: Some(id),
+            peer: Some(name),
+            lost: lost.map(Into::into),
+            slots: message.outline().slots(),
+            ..self.event_at(from, EventKind::Send, text)
+        });
+    }
+
+    /// Adds a trace line for slots that a node commits.
+    pub(super) fn trace_commit(&mut self, n: usize, work: &ExecutorWork) {
+        let ExecutorWork::Commit(slots) = work else { return };
+        let (Some(first), Some(last)) = (slots.first(), slots.last()) else { return };
+        if self.trace.is_on() {
+            let (first, last) = (first.index, last.index);
+            let commands =
+                slots.iter().flat_map(|slot| &slot.proposals).map(|proposal| proposal.id.to_string());
+            let commands: Vec<String> = commands.collect();
+            let text = format!("commits {} {first} to {last}: {}", P::INDEX, commands.join(" "));
+            let slots = Some((first.0, last.0));
+            let event = telemetry::Event { slots, commands, ..self.event_at(n, EventKind::Store, text) };
+            self.trace.push(event);
+        }
+    }
+
+    /// Adds a trace line for a decision of the protocol, with the message that led to it.
+    pub(super) fn trace_decision(&mut self, n: usize, event: &TraceEvent) {
+        if self.trace.is_on() {
+            let (id, peer) = self.trace.cause.clone().unzip();
+            let role = event.role().map(|role| role.name().into());
+            let event = self.event_at(n, EventKind::Protocol, P::describe_event(event));
+            self.trace.push(telemetry::Event { id, peer, role, ..event });
+        }
+    }
+
+    /// A node's name, with a mark if it lies.
+    fn called(&self, id: NodeId) -> String {
+        let lies = self.nodes.iter().any(|node| node.id == id && node.lies);
+        marked(&format!("n{id}"), lies)
+    }
+
+    pub(super) fn trace_event(&mut self, n: usize, event: &Event<P>) {
+        let text = match event {
+            Event::Message { from, message } => {
+                format!("← {} {}", self.called(*from), P::describe(message.get()))
+            }
+            Event::Propose(proposals) => {
+                let ids: Vec<_> = proposals.iter().map(|proposal| proposal.id.to_string()).collect();
+                format!("accepts commands {}", ids.join(", "))
+            }
+            Event::Read(reads) => {
+                let ids: Vec<_> = reads.iter().map(|(id, _)| id.to_string()).collect();
+                format!("accepts reads {}", ids.join(", "))
+            }
+            Event::Timeout => "timeout".to_owned(),
+            Event::Durable(lsn) => format!("learns that record {lsn} is durable"),
+            Event::Applied { index, .. } => format!("executed up to {index}"),
+            Event::Recalled(requests) => {
+                let ids: Vec<_> = requests.iter().map(|(id, _)| id.to_string()).collect();
+                format!("learns what the store knows about commands {}", ids.join(", "))
+            }
+            Event::Checkpointed { index, digest } => {
+                format!("checkpoint of index {index}: {}", digest.short())
+            }
+            Event::Saved(meta) => format!("learns that the snapshot of index {} is durable", meta.index),
+            Event::Storage(room) => match room {
+                Pressure::Ok => "the disk has space and keeps up".to_owned(),
+                Pressure::Slow => "the disk does not keep up".to_owned(),
+                Pressure::Full(what) => what.in_words().to_owned(),
+            },
+            Event::Piece(piece) => format!("read piece {} of snapshot {}", piece.number, piece.meta.index),
+            Event::Install(progress) => match progress {
+                InstallProgress::Stored { index, next } => {
+                    format!("stored snapshot {index} up to piece {next}")
+                }
+                InstallProgress::Done(meta) => format!("installed the snapshot of index {}", meta.index),
+                InstallProgress::Failed { index, why } => format!("cannot install snapshot {index}: {why}"),
+            },
+            Event::Installed(installed) => {
+                let again = if installed.repair { ", to repair the store" } else { "" };
+                format!("installed the snapshot of index {}{again}", installed.meta.index)
+            }
+            Event::TransferLeadership(Some(to)) => format!("is asked to transfer the leadership to n{to}"),
+            Event::TransferLeadership(None) => "is asked to transfer the leadership".to_owned(),
+        };
+        let mut line = self.event_at(n, kind_of(event), text);
+        match event {
+            Event::Message { message, .. } => {
+                (line.id, line.peer) = self.trace.cause.clone().unzip();
+                line.message = Some(message.get().kind().into());
+                line.slots = message.get().outline().slots();
+            }
+            Event::Propose(proposals) => {
+                line.commands = proposals.iter().map(|proposal| proposal.id.to_string()).collect();
+            }
+            Event::Applied { index, .. } => line.slots = Some((0, index.0)),
+            _ => {}
+        }
+        self.trace.push(line);
+    }
+}
+
+fn kind_of<P: Simulated>(event: &Event<P>) -> EventKind {
+    match event {
+        Event::Message { .. } => EventKind::Receive,
+        Event::Propose(_) | Event::Read(_) | Event::TransferLeadership(_) => EventKind::Request,
+        Event::Timeout => EventKind::Timer,
+        Event::Durable(_) | Event::Storage(_) => EventKind::Disk,
+        Event::Applied { .. } | Event::Recalled(_) => EventKind::Store,
+        Event::Checkpointed { .. }
+        | Event::Saved(_)
+        | Event::Piece(_)
+        | Event::Install(_)
+        | Event::Installed(_) => EventKind::Snapshot,
+    }
+}

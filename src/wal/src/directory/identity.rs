@@ -1,0 +1,46 @@
+//! The owner of a data directory.
+
+use std::path::Path;
+
+use consensusctl_core::NodeId;
+use serde::Serialize;
+
+use crate::error::WalError;
+
+/// The owner of a data directory. Every file in it names its owner, and other nodes refuse to read it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Identity {
+    /// The cluster.
+    pub cluster_id: u64,
+    /// The member.
+    #[serde(serialize_with = "node_as_number")]
+    pub node: NodeId,
+    /// The protocol's name: [`consensusctl_core::Protocol::NAME`], at most 32 bytes.
+    pub protocol: String,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
+fn node_as_number<S: serde::Serializer>(node: &NodeId, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_u64(node.0)
+}
+
+impl Identity {
+    /// Refuses a file that belongs to another cluster, node or protocol.
+    pub(crate) fn check(&self, path: &Path, found: &Self) -> Result<(), WalError> {
+        let differs = |what, found: String, expected: String| {
+            Err(WalError::OtherOwner { path: path.to_owned(), what, found, expected })
+        };
+        if found.cluster_id != self.cluster_id {
+            let (found, expected) =
+                (format!("{:016x}", found.cluster_id), format!("{:016x}", self.cluster_id));
+            return differs("cluster", found, expected);
+        }
+        if found.node != self.node {
+            return differs("node", found.node.to_string(), self.node.to_string());
+        }
+        if found.protocol != self.protocol {
+            return differs("protocol", found.protocol.clone(), self.protocol.clone());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,301 @@
+//! A node's data directory: its owner, its lock, and how many times it was opened.
+
+pub(crate) mod identity;
+pub(crate) mod peer_markers;
+pub(crate) mod restoring;
+pub(crate) mod rollback_marker;
+pub(crate) mod small_file;
+pub(crate) mod spent_key;
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use consensusctl_core::{DataId, NodeId, WallTime};
+use identity::Identity;
+use small_file::{ChecksummedFile, replace_checksummed};
+
+use crate::disk::{Disk, DiskLock};
+use crate::error::{WalError, cannot};
+use crate::log::Wal;
+use crate::log::recovery::{Opened, is_unused};
+use crate::log::segment::{FORMAT, UNFINISHED, check_format};
+use crate::options::WalOptions;
+use crate::snapshot::Snapshots;
+
+/// Names of the entries in a data directory.
+pub(crate) const LOCK: &str = "lock";
+pub(crate) const IDENTITY: &str = "identity";
+pub(crate) const BOOTS: &str = "boots";
+pub(crate) const PEERS: &str = "peers";
+pub(crate) const SPENT_KEY: &str = "spent-key";
+pub(crate) const RESTORING: &str = "restoring";
+pub(crate) const RESTORED: &str = "restored";
+pub(crate) const LOG: &str = "wal";
+pub(crate) const SNAPSHOTS: &str = "snapshots";
+
+/// Ends the names of segments and snapshots that were [set aside](DataDir::set_aside).
+pub(crate) const SET_ASIDE: &str = ".old";
+
+/// The disk space that everything below `dir` uses, in bytes. Files removed while counting may or may not be included.
+pub fn bytes_on_disk(dir: &Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
+    let bytes = entries.flatten().map(|entry| match entry.metadata() {
+        Ok(meta) if meta.is_dir() => bytes_on_disk(&entry.path()),
+        // In units of 512 bytes, regardless of the file system's block size (stat(2)).
+        Ok(meta) => meta.blocks() * 512,
+        Err(_) => 0,
+    });
+    bytes.sum()
+}
+
+/// A node's data directory. It stays locked until this value is dropped.
+///
+/// # Invariants
+///
+/// 1. The identity file is written last: a directory with one is complete, and a directory without one is completed by
+///    the next open that may create it.
+/// 2. [`incarnation`](Self::incarnation) is larger than in any earlier run, and durable before it is used. Of runs
+///    that the directory does not know, this holds if the time given to [`open`](Self::open) is above their incarnations.
+#[derive(Debug)]
+pub struct DataDir {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    identity: Identity,
+    options: WalOptions,
+    incarnation: u64,
+    /// The incarnation of the last run; that of the directory's creation if there was none.
+    last_incarnation: u64,
+    data_id: DataId,
+    _lock: Box<dyn DiskLock>,
+}
+
+impl DataDir {
+    /// Opens the data directory at `path`. If it is missing or empty, it is created with the id `create`. Without one, this
+    /// returns [`WalError::Missing`], because a node that was in the cluster before must not forget its promises.
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        identity: Identity,
+        options: WalOptions,
+        create: Option<DataId>,
+        now: WallTime,
+    ) -> Result<Self, WalError> {
+        if !disk.exists(path).map_err(cannot("access", path))? {
+            if create.is_none() {
+                return Err(WalError::Missing { dir: path.to_owned() });
+            }
+            create_with_parents(&*disk, path)?;
+        }
+        let lock = lock(&*disk, path)?;
+        match read_identity(&*disk, path)? {
+            Some(found) => identity.check(&path.join(IDENTITY), &found)?,
+            None => match create {
+                Some(data_id) => initialise(&disk, path, &identity, options, data_id)?,
+                None => return Err(WalError::Missing { dir: path.to_owned() }),
+            },
+        }
+        make_private(&*disk, path)?;
+        let (last_incarnation, incarnation, data_id) = count_boot(&*disk, path, now)?;
+        let path = path.to_owned();
+        Ok(Self { disk, path, identity, options, incarnation, last_incarnation, data_id, _lock: lock })
+    }
+
+    /// The number of this run of the node, which grows with every start.
+    pub fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
+    /// The number of the last run; that of the directory's creation if there was none.
+    pub(crate) fn last_incarnation(&self) -> u64 {
+        self.last_incarnation
+    }
+
+    /// The directory's id.
+    pub fn data_id(&self) -> DataId {
+        self.data_id
+    }
+
+    /// Whether the directory was created when it was opened.
+    pub fn is_new(&self) -> bool {
+        self.last_incarnation == self.data_id.first_incarnation()
+    }
+
+    /// The directory has turned out to be an older copy, so its promises no longer count. It gets a new id, under which the
+    /// others treat the node like one that has lost its data.
+    pub fn renew(&mut self, data_id: DataId) -> Result<(), WalError> {
+        let data_id = data_id.above(self.last_incarnation);
+        write_boots(&*self.disk, &self.path, 1, data_id)?;
+        (self.data_id, self.last_incarnation) = (data_id, data_id.first_incarnation());
+        self.incarnation = self.last_incarnation + 1;
+        Ok(())
+    }
+
+    /// Leaves the directory with an empty log and without a snapshot. The files stay for the operator, with the directory's id and
+    /// `.old` added to their names. If a crash interrupts this, it must be called again before the log is opened.
+    pub fn set_aside(&self) -> Result<(), WalError> {
+        let disk = &*self.disk;
+        for dir in [self.path.join(SNAPSHOTS), self.path.join(LOG)] {
+            let names = disk.list(&dir).map_err(cannot("list", &dir))?;
+            for name in names.iter().filter(|name| !name.ends_with(SET_ASIDE) && !name.ends_with(UNFINISHED))
+            {
+                let (path, kept) = (dir.join(name), format!("{name}.{}{SET_ASIDE}", self.data_id));
+                // If that name is taken, this is the empty segment of an interrupted call.
+                let done = if names.contains(&kept) {
+                    disk.remove(&path)
+                } else {
+                    disk.rename(&path, &dir.join(kept))
+                };
+                done.map_err(cannot("set aside", &path))?;
+            }
+            disk.sync_dir(&dir).map_err(cannot("sync", &dir))?;
+        }
+        Wal::create(&self.disk, &self.path.join(LOG), &self.identity, self.options)
+    }
+
+    /// The disk that it is on.
+    pub fn disk(&self) -> &dyn Disk {
+        &*self.disk
+    }
+
+    /// The directory's path.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Opens the log.
+    pub fn open_wal(&self) -> Result<(Wal, Opened), WalError> {
+        Wal::open(Arc::clone(&self.disk), &self.path.join(LOG), self.identity.clone(), self.options)
+    }
+
+    /// Opens the snapshots.
+    pub fn open_snapshots(&self) -> Result<Snapshots, WalError> {
+        Snapshots::open(Arc::clone(&self.disk), &self.path.join(SNAPSHOTS), self.identity.clone())
+    }
+}
+
+/// Locks the directory.
+pub(crate) fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, WalError> {
+    let path = dir.join(LOCK);
+    disk.lock(&path).map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => WalError::InUse { dir: dir.to_owned() },
+        _ => cannot("lock", &path)(error),
+    })
+}
+
+/// Reads the owner of the directory; `None` if it has none yet.
+pub(crate) fn read_identity(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, WalError> {
+    let path = dir.join(IDENTITY);
+    let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(None) };
+    let found: u32 = file.get("format")?;
+    check_format(&path, found)?;
+    let cluster: String = file.get("cluster")?;
+    let cluster_id = u64::from_str_radix(&cluster, 16)
+        .map_err(|_| WalError::Damaged { path: path.clone(), why: "it has no valid `cluster`".to_owned() })?;
+    Ok(Some(Identity { cluster_id, node: NodeId(file.get("node")?), protocol: file.get("protocol")? }))
+}
+
+/// Creates a directory and its missing parents, each durable before the next.
+pub(crate) fn create_with_parents(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let parent = parent.unwrap_or(Path::new("."));
+    if !disk.exists(parent).map_err(cannot("access", parent))? {
+        create_with_parents(disk, parent)?;
+    }
+    create_dir(disk, dir)?;
+    disk.sync_dir(parent).map_err(cannot("sync", parent))
+}
+
+fn create_dir(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+    match disk.create_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        made => made.map_err(cannot("create", dir)),
+    }
+}
+
+/// Restricts the whole data directory to its owner, because it holds what clients have stored. Earlier versions created
+/// directories that everyone could read.
+fn make_private(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+    for dir in [dir.to_owned(), dir.join(LOG), dir.join(SNAPSHOTS)] {
+        disk.make_private(&dir).map_err(cannot("set the permissions of", &dir))?;
+        for path in disk.list(&dir).map_err(cannot("list", &dir))?.into_iter().map(|name| dir.join(name)) {
+            disk.make_private(&path).map_err(cannot("set the permissions of", &path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Creates the contents of a data directory, the identity last (invariant 1).
+fn initialise(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    identity: &Identity,
+    options: WalOptions,
+    data_id: DataId,
+) -> Result<(), WalError> {
+    refuse_foreign(&**disk, dir)?;
+    let log = dir.join(LOG);
+    create_dir(&**disk, &log)?;
+    create_dir(&**disk, &dir.join(SNAPSHOTS))?;
+    Wal::create(disk, &log, identity, options)?;
+    write_boots(&**disk, dir, 0, data_id)?;
+    let lines = [
+        ("format", FORMAT.to_string()),
+        ("cluster", format!("{:016x}", identity.cluster_id)),
+        ("node", identity.node.to_string()),
+        ("protocol", identity.protocol.clone()),
+    ];
+    replace_checksummed(&**disk, &dir.join(IDENTITY), &lines)
+}
+
+/// Refuses to turn a directory into a data directory if it holds anything that an interrupted creation does not leave.
+fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+    let foreign = |entry: &str| WalError::NotADataDirectory { dir: dir.to_owned(), entry: entry.to_owned() };
+    for name in disk.list(dir).map_err(cannot("list", dir))? {
+        if !is_known(&name) {
+            return Err(foreign(&name));
+        }
+    }
+    let (log, snapshots) = (dir.join(LOG), dir.join(SNAPSHOTS));
+    if disk.exists(&log).map_err(cannot("access", &log))? && !is_unused(disk, &log)? {
+        return Err(foreign("a log with records"));
+    }
+    if disk.exists(&snapshots).map_err(cannot("access", &snapshots))?
+        && !disk.list(&snapshots).map_err(cannot("list", &snapshots))?.is_empty()
+    {
+        return Err(foreign("snapshots"));
+    }
+    Ok(())
+}
+
+/// Whether a data directory may have an entry of this name.
+pub(crate) fn is_known(name: &str) -> bool {
+    let small_file = name.strip_suffix(UNFINISHED).unwrap_or(name);
+    [LOCK, LOG, SNAPSHOTS].contains(&name)
+        || [IDENTITY, BOOTS, PEERS, SPENT_KEY, RESTORING, RESTORED].contains(&small_file)
+}
+
+pub(crate) fn write_boots(disk: &dyn Disk, dir: &Path, boots: u64, data_id: DataId) -> Result<(), WalError> {
+    let lines = [("boots", boots.to_string()), ("directory", data_id.to_string())];
+    replace_checksummed(disk, &dir.join(BOOTS), &lines)
+}
+
+/// The boot count, and the id of the directory.
+pub(crate) fn read_boots(disk: &dyn Disk, dir: &Path) -> Result<(u64, DataId), WalError> {
+    let path = dir.join(BOOTS);
+    let Some(file) = ChecksummedFile::read(disk, &path)? else {
+        return Err(WalError::Damaged { path, why: "the file is missing".to_owned() });
+    };
+    Ok((file.get("boots")?, DataId(file.get("directory")?)))
+}
+
+/// Increments the boot count. Returns the last incarnation and the new one (invariant 2), and the id of the directory.
+fn count_boot(disk: &dyn Disk, dir: &Path, now: WallTime) -> Result<(u64, u64, DataId), WalError> {
+    let (last, data_id) = read_boots(disk, dir)?;
+    let first = data_id.first_incarnation();
+    // An older copy has an older count, so the count follows the clock.
+    let boots = (last + 1).max(now.0.saturating_sub(first));
+    write_boots(disk, dir, boots, data_id)?;
+    Ok((first + last, first + boots, data_id))
+}

@@ -1,0 +1,101 @@
+//! [`PeerAnchors`]: what a node remembers about how far the others were.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use consensusctl_core::{CommitPoint, DataId, Epoch, Index, Lsn, NodeId, Signature};
+
+use super::PEERS;
+use super::rollback_marker::{Anchor, Lineage};
+use super::small_file::{ChecksummedFile, replace_checksummed};
+use crate::disk::Disk;
+use crate::error::WalError;
+
+/// How far a node has said that it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SignedAnchor {
+    /// What it said.
+    pub anchor: Anchor,
+    /// Its signature, if the protocol signs.
+    pub signature: Option<Signature>,
+}
+
+/// The file `peers` in a data directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerAnchors {
+    /// The last anchor of each peer.
+    pub of: BTreeMap<NodeId, SignedAnchor>,
+    /// The runs of this directory, against which the node checks what its peers remember.
+    pub runs: Lineage,
+    /// The id of this directory, if a peer has shown that it is an older copy.
+    pub old_copy: Option<DataId>,
+    /// An incarnation of this node that the cluster knows, and that the next one must exceed.
+    pub floor: Option<u64>,
+    /// How far the node knew the order to be committed. Its log does not say that.
+    pub committed: Option<CommitPoint>,
+    /// Whether the older copy has taken part in a decision, so that its log must be set aside.
+    pub set_aside: bool,
+    /// The last command of its own clients that the node has committed: its incarnation then, and the index.
+    pub answered: Option<(u64, Index)>,
+    /// The last such command of an older copy, which the cluster probably lacks. It stays until
+    /// the alarm is committed.
+    pub lost: Option<Index>,
+}
+
+impl PeerAnchors {
+    /// Reads the file in a data directory. Without one, nothing is known.
+    pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
+        let path = dir.join(PEERS);
+        let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(Self::default()) };
+        let committed = file.get("committed_epoch").ok().zip(file.get("committed_index").ok());
+        Ok(Self {
+            of: file.all("peer").filter_map(parse).collect(),
+            runs: Lineage(file.all("run").filter_map(parse_run).collect()),
+            old_copy: file.get("old_copy").ok().map(DataId),
+            floor: file.get("floor").ok(),
+            committed: committed
+                .map(|(epoch, index)| CommitPoint { epoch: Epoch(epoch), index: Index(index) }),
+            set_aside: file.get::<u64>("set_aside").is_ok(),
+            answered: file.get("answered_incarnation").ok().zip(file.get("answered_index").ok().map(Index)),
+            lost: file.get("lost").ok().map(Index),
+        })
+    }
+
+    /// Durably replaces the file in a data directory.
+    pub fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+        let peers = self.of.iter().map(|(id, SignedAnchor { anchor, signature })| {
+            let Anchor { data_id, incarnation, last_lsn } = anchor;
+            let signature = signature.map_or("-".to_owned(), |signature| BASE64_STANDARD.encode(signature.0));
+            ("peer", format!("{id} {data_id} {incarnation} {last_lsn} {signature}"))
+        });
+        let own = [
+            ("old_copy", self.old_copy.map(|id| id.0)),
+            ("floor", self.floor),
+            ("committed_epoch", self.committed.map(|point| point.epoch.0)),
+            ("committed_index", self.committed.map(|point| point.index.0)),
+            ("set_aside", self.set_aside.then_some(1)),
+            ("answered_incarnation", self.answered.map(|(incarnation, _)| incarnation)),
+            ("answered_index", self.answered.map(|(_, index)| index.0)),
+            ("lost", self.lost.map(|index| index.0)),
+        ];
+        let own = own.into_iter().filter_map(|(key, number)| Some((key, number?.to_string())));
+        let runs = self.runs.0.iter().map(|(incarnation, found)| ("run", format!("{incarnation} {found}")));
+        let lines: Vec<_> = peers.chain(runs).chain(own).collect();
+        replace_checksummed(disk, &dir.join(PEERS), &lines)
+    }
+}
+
+fn parse_run(line: &str) -> Option<(u64, Lsn)> {
+    let (incarnation, found) = line.split_once(' ')?;
+    Some((incarnation.parse().ok()?, Lsn(found.parse().ok()?)))
+}
+
+fn parse(line: &str) -> Option<(NodeId, SignedAnchor)> {
+    let mut words = line.split(' ');
+    let mut number = || words.next()?.parse().ok();
+    let id = NodeId(number()?);
+    let anchor = Anchor { data_id: DataId(number()?), incarnation: number()?, last_lsn: Lsn(number()?) };
+    let signature = BASE64_STANDARD.decode(words.next()?).ok().and_then(|bytes| bytes.try_into().ok());
+    Some((id, SignedAnchor { anchor, signature: signature.map(Signature) }))
+}

@@ -1,0 +1,114 @@
+//! [`Anchor`]: what is known about a data directory outside of it.
+//!
+//! If a data directory is replaced by an older copy, everything in it is consistent, and nobody can tell from the directory
+//! alone that later promises are missing. So the node also writes down, in a file somewhere else, how far it was.
+
+use std::path::Path;
+
+use consensusctl_core::{DataId, Lsn};
+
+use super::DataDir;
+use super::small_file::{ChecksummedFile, replace_checksummed};
+use crate::disk::Disk;
+use crate::error::WalError;
+
+/// How far a node was at some time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Anchor {
+    /// The id of its data directory.
+    pub data_id: DataId,
+    /// The incarnation that used the directory.
+    pub incarnation: u64,
+    /// The last record that was durable.
+    pub last_lsn: Lsn,
+}
+
+impl Anchor {
+    /// Stands for a peer's report that the directory with this id is an older copy.
+    pub const fn beyond(data_id: DataId) -> Self {
+        Self { data_id, incarnation: u64::MAX, last_lsn: Lsn::ZERO }
+    }
+
+    /// Reads an anchor; `None` if there is none yet.
+    pub fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Self>, WalError> {
+        let Some(file) = ChecksummedFile::read(disk, path)? else { return Ok(None) };
+        Ok(Some(Self {
+            data_id: DataId(file.get("directory")?),
+            incarnation: file.get("incarnation")?,
+            last_lsn: Lsn(file.get("record")?),
+        }))
+    }
+
+    /// Durably replaces the anchor at `path`.
+    pub fn write(&self, disk: &dyn Disk, path: &Path) -> Result<(), WalError> {
+        let lines = [
+            ("directory", self.data_id.to_string()),
+            ("incarnation", self.incarnation.to_string()),
+            ("record", self.last_lsn.to_string()),
+        ];
+        replace_checksummed(disk, path, &lines)
+    }
+}
+
+/// The runs that have written a directory's log, oldest first: the incarnation of each, and the last record that it found.
+///
+/// The length of a log does not show that it has a given record: a copy can have written other records with the same numbers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lineage(pub(crate) Vec<(u64, Lsn)>);
+
+impl Lineage {
+    /// How many runs are remembered. Of earlier ones, only the length of the log is known.
+    const MAX_RUNS: usize = 1024;
+
+    /// Adds a run. This must be durable before the run greets a peer.
+    pub fn begin(&mut self, run: &Run) {
+        self.0.drain(..(self.0.len() + 1).saturating_sub(Self::MAX_RUNS));
+        self.0.push((run.incarnation, run.found.last_lsn));
+    }
+
+    /// Whether an earlier run of this directory got as far as `anchor`.
+    pub fn includes(&self, anchor: &Anchor) -> bool {
+        let next = self.0.partition_point(|(incarnation, _)| *incarnation <= anchor.incarnation);
+        let is_known =
+            self.0[..next].last().is_none_or(|(incarnation, _)| *incarnation == anchor.incarnation);
+        is_known && self.0.get(next).is_some_and(|(_, found)| anchor.last_lsn <= *found)
+    }
+}
+
+/// What a run of a node found in its data directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Run {
+    /// The number of this run.
+    pub incarnation: u64,
+    /// How far the last run had got, according to the directory.
+    pub found: Anchor,
+}
+
+impl Run {
+    /// The run that has just opened a directory, whose log ends with `last_lsn`.
+    pub fn new(dir: &DataDir, last_lsn: Lsn) -> Self {
+        let found = Anchor { data_id: dir.data_id(), incarnation: dir.last_incarnation(), last_lsn };
+        Self { incarnation: dir.incarnation(), found }
+    }
+
+    /// How far the run is, if its log is durable up to `durable`.
+    pub fn anchor(&self, durable: Lsn) -> Anchor {
+        Anchor { incarnation: self.incarnation, last_lsn: durable.max(self.found.last_lsn), ..self.found }
+    }
+
+    /// Whether the directory was created for this run.
+    pub fn is_first(&self) -> bool {
+        self.found.incarnation == self.found.data_id.first_incarnation()
+    }
+
+    /// Whether another run has got further than the directory says. Each directory of a node has a higher id than those
+    /// before it.
+    pub fn lacks(&self, other: &Anchor) -> bool {
+        match other.data_id.cmp(&self.found.data_id) {
+            std::cmp::Ordering::Equal => {
+                other.incarnation > self.found.incarnation || other.last_lsn > self.found.last_lsn
+            }
+            order => order.is_gt(),
+        }
+    }
+}

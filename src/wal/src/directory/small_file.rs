@@ -1,0 +1,98 @@
+//! Small files that are replaced atomically: lines of `key = value`, with a checksum on the last line.
+//!
+//! A temporary file has a fixed name only if a node's lock on its data directory excludes other writers. Elsewhere, one writer
+//! could give the final name to the half-written file of another.
+
+use std::path::{Path, PathBuf};
+
+use crate::disk::{Disk, OpenMode, read_all};
+use crate::error::{WalError, cannot};
+use crate::log::segment::{UNFINISHED, crc32c};
+
+/// Durably replaces a file, so that a crash leaves either the old or the new content: writes and syncs a temporary
+/// file, renames it, and syncs the directory.
+///
+/// Several processes may do this at once: the last one wins. A crash may leave a temporary file; see [`final_name`].
+pub fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> Result<(), WalError> {
+    let unfinished = with_suffix(path, &format!(".{:016x}{UNFINISHED}", rand::random::<u64>()));
+    replace_through(disk, &unfinished, path, content).inspect_err(|_| {
+        // It may not have been created, or have been renamed already.
+        let _ = disk.remove(&unfinished);
+    })
+}
+
+/// The name that a temporary file was about to get. Other names are returned unchanged.
+pub fn final_name(name: &str) -> &str {
+    let Some(stem) = name.strip_suffix(UNFINISHED) else { return name };
+    let is_random = |part: &str| part.len() == 16 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    stem.rsplit_once('.').filter(|(_, part)| is_random(part)).map_or(stem, |(name, _)| name)
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+fn replace_through(disk: &dyn Disk, unfinished: &Path, path: &Path, content: &[u8]) -> Result<(), WalError> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let file = disk.open(unfinished, OpenMode::Create).map_err(cannot("create", unfinished))?;
+    file.write_at(0, content).map_err(cannot("write", unfinished))?;
+    file.sync_data().map_err(cannot("sync", unfinished))?;
+    disk.rename(unfinished, path).map_err(cannot("rename", unfinished))?;
+    disk.sync_dir(dir).map_err(cannot("sync", dir))
+}
+
+/// Durably replaces a file with these lines and their checksum. The caller holds the lock of its node.
+pub(crate) fn replace_checksummed(
+    disk: &dyn Disk,
+    path: &Path,
+    lines: &[(&str, String)],
+) -> Result<(), WalError> {
+    let body = lines.iter().fold(String::new(), |body, (key, value)| body + key + " = " + value + "\n");
+    let content = format!("{body}crc32c = {:08x}\n", crc32c(&[body.as_bytes()]));
+    replace_through(disk, &with_suffix(path, UNFINISHED), path, content.as_bytes())
+}
+
+/// A file of lines whose checksum was verified.
+pub(crate) struct ChecksummedFile<'a> {
+    path: &'a Path,
+    body: String,
+}
+
+impl<'a> ChecksummedFile<'a> {
+    /// Reads a file and verifies its checksum; `None` if there is no such file.
+    pub(crate) fn read(disk: &dyn Disk, path: &'a Path) -> Result<Option<Self>, WalError> {
+        if !disk.exists(path).map_err(cannot("access", path))? {
+            return Ok(None);
+        }
+        let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
+        let content = read_all(&*file).map_err(cannot("read", path))?;
+        let damaged = || WalError::Damaged {
+            path: path.to_owned(),
+            why: "its content does not match its checksum".to_owned(),
+        };
+        let mut body = String::from_utf8(content).map_err(|_| damaged())?;
+        let end = body.rfind("crc32c = ").ok_or_else(damaged)?;
+        let expected = format!("crc32c = {:08x}\n", crc32c(&[&body.as_bytes()[..end]]));
+        if body[end..] != expected {
+            return Err(damaged());
+        }
+        body.truncate(end);
+        Ok(Some(Self { path, body }))
+    }
+
+    /// The values of all lines with this key.
+    pub(crate) fn all(&self, key: &str) -> impl Iterator<Item = &str> {
+        self.body.lines().filter_map(move |line| line.strip_prefix(key)?.strip_prefix(" = "))
+    }
+
+    /// The value of `key`, parsed.
+    pub(crate) fn get<T: std::str::FromStr>(&self, key: &str) -> Result<T, WalError> {
+        let value = self.all(key).next().and_then(|value| value.parse().ok());
+        value.ok_or_else(|| WalError::Damaged {
+            path: self.path.to_owned(),
+            why: format!("it has no valid `{key}`"),
+        })
+    }
+}

@@ -1,0 +1,237 @@
+//! Errors on disk. Each message says what failed, where, and what to do.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use consensusctl_core::text::shell_path;
+use consensusctl_core::{Index, Lsn, Shortage};
+use nix::errno::Errno;
+
+/// What to do if a node's data is lost or unusable.
+const FROM_SCRATCH: &str = "start the whole cluster from scratch: with `cluster up --fresh`, or with `node --create` \
+                            and new data directories on all hosts";
+
+/// Why an operation on disk failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WalError {
+    /// An operation failed. No promise depends on it.
+    #[error("cannot {action} {path}: {why}")]
+    Io {
+        /// The operation that failed.
+        action: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The resource that ran out, if that was the reason.
+        shortage: Option<Shortage>,
+        /// The system's error message.
+        why: String,
+    },
+    /// A write or sync of the live log failed. This is permanent: every later call returns the same error.
+    #[error(
+        "the log failed permanently: cannot {action} {path}: {why}; anything written since the last sync may be lost, \
+         and the node must stop (check the disk, then start the node again)"
+    )]
+    Final {
+        /// The operation that failed.
+        action: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The system's error message.
+        why: String,
+    },
+    /// There is no room for the batch. It was not written; retry after a preparation has succeeded.
+    #[error("the disk is full: the log has {room} bytes left and needs {needed}; free some space")]
+    Full {
+        /// Bytes that the batch needs.
+        needed: u64,
+        /// Bytes that are left.
+        room: u64,
+    },
+    /// The next segment is needed now but is still being prepared. Nothing was written: wait for the preparation, pass
+    /// its result to [`crate::Wal::prepared`], and write again from [`crate::Wal::next_lsn`] on.
+    #[error("the next log segment is still being prepared")]
+    Unprepared,
+    /// A record does not fit into a segment. Nothing was written.
+    #[error("record {lsn} has {bytes} bytes, but a log segment can hold at most {limit}")]
+    RecordTooLarge {
+        /// The record.
+        lsn: Lsn,
+        /// Its length.
+        bytes: u64,
+        /// The longest record that fits.
+        limit: u64,
+    },
+    /// The log is damaged in a part that was durable.
+    #[error(
+        "the log is damaged: {file} at offset {offset}, batch {batch}: {why}. This is not a torn write: acknowledged \
+         records may be lost, so the node does not start. Nothing was changed. Examine the log with `consensusctl wal \
+         inspect {}`. To let the node catch up from the others, use `wal repair` or `member recover`",
+        shell_path(dir)
+    )]
+    Rot {
+        /// The log's directory.
+        dir: PathBuf,
+        /// The damaged file.
+        file: PathBuf,
+        /// Where the damage begins.
+        offset: u64,
+        /// The first batch that cannot be read.
+        batch: u64,
+        /// The evidence of damage.
+        why: String,
+    },
+    /// The log of an initialised data directory has no segments.
+    #[error(
+        "{dir} contains no log segments, although the data directory was in use before; restore it, or {FROM_SCRATCH}"
+    )]
+    LogMissing {
+        /// The log's directory.
+        dir: PathBuf,
+    },
+    /// A file belongs to another cluster, node or protocol.
+    #[error("{path} belongs to {what} {found}, not {expected}; point the node at its own data directory")]
+    OtherOwner {
+        /// The file.
+        path: PathBuf,
+        /// What differs: cluster, node or protocol.
+        what: &'static str,
+        /// The owner named in the file.
+        found: String,
+        /// The owner that was expected.
+        expected: String,
+    },
+    /// A file was written by a newer version of the program.
+    #[error(
+        "{path} has format {found}, but this consensusctl reads only format {known}; use a newer version"
+    )]
+    NewerFormat {
+        /// The file.
+        path: PathBuf,
+        /// Its format.
+        found: u32,
+        /// The format that this version reads.
+        known: u32,
+    },
+    /// A file was written by an older version of the program.
+    #[error(
+        "{path} has format {found}, from an older consensusctl, but this version reads only format {known}; use the \
+         older version, or {FROM_SCRATCH}"
+    )]
+    OlderFormat {
+        /// The file.
+        path: PathBuf,
+        /// Its format.
+        found: u32,
+        /// The format that this version reads.
+        known: u32,
+    },
+    /// Another node has the data directory open.
+    #[error("{dir} is in use by a running node; stop it first, or choose another data directory")]
+    InUse {
+        /// The data directory.
+        dir: PathBuf,
+    },
+    /// The data directory is missing or empty, and the caller did not ask to create one.
+    #[error(
+        "{dir} holds no data. In a new cluster, use `node --create`. A node that was in the cluster before has forgotten its \
+         promises: bring it back with `member recover` or `node --join`. If the protocol does not allow that, put the \
+         directory back exactly as the node left it, or {FROM_SCRATCH}"
+    )]
+    Missing {
+        /// The data directory.
+        dir: PathBuf,
+    },
+    /// The directory contains something that no node puts there.
+    #[error("{dir} is not a data directory: it holds {entry}; choose an empty or new directory")]
+    NotADataDirectory {
+        /// The directory.
+        dir: PathBuf,
+        /// The entry that does not belong there.
+        entry: String,
+    },
+    /// The path to remove is a symbolic link.
+    #[error("{path} is a symbolic link, which is not followed: remove its target first, then the link")]
+    Link {
+        /// The link.
+        path: PathBuf,
+    },
+    /// A file other than the log is damaged.
+    #[error(
+        "{path} is damaged: {why}; nothing was changed. Check the directory with `consensusctl wal verify`, then \
+         restore the file, or {FROM_SCRATCH}"
+    )]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        why: String,
+    },
+    /// A snapshot is older than the one on disk.
+    #[error("the snapshot at index {index} is older than the one on disk, at index {newest}")]
+    StaleSnapshot {
+        /// The snapshot that was refused.
+        index: Index,
+        /// The one on disk.
+        newest: Index,
+    },
+    /// A snapshot's piece was written out of order, or does not exist.
+    #[error("snapshot at index {index}, piece {number}: {why}")]
+    WrongPiece {
+        /// The snapshot.
+        index: Index,
+        /// The piece.
+        number: u32,
+        /// What is wrong.
+        why: String,
+    },
+}
+
+impl WalError {
+    /// The resource that ran out, if that is the reason: the operation can be retried when there is more of it.
+    pub fn shortage(&self) -> Option<Shortage> {
+        match self {
+            Self::Full { .. } => Some(Shortage::Disk),
+            Self::Io { shortage, .. } => *shortage,
+            _ => None,
+        }
+    }
+
+    /// Turns this failure into a permanent one.
+    pub(crate) fn into_final(self) -> Self {
+        match self {
+            Self::Io { action, path, why, .. } => Self::Final { action, path, why },
+            other => other,
+        }
+    }
+}
+
+/// Adds the failed operation and its path to an error of the system.
+pub(crate) fn cannot(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> WalError {
+    let path = path.to_owned();
+    move |error| WalError::Io { action, path, shortage: shortage_of(&error), why: error.to_string() }
+}
+
+fn shortage_of(error: &io::Error) -> Option<Shortage> {
+    use io::ErrorKind::{FileTooLarge, OutOfMemory, QuotaExceeded, StorageFull};
+    match (error.kind(), error.raw_os_error().map(Errno::from_raw)) {
+        // A process limit (`ulimit -f`) is reported as `FileTooLarge`.
+        (StorageFull | QuotaExceeded | FileTooLarge, _) => Some(Shortage::Disk),
+        (_, Some(Errno::EMFILE | Errno::ENFILE)) => Some(Shortage::Descriptors),
+        (OutOfMemory, _) => Some(Shortage::Memory),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortages_are_distinguished_from_a_failing_disk() {
+        let shortage = |errno: Errno| cannot("create", Path::new("x"))(errno.into()).shortage();
+        assert_eq!([Errno::EMFILE, Errno::ENFILE].map(shortage), [Some(Shortage::Descriptors); 2]);
+        assert_eq!([Errno::ENOSPC, Errno::EDQUOT, Errno::EFBIG].map(shortage), [Some(Shortage::Disk); 3]);
+        assert_eq!(shortage(Errno::ENOMEM), Some(Shortage::Memory));
+        assert_eq!([Errno::EIO, Errno::EROFS, Errno::EACCES].map(shortage), [None; 3]);
+    }
+}

@@ -1,0 +1,73 @@
+//! The write-ahead log, the snapshots that bound it, and the data directory that holds both.
+//!
+//! This layer sees a record as numbered bytes ([`Lsn`](consensusctl_core::Lsn)); only the protocol knows what they mean.
+//! It is synchronous and owns no thread or clock: the real node's log thread and the simulator drive the same code,
+//! through a [`Disk`] that separates writing from syncing.
+//!
+//! # The idea
+//!
+//! The log is a sequence of **segments**: files of fixed length. A segment is filled with zeros and synced before use,
+//! or recycled from an old one, so syncing a batch changes only that batch's bytes on the device. The unit of writing
+//! is the **batch**: all waiting records, written with one write and made durable with one `fdatasync`. A batch is
+//! written only after the previous one is durable. All of recovery rests on that:
+//!
+//! - An unreadable batch with nothing readable after it is the one write that a crash interrupted. No promise depended
+//!   on it. It is cut off, and the node logs that.
+//! - An unreadable batch with a later batch after it was durable once. That is bit rot: the node does not start, and
+//!   the error names file, offset and batch. Cutting the log there would forget promises, and a quorum of nodes that
+//!   forget the same ones overwrites what the cluster acknowledged (PAR and CTRL, FAST'18, made the distinction known).
+//!
+//! The file formats, byte by byte, and what a crash leaves behind are described at the end, from `docs/wal-format.md`.
+//!
+//! # Invariants
+//!
+//! [`Wal`] and [`DataDir`] list their own, and [`Disk`]'s module lists what it expects of a disk. For the whole layer:
+//!
+//! 1. Everything that [`Wal::sync`] reported as durable, and every record that [`Wal::open`] returned, survives any
+//!    crash.
+//! 2. No record comes back that was not written, and none is missing between two that come back.
+//! 3. A file of another cluster, node, protocol or newer format is never read as this node's own, and never changed.
+//! 4. Damaged data is never changed, so that it can be examined.
+//!
+//! # What is left out
+//!
+//! - Damage in the very last durable batch cannot be distinguished from a torn write, so that batch is cut off. This is
+//!   outside the fault model; telling the two apart would take a second sync for each batch.
+//! - Encryption and compression.
+//!
+#![doc = include_str!("../../../docs/wal-format.md")]
+
+mod directory;
+mod disk;
+mod error;
+mod log;
+mod options;
+mod snapshot;
+mod tools;
+
+pub use directory::identity::Identity;
+pub use directory::peer_markers::{PeerAnchors, SignedAnchor};
+pub use directory::restoring::{is_partly_restored, restore_into, restored_from};
+pub use directory::rollback_marker::{Anchor, Lineage, Run};
+pub use directory::small_file::{final_name, replace_file};
+pub use directory::spent_key::{is_spent, mark_spent};
+pub use directory::{DataDir, bytes_on_disk};
+pub use disk::{
+    Crash, Disk, DiskCounters, DiskFault, DiskFaults, DiskFile, DiskLock, FaultyDisk, OpenMode, RealDisk,
+};
+pub use error::WalError;
+pub use log::prepare::{Preparation, Prepared};
+pub use log::recovery::{Opened, TornTail};
+pub use log::segment::FORMAT;
+pub use log::{Counters, Wal};
+pub use options::WalOptions;
+pub use snapshot::{SnapshotReader, SnapshotWriter, Snapshots};
+pub use tools::clean::{DataDirContents, DataDirFile, clean, in_use, list_data_dir};
+pub use tools::inspect::{
+    BatchReport, BatchState, Entry, Inspection, RecordReport, Render, SegmentReport, inspect,
+};
+pub use tools::repair::{Cut, Damage, Readable, cut_off, read_as_far_as_possible};
+pub use tools::verify::{Report, SnapshotReport, verify};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,359 @@
+//! Writing the log.
+
+pub(crate) mod prepare;
+pub(crate) mod recovery;
+pub(crate) mod scan;
+pub(crate) mod segment;
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consensusctl_core::{Lsn, Pressure, Shortage};
+use prepare::{KEEP_RETIRED, Preparation, Prepared, Segment};
+use segment::{BATCH_HEADER_BYTES, HEADER_BYTES, RECORD_HEADER_BYTES, batch_bytes, encode_batch};
+use serde::Serialize;
+
+use crate::directory::identity::Identity;
+use crate::disk::Disk;
+use crate::error::{WalError, cannot};
+use crate::options::WalOptions;
+
+/// A segment that is full but still needed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FullSegment {
+    pub(crate) id: u64,
+    /// Its last record.
+    pub(crate) last: Lsn,
+}
+
+/// How many bytes a probe writes.
+const PROBE_BYTES: u64 = 8;
+
+/// What a log has done since it was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Counters {
+    /// Batches written.
+    pub batches: u64,
+    /// Records in those batches.
+    pub records: u64,
+    /// Bytes in those batches, including headers and padding.
+    pub bytes: u64,
+    /// Syncs of batches.
+    pub syncs: u64,
+    /// Bytes that the last sync made durable.
+    pub last_sync_bytes: u64,
+}
+
+/// The write-ahead log.
+///
+/// # Invariants
+///
+/// 1. A batch is written only after the previous one is durable: [`write`](Self::write) alternates with
+///    [`sync`](Self::sync). So at most the last batch can be torn.
+/// 2. Batches and records are numbered consecutively across all segments.
+/// 3. After a write or sync has failed, nothing more is written or reported as durable.
+/// 4. The segment with the last durable batch is never dropped, nor is any after it; the oldest segment is dropped
+///    first.
+/// 5. After the last batch, every segment holds zeros, batches of earlier segments, or the remains of one torn batch;
+///    opening the log overwrites them with zeros.
+#[derive(Debug)]
+pub struct Wal {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    identity: Identity,
+    options: WalOptions,
+    /// Segments older than `active` that are still needed, oldest first.
+    full: VecDeque<FullSegment>,
+    /// Even older segments that are no longer needed, oldest first.
+    retired: VecDeque<u64>,
+    active: Segment,
+    /// Segments that are ready for use after `active`, in order.
+    spares: VecDeque<Segment>,
+    /// Whether a preparation is in progress.
+    preparing: bool,
+    /// The resource that the last preparation ran out of.
+    shortage: Option<Shortage>,
+    next_batch: u64,
+    next_lsn: Lsn,
+    /// The last durable record, and the segment of the last durable batch.
+    durable: Lsn,
+    durable_segment: u64,
+    /// Bytes of the batch that is written but not synced; zero if there is none.
+    unsynced: u64,
+    /// Whether a probe is written but not synced.
+    probing: bool,
+    buffer: Vec<u8>,
+    failed: Option<WalError>,
+    counters: Counters,
+}
+
+/// Where a log continues.
+pub(crate) struct Continuation {
+    /// The segments before the active one, oldest first.
+    pub(crate) full: VecDeque<FullSegment>,
+    pub(crate) active: Segment,
+    /// Empty segments after it, in order.
+    pub(crate) spares: VecDeque<Segment>,
+    pub(crate) next_batch: u64,
+    pub(crate) next_lsn: Lsn,
+}
+
+impl Wal {
+    /// A log that was recovered or created.
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        identity: Identity,
+        options: WalOptions,
+        from: Continuation,
+    ) -> Self {
+        let Continuation { full, active, spares, next_batch, next_lsn } = from;
+        Self {
+            disk,
+            dir: dir.to_owned(),
+            identity,
+            options,
+            full,
+            retired: VecDeque::new(),
+            durable_segment: active.id,
+            active,
+            spares,
+            preparing: false,
+            shortage: None,
+            next_batch,
+            next_lsn,
+            durable: next_lsn.prev(),
+            unsynced: 0,
+            probing: false,
+            buffer: Vec::new(),
+            failed: None,
+            counters: Counters::default(),
+        }
+    }
+
+    /// Writes records as one batch, without syncing it. Records that do not fit into one segment are split into several
+    /// batches, with a sync between them.
+    ///
+    /// After [`WalError::Full`] or [`WalError::Unprepared`], the records from [`next_lsn`](Self::next_lsn) on have not
+    /// been written and can be written again.
+    ///
+    /// # Panics
+    ///
+    /// If the previous batch was not synced (invariant 1), or the records are not numbered consecutively (invariant 2).
+    pub fn write(&mut self, records: &[(Lsn, Bytes)]) -> Result<(), WalError> {
+        self.check()?;
+        assert_eq!(
+            self.unsynced, 0,
+            "invariant 1: a batch is written only after the previous one is durable"
+        );
+        self.check_records(records)?;
+        let mut rest = records;
+        while !rest.is_empty() {
+            if self.unsynced > 0 {
+                self.sync()?;
+            }
+            let (batch, later) = rest.split_at(self.how_many_fit(rest));
+            self.make_room(batch_bytes(batch))?;
+            self.put(batch)?;
+            rest = later;
+        }
+        Ok(())
+    }
+
+    /// Writes a few zeros where the next batch will begin, which changes nothing (invariant 5), so that the next
+    /// [`sync`](Self::sync) has to wait for the disk.
+    pub fn probe(&mut self) -> Result<(), WalError> {
+        self.check()?;
+        assert_eq!(self.unsynced, 0, "invariant 1: a probe is made only after everything written is durable");
+        let room = self.active.room().min(PROBE_BYTES) as usize;
+        let written = self.active.file.write_at(self.active.end, &[0; PROBE_BYTES as usize][..room]);
+        self.or_fail(written.map_err(cannot("write", &self.active.path)))?;
+        self.probing = true;
+        Ok(())
+    }
+
+    /// Makes everything that was written durable, and returns the last durable record. If there is nothing to sync, the
+    /// disk is not touched.
+    pub fn sync(&mut self) -> Result<Lsn, WalError> {
+        self.check()?;
+        if self.unsynced > 0 || std::mem::take(&mut self.probing) {
+            let synced = self.active.file.sync_data().map_err(cannot("sync", &self.active.path));
+            self.or_fail(synced)?;
+        }
+        if self.unsynced > 0 {
+            self.counters.syncs += 1;
+            self.counters.last_sync_bytes = std::mem::take(&mut self.unsynced);
+            self.durable = self.next_lsn.prev();
+            self.durable_segment = self.active.id;
+        }
+        Ok(self.durable)
+    }
+
+    /// Lets the log forget records below `lsn`, a whole segment at a time. Nothing is removed here: the next
+    /// [`preparation`](Self::preparation) does that. If a crash comes first, the records come back, which is harmless.
+    pub fn retain_from(&mut self, lsn: Lsn) {
+        while let Some(oldest) = self.full.front()
+            && oldest.last < lsn
+            && oldest.id < self.durable_segment
+        {
+            self.retired.push_back(oldest.id);
+            self.full.pop_front();
+        }
+    }
+
+    /// Returns the next background job of the log, if there is one: run it here or on another thread, and pass the
+    /// result to [`prepared`](Self::prepared). There is one job at a time. After a failure for lack of space the job is
+    /// offered again immediately; the caller decides how often to retry.
+    pub fn preparation(&mut self) -> Option<Preparation> {
+        let wanted = self.spares.is_empty();
+        if self.preparing || self.failed.is_some() || (!wanted && self.retired.len() <= KEEP_RETIRED) {
+            return None;
+        }
+        self.preparing = true;
+        Some(Preparation {
+            disk: Arc::clone(&self.disk),
+            dir: self.dir.clone(),
+            identity: self.identity.clone(),
+            options: self.options,
+            id: wanted.then_some(self.active.id + 1),
+            retired: self.retired.clone(),
+        })
+    }
+
+    /// Takes the result of a preparation. A full disk is not an error here: [`pressure`](Self::pressure) reports it.
+    pub fn prepared(&mut self, prepared: Prepared) -> Result<(), WalError> {
+        self.check()?;
+        self.preparing = false;
+        self.retired.drain(..prepared.gone);
+        match prepared.segment {
+            Ok(segment) => {
+                self.shortage = None;
+                self.spares.extend(segment);
+                Ok(())
+            }
+            Err(error) => {
+                self.shortage = error.shortage();
+                // A disk that fails here will also fail when a batch is written: better to stop now than in the middle
+                // of one.
+                if self.shortage.is_some() { Ok(()) } else { self.or_fail(Err(error)) }
+            }
+        }
+    }
+
+    /// Whether the log has room: it is full if no new segment can be prepared and the current one is running out of
+    /// space.
+    pub fn pressure(&self) -> Pressure {
+        let low = self.spares.is_empty() && self.active.room() < self.options.full_below;
+        self.shortage.filter(|_| low).map_or(Pressure::Ok, Pressure::Full)
+    }
+
+    /// The number of the next record.
+    pub fn next_lsn(&self) -> Lsn {
+        self.next_lsn
+    }
+
+    /// The last durable record.
+    pub fn durable(&self) -> Lsn {
+        self.durable
+    }
+
+    /// The error that stopped the log permanently, if any.
+    pub fn failure(&self) -> Option<&WalError> {
+        self.failed.as_ref()
+    }
+
+    /// What the log has done since it was opened.
+    pub fn counters(&self) -> Counters {
+        self.counters
+    }
+
+    /// The longest record that a segment can hold.
+    pub fn max_record_bytes(&self) -> u64 {
+        self.max_batch_bytes() - BATCH_HEADER_BYTES - RECORD_HEADER_BYTES
+    }
+
+    fn max_batch_bytes(&self) -> u64 {
+        self.options.segment_bytes - HEADER_BYTES
+    }
+
+    fn check(&self) -> Result<(), WalError> {
+        self.failed.clone().map_or(Ok(()), Err)
+    }
+
+    /// Invariant 3: makes a failure permanent.
+    fn or_fail<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
+        result.map_err(|error| self.failed.insert(error.into_final()).clone())
+    }
+
+    fn check_records(&self, records: &[(Lsn, Bytes)]) -> Result<(), WalError> {
+        let limit = self.max_record_bytes();
+        for ((lsn, record), expected) in records.iter().zip(self.next_lsn.0..) {
+            assert_eq!(lsn.0, expected, "invariant 2: records are numbered without gaps");
+            let bytes = record.len() as u64;
+            if bytes > limit {
+                return Err(WalError::RecordTooLarge { lsn: *lsn, bytes, limit });
+            }
+        }
+        Ok(())
+    }
+
+    /// How many records, from the front, fit into one batch: at least one, because their sizes were checked.
+    fn how_many_fit(&self, records: &[(Lsn, Bytes)]) -> usize {
+        let mut bytes = BATCH_HEADER_BYTES;
+        let fits = |(_, record): &&(Lsn, Bytes)| {
+            bytes += RECORD_HEADER_BYTES + record.len() as u64;
+            bytes.next_multiple_of(8) <= self.max_batch_bytes()
+        };
+        records.iter().take_while(fits).count()
+    }
+
+    /// Finds room for a batch, in the active segment or the next one.
+    fn make_room(&mut self, bytes: u64) -> Result<(), WalError> {
+        if self.spares.is_empty() && !self.may_use_rest(bytes) {
+            self.prepare_now(bytes)?;
+        }
+        // Loops more than once only if older options left shorter segments.
+        while bytes > self.active.room() {
+            if self.spares.is_empty() {
+                self.prepare_now(bytes)?;
+            }
+            let spare = self.spares.pop_front().expect("a segment was made ready, or an error returned");
+            let full = std::mem::replace(&mut self.active, spare);
+            self.full.push_back(FullSegment { id: full.id, last: self.durable });
+        }
+        Ok(())
+    }
+
+    /// Whether a batch may use the rest of this segment while no other is ready: the reserve is for small batches.
+    fn may_use_rest(&self, bytes: u64) -> bool {
+        let reserve = if bytes <= self.options.small { 0 } else { self.options.reserve };
+        bytes + reserve <= self.active.room()
+    }
+
+    /// Prepares the next segment now, because none was prepared ahead of time.
+    fn prepare_now(&mut self, needed: u64) -> Result<(), WalError> {
+        let Some(preparation) = self.preparation() else { return Err(WalError::Unprepared) };
+        self.prepared(preparation.run())?;
+        if self.spares.is_empty() {
+            return Err(WalError::Full { needed, room: self.active.room() });
+        }
+        Ok(())
+    }
+
+    fn put(&mut self, records: &[(Lsn, Bytes)]) -> Result<(), WalError> {
+        encode_batch(&mut self.buffer, self.active.salt, self.next_batch, records);
+        let written = self.active.file.write_at(self.active.end, &self.buffer);
+        self.or_fail(written.map_err(cannot("write", &self.active.path)))?;
+        let bytes = self.buffer.len() as u64;
+        self.active.end += bytes;
+        self.unsynced = bytes;
+        self.next_batch += 1;
+        self.next_lsn = Lsn(self.next_lsn.0 + records.len() as u64);
+        self.counters.batches += 1;
+        self.counters.records += records.len() as u64;
+        self.counters.bytes += bytes;
+        Ok(())
+    }
+}

@@ -1,0 +1,170 @@
+//! Preparing segments ahead of use and removing those that are no longer needed: work that may be slow, and that a
+//! background thread can do while the log is being written.
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::segment::{HEADER_BYTES, Salt, SegmentHeader, UNFINISHED, segment_path};
+use crate::directory::identity::Identity;
+use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::error::{WalError, cannot};
+use crate::options::WalOptions;
+
+/// Zeros are written in chunks of this size: large enough to be fast, small enough to keep in memory.
+const FILL_BYTES: u64 = 256 << 10;
+
+/// How many dropped segments are kept for recycling: the log needs one at a time.
+pub(crate) const KEEP_RETIRED: usize = 1;
+
+/// An open segment.
+#[derive(Debug)]
+pub(crate) struct Segment {
+    pub(crate) id: u64,
+    pub(crate) path: PathBuf,
+    pub(crate) file: Arc<dyn DiskFile>,
+    pub(crate) salt: Salt,
+    /// The file's length.
+    pub(crate) bytes: u64,
+    /// The offset of the next batch.
+    pub(crate) end: u64,
+}
+
+impl Segment {
+    pub(crate) const fn room(&self) -> u64 {
+        self.bytes - self.end
+    }
+
+    pub(crate) fn open(
+        disk: &dyn Disk,
+        path: &Path,
+        header: &SegmentHeader,
+        end: u64,
+    ) -> Result<Self, WalError> {
+        let file = disk.open(path, OpenMode::Write).map_err(cannot("open", path))?;
+        let (id, bytes) = (header.id, header.bytes);
+        Ok(Self { id, path: path.to_owned(), file, salt: Salt::of(header), bytes, end })
+    }
+}
+
+/// A background job of the log, which can [`run`](Self::run) on its own thread: it removes unneeded segments and
+/// prepares the next one.
+#[derive(Debug)]
+pub struct Preparation {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) dir: PathBuf,
+    pub(crate) identity: Identity,
+    pub(crate) options: WalOptions,
+    /// The segment to prepare, if one is needed.
+    pub(crate) id: Option<u64>,
+    /// Segments that are no longer needed, oldest first.
+    pub(crate) retired: VecDeque<u64>,
+}
+
+/// The result of a [`Preparation`]; pass it to [`crate::Wal::prepared`].
+#[derive(Debug)]
+pub struct Prepared {
+    /// How many of the retired segments were removed, counted from the oldest.
+    pub(crate) gone: usize,
+    pub(crate) segment: Result<Option<Segment>, WalError>,
+}
+
+impl Prepared {
+    /// Why no segment could be prepared, if that failed.
+    pub fn failure(&self) -> Option<&WalError> {
+        self.segment.as_ref().err()
+    }
+}
+
+impl Preparation {
+    /// Runs the job. The oldest segment always goes first, and its removal is durable before the next one goes:
+    /// otherwise a crash could leave a gap in the log that looks like damage.
+    pub fn run(mut self) -> Prepared {
+        let retired = self.retired.len();
+        let segment = self.make_ready();
+        Prepared { gone: retired - self.retired.len(), segment }
+    }
+
+    fn make_ready(&mut self) -> Result<Option<Segment>, WalError> {
+        let mut made = None;
+        if let Some(id) = self.id {
+            made = self.recycle(id)?;
+        }
+        while self.retired.len() > KEEP_RETIRED {
+            self.drop_oldest()?;
+        }
+        match self.id {
+            Some(id) if made.is_none() => self.create(id).map(Some),
+            _ => Ok(made),
+        }
+    }
+
+    /// Durably removes the oldest retired segment.
+    fn drop_oldest(&mut self) -> Result<(), WalError> {
+        let Some(&oldest) = self.retired.front() else { return Ok(()) };
+        let path = segment_path(&self.dir, oldest);
+        self.disk.remove(&path).map_err(cannot("remove", &path))?;
+        self.sync_dir()?;
+        self.retired.pop_front();
+        Ok(())
+    }
+
+    /// Turns the oldest retired segment into segment `id`, if it has the right length. This takes no disk space. The
+    /// old batches stay in the file: their checksums are salted with another id.
+    fn recycle(&mut self, id: u64) -> Result<Option<Segment>, WalError> {
+        let Some(&oldest) = self.retired.front() else { return Ok(None) };
+        let (old, unfinished) = (segment_path(&self.dir, oldest), self.unfinished(id));
+        let file = self.disk.open(&old, OpenMode::Write).map_err(cannot("open", &old))?;
+        if file.len().map_err(cannot("read", &old))? != self.options.segment_bytes {
+            self.drop_oldest()?;
+            return Ok(None);
+        }
+        self.disk.rename(&old, &unfinished).map_err(cannot("rename", &old))?;
+        // This must be durable first: the file must never be seen under its old name with a new header.
+        self.sync_dir()?;
+        self.retired.pop_front();
+        self.finish(id, file, true).map(Some)
+    }
+
+    /// Creates segment `id` filled with zeros, so that later writes change no file system metadata and syncing a batch
+    /// is one write to the device.
+    pub(crate) fn create(&self, id: u64) -> Result<Segment, WalError> {
+        let path = self.unfinished(id);
+        let made = self.fill(&path).and_then(|file| self.finish(id, file, false));
+        if made.is_err() {
+            // A partial file would only keep the disk full. If it cannot be removed now, opening the log removes it.
+            let _ = self.disk.remove(&path);
+        }
+        made
+    }
+
+    fn fill(&self, path: &Path) -> Result<Arc<dyn DiskFile>, WalError> {
+        let file = self.disk.open(path, OpenMode::Create).map_err(cannot("create", path))?;
+        let zeros = vec![0; FILL_BYTES.min(self.options.segment_bytes) as usize];
+        for at in (0..self.options.segment_bytes).step_by(FILL_BYTES as usize) {
+            let count = (self.options.segment_bytes - at).min(FILL_BYTES) as usize;
+            file.write_at(at, &zeros[..count]).map_err(cannot("fill", path))?;
+        }
+        Ok(file)
+    }
+
+    /// Writes the header, makes the file durable, and renames it to its final name.
+    fn finish(&self, id: u64, file: Arc<dyn DiskFile>, recycled: bool) -> Result<Segment, WalError> {
+        let (identity, salt) = (self.identity.clone(), self.options.salt);
+        let header = SegmentHeader { identity, id, salt, bytes: self.options.segment_bytes, recycled };
+        let (unfinished, path) = (self.unfinished(id), segment_path(&self.dir, id));
+        file.write_at(0, &header.encode()).map_err(cannot("write", &unfinished))?;
+        file.sync_data().map_err(cannot("sync", &unfinished))?;
+        self.disk.rename(&unfinished, &path).map_err(cannot("rename", &unfinished))?;
+        self.sync_dir()?;
+        Ok(Segment { id, path, file, salt: Salt::of(&header), bytes: header.bytes, end: HEADER_BYTES })
+    }
+
+    fn unfinished(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("{id:016x}{UNFINISHED}"))
+    }
+
+    fn sync_dir(&self) -> Result<(), WalError> {
+        self.disk.sync_dir(&self.dir).map_err(cannot("sync", &self.dir))
+    }
+}

@@ -1,0 +1,187 @@
+//! Creating a log, and recovering one after a crash.
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consensusctl_core::Lsn;
+use serde::Serialize;
+
+use super::prepare::{Preparation, Segment};
+use super::scan::{End, SegmentScan, find_end, read_segment, segment_ids};
+use super::segment::{Batch, UNFINISHED, records_of, segment_path};
+use super::{Continuation, FullSegment, Wal};
+use crate::directory::identity::Identity;
+use crate::disk::Disk;
+use crate::error::{WalError, cannot};
+use crate::options::WalOptions;
+
+/// The contents of a log that was opened.
+#[derive(Clone, Debug)]
+pub struct Opened {
+    /// All records still in the log, in order.
+    pub records: Vec<(Lsn, Bytes)>,
+    /// The number of the next record.
+    pub next_lsn: Lsn,
+    /// The torn write that was cut off, if there was one. Worth logging; nothing durable was lost.
+    pub torn: Option<TornTail>,
+}
+
+/// A write that a crash interrupted. It was never durable, so no promise depended on it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct TornTail {
+    /// The segment.
+    pub file: PathBuf,
+    /// Where the torn batch begins.
+    pub offset: u64,
+    /// How many bytes were cut off, up to the last one that is not zero.
+    pub bytes: u64,
+    /// The torn batch's number.
+    pub batch: u64,
+}
+
+impl Wal {
+    /// Creates a log with only its first segment, so that a first start is fast. Completes an earlier attempt that a
+    /// crash interrupted.
+    pub fn create(
+        disk: &Arc<dyn Disk>,
+        dir: &Path,
+        identity: &Identity,
+        options: WalOptions,
+    ) -> Result<(), WalError> {
+        assert!(identity.protocol.len() <= 32, "a protocol's name must not exceed 32 bytes");
+        remove_unfinished(&**disk, dir)?;
+        if segment_ids(&**disk, dir)?.is_empty() {
+            let (disk, retired) = (Arc::clone(disk), VecDeque::new());
+            let (dir, identity) = (dir.to_owned(), identity.clone());
+            Preparation { disk, dir, identity, options, id: None, retired }.create(1)?;
+        }
+        disk.sync_dir(dir).map_err(cannot("sync", dir))
+    }
+
+    /// Opens the log in `dir` and returns all records still in it.
+    ///
+    /// A torn write at the end is cut off. Damage anywhere before the end is [`WalError::Rot`], and nothing is changed.
+    /// Everything found is durable when this returns, even if the last run ended with a failed sync: the last batch is
+    /// written again, because the system may consider a page clean although writing it back failed.
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        identity: Identity,
+        options: WalOptions,
+    ) -> Result<(Self, Opened), WalError> {
+        let found = LogContents::read(&*disk, dir, &identity)?;
+        let end = find_end(dir, &found.scans)?;
+        remove_unfinished(&*disk, dir)?;
+        let torn = torn_tail(&found.scans, &end);
+        let mut segments = found.repair(&*disk, &end)?;
+        disk.sync_dir(dir).map_err(cannot("sync", dir))?;
+        let from = Continuation {
+            full: full_segments(&found.scans[..end.segment]),
+            active: segments.pop_front().expect("the segment where the log ends was opened"),
+            spares: segments,
+            next_batch: end.next_batch,
+            next_lsn: end.next_lsn,
+        };
+        let opened = Opened { next_lsn: end.next_lsn, torn, records: found.records };
+        Ok((Self::new(disk, dir, identity, options, from), opened))
+    }
+}
+
+/// Removes the files that an interrupted preparation left.
+fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+    for name in disk.list(dir).map_err(cannot("list", dir))? {
+        if name.ends_with(UNFINISHED) {
+            let path = dir.join(name);
+            disk.remove(&path).map_err(cannot("remove", &path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Everything read from a log.
+struct LogContents {
+    scans: Vec<SegmentScan>,
+    records: Vec<(Lsn, Bytes)>,
+    /// The bytes of the last batch.
+    last_batch: Vec<u8>,
+}
+
+impl LogContents {
+    /// Reads every segment, one at a time.
+    fn read(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<Self, WalError> {
+        let mut found = Self { scans: Vec::new(), records: Vec::new(), last_batch: Vec::new() };
+        for id in segment_ids(disk, dir)? {
+            let path = segment_path(dir, id);
+            let buf = read_segment(disk, &path)?;
+            let scan = SegmentScan::of(&path, &buf)?;
+            identity.check(&path, &scan.header.identity)?;
+            for batch in &scan.batches {
+                found.records.extend(records_of(&buf, batch));
+            }
+            if let Some(last) = scan.batches.last() {
+                found.last_batch = buf[last.offset as usize..last.end() as usize].to_vec();
+            }
+            found.scans.push(scan);
+        }
+        Ok(found)
+    }
+
+    /// Makes the end of the log durable and zeroes everything after it. Returns the last segment and those after it,
+    /// open.
+    fn repair(&self, disk: &dyn Disk, end: &End) -> Result<VecDeque<Segment>, WalError> {
+        let mut segments = VecDeque::new();
+        for scan in &self.scans[end.segment..] {
+            let segment = Segment::open(disk, &scan.path, &scan.header, scan.end)?;
+            let zeros = vec![0; (scan.dirty_end - scan.end) as usize];
+            let mut rewritten = Vec::new();
+            if let Some(Batch { offset, .. }) = scan.batches.last() {
+                rewritten.push((*offset, &self.last_batch));
+            }
+            if !zeros.is_empty() {
+                rewritten.push((scan.end, &zeros));
+            }
+            for (offset, bytes) in rewritten {
+                segment.file.write_at(offset, bytes).map_err(cannot("write", &segment.path))?;
+            }
+            segment.file.sync_data().map_err(cannot("sync", &segment.path))?;
+            segments.push_back(segment);
+        }
+        Ok(segments)
+    }
+}
+
+/// The torn batch after the end, if it can be distinguished from the old batches of a recycled segment: either its
+/// header is intact, or the rest of the segment was zero.
+pub(crate) fn torn_tail(scans: &[SegmentScan], end: &End) -> Option<TornTail> {
+    let torn = |scan: &&SegmentScan| scan.torn_head || (!scan.is_blank() && !scan.header.recycled);
+    scans[end.segment..].iter().find(torn).map(|scan| TornTail {
+        file: scan.path.clone(),
+        offset: scan.end,
+        bytes: scan.dirty_end - scan.end,
+        batch: end.next_batch,
+    })
+}
+
+/// The segments before the one where the log ends, with the last record of each.
+fn full_segments(scans: &[SegmentScan]) -> VecDeque<FullSegment> {
+    let mut last = Lsn::ZERO;
+    let full = |scan: &SegmentScan| {
+        last = scan.batches.last().map_or(last, |batch| batch.next_lsn().prev());
+        FullSegment { id: scan.header.id, last }
+    };
+    scans.iter().map(full).collect()
+}
+
+/// Whether a log is readable but has no batch yet, as an interrupted creation may leave it.
+pub(crate) fn is_unused(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
+    for id in segment_ids(disk, dir)? {
+        let path = segment_path(dir, id);
+        let scan = SegmentScan::of(&path, &read_segment(disk, &path)?)?;
+        if id != 1 || !scan.batches.is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

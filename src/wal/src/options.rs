@@ -1,0 +1,53 @@
+//! How the log is divided into files.
+
+use crate::log::segment::{BATCH_HEADER_BYTES, HEADER_BYTES, RECORD_HEADER_BYTES};
+
+/// How the log is divided into files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WalOptions {
+    /// Length of a new segment, in bytes. Existing segments keep their length.
+    pub segment_bytes: u64,
+    /// On a full disk the log reports [`consensusctl_core::Pressure::Full`] when it has less room than this, in bytes:
+    /// enough for everything that may be in flight when proposals start to be refused.
+    pub full_below: u64,
+    /// Bytes at the end of the last segment that only small batches may use while no other segment is ready: room for
+    /// terms and votes on a full disk.
+    pub reserve: u64,
+    /// The largest small batch, in bytes.
+    pub small: u64,
+    /// A number that clients cannot know, ideally a different one at each start of the node. It salts the checksums of
+    /// new segments, so that no value can be made to look like a batch.
+    pub salt: u64,
+}
+
+impl WalOptions {
+    /// Scales the default options to another segment length (at least 1 KiB).
+    pub fn with_segment_bytes(segment_bytes: u64) -> Self {
+        let segment_bytes = segment_bytes.max(2 * HEADER_BYTES).next_multiple_of(8);
+        Self {
+            segment_bytes,
+            full_below: segment_bytes / 4,
+            reserve: segment_bytes / 16,
+            small: (segment_bytes / 2048).max(128),
+            salt: 0,
+        }
+    }
+
+    /// Makes segments longer if a record of this length would not fit into one.
+    #[must_use]
+    pub fn with_room_for(self, record_bytes: u64) -> Self {
+        let needed = record_bytes + HEADER_BYTES + BATCH_HEADER_BYTES + RECORD_HEADER_BYTES;
+        if self.segment_bytes >= needed {
+            return self;
+        }
+        Self { salt: self.salt, ..Self::with_segment_bytes(needed) }
+    }
+}
+
+impl Default for WalOptions {
+    /// Segments of 8 MiB: room for five of the largest requests that etcd allows by default (1.5 MiB), yet filled with
+    /// zeros within tens of milliseconds.
+    fn default() -> Self {
+        Self::with_segment_bytes(8 << 20)
+    }
+}

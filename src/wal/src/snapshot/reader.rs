@@ -1,0 +1,169 @@
+//! Reading a snapshot.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::available_parallelism;
+
+use bytes::{Buf, Bytes};
+use consensusctl_core::text::counted;
+use consensusctl_core::{Decode, DecodeError, NodeId, Reader, SnapshotMeta};
+
+use super::parallel::map_in_order;
+use super::{END_MAGIC, FIXED_BYTES, FOOTER_BYTES, MAGIC, PIECE_HEADER_BYTES, snapshot_index};
+use crate::directory::identity::Identity;
+use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::error::{WalError, cannot};
+use crate::log::segment::{check_format, crc32c};
+
+/// Another thread helps to read a snapshot for every 4 MiB, as long as there is a core for it.
+const BYTES_PER_THREAD: u64 = 4 << 20;
+
+/// An open snapshot. It stays readable after its file has been replaced or removed.
+#[derive(Clone, Debug)]
+pub struct SnapshotReader {
+    file: Arc<dyn DiskFile>,
+    path: PathBuf,
+    identity: Identity,
+    meta: SnapshotMeta,
+    /// The offset of each piece.
+    table: Vec<u64>,
+    /// The offset at which the pieces end.
+    end: u64,
+}
+
+impl SnapshotReader {
+    /// Opens a snapshot of `identity` and checks its header and footer.
+    pub fn open(disk: &dyn Disk, path: &Path, identity: &Identity) -> Result<Self, WalError> {
+        let reader = Self::open_any(disk, path)?;
+        identity.check(path, &reader.identity)?;
+        Ok(reader)
+    }
+
+    /// Opens a snapshot of any owner and checks its header and footer.
+    pub(crate) fn open_any(disk: &dyn Disk, path: &Path) -> Result<Self, WalError> {
+        let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
+        let frame = Frame { path, file: &*file, bytes: file.len().map_err(cannot("read", path))? };
+        let (body, body_crc) = frame.body()?;
+        let (identity, meta) = decode_body(body).map_err(|error| frame.damaged(&error.to_string()))?;
+        let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
+        if snapshot_index(&name) != Some(meta.index) {
+            return Err(frame.damaged(&format!("its index is {}, which does not match its name", meta.index)));
+        }
+        let (table, end) = frame.table(body_crc, meta.pieces)?;
+        Ok(Self { path: path.to_owned(), identity, meta, table, end, file })
+    }
+
+    /// The snapshot's metadata.
+    pub fn meta(&self) -> &SnapshotMeta {
+        &self.meta
+    }
+
+    /// Reads all pieces, and passes what `decode` makes of them to `take`, in order. A large snapshot is read and decoded on
+    /// all cores. Ends at the first error.
+    pub fn read_all<T: Send, E: From<WalError>>(
+        &self,
+        decode: impl Fn(u32, Bytes) -> T + Sync,
+        mut take: impl FnMut(T) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let threads = match (self.end / BYTES_PER_THREAD) as usize {
+            0 | 1 => 1,
+            wanted => available_parallelism().map_or(1, |cores| wanted.min(cores.get())),
+        };
+        let read = |number| self.piece(number).map(|piece| decode(number, piece));
+        map_in_order(self.meta.pieces, threads, read, |piece| take(piece?))
+    }
+
+    /// The snapshot's owner.
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Reads and checks a piece.
+    pub fn piece(&self, number: u32) -> Result<Bytes, WalError> {
+        let Some(&offset) = self.table.get(number as usize) else {
+            let why = format!("the snapshot has {}", counted(self.meta.pieces.into(), "piece", "pieces"));
+            return Err(WalError::WrongPiece { index: self.meta.index, number, why });
+        };
+        let end = self.table.get(number as usize + 1).copied().unwrap_or(self.end);
+        let frame = Frame { path: &self.path, file: &*self.file, bytes: self.end };
+        let mut piece = Bytes::from(frame.read(offset, end.saturating_sub(offset))?);
+        let damaged =
+            || frame.damaged(&format!("piece {number} at offset {offset} does not match its checksum"));
+        if piece.len() < PIECE_HEADER_BYTES as usize {
+            return Err(damaged());
+        }
+        let head = piece.slice(..8);
+        let (found, length, crc) = (piece.get_u32_le(), piece.get_u32_le(), piece.get_u32_le());
+        if found != number || length as usize != piece.len() || crc != crc32c(&[&head, &piece]) {
+            return Err(damaged());
+        }
+        Ok(piece)
+    }
+}
+
+/// A snapshot's file while its header and footer are read.
+struct Frame<'a> {
+    path: &'a Path,
+    file: &'a dyn DiskFile,
+    bytes: u64,
+}
+
+impl Frame<'_> {
+    fn damaged(&self, why: &str) -> WalError {
+        WalError::Damaged { path: self.path.to_owned(), why: why.to_owned() }
+    }
+
+    fn read(&self, offset: u64, count: u64) -> Result<Vec<u8>, WalError> {
+        if offset.checked_add(count).is_none_or(|end| end > self.bytes) {
+            return Err(self.damaged("the file is too short"));
+        }
+        let mut buf = vec![0; count as usize];
+        let read = self.file.read_at(offset, &mut buf).map_err(cannot("read", self.path))?;
+        if read < buf.len() { Err(self.damaged("the file is too short")) } else { Ok(buf) }
+    }
+
+    /// The header's body and its checksum.
+    fn body(&self) -> Result<(Bytes, u32), WalError> {
+        let mut fixed = Bytes::from(self.read(0, FIXED_BYTES)?);
+        if &fixed.split_to(8)[..] != MAGIC {
+            return Err(self.damaged("it is not a snapshot"));
+        }
+        let (found, crc, length) = (fixed.get_u32_le(), fixed.get_u32_le(), fixed.get_u32_le());
+        check_format(self.path, found)?;
+        let body = self.read(FIXED_BYTES, length.into())?;
+        if crc32c(&[&body]) != crc {
+            return Err(self.damaged("its header does not match its checksum"));
+        }
+        Ok((body.into(), crc))
+    }
+
+    /// The offset of each piece, and the offset at which the pieces end.
+    fn table(&self, body_crc: u32, pieces: u32) -> Result<(Vec<u64>, u64), WalError> {
+        let mut footer = Bytes::from(self.read(self.bytes.saturating_sub(FOOTER_BYTES), FOOTER_BYTES)?);
+        let (end, count, crc, bytes) =
+            (footer.get_u64_le(), footer.get_u32_le(), footer.get_u32_le(), footer.get_u64_le());
+        let table_bytes = u64::from(count) * 8;
+        let whole = &footer[..] == END_MAGIC
+            && bytes == self.bytes
+            && count == pieces
+            && end.checked_add(table_bytes + FOOTER_BYTES) == Some(bytes);
+        if !whole {
+            return Err(self.damaged("its footer is missing or damaged"));
+        }
+        let mut table = Bytes::from(self.read(end, table_bytes)?);
+        if crc32c(&[&table, &body_crc.to_le_bytes()]) != crc {
+            return Err(self.damaged("its table of pieces does not match its checksum"));
+        }
+        Ok(((0..count).map(|_| table.get_u64_le()).collect(), end))
+    }
+}
+
+fn decode_body(body: Bytes) -> Result<(Identity, SnapshotMeta), DecodeError> {
+    let mut reader = Reader::new(body);
+    let cluster_id = reader.u64()?;
+    let node = NodeId::decode(&mut reader)?;
+    let protocol = String::from_utf8_lossy(&reader.bytes()?).into_owned();
+    let meta = SnapshotMeta::decode(&mut reader)?;
+    reader.finish()?;
+    Ok((Identity { cluster_id, node, protocol }, meta))
+}

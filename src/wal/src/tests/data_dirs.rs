@@ -1,0 +1,297 @@
+//! Data directories: creation, ownership, locks, incarnations.
+
+use consensusctl_core::Index;
+
+use super::*;
+
+const HOME: &str = "/state/node-3";
+
+/// The id with which the directory may be created.
+fn id(create: bool) -> Option<DataId> {
+    create.then_some(DataId::new(70, 1))
+}
+
+fn open_dir(disk: &FaultyDisk, create: bool) -> Result<DataDir, WalError> {
+    DataDir::open(as_disk(disk), Path::new(HOME), identity(), options(), id(create), WallTime::default())
+}
+
+#[test]
+fn a_new_directory_is_created_and_the_incarnation_grows_with_each_start() {
+    let disk = FaultyDisk::new();
+    for run in 1..4 {
+        let dir = open_dir(&disk, run == 1).unwrap();
+        assert_eq!((dir.incarnation(), dir.data_id()), (70 + run, DataId::new(70, 1)));
+        let (mut wal, opened) = dir.open_wal().unwrap();
+        assert_eq!(opened.next_lsn, Lsn(run));
+        append(&mut wal, 10);
+        assert!(dir.open_snapshots().unwrap().newest().is_none());
+    }
+}
+
+#[test]
+fn incarnations_are_not_used_again_after_a_rollback() {
+    let disk = FaultyDisk::new();
+    let run = |disk: &FaultyDisk, now| {
+        let dir =
+            DataDir::open(as_disk(disk), Path::new(HOME), identity(), options(), id(true), WallTime(now));
+        dir.unwrap().incarnation()
+    };
+    assert_eq!(run(&disk, 1000), 1000);
+    let copy = disk.crash(&Crash::Keep);
+    assert_eq!((run(&disk, 1000), run(&disk, 2000)), (1001, 2000));
+    assert_eq!(run(&copy, 2500), 2500);
+}
+
+#[test]
+fn if_creation_crashes_before_any_operation_the_next_open_completes_it() {
+    for stop in 0.. {
+        let disk = FaultyDisk::new();
+        disk.power_off_after(stop);
+        let opened = open_dir(&disk, true).map(|dir| dir.incarnation());
+        let crashes = (0..20).map(Crash::Random).chain((0..32).map(Crash::Subset));
+        for crash in crashes.chain([Crash::Lose, Crash::Keep, Crash::Cut(900)]) {
+            let left = disk.crash(&crash);
+            let dir = open_dir(&left, true).unwrap_or_else(|error| panic!("{stop}, {crash:?}: {error}"));
+            if let Ok(incarnation) = opened {
+                assert_eq!(dir.incarnation(), incarnation + 1, "{crash:?}");
+            }
+            append(&mut dir.open_wal().unwrap().0, 10);
+        }
+        if opened.is_ok() {
+            return;
+        }
+    }
+}
+
+#[test]
+fn a_directory_in_use_is_refused_until_it_is_released() {
+    let disk = FaultyDisk::new();
+    let dir = open_dir(&disk, true).unwrap();
+    assert_eq!(open_dir(&disk, true).unwrap_err(), WalError::InUse { dir: HOME.into() });
+    assert!(in_use(&disk, Path::new(HOME)).unwrap());
+    drop(dir);
+    assert!(!in_use(&disk, Path::new(HOME)).unwrap());
+    open_dir(&disk, false).unwrap();
+}
+
+#[test]
+fn the_lock_of_a_real_disk_excludes_other_users_in_this_process() {
+    let home = tempfile::tempdir().unwrap();
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    let open = |create| {
+        let now = WallTime::default();
+        DataDir::open(Arc::clone(&disk), home.path(), identity(), options(), id(create), now)
+    };
+    let dir = open(true).unwrap();
+    assert!(matches!(open(false), Err(WalError::InUse { .. })));
+    let (mut wal, _) = dir.open_wal().unwrap();
+    for _ in 0..20 {
+        append(&mut wal, 300);
+    }
+    drop((wal, dir));
+    let dir = open(false).unwrap();
+    assert_eq!((dir.incarnation(), dir.open_wal().unwrap().1.records.len()), (72, 20));
+}
+
+#[test]
+fn a_node_that_existed_before_does_not_start_with_an_empty_directory() {
+    let missing = WalError::Missing { dir: HOME.into() };
+    let disk = FaultyDisk::new();
+    assert_eq!(open_dir(&disk, false).unwrap_err(), missing);
+    assert_eq!(disk.counters().operations, 0);
+    disk.create_dir(Path::new("/state")).unwrap();
+    disk.create_dir(Path::new(HOME)).unwrap();
+    assert_eq!(open_dir(&disk, false).unwrap_err(), missing);
+}
+
+#[test]
+fn a_directory_of_another_cluster_node_protocol_or_format_is_refused() {
+    let disk = FaultyDisk::new();
+    drop(open_dir(&disk, true).unwrap());
+    let others = [
+        ("cluster", Identity { cluster_id: 9, ..identity() }),
+        ("node", Identity { node: NodeId(4), ..identity() }),
+        ("protocol", Identity { protocol: "pbft".to_owned(), ..identity() }),
+    ];
+    for (differs, other) in others {
+        let now = WallTime::default();
+        let error =
+            DataDir::open(as_disk(&disk), Path::new(HOME), other, options(), id(true), now).unwrap_err();
+        assert!(matches!(error, WalError::OtherOwner { what, .. } if what == differs), "{error}");
+    }
+    let path = Path::new(HOME).join("identity");
+    let (newer, older, known) = (FORMAT + 1, FORMAT - 1, FORMAT);
+    let expected = [
+        (newer, WalError::NewerFormat { path: path.clone(), found: newer, known }),
+        (older, WalError::OlderFormat { path: path.clone(), found: older, known }),
+    ];
+    for (found, error) in expected {
+        let lines = [("format", found.to_string())];
+        crate::directory::small_file::replace_checksummed(&disk, &path, &lines).unwrap();
+        assert_eq!(open_dir(&disk, true).unwrap_err(), error);
+    }
+    let message = open_dir(&disk, true).unwrap_err().to_string();
+    assert!(message.contains("older consensusctl") && message.contains("cluster up --fresh"), "{message}");
+}
+
+#[test]
+fn the_error_names_a_damaged_identity_or_boot_count() {
+    for name in ["identity", "boots"] {
+        let disk = FaultyDisk::new();
+        drop(open_dir(&disk, true).unwrap());
+        disk.rot(&Path::new(HOME).join(name), 3, 1);
+        let error = open_dir(&disk, true).unwrap_err();
+        assert!(matches!(&error, WalError::Damaged { path, .. } if path.ends_with(name)), "{error}");
+    }
+}
+
+#[test]
+fn a_missing_boot_count_is_not_restarted_from_zero() {
+    let disk = FaultyDisk::new();
+    drop(open_dir(&disk, true).unwrap());
+    disk.remove(&Path::new(HOME).join("boots")).unwrap();
+    assert!(open_dir(&disk, true).unwrap_err().to_string().contains("boots is damaged: the file is missing"));
+}
+
+#[test]
+fn a_directory_with_unknown_files_is_not_taken_over() {
+    let disk = FaultyDisk::new();
+    disk.create_dir(Path::new("/state")).unwrap();
+    disk.create_dir(Path::new(HOME)).unwrap();
+    disk.open(&Path::new(HOME).join("thesis.tex"), OpenMode::Create).unwrap();
+    let foreign = WalError::NotADataDirectory { dir: HOME.into(), entry: "thesis.tex".to_owned() };
+    assert_eq!(open_dir(&disk, true).unwrap_err(), foreign);
+    assert_eq!(list_data_dir(&disk, Path::new(HOME)).unwrap_err(), foreign);
+    assert_eq!(clean(&disk, Path::new(HOME)).unwrap_err(), foreign);
+}
+
+#[test]
+fn a_log_without_its_identity_file_is_not_taken_for_a_new_directory() {
+    let disk = FaultyDisk::new();
+    append(&mut open_dir(&disk, true).unwrap().open_wal().unwrap().0, 10);
+    disk.remove(&Path::new(HOME).join("identity")).unwrap();
+    let error = open_dir(&disk, true).unwrap_err();
+    assert!(error.to_string().contains("a log with records"), "{error}");
+}
+
+#[test]
+fn cleaning_removes_everything_but_not_while_a_node_runs() {
+    let disk = FaultyDisk::new();
+    let dir = open_dir(&disk, true).unwrap();
+    append(&mut dir.open_wal().unwrap().0, 10);
+    let listed = list_data_dir(&disk, Path::new(HOME)).unwrap();
+    assert_eq!(listed.identity, Some(identity()));
+    assert_eq!((listed.files.len(), listed.bytes), (4, disk.used()));
+    assert_eq!(clean(&disk, Path::new(HOME)).unwrap_err(), WalError::InUse { dir: HOME.into() });
+    drop(dir);
+    assert_eq!(clean(&disk, Path::new(HOME)).unwrap(), listed);
+    assert!(!disk.exists(Path::new(HOME)).unwrap());
+    assert_eq!(open_dir(&disk, true).unwrap().incarnation(), 71);
+}
+
+#[test]
+fn an_interrupted_cleaning_can_be_repeated() {
+    for stop in 0.. {
+        let disk = FaultyDisk::new();
+        let (mut wal, _) = open_dir(&disk, true).unwrap().open_wal().unwrap();
+        (0..9).for_each(|_| drop(append(&mut wal, 500)));
+        disk.power_off_after(stop);
+        let cleaned = clean(&disk, Path::new(HOME));
+        for seed in 0..20 {
+            let left = disk.crash(&Crash::Random(seed));
+            // A directory opened in between is complete, refused, or new, but never has only some of its records.
+            if let Ok(dir) = open_dir(&left.crash(&Crash::Keep), true) {
+                let opened = dir.open_wal().unwrap().1;
+                assert!([0, 9].contains(&opened.records.len()), "{}", opened.records.len());
+            }
+            if left.exists(Path::new(HOME)).unwrap() {
+                clean(&left, Path::new(HOME)).unwrap();
+            }
+            assert_eq!(left.used(), 0);
+        }
+        if cleaned.is_ok() {
+            return;
+        }
+    }
+}
+
+#[test]
+fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
+    let disk = FaultyDisk::new();
+    let opened = |disk: &FaultyDisk| {
+        let dir = open_dir(disk, true).unwrap();
+        let (mut wal, opened) = dir.open_wal().unwrap();
+        append(&mut wal, 10);
+        (dir, opened.next_lsn)
+    };
+    let (dir, last_lsn) = opened(&disk);
+    let anchor = Anchor { data_id: dir.data_id(), incarnation: dir.incarnation(), last_lsn };
+    drop(dir);
+    let before_restart = disk.crash(&Crash::Keep);
+    let (dir, last_lsn) = opened(&disk);
+    assert!(!Run::new(&dir, last_lsn).lacks(&anchor), "this is the newest one");
+    let newer = Anchor { data_id: dir.data_id(), incarnation: dir.incarnation(), last_lsn };
+    drop(dir);
+    let (mut dir, last_lsn) = opened(&before_restart);
+    assert!(Run::new(&dir, last_lsn).lacks(&newer), "the copy does not know of the last start");
+    let new_id = DataId::new(90, 1);
+    dir.renew(new_id).unwrap();
+    assert_eq!((dir.data_id(), dir.incarnation()), (new_id, 91));
+    drop(dir);
+    let dir = open_dir(&before_restart, false).unwrap();
+    assert_eq!((dir.data_id(), dir.incarnation()), (new_id, 92));
+    let new = open_dir(&FaultyDisk::new(), true).unwrap();
+    assert!(Run::new(&new, Lsn(0)).is_first(), "an operator has started over");
+    let of_old_directory = Anchor { last_lsn: Lsn(99), ..newer };
+    assert!(!Run::new(&dir, Lsn(1)).lacks(&of_old_directory), "the node has a new directory");
+
+    let path = Path::new("/anchor");
+    assert_eq!(Anchor::read(&disk, path), Ok(None));
+    newer.write(&disk, path).unwrap();
+    assert_eq!(Anchor::read(&disk, path), Ok(Some(newer)));
+
+    let signed = |signature| SignedAnchor { anchor: newer, signature };
+    let of =
+        [(NodeId(2), signed(None)), (NodeId(3), signed(Some(consensusctl_core::Signature([7; 64]))))].into();
+    let committed =
+        Some(consensusctl_core::CommitPoint { epoch: consensusctl_core::Epoch(2), index: Index(3) });
+    let peers = PeerAnchors {
+        of,
+        runs: crate::Lineage(vec![(3, Lsn(0)), (9, Lsn(4))]),
+        old_copy: Some(new_id),
+        floor: Some(4),
+        committed,
+        set_aside: true,
+        answered: Some((3, Index(6))),
+        lost: Some(Index(5)),
+    };
+    peers.write(&disk, Path::new(HOME)).unwrap();
+    assert_eq!(PeerAnchors::read(&disk, Path::new(HOME)), Ok(peers));
+}
+
+#[test]
+fn a_renewed_directory_has_higher_incarnations_whatever_the_clock_says() {
+    let disk = FaultyDisk::new();
+    drop(open_dir(&disk, true).unwrap());
+    let mut dir = open_dir(&disk, false).unwrap();
+    dir.renew(DataId::new(3, 0)).unwrap();
+    assert!(dir.data_id() > DataId::new(70, 1) && dir.incarnation() > 71, "{dir:?}");
+}
+
+#[test]
+fn a_log_that_is_set_aside_stays_on_disk() {
+    let disk = FaultyDisk::new();
+    let dir = open_dir(&disk, true).unwrap();
+    append(&mut dir.open_wal().unwrap().0, 10);
+    let kept = Path::new(HOME).join(format!("wal/0000000000000001.wal.{}.old", dir.data_id()));
+    let content = |path: &Path| crate::disk::read_all(&*disk.open(path, OpenMode::Read).unwrap()).unwrap();
+    let before = content(&Path::new(HOME).join("wal/0000000000000001.wal"));
+    // The second time stands for a repetition after a crash.
+    for _ in 0..2 {
+        dir.set_aside().unwrap();
+        assert_eq!(dir.open_wal().unwrap().1.next_lsn, Lsn(1));
+        assert!(content(&kept) == before);
+    }
+    drop(dir);
+    clean(&disk, Path::new(HOME)).unwrap();
+}

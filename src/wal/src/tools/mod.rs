@@ -1,0 +1,6 @@
+//! Tools for the data directory of a node that does not run: `wal inspect`, `verify`, `repair` and `clean`.
+
+pub(crate) mod clean;
+pub(crate) mod inspect;
+pub(crate) mod repair;
+pub(crate) mod verify;

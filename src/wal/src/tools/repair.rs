@@ -1,0 +1,148 @@
+//! Reading the log of a node that does not run, as far as possible, and cutting it off where it is damaged.
+//!
+//! A node whose log was cut has forgotten promises. So the directory first gets a new id, under which the others do not
+//! count the node until it has caught up. A crash at any time leaves a directory that is still refused because it is
+//! damaged, or one with the new id.
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use consensusctl_core::{DataId, Lsn};
+
+use super::clean::in_use;
+use crate::directory::identity::Identity;
+use crate::directory::rollback_marker::Anchor;
+use crate::directory::{LOG, SNAPSHOTS, lock, read_boots, read_identity, write_boots};
+use crate::disk::{Disk, OpenMode};
+use crate::error::{WalError, cannot};
+use crate::log::scan::{End, SegmentScan, follow, read_segment, segment_ids};
+use crate::log::segment::{records_of, segment_path};
+use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
+
+/// What can be read of the data directory of a node that does not run.
+#[derive(Debug)]
+pub struct Readable {
+    /// The directory's owner.
+    pub identity: Identity,
+    /// How far the directory has got, unless the file with its id is damaged.
+    pub reached: Option<Anchor>,
+    /// The newest snapshot. Its pieces were not checked.
+    pub snapshot: Option<SnapshotReader>,
+    /// The records before the first damage, in order.
+    pub records: Vec<(Lsn, Bytes)>,
+    /// The first damage in the log, if there is any.
+    pub damage: Option<Damage>,
+}
+
+/// Damage in a log.
+#[derive(Debug)]
+pub struct Damage {
+    /// What is wrong, and where.
+    pub error: WalError,
+    /// The first record that is lost.
+    pub first_lost: Lsn,
+    /// The records behind the damage that can still be read. They are of no use to the node, because others between them are
+    /// missing.
+    pub readable: Vec<(Lsn, Bytes)>,
+    /// Where the log can be cut off; `None` if nothing before the damage can be read.
+    pub cut: Option<Cut>,
+}
+
+/// Where a damaged log can be cut off.
+#[derive(Debug)]
+pub struct Cut {
+    /// The last segment that stays.
+    segment: PathBuf,
+    /// Where its content ends.
+    offset: u64,
+    /// The segments after it, which go.
+    rest: Vec<PathBuf>,
+}
+
+/// Reads a data directory without changing it. Fails if its node is running.
+pub fn read_as_far_as_possible(disk: &dyn Disk, dir: &Path) -> Result<Readable, WalError> {
+    if in_use(disk, dir)? {
+        return Err(WalError::InUse { dir: dir.to_owned() });
+    }
+    let identity = read_identity(disk, dir)?.ok_or_else(|| WalError::Missing { dir: dir.to_owned() })?;
+    let snapshots = dir.join(SNAPSHOTS);
+    let newest = snapshot_indices(disk, &snapshots)?.last().copied();
+    let open = |index| SnapshotReader::open(disk, &snapshot_path(&snapshots, index), &identity);
+    let snapshot = newest.map(open).transpose()?;
+    let (records, damage) = read_log(disk, &dir.join(LOG), &identity)?;
+    let last_lsn = records.last().map_or(Lsn::ZERO, |(lsn, _)| *lsn);
+    let anchor = |(boots, data_id): (u64, DataId)| Anchor {
+        data_id,
+        incarnation: data_id.first_incarnation().saturating_add(boots),
+        last_lsn,
+    };
+    let reached = read_boots(disk, dir).ok().map(anchor);
+    Ok(Readable { identity, reached, snapshot, records, damage })
+}
+
+type Records = Vec<(Lsn, Bytes)>;
+
+fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, Option<Damage>), WalError> {
+    let (mut scans, mut records, mut unreadable) = (Vec::new(), Vec::new(), None);
+    let ids = segment_ids(disk, dir)?;
+    for id in &ids {
+        let path = segment_path(dir, *id);
+        let buf = read_segment(disk, &path)?;
+        match SegmentScan::of(&path, &buf) {
+            Ok(scan) => {
+                owner.check(&path, &scan.header.identity)?;
+                records.extend(scan.batches.iter().flat_map(|batch| records_of(&buf, batch)));
+                // What follows an unreadable segment is shown, but not used.
+                if unreadable.is_none() {
+                    scans.push(scan);
+                }
+            }
+            Err(error) => unreadable = unreadable.or(Some(error)),
+        }
+    }
+    let mut end: Option<End> = None;
+    let followed = follow(dir, &scans, &mut end);
+    let Some(error) = followed.err().or(unreadable) else { return Ok((records, None)) };
+    let first_lost = end.as_ref().map_or(Lsn(1), |end| end.next_lsn);
+    let readable = records.split_off(records.partition_point(|(lsn, _)| *lsn < first_lost));
+    let cut = end.map(|end| {
+        let last = &scans[end.segment];
+        let rest = ids.iter().filter(|id| **id > last.header.id).map(|id| segment_path(dir, *id));
+        Cut { segment: last.path.clone(), offset: end.offset, rest: rest.collect() }
+    });
+    Ok((records, Some(Damage { error, first_lost, readable, cut })))
+}
+
+/// Cuts a damaged log off where the damage begins, and gives the directory this id. The files that change are first copied
+/// to `kept`, which must not exist.
+pub fn cut_off(disk: &dyn Disk, dir: &Path, cut: &Cut, data_id: DataId, kept: &Path) -> Result<(), WalError> {
+    let _lock = lock(disk, dir)?;
+    disk.create_dir(kept).map_err(cannot("create", kept))?;
+    for path in cut.rest.iter().chain([&cut.segment]) {
+        copy(disk, path, &kept.join(path.file_name().unwrap_or_default()))?;
+    }
+    for dir in [Some(kept), kept.parent()].into_iter().flatten() {
+        disk.sync_dir(dir).map_err(cannot("sync", dir))?;
+    }
+    // From here on, nobody counts on what the log promised. The directory must not look new, or a copy of it would
+    // not be recognized as old later.
+    let last_incarnation = read_boots(disk, dir).map_or(0, |(boots, id)| id.first_incarnation() + boots);
+    write_boots(disk, dir, 1, data_id.above(last_incarnation))?;
+    for path in cut.rest.iter().rev() {
+        disk.remove(path).map_err(cannot("remove", path))?;
+    }
+    let log = dir.join(LOG);
+    disk.sync_dir(&log).map_err(cannot("sync", &log))?;
+    let file = disk.open(&cut.segment, OpenMode::Write).map_err(cannot("open", &cut.segment))?;
+    let bytes = file.len().map_err(cannot("read", &cut.segment))?;
+    let zeros = vec![0; bytes.saturating_sub(cut.offset) as usize];
+    file.write_at(cut.offset, &zeros).map_err(cannot("write", &cut.segment))?;
+    file.sync_data().map_err(cannot("sync", &cut.segment))
+}
+
+fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), WalError> {
+    let content = read_segment(disk, from)?;
+    let file = disk.open(to, OpenMode::Create).map_err(cannot("create", to))?;
+    file.write_at(0, &content).map_err(cannot("write", to))?;
+    file.sync_data().map_err(cannot("sync", to))
+}

@@ -1,0 +1,157 @@
+//! Checking a whole data directory without changing it.
+
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+
+use super::inspect::log_dir;
+use crate::directory::identity::Identity;
+use crate::directory::small_file::ChecksummedFile;
+use crate::directory::{BOOTS, IDENTITY, SNAPSHOTS, read_identity};
+use crate::disk::Disk;
+use crate::error::{WalError, cannot};
+use crate::log::recovery::{TornTail, torn_tail};
+use crate::log::scan::{SegmentScan, find_end, read_segment, segment_ids};
+use crate::log::segment::segment_path;
+use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
+
+/// The contents of a data directory, and any problems found. The directory is sound if `problems` is empty.
+#[derive(Clone, Debug, Serialize)]
+pub struct Report {
+    /// The data directory.
+    pub dir: PathBuf,
+    /// The directory's owner, if it can be read.
+    pub identity: Option<Identity>,
+    /// How many times the directory was opened, if that can be read.
+    pub boots: Option<u64>,
+    /// Number of log segments.
+    pub segments: u64,
+    /// Number of readable batches.
+    pub batches: u64,
+    /// Number of records in them.
+    pub records: u64,
+    /// The first record still in the log.
+    pub first_lsn: Option<u64>,
+    /// The number of the next record, if the log is sound.
+    pub next_lsn: Option<u64>,
+    /// A torn write at the end of the log. This is not a problem: opening the log cuts it off.
+    pub torn: Option<TornTail>,
+    /// The snapshots.
+    pub snapshots: Vec<SnapshotReport>,
+    /// What is wrong, where, and what to do about it.
+    pub problems: Vec<String>,
+}
+
+/// A snapshot.
+#[derive(Clone, Debug, Serialize)]
+pub struct SnapshotReport {
+    /// Its file.
+    pub file: PathBuf,
+    /// The last index that it covers.
+    pub index: u64,
+    /// The epoch of that index.
+    pub epoch: u64,
+    /// How many pieces it has.
+    pub pieces: u32,
+    /// The total length of its pieces.
+    pub bytes: u64,
+    /// The state's digest.
+    pub digest: String,
+}
+
+/// Reads and checks everything in a data directory. Returns an error only if the directory cannot be read at all;
+/// damage is in the report. No lock is taken: if the node is running, files may change meanwhile, and a write in
+/// progress may look torn.
+pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Report, WalError> {
+    disk.list(dir).map_err(cannot("list", dir))?;
+    let mut report = Report {
+        dir: dir.to_owned(),
+        identity: None,
+        boots: None,
+        segments: 0,
+        batches: 0,
+        records: 0,
+        first_lsn: None,
+        next_lsn: None,
+        torn: None,
+        snapshots: Vec::new(),
+        problems: Vec::new(),
+    };
+    for check in [check_identity, check_log, check_snapshots] {
+        if let Err(error) = check(disk, dir, &mut report) {
+            report.problems.push(error.to_string());
+        }
+    }
+    Ok(report)
+}
+
+fn check_identity(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), WalError> {
+    report.identity = read_identity(disk, dir)?;
+    if report.identity.is_none() {
+        let (path, why) = (dir.join(IDENTITY), "the file is missing".to_owned());
+        return Err(WalError::Damaged { path, why });
+    }
+    let path = dir.join(BOOTS);
+    match ChecksummedFile::read(disk, &path)? {
+        Some(boots) => report.boots = Some(boots.get("boots")?),
+        None => return Err(WalError::Damaged { path, why: "the file is missing".to_owned() }),
+    }
+    Ok(())
+}
+
+fn check_log(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), WalError> {
+    let dir = log_dir(disk, dir)?;
+    let mut scans = Vec::new();
+    for id in segment_ids(disk, &dir)? {
+        let path = segment_path(&dir, id);
+        report.segments += 1;
+        let scan = SegmentScan::of(&path, &read_segment(disk, &path)?)?;
+        if let Some(identity) = &report.identity {
+            identity.check(&path, &scan.header.identity)?;
+        }
+        report.batches += scan.batches.len() as u64;
+        report.records += scan.batches.iter().map(|batch| u64::from(batch.count)).sum::<u64>();
+        let first = scan.batches.first().map(|batch| batch.first.0);
+        report.first_lsn = report.first_lsn.or(first);
+        scans.push(scan);
+    }
+    let end = find_end(&dir, &scans)?;
+    report.next_lsn = Some(end.next_lsn.0);
+    report.torn = torn_tail(&scans, &end);
+    Ok(())
+}
+
+fn check_snapshots(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), WalError> {
+    let dir = dir.join(SNAPSHOTS);
+    for index in snapshot_indices(disk, &dir)? {
+        match check_snapshot(disk, &snapshot_path(&dir, index), report.identity.as_ref()) {
+            Ok(snapshot) => report.snapshots.push(snapshot),
+            Err(error) => report.problems.push(error.to_string()),
+        }
+    }
+    Ok(())
+}
+
+fn check_snapshot(
+    disk: &dyn Disk,
+    path: &Path,
+    identity: Option<&Identity>,
+) -> Result<SnapshotReport, WalError> {
+    let reader = SnapshotReader::open_any(disk, path)?;
+    if let Some(identity) = identity {
+        identity.check(path, reader.identity())?;
+    }
+    let meta = reader.meta();
+    let mut bytes = 0;
+    for number in 0..meta.pieces {
+        bytes += reader.piece(number)?.len() as u64;
+    }
+    Ok(SnapshotReport {
+        file: path.to_owned(),
+        index: meta.index.0,
+        epoch: meta.epoch.0,
+        pieces: meta.pieces,
+        bytes,
+        digest: meta.digest.to_string(),
+    })
+}

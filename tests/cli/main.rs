@@ -1,0 +1,20 @@
+//! The command line: what each command prints and returns, also for wrong input.
+
+#![expect(clippy::unwrap_used, reason = "tests panic on anything unexpected")]
+
+mod bench;
+mod check;
+mod first_steps;
+mod hints;
+mod learn;
+mod machine;
+mod mistakes;
+mod planted;
+mod scenarios;
+mod signals;
+mod sim;
+#[path = "../support/mod.rs"]
+mod support;
+mod trace;
+mod upgrade;
+mod web_ui_commands;

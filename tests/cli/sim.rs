@@ -1,0 +1,102 @@
+//! Seeds that once found a bug, each with a description: they must always pass. Also tests the output of the command.
+
+use std::process::Command;
+
+use consensusctl_raft::Raft;
+use consensusctl_sim::{RunOptions, run};
+use serde_json::Value;
+
+fn passes(seed: u64, seconds: u64) {
+    let options = RunOptions { seed, nodes: Some(5), time_us: seconds * 1_000_000, ..RunOptions::default() };
+    let report = run::<Raft>(&options);
+    let failure = report.failure.map(|failure| format!("{}: {}", failure.invariant, failure.detail));
+    assert_eq!((failure, report.unknown), (None, None), "{}", options.command("raft"));
+}
+
+/// A follower never caught up if its next entries were compacted while its window was full: the leader mistook its
+/// answers about the base of the log for late ones. The reduced test is in `consensus::raft::tests`. The first seed
+/// finds the planted bug; the others did so before the simulator used smaller segments.
+#[test]
+fn a_follower_behind_a_compacted_log_catches_up() {
+    for seed in [33, 61, 66, 205, 211] {
+        passes(seed, 40);
+    }
+}
+
+/// A server that had accepted more entries than its log may hold became leader and refused all proposals. So nothing was
+/// committed any more, and only a commit could request the snapshot that would have made room.
+#[test]
+fn a_new_leader_with_a_full_log_accepts_proposals_again() {
+    passes(484, 30);
+}
+
+/// The checker took what it had learned about a key at a later revision as certain at an earlier one. So when a read of
+/// an old revision differed, it did not blame a gap, which is a revision without a known writer.
+#[test]
+fn reads_of_old_revisions_find_the_gap_that_explains_them() {
+    for seed in [300, 395] {
+        passes(seed, 60);
+    }
+}
+
+/// Runs `consensusctl sim --trace` for one simulated second, and returns its standard output and standard error.
+fn trace(more: &[&str]) -> (String, String) {
+    let args = ["sim", "--seed", "1", "--faults", "none", "--time", "1s", "--trace"];
+    let output = Command::new(env!("CARGO_BIN_EXE_consensusctl")).args(args).args(more).output().unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    let (stdout, stderr) = (text(output.stdout), text(output.stderr));
+    assert!(output.status.success(), "{stderr}");
+    (stdout, stderr)
+}
+
+fn objects(stdout: &str) -> Vec<Value> {
+    stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+#[test]
+fn a_trace_shows_sent_and_received_messages_and_liars() {
+    let liar = ["--protocol", "pbft", "--nodes", "4", "--malicious", "2=wrong-digest"];
+    let (stdout, stderr) = trace(&liar);
+    assert!(stderr.contains("no violation"), "{stderr}");
+    for words in
+        ["n2 (lies) → n1 Prepare", "n1        ← n2 (lies) Prepare", "n1        → n2 (lies) PrePrepare"]
+    {
+        assert!(stdout.contains(words), "{words}");
+    }
+    let (stdout, _) = trace(&[&liar[..], &["--output", "json"]].concat());
+    let mut lines = objects(&stdout);
+    let result = lines.pop().unwrap();
+    assert_eq!((&result["violation"], &result["unknown"]), (&Value::Null, &Value::Null));
+    let count = |kind: &str| lines.iter().filter(|line| line["kind"] == kind).count();
+    assert!(count("send") >= count("receive") && count("receive") > 100, "{} sent", count("send"));
+    assert!(lines.iter().all(|line| line["lies"] == (line["node"] == 2)));
+}
+
+#[test]
+fn a_trace_can_be_filtered_by_node_and_kind_and_contains_no_debug_output() {
+    let only = [
+        "--nodes",
+        "5",
+        "--trace-nodes",
+        "1,3",
+        "--trace-kinds",
+        "AppendEntriesResponse,disk",
+        "--output",
+        "json",
+    ];
+    let (stdout, _) = trace(&only);
+    let mut lines = objects(&stdout);
+    lines.pop();
+    assert!(
+        lines.iter().any(|line| line["kind"] == "disk") && lines.iter().any(|line| line["kind"] == "send")
+    );
+    for line in &lines {
+        assert!(line["node"] == 1 || line["node"] == 3, "{line}");
+        assert!(line["kind"] == "disk" || line["message"] == "AppendEntriesResponse", "{line}");
+    }
+    let (stdout, _) = trace(&["--nodes", "5"]);
+    assert!(stdout.contains("matched up to "));
+    for debug in ["Index(", "Some(", "Matched", "Attempt {"] {
+        assert!(!stdout.contains(debug), "{debug}");
+    }
+}

@@ -1,0 +1,91 @@
+//! Recorded runs of real clusters, and the files that are made from them.
+
+use std::collections::BTreeMap;
+
+use consensusctl_engine::telemetry::{Event, EventKind, read_jsonl};
+
+use crate::support::{Lab, Mode};
+
+fn path(lab: &Lab, name: &str) -> String {
+    lab.dir.path().join(name).display().to_string()
+}
+
+#[test]
+fn every_arrow_of_a_recorded_run_is_true() {
+    let lab = Lab::up(3, Mode::Processes);
+    let file = path(&lab, "run.jsonl");
+    std::thread::scope(|scope| {
+        let recording = scope.spawn(|| lab.run(&["trace", "record", &file, "--time", "4s"]).ok());
+        for number in 0..20 {
+            lab.put("key", &number.to_string());
+        }
+        recording.join().unwrap();
+    });
+    let events = read_jsonl(&std::fs::read_to_string(&file).unwrap()).unwrap();
+    assert!(events.is_sorted_by_key(|event| event.at_us));
+    let key = |event: &Event| {
+        let (place, peer) = (event.place.clone(), event.peer.clone().unwrap());
+        let ends = if event.kind == EventKind::Send { (place, peer) } else { (peer, place) };
+        (ends, event.id.unwrap())
+    };
+    let of = |kind| events.iter().filter(move |event| event.kind == kind);
+    let sent: BTreeMap<_, _> = of(EventKind::Send).map(|event| (key(event), event)).collect();
+    assert_eq!(sent.len(), of(EventKind::Send).count(), "no two messages of a link have the same id");
+    // The first and the last messages may have their other end outside of the recorded time.
+    let (begin, end) = (events[0].at_us + 300_000, events.last().unwrap().at_us - 300_000);
+    let mut arrived = 0;
+    for event in of(EventKind::Receive).filter(|event| (begin..end).contains(&event.at_us)) {
+        let origin = sent.get(&key(event)).unwrap_or_else(|| panic!("{event} was never sent"));
+        assert!(origin.at_us <= event.at_us, "{event} arrived before {origin}");
+        assert_eq!((&origin.message, &origin.slots), (&event.message, &event.slots));
+        arrived += 1;
+    }
+    let left = of(EventKind::Send).filter(|event| (begin..end).contains(&event.at_us)).count();
+    assert!(arrived > 50 && left.abs_diff(arrived) < 20, "{arrived} of {left} messages arrived");
+
+    for (name, part) in [
+        ("run.html", "<canvas"),
+        ("run.json", "\"traceEvents\""),
+        ("run.mmd", "sequenceDiagram"),
+        ("run.svg", "<svg"),
+    ] {
+        let target = path(&lab, name);
+        lab.run(&["trace", "export", &file, &target, "--from", "1s", "--to", "1200ms"]).ok();
+        let text = std::fs::read_to_string(&target).unwrap();
+        assert!(text.contains(part) || name == "run.html", "{name} does not contain {part}");
+    }
+}
+
+#[test]
+fn mistakes_are_explained() {
+    let lab = Lab::new(1, Mode::InProcess);
+    let (run, other) = (path(&lab, "run.jsonl"), path(&lab, "run.txt"));
+    std::fs::write(&run, "{}\n{}\n").unwrap();
+    lab.run(&["trace", "export", &run, &other]).fails(
+        2,
+        "error: the format of … is unknown\nhint: use the extension .html, .svg, .json (Perfetto), .mmd (Mermaid) or .jsonl, or \
+         choose one with --format",
+    );
+    lab.run(&["trace", "export", &run, &other, "--format", "svg"]).fails(
+        1,
+        "error: …: line 1 is not an event: …\nhint: record a run with `trace record FILE.jsonl`, or with `sim --seed N --trace \
+         --output json`",
+    );
+    lab.run(&["top"]).fails(2, "error: `top` needs a terminal\nhint: in scripts, use `status --output json`");
+}
+
+#[test]
+fn a_simulated_run_can_be_drawn() {
+    let lab = Lab::new(1, Mode::InProcess);
+    let file = path(&lab, "run.html");
+    let bad =
+        ["--protocol", "pbft", "--nodes", "4", "--malicious", "1=equivocate", "--malicious", "4=accomplice"];
+    let args = [&["sim", "--seed", "1", "--time", "10s"][..], &bad].concat();
+    let run = lab.run(&[&args[..], &["--html", &file]].concat());
+    assert_eq!(run.code, 3, "{run:#?}");
+    let page = std::fs::read_to_string(&file).unwrap();
+    assert!(page.contains("agreement violated: ") && page.contains("\"message\":\"PrePrepare\""));
+    assert!(page.contains(r#""role":"leader","text":"starts"#), "the first primary needs no election");
+    let when = lab.run(&[&args[..], &["--when"]].concat()).ok().stdout;
+    assert!(when.contains("20 of 20") && when.contains("it was inevitable from the start"), "{when}");
+}

@@ -1,0 +1,135 @@
+//! The size of the store is limited: alarms, compaction, and what an operator does about them.
+
+use crate::support::{Gateway, Lab, Mode, eventually, files};
+
+/// Why `kv put` fails while the store is full.
+const FULL: &str = "error: … refused: etcdserver: mvcc: database space exceeded\n\
+                    hint: delete keys or set a higher quota_bytes, then run `kv compact` and `kv alarm disarm`";
+
+/// Clusters with a quota of 1 MiB, and more settings.
+fn labs(settings: &str) -> [Lab; 2] {
+    [("raft", 3), ("pbft", 4)].map(|(protocol, nodes)| {
+        let lab = Lab::of(protocol, nodes, Mode::InProcess);
+        let config = std::fs::read_to_string(lab.config()).unwrap_or_default();
+        assert!(std::fs::write(lab.config(), format!("quota_bytes = 1048576\n{settings}\n{config}")).is_ok());
+        lab.start().ok();
+        lab
+    })
+}
+
+#[test]
+fn a_full_store_refuses_new_data_until_there_is_space_and_the_alarm_is_disarmed() {
+    for lab in labs("") {
+        let value = "v".repeat(100_000);
+        eventually("the store is full", || {
+            let put = lab.run(&["kv", "put", "old", &value]);
+            (put.code != 0).then(|| put.fails(1, FULL))
+        });
+        lab.run(&["kv", "put", "new", "x"]).fails(1, FULL);
+        let gateway = Gateway::start(&lab, &[]);
+        for more in [&[][..], &["--endpoints", &gateway.address]] {
+            let listed = lab.run(&[&["kv", "alarm", "list"], more].concat()).ok().stdout;
+            assert_eq!(listed, "NOSPACE: the store has reached its quota, and refuses new data\n");
+        }
+        let status = lab.run(&["status"]).ok().stdout;
+        assert!(status.contains("the store has reached its quota"), "{status}");
+        // Repairs do not wait for the end of the alarm.
+        lab.run(&["member", "replace", "3", "--timeout", "60s"]).ok();
+        lab.run(&["member", "recover", "2", "--timeout", "60s"]).ok();
+
+        lab.run(&["kv", "del", "old"]).ok();
+        lab.run(&["kv", "compact"]).ok();
+        assert_eq!(lab.run(&["kv", "alarm", "disarm"]).ok().stdout, "disarmed NOSPACE\n");
+        lab.run(&["kv", "put", "new", "x"]).ok();
+        assert_eq!(lab.run(&["kv", "alarm", "list"]).ok().stdout, "");
+    }
+}
+
+#[test]
+fn old_revisions_are_compacted_automatically() {
+    for lab in labs("keep_revisions = 10") {
+        for number in 0..20 {
+            lab.put("a", &number.to_string());
+        }
+        eventually("the first revision is gone", || {
+            let old = lab.run(&["kv", "get", "a", "--revision", "2"]);
+            (old.code != 0).then(|| {
+                old.fails(
+                    1,
+                    "error: … refused: etcdserver: mvcc: required revision has been compacted\n\
+                     hint: revisions before the last compaction are gone; to read the newest, omit --revision",
+                )
+            })
+        });
+        assert_eq!(lab.run(&["kv", "get", "a", "--revision", "12"]).ok().stdout, "10\n");
+    }
+}
+
+#[test]
+fn a_node_lists_an_alarm_while_its_disk_is_full() {
+    let lab = Lab::up(3, Mode::InProcess);
+    let address = lab.address(2);
+    let alarms = || lab.run(&["kv", "alarm", "list", "--endpoints", &address]).ok().stdout;
+    lab.run(&["disk", "2", "--full"]).ok();
+    let value = "v".repeat(100_000);
+    // The node notices it when the space that it has reserved for its log is used up.
+    eventually("there is an alarm", || {
+        lab.put("a", &value);
+        (alarms() == "NOSPACE: the disk of node 2 is full\n").then_some(())
+    });
+    lab.run(&["disk", "all", "--heal"]).ok();
+    eventually("the alarm has ended", || alarms().is_empty().then_some(()));
+}
+
+/// Replaces a value in the log of a node that is down. The checksums are right, as if the node had received it like this.
+fn change_log(lab: &Lab, node: u64, from: &str, to: &str) {
+    let crc32c = |parts: &[&[u8]]| {
+        let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+        for part in parts {
+            digest.update(part);
+        }
+        (digest.finalize() as u32).to_le_bytes()
+    };
+    let segments = files(&lab.node_dir(node).join("wal"));
+    let mut changed = 0;
+    for path in segments {
+        let mut segment = std::fs::read(&path).unwrap_or_default();
+        // See docs/wal-format.md.
+        let salt = segment[32..48].to_vec();
+        let mut at = 512;
+        while segment[at..].starts_with(b"BTCH") {
+            let payload = u32::from_le_bytes(segment[at + 24..at + 28].try_into().unwrap_or_default());
+            let batch = &mut segment[at..at + (40 + payload as usize).next_multiple_of(8)];
+            while let Some(place) = batch.windows(from.len()).position(|part| part == from.as_bytes()) {
+                batch[place..place + to.len()].copy_from_slice(to.as_bytes());
+                changed += 1;
+            }
+            let crc = crc32c(&[&salt, &batch[8..]]);
+            batch[4..8].copy_from_slice(&crc);
+            at += batch.len();
+        }
+        assert!(std::fs::write(&path, segment).is_ok());
+    }
+    assert!(changed > 0, "the value is in the log");
+}
+
+#[test]
+fn a_node_with_wrong_data_is_found_and_serves_no_clients() {
+    let lab = Lab::up(3, Mode::Processes);
+    lab.put("a", "right");
+    lab.run(&["kill", "3"]).ok();
+    change_log(&lab, 3, "right", "wrong");
+    lab.run(&["cluster", "restart", "3"]).ok();
+    let third = lab.address(3);
+    let read = || lab.run(&["kv", "get", "a", "--serializable", "--endpoints", &third]);
+    eventually("the node has executed its log", || (read().stdout == "wrong\n").then_some(()));
+    // The next leader compares the data.
+    lab.run(&["kill", "leader"]).ok();
+    lab.run(&["cluster", "restart"]).ok();
+    eventually("there is an alarm", || {
+        (lab.run(&["kv", "alarm", "list"]).stdout == "CORRUPT: the state of node 3 is wrong\n").then_some(())
+    });
+    eventually("the node refuses to serve", || (read().code != 0).then_some(()));
+    assert_eq!(crate::support::http(&lab.address(3), "GET /health", &[], "").0, 503);
+    assert_eq!(lab.get("a"), "right");
+}

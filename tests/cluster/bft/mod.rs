@@ -1,0 +1,6 @@
+//! Clusters with Byzantine replicas.
+
+mod byzantine;
+mod evidence;
+mod gateway;
+mod kv;

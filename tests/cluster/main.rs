@@ -1,0 +1,20 @@
+//! Real clusters under faults, membership changes and restarts.
+
+#![expect(clippy::unwrap_used, reason = "tests panic on anything unexpected")]
+
+mod alarms;
+mod backup;
+mod bft;
+mod crowd;
+mod faults;
+mod hosts;
+mod interrupted;
+mod large_states;
+mod leases;
+mod membership;
+mod operations;
+mod recovery;
+mod security;
+#[path = "../support/mod.rs"]
+mod support;
+mod watch;

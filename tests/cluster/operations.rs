@@ -1,0 +1,513 @@
+//! Years in the life of a cluster on several hosts: new members, old data, new keys and certificates. Each host has only a copy
+//! of its own folder, and no anchor.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{free_ports, host_folder};
+use consensusctl_wal::{Anchor, PeerAnchors, RealDisk};
+
+use crate::support::{CommandOutput, Lab, Mode, Node, Running, eventually};
+
+struct Hosts {
+    nodes: BTreeMap<u64, Node>,
+    lab: Lab,
+    /// The operator's configuration file.
+    config: PathBuf,
+}
+
+/// Copies the contents of a directory, as `scp -r` would.
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-RLp").arg(from.join(".")).arg(to).status().unwrap().success());
+}
+
+impl Hosts {
+    /// Starts a cluster, with a port for one more node.
+    fn new(protocol: &'static str, count: u64) -> Self {
+        let hosts = Self::with(protocol, count, "--create");
+        hosts.put("1");
+        hosts
+    }
+
+    fn with(protocol: &'static str, count: u64, how: &str) -> Self {
+        let mut hosts = Self::configured(protocol, count);
+        (1..=count).for_each(|id| hosts.install(id, how));
+        hosts
+    }
+
+    fn configured(protocol: &'static str, count: u64) -> Self {
+        let lab = Lab::of(protocol, count as usize + 1, Mode::Processes);
+        let config = lab.dir.path().join("operator/cluster.toml");
+        fs::create_dir(config.parent().unwrap()).unwrap();
+        let members = (1..=count).map(|id| lab.address(id)).collect::<Vec<_>>().join(",");
+        lab.run(&["cluster", "new", config.to_str().unwrap(), "--protocol", protocol, "--member", &members])
+            .ok();
+        Self { nodes: BTreeMap::new(), lab, config }
+    }
+
+    fn path(&self, id: u64, name: &str) -> PathBuf {
+        self.lab.dir.path().join(format!("host-{id}")).join(name)
+    }
+
+    fn install(&mut self, id: u64, how: &str) {
+        copy(&host_folder(&self.config, id), &self.path(id, ""));
+        self.start(id, &[how]);
+    }
+
+    fn start(&mut self, id: u64, more: &[&str]) {
+        self.nodes.remove(&id);
+        self.nodes.insert(
+            id,
+            Node::start(&self.lab, id, &self.path(id, "cluster.toml"), &self.path(id, "data"), more),
+        );
+    }
+
+    fn run(&self, args: &[&str]) -> CommandOutput {
+        self.lab.run(&[args, &["--config", self.config.to_str().unwrap()]].concat())
+    }
+
+    /// Runs a subcommand of `keys` that issues certificates.
+    fn issue(&self, args: &[&str]) -> CommandOutput {
+        self.lab.run(&[&["keys"], args, &[self.config.to_str().unwrap()]].concat())
+    }
+
+    #[track_caller]
+    fn put(&self, value: &str) {
+        self.run(&["kv", "put", "a", value, "--timeout", "60s"]).ok();
+    }
+
+    #[track_caller]
+    fn get(&self) -> String {
+        self.run(&["kv", "get", "a", "--timeout", "60s"]).ok().stdout.trim_end().to_owned()
+    }
+
+    #[track_caller]
+    fn wait_until_healthy(&self) {
+        self.run(&["wait", "--until", "healthy", "--timeout", "60s"]).ok();
+    }
+
+    #[track_caller]
+    fn logs(&self, id: u64, words: &str) {
+        eventually(words, || {
+            fs::read_to_string(self.path(id, "data.log")).unwrap().contains(words).then_some(())
+        });
+    }
+
+    #[track_caller]
+    fn reports(&self, words: &str) {
+        eventually(words, || {
+            let status = self.run(&["status", "--output", "json"]);
+            status.stdout.contains(words).then_some(())
+        });
+    }
+
+    /// A number in the status of a node.
+    fn number(&self, id: u64, name: &str) -> u64 {
+        eventually(name, || {
+            self.run(&["status", "--output", "json"]).json()["nodes"][id as usize - 1][name].as_u64()
+        })
+    }
+
+    /// The incarnation with which a node has last started.
+    fn incarnation(&self, id: u64) -> u64 {
+        let log = fs::read_to_string(self.path(id, "data.log")).unwrap();
+        log.rsplit_once("starts (incarnation ").unwrap().1.split(')').next().unwrap().parse().unwrap()
+    }
+
+    /// Waits until node `witness` has written down the present run of node `id`.
+    fn remembers(&self, witness: u64, id: u64) {
+        let run = self.incarnation(id);
+        eventually("the witness remembers the run", || {
+            let peers = fs::read_to_string(self.path(witness, "data/peers")).ok()?;
+            let is_it =
+                |line: &str| line.starts_with(&format!("peer = {id} ")) && line.contains(&format!(" {run} "));
+            peers.lines().any(is_it).then_some(())
+        });
+    }
+
+    /// Stops a node, and replaces its data by a copy.
+    fn put_back(&mut self, id: u64, name: &str) {
+        self.nodes.remove(&id);
+        fs::remove_dir_all(self.path(id, "data")).unwrap();
+        copy(&self.path(id, name), &self.path(id, "data"));
+    }
+
+    /// Changes the configuration on all hosts, and restarts the nodes.
+    fn use_strict_protection(&mut self) {
+        let strict =
+            fs::read_to_string(&self.config).unwrap() + "\n[raft]\nrollback_protection = \"strict\"\n";
+        fs::write(&self.config, strict).unwrap();
+        self.nodes
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|id| self.install(id, "--laboratory"));
+        self.put("1");
+    }
+
+    /// Writes through this node only.
+    #[track_caller]
+    fn put_at(&self, id: u64, key: &str) {
+        let put = ["kv", "put", key, "1", "--endpoints", &self.lab.address(id), "--timeout", "5s"];
+        eventually("a write through the node", || (self.lab.run(&put).code == 0).then_some(()));
+    }
+
+    #[track_caller]
+    fn raises_alarm(&self) {
+        eventually("the alarm", || self.run(&["kv", "alarm", "list"]).stdout.to_lowercase().find("corrupt"));
+    }
+
+    /// Lets node 3 run for a while, stops all nodes, and puts its earlier data back.
+    fn roll_back(&mut self) {
+        self.nodes.remove(&3);
+        copy(&self.path(3, "data"), &self.path(3, "old"));
+        self.start(3, &[]);
+        self.put("2");
+        self.remembers(2, 3);
+        self.nodes.clear();
+        self.put_back(3, "old");
+    }
+}
+
+#[test]
+fn a_member_moves_to_a_new_host() {
+    for protocol in ["raft", "pbft"] {
+        let mut hosts = Hosts::new(protocol, 4);
+        hosts
+            .run(&["member", "add", "5"])
+            .fails(2, "error: node 5 is new, so its address is needed\nhint: write it as 5=HOST:PORT");
+        let added = hosts.run(&["member", "add", "--learner", &format!("5={}", hosts.lab.address(5))]).ok();
+        assert!(
+            added.stderr.contains("run in it: consensusctl node --id 5 --config cluster.toml --join"),
+            "{added:#?}"
+        );
+        hosts
+            .run(&["node", "--id", "5", "--create"])
+            .fails(2, "error: --create is only for a new cluster, …\nhint: …");
+        hosts.install(5, "--join");
+        hosts.run(&["member", "set", "2,3,4,5", "--timeout", "60s"]).ok();
+        assert!(!host_folder(&hosts.config, 1).exists());
+        hosts.nodes.retain(|id, _| *id > 2);
+        // Its file knows nothing of the change.
+        hosts.start(3, &[]);
+        assert_eq!(hosts.get(), "1", "{protocol}: node 5 counts");
+        hosts.run(&["member", "move", "2", &hosts.lab.address(1), "--timeout", "60s"]).ok();
+        hosts.install(2, "--laboratory");
+        hosts.wait_until_healthy();
+    }
+}
+
+#[test]
+fn a_removed_node_exits_and_its_id_stays_taken() {
+    for (protocol, last) in [("raft", 3), ("pbft", 5)] {
+        let mut hosts = Hosts::new(protocol, last);
+        let id = last.to_string();
+        hosts.nodes.remove(&last);
+        copy(&hosts.path(last, "data"), &hosts.path(last, "before"));
+        hosts.start(last, &[]);
+        hosts.run(&["member", "remove", &id, "--force", "--timeout", "60s"]).ok();
+        assert_eq!(hosts.nodes.get_mut(&last).unwrap().exit_code(), Some(7), "{protocol}");
+        hosts.logs(last, "this node was removed from the cluster");
+
+        // With this data, it knows nothing of its removal, and has to be told.
+        hosts.put_back(last, "before");
+        hosts.start(last, &[]);
+        assert_eq!(hosts.nodes.get_mut(&last).unwrap().exit_code(), Some(7), "{protocol}");
+        hosts.wait_until_healthy();
+
+        let (next, address) = (last + 1, hosts.lab.address(last + 1));
+        hosts.run(&["member", "add", &format!("{id}={address}")]).fails(
+            2,
+            &format!("error: node {id} was removed, and its id cannot be used again\nhint: the next free id is {next}"),
+        );
+        let added = hosts.run(&["member", "add", "--learner", &address, "--timeout", "60s"]).ok();
+        assert!(added.stderr.contains(&format!("node --id {next} ")), "{added:#?}");
+    }
+}
+
+#[test]
+fn a_pbft_cluster_tolerates_more_faults_only_once_every_member_knows_it() {
+    let mut hosts = Hosts::new("pbft", 3);
+    let old = hosts.config.with_file_name("old.toml");
+    hosts.run(&["member", "add", "--learner", &hosts.lab.address(4), "--timeout", "60s"]).ok();
+    hosts.install(4, "--join");
+    hosts.wait_until_healthy();
+    hosts.nodes.remove(&3);
+    let promote = ["member", "promote", "4", "--timeout", "60s", "--config", hosts.config.to_str().unwrap()];
+    let mut promote = Running(hosts.lab.command(&promote).stderr(Stdio::piped()).spawn().unwrap());
+    let mut notes = BufReader::new(promote.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(notes.any(|note| note.contains("only once the new configuration has reached node 3")));
+    let min_faults = |hosts: &Hosts| ClusterConfig::load(&hosts.config).unwrap().trusted().min_faults;
+    assert_eq!(min_faults(&hosts), 0);
+    hosts.start(3, &[]);
+    assert!(promote.0.wait().unwrap().success());
+    assert_eq!(min_faults(&hosts), 1);
+
+    // A file that does not list a client must not be used to replace its key.
+    fs::copy(&hosts.config, &old).unwrap();
+    hosts.run(&["keys", "add", "1050"]).ok();
+    hosts.lab.run(&["keys", "add", "1050", "--config", old.to_str().unwrap()]).fails(
+        2,
+        "error: client 1050 already has a key\nhint: the configuration file does not list it: use the newest copy of the file",
+    );
+}
+
+#[test]
+fn a_backup_is_restored_to_several_hosts() {
+    let old = Hosts::new("raft", 1);
+    let backup = old.lab.dir.path().join("backup").display().to_string();
+    old.run(&["backup", "save", &backup]).ok();
+    for protocol in ["raft", "pbft"] {
+        let mut hosts = Hosts::with(protocol, 4, &format!("--restore={backup}"));
+        assert_eq!(hosts.get(), "1");
+        hosts.wait_until_healthy();
+        let members = hosts.run(&["member", "list", "--output", "json"]).ok().json();
+        // Raft's first leader writes the founding members into its log.
+        let founding = if protocol == "raft" { 2 } else { 0 };
+        assert_eq!(members["index"], founding, "{protocol}: the members have never changed");
+        hosts.nodes.remove(&1);
+        assert_eq!(hosts.get(), "1", "{protocol}: the others have the data, too");
+    }
+}
+
+#[test]
+fn a_host_that_did_not_get_the_backup_is_refused_until_it_has() {
+    let old = Hosts::new("raft", 1);
+    let restore = format!("--restore={}", old.lab.dir.path().join("backup").display());
+    old.run(&["backup", "save", &restore["--restore=".len()..]]).ok();
+    let mut hosts = Hosts::configured("raft", 3);
+    for (id, how) in [(1, &*restore), (2, &restore), (3, "--create")] {
+        hosts.install(id, how);
+    }
+    hosts.reports("node 3 started without a backup, but this replica with the backup of state ");
+    hosts.nodes.remove(&3);
+    fs::remove_dir_all(hosts.path(3, "data")).unwrap();
+    hosts.start(3, &[&restore]);
+    hosts.wait_until_healthy();
+    assert_eq!(hosts.get(), "1");
+}
+
+#[test]
+fn a_raft_node_learns_from_a_peer_that_its_data_is_old() {
+    let mut hosts = Hosts::new("raft", 3);
+    hosts.roll_back();
+    hosts.start(2, &[]);
+    hosts.start(3, &[]);
+    hosts.logs(3, "is an older copy of the data directory");
+    assert_ne!(hosts.run(&["kv", "get", "a", "--timeout", "2s"]).code, 0, "node 3 does not count");
+    hosts.start(1, &[]);
+    assert_eq!(hosts.get(), "2");
+    hosts.wait_until_healthy();
+}
+
+#[test]
+fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
+    let mut hosts = Hosts::new("raft", 3);
+    // An anchor gives it the incarnation that it would get in the year 2100.
+    let (anchor, incarnation) = (hosts.path(3, "anchor"), 4_102_444_800_000);
+    hosts.nodes.remove(&3);
+    fs::remove_dir_all(hosts.path(3, "data")).unwrap();
+    Anchor { incarnation, ..Anchor::default() }.write(&RealDisk, &anchor).unwrap();
+    hosts.start(3, &["--join", "--anchor", anchor.to_str().unwrap()]);
+    hosts.put_at(3, "ahead");
+    for peers_remember in [true, false] {
+        hosts.wait_until_healthy();
+        hosts.remembers(1, 3);
+        hosts.nodes.remove(&3);
+        fs::remove_dir_all(hosts.path(3, "data")).unwrap();
+        for id in [1, 2].into_iter().filter(|_| !peers_remember) {
+            hosts.nodes.remove(&id);
+            fs::remove_file(hosts.path(id, "data/peers")).unwrap();
+            hosts.start(id, &[]);
+        }
+        hosts.start(3, &["--join"]);
+        hosts.put_at(3, "right");
+        assert!(hosts.incarnation(3) > incarnation);
+    }
+}
+
+#[test]
+fn a_copy_from_when_a_node_was_alone_keeps_nothing_that_it_wrote_meanwhile() {
+    let mut hosts = Hosts::new("raft", 1);
+    hosts.use_strict_protection();
+    hosts.nodes.clear();
+    copy(&hosts.path(1, "data"), &hosts.path(1, "alone"));
+    hosts.start(1, &[]);
+    let add = format!("2={}", hosts.lab.address(2));
+    hosts.run(&["member", "add", "--learner", &add, "--timeout", "60s"]).ok();
+    hosts.install(2, "--join");
+    hosts.run(&["member", "promote", "2", "--timeout", "60s"]).ok();
+    hosts.remembers(2, 1);
+    hosts.nodes.clear();
+    hosts.put_back(1, "alone");
+    hosts.start(1, &[]);
+    hosts.put_at(1, "meanwhile");
+    // The copy gets a longer log than the original had, and a later run.
+    (0..30).for_each(|round| hosts.put_at(1, &format!("more {round}")));
+    hosts.start(1, &[]);
+    hosts.put_at(1, "after a restart");
+    hosts.start(2, &[]);
+    hosts.logs(1, "is an older copy of the data directory");
+    hosts.logs(1, "the cluster has lost writes that were committed");
+    let read = ["kv", "get", "meanwhile", "--serializable", "--endpoints", &hosts.lab.address(1)];
+    eventually("the log is set aside", || {
+        let mut files = fs::read_dir(hosts.path(1, "data/wal")).unwrap().flatten();
+        files.find(|file| file.path().extension().is_some_and(|extension| extension == "old"))
+    });
+    // Without a quorum, the node cannot catch up, and so it serves no read at all.
+    assert_ne!(hosts.lab.run(&read).code, 0, "the key is gone");
+}
+
+#[test]
+fn an_old_copy_that_nobody_notices_in_time_raises_an_alarm() {
+    let mut hosts = Hosts::new("raft", 3);
+    hosts.nodes.clear();
+    for id in [2, 3] {
+        copy(&hosts.path(id, "data"), &hosts.path(id, "old"));
+    }
+    (1..=3).for_each(|id| hosts.start(id, &[]));
+    let committed = |hosts: &Hosts| {
+        PeerAnchors::read(&RealDisk, &hosts.path(1, "data"))
+            .unwrap()
+            .committed
+            .map_or(0, |point| point.index.0)
+    };
+    (0..10).for_each(|_| hosts.put("lost"));
+    let last = hosts.number(1, "committed");
+    eventually("node 1 has written down what is committed", || (committed(&hosts) >= last).then_some(()));
+    hosts.nodes.clear();
+    // It would expose the others, and with two older copies of three there would be no quorum.
+    let known = PeerAnchors::read(&RealDisk, &hosts.path(1, "data")).unwrap();
+    let epoch = known.committed.unwrap().epoch.0;
+    PeerAnchors { of: BTreeMap::new(), ..known }.write(&RealDisk, &hosts.path(1, "data")).unwrap();
+    for id in [2, 3] {
+        hosts.put_back(id, "old");
+    }
+    eventually("a later term", || {
+        for id in [2, 3] {
+            hosts.start(id, &[]);
+        }
+        hosts.put("2");
+        (hosts.number(2, "epoch") > epoch).then_some(())
+    });
+    hosts.start(1, &[]);
+    hosts.raises_alarm();
+}
+
+#[test]
+fn a_pbft_replica_with_old_data_comes_back_with_a_new_key() {
+    let mut hosts = Hosts::new("pbft", 4);
+    hosts.roll_back();
+    hosts.start(2, &[]);
+    hosts.start(3, &[]);
+    hosts.logs(3, "is an older copy of the data directory");
+    hosts.start(1, &[]);
+    hosts.start(4, &[]);
+    assert_eq!(hosts.get(), "2");
+    hosts
+        .run(&["node", "--id", "3", "--join"])
+        .fails(2, "error: node 3 cannot join with its old key, …\nhint: …");
+    let status = hosts.run(&["status", "--output", "json"]).json();
+    assert!(status["nodes"][2]["why"].to_string().contains("is recovering"), "{status}");
+    let notes = hosts.run(&["member", "recover", "3"]).ok().stderr;
+    assert!(notes.contains("stop node 3, which can keep its data"), "{notes}");
+    hosts.install(3, "--join");
+    hosts.wait_until_healthy();
+    hosts.nodes.remove(&4);
+    hosts.put("3");
+    assert_eq!(hosts.run(&["status", "--output", "json"]).json()["convicted"], serde_json::json!([]));
+}
+
+#[test]
+fn a_stolen_client_key_becomes_void() {
+    let mut hosts = Hosts::new("pbft", 4);
+    hosts.run(&["keys", "add", "1002"]).ok();
+    let stolen = hosts.lab.dir.path().join("stolen");
+    copy(hosts.config.parent().unwrap(), &stolen);
+    let steal = |hosts: &Hosts, client: u64, timeout: &str| {
+        let mut put = hosts.lab.command(&[
+            "kv",
+            "put",
+            "a",
+            "stolen",
+            "--config",
+            "cluster.toml",
+            "--timeout",
+            timeout,
+        ]);
+        put.args(["--key", &format!("keys/client-{client}.key")])
+            .current_dir(&stolen)
+            .output()
+            .unwrap()
+            .status
+            .success()
+    };
+    assert!(steal(&hosts, 1001, "60s") && steal(&hosts, 1002, "60s"));
+    hosts.run(&["keys", "replace", "1001"]).ok();
+    hosts.run(&["keys", "revoke", "1002"]).ok();
+    hosts.put("2");
+    // Their files still have the old key.
+    (1..=4).for_each(|id| hosts.start(id, &[]));
+    hosts.wait_until_healthy();
+    assert!(!steal(&hosts, 1001, "2s") && !steal(&hosts, 1002, "2s"));
+    assert_eq!(hosts.get(), "2");
+}
+
+#[test]
+fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
+    let mut hosts = Hosts::new("raft", 3);
+    let (issued, installed) =
+        (hosts.config.with_file_name("keys/node-3.pem"), hosts.path(3, "keys/node-3.pem"));
+    hosts.issue(&["certify", "--valid-for", "1ms"]).ok();
+    let expired = fs::read(&issued).unwrap();
+    hosts.issue(&["renew", "--valid-for", "36h"]).ok();
+    assert_eq!(fs::read(&installed).unwrap(), fs::read(&issued).unwrap());
+    hosts.reports("expires within 2 days");
+
+    fs::write(&installed, expired).unwrap();
+    hosts.reports("its certificate has expired");
+    hosts.start(3, &[]);
+    hosts.reports("is not trusted: its certificate has expired");
+    hosts.logs(1, "its certificate has expired");
+    hosts.logs(3, "the certificate of this end has expired");
+    hosts
+        .issue(&["renew"])
+        .fails(6, "error: node 3 has not got its certificate: …\nhint: repeat the command, or copy …");
+    fs::copy(&issued, &installed).unwrap();
+    hosts.wait_until_healthy();
+}
+
+/// The entries of the copy have the same indices and terms as others of the cluster, so Raft does not replace them.
+#[test]
+fn a_copy_from_when_a_node_was_alone_ends_up_with_the_data_of_the_others() {
+    let mut hosts = Hosts::new("raft", 1);
+    hosts.nodes.clear();
+    copy(&hosts.path(1, "data"), &hosts.path(1, "alone"));
+    hosts.start(1, &[]);
+    let third = free_ports(1).unwrap();
+    for (id, address) in [(2, hosts.lab.address(2)), (3, format!("127.0.0.1:{}", third.first()))] {
+        hosts.run(&["member", "add", "--learner", &format!("{id}={address}"), "--timeout", "60s"]).ok();
+        hosts.install(id, "--join");
+        hosts.run(&["member", "promote", &id.to_string(), "--timeout", "60s"]).ok();
+        hosts.remembers(id, 1);
+    }
+    hosts.put("2");
+    hosts.wait_until_healthy();
+    hosts.nodes.clear();
+    hosts.put_back(1, "alone");
+    hosts.start(1, &[]);
+    hosts.put_at(1, "meanwhile");
+    for id in [2, 3] {
+        hosts.start(id, &[]);
+    }
+    hosts.logs(1, "is an older copy of the data directory");
+    let get =
+        |key| hosts.lab.run(&["kv", "get", key, "--serializable", "--endpoints", &hosts.lab.address(1)]);
+    eventually("node 1 has caught up", || (get("a").stdout == "2\n").then_some(()));
+    get("meanwhile").fails(1, "error: key not found: \"meanwhile\"");
+}

@@ -1,0 +1,7 @@
+//! Who may do what: certificates, keys, users and identities.
+
+mod access;
+mod certificates;
+mod identity;
+mod keys;
+mod users;

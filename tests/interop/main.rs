@@ -1,0 +1,13 @@
+//! Other programs against a cluster: etcd and its clients, Patroni, Prometheus, a browser.
+
+#![expect(clippy::unwrap_used, reason = "tests panic on anything unexpected")]
+
+mod clients;
+mod compare_with_etcd;
+mod etcdctl;
+mod patroni;
+mod prometheus;
+mod spans;
+#[path = "../support/mod.rs"]
+mod support;
+mod web_ui;
