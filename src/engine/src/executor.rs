@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use consensusctl_core::{
-    Answers, Committed, Configuration, Digest, Epoch, Index, NodeId, Outcome, Proposal, ReadId, Recall,
+    Committed, Configuration, Digest, Epoch, FaultModel, Index, NodeId, Outcome, Proposal, ReadId, Recall,
     RequestId, SnapshotMeta,
 };
 use consensusctl_kv::{Answered, Changes, Compacted, KeyRange, KvError, Read, Reply, Store, Update};
@@ -143,8 +143,8 @@ pub struct StoreStatus {
 #[derive(Debug)]
 pub struct Executor {
     store: Store,
-    /// Who answers clients: this stage, or the protocol once enough nodes agree on an answer.
-    answers: Answers,
+    /// Decides who answers clients: this stage, or the protocol once enough nodes agree on an answer.
+    fault_model: FaultModel,
     /// Whether a repair took the store back. Slots that were committed before the repair are skipped until the next
     /// slot that the store needs arrives.
     repaired: bool,
@@ -181,7 +181,7 @@ pub(crate) type Electorate = fn(&Configuration) -> (Vec<NodeId>, usize);
 impl Executor {
     pub(crate) fn new(
         store: Store,
-        answers: Answers,
+        fault_model: FaultModel,
         electorate: Electorate,
         origin: (NodeId, u64),
         configuration: Arc<Configuration>,
@@ -190,7 +190,7 @@ impl Executor {
     ) -> Self {
         Self {
             store,
-            answers,
+            fault_model,
             electorate,
             repaired: false,
             origin,
@@ -291,13 +291,13 @@ impl Executor {
     /// Answers this node's own commands in a slot, or reports the outcome of every command to the protocol.
     fn answer(&self, answered: Vec<(RequestId, Answered)>, done: &mut Executed) {
         for (id, answered) in answered {
-            match (self.answers, answered) {
-                (Answers::ByVote, answered) => done.outcomes.push((id, answered.into_outcome())),
-                (Answers::ByNode, _) if (id.origin, id.incarnation) != self.origin => {}
-                (Answers::ByNode, Answered::Now { reply, .. }) => {
+            match (self.fault_model, answered) {
+                (FaultModel::Byzantine, answered) => done.outcomes.push((id, answered.into_outcome())),
+                (FaultModel::Crash, _) if (id.origin, id.incarnation) != self.origin => {}
+                (FaultModel::Crash, Answered::Now { reply, .. }) => {
                     done.answers.push((Ticket::Command(id), reply));
                 }
-                (Answers::ByNode, _) => done.unanswered.push(Ticket::Command(id)),
+                (FaultModel::Crash, _) => done.unanswered.push(Ticket::Command(id)),
             }
         }
     }

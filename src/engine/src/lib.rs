@@ -30,7 +30,7 @@
 //! * [`Executor`] owns the store. It executes committed slots, answers the clients of this node, and serves reads at
 //!   their read point. It returns a read that may take a long time as a [`Query`] with a clone of the store, so that
 //!   the read does not block other work. Where clients count votes
-//!   ([`Answers::ByVote`](consensusctl_core::Answers::ByVote)), it answers no commands itself: it reports every outcome
+//!   ([`FaultModel::Byzantine`](consensusctl_core::FaultModel::Byzantine)), it answers no commands itself: it reports every outcome
 //!   to the protocol, and the sequencer returns the answer once enough nodes agree on it.
 //! * [`Archive`] owns the snapshots: the states kept in memory from checkpoint to release, the states saved to disk,
 //!   and the snapshots being received.

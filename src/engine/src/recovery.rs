@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{
-    Answers, CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, Index, Keys, Lsn, Member,
+    CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel, Index, Keys, Lsn, Member,
     Misbehaviour, NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, Time, WallTime,
 };
 use consensusctl_kv::{DecodedPiece, Restore, RestoreError, Rules, Store};
@@ -146,7 +146,7 @@ pub enum OpenError {
 pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result<Opened<P>, OpenError> {
     let identity = Identity { cluster_id: config.cluster_id, node: config.id, protocol: P::NAME.to_owned() };
     let path = config.data_dir;
-    let key = config.keys.secret().map(SecretKey::public).filter(|_| P::ANSWERS == Answers::ByVote);
+    let key = config.keys.secret().map(SecretKey::public).filter(|_| P::FAULT_MODEL == FaultModel::Byzantine);
     if is_partly_restored(&*disk, &path)? {
         return Err(OpenError::PartlyRestored(path));
     }
@@ -170,7 +170,7 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
     let incarnation = data_dir.incarnation();
     // A node that joined later learns the members from the others. Where these may lie, it checks what they say with what it
     // knows about the founding members.
-    let founding = data_dir.data_id() == DataId::FOUNDING || P::ANSWERS == Answers::ByVote;
+    let founding = data_dir.data_id() == DataId::FOUNDING || P::FAULT_MODEL == FaultModel::Byzantine;
     let configuration = if founding { config.configuration } else { Configuration::default() };
     let members: Vec<NodeId> = configuration.ids().collect();
     let rules = rules::<P>(&members, config.max_sessions, config.compaction_step);
@@ -205,7 +205,7 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
     let origin = (config.id, incarnation);
     let executor = Executor::new(
         store,
-        P::ANSWERS,
+        P::FAULT_MODEL,
         electorate::<P>,
         origin,
         Arc::new(configuration),
@@ -233,10 +233,10 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
 /// The rules for the stores of a cluster with these members.
 pub fn rules<P: Protocol>(members: &[NodeId], max_sessions: usize, compaction_step: usize) -> Rules {
     Rules {
-        retention: P::ANSWERS.into(),
+        retention: P::FAULT_MODEL.into(),
         members: members.into(),
-        findings: P::most_liars(members.len()) + 1,
-        trusts_nodes: P::ANSWERS == Answers::ByNode,
+        findings: P::FAULT_MODEL.max_byzantine(members.len()) + 1,
+        trusts_nodes: P::FAULT_MODEL == FaultModel::Crash,
         max_sessions,
         compaction_step,
     }
@@ -244,9 +244,9 @@ pub fn rules<P: Protocol>(members: &[NodeId], max_sessions: usize, compaction_st
 
 /// The members that can find that a lease has expired, and how many of them must.
 pub fn electorate<P: Protocol>(configuration: &Configuration) -> (Vec<NodeId>, usize) {
-    let counts = |member: &Member| P::ANSWERS == Answers::ByNode || member.votes();
+    let counts = |member: &Member| P::FAULT_MODEL == FaultModel::Crash || member.votes();
     let members: Vec<_> = configuration.members().filter(|(_, member)| counts(member)).collect();
-    let findings = P::most_liars(members.len()) + 1;
+    let findings = P::FAULT_MODEL.max_byzantine(members.len()) + 1;
     (members.into_iter().map(|(id, _)| id).collect(), findings)
 }
 

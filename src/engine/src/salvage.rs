@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use consensusctl_core::{
-    Answers, Configuration, Digest, Epoch, Incomplete, Index, NodeId, Protocol, PublicKey, Remains, Salvaged,
-    TrustedCluster,
+    Configuration, Digest, Epoch, FaultModel, Incomplete, Index, NodeId, Protocol, PublicKey, Remains,
+    Salvaged, TrustedCluster,
 };
 use consensusctl_kv::{Rules, Store};
 use consensusctl_wal::{Anchor, Disk, Run, SnapshotReader, WalError, is_spent, read_as_far_as_possible};
@@ -85,7 +85,7 @@ pub fn salvage<P: Protocol>(
             Err(error) => report(node.id, Err(error)),
         }
     }
-    let liars = (P::ANSWERS == Answers::ByVote).then(|| trusted.keys.checkpoint().min_faults);
+    let liars = (P::FAULT_MODEL == FaultModel::Byzantine).then(|| trusted.keys.checkpoint().min_faults);
     // One for each different state.
     let mut states: Vec<Salvage> = Vec::new();
     for (base, salvaged) in bases.into_iter().zip(P::salvage(trusted, remains)) {
@@ -145,7 +145,7 @@ fn execute<P: Protocol>(
     let (origin, piece_bytes) = ((NodeId::ZERO, 0), usize::MAX);
     let mut executor = Executor::new(
         store,
-        P::ANSWERS,
+        P::FAULT_MODEL,
         electorate::<P>,
         origin,
         Arc::new(configuration),

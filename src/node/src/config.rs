@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{
-    Answers, Configuration, DataId, Keys, Misbehaviour, NodeId, Protocol, Scheme, SecretKey,
+    Configuration, DataId, FaultModel, Keys, Misbehaviour, NodeId, Protocol, Scheme, SecretKey,
     TrustedCheckpoint,
 };
 use consensusctl_engine::telemetry::{Version, WireVersions};
@@ -109,10 +109,12 @@ impl NodeConfig {
             (rand::random_range(1..=u64::MAX >> 1), Authority::generate().map_err(io::Error::other)?);
         let new_key = |member: &Member| (member.id, SecretKey::from_seed(Scheme::Ed25519, rand::random()));
         let secrets: BTreeMap<_, _> =
-            members.iter().filter(|_| P::ANSWERS == Answers::ByVote).map(new_key).collect();
+            members.iter().filter(|_| P::FAULT_MODEL == FaultModel::Byzantine).map(new_key).collect();
         let public: BTreeMap<_, _> = secrets.iter().map(|(id, key)| (*id, key.public())).collect();
-        let trusted =
-            TrustedCheckpoint { min_faults: P::most_liars(members.len()), ..TrustedCheckpoint::default() };
+        let trusted = TrustedCheckpoint {
+            min_faults: P::FAULT_MODEL.max_byzantine(members.len()),
+            ..TrustedCheckpoint::default()
+        };
         let keys = |secret: &SecretKey| Keys::new(secret.clone(), public.clone()).trusting(trusted);
         let config = |Member { id, address }: &Member| {
             let host = address.rsplit_once(':').map_or(&**address, |(host, _)| host);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
-    Answers, Committed, Configuration, Epoch, Index, LostCommit, Message as _, Misbehaviour, NodeId,
+    Committed, Configuration, Epoch, FaultModel, Index, LostCommit, Message as _, Misbehaviour, NodeId,
     Pressure, Protocol, RequestId, Role, Shortage, TraceEvent,
 };
 use consensusctl_engine::telemetry::{EventKind, Happening, MessageId, MessageRecord, NodeStatus, Recorder};
@@ -370,7 +370,7 @@ impl<P: Wire> Core<P> {
         if reply.is_recorded() {
             self.recorder.record(|| Happening::Ordered { id, index });
         }
-        if P::ANSWERS == Answers::ByVote {
+        if P::FAULT_MODEL == FaultModel::Byzantine {
             return None;
         }
         self.waiting.remove(&ticket).map(|reply| (ticket, reply))

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use consensusctl_core as consensus;
 use consensusctl_core::{
-    Answers, Configuration, Digest, Index, Keys, Misbehaviour, NodeId, Proofs, Proposal, ReadId,
+    Configuration, Digest, FaultModel, Index, Keys, Misbehaviour, NodeId, Proofs, Proposal, ReadId,
     RejectReason, Rejection, RequestId, Time,
 };
 use consensusctl_engine::telemetry::{
@@ -63,7 +63,7 @@ struct Shared {
 pub(crate) struct About {
     pub(crate) id: NodeId,
     pub(crate) protocol: &'static str,
-    pub(crate) answers: Answers,
+    pub(crate) fault_model: FaultModel,
     pub(crate) cluster_name: String,
     pub(crate) cluster_id: u64,
     pub(crate) incarnation: u64,
@@ -140,9 +140,9 @@ impl Handle {
         self.shared.about.incarnation
     }
 
-    /// Who may answer for the cluster.
-    pub fn answers(&self) -> Answers {
-        self.shared.about.answers
+    /// The faults that its protocol tolerates.
+    pub fn fault_model(&self) -> FaultModel {
+        self.shared.about.fault_model
     }
 
     /// How long a request may take.
@@ -214,7 +214,7 @@ impl Handle {
     /// Reads linearizably: the read sees every write that any node acknowledged before the call.
     /// Where clients count votes, the read is ordered like a command, but changes nothing.
     pub async fn read(&self, read: kv::Read) -> Result<Answer, NodeError> {
-        if self.shared.about.answers == Answers::ByVote {
+        if self.shared.about.fault_model == FaultModel::Byzantine {
             let command = kv::Command { session: None, op: read.op };
             return self.execute(&kv::Payload::Client(read.credential, command)).await;
         }

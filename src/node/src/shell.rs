@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
-use consensusctl_core::{Answers, DataId, NodeId, WallTime};
+use consensusctl_core::{DataId, FaultModel, NodeId, WallTime};
 use consensusctl_engine as engine;
 use consensusctl_engine::telemetry::{EventKind, Happening, Recorder, Terms};
 use consensusctl_engine::{EngineConfig, OpenError, Opened};
@@ -291,22 +291,21 @@ impl Drop for Node {
 fn removals<P: Wire>(config: &NodeConfig, protocol: &P, links: &mut Links<P>) -> Removals {
     let decided = protocol.decided_configuration();
     links.cut_off(decided.removed());
-    let most_liars = (P::ANSWERS == Answers::ByVote).then_some(P::most_liars as fn(usize) -> usize);
-    Removals::new(config.id, most_liars, config.members.iter().map(|member| member.id).collect(), decided)
+    Removals::new(config.id, P::FAULT_MODEL, config.members.iter().map(|member| member.id).collect(), decided)
 }
 
 fn about<P: Wire>(config: NodeConfig, incarnation: u64) -> About {
     About {
         id: config.id,
         protocol: P::NAME,
-        answers: P::ANSWERS,
+        fault_model: P::FAULT_MODEL,
         cluster_name: config.cluster_name,
         cluster_id: config.cluster_id,
         incarnation,
         laboratory: config.laboratory,
         request_timeout: config.request_timeout,
         // Where nodes may lie, only the operator changes the members.
-        members_change: P::MEMBERS_CHANGE && P::ANSWERS == Answers::ByNode,
+        members_change: P::MEMBERS_CHANGE && P::FAULT_MODEL == FaultModel::Crash,
         data_dir: config.data_dir,
         credentials: config.credentials,
         keys: config.keys,

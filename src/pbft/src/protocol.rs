@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Answers, Behaviour, Checked, Configuration, Digest, Encode, Founder, Input, InvalidOption, Judgement,
+    Behaviour, Checked, Configuration, Digest, Encode, FaultModel, Founder, Input, InvalidOption, Judgement,
     Misbehaviour, NodeId, Output, Proofs, Protocol, ProvenMembers, RecoverError, Recovered, Refused, Remains,
     Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster,
 };
@@ -15,7 +15,7 @@ use crate::adversary::{Adversary, BEHAVIOURS};
 use crate::evidence::judge_bytes;
 use crate::message::{Checkpoint, Message, Stable, View, largest_record};
 use crate::options::Options;
-use crate::proof::{Checker, Generations, Quorum, Signer, encode_chain, most_faulty};
+use crate::proof::{Checker, Generations, Quorum, Signer, encode_chain};
 use crate::replica::Replica;
 use crate::state::context::Context;
 use crate::state::record::Record;
@@ -54,7 +54,7 @@ impl Protocol for Pbft {
     const EPOCH: &'static str = "view";
     const INDEX: &'static str = "sequence";
     const MEMBERS_CHANGE: bool = true;
-    const ANSWERS: Answers = Answers::ByVote;
+    const FAULT_MODEL: FaultModel = FaultModel::Byzantine;
     const BEHAVIOURS: &'static [Behaviour] = BEHAVIOURS;
 
     fn recover(setup: Setup<Self>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
@@ -91,10 +91,6 @@ impl Protocol for Pbft {
 
     fn largest_record(options: &Options, members: usize) -> u64 {
         largest_record(options, members) as u64
-    }
-
-    fn most_liars(members: usize) -> usize {
-        most_faulty(members)
     }
 
     fn checker(&self) -> Checker {

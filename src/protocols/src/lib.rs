@@ -11,8 +11,6 @@ use consensusctl_sim::Simulator;
 
 /// Raft.
 pub static RAFT: Entry = entry::<Raft>(Profile {
-    tolerates: "a minority of the nodes may crash",
-    nodes_per_fault: 2,
     default_nodes: 5,
     default_port: 5001,
     words: Vocabulary {
@@ -29,8 +27,6 @@ pub static RAFT: Entry = entry::<Raft>(Profile {
 
 /// PBFT.
 pub static PBFT: Entry = entry::<Pbft>(Profile {
-    tolerates: "fewer than a third of the nodes may lie or crash",
-    nodes_per_fault: 3,
     default_nodes: 4,
     default_port: 6001,
     words: Vocabulary {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use consensusctl_core::{
-    Answers, Checked, CommitPoint, Configuration, Index, Input, InvalidOption, Lsn, Message as _, NodeId,
+    Checked, CommitPoint, Configuration, FaultModel, Index, Input, InvalidOption, Lsn, Message as _, NodeId,
     Output, Pressure, Protocol, RecoverError, Recovered, Refused, Release, Remains, Role, Salvaged, Setup,
     Shortage, Status, Time, TrustedCluster,
 };
@@ -44,7 +44,7 @@ impl Protocol for Raft {
     const NAME: &'static str = "raft";
     const EPOCH: &'static str = "term";
     const MEMBERS_CHANGE: bool = true;
-    const ANSWERS: Answers = Answers::ByNode;
+    const FAULT_MODEL: FaultModel = FaultModel::Crash;
 
     const FIRST_EPOCH: Term = Term::ZERO.next();
 

@@ -13,8 +13,8 @@ use consensusctl_client::{Client, VoterConfig};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
-    Answers, Behaviour, Configuration, Decode, Founder, InvalidOption, JudgeEvidence, Message, Misbehaviour,
-    NodeId, Protocol, ProvenMembers, Role, TrustedCluster,
+    Behaviour, Configuration, Decode, FaultModel, Founder, InvalidOption, JudgeEvidence, Message,
+    Misbehaviour, NodeId, Protocol, ProvenMembers, Role, TrustedCluster,
 };
 use consensusctl_engine as engine;
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
@@ -27,11 +27,8 @@ use consensusctl_wal::{RealDisk, WalError, WalOptions};
 pub struct Entry {
     /// Its name on the command line, in the configuration and in data directories.
     pub name: &'static str,
-    /// The faults that it tolerates, in a few words.
-    pub tolerates: &'static str,
-    /// How many nodes each additional fault takes. To tolerate `f` faults, a cluster needs `nodes_per_fault * f + 1`
-    /// nodes.
-    pub nodes_per_fault: u64,
+    /// The faults that it tolerates.
+    pub fault_model: FaultModel,
     /// The default number of nodes in a cluster.
     pub default_nodes: u64,
     /// The default port of node 1. Node 2 has the next port, and so on.
@@ -117,8 +114,6 @@ impl Vocabulary {
 #[derive(Clone, Copy, Debug)]
 #[expect(missing_docs, reason = "documented in `Entry`")]
 pub struct Profile {
-    pub tolerates: &'static str,
-    pub nodes_per_fault: u64,
     pub default_nodes: u64,
     pub default_port: u16,
     pub words: Vocabulary,
@@ -150,24 +145,23 @@ impl Entry {
 
     /// The size of the smallest cluster that tolerates this number of faults.
     pub const fn nodes_for(&self, faults: u64) -> u64 {
-        self.nodes_per_fault * faults + 1
+        self.fault_model.nodes_per_fault() as u64 * faults + 1
     }
 
     /// How many faults a cluster of this size tolerates.
     pub const fn max_faults(&self, nodes: u64) -> u64 {
-        nodes.saturating_sub(1) / self.nodes_per_fault
+        self.fault_model.max_faulty(nodes as usize) as u64
     }
 
     /// How many nodes of a cluster of this size may lie.
     pub const fn liars(&self, nodes: usize) -> usize {
-        if self.signs { self.max_faults(nodes as u64) as usize } else { 0 }
+        self.fault_model.max_byzantine(nodes)
     }
 
     /// The size of a quorum in a cluster of this size. Any two quorums share a node, and if nodes may lie, an honest
     /// one.
     pub const fn quorum(&self, nodes: u64) -> u64 {
-        let liars = if self.behaviours.is_empty() { 0 } else { self.max_faults(nodes) };
-        (nodes + 1 + liars).div_ceil(2)
+        (nodes + 1 + self.liars(nodes as usize) as u64).div_ceil(2)
     }
 
     /// How many faults a cluster of this size tolerates, as a sentence.
@@ -205,12 +199,11 @@ pub fn byzantine_protocols() -> Vec<&'static str> {
 pub const fn entry<P: Wire>(profile: Profile) -> Entry {
     Entry {
         name: P::NAME,
-        tolerates: profile.tolerates,
-        nodes_per_fault: profile.nodes_per_fault,
+        fault_model: P::FAULT_MODEL,
         default_nodes: profile.default_nodes,
         default_port: profile.default_port,
         words: profile.words,
-        signs: matches!(P::ANSWERS, Answers::ByVote),
+        signs: matches!(P::FAULT_MODEL, FaultModel::Byzantine),
         members_change: P::MEMBERS_CHANGE,
         show_epoch: P::show_epoch,
         message_kinds: <P::Message as Message>::KINDS,

@@ -290,7 +290,11 @@ fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
 /// Prints how many faults the cluster tolerates, and what is wrong with it.
 fn note_faults(context: &mut Context<'_>, status: &ClusterStatus) {
     let entry = status.entry();
-    context.out.note(&format!("{} ({})", entry.tolerance(status.nodes.len() as u64), entry.tolerates));
+    context.out.note(&format!(
+        "{} ({})",
+        entry.tolerance(status.nodes.len() as u64),
+        entry.fault_model.summary()
+    ));
     for node in status.nodes.iter().filter(|node| !node.is_honest()) {
         context.out.note(&status::honesty(node));
     }

@@ -149,7 +149,7 @@ impl<C: VotingClient> Calls<C> {
         self.members = Arc::clone(members);
         let voters = members.members().filter(|(_, member)| member.votes()).count();
         self.settings.replicas = voters;
-        self.settings.votes = <C::Protocol as Protocol>::most_liars(voters) + 1;
+        self.settings.votes = <C::Protocol as Protocol>::FAULT_MODEL.max_byzantine(voters) + 1;
         Some((Arc::clone(&self.members), self.settings.votes))
     }
 

@@ -114,7 +114,7 @@ pub(super) async fn drive<C, R>(
         {
             if given.index > calls.checkpoint().index {
                 replicas.set_members(&listed);
-                members.follow(&listed, <C::Protocol>::most_liars(listed.ids().count()) + 1);
+                members.follow(&listed, <C::Protocol>::FAULT_MODEL.max_byzantine(listed.ids().count()) + 1);
             }
             calls.trust(now, given, listed.ids().collect());
         }

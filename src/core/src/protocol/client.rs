@@ -14,7 +14,7 @@ use crate::membership::configuration::Configuration;
 use crate::membership::trust::{Distrust, TrustedCheckpoint};
 use crate::types::{NodeId, RequestId, Time};
 
-/// The client's part of a protocol with [`Answers::ByVote`](crate::Answers::ByVote): a deterministic state machine
+/// The client's part of a protocol with [`FaultModel::Byzantine`](crate::FaultModel::Byzantine): a deterministic state machine
 /// without I/O, like the replica. It signs requests, sends them to the right replicas, retries them, and collects
 /// replies until enough are equal.
 ///

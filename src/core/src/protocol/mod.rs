@@ -1,6 +1,7 @@
 //! [`Protocol`], its inputs and its outputs.
 
 pub(crate) mod client;
+pub(crate) mod fault_model;
 pub(crate) mod message;
 pub(crate) mod pressure;
 pub(crate) mod salvage;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use fault_model::FaultModel;
 use message::{Checked, Message, Refused};
 use pressure::Pressure;
 use salvage::{Incomplete, Remains};
@@ -55,8 +57,8 @@ pub trait Protocol: Sized + Send + 'static {
     /// Whether nodes can join and leave a running cluster.
     const MEMBERS_CHANGE: bool = false;
 
-    /// How clients get their answers.
-    const ANSWERS: Answers;
+    /// The faults that the protocol tolerates.
+    const FAULT_MODEL: FaultModel;
 
     /// The ways in which a replica can be made to lie. Empty if the protocol does not tolerate lies.
     const BEHAVIOURS: &'static [Behaviour] = &[];
@@ -110,11 +112,6 @@ pub trait Protocol: Sized + Send + 'static {
     /// Gives a replica that has just started the [`commit_point`](Self::commit_point) of an earlier run. It decides nothing by
     /// it, but reports a leader that contradicts it: see [`Status::lost`].
     fn remember(&mut self, _committed: CommitPoint) {}
-
-    /// How many replicas of a cluster may lie without harm.
-    fn most_liars(_members: usize) -> usize {
-        0
-    }
 
     /// The checker for [`check`](Self::check). It remains valid when the members change.
     fn checker(&self) -> Self::Checker;
@@ -195,19 +192,6 @@ pub trait Protocol: Sized + Send + 'static {
             }
         }
     }
-}
-
-/// How clients get their answers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answers {
-    /// From the store of the node that the client asked: nodes crash, but do not lie. A linearizable read gets a read
-    /// point ([`Input::Read`]) and is served at that point.
-    ByNode,
-    /// From equal replies of enough nodes. The protocol gets the store's answers ([`Input::Applied`]), sends them to
-    /// the client as messages of its own, and reports when enough nodes agree on the answer to a proposal of this node
-    /// ([`Output::answers`]). Linearizable reads are ordered as commands, so there is no [`Input::Read`]. The store
-    /// remembers its answers, so that a repeated request gets the same answer again.
-    ByVote,
 }
 
 /// Everything that a replica needs to know in addition to the contents of its disk.
@@ -334,7 +318,7 @@ pub enum Input<M> {
     /// Clients of this node propose these commands: everything that was waiting, as one batch. Each command ends with
     /// its execution or with a rejection.
     Propose(Vec<Proposal>),
-    /// Clients of this node request a linearizable read point, one for all of these ids. Only with [`Answers::ByNode`].
+    /// Clients of this node request a linearizable read point, one for all of these ids. Only with [`FaultModel::Crash`].
     Read(Vec<ReadId>),
     /// The deadline may have passed.
     Timeout,
@@ -345,7 +329,7 @@ pub enum Input<M> {
     Applied {
         /// The index executed so far.
         index: Index,
-        /// Its answer to each proposal executed since the last report, in order. Only with [`Answers::ByVote`].
+        /// Its answer to each proposal executed since the last report, in order. Only with [`FaultModel::Byzantine`].
         outcomes: Vec<(RequestId, Outcome)>,
     },
     /// What the store knows about the requests in [`Output::recall`].
@@ -387,9 +371,9 @@ pub struct Output<P: Protocol> {
     pub reads: Vec<(ReadId, Result<Index, Rejection>)>,
     /// Proposals of this node that end without an answer from the store.
     pub rejected: Vec<(RequestId, Rejection)>,
-    /// Proposals of this node with the answer that enough nodes agree on. Only with [`Answers::ByVote`].
+    /// Proposals of this node with the answer that enough nodes agree on. Only with [`FaultModel::Byzantine`].
     pub answers: Vec<(RequestId, Bytes)>,
-    /// Requests whose state in the store the protocol needs to know. Only with [`Answers::ByVote`].
+    /// Requests whose state in the store the protocol needs to know. Only with [`FaultModel::Byzantine`].
     pub recall: Vec<RequestId>,
     /// Compute a digest of the state at this index, the last one in `committed` so far. Keep the state in memory until
     /// it is released, so that pieces of it can be read and it can be saved. Keeping it takes memory in proportion to

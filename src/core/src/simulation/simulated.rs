@@ -99,9 +99,6 @@ pub trait Simulated: Protocol {
     /// Whether a leader must resign if it does not hear from a quorum.
     const RESIGNS_WITHOUT_QUORUM: bool;
 
-    /// How many of `nodes` nodes may be faulty at the same time. All others must be served and agree.
-    fn tolerates(nodes: usize) -> usize;
-
     /// Settings with small limits, so that runs often take snapshots, refuse requests and fill windows.
     fn small_options(dice: &mut Dice) -> Self::Options;
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 pub use single_node::{NoOptions, SingleNode};
 
 use crate::{
-    Answers, Checked, Configuration, Decode, DecodeError, Encode, Input, InvalidOption, Message, NodeId,
+    Checked, Configuration, Decode, DecodeError, Encode, FaultModel, Input, InvalidOption, Message, NodeId,
     Outline, Output, Protocol, Reader, RecoverError, Recovered, Refused, Role, Setup, Status, Time,
 };
 
@@ -96,7 +96,7 @@ impl Protocol for Toy {
 
     const NAME: &'static str = "toy";
     const EPOCH: &'static str = "epoch";
-    const ANSWERS: Answers = Answers::ByNode;
+    const FAULT_MODEL: FaultModel = FaultModel::Crash;
 
     fn recover(_setup: Setup<Self>, _recovered: Recovered<NoRecord>) -> Result<Self, RecoverError> {
         Ok(Self)

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{NoRecord, Toy, ToyMessage, no_members};
 use crate::{
-    Answers, Behaviour, Checked, Committed, Configuration, Epoch, Index, Input, InstallProgress,
+    Behaviour, Checked, Committed, Configuration, Epoch, FaultModel, Index, Input, InstallProgress,
     InvalidOption, Misbehaviour, NodeId, Outcome, Output, Proof, Protocol, Recall, RecoverError, Recovered,
     Refused, RejectReason, Rejection, RequestId, Setup, Status, Time,
 };
@@ -34,7 +34,7 @@ impl Protocol for SingleNode {
 
     const NAME: &'static str = "single-node";
     const EPOCH: &'static str = "epoch";
-    const ANSWERS: Answers = Answers::ByVote;
+    const FAULT_MODEL: FaultModel = FaultModel::Byzantine;
     const BEHAVIOURS: &'static [Behaviour] =
         &[Behaviour::new("babble", Proof::Never, "answers with bytes that are not a valid reply")];
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use client_table::Lives;
-use consensusctl_core::{Answers, Digest, Encode, NodeId, Outcome, Recall, RequestId};
+use consensusctl_core::{Digest, Encode, FaultModel, NodeId, Outcome, Recall, RequestId};
 use ids::Ids;
 
 use crate::types::response::Reply;
@@ -28,11 +28,11 @@ pub enum Retention {
     Replies,
 }
 
-impl From<Answers> for Retention {
-    fn from(answers: Answers) -> Self {
-        match answers {
-            Answers::ByNode => Self::Ids,
-            Answers::ByVote => Self::Replies,
+impl From<FaultModel> for Retention {
+    fn from(fault_model: FaultModel) -> Self {
+        match fault_model {
+            FaultModel::Crash => Self::Ids,
+            FaultModel::Byzantine => Self::Replies,
         }
     }
 }

@@ -76,8 +76,6 @@ struct ProtocolRow {
     candidate: &'static str,
     epoch: &'static str,
     index: &'static str,
-    tolerates: &'static str,
-    nodes_per_fault: u64,
     messages: &'static [&'static str],
     /// Names and summaries.
     behaviours: Vec<(&'static str, &'static str)>,
@@ -93,8 +91,6 @@ impl From<&'static Entry> for ProtocolRow {
             candidate: words.candidate,
             epoch: words.epoch,
             index: words.index,
-            tolerates: entry.tolerates,
-            nodes_per_fault: entry.nodes_per_fault,
             messages: entry.message_kinds,
             behaviours: entry.behaviours.iter().map(|one| (one.name, one.summary)).collect(),
         }

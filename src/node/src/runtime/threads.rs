@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
 use consensusctl_core::text::counted;
-use consensusctl_core::{Answers, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, Time};
+use consensusctl_core::{FaultModel, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, Time};
 use consensusctl_engine::telemetry::{Happening, Recorder};
 use consensusctl_engine::{
     Archive, Archived, Event, Executed, Executor, ExecutorWork, Logger, StoreStatus, Ticket,
@@ -262,7 +262,7 @@ fn dispatch_results<P: Protocol>(
     if let Some(index) = done.applied {
         context.recorder.record(|| Happening::Executed(index));
     }
-    if let Some(index) = done.applied.take_if(|_| P::ANSWERS == Answers::ByNode) {
+    if let Some(index) = done.applied.take_if(|_| P::FAULT_MODEL == FaultModel::Crash) {
         context.applied.set(index);
     }
     answer_all(&mut done.answers, waiting, epoch);

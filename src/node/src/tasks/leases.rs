@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use consensusctl_core::Answers;
+use consensusctl_core::FaultModel;
 use consensusctl_kv::{Expiry, Finding, Maintenance};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -83,7 +83,7 @@ impl Keeper {
 
     /// Whether this node's findings count.
     async fn may_report(&mut self) -> Result<bool, NodeError> {
-        if self.node.answers() == Answers::ByVote {
+        if self.node.fault_model() == FaultModel::Byzantine {
             return Ok(true);
         }
         let status = self.node.status(false).await?.replica;

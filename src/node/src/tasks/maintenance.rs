@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use consensusctl_core::Answers;
+use consensusctl_core::FaultModel;
 use consensusctl_kv::{AlarmResponse, CompactionResponse, Maintenance, Response, Upkeep};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -43,7 +43,7 @@ pub(crate) async fn run_upkeep(node: Handle, limits: StoreLimits, address: Optio
 async fn check(node: &Handle, upkeep: &mut Upkeep) -> Result<(), NodeError> {
     let leads = node.status(false).await?.replica.leader == Some(node.id().0);
     // A primary that lies might not continue a compaction.
-    let continues = leads || node.answers() == Answers::ByVote;
+    let continues = leads || node.fault_model() == FaultModel::Byzantine;
     // The copy of the store is dropped at once: it would keep old versions in memory.
     let mut next = upkeep.next(&node.store().await?, node.now(), wall_time(), continues);
     while let Some(maintenance) = next.take() {

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use consensusctl_core::{Configuration, NodeId, Time};
+use consensusctl_core::{Configuration, FaultModel, NodeId, Time};
 
 /// How often to look. A removal takes effect at the look after the one that finds it. Until then, a leader that has removed itself
 /// can answer the operator, and hand over to its successor.
@@ -18,8 +18,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct Removals {
     me: NodeId,
-    /// How many of this many voters may lie; `None` if no node lies.
-    most_liars: Option<fn(usize) -> usize>,
+    fault_model: FaultModel,
     /// The members according to the cluster file.
     listed: BTreeSet<NodeId>,
     noticed: BTreeSet<NodeId>,
@@ -29,11 +28,11 @@ pub(crate) struct Removals {
 impl Removals {
     pub(crate) fn new(
         me: NodeId,
-        most_liars: Option<fn(usize) -> usize>,
+        fault_model: FaultModel,
         listed: BTreeSet<NodeId>,
         decided: &Configuration,
     ) -> Self {
-        Self { me, most_liars, listed, noticed: decided.removed().clone(), next_look: Time::ZERO }
+        Self { me, fault_model, listed, noticed: decided.removed().clone(), next_look: Time::ZERO }
     }
 
     /// The nodes whose removal takes effect, which may include this one; `None` if it is too early to look again. `reporting` returns
@@ -58,10 +57,12 @@ impl Removals {
 
     /// Whether one of these peers is honest for certain.
     fn is_credible(&self, decided: &Configuration, peers: &BTreeSet<NodeId>) -> bool {
-        let Some(most_liars) = self.most_liars else { return !peers.is_empty() };
+        if self.fault_model == FaultModel::Crash {
+            return !peers.is_empty();
+        }
         let voters = decided.ids().filter(|id| decided.is_voter(*id)).count();
         let witnesses = peers.intersection(&self.listed).filter(|id| decided.is_voter(**id)).count();
-        witnesses > most_liars(voters.max(self.listed.len()))
+        witnesses > self.fault_model.max_byzantine(voters.max(self.listed.len()))
     }
 }
 
@@ -73,8 +74,6 @@ mod tests {
 
     const ME: NodeId = NodeId(1);
 
-    const BYZANTINE: Option<fn(usize) -> usize> = Some(|voters| voters.saturating_sub(1) / 3);
-
     /// Nodes 1 to 4 vote, node 5 is a learner, and node 6 was removed.
     fn members() -> Configuration {
         let seats = (1..=5).map(|id| (NodeId(id), Seat::new(String::new(), id < 5))).collect();
@@ -84,24 +83,28 @@ mod tests {
 
     #[test]
     fn a_liar_cannot_make_a_node_exit() {
-        let exits = |most_liars, peers: &[u64]| {
-            let mut removals = Removals::new(ME, most_liars, members().ids().collect(), &members());
+        let exits = |fault_model, peers: &[u64]| {
+            let mut removals = Removals::new(ME, fault_model, members().ids().collect(), &members());
             let mut look =
                 |now| removals.look(now, &members(), || peers.iter().copied().map(NodeId).collect());
             look(Time::ZERO);
             look(Time::ZERO + INTERVAL).unwrap().contains(&ME)
         };
-        assert!(!exits(BYZANTINE, &[2]));
-        assert!(!exits(BYZANTINE, &[2, 5, 6, 7]), "only voters count");
-        assert!(exits(BYZANTINE, &[2, 3]));
-        assert!(!exits(None, &[]));
-        assert!(exits(None, &[7]), "where nobody lies, a member that is not known here yet is right, too");
+        assert!(!exits(FaultModel::Byzantine, &[2]));
+        assert!(!exits(FaultModel::Byzantine, &[2, 5, 6, 7]), "only voters count");
+        assert!(exits(FaultModel::Byzantine, &[2, 3]));
+        assert!(!exits(FaultModel::Crash, &[]));
+        assert!(
+            exits(FaultModel::Crash, &[7]),
+            "where nobody lies, a member that is not known here yet is right, too"
+        );
     }
 
     #[test]
     fn a_new_replica_does_not_rely_on_the_founding_configuration() {
         let founding = Configuration::without_addresses((1..=3).map(NodeId));
-        let removals = Removals::new(NodeId(5), BYZANTINE, (2..=5).map(NodeId).collect(), &founding);
+        let removals =
+            Removals::new(NodeId(5), FaultModel::Byzantine, (2..=5).map(NodeId).collect(), &founding);
         let believes =
             |peers: &[u64]| removals.is_credible(&founding, &peers.iter().copied().map(NodeId).collect());
         assert!(!believes(&[2]));
@@ -111,7 +114,8 @@ mod tests {
 
     #[test]
     fn a_removal_takes_effect_after_a_pause() {
-        let mut removals = Removals::new(ME, BYZANTINE, BTreeSet::new(), &Configuration::default());
+        let mut removals =
+            Removals::new(ME, FaultModel::Byzantine, BTreeSet::new(), &Configuration::default());
         let mut look = |after| removals.look(Time::ZERO + after, &members(), BTreeSet::new);
         assert_eq!(look(Duration::ZERO), Some(BTreeSet::new()));
         assert_eq!(look(INTERVAL / 2), None);

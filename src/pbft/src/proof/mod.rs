@@ -14,5 +14,4 @@ pub(crate) use configuration::digest_of;
 pub use configuration::{Generation, Generations};
 pub(super) use configuration::{encode_chain, extend_history};
 pub use quorum::Quorum;
-pub(crate) use quorum::most_faulty;
 pub use signing::{Signer, Verifier};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use consensusctl_core::NodeId;
+use consensusctl_core::{FaultModel, NodeId};
 
 use crate::message::View;
 
@@ -47,7 +47,7 @@ impl Quorum {
 
     /// f: the number of replicas that may be faulty.
     pub fn f(&self) -> usize {
-        most_faulty(self.n())
+        FaultModel::Byzantine.max_byzantine(self.n())
     }
 
     /// Q: the size of a quorum, which is 2f + 1 if n is 3f + 1.
@@ -64,11 +64,6 @@ impl Quorum {
     pub fn primary(&self, view: View) -> NodeId {
         self.members[(view.number() % self.n() as u64) as usize]
     }
-}
-
-/// How many of `n` replicas may be faulty.
-pub(crate) fn most_faulty(n: usize) -> usize {
-    n.saturating_sub(1) / 3
 }
 
 #[cfg(test)]

@@ -58,7 +58,7 @@ impl Replica {
         out.rejected.extend(proposals.into_iter().map(|proposal| (proposal.id, rejection.clone())));
     }
 
-    /// Rejects reads. They never arrive here, because they are ordered (see [`consensusctl_core::Answers::ByVote`]).
+    /// Rejects reads. They never arrive here, because they are ordered (see [`consensusctl_core::FaultModel::Byzantine`]).
     pub(super) fn on_read(ids: &[ReadId], out: &mut Out) {
         let rejection = Rejection { reason: RejectReason::TimedOut, never_executed: true, leader: None };
         out.reads.extend(ids.iter().map(|id| (*id, Err(rejection.clone()))));

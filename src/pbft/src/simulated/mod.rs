@@ -48,7 +48,6 @@ mod watch;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::{Dice, Simulated};
-use electorates::Thresholds;
 pub use watch::PbftWatch;
 
 use crate::Pbft;
@@ -142,10 +141,6 @@ impl Simulated for Pbft {
 
     // The backups replace such a primary.
     const RESIGNS_WITHOUT_QUORUM: bool = false;
-
-    fn tolerates(nodes: usize) -> usize {
-        Thresholds::of(nodes).f
-    }
 
     fn small_options(dice: &mut Dice) -> Options {
         const KIB: usize = 1024;

@@ -68,10 +68,6 @@ impl Simulated for Raft {
     // Check-quorum (Diss. §6.2).
     const RESIGNS_WITHOUT_QUORUM: bool = true;
 
-    fn tolerates(nodes: usize) -> usize {
-        (nodes - 1) / 2
-    }
-
     fn small_options(dice: &mut Dice) -> Options {
         use RollbackProtection::{Anchor, Strict};
         const KIB: usize = 1024;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use consensusctl_client::proto::pb::etcdserverpb::HashKvRequest;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use consensusctl_core::{Answers, NodeId, Role};
+use consensusctl_core::{FaultModel, NodeId, Role};
 use consensusctl_kv::{Alarm, AlarmKind, Maintenance, Store};
 use consensusctl_net::tls::Credentials;
 use consensusctl_node::{Handle, Member, NodeError};
@@ -60,7 +60,7 @@ impl DataCheck {
     /// Starts to check. Must be called within a tokio runtime.
     pub(crate) fn start(node: &Handle, credentials: Credentials) -> Self {
         let mut check = Self::default();
-        if node.answers() == Answers::ByNode {
+        if node.fault_model() == FaultModel::Crash {
             let is_wrong = Arc::clone(&check.is_wrong);
             check.task.spawn(
                 Checker {

@@ -19,7 +19,7 @@ use std::time::Duration;
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::{User, hash_password};
-use consensusctl_core::Answers;
+use consensusctl_core::FaultModel;
 use consensusctl_core::transport::Subject;
 use consensusctl_engine::telemetry::NodeStatus;
 use consensusctl_kv::{
@@ -80,7 +80,7 @@ impl Backend {
     /// Executes requests with `server`, for this process itself. Must be called within a tokio runtime.
     pub(crate) fn new(server: Server) -> Self {
         let most = match &server {
-            Server::Node(node) if node.answers() == Answers::ByVote => MAX_VOTED,
+            Server::Node(node) if node.fault_model() == FaultModel::Byzantine => MAX_VOTED,
             _ => MAX_EXECUTING,
         };
         let (queue, local_queue) = (FairQueue::new(most), FairQueue::new(MAX_EXECUTING));
@@ -110,7 +110,7 @@ impl Backend {
 
     /// The same for the caller of a request with this metadata and these extensions.
     pub(crate) fn for_caller(&self, metadata: &MetadataMap, extensions: &Extensions) -> Self {
-        let vouches = matches!(&self.server, Server::Node(node) if node.answers() == Answers::ByNode);
+        let vouches = matches!(&self.server, Server::Node(node) if node.fault_model() == FaultModel::Crash);
         let connection = extensions.get::<ConnectionInfo>();
         Self {
             claim: Claim::of(metadata, connection.map(|connection| &connection.caller), vouches),
@@ -277,7 +277,7 @@ impl Backend {
 
     /// Waits until a node has executed its own log. Where a leader says what is committed, that takes a quorum after each start.
     pub(crate) async fn await_own_data(&self) -> Result<(), Status> {
-        if !matches!(&self.server, Server::Node(node) if node.answers() == Answers::ByNode) {
+        if !matches!(&self.server, Server::Node(node) if node.fault_model() == FaultModel::Crash) {
             return Ok(());
         }
         self.authenticator.read_points.catch_up_once().await.map_err(|why| {
@@ -290,7 +290,8 @@ impl Backend {
     /// Whether the caller's certificate alone allows this.
     fn is_open(&self, action: &Action) -> bool {
         let Server::Node(node) = &self.server else { return false };
-        let is_trusted = |id| node.answers() == Answers::ByNode && node.configuration().get(id).is_some();
+        let is_trusted =
+            |id| node.fault_model() == FaultModel::Crash && node.configuration().get(id).is_some();
         match self.subject {
             Some(Subject::Operator) => action.is_open_to(SystemPrincipal::Operator),
             Some(Subject::Node(id)) => is_trusted(id) && action.is_open_to(SystemPrincipal::Member),

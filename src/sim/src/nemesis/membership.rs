@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation, Watch as _};
-use consensusctl_core::{Answers, Change, Configuration, DataId, Index, NodeId, Scheme, Seat, SecretKey};
+use consensusctl_core::{Change, Configuration, DataId, FaultModel, Index, NodeId, Scheme, Seat, SecretKey};
 use consensusctl_kv::Payload;
 use consensusctl_wal::FaultyDisk;
 
@@ -86,7 +86,7 @@ impl<P: Simulated> World<P> {
             self.nodes[n].is_faulty() || !self.is_trusted(*id) || self.is_behind(n)
         };
         let spare = |group: BTreeSet<NodeId>| {
-            P::tolerates(group.len()).saturating_sub(group.iter().filter(|id| fails(id)).count())
+            P::FAULT_MODEL.max_faulty(group.len()).saturating_sub(group.iter().filter(|id| fails(id)).count())
         };
         self.observed.members.groups().into_iter().map(spare).min().unwrap_or(0)
     }
@@ -94,7 +94,7 @@ impl<P: Simulated> World<P> {
     /// Whether the others count a node. If not, it has lost its data or is new.
     fn is_trusted(&self, id: NodeId) -> bool {
         let n = id.prev().0 as usize;
-        if P::ANSWERS == Answers::ByVote {
+        if P::FAULT_MODEL == FaultModel::Byzantine {
             return self.nodes[n].key == KeyState::Valid && !self.is_behind(n);
         }
         self.observed.members.committed.trusts(id, self.nodes[n].storage.data)
@@ -111,7 +111,7 @@ impl<P: Simulated> World<P> {
     pub(crate) fn may_lose_data(&self) -> bool {
         let voters = self.observed.members.committed.voters().swap_remove(0);
         let is_ready = |id: &NodeId| self.nodes[id.prev().0 as usize].is_faulty() || self.has_taken_over(*id);
-        self.spare() > 0 && (P::ANSWERS == Answers::ByNode || voters.iter().all(is_ready))
+        self.spare() > 0 && (P::FAULT_MODEL == FaultModel::Crash || voters.iter().all(is_ready))
     }
 
     /// Whether a node knows the newest members, and has the state with which they began.
@@ -158,9 +158,9 @@ impl<P: Simulated> World<P> {
 
     fn are_quorum(&self, nodes: &[usize], groups: &[BTreeSet<NodeId>]) -> bool {
         let has = |id: &NodeId| nodes.iter().any(|n| self.nodes[*n].id == *id) && self.is_trusted(*id);
-        groups
-            .iter()
-            .all(|group| group.iter().filter(|id| has(id)).count() + P::tolerates(group.len()) >= group.len())
+        groups.iter().all(|group| {
+            group.iter().filter(|id| has(id)).count() + P::FAULT_MODEL.max_faulty(group.len()) >= group.len()
+        })
     }
 
     /// An operator requests other voters, or without `dice` the same ones with their present keys.
@@ -179,7 +179,7 @@ impl<P: Simulated> World<P> {
             (None, None) => members.committed.voters().swap_remove(0),
         };
         let faulty = voters.iter().filter(|id| self.nodes[id.prev().0 as usize].is_faulty()).count();
-        if voters.is_empty() || faulty > P::tolerates(voters.len()) {
+        if voters.is_empty() || faulty > P::FAULT_MODEL.max_faulty(voters.len()) {
             return false;
         }
         let seat = |(id, votes): (NodeId, bool)| {
@@ -197,7 +197,7 @@ impl<P: Simulated> World<P> {
                 .insert(*former, Seat { key: self.key_of(*former), ..Seat::new(String::new(), false) });
             self.request_change(n, reusing, &present);
         }
-        if P::ANSWERS == Answers::ByVote {
+        if P::FAULT_MODEL == FaultModel::Byzantine {
             let forged = Change { keys: [(THIEF, Some(void.public()))].into(), ..change.clone() };
             self.request_change(n, forged, &void);
             change.keys.insert(NodeId::OPERATOR, Some(void.public()));
@@ -228,7 +228,7 @@ impl<P: Simulated> World<P> {
             replica.is_some_and(|replica| replica.sequencer.status().applied >= committed.index.0)
         };
         let now = committed.voters().swap_remove(0);
-        let all_needed = P::ANSWERS == Answers::ByVote;
+        let all_needed = P::FAULT_MODEL == FaultModel::Byzantine;
         let up_to_date = now.iter().all(is_up_to_date);
         let stays = |id: &NodeId| all_needed && !voters.contains(id) && (now.contains(id) || !up_to_date);
         committed.ids().filter(stays).map(|id| (id, false)).collect::<Vec<_>>().into_iter()

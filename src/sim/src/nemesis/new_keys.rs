@@ -1,7 +1,7 @@
 //! The operator gives a new key to each node that has forgotten what it signed.
 
 use consensusctl_core::simulation::{Dice, Simulated};
-use consensusctl_core::{Answers, Configuration, Keys, NodeId, PublicKey, SecretKey};
+use consensusctl_core::{Configuration, FaultModel, Keys, NodeId, PublicKey, SecretKey};
 
 use crate::world::event::SimEvent;
 use crate::world::node::{KeyState, NodeCrash};
@@ -14,12 +14,15 @@ const PAUSE_US: u64 = 1_500_000;
 impl<P: Simulated> World<P> {
     /// The public key of a node, if the protocol signs.
     pub(crate) fn key_of(&self, id: NodeId) -> Option<PublicKey> {
-        self.plan.keys[&id].secret().map(SecretKey::public).filter(|_| P::ANSWERS == Answers::ByVote)
+        self.plan.keys[&id]
+            .secret()
+            .map(SecretKey::public)
+            .filter(|_| P::FAULT_MODEL == FaultModel::Byzantine)
     }
 
     /// A node has lost some or all of its data. If it signs, it needs the operator.
     pub(crate) fn spend_key(&mut self, n: usize) {
-        if P::ANSWERS != Answers::ByVote {
+        if P::FAULT_MODEL != FaultModel::Byzantine {
             return;
         }
         self.nodes[n].key = KeyState::Spent;

@@ -5,7 +5,7 @@
 //! outcome of a call cannot be known, it is recorded as unknown, and the client continues.
 
 use consensusctl_check::{Call, CallOutcome, Consistency, Ticket};
-use consensusctl_core::Answers;
+use consensusctl_core::FaultModel;
 use consensusctl_core::simulation::{Dice, Simulated};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_kv::{Command, KvError, Op, Reply, Response, SessionTag};
@@ -154,7 +154,7 @@ impl<P: Simulated> World<P> {
         let request = match (current.consistency, current.reads()) {
             (Consistency::Serializable, _) => ClientRequest::Serializable(current.op.clone()),
             // A few reads are sent as commands, as some clients do. If clients count votes, all reads are.
-            (_, true) if P::ANSWERS == Answers::ByNode && !client.dice.chance(50) => {
+            (_, true) if P::FAULT_MODEL == FaultModel::Crash && !client.dice.chance(50) => {
                 ClientRequest::Linearizable(current.op.clone())
             }
             _ => ClientRequest::Command(encoded(&Command { session: current.tag, op: current.op.clone() })),

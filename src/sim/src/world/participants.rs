@@ -60,10 +60,11 @@ impl Participants {
         let mut malicious =
             options.malicious.clone().unwrap_or_else(|| adversaries::<P>(options.seed, nodes, &rotation));
         malicious.sort();
-        let outside_the_fault_model = malicious.len() > P::tolerates(nodes);
+        let outside_the_fault_model = malicious.len() > P::FAULT_MODEL.max_faulty(nodes);
         let late = if P::MEMBERS_CHANGE && options.faults.has(Fault::Members) {
             let mut dice = Dice::new(options.seed, Stream::Late as u64);
-            let most = (0..nodes).rev().find(|late| P::tolerates(nodes - late) >= malicious.len());
+            let most =
+                (0..nodes).rev().find(|late| P::FAULT_MODEL.max_faulty(nodes - late) >= malicious.len());
             let late = dice.below(nodes as u64) as usize;
             if dice.chance(400) { late.min(most.unwrap_or(0)) } else { 0 }
         } else {
@@ -159,7 +160,7 @@ impl Rotation {
 
 fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &Rotation) -> Vec<(NodeId, String)> {
     let mut dice = Dice::new(seed, Stream::Liars as u64);
-    let tolerated = P::tolerates(nodes) as u64;
+    let tolerated = P::FAULT_MODEL.max_faulty(nodes) as u64;
     let Some((behaviour, place)) = rotation.adversary.filter(|_| !P::LIES.is_empty() && tolerated > 0) else {
         return Vec::new();
     };

@@ -76,7 +76,7 @@ impl<P: Simulated> World<P> {
     /// When every client must have been served.
     fn served_by(&self) -> u64 {
         let bound = if self.has_slow_disks() { 2 * SERVED_BOUND } else { SERVED_BOUND };
-        let faulty = P::tolerates(self.plan.participants.nodes) as u64;
+        let faulty = P::FAULT_MODEL.max_faulty(self.plan.participants.nodes) as u64;
         // A leader whose log is full refuses clients until it has saved a snapshot, while it may read one for each follower.
         let snapshots = if self.observed.overload.has_begun { self.nodes.len() as u64 } else { 1 };
         self.plan.options.calm_at()

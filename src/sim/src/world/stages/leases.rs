@@ -1,7 +1,7 @@
 //! The tasks that end leases and continue compactions, and the programs that hold leases and take locks.
 
 use consensusctl_check::{Call, Consistency};
-use consensusctl_core::Answers;
+use consensusctl_core::FaultModel;
 use consensusctl_core::simulation::{Checked, Simulated, Violation};
 use consensusctl_kv::{Command, Maintenance, Op, Payload};
 
@@ -39,9 +39,10 @@ impl<P: Simulated> World<P> {
         let (clock, leases) = (node.clock.at(now), replica.executor.store().leases().clone());
         let protocol = replica.sequencer.protocol();
         let (leads, is_compacting) = (protocol.leads(), replica.executor.store().is_compacting());
-        let reports = P::ANSWERS == Answers::ByVote || leads;
+        let reports = P::FAULT_MODEL == FaultModel::Byzantine || leads;
         let times = &mut replica.leases;
-        let epoch = if P::ANSWERS == Answers::ByVote { 0 } else { replica.sequencer.status().epoch };
+        let epoch =
+            if P::FAULT_MODEL == FaultModel::Byzantine { 0 } else { replica.sequencer.status().epoch };
         if std::mem::replace(&mut times.epoch, epoch) != epoch {
             times.expiry.restart();
         }

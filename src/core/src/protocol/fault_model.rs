@@ -1,0 +1,47 @@
+//! [`FaultModel`]: the faults that a protocol tolerates, and the thresholds that follow from them.
+
+/// The faults that a protocol tolerates. This also decides whose answer a client accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FaultModel {
+    /// Nodes crash, but do not lie. A client gets its answer from the store of the node that it asked. A linearizable read
+    /// gets a read point ([`Input::Read`](crate::Input::Read)) and is served at that point.
+    Crash,
+    /// Faulty nodes may do anything, so members and clients have keys, and a client needs equal replies from enough nodes.
+    /// The protocol gets the store's answers ([`Input::Applied`](crate::Input::Applied)), sends them to the client as
+    /// messages of its own, and reports when enough nodes agree on the answer to a proposal of this node
+    /// ([`Output::answers`](crate::Output::answers)). Linearizable reads are ordered as commands, so there is no
+    /// [`Input::Read`](crate::Input::Read). The store remembers its answers, so that a repeated request gets the same
+    /// answer again.
+    Byzantine,
+}
+
+impl FaultModel {
+    /// How many nodes each additional fault takes: `nodes_per_fault * f + 1` nodes tolerate `f` faults.
+    pub const fn nodes_per_fault(self) -> usize {
+        match self {
+            Self::Crash => 2,
+            Self::Byzantine => 3,
+        }
+    }
+
+    /// How many of the members may be faulty at the same time.
+    pub const fn max_faulty(self, members: usize) -> usize {
+        members.saturating_sub(1) / self.nodes_per_fault()
+    }
+
+    /// How many of the members may be Byzantine. One of any more than these is honest.
+    pub const fn max_byzantine(self, members: usize) -> usize {
+        match self {
+            Self::Crash => 0,
+            Self::Byzantine => self.max_faulty(members),
+        }
+    }
+
+    /// The tolerated faults in a few words, for people.
+    pub const fn summary(self) -> &'static str {
+        match self {
+            Self::Crash => "a minority of the nodes may crash",
+            Self::Byzantine => "fewer than a third of the nodes may lie or crash",
+        }
+    }
+}
