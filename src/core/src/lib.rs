@@ -48,7 +48,7 @@ pub use membership::configuration::{
 };
 pub use membership::request::{MemberChange, UnsuitableChange, WantedMember};
 pub use membership::trust::{Distrust, TrustedCheckpoint};
-pub use protocol::client::{ClientOutput, ClientSetup, VotingClient};
+pub use protocol::client::{ClientOutput, ClientSetup, MessageOf, VotingClient};
 pub use protocol::fault_model::FaultModel;
 pub use protocol::message::*;
 pub use protocol::pressure::{Pressure, Shortage};

@@ -106,7 +106,7 @@ impl<P: Protocol> Default for Effects<P> {
 #[derive(Debug)]
 pub struct Sequencer<P: Protocol> {
     protocol: P,
-    out: Output<P>,
+    out: Output<P::Message, P::Record>,
     /// The latest time seen. The protocol's clock never goes backward.
     now: Time,
     /// The last record given to the logger.

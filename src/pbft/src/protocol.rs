@@ -57,7 +57,7 @@ impl Protocol for Pbft {
     const FAULT_MODEL: FaultModel = FaultModel::Byzantine;
     const BEHAVIOURS: &'static [Behaviour] = BEHAVIOURS;
 
-    fn recover(setup: Setup<Self>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
+    fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
         Ok(Self { replica: Replica::recover(&setup, recovered)?, adversary: None })
     }
 
@@ -102,7 +102,7 @@ impl Protocol for Pbft {
         checker.check(from, message)
     }
 
-    fn handle(&mut self, now: Time, input: Input<Message>, out: &mut Output<Self>) {
+    fn handle(&mut self, now: Time, input: Input<Message>, out: &mut Output<Message, Record>) {
         let Some(adversary) = &mut self.adversary else { return self.replica.handle(now, input, out) };
         let before = out.messages.len();
         let mut asides = Vec::new();

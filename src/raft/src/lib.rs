@@ -87,7 +87,7 @@ pub use message::check::Checker;
 pub use message::crash_vector::CrashVector;
 pub use message::*;
 pub use options::{Options, RollbackProtection};
-pub use protocol::Raft;
+pub use server::Raft;
 pub use storage::record::{Entry, Payload, Record, Term};
 
 #[cfg(test)]

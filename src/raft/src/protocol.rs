@@ -1,39 +1,22 @@
-//! [`Raft`]: a server together with its role, and the dispatch of inputs to handlers.
+//! [`Raft`] as a [`Protocol`]: the dispatch of inputs to handlers.
 
 use std::sync::Arc;
 
 use consensusctl_core::{
-    Checked, CommitPoint, Configuration, FaultModel, Index, Input, InvalidOption, Lsn, Message as _, NodeId,
-    Output, Pressure, Protocol, RecoverError, Recovered, Refused, Release, Remains, Role, Salvaged, Setup,
-    Shortage, Status, Time, TrustedCluster,
+    Checked, CommitPoint, Configuration, FaultModel, Input, InvalidOption, Lsn, Message as _, NodeId,
+    Pressure, Protocol, RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage,
+    Status, Time, TrustedCluster,
 };
 
 use crate::message::check::Checker;
 use crate::message::{Body, Message};
 use crate::options::{Options, RollbackProtection};
-use crate::server::election::{Campaign, Campaigning};
 use crate::server::invariants::Before;
-use crate::server::leader::{Leader, Leading, StepDown};
+use crate::server::leader::StepDown;
 use crate::server::snapshot::Receiving;
 use crate::server::transfer::BECAUSE_OF_DISK;
-use crate::server::{Server, ignore, ignore_kind};
-use crate::storage::record::{Entry, Record, Term};
-
-/// A Raft server.
-#[derive(Debug)]
-pub struct Raft {
-    pub(crate) server: Server,
-    pub(crate) state: State,
-}
-
-/// The role of a server, with the state that it has only in this role (§5.1).
-#[derive(Debug)]
-pub(crate) enum State {
-    Follower,
-    /// A candidate, or a pre-candidate that first asks whether it could win (Diss. §9.6).
-    Candidate(Campaign),
-    Leader(Box<Leader>),
-}
+use crate::server::{Out, Raft, State, ignore, ignore_kind};
+use crate::storage::record::{Record, Term};
 
 impl Protocol for Raft {
     type Message = Message;
@@ -48,7 +31,7 @@ impl Protocol for Raft {
 
     const FIRST_EPOCH: Term = Term::ZERO.next();
 
-    fn recover(setup: Setup<Self>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
+    fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
         Ok(Self { server: crate::storage::recover::recover(setup, recovered)?, state: State::Follower })
     }
 
@@ -88,7 +71,7 @@ impl Protocol for Raft {
         Ok(Checked::vouch(message))
     }
 
-    fn handle(&mut self, now: Time, input: Input<Message>, out: &mut Output<Self>) {
+    fn handle(&mut self, now: Time, input: Input<Message>, out: &mut Out) {
         self.server.now = self.server.now.max(now);
         self.server.write_pending_records(out);
         let before = Before::new(&self.server, out);
@@ -150,25 +133,8 @@ impl Protocol for Raft {
 }
 
 impl Raft {
-    /// The leader's view of this server, if it is the leader. The functions that only a leader may run are on
-    /// [`Leading`].
-    pub(crate) fn leading(&mut self) -> Option<Leading<'_>> {
-        match &mut self.state {
-            State::Leader(leader) => Some(Leading { server: &mut self.server, leader }),
-            State::Follower | State::Candidate(_) => None,
-        }
-    }
-
-    /// The view of this server while it campaigns. The functions that count votes are on [`Campaigning`].
-    pub(crate) fn campaigning(&mut self) -> Option<Campaigning<'_>> {
-        match &mut self.state {
-            State::Candidate(campaign) => Some(Campaigning { server: &mut self.server, campaign }),
-            State::Follower | State::Leader(_) => None,
-        }
-    }
-
     /// Routes a message by its term (§5.1), then by its kind and this server's role.
-    fn on_message(&mut self, from: NodeId, message: Message, out: &mut Output<Self>) {
+    fn on_message(&mut self, from: NodeId, message: Message, out: &mut Out) {
         // Any server of the cluster may be right, also one that this server does not know as a member (Diss. §4.1).
         let server = &self.server;
         if from == server.id {
@@ -208,7 +174,7 @@ impl Raft {
         self.on_current_message(from, message, out);
     }
 
-    fn on_current_message(&mut self, from: NodeId, message: Message, out: &mut Output<Self>) {
+    fn on_current_message(&mut self, from: NodeId, message: Message, out: &mut Out) {
         let kind = message.kind();
         match (message.body, self.leading()) {
             // Only its term matters, and that is known now.
@@ -244,7 +210,7 @@ impl Raft {
     }
 
     /// Runs everything that is due. Each part checks its own deadline, so an early call does nothing.
-    fn on_timeout(&mut self, out: &mut Output<Self>) {
+    fn on_timeout(&mut self, out: &mut Out) {
         self.on_doubt_timeout(out);
         match self.leading().map(|mut leading| leading.on_timeout(out)) {
             None => self.on_election_timeout(out),
@@ -263,7 +229,7 @@ impl Raft {
     }
 
     /// Records up to `lsn` are on disk, so the promises in them count now (invariant 1).
-    fn on_durable(&mut self, lsn: Lsn, out: &mut Output<Self>) {
+    fn on_durable(&mut self, lsn: Lsn, out: &mut Out) {
         self.server.disk.on_durable(self.server.now, lsn);
         self.server.log.on_durable(lsn);
         match self.leading() {
@@ -273,7 +239,7 @@ impl Raft {
     }
 
     /// The state of the disk decides whether proposals are accepted, and whether this server should lead.
-    fn on_storage(&mut self, pressure: Pressure, out: &mut Output<Self>) {
+    fn on_storage(&mut self, pressure: Pressure, out: &mut Out) {
         let before = std::mem::replace(&mut self.server.disk.pressure, pressure);
         if before == pressure {
             return;
@@ -291,57 +257,5 @@ impl Raft {
         {
             leading.hand_over_leadership(BECAUSE_OF_DISK, out);
         }
-    }
-}
-
-/// Read-only access for checks of invariants between servers.
-impl Raft {
-    /// The server's role.
-    pub fn role(&self) -> Role {
-        match &self.state {
-            State::Follower => Role::Follower,
-            State::Candidate(campaign) => campaign.role(),
-            State::Leader(_) => Role::Leader,
-        }
-    }
-
-    /// The current term.
-    pub fn term(&self) -> Term {
-        self.server.term
-    }
-
-    /// The server that got this server's vote in the current term.
-    pub fn voted_for(&self) -> Option<NodeId> {
-        self.server.election.voted_for
-    }
-
-    /// The highest index known to be committed.
-    pub fn commit_index(&self) -> Index {
-        self.server.commit_index
-    }
-
-    /// The index of the first entry in memory; earlier entries are covered by the snapshot.
-    pub fn first_index(&self) -> Index {
-        self.server.log.first_index()
-    }
-
-    /// The index of the last entry.
-    pub fn last_index(&self) -> Index {
-        self.server.log.last_index()
-    }
-
-    /// The term of the entry at `index`; also known for the last entry before those in memory.
-    pub fn term_at(&self, index: Index) -> Option<Term> {
-        self.server.log.term_at(index)
-    }
-
-    /// The members as of `index`.
-    pub fn configuration_at(&self, index: Index) -> &Configuration {
-        self.server.configurations.at(index)
-    }
-
-    /// The entry at `index`, if it is in memory.
-    pub fn entry(&self, index: Index) -> Option<&Entry> {
-        self.server.log.entry(index)
     }
 }

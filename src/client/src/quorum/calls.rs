@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_core::text::counted;
 use consensusctl_core::{
-    Checked, ClientOutput, Configuration, Distrust, Encode, NodeId, Proposal, Protocol, Rejection, RequestId,
-    Time, TrustedCheckpoint, VotingClient,
+    Checked, ClientOutput, Configuration, Distrust, Encode, MessageOf, NodeId, Proposal, Protocol, Rejection,
+    RequestId, Time, TrustedCheckpoint, VotingClient,
 };
 use consensusctl_kv::{Command, Op, RangeRequest};
 use tokio::sync::oneshot;
@@ -87,7 +87,7 @@ pub(super) struct Calls<C: VotingClient> {
     last_heard: BTreeMap<NodeId, Time>,
     /// Replicas whose answer differed from the accepted one.
     dissenters: BTreeSet<NodeId>,
-    out: ClientOutput<C::Protocol>,
+    out: ClientOutput<MessageOf<C>>,
 }
 
 impl<C> Life<C> {
@@ -185,12 +185,7 @@ impl<C: VotingClient> Calls<C> {
     }
 
     /// Handles a checked message from a replica.
-    pub(super) fn on_message(
-        &mut self,
-        now: Time,
-        from: NodeId,
-        message: Checked<<C::Protocol as Protocol>::Message>,
-    ) {
+    pub(super) fn on_message(&mut self, now: Time, from: NodeId, message: Checked<MessageOf<C>>) {
         self.last_heard.insert(from, now);
         self.life.client.on_message(now, from, message, &mut self.out);
         for node in std::mem::take(&mut self.out.dissenters) {

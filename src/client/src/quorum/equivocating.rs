@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Checked, ClientOutput, ClientSetup, Configuration, NodeId, Proposal, Protocol, Time, VotingClient,
+    Checked, ClientOutput, ClientSetup, Configuration, MessageOf, NodeId, Proposal, Protocol, Time,
+    VotingClient,
 };
 
 /// The text in a command that [`EquivocatingClient`] sends unchanged to one half of the replicas.
@@ -57,7 +58,7 @@ impl<C: VotingClient> VotingClient for EquivocatingClient<C> {
         self.client_a.configuration()
     }
 
-    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut ClientOutput<C::Protocol>) {
+    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut ClientOutput<MessageOf<C>>) {
         let replaced =
             |proposal: &Proposal| Proposal { command: variant_b(&proposal.command), ..proposal.clone() };
         let others = proposals.iter().map(replaced).collect();
@@ -72,8 +73,8 @@ impl<C: VotingClient> VotingClient for EquivocatingClient<C> {
         &mut self,
         now: Time,
         from: NodeId,
-        message: Checked<<C::Protocol as Protocol>::Message>,
-        out: &mut ClientOutput<C::Protocol>,
+        message: Checked<MessageOf<C>>,
+        out: &mut ClientOutput<MessageOf<C>>,
     ) {
         let copy = message.clone();
         self.run_both(
@@ -83,7 +84,7 @@ impl<C: VotingClient> VotingClient for EquivocatingClient<C> {
         );
     }
 
-    fn on_timeout(&mut self, now: Time, out: &mut ClientOutput<C::Protocol>) {
+    fn on_timeout(&mut self, now: Time, out: &mut ClientOutput<MessageOf<C>>) {
         self.run_both(
             out,
             |client, out| client.on_timeout(now, out),
@@ -101,9 +102,9 @@ impl<C: VotingClient> EquivocatingClient<C> {
     /// partner in the client's own half.
     fn run_both(
         &mut self,
-        out: &mut ClientOutput<C::Protocol>,
-        run_a: impl FnOnce(&mut C, &mut ClientOutput<C::Protocol>),
-        run_b: impl FnOnce(&mut C, &mut ClientOutput<C::Protocol>),
+        out: &mut ClientOutput<MessageOf<C>>,
+        run_a: impl FnOnce(&mut C, &mut ClientOutput<MessageOf<C>>),
+        run_b: impl FnOnce(&mut C, &mut ClientOutput<MessageOf<C>>),
     ) {
         let (mut output_a, mut output_b) = (ClientOutput::default(), ClientOutput::default());
         run_a(&mut self.client_a, &mut output_a);

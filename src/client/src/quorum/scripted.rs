@@ -73,7 +73,7 @@ impl VotingClient for ScriptedClient {
         &self.members
     }
 
-    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut ClientOutput<Toy>) {
+    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut ClientOutput<ToyMessage>) {
         for Proposal { id, command, .. } in proposals {
             assert_eq!(id, self.id(id.counter), "the proposal belongs to another life");
             assert!(self.waiting.insert(id.counter), "a counter was used twice");
@@ -89,7 +89,7 @@ impl VotingClient for ScriptedClient {
         _now: Time,
         from: NodeId,
         message: Checked<ToyMessage>,
-        out: &mut ClientOutput<Toy>,
+        out: &mut ClientOutput<ToyMessage>,
     ) {
         let Some(&counter) = self.waiting.first() else { return };
         match message.into_inner() {
@@ -116,7 +116,7 @@ impl VotingClient for ScriptedClient {
         }
     }
 
-    fn on_timeout(&mut self, now: Time, out: &mut ClientOutput<Toy>) {
+    fn on_timeout(&mut self, now: Time, out: &mut ClientOutput<ToyMessage>) {
         self.due = (!self.waiting.is_empty()).then(|| now + self.setup.retry);
         for counter in &self.waiting {
             out.messages.push((NodeId(1), ToyMessage::ask(*counter)));

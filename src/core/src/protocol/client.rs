@@ -45,7 +45,7 @@ pub trait VotingClient: Sized + Send + 'static {
         _now: Time,
         _given: TrustedCheckpoint,
         _contacts: Vec<NodeId>,
-        _out: &mut ClientOutput<Self::Protocol>,
+        _out: &mut ClientOutput<MessageOf<Self>>,
     ) {
     }
 
@@ -63,22 +63,22 @@ pub trait VotingClient: Sized + Send + 'static {
 
     /// Proposes these commands. Their ids must contain this client's id and incarnation, and counters that were not
     /// used before. Each command is answered or rejected.
-    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut ClientOutput<Self::Protocol>);
+    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut ClientOutput<MessageOf<Self>>);
 
     /// Handles a message from a replica.
     fn on_message(
         &mut self,
         now: Time,
         from: NodeId,
-        message: Checked<<Self::Protocol as Protocol>::Message>,
-        out: &mut ClientOutput<Self::Protocol>,
+        message: Checked<MessageOf<Self>>,
+        out: &mut ClientOutput<MessageOf<Self>>,
     );
 
     /// Asks the replicas whether the members have changed.
-    fn look_for_members(&mut self, _now: Time, _out: &mut ClientOutput<Self::Protocol>) {}
+    fn look_for_members(&mut self, _now: Time, _out: &mut ClientOutput<MessageOf<Self>>) {}
 
     /// Handles a timeout. An early one does nothing.
-    fn on_timeout(&mut self, now: Time, out: &mut ClientOutput<Self::Protocol>);
+    fn on_timeout(&mut self, now: Time, out: &mut ClientOutput<MessageOf<Self>>);
 
     /// When a request must be resent or given up.
     fn deadline(&self) -> Option<Time>;
@@ -105,11 +105,14 @@ pub struct ClientSetup {
     pub request_timeout: Duration,
 }
 
-/// The actions that a client requests.
+/// The messages of the protocol of the client `C`.
+pub type MessageOf<C> = <<C as VotingClient>::Protocol as Protocol>::Message;
+
+/// The actions that a client requests. `M` is [`Protocol::Message`].
 #[derive(Debug)]
-pub struct ClientOutput<P: Protocol> {
+pub struct ClientOutput<M> {
     /// Messages to replicas.
-    pub messages: Vec<(NodeId, P::Message)>,
+    pub messages: Vec<(NodeId, M)>,
     /// Proposals with the answer that enough replicas agree on.
     pub answers: Vec<(RequestId, Bytes)>,
     /// Proposals that the client gave up.
@@ -122,7 +125,7 @@ pub struct ClientOutput<P: Protocol> {
     pub dissenters: BTreeSet<NodeId>,
 }
 
-impl<P: Protocol> Default for ClientOutput<P> {
+impl<M> Default for ClientOutput<M> {
     fn default() -> Self {
         Self {
             messages: Vec::new(),

@@ -64,7 +64,8 @@ pub trait Protocol: Sized + Send + 'static {
     const BEHAVIOURS: &'static [Behaviour] = &[];
 
     /// Rebuilds the replica from the contents of its disk.
-    fn recover(setup: Setup<Self>, recovered: Recovered<Self::Record>) -> Result<Self, RecoverError>;
+    fn recover(setup: Setup<Self::Options>, recovered: Recovered<Self::Record>)
+    -> Result<Self, RecoverError>;
 
     /// The epoch of the state with which a new cluster starts, if it does not start empty.
     const FIRST_EPOCH: Epoch = Epoch::ZERO;
@@ -124,7 +125,12 @@ pub trait Protocol: Sized + Send + 'static {
     ) -> Result<Checked<Self::Message>, Refused>;
 
     /// Handles one input and appends the results to `out`.
-    fn handle(&mut self, now: Time, input: Input<Self::Message>, out: &mut Output<Self>);
+    fn handle(
+        &mut self,
+        now: Time,
+        input: Input<Self::Message>,
+        out: &mut Output<Self::Message, Self::Record>,
+    );
 
     /// When [`Input::Timeout`] is due. An early one does nothing.
     fn deadline(&self) -> Option<Time>;
@@ -194,9 +200,9 @@ pub trait Protocol: Sized + Send + 'static {
     }
 }
 
-/// Everything that a replica needs to know in addition to the contents of its disk.
-#[derive(Debug)]
-pub struct Setup<P: Protocol> {
+/// Everything that a replica needs to know in addition to the contents of its disk. `O` is [`Protocol::Options`].
+#[derive(Clone, Debug)]
+pub struct Setup<O> {
     /// This replica.
     pub id: NodeId,
     /// The cluster that it belongs to: part of everything that is signed.
@@ -221,32 +227,13 @@ pub struct Setup<P: Protocol> {
     /// How long a proposal or read may wait for an answer before it is rejected.
     pub request_timeout: Duration,
     /// The protocol's own settings.
-    pub options: P::Options,
+    pub options: O,
 }
 
-impl<P: Protocol> Setup<P> {
+impl<O> Setup<O> {
     /// The ids of the members that the cluster started with, in ascending order.
     pub fn members(&self) -> Vec<NodeId> {
         self.configuration.ids().collect()
-    }
-}
-
-impl<P: Protocol> Clone for Setup<P> {
-    fn clone(&self) -> Self {
-        Self {
-            id: self.id,
-            cluster_id: self.cluster_id,
-            keys: self.keys.clone(),
-            configuration: self.configuration.clone(),
-            data: self.data,
-            incarnation: self.incarnation,
-            restarted: self.restarted,
-            key_is_spent: self.key_is_spent,
-            seed: self.seed,
-            now: self.now,
-            request_timeout: self.request_timeout,
-            options: self.options.clone(),
-        }
     }
 }
 
@@ -353,18 +340,19 @@ pub enum Input<M> {
     TransferLeadership(Option<NodeId>),
 }
 
-/// The actions that a replica requests. Filled by [`Protocol::handle`], emptied by the engine.
+/// The actions that a replica requests. Filled by [`Protocol::handle`], emptied by the engine. `M` and `R` are
+/// [`Protocol::Message`] and [`Protocol::Record`].
 #[derive(Debug)]
-pub struct Output<P: Protocol> {
+pub struct Output<M, R> {
     /// Records for the log, in order. The protocol numbers them consecutively.
-    pub records: Vec<(Lsn, P::Record)>,
+    pub records: Vec<(Lsn, R)>,
     /// The log may delete records below this one, once `records` are durable.
     pub retain_from: Option<Lsn>,
     /// Nothing was written for a while: check whether the disk still responds, and answer with [`Input::Durable`]. This
     /// takes no disk space.
     pub probe: bool,
     /// Messages to other replicas.
-    pub messages: Vec<Outgoing<P::Message>>,
+    pub messages: Vec<Outgoing<M>>,
     /// Committed slots for the store, in order.
     pub committed: Vec<Committed>,
     /// Answers to [`Input::Read`]: serve each from the store once it has executed up to the index.
@@ -391,7 +379,7 @@ pub struct Output<P: Protocol> {
     pub trace: Vec<TraceEvent>,
 }
 
-impl<P: Protocol> Default for Output<P> {
+impl<M, R> Default for Output<M, R> {
     fn default() -> Self {
         Self {
             records: Vec::new(),

@@ -98,7 +98,7 @@ impl Protocol for Toy {
     const EPOCH: &'static str = "epoch";
     const FAULT_MODEL: FaultModel = FaultModel::Crash;
 
-    fn recover(_setup: Setup<Self>, _recovered: Recovered<NoRecord>) -> Result<Self, RecoverError> {
+    fn recover(_setup: Setup<()>, _recovered: Recovered<NoRecord>) -> Result<Self, RecoverError> {
         Ok(Self)
     }
 
@@ -115,7 +115,7 @@ impl Protocol for Toy {
         Ok(Checked::vouch(message))
     }
 
-    fn handle(&mut self, _now: Time, _input: Input<ToyMessage>, _out: &mut Output<Self>) {}
+    fn handle(&mut self, _now: Time, _input: Input<ToyMessage>, _out: &mut Output<ToyMessage, NoRecord>) {}
 
     fn deadline(&self) -> Option<Time> {
         None

@@ -38,7 +38,7 @@ impl Protocol for SingleNode {
     const BEHAVIOURS: &'static [Behaviour] =
         &[Behaviour::new("babble", Proof::Never, "answers with bytes that are not a valid reply")];
 
-    fn recover(_setup: Setup<Self>, _recovered: Recovered<NoRecord>) -> Result<Self, RecoverError> {
+    fn recover(_setup: Setup<NoOptions>, _recovered: Recovered<NoRecord>) -> Result<Self, RecoverError> {
         Ok(Self { committed: Index::ZERO, recalled: Vec::new(), babbles: false })
     }
 
@@ -52,7 +52,7 @@ impl Protocol for SingleNode {
         Toy::check(&(), from, message)
     }
 
-    fn handle(&mut self, _now: Time, input: Input<ToyMessage>, out: &mut Output<Self>) {
+    fn handle(&mut self, _now: Time, input: Input<ToyMessage>, out: &mut Output<ToyMessage, NoRecord>) {
         match input {
             Input::Propose(proposals) => {
                 out.recall.extend(proposals.iter().map(|proposal| proposal.id));

@@ -3,7 +3,6 @@
 use consensusctl_core::{Misbehaviour, NodeId, Outgoing, Time};
 
 use super::attack::{Attack, FaultyReplica};
-use super::behaviours::{self, TOLERATED};
 use crate::message::Message;
 
 /// The duration of each behaviour, in request timers: short enough to show all of them within minutes, and long enough
@@ -13,10 +12,16 @@ const TIMERS: u32 = 8;
 /// A domain separator for [`FaultyReplica::choose`].
 const BEHAVIOUR: u64 = 1;
 
+/// Creates the attack for a misbehaviour.
+type Create = fn(&Misbehaviour) -> Result<Box<dyn Attack>, String>;
+
 /// Divides time into periods of equal length, and draws a behaviour for each. Everything that a behaviour remembered or
 /// held back is lost when its period ends.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Any {
+    /// The behaviours to draw from.
+    names: &'static [&'static str],
+    create: Create,
     /// The number of the current period, and its behaviour.
     current: Option<(u64, Box<dyn Attack>)>,
 }
@@ -57,14 +62,18 @@ impl Attack for Any {
 }
 
 impl Any {
+    pub(super) fn new(names: &'static [&'static str], create: Create) -> Self {
+        Self { names, create, current: None }
+    }
+
     /// The behaviour of the current period. Creates it if the period has just begun.
     fn current(&mut self, me: &FaultyReplica) -> Option<&mut Box<dyn Attack>> {
         let length = me.options().request_timer() * TIMERS;
         let period = me.now.since_origin().as_micros() / length.as_micros().max(1);
         let period = u64::try_from(period).unwrap_or(u64::MAX);
         if self.current.as_ref().is_none_or(|(current, _)| *current != period) {
-            let name = TOLERATED[me.choose(TOLERATED.len() as u64, &[BEHAVIOUR, period]) as usize];
-            let attack = behaviours::create_attack(&Misbehaviour::new(name, 0));
+            let name = self.names[me.choose(self.names.len() as u64, &[BEHAVIOUR, period]) as usize];
+            let attack = (self.create)(&Misbehaviour::new(name, 0));
             self.current = attack.ok().map(|attack| (period, attack));
         }
         self.current.as_mut().map(|(_, attack)| attack)

@@ -25,7 +25,7 @@ use super::timing::silent::Silent;
 
 /// The constructors, in the order of [`BEHAVIOURS`].
 const CONSTRUCTORS: [Constructor; BEHAVIOURS.len()] = [
-    |_| Ok(Box::new(Any::default())),
+    |_| Ok(Box::new(Any::new(TOLERATED, create_attack))),
     |_| Ok(Box::new(WrongDigest)),
     |_| Ok(Box::new(Equivocate::default())),
     |_| Ok(Box::new(Silent)),

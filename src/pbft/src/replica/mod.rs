@@ -16,7 +16,7 @@ mod status;
 mod transfer;
 mod views;
 
-use consensusctl_core::{Checked, Input, Message as _, NodeId, Time, TraceEvent, VotingClient as _};
+use consensusctl_core::{Checked, Input, Message as _, NodeId, Time, TraceEvent};
 pub(crate) use salvage::salvage;
 
 use crate::client::Client;
@@ -106,10 +106,6 @@ impl Replica {
     }
 
     fn dispatch(&mut self, from: NodeId, message: Checked<Message>, out: &mut Out) -> Handled {
-        if matches!(message.get(), Message::Reply(_)) {
-            self.on_reply(from, message, out);
-            return Ok(());
-        }
         match message.into_inner() {
             Message::Request(request) => self.on_request(from, request, out),
             Message::PrePrepare { pre_prepare, batch } => self.on_pre_prepare(from, pre_prepare, batch, out),
@@ -139,7 +135,10 @@ impl Replica {
             Message::Members(successors) | Message::Successors(successors) => {
                 self.on_successors(from, successors, out)
             }
-            Message::Reply(_) => Ok(()),
+            Message::Reply(reply) => {
+                self.on_reply(reply, out);
+                Ok(())
+            }
         }
     }
 
@@ -195,7 +194,7 @@ impl Replica {
             return Some(self.ctx.now);
         }
         let timers = [
-            self.client.deadline(),
+            self.client.next_deadline(),
             self.request_deadline(),
             self.views.deadline(),
             self.transfer.deadline(),

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use consensusctl_core::{ClientSetup, Lsn, RecoverError, Recovered, Setup};
 
 use super::Replica;
-use crate::Pbft;
 use crate::client::Client;
 use crate::evidence::{Detector, Evidence, EvidencePool, SignedStatement};
 use crate::message::{Checkpoint, NewView, Sequence, Signed, Stable, Succession, View, ViewChange};
+use crate::options::Options;
 use crate::proof::Generations;
 use crate::state::checkpoints::Checkpoints;
 use crate::state::context::{Context, Position};
@@ -151,7 +151,10 @@ impl LogReplay {
 
 impl Replica {
     /// Rebuilds the replica. It sends nothing before the first input.
-    pub(crate) fn recover(setup: &Setup<Pbft>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
+    pub(crate) fn recover(
+        setup: &Setup<Options>,
+        recovered: Recovered<Record>,
+    ) -> Result<Self, RecoverError> {
         let Recovered { snapshot, records, next_lsn } = recovered;
         let (mut replay, mut disk) =
             (LogReplay::default(), Disk::new(next_lsn, setup.options.max_undurable_bytes, setup.now));
@@ -205,7 +208,7 @@ impl Replica {
 }
 
 /// The client that acts for this node's own callers.
-fn client(setup: &Setup<Pbft>, ctx: &Context) -> Client {
+fn client(setup: &Setup<Options>, ctx: &Context) -> Client {
     let client = ClientSetup {
         id: setup.id,
         incarnation: setup.incarnation,

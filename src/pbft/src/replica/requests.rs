@@ -14,12 +14,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Checked, ClientOutput, Index, Lsn, NodeId, Outcome, Pressure, Proposal, ReadId, Recall, RejectReason,
-    Rejection, RequestId, Signature, TraceEvent, VotingClient as _,
+    ClientOutput, Index, Lsn, NodeId, Outcome, Pressure, Proposal, ReadId, Recall, RejectReason, Rejection,
+    RequestId, Signature, TraceEvent,
 };
 
 use super::Replica;
-use crate::Pbft;
 use crate::message::{Message, Reply, Request, Signed};
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
@@ -48,7 +47,7 @@ impl Replica {
             _ if !self.ctx.is_member() => RejectReason::NoLeader,
             Pressure::Ok => {
                 let mut wanted = ClientOutput::default();
-                self.client.propose(self.ctx.now, proposals, &mut wanted);
+                self.client.on_propose(self.ctx.now, proposals, &mut wanted);
                 return self.carry_out(wanted, out);
             }
             Pressure::Slow => RejectReason::StorageSlow,
@@ -66,17 +65,17 @@ impl Replica {
 
     /// Runs the timers of this node's client.
     pub(super) fn drive_client(&mut self, out: &mut Out) {
-        if self.client.deadline().is_some_and(|deadline| deadline <= self.ctx.now) {
+        if self.client.next_deadline().is_some_and(|deadline| deadline <= self.ctx.now) {
             let mut wanted = ClientOutput::default();
-            self.client.on_timeout(self.ctx.now, &mut wanted);
+            self.client.run_timers(self.ctx.now, &mut wanted);
             self.carry_out(wanted, out);
         }
     }
 
     /// A reply to this node's client.
-    pub(super) fn on_reply(&mut self, from: NodeId, message: Checked<Message>, out: &mut Out) {
+    pub(super) fn on_reply(&mut self, reply: Signed<Reply>, out: &mut Out) {
         let mut wanted = ClientOutput::default();
-        self.client.on_message(self.ctx.now, from, message, &mut wanted);
+        self.client.on_reply(self.ctx.now, reply, &mut wanted);
         for replica in std::mem::take(&mut wanted.dissenters) {
             self.suspicions.suspect(replica, Symptom::WrongReply, &self.ctx);
         }
@@ -84,7 +83,7 @@ impl Replica {
     }
 
     /// Carries out what this node's client requests. Messages to this replica are handled directly.
-    pub(super) fn carry_out(&mut self, wanted: ClientOutput<Pbft>, out: &mut Out) {
+    pub(super) fn carry_out(&mut self, wanted: ClientOutput<Message>, out: &mut Out) {
         out.answers.extend(wanted.answers);
         out.rejected.extend(wanted.rejected);
         let is_member = self.ctx.is_member();
@@ -205,11 +204,11 @@ impl Replica {
         for results in pieces(results) {
             let (replica, history) = (self.ctx.id, members.checkpoint().digest);
             let body = Reply { view, client, incarnation, results, replica, history };
-            let reply = Message::Reply(self.ctx.signer.sign(body));
+            let reply = self.ctx.signer.sign(body);
             if client == self.ctx.id {
-                self.on_reply(self.ctx.id, Checked::vouch(reply), out);
+                self.on_reply(reply, out);
             } else {
-                self.ctx.send(client, reply, Lsn::ZERO, out);
+                self.ctx.send(client, Message::Reply(reply), Lsn::ZERO, out);
             }
         }
     }

@@ -9,13 +9,12 @@ use consensusctl_core::{
 
 use super::disk::Disk;
 use super::record::Record;
-use crate::Pbft;
 use crate::message::{Commit, Message, PrePrepare, Prepare, Sequence, Signed, Succession, View};
 use crate::options::Options;
 use crate::proof::{Generation, Generations, Quorum, Signer, digest_of};
 
 /// The actions that a replica requests.
-pub(crate) type Out = Output<Pbft>;
+pub(crate) type Out = Output<Message, Record>;
 
 /// Whether a message had an effect. The error is the reason why it was ignored.
 pub(crate) type Handled = Result<(), &'static str>;
@@ -105,7 +104,7 @@ fn knows_owner(members: &Generation, id: NodeId, keys: &Keys) -> bool {
 
 impl Context {
     /// Starts with all records on disk durable.
-    pub(crate) fn new(setup: &Setup<Pbft>, generations: Generations, disk: Disk) -> Self {
+    pub(crate) fn new(setup: &Setup<Options>, generations: Generations, disk: Disk) -> Self {
         let latest = generations.latest();
         Self {
             id: setup.id,

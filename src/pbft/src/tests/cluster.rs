@@ -57,7 +57,7 @@ pub(super) struct Envelope {
 #[expect(clippy::struct_excessive_bools, reason = "tests use each of them as a switch")]
 pub(super) struct Node {
     pbft: Option<Pbft>,
-    setup: Setup<Pbft>,
+    setup: Setup<Options>,
     /// Whether the store reports its results immediately.
     store_on: bool,
     /// The results that it has not reported yet.
@@ -89,7 +89,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    fn new(setup: Setup<Pbft>) -> Self {
+    fn new(setup: Setup<Options>) -> Self {
         Self {
             pbft: None,
             setup,
@@ -269,7 +269,7 @@ impl Cluster {
         }
     }
 
-    fn carry_out(&mut self, id: u64, out: Output<Pbft>) {
+    fn carry_out(&mut self, id: u64, out: Output<Message, Record>) {
         let node = self.node_mut(id);
         for (lsn, record) in out.records {
             assert_eq!(lsn, node.next_lsn, "record numbers have no gaps and are never reused");

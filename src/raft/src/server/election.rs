@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_core::{Lsn, NodeId, Output, Role, Time, TraceEvent};
+use consensusctl_core::{Lsn, NodeId, Role, Time, TraceEvent};
 
-use super::{Server, ignore_kind};
+use super::{Out, Raft, Server, State, ignore_kind};
 use crate::message::{Body, RequestVote, RequestVoteResponse};
-use crate::protocol::{Raft, State};
 use crate::storage::record::Term;
 
 /// The state that a server has only while it campaigns.
@@ -97,7 +96,7 @@ impl Campaigning<'_> {
     }
 
     /// Asks the servers that did not answer again.
-    fn on_timeout(&mut self, out: &mut Output<Raft>) {
+    fn on_timeout(&mut self, out: &mut Out) {
         let Self { server, campaign } = self;
         if server.now >= campaign.retry_deadline {
             campaign.retry_deadline = server.now + server.options.vote_retry();
@@ -158,7 +157,7 @@ impl Server {
 
     /// A server that was removed gets no more messages, and may not know why. It asks for votes that it cannot use, because
     /// the answer says whether it was removed.
-    fn ask_whether_removed(&self, out: &mut Output<Raft>) {
+    fn ask_whether_removed(&self, out: &mut Out) {
         let believes = self.configuration().get(self.id).is_some() && self.election.removed.is_none();
         if believes && !self.messages_blocked() {
             self.broadcast_request_vote(&Campaign { pre_vote: true, ..self.new_campaign() }, out);
@@ -166,7 +165,7 @@ impl Server {
     }
 
     /// Asks everyone who has not answered the campaign yet.
-    fn broadcast_request_vote(&self, campaign: &Campaign, out: &mut Output<Raft>) {
+    fn broadcast_request_vote(&self, campaign: &Campaign, out: &mut Out) {
         let request = RequestVote {
             pre_vote: campaign.pre_vote,
             transfer: campaign.transfer,
@@ -185,7 +184,7 @@ impl Server {
 /// Changes of role.
 impl Raft {
     /// Becomes a follower in `term`. Drops all state that only a leader or candidate has (§5.1).
-    pub(crate) fn become_follower(&mut self, term: Term, why: &'static str, out: &mut Output<Self>) {
+    pub(crate) fn become_follower(&mut self, term: Term, why: &'static str, out: &mut Out) {
         let server = &mut self.server;
         assert!(term >= server.term, "invariant 2: the term never goes back");
         if term > server.term {
@@ -208,7 +207,7 @@ impl Raft {
     }
 
     /// Notes that `leader` leads the current term and is alive.
-    pub(crate) fn follow(&mut self, leader: NodeId, out: &mut Output<Self>) {
+    pub(crate) fn follow(&mut self, leader: NodeId, out: &mut Out) {
         if !matches!(self.state, State::Follower) {
             self.become_follower(self.server.term, "another server leads this term", out);
         }
@@ -224,7 +223,7 @@ impl Raft {
     }
 
     /// Asks whether it could win an election, before it disturbs others with a higher term (Diss. §9.6).
-    fn become_pre_candidate(&mut self, out: &mut Output<Self>) {
+    fn become_pre_candidate(&mut self, out: &mut Out) {
         self.server.forget_silent_leader();
         // A pre-vote promises nothing, so the server's own one counts immediately.
         let granted = BTreeSet::from([self.server.id]);
@@ -235,7 +234,7 @@ impl Raft {
     }
 
     /// Starts an election in a new term (§5.2). The server's own vote counts once it is durable.
-    pub(crate) fn become_candidate(&mut self, transfer: bool, why: &'static str, out: &mut Output<Self>) {
+    pub(crate) fn become_candidate(&mut self, transfer: bool, why: &'static str, out: &mut Out) {
         let server = &mut self.server;
         assert!(!server.is_leader(), "a leader does not start an election");
         server.term = server.term.next();
@@ -248,7 +247,7 @@ impl Raft {
         self.start_campaign(campaign, why, out);
     }
 
-    fn start_campaign(&mut self, campaign: Campaign, why: &'static str, out: &mut Output<Self>) {
+    fn start_campaign(&mut self, campaign: Campaign, why: &'static str, out: &mut Out) {
         self.server.trace_role(campaign.role(), why, out);
         self.server.broadcast_request_vote(&campaign, out);
         self.state = State::Candidate(campaign);
@@ -258,7 +257,7 @@ impl Raft {
 /// Votes.
 impl Raft {
     /// The election timer, or a candidate's retry timer, may have expired (§5.2).
-    pub(crate) fn on_election_timeout(&mut self, out: &mut Output<Self>) {
+    pub(crate) fn on_election_timeout(&mut self, out: &mut Out) {
         let server = &mut self.server;
         if server.now >= server.election.deadline {
             server.reset_election_timer();
@@ -284,7 +283,7 @@ impl Raft {
     }
 
     /// §5.2, §5.4.1: at most one vote per term, and only for a candidate whose log is at least as up to date.
-    pub(crate) fn on_request_vote(&mut self, from: NodeId, request: &RequestVote, out: &mut Output<Self>) {
+    pub(crate) fn on_request_vote(&mut self, from: NodeId, request: &RequestVote, out: &mut Out) {
         let server = &mut self.server;
         let last = (request.last_term, request.last_index);
         server.recollection.on_log(from, server.term, last);
@@ -321,7 +320,7 @@ impl Raft {
         &mut self,
         from: NodeId,
         response: &RequestVoteResponse,
-        out: &mut Output<Self>,
+        out: &mut Out,
     ) {
         let campaigning = self.campaigning().filter(|one| one.campaign.pre_vote == response.pre_vote);
         let Some(mut campaigning) = campaigning else {
@@ -332,13 +331,13 @@ impl Raft {
     }
 
     /// This server's own vote may have become durable.
-    pub(crate) fn on_own_vote(&mut self, out: &mut Output<Self>) {
+    pub(crate) fn on_own_vote(&mut self, out: &mut Out) {
         let won = self.campaigning().and_then(|mut campaigning| campaigning.count_own_vote());
         self.follow_up(won, out);
     }
 
     /// Changes the role if a quorum has granted its votes.
-    fn follow_up(&mut self, won: Option<Won>, out: &mut Output<Self>) {
+    fn follow_up(&mut self, won: Option<Won>, out: &mut Out) {
         match won {
             None => {}
             Some(Won::PreVote) => self.become_candidate(false, "a quorum would vote for it", out),

@@ -1,16 +1,15 @@
 //! The follower's side of replication: §5.3.
 
-use consensusctl_core::{Index, Lsn, NodeId, Output, TraceEvent};
+use consensusctl_core::{Index, Lsn, NodeId, TraceEvent};
 
-use super::{Server, ignore_kind};
+use super::{Out, Raft, Server, ignore_kind};
 use crate::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Body};
-use crate::protocol::Raft;
 use crate::storage::record::Entry;
 
 impl Raft {
     /// §5.3: appends the leader's entries if the entry before them matches, and commits up to what the message proves
     /// to match.
-    pub(crate) fn on_append_entries(&mut self, from: NodeId, append: AppendEntries, out: &mut Output<Self>) {
+    pub(crate) fn on_append_entries(&mut self, from: NodeId, append: AppendEntries, out: &mut Out) {
         if self.server.is_leader() {
             return ignore_kind(out, from, "AppendEntries", "this server is the leader of this term");
         }
@@ -33,7 +32,7 @@ impl Server {
         &mut self,
         from: NodeId,
         append: AppendEntries,
-        out: &mut Output<Raft>,
+        out: &mut Out,
     ) -> Option<(AppendOutcome, Lsn)> {
         let AppendEntries { prev_index, prev_term, commit, mut entries, .. } = append;
         let last_new = Index(prev_index.0 + entries.len() as u64);
@@ -77,7 +76,7 @@ impl Server {
 
     /// §5.3: a conflicting entry is replaced, together with all entries after it. A matching entry stays, and so do the
     /// entries after it, because a delayed message must not undo later ones.
-    fn append_new(&mut self, entries: Vec<Entry>, out: &mut Output<Raft>) {
+    fn append_new(&mut self, entries: Vec<Entry>, out: &mut Out) {
         for entry in entries {
             match self.log.term_at(entry.index) {
                 Some(term) if term == entry.term => continue,

@@ -6,11 +6,10 @@
 
 use std::sync::Arc;
 
-use consensusctl_core::{Configuration, Index, Lsn, NodeId, Outgoing, Output};
+use consensusctl_core::{Configuration, Index, Lsn, NodeId, Outgoing};
 
-use super::Server;
+use super::{Out, Raft, Server, State};
 use crate::message::{AppendOutcome, Body, InstallOutcome, Message};
-use crate::protocol::{Raft, State};
 use crate::storage::record::{Record, Term};
 
 /// What the invariants compare with the state after an input.
@@ -29,7 +28,7 @@ pub(crate) struct Before {
 }
 
 impl Before {
-    pub(crate) fn new(server: &Server, out: &Output<Raft>) -> Self {
+    pub(crate) fn new(server: &Server, out: &Out) -> Self {
         Self {
             term: server.term,
             voted_for: server.election.voted_for,
@@ -45,7 +44,7 @@ impl Before {
 
 impl Raft {
     /// Checks everything that can be checked at a low cost.
-    pub(crate) fn assert_invariants(&self, before: &Before, out: &Output<Self>) {
+    pub(crate) fn assert_invariants(&self, before: &Before, out: &Out) {
         let server = &self.server;
         server.invariant_1_promises_are_durable_when_sent(&out.messages[before.messages..]);
         self.invariant_1_a_quorum_holds_what_a_leader_commits(before);
@@ -130,7 +129,7 @@ impl Server {
         }
     }
 
-    fn invariant_2_term_and_vote_are_kept(&self, before: &Before, out: &Output<Raft>) {
+    fn invariant_2_term_and_vote_are_kept(&self, before: &Before, out: &Out) {
         let (now, then) = ((self.term, self.election.voted_for), (before.term, before.voted_for));
         if now == then {
             return;
@@ -166,7 +165,7 @@ impl Server {
         );
     }
 
-    fn invariant_5_the_disk_keeps_what_is_needed(&self, out: &Output<Raft>) {
+    fn invariant_5_the_disk_keeps_what_is_needed(&self, out: &Out) {
         let first_needed = self.log.first_lsn().into_iter().chain([self.disk.hard_state()]).min();
         assert!(
             out.retain_from <= first_needed,
@@ -179,7 +178,7 @@ impl Server {
         assert!(self.log.last_term() <= self.term, "invariant 6: no entry is from a later term");
     }
 
-    fn invariant_8_an_installation_is_not_disturbed(&self, before: &Before, out: &Output<Raft>) {
+    fn invariant_8_an_installation_is_not_disturbed(&self, before: &Before, out: &Out) {
         assert!(
             !self.is_installing() || out.committed.len() == before.committed,
             "invariant 8: no entries are handed to the store while a snapshot replaces its state"

@@ -6,15 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use consensusctl_core::{Index, NodeId, Output, RequestId, Role, Tally, Time};
+use consensusctl_core::{Index, NodeId, RequestId, Role, Tally, Time};
 
-use super::Server;
 use super::election::Elected;
 use super::progress::{Mode, Progress};
 use super::reads::ReadRequest;
 use super::transfer::{BECAUSE_OF_DISK, Transfer};
+use super::{Out, Raft, Server, State};
 use crate::message::Attempt;
-use crate::protocol::{Raft, State};
 use crate::storage::record::{Entry, Payload};
 
 /// The state that only a leader has. Created from scratch for each term, so that no state of an earlier term can leak
@@ -93,7 +92,7 @@ pub(crate) struct StepDown(pub(crate) &'static str);
 
 impl Raft {
     /// §5.2: a quorum has voted for this server, so it leads the term.
-    pub(crate) fn become_leader(&mut self, elected: &Elected, out: &mut Output<Self>) {
+    pub(crate) fn become_leader(&mut self, elected: &Elected, out: &mut Out) {
         let server = &mut self.server;
         assert!(server.disk.is_hard_state_durable(), "invariant 1: a leader's own vote is durable");
         assert_eq!(
@@ -111,14 +110,14 @@ impl Raft {
 
 impl Leading<'_> {
     /// Appends an entry to the leader's own log (§5.3).
-    pub(crate) fn append_entry(&mut self, payload: Payload, out: &mut Output<Raft>) {
+    pub(crate) fn append_entry(&mut self, payload: Payload, out: &mut Out) {
         let (index, term) = (self.server.log.last_index().next(), self.server.term);
         self.server.append_to_log(Entry { index, term, payload }, out);
     }
 
     /// Starts the term with a no-op (§5.3, Diss. §6.4). The first leader of a cluster writes down the members instead, for
     /// those that join later.
-    fn start_term(&mut self, handed_over: bool, out: &mut Output<Raft>) {
+    fn start_term(&mut self, handed_over: bool, out: &mut Out) {
         let configuration = self.server.configuration();
         if configuration.index == Index::ZERO {
             self.append_configuration(configuration.clone(), None, out);
@@ -135,7 +134,7 @@ impl Leading<'_> {
 
     /// The leader's periodic work: check-quorum, its own disk, transfers, heartbeats, retries of snapshots, and changes of
     /// the members.
-    pub(crate) fn on_timeout(&mut self, out: &mut Output<Raft>) -> Result<(), StepDown> {
+    pub(crate) fn on_timeout(&mut self, out: &mut Out) -> Result<(), StepDown> {
         self.on_transfer_timeout(out)?;
         let server = &mut *self.server;
         if server.now < self.leader.heartbeat_deadline {
@@ -162,7 +161,7 @@ impl Leading<'_> {
         self.leader.peers.keys().copied().collect()
     }
 
-    fn broadcast_heartbeat(&mut self, out: &mut Output<Raft>) {
+    fn broadcast_heartbeat(&mut self, out: &mut Out) {
         for to in self.followers() {
             let Some(peer) = self.leader.peers.get_mut(&to) else { continue };
             // The response to a heartbeat shows where the logs match. It does not show whether a disk has space again,

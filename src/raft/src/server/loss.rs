@@ -9,10 +9,9 @@
 
 use std::cmp::Ordering;
 
-use consensusctl_core::{CommitPoint, Index, LostCommit, Output, TraceEvent};
+use consensusctl_core::{CommitPoint, Index, LostCommit, TraceEvent};
 
-use super::Server;
-use crate::protocol::Raft;
+use super::{Out, Server};
 use crate::storage::record::Term;
 
 impl Server {
@@ -25,7 +24,7 @@ impl Server {
     }
 
     /// The leader of the current term has an entry of `term` at `index`. Reports if that rules out a committed one.
-    pub(crate) fn check_for_loss(&mut self, index: Index, term: Term, out: &mut Output<Raft>) {
+    pub(crate) fn check_for_loss(&mut self, index: Index, term: Term, out: &mut Out) {
         let Some(point) = self.commit_point.filter(|point| point.epoch <= self.term) else { return };
         let fits = match index.cmp(&point.index) {
             Ordering::Less => term <= point.epoch,

@@ -8,13 +8,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use consensusctl_core::{Change, ChangeError, Configuration, Index, Lsn, NodeId, Observed, Output, Proposal};
+use consensusctl_core::{Change, ChangeError, Configuration, Index, Lsn, NodeId, Observed, Proposal};
 
-use super::Server;
 use super::leader::Leading;
 use super::progress::Progress;
+use super::{Out, Raft, Server};
 use crate::message::Body;
-use crate::protocol::Raft;
 use crate::storage::record::{Entry, Payload};
 
 /// The configurations in the log.
@@ -138,7 +137,7 @@ impl Leading<'_> {
     }
 
     /// Takes the next step of a change, if there is one and it may be taken now.
-    pub(crate) fn advance_configuration(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn advance_configuration(&mut self, out: &mut Out) {
         let server = &*self.server;
         let now = server.configuration();
         let is_committed = server.commit_index >= self.leader.term_start && now.index <= server.commit_index;
@@ -182,7 +181,7 @@ impl Leading<'_> {
         &mut self,
         mut next: Configuration,
         proposal: Option<Proposal>,
-        out: &mut Output<Raft>,
+        out: &mut Out,
     ) {
         let index = self.server.log.last_index().next();
         next.index = index;
@@ -223,7 +222,7 @@ impl Leading<'_> {
 
 impl Raft {
     /// Another server reports that this one was removed at `index`.
-    pub(crate) fn on_removed(&mut self, from: NodeId, index: Index, out: &mut Output<Self>) {
+    pub(crate) fn on_removed(&mut self, from: NodeId, index: Index, out: &mut Out) {
         let server = &mut self.server;
         if index > server.configuration().index && server.election.removed.is_none() {
             server.election.removed = Some(index);
@@ -239,7 +238,7 @@ impl Raft {
     }
 
     /// Answers a request for a vote from a server that was removed and does not know it.
-    pub(crate) fn tell_removed(&self, to: NodeId, index: Index, out: &mut Output<Self>) {
+    pub(crate) fn tell_removed(&self, to: NodeId, index: Index, out: &mut Out) {
         self.server.send(to, Body::Removed(index), Lsn::ZERO, out);
     }
 }

@@ -1,4 +1,10 @@
-//! [`Server`]: what a server has and does in every role.
+//! [`Raft`]: a [`Server`], which is what every role has and does, together with its role.
+//!
+//! There is one file for each concern, with the state, the rules and the handlers of that concern in all roles. These files
+//! and this one import each other, and that stays so. Raft's rules act on one term, one log and one role, and call each
+//! other in a circle: an election makes a leader, a leader hands over, and a handover starts an election. Moving the state
+//! into files of its own would hide that circle instead of removing it, and would make the private fields of each concern
+//! visible to all others. `protocol` dispatches the inputs to the handlers, which do not import it.
 
 pub(crate) mod election;
 mod follower;
@@ -18,9 +24,11 @@ pub(crate) mod transfer;
 use std::time::Duration;
 
 use consensusctl_core::{
-    CommitPoint, DataId, Index, LostCommit, Lsn, Message as _, NodeId, Outgoing, Output, Role, SnapshotMeta,
-    Time, TraceEvent,
+    CommitPoint, Configuration, DataId, Index, LostCommit, Lsn, Message as _, NodeId, Outgoing, Output, Role,
+    SnapshotMeta, Time, TraceEvent,
 };
+use election::{Campaign, Campaigning};
+use leader::{Leader, Leading};
 use membership::Configurations;
 use proposals::Proposals;
 use rand_chacha::ChaCha8Rng;
@@ -32,10 +40,28 @@ use snapshot::Receiving;
 use crate::message::crash_vector::CrashVector;
 use crate::message::{Body, Message, Rpc};
 use crate::options::Options;
-use crate::protocol::Raft;
 use crate::storage::disk::Disk;
 use crate::storage::log::Log;
 use crate::storage::record::{Entry, Record, Term};
+
+/// The actions that a server requests.
+pub(crate) type Out = Output<Message, Record>;
+
+/// A Raft server.
+#[derive(Debug)]
+pub struct Raft {
+    pub(crate) server: Server,
+    pub(crate) state: State,
+}
+
+/// The role of a server, with the state that it has only in this role (§5.1).
+#[derive(Debug)]
+pub(crate) enum State {
+    Follower,
+    /// A candidate, or a pre-candidate that first asks whether it could win (Diss. §9.6).
+    Candidate(Campaign),
+    Leader(Box<Leader>),
+}
 
 /// The state that a server has in every role (§5, Figure 2: "state on all servers").
 #[derive(Debug)]
@@ -104,6 +130,77 @@ pub(crate) struct Snapshots {
     pub(crate) reset_pending: bool,
 }
 
+impl Raft {
+    /// The leader's view of this server, if it is the leader. The functions that only a leader may run are on
+    /// [`Leading`].
+    pub(crate) fn leading(&mut self) -> Option<Leading<'_>> {
+        match &mut self.state {
+            State::Leader(leader) => Some(Leading { server: &mut self.server, leader }),
+            State::Follower | State::Candidate(_) => None,
+        }
+    }
+
+    /// The view of this server while it campaigns. The functions that count votes are on [`Campaigning`].
+    pub(crate) fn campaigning(&mut self) -> Option<Campaigning<'_>> {
+        match &mut self.state {
+            State::Candidate(campaign) => Some(Campaigning { server: &mut self.server, campaign }),
+            State::Follower | State::Leader(_) => None,
+        }
+    }
+}
+
+/// Read-only access for checks of invariants between servers.
+impl Raft {
+    /// The server's role.
+    pub fn role(&self) -> Role {
+        match &self.state {
+            State::Follower => Role::Follower,
+            State::Candidate(campaign) => campaign.role(),
+            State::Leader(_) => Role::Leader,
+        }
+    }
+
+    /// The current term.
+    pub fn term(&self) -> Term {
+        self.server.term
+    }
+
+    /// The server that got this server's vote in the current term.
+    pub fn voted_for(&self) -> Option<NodeId> {
+        self.server.election.voted_for
+    }
+
+    /// The highest index known to be committed.
+    pub fn commit_index(&self) -> Index {
+        self.server.commit_index
+    }
+
+    /// The index of the first entry in memory; earlier entries are covered by the snapshot.
+    pub fn first_index(&self) -> Index {
+        self.server.log.first_index()
+    }
+
+    /// The index of the last entry.
+    pub fn last_index(&self) -> Index {
+        self.server.log.last_index()
+    }
+
+    /// The term of the entry at `index`; also known for the last entry before those in memory.
+    pub fn term_at(&self, index: Index) -> Option<Term> {
+        self.server.log.term_at(index)
+    }
+
+    /// The members as of `index`.
+    pub fn configuration_at(&self, index: Index) -> &Configuration {
+        self.server.configurations.at(index)
+    }
+
+    /// The entry at `index`, if it is in memory.
+    pub fn entry(&self, index: Index) -> Option<&Entry> {
+        self.server.log.entry(index)
+    }
+}
+
 impl Server {
     /// Whether this server leads the current term (invariant 7).
     pub(crate) fn is_leader(&self) -> bool {
@@ -124,7 +221,7 @@ impl Server {
 
     /// Sends a message that promises the records up to `promise`. Drops it if messages are blocked, because they would
     /// pile up while they wait for the disk.
-    pub(crate) fn send(&self, to: NodeId, body: Body, promise: Lsn, out: &mut Output<Raft>) {
+    pub(crate) fn send(&self, to: NodeId, body: Body, promise: Lsn, out: &mut Out) {
         if !self.messages_blocked() {
             out.messages.push(self.outgoing(to, body, promise));
         }
@@ -132,7 +229,7 @@ impl Server {
 
     /// A request from an earlier term is answered, so that its sender learns the current term (§5.1). Without an
     /// answer, a server with the only up-to-date log could keep asking in its old term forever.
-    pub(crate) fn on_stale_message(&self, from: NodeId, message: &Message, out: &mut Output<Raft>) {
+    pub(crate) fn on_stale_message(&self, from: NodeId, message: &Message, out: &mut Out) {
         let rpc = match &message.body {
             Body::RequestVote(_) => Rpc::RequestVote,
             Body::AppendEntries(_) => Rpc::AppendEntries,
@@ -143,14 +240,14 @@ impl Server {
     }
 
     /// Writes term and vote as one record.
-    pub(crate) fn write_hard_state(&mut self, out: &mut Output<Raft>) -> Lsn {
+    pub(crate) fn write_hard_state(&mut self, out: &mut Out) -> Lsn {
         let runs = self.recollection.runs.clone();
         let record = Record::HardState { term: self.term, voted_for: self.election.voted_for, runs };
         self.disk.write(self.now, record, &mut out.records)
     }
 
     /// Appends an entry to the log, in memory and on disk.
-    pub(crate) fn append_to_log(&mut self, entry: Entry, out: &mut Output<Raft>) {
+    pub(crate) fn append_to_log(&mut self, entry: Entry, out: &mut Out) {
         let lsn = self.disk.write(self.now, Record::Entry(entry.clone()), &mut out.records);
         self.configurations.append(&entry);
         self.log.append(entry, lsn);
@@ -175,22 +272,22 @@ impl Server {
     }
 
     /// Traces that this server has a new role.
-    pub(crate) fn trace_role(&self, role: Role, why: &'static str, out: &mut Output<Raft>) {
+    pub(crate) fn trace_role(&self, role: Role, why: &'static str, out: &mut Out) {
         out.trace.push(TraceEvent::Became { role, epoch: self.term, why });
     }
 
     /// Traces something about this server.
-    pub(crate) fn note(&self, what: &'static str, out: &mut Output<Raft>) {
+    pub(crate) fn note(&self, what: &'static str, out: &mut Out) {
         out.trace.push(TraceEvent::Noted { what, index: self.log.last_index() });
     }
 }
 
 /// Traces that a message was ignored.
-pub(crate) fn ignore(out: &mut Output<Raft>, from: NodeId, message: &Message, why: &'static str) {
+pub(crate) fn ignore(out: &mut Out, from: NodeId, message: &Message, why: &'static str) {
     ignore_kind(out, from, message.kind(), why);
 }
 
 /// Like [`ignore`], for handlers that no longer have the whole message.
-pub(crate) fn ignore_kind(out: &mut Output<Raft>, from: NodeId, kind: &'static str, why: &'static str) {
+pub(crate) fn ignore_kind(out: &mut Out, from: NodeId, kind: &'static str, why: &'static str) {
     out.trace.push(TraceEvent::Ignored { from, kind, why });
 }

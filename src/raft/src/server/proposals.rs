@@ -10,13 +10,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_core::{
-    Change, Committed, Lsn, NodeId, Output, Pressure, Proposal, RejectReason, Rejection, RequestId, Time,
+    Change, Committed, Lsn, NodeId, Pressure, Proposal, RejectReason, Rejection, RequestId, Time,
 };
 
 use super::leader::Leading;
-use super::{Server, ignore_kind};
+use super::{Out, Raft, Server, ignore_kind};
 use crate::message::{Attempt, Body, Forward, ForwardRejected};
-use crate::protocol::Raft;
 use crate::storage::record::{Payload, proposal_size};
 
 /// The proposals of this server's clients that are waiting to be committed.
@@ -79,7 +78,7 @@ impl Proposals {
 
 impl Raft {
     /// Handles new commands from this server's clients.
-    pub(crate) fn on_propose(&mut self, proposals: Vec<Proposal>, out: &mut Output<Self>) {
+    pub(crate) fn on_propose(&mut self, proposals: Vec<Proposal>, out: &mut Out) {
         let ids = self.server.accept_proposals(proposals, out);
         match self.leading() {
             Some(mut leading) => leading.append_own(&ids, out),
@@ -91,7 +90,7 @@ impl Raft {
 /// Appending.
 impl Leading<'_> {
     /// Appends proposals of this server's clients. During a leadership transfer, they wait for its outcome.
-    fn append_own(&mut self, ids: &[RequestId], out: &mut Output<Raft>) {
+    fn append_own(&mut self, ids: &[RequestId], out: &mut Out) {
         if ids.is_empty() || self.leader.transfer.is_some() {
             return;
         }
@@ -111,7 +110,7 @@ impl Leading<'_> {
 
     /// §5.3: the leader appends the command to its log, unless its uncommitted part already contains it. Refuses changes of
     /// the members that cannot begin now.
-    fn append_proposal(&mut self, proposal: Proposal, out: &mut Output<Raft>) -> Result<(), RejectReason> {
+    fn append_proposal(&mut self, proposal: Proposal, out: &mut Out) -> Result<(), RejectReason> {
         let id = proposal.id;
         if self.leader.tail.contains(&id) {
             return Ok(());
@@ -127,7 +126,7 @@ impl Leading<'_> {
     }
 
     /// Handles commands from a follower's clients.
-    pub(crate) fn on_forward(&mut self, from: NodeId, forward: Forward, out: &mut Output<Raft>) {
+    pub(crate) fn on_forward(&mut self, from: NodeId, forward: Forward, out: &mut Out) {
         if self.leader.forwards.get(&from).is_some_and(|last| *last >= forward.attempt) {
             return ignore_kind(out, from, "Forward", "it is a duplicate");
         }
@@ -153,7 +152,7 @@ impl Leading<'_> {
     }
 
     /// Takes up all waiting requests of this server's clients: its term begins, or it accepts proposals again.
-    pub(crate) fn append_all(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn append_all(&mut self, out: &mut Out) {
         self.append_own(&self.server.clients.proposals.ids(), out);
         self.server.clients.reads.forget_attempts();
         self.request_own_reads(out);
@@ -163,7 +162,7 @@ impl Leading<'_> {
 /// Accepting and forwarding.
 impl Server {
     /// Keeps the proposals that this server can accept, and returns their ids. Rejects the others.
-    fn accept_proposals(&mut self, proposals: Vec<Proposal>, out: &mut Output<Raft>) -> Vec<RequestId> {
+    fn accept_proposals(&mut self, proposals: Vec<Proposal>, out: &mut Out) -> Vec<RequestId> {
         self.arm_retry();
         let deadline = self.now + self.clients.timeout;
         let mut ids = Vec::with_capacity(proposals.len());
@@ -207,7 +206,7 @@ impl Server {
 
     /// Forwards proposals of this server's clients to the leader, if it is known. If messages are blocked, the retry
     /// timer forwards them once the disk responds.
-    fn forward(&mut self, ids: &[RequestId], out: &mut Output<Raft>) {
+    fn forward(&mut self, ids: &[RequestId], out: &mut Out) {
         let Some(leader) = self.election.leader.filter(|_| !self.messages_blocked()) else { return };
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for id in ids {
@@ -228,7 +227,7 @@ impl Server {
         }
     }
 
-    fn send_forward(&mut self, leader: NodeId, proposals: Vec<Proposal>, out: &mut Output<Raft>) {
+    fn send_forward(&mut self, leader: NodeId, proposals: Vec<Proposal>, out: &mut Out) {
         self.clients.proposals.attempt.counter += 1;
         let forward = Forward { attempt: self.clients.proposals.attempt, proposals };
         self.send(leader, Body::Forward(forward), Lsn::ZERO, out);
@@ -236,7 +235,7 @@ impl Server {
 
     /// The leader refused some proposals. A proposal that was also forwarded at another time, or was in this server's
     /// own log, may still be executed, so it keeps waiting.
-    pub(crate) fn on_forward_rejected(&mut self, rejected: &ForwardRejected, out: &mut Output<Raft>) {
+    pub(crate) fn on_forward_rejected(&mut self, rejected: &ForwardRejected, out: &mut Out) {
         for id in &rejected.ids {
             let refused = |waiting: &Waiting| waiting.forwards == 1 && !waiting.logged;
             if self.clients.proposals.waiting.get(id).is_some_and(refused) {
@@ -247,7 +246,7 @@ impl Server {
     }
 
     /// Passes all waiting requests of this server's clients to the leader, because there is a new one.
-    pub(crate) fn forward_all(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn forward_all(&mut self, out: &mut Out) {
         self.forward(&self.clients.proposals.ids(), out);
         self.clients.reads.forget_attempts();
         self.ask_read_index(out);
@@ -261,7 +260,7 @@ impl Server {
     }
 
     /// Resends requests that the leader has not answered for a while, because a message may have been lost.
-    pub(crate) fn retry_requests(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn retry_requests(&mut self, out: &mut Out) {
         let patience = self.options.retry_interval();
         let unanswered = |waiting: &&Waiting| self.now.since(waiting.forwarded_at) >= patience;
         let waiting = self.clients.proposals.waiting.values().filter(unanswered);
@@ -280,7 +279,7 @@ impl Server {
     }
 
     /// Rejects the proposals and reads that have timed out.
-    pub(crate) fn reject_overdue(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn reject_overdue(&mut self, out: &mut Out) {
         self.reject_overdue_reads(out);
         while let Some((deadline, id)) = self.clients.proposals.deadlines.front().copied()
             && deadline <= self.now
@@ -293,7 +292,7 @@ impl Server {
         }
     }
 
-    fn reject(&self, id: RequestId, reason: RejectReason, never_executed: bool, out: &mut Output<Raft>) {
+    fn reject(&self, id: RequestId, reason: RejectReason, never_executed: bool, out: &mut Out) {
         out.rejected.push((id, Rejection { reason, never_executed, leader: self.election.leader }));
     }
 }

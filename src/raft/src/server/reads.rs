@@ -8,12 +8,11 @@
 
 use std::time::Duration;
 
-use consensusctl_core::{Lsn, NodeId, Output, ReadId, RejectReason, Rejection, Time};
+use consensusctl_core::{Lsn, NodeId, ReadId, RejectReason, Rejection, Time};
 
 use super::leader::Leading;
-use super::{Server, ignore_kind};
+use super::{Out, Raft, Server, ignore_kind};
 use crate::message::{Attempt, Body, ReadIndexResponse};
-use crate::protocol::Raft;
 
 /// The reads of this server's clients that are waiting for a read point.
 #[derive(Debug)]
@@ -88,7 +87,7 @@ impl Reads {
 
 impl Raft {
     /// Handles requests for a read point from this server's clients.
-    pub(crate) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Output<Self>) {
+    pub(crate) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Out) {
         let server = &mut self.server;
         if ids.is_empty() {
             return;
@@ -114,7 +113,7 @@ impl Raft {
 /// Rounds of read confirmation.
 impl Leading<'_> {
     /// Diss. §6.4: a follower requests a read point on behalf of its clients.
-    pub(crate) fn on_read_index(&mut self, from: NodeId, attempt: Attempt, out: &mut Output<Raft>) {
+    pub(crate) fn on_read_index(&mut self, from: NodeId, attempt: Attempt, out: &mut Out) {
         if self.leader.reads.len() >= self.server.options.max_pending_requests {
             return ignore_kind(out, from, "ReadIndex", "too many reads are waiting");
         }
@@ -122,13 +121,13 @@ impl Leading<'_> {
     }
 
     /// Requests a read point for the reads of this server's own clients. They wait for the next round like all others.
-    pub(crate) fn request_own_reads(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn request_own_reads(&mut self, out: &mut Out) {
         if let Some(attempt) = self.server.new_read_attempt() {
             self.join_round(ReadRequest { node: self.server.id, attempt }, out);
         }
     }
 
-    fn join_round(&mut self, request: ReadRequest, out: &mut Output<Raft>) {
+    fn join_round(&mut self, request: ReadRequest, out: &mut Out) {
         self.leader.reads.push(request);
         self.advance_read_round(out);
     }
@@ -136,7 +135,7 @@ impl Leading<'_> {
     /// Ends the current round if a quorum has confirmed it, and starts the next one if reads are waiting. No round
     /// starts before the term's no-op is committed: until then, the commit index may be behind an earlier leader's
     /// (Diss. §6.4).
-    pub(crate) fn advance_read_round(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn advance_read_round(&mut self, out: &mut Out) {
         while self.has_quorum_confirmed_round() {
             self.finish_read_round(out);
             let leader = &mut *self.leader;
@@ -159,7 +158,7 @@ impl Leading<'_> {
     }
 
     /// Answers the reads of a confirmed round.
-    fn finish_read_round(&mut self, out: &mut Output<Raft>) {
+    fn finish_read_round(&mut self, out: &mut Out) {
         let Some((index, requests)) = self.leader.confirming.take() else { return };
         for ReadRequest { node, attempt } in requests {
             let response = ReadIndexResponse { attempt, index };
@@ -174,7 +173,7 @@ impl Leading<'_> {
 
 impl Server {
     /// Asks the leader for a read point.
-    pub(crate) fn ask_read_index(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn ask_read_index(&mut self, out: &mut Out) {
         if let Some(leader) = self.election.leader
             && let Some(attempt) = self.new_read_attempt()
         {
@@ -188,21 +187,21 @@ impl Server {
     }
 
     /// Asks again, with a new attempt, for reads that have been unanswered for `patience`.
-    pub(crate) fn retry_reads(&mut self, patience: Duration, out: &mut Output<Raft>) {
+    pub(crate) fn retry_reads(&mut self, patience: Duration, out: &mut Out) {
         let limit = Time::from_origin(self.now.since_origin().saturating_sub(patience));
         self.clients.reads.forget_attempts_before(limit);
         self.ask_read_index(out);
     }
 
     /// Handles the leader's answer to an attempt of this server. If the attempt was given up, no reads match it.
-    pub(crate) fn on_read_index_response(&mut self, response: ReadIndexResponse, out: &mut Output<Raft>) {
+    pub(crate) fn on_read_index_response(&mut self, response: ReadIndexResponse, out: &mut Out) {
         let ReadIndexResponse { attempt, index } = response;
         let ids = self.clients.reads.take(|group| group.asked.is_some_and(|(asked, _)| asked == attempt));
         out.reads.extend(ids.into_iter().map(|id| (id, Ok(index))));
     }
 
     /// Rejects the reads that have timed out.
-    pub(crate) fn reject_overdue_reads(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn reject_overdue_reads(&mut self, out: &mut Out) {
         let now = self.now;
         if self.clients.reads.deadline().is_none_or(|deadline| deadline > now) {
             return;

@@ -1,18 +1,17 @@
 //! Replication from the leader's side, and commitment (§5.3, §5.4.2, Diss. §10.2).
 
-use consensusctl_core::{Index, Lsn, NodeId, Output};
+use consensusctl_core::{Index, Lsn, NodeId};
 
 use super::leader::Leading;
 use super::progress::{Mode, Progress};
-use super::{Server, ignore_kind};
+use super::{Out, Server, ignore_kind};
 use crate::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Body};
-use crate::protocol::Raft;
 use crate::storage::record::{Entry, Term};
 
 /// Sending.
 impl Leading<'_> {
     /// Sends every follower its missing entries, as far as its window allows.
-    pub(crate) fn broadcast_append_entries(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn broadcast_append_entries(&mut self, out: &mut Out) {
         for peer in self.followers() {
             self.send_append_entries(peer, out);
         }
@@ -20,7 +19,7 @@ impl Leading<'_> {
 
     /// Sends `to` its missing entries, as far as its window allows. They do not wait for this server's own disk (Diss.
     /// §10.2.1): sending an entry does not promise it.
-    pub(crate) fn send_append_entries(&mut self, to: NodeId, out: &mut Output<Raft>) {
+    pub(crate) fn send_append_entries(&mut self, to: NodeId, out: &mut Out) {
         loop {
             let Some(peer) = self.leader.peers.get(&to) else { return };
             let gone = peer.next_index <= self.server.log.base_index();
@@ -40,7 +39,7 @@ impl Leading<'_> {
     }
 
     /// Sends `to` one message with the next entries.
-    pub(crate) fn send_entries(&mut self, to: NodeId, out: &mut Output<Raft>) {
+    pub(crate) fn send_entries(&mut self, to: NodeId, out: &mut Out) {
         let (server, round) = (&*self.server, self.leader.round);
         let Some(peer) = self.leader.peers.get_mut(&to) else { return };
         let first = peer.next_index;
@@ -62,7 +61,7 @@ impl Leading<'_> {
     /// Sends `to` a message without entries: a heartbeat, a round of read confirmation, or (without `reply`) a notice
     /// of a higher commit index. The commit index that it carries does not exceed the entry that it asks the follower
     /// to match.
-    pub(crate) fn send_empty(&mut self, to: NodeId, reply: bool, out: &mut Output<Raft>) {
+    pub(crate) fn send_empty(&mut self, to: NodeId, reply: bool, out: &mut Out) {
         let (server, round) = (&*self.server, self.leader.round);
         let Some(peer) = self.leader.peers.get_mut(&to) else { return };
         let prev_index = peer.next_index.prev().max(server.log.base_index());
@@ -74,7 +73,7 @@ impl Leading<'_> {
     }
 
     /// Sends `to` the commit index, if it has entries that it does not know to be committed.
-    fn send_commit(&mut self, to: NodeId, out: &mut Output<Raft>) {
+    fn send_commit(&mut self, to: NodeId, out: &mut Out) {
         let Some(peer) = self.leader.peers.get(&to) else { return };
         let news = self.server.commit_index.min(peer.next_index.prev()) > peer.commit_sent;
         if news && matches!(peer.mode, Mode::Replicate) {
@@ -90,7 +89,7 @@ impl Leading<'_> {
         &mut self,
         from: NodeId,
         response: &AppendEntriesResponse,
-        out: &mut Output<Raft>,
+        out: &mut Out,
     ) {
         const KIND: &str = "AppendEntriesResponse";
         let log = &self.server.log;
@@ -135,7 +134,7 @@ impl Leading<'_> {
     /// §5.3, §5.4.2: commits the entries that a quorum has on disk; this server counts only as far as its own disk.
     /// Only entries of the current term are committed by counting, and entries of earlier terms together with them
     /// (Figure 8).
-    pub(crate) fn advance_commit(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn advance_commit(&mut self, out: &mut Out) {
         let server = &mut *self.server;
         let peers = &self.leader.peers;
         let held_by_quorum = server.configuration().quorum_index(|id| match peers.get(&id) {
@@ -161,7 +160,7 @@ impl Leading<'_> {
     }
 
     /// Notifies the followers immediately, because their clients are waiting, too.
-    fn broadcast_commit(&mut self, out: &mut Output<Raft>) {
+    fn broadcast_commit(&mut self, out: &mut Out) {
         for to in self.followers() {
             self.send_append_entries(to, out);
             self.send_commit(to, out);
@@ -170,7 +169,7 @@ impl Leading<'_> {
 
     /// §5.3 (end), with the follower's hint: the last position that could match is the leader's last entry whose term
     /// is not above the hint's. Each exchange skips at least one whole term on one side.
-    fn back_off(&mut self, from: NodeId, prev_index: Index, hint: (Index, Term), out: &mut Output<Raft>) {
+    fn back_off(&mut self, from: NodeId, prev_index: Index, hint: (Index, Term), out: &mut Out) {
         let log = &self.server.log;
         let Some(peer) = self.leader.peers.get_mut(&from) else { return };
         // A heartbeat asks about the base if the follower's next entry has been compacted in the meantime.
@@ -202,7 +201,7 @@ impl Leading<'_> {
 impl Server {
     /// Commits up to `index`: hands the new entries to the store, in order (§5.3), and requests a snapshot when one is
     /// due. Does nothing while a received snapshot is about to replace the store's state (invariant 8).
-    pub(crate) fn commit_to(&mut self, index: Index, out: &mut Output<Raft>) {
+    pub(crate) fn commit_to(&mut self, index: Index, out: &mut Out) {
         if index <= self.commit_index || self.is_installing() {
             return;
         }

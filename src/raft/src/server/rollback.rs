@@ -20,14 +20,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use consensusctl_core::{Configuration, Index, Lsn, NodeId, Output, Setup, Time};
+use consensusctl_core::{Configuration, Index, Lsn, NodeId, Setup, Time};
 
 use super::progress::Progress;
-use super::{Server, ignore_kind};
+use super::{Out, Raft, Server, State, ignore_kind};
 use crate::message::crash_vector::CrashVector;
 use crate::message::{Body, Message, RecoveryResponse};
-use crate::options::RollbackProtection;
-use crate::protocol::{Raft, State};
+use crate::options::{Options, RollbackProtection};
 use crate::storage::record::Term;
 
 /// What a server knows about runs of servers, and about promises that it may have forgotten.
@@ -58,7 +57,7 @@ struct Answer {
 
 impl Recollection {
     /// At the start of a run. `runs` are those on disk.
-    pub(crate) fn new(setup: &Setup<Raft>, mut runs: CrashVector) -> Self {
+    pub(crate) fn new(setup: &Setup<Options>, mut runs: CrashVector) -> Self {
         let is_strict = setup.options.rollback_protection == RollbackProtection::Strict;
         if is_strict || !runs.is_empty() {
             runs.note(setup.id, setup.incarnation);
@@ -140,7 +139,7 @@ impl Server {
     }
 
     /// Asks those who have not answered yet, or whose answer may be replaced by a better one.
-    fn ask_others(&mut self, out: &mut Output<Raft>) {
+    fn ask_others(&mut self, out: &mut Out) {
         self.recollection.asks_at = Some(self.now + self.options.vote_retry());
         let members: BTreeSet<NodeId> = self.possible_configurations().flat_map(|one| one.ids()).collect();
         let is_final =
@@ -152,7 +151,7 @@ impl Server {
     }
 
     /// Asks a server that this one does not know as a member. All those that it knows may have been replaced.
-    pub(crate) fn ask_unknown(&self, id: NodeId, out: &mut Output<Raft>) {
+    pub(crate) fn ask_unknown(&self, id: NodeId, out: &mut Out) {
         let is_known = self.possible_configurations().any(|one| one.get(id).is_some());
         if !is_known && !self.recollection.answers.contains_key(&id) {
             self.send(id, Body::Recovery(self.recollection.run), Lsn::ZERO, out);
@@ -166,7 +165,7 @@ impl Server {
 
     /// Asks again those who had more entries than this server has. They may have got an older copy themselves since. If these
     /// entries were never committed, nobody has them any longer, and nobody could be elected.
-    pub(crate) fn ask_about_missing_entries(&self, out: &mut Output<Raft>) {
+    pub(crate) fn ask_about_missing_entries(&self, out: &mut Out) {
         if self.recollection.is_in_doubt() || self.messages_blocked() {
             return;
         }
@@ -192,7 +191,7 @@ impl Server {
 
 impl Raft {
     /// Asks the others again if that is due.
-    pub(crate) fn on_doubt_timeout(&mut self, out: &mut Output<Self>) {
+    pub(crate) fn on_doubt_timeout(&mut self, out: &mut Out) {
         if self.server.recollection.deadline().is_some_and(|deadline| self.server.now >= deadline) {
             self.server.ask_others(out);
             self.end_doubt(out); // Nobody else may be needed.
@@ -200,7 +199,7 @@ impl Raft {
     }
 
     /// Another server has restarted, and asks what this one knows.
-    pub(crate) fn on_recovery(&mut self, from: NodeId, run: u64, out: &mut Output<Self>) {
+    pub(crate) fn on_recovery(&mut self, from: NodeId, run: u64, out: &mut Out) {
         const KIND: &str = "Recovery";
         if run < self.server.recollection.runs.run_of(from) {
             return ignore_kind(out, from, KIND, "it is from an earlier run");
@@ -227,7 +226,7 @@ impl Raft {
         from: NodeId,
         term: Term,
         response: RecoveryResponse,
-        out: &mut Output<Self>,
+        out: &mut Out,
     ) {
         let recollection = &mut self.server.recollection;
         if response.run != recollection.run {
@@ -247,7 +246,7 @@ impl Raft {
     }
 
     /// The server makes promises again once it knows enough.
-    fn end_doubt(&mut self, out: &mut Output<Self>) {
+    fn end_doubt(&mut self, out: &mut Out) {
         if !self.server.knows_enough() {
             return;
         }
@@ -265,12 +264,7 @@ impl Raft {
     /// Notes the runs in a message that counts. Returns whether it does: not if it is from an earlier run of its
     /// sender, or a vote for an earlier run of this server. A sender without strict protection may have heard of no
     /// runs at all.
-    pub(crate) fn is_of_newest_run(
-        &mut self,
-        from: NodeId,
-        message: &Message,
-        out: &mut Output<Self>,
-    ) -> bool {
+    pub(crate) fn is_of_newest_run(&mut self, from: NodeId, message: &Message, out: &mut Out) -> bool {
         let known = &self.server.recollection.runs;
         if message.runs == *known || message.runs.is_empty() {
             return true;
@@ -287,7 +281,7 @@ impl Raft {
     }
 
     /// Notes runs of other servers. What earlier ones have promised to this server no longer counts.
-    fn note_runs(&mut self, runs: &CrashVector, out: &mut Output<Self>) {
+    fn note_runs(&mut self, runs: &CrashVector, out: &mut Out) {
         let server = &mut self.server;
         let known = &mut server.recollection.runs;
         let others = runs.iter().filter(|(id, _)| *id != server.id);

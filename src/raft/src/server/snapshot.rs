@@ -2,16 +2,14 @@
 
 use consensusctl_core::text::counted;
 use consensusctl_core::{
-    Index, Install, InstallProgress, Lsn, NodeId, Output, PieceRequest, SnapshotMeta, SnapshotPiece, Time,
-    TraceEvent,
+    Index, Install, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, Time, TraceEvent,
 };
 
 use super::leader::Leading;
 use super::membership::Configurations;
 use super::progress::{Mode, Progress, Sending};
-use super::{Server, ignore_kind};
+use super::{Out, Raft, Server, ignore_kind};
 use crate::message::{Body, InstallOutcome, InstallSnapshot, InstallSnapshotResponse};
-use crate::protocol::Raft;
 use crate::storage::record::{Record, Term};
 
 /// How many times unconfirmed pieces are resent to a follower before the leader switches to a newer snapshot, which
@@ -60,7 +58,7 @@ impl Raft {
     /// Handles a durable snapshot of this server's own state by compacting the log below it. Keeps a tail for followers
     /// that are slightly behind. Also keeps the entries that follow an older snapshot that is still being sent, unless
     /// memory is short.
-    pub(crate) fn on_saved(&mut self, meta: SnapshotMeta, out: &mut Output<Self>) {
+    pub(crate) fn on_saved(&mut self, meta: SnapshotMeta, out: &mut Out) {
         let oldest_sending = self.leading().and_then(|leading| leading.oldest_sending());
         let server = &mut self.server;
         if server.snapshots.requested.is_some_and(|wanted| wanted <= meta.index) {
@@ -86,7 +84,7 @@ impl Raft {
 
 impl Server {
     /// Requests a snapshot at the commit index if the log has grown enough since the last one.
-    pub(crate) fn request_checkpoint_if_due(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn request_checkpoint_if_due(&mut self, out: &mut Out) {
         let last = self.snapshot_index();
         let grown = self.log.bytes_between(last, self.commit_index) >= self.options.snapshot_log_bytes;
         if self.snapshots.requested.is_none() && grown {
@@ -101,14 +99,14 @@ impl Server {
 
     /// Allows the log on disk to drop records older than the first entry in memory. Writes term and vote again at the
     /// end, so that their record does not keep old segments alive.
-    fn retain_needed(&mut self, out: &mut Output<Raft>) {
+    fn retain_needed(&mut self, out: &mut Out) {
         let hard_state = self.write_hard_state(out);
         out.retain_from = Some(self.log.first_lsn().map_or(hard_state, |first| first.min(hard_state)));
     }
 
     /// Writes the [`Record::Reset`] that is missing after a crash between the installation of a snapshot and that
     /// record. It must be on disk before the next entry. So must a term that recovery had to assume.
-    pub(crate) fn write_pending_records(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn write_pending_records(&mut self, out: &mut Out) {
         if std::mem::take(&mut self.election.term_pending) {
             self.write_hard_state(out);
         }
@@ -118,7 +116,7 @@ impl Server {
     }
 
     /// Discards the log, in memory and on disk, and continues after `index`.
-    fn reset_log(&mut self, index: Index, term: Term, out: &mut Output<Raft>) {
+    fn reset_log(&mut self, index: Index, term: Term, out: &mut Out) {
         let hard_state = self.write_hard_state(out);
         let lsn = self.disk.write(self.now, Record::Reset { index, term }, &mut out.records);
         self.log.reset(index, term, lsn);
@@ -135,7 +133,7 @@ impl Leading<'_> {
     }
 
     /// Starts sending the newest snapshot to `to`, because its missing entries are gone.
-    pub(crate) fn start_snapshot(&mut self, to: NodeId, out: &mut Output<Raft>) {
+    pub(crate) fn start_snapshot(&mut self, to: NodeId, out: &mut Out) {
         let deadline = self.server.now + self.server.options.retry_interval();
         let Some(meta) = &self.server.snapshots.newest else { return };
         let Some(peer) = self.leader.peers.get_mut(&to) else { return };
@@ -153,7 +151,7 @@ impl Leading<'_> {
 
     /// Requests pieces from the store, up to a limit of pieces that `to` has not confirmed. The same limit applies to those
     /// that are not read yet: late answers can make the transfer begin again and again, faster than the disk reads.
-    fn request_pieces(&mut self, to: NodeId, out: &mut Output<Raft>) {
+    fn request_pieces(&mut self, to: NodeId, out: &mut Out) {
         let window = self.server.options.max_inflight_pieces;
         let Some(sending) = self.sending(to) else { return };
         let limit = sending.next.saturating_add(window).min(sending.meta.pieces);
@@ -164,7 +162,7 @@ impl Leading<'_> {
     }
 
     /// Sends a piece that was read. If the snapshot no longer exists, starts sending the newest one instead.
-    pub(crate) fn on_piece(&mut self, piece: SnapshotPiece, out: &mut Output<Raft>) {
+    pub(crate) fn on_piece(&mut self, piece: SnapshotPiece, out: &mut Out) {
         let newest = self.server.snapshot_index();
         let Some(sending) = self.sending(piece.peer) else { return };
         if sending.meta.index != piece.meta.index {
@@ -189,7 +187,7 @@ impl Leading<'_> {
         &mut self,
         from: NodeId,
         response: &InstallSnapshotResponse,
-        out: &mut Output<Raft>,
+        out: &mut Out,
     ) {
         let server = &*self.server;
         let deadline = server.now + server.options.retry_interval();
@@ -226,7 +224,7 @@ impl Leading<'_> {
     /// Resends pieces when none was confirmed for a while, unless some have not even been read. Switches to a newer
     /// snapshot if that has not helped, or if the follower has no pieces of the older one. While the follower is not heard,
     /// nothing is read for it: that would delay this server's own next snapshot. Heartbeats show when it is back.
-    pub(crate) fn retry_snapshot(&mut self, to: NodeId, out: &mut Output<Raft>) {
+    pub(crate) fn retry_snapshot(&mut self, to: NodeId, out: &mut Out) {
         let (now, newest) = (self.server.now, self.server.snapshot_index());
         let deadline = now + self.server.options.retry_interval();
         let is_active = self.leader.peers.get(&to).is_some_and(|peer| self.server.is_active(peer));
@@ -251,12 +249,7 @@ impl Leading<'_> {
 /// Receiving snapshots.
 impl Raft {
     /// §7: accepts a piece of the leader's snapshot, unless the log already contains everything in it.
-    pub(crate) fn on_install_snapshot(
-        &mut self,
-        from: NodeId,
-        piece: InstallSnapshot,
-        out: &mut Output<Self>,
-    ) {
+    pub(crate) fn on_install_snapshot(&mut self, from: NodeId, piece: InstallSnapshot, out: &mut Out) {
         if self.server.is_leader() {
             return ignore_kind(out, from, "InstallSnapshot", "this server is the leader of this term");
         }
@@ -278,7 +271,7 @@ impl Raft {
     }
 
     /// Handles the store's progress report about a received snapshot.
-    pub(crate) fn on_install(&mut self, progress: InstallProgress, out: &mut Output<Self>) {
+    pub(crate) fn on_install(&mut self, progress: InstallProgress, out: &mut Out) {
         match progress {
             InstallProgress::Stored { index, next } => self.server.on_stored(index, next, out),
             InstallProgress::Done(meta) => self.on_installed(meta, out),
@@ -288,7 +281,7 @@ impl Raft {
 
     /// §7: the snapshot has replaced the store's state. The log continues after it: with the entries that follow if it
     /// has the snapshot's last entry, otherwise empty.
-    fn on_installed(&mut self, meta: SnapshotMeta, out: &mut Output<Self>) {
+    fn on_installed(&mut self, meta: SnapshotMeta, out: &mut Out) {
         assert!(
             meta.index > self.server.commit_index,
             "invariant 8: nothing is committed while a snapshot is being installed"
@@ -311,7 +304,7 @@ impl Server {
     }
 
     /// Continues after an installed snapshot.
-    fn continue_after(&mut self, meta: SnapshotMeta, out: &mut Output<Raft>) {
+    fn continue_after(&mut self, meta: SnapshotMeta, out: &mut Out) {
         let from = self.snapshots.receiving.take().map(|receiving| receiving.from);
         let index = meta.index;
         if self.log_continues(&meta) {
@@ -331,7 +324,7 @@ impl Server {
         }
     }
 
-    fn receive_piece(&mut self, from: NodeId, piece: InstallSnapshot, out: &mut Output<Raft>) {
+    fn receive_piece(&mut self, from: NodeId, piece: InstallSnapshot, out: &mut Out) {
         let deadline = self.now + self.options.retry_interval() * PATIENCE;
         let same = |receiving: &Receiving| receiving.from == from && receiving.meta == piece.meta;
         if self.is_installing() && !self.snapshots.receiving.as_ref().is_some_and(same) {
@@ -356,7 +349,7 @@ impl Server {
         }
     }
 
-    fn answer_install(&self, to: NodeId, index: Index, outcome: InstallOutcome, out: &mut Output<Raft>) {
+    fn answer_install(&self, to: NodeId, index: Index, outcome: InstallOutcome, out: &mut Out) {
         let promise = match outcome {
             InstallOutcome::Done => self.log.lsn_at(index),
             _ => Lsn::ZERO,
@@ -365,7 +358,7 @@ impl Server {
         self.send(to, Body::InstallSnapshotResponse(response), promise, out);
     }
 
-    fn on_stored(&mut self, index: Index, next: u32, out: &mut Output<Raft>) {
+    fn on_stored(&mut self, index: Index, next: u32, out: &mut Out) {
         let Some(receiving) = &self.snapshots.receiving else { return };
         // The last piece is confirmed by the end of the installation.
         if receiving.meta.index == index
@@ -376,7 +369,7 @@ impl Server {
         }
     }
 
-    fn on_install_failed(&mut self, index: Index, out: &mut Output<Raft>) {
+    fn on_install_failed(&mut self, index: Index, out: &mut Out) {
         let Some(receiving) = self.snapshots.receiving.take_if(|receiving| receiving.meta.index == index)
         else {
             return;
@@ -393,7 +386,7 @@ impl Server {
     }
 
     /// Gives up an incomplete snapshot, because it is no longer needed or no longer arrives.
-    pub(crate) fn abandon_receiving(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn abandon_receiving(&mut self, out: &mut Out) {
         if let Some(receiving) = self.snapshots.receiving.take_if(|receiving| !receiving.is_complete()) {
             out.trace.push(TraceEvent::Noted {
                 what: "gave up receiving a snapshot",
@@ -403,7 +396,7 @@ impl Server {
     }
 
     /// Gives up a snapshot if no piece of it has arrived for a while, because its leader is gone.
-    pub(crate) fn on_receiving_timeout(&mut self, out: &mut Output<Raft>) {
+    pub(crate) fn on_receiving_timeout(&mut self, out: &mut Out) {
         let due =
             self.snapshots.receiving.as_ref().and_then(Receiving::deadline).is_some_and(|at| at <= self.now);
         if due {

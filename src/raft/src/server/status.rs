@@ -5,11 +5,10 @@ use std::time::Duration;
 use consensusctl_core::text::counted;
 use consensusctl_core::{DataId, Index, NodeId, PeerStatus, Pressure, Standing, Status};
 
-use super::Server;
 use super::election::Campaign;
 use super::leader::Leader;
 use super::progress::{Mode, Progress};
-use crate::protocol::{Raft, State};
+use super::{Raft, Server, State};
 
 impl Raft {
     pub(crate) fn describe(&self) -> Status {

@@ -1,11 +1,10 @@
 //! Leadership transfer: Diss. §3.10.
 
-use consensusctl_core::{Lsn, Member, NodeId, Output, Standing, Time};
+use consensusctl_core::{Lsn, Member, NodeId, Standing, Time};
 
-use super::ignore_kind;
 use super::leader::{Leading, StepDown};
+use super::{Out, Raft, ignore_kind};
 use crate::message::Body;
-use crate::protocol::Raft;
 
 /// The reason for a transfer, for traces.
 pub(crate) const BECAUSE_OF_DISK: &str = "transfers leadership because of its disk";
@@ -20,7 +19,7 @@ pub(crate) struct Transfer {
 
 impl Leading<'_> {
     /// Handles an operator's request for another leader.
-    pub(crate) fn on_transfer_leadership(&mut self, target: Option<NodeId>, out: &mut Output<Raft>) {
+    pub(crate) fn on_transfer_leadership(&mut self, target: Option<NodeId>, out: &mut Out) {
         match target.or_else(|| self.best_successor()) {
             Some(target) => self.start_transfer(target, out),
             None => self.server.note("no transfer: no other member responds", out),
@@ -28,7 +27,7 @@ impl Leading<'_> {
     }
 
     /// Transfers leadership for a reason of this server's own, if there is a suitable successor.
-    pub(crate) fn hand_over_leadership(&mut self, why: &'static str, out: &mut Output<Raft>) {
+    pub(crate) fn hand_over_leadership(&mut self, why: &'static str, out: &mut Out) {
         if self.leader.transfer.is_some() {
             return;
         }
@@ -56,7 +55,7 @@ impl Leading<'_> {
             && self.leader.peers.get(&id).is_some_and(trusted)
     }
 
-    fn start_transfer(&mut self, target: NodeId, out: &mut Output<Raft>) {
+    fn start_transfer(&mut self, target: NodeId, out: &mut Out) {
         if !self.may_succeed(target) {
             return self.server.note("no transfer: the target is not another voter", out);
         }
@@ -68,7 +67,7 @@ impl Leading<'_> {
 
     /// Asks the target to start an election, once it has all entries. Repeats this with each heartbeat, because the
     /// message may be lost. A duplicate is harmless, because the target is in a later term by then.
-    pub(crate) fn continue_transfer(&mut self, peer: NodeId, out: &mut Output<Raft>) {
+    pub(crate) fn continue_transfer(&mut self, peer: NodeId, out: &mut Out) {
         if self.leader.transfer.is_none_or(|transfer| transfer.target != peer) {
             return;
         }
@@ -80,7 +79,7 @@ impl Leading<'_> {
 
     /// Cancels a transfer that takes longer than an election timeout, so that the leader accepts proposals again. If
     /// its disk is still stalled, the leader steps down instead.
-    pub(crate) fn on_transfer_timeout(&mut self, out: &mut Output<Raft>) -> Result<(), StepDown> {
+    pub(crate) fn on_transfer_timeout(&mut self, out: &mut Out) -> Result<(), StepDown> {
         let server = &mut *self.server;
         if self.leader.transfer.take_if(|transfer| server.now >= transfer.deadline).is_none() {
             return Ok(());
@@ -99,7 +98,7 @@ impl Leading<'_> {
 
 impl Raft {
     /// Diss. §3.10: the leader asks this server to take over, immediately and without a pre-vote.
-    pub(crate) fn on_timeout_now(&mut self, from: NodeId, out: &mut Output<Self>) {
+    pub(crate) fn on_timeout_now(&mut self, from: NodeId, out: &mut Out) {
         let server = &self.server;
         if server.election.leader != Some(from) || !server.may_lead() {
             return ignore_kind(out, from, "TimeoutNow", "not from the leader that this server follows");

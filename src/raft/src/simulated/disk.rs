@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use consensusctl_core::{DataId, Index, Lsn, NodeId};
 
-use crate::protocol::Raft;
+use crate::server::Raft;
 use crate::storage::record::Term;
 
 /// The state that a log on disk represents: term, vote, and the terms of the entries after a base.

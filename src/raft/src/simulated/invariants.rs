@@ -9,7 +9,7 @@ use consensusctl_core::{Configuration, DataId, Encode as _, Index, NodeId, Proto
 use super::disk::{Change, View};
 use super::waste::Waste;
 use crate::message::{Body, Message};
-use crate::protocol::Raft;
+use crate::server::Raft;
 use crate::storage::record::{Entry, Term};
 
 /// An entry as the first node wrote it.

@@ -16,7 +16,7 @@ use invariants::RaftWatch;
 
 use crate::message::Message;
 use crate::options::{Options, RollbackProtection};
-use crate::protocol::Raft;
+use crate::server::Raft;
 use crate::storage::record::Record;
 
 impl Simulated for Raft {

@@ -9,7 +9,7 @@ use super::disk::{Change, Disk, View, matches};
 use super::invariants::RaftWatch;
 use super::waste::Waste;
 use crate::message::{AppendOutcome, Body, InstallOutcome, Message};
-use crate::protocol::Raft;
+use crate::server::Raft;
 use crate::storage::record::{Record, Term};
 
 impl Watch<Raft> for RaftWatch {

@@ -46,7 +46,7 @@ pub(super) struct Envelope {
 
 pub(super) struct Node {
     raft: Option<Raft>,
-    setup: Setup<Raft>,
+    setup: Setup<Options>,
     /// Whether writes become durable immediately.
     pub(super) disk_on: bool,
     /// Whether a probe of the disk is pending.
@@ -92,7 +92,7 @@ impl Node {
         self.held.iter().map(|outgoing| outgoing.message.kind()).collect()
     }
 
-    fn copy_setup(&self) -> Setup<Raft> {
+    fn copy_setup(&self) -> Setup<Options> {
         self.setup.clone()
     }
 
@@ -195,7 +195,7 @@ impl Cluster {
         }
     }
 
-    fn carry_out(&mut self, id: u64, out: Output<Raft>) {
+    fn carry_out(&mut self, id: u64, out: Output<Message, Record>) {
         let mut journal = String::new();
         let node = self.node_mut(id);
         for (lsn, record) in out.records {
@@ -542,7 +542,7 @@ impl Cluster {
 }
 
 impl Node {
-    fn new(setup: Setup<Raft>) -> Self {
+    fn new(setup: Setup<Options>) -> Self {
         Self {
             raft: None,
             setup,

@@ -1,12 +1,13 @@
 //! [`Client`]: the commands and requests that are outstanding.
 
+mod voting;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::{
-    Checked, ClientOutput, ClientSetup, Configuration, Distrust, NodeId, Outcome, Proposal, RejectReason,
-    Rejection, RequestId, Time, TrustedCheckpoint, VotingClient,
+    ClientOutput, ClientSetup, Distrust, NodeId, Outcome, Proposal, RejectReason, Rejection, RequestId, Time,
 };
 
 use super::limits::REQUEST_SPAN;
@@ -15,7 +16,6 @@ use super::votes::{Views, Votes};
 use crate::message::{FetchMembers, Message, Reply, Request, Signed, Succession, View};
 use crate::options::Options;
 use crate::proof::{Checker, Generation, Generations, Signer, digest_of};
-use crate::protocol::Pbft;
 
 /// The interval at which a request is sent to all replicas, so that the backups see how long the primary takes to order
 /// it (see `observers::pace`). This is often enough to judge the primary within seconds, and cheap under load.
@@ -86,94 +86,7 @@ struct SentRequest {
     doublings: u32,
 }
 
-type Out = ClientOutput<Pbft>;
-
-impl VotingClient for Client {
-    type Protocol = Pbft;
-
-    fn new(setup: ClientSetup) -> Self {
-        Self::with_options(setup, &Options::default())
-    }
-
-    fn next_incarnation(&self, incarnation: u64) -> Self {
-        let timeouts = (self.retry, self.request_timeout);
-        let fresh =
-            Self::start(self.signer.clone(), incarnation, timeouts, &self.options, self.checker.clone());
-        Self {
-            contacts: self.contacts.clone(),
-            members: Arc::clone(&self.members),
-            stopped: self.stopped,
-            ..fresh
-        }
-    }
-
-    fn checkpoint(&self) -> TrustedCheckpoint {
-        let (given, verified) = (self.checker.generations().trusted(), self.members.checkpoint());
-        if verified.index > given.index {
-            TrustedCheckpoint { min_faults: given.min_faults, ..verified }
-        } else {
-            given
-        }
-    }
-
-    fn trust(&mut self, now: Time, given: TrustedCheckpoint, contacts: Vec<NodeId>, out: &mut Out) {
-        let (own, generations) = (self.checkpoint(), self.checker.generations());
-        let known = generations.beginning_after(given.index.into()).map(|known| known.checkpoint().digest);
-        if given.index <= self.members.configuration.index && known != Some(given.digest) {
-            self.stopped = Some(Distrust::Conflict { index: given.index });
-        }
-        let next = if given.index > own.index {
-            self.contacts = contacts;
-            given
-        } else {
-            TrustedCheckpoint { min_faults: given.min_faults, ..own }
-        };
-        if next != own {
-            generations.trust(next);
-            self.stopped.take_if(|why| matches!(why, Distrust::TooWeak { .. }));
-            self.ask_for_members(now, out);
-            self.follow_members(now, out);
-        }
-    }
-
-    fn distrust(&self) -> Option<Distrust> {
-        self.stopped
-    }
-
-    fn checker(&self) -> Checker {
-        self.checker.clone()
-    }
-
-    fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut Out) {
-        self.on_propose(now, proposals, out);
-    }
-
-    fn configuration(&self) -> &Arc<Configuration> {
-        &self.members.configuration
-    }
-
-    fn on_message(&mut self, now: Time, from: NodeId, message: Checked<Message>, out: &mut Out) {
-        match message.into_inner() {
-            Message::Reply(reply) => self.on_reply(now, reply, out),
-            Message::Members(successors) | Message::Successors(successors) => {
-                self.on_successors(now, from, successors, out);
-            }
-            _ => {}
-        }
-    }
-
-    fn look_for_members(&mut self, now: Time, out: &mut Out) {
-        self.ask_for_members(now, out);
-    }
-
-    fn on_timeout(&mut self, now: Time, out: &mut Out) {
-        self.run_timers(now, out);
-    }
-
-    fn deadline(&self) -> Option<Time> {
-        self.next_deadline()
-    }
-}
+type Out = ClientOutput<Message>;
 
 impl Client {
     /// A client with the limits of `options`.
@@ -308,7 +221,7 @@ impl Client {
         }
     }
 
-    fn on_propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut Out) {
+    pub(crate) fn on_propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut Out) {
         for proposal in proposals {
             let RequestId { origin, incarnation, counter } = proposal.id;
             assert_eq!(
@@ -387,7 +300,7 @@ impl Client {
         self.requests.insert(number, SentRequest { request, open: taken.len(), retry_at, doublings: 0 });
     }
 
-    fn on_reply(&mut self, now: Time, reply: Signed<Reply>, out: &mut Out) {
+    pub(crate) fn on_reply(&mut self, now: Time, reply: Signed<Reply>, out: &mut Out) {
         let reply = Arc::new(reply);
         let Reply { view, client, incarnation, ref results, replica, .. } = reply.body;
         if (client, incarnation) != (self.id, self.incarnation) || view.generation() != self.members.after() {
@@ -436,7 +349,7 @@ impl Client {
         }
     }
 
-    fn run_timers(&mut self, now: Time, out: &mut Out) {
+    pub(crate) fn run_timers(&mut self, now: Time, out: &mut Out) {
         while let Some((_, counter)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now) {
             let never_sent = !self.commands.contains_key(&counter);
             self.forget(counter);
@@ -487,7 +400,7 @@ impl Client {
         RequestId { origin: self.id, incarnation: self.incarnation, counter }
     }
 
-    fn next_deadline(&self) -> Option<Time> {
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
         let first = |times: &BTreeSet<(Time, u64)>| times.first().map(|(at, _)| *at);
         [first(&self.retries), first(&self.deadlines)].into_iter().flatten().min()
     }

@@ -1,7 +1,7 @@
 //! A client and n replicas, f of which may send anything.
 
 use bytes::Bytes;
-use consensusctl_core::{Outcome, Signature, WallTime};
+use consensusctl_core::{Configuration, Outcome, Signature, WallTime};
 
 use super::*;
 use crate::testing::{CLIENT, CLUSTER, Signers};

@@ -16,7 +16,7 @@ use consensusctl_core::transport::{Lane, Malformed, Wire};
 use prost::Message as _;
 
 use super::{Body, Message, Rpc};
-use crate::protocol::Raft;
+use crate::server::Raft;
 
 const REQUEST_VOTE: usize = 0;
 const APPEND_ENTRIES: usize = 1;

@@ -23,7 +23,7 @@ use super::disk::Disk;
 use super::log::Log;
 use super::record::{Entry, Payload, Record, Term};
 use crate::message::crash_vector::CrashVector;
-use crate::protocol::Raft;
+use crate::options::Options;
 use crate::server::membership::Configurations;
 use crate::server::proposals::Proposals;
 use crate::server::reads::Reads;
@@ -31,7 +31,7 @@ use crate::server::rollback::Recollection;
 use crate::server::{Clients, Election, Server, Snapshots};
 
 /// Rebuilds a server. See [`consensusctl_core::Protocol::recover`].
-pub(crate) fn recover(setup: Setup<Raft>, recovered: Recovered<Record>) -> Result<Server, RecoverError> {
+pub(crate) fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Result<Server, RecoverError> {
     let mut replay = Replay::default();
     for (lsn, record) in recovered.records {
         replay.apply(lsn, record).map_err(|why| RecoverError { lsn, why })?;
