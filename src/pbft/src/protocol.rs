@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Behaviour, Checked, Configuration, Digest, Encode, FaultModel, Founder, Input, InvalidOption, Judgement,
+    Behaviour, Configuration, Digest, Encode, FaultModel, Founder, Input, InvalidOption, Judgement,
     Misbehaviour, NodeId, Output, Proofs, Protocol, ProvenMembers, RecoverError, Recovered, Refused, Remains,
     Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster,
 };
@@ -98,7 +98,7 @@ impl Protocol for Pbft {
         Checker::new(generations.clone(), options)
     }
 
-    fn check(checker: &Checker, from: NodeId, message: Message) -> Result<Checked<Message>, Refused> {
+    fn check(checker: &Checker, from: NodeId, message: Message) -> Result<Message, Refused> {
         checker.check(from, message)
     }
 

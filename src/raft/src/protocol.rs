@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use consensusctl_core::{
-    Checked, CommitPoint, Configuration, FaultModel, Input, InvalidOption, Lsn, Message as _, NodeId,
-    Pressure, Protocol, RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage,
-    Status, Time, TrustedCluster,
+    CommitPoint, Configuration, FaultModel, Input, InvalidOption, Lsn, Message as _, NodeId, Pressure,
+    Protocol, RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage, Status, Time,
+    TrustedCluster,
 };
 
 use crate::message::check::Checker;
@@ -66,9 +66,9 @@ impl Protocol for Raft {
         Checker::new(&self.server.options)
     }
 
-    fn check(checker: &Checker, _from: NodeId, message: Message) -> Result<Checked<Message>, Refused> {
+    fn check(checker: &Checker, _from: NodeId, message: Message) -> Result<Message, Refused> {
         checker.check(&message)?;
-        Ok(Checked::vouch(message))
+        Ok(message)
     }
 
     fn handle(&mut self, now: Time, input: Input<Message>, out: &mut Out) {

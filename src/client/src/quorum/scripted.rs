@@ -130,7 +130,7 @@ impl VotingClient for ScriptedClient {
 
 /// Marks a message as checked.
 pub(super) fn checked(message: ToyMessage) -> Checked<ToyMessage> {
-    Toy::check(&(), NodeId(1), message).unwrap()
+    Checked::new::<Toy>(&(), NodeId(1), message).unwrap()
 }
 
 /// Replicas for a test, which controls how many are connected and receives the messages to them.

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::message::Checked;
-use super::{Proposal, Protocol, Rejection};
+use super::{Checked, Proposal, Protocol, Rejection};
 use crate::keys::Keys;
 use crate::membership::configuration::Configuration;
 use crate::membership::trust::{Distrust, TrustedCheckpoint};

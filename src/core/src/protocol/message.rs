@@ -87,28 +87,6 @@ impl Outline {
     }
 }
 
-/// A decoded message whose limits, sender and signatures have been checked. Only [`crate::Protocol::check`] creates
-/// one, so unchecked messages cannot reach [`crate::Protocol::handle`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Checked<M>(M);
-
-impl<M> Checked<M> {
-    /// Marks a message as checked. Only for the protocols' `check`.
-    pub fn vouch(message: M) -> Self {
-        Self(message)
-    }
-
-    /// The message.
-    pub fn into_inner(self) -> M {
-        self.0
-    }
-
-    /// The message.
-    pub fn get(&self) -> &M {
-        &self.0
-    }
-}
-
 /// Why a message from a peer was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} refused: {why}")]

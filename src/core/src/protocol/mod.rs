@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fault_model::FaultModel;
-use message::{Checked, Message, Refused};
+use message::{Message, Refused};
 use pressure::Pressure;
 use salvage::{Incomplete, Remains};
 use serde::Serialize;
@@ -118,11 +118,8 @@ pub trait Protocol: Sized + Send + 'static {
     fn checker(&self) -> Self::Checker;
 
     /// Checks a message from `from`: a pure function, callable from any thread.
-    fn check(
-        checker: &Self::Checker,
-        from: NodeId,
-        message: Self::Message,
-    ) -> Result<Checked<Self::Message>, Refused>;
+    fn check(checker: &Self::Checker, from: NodeId, message: Self::Message)
+    -> Result<Self::Message, Refused>;
 
     /// Handles one input and appends the results to `out`.
     fn handle(
@@ -290,6 +287,32 @@ pub struct Proposal {
     pub time: WallTime,
     /// An encoded command of the store.
     pub command: Bytes,
+}
+
+/// A decoded message whose limits, sender and signatures have been checked. The only constructor calls
+/// [`Protocol::check`], so unchecked messages cannot reach [`Protocol::handle`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Checked<M>(M);
+
+impl<M> Checked<M> {
+    /// Checks a message from `from` with [`Protocol::check`].
+    pub fn new<P: Protocol<Message = M>>(
+        checker: &P::Checker,
+        from: NodeId,
+        message: M,
+    ) -> Result<Self, Refused> {
+        P::check(checker, from, message).map(Self)
+    }
+
+    /// The message.
+    pub fn into_inner(self) -> M {
+        self.0
+    }
+
+    /// The message.
+    pub fn get(&self) -> &M {
+        &self.0
+    }
 }
 
 /// An input to a replica.

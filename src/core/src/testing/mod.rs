@@ -11,8 +11,8 @@ use bytes::Bytes;
 pub use single_node::{NoOptions, SingleNode};
 
 use crate::{
-    Checked, Configuration, Decode, DecodeError, Encode, FaultModel, Input, InvalidOption, Message, NodeId,
-    Outline, Output, Protocol, Reader, RecoverError, Recovered, Refused, Role, Setup, Status, Time,
+    Configuration, Decode, DecodeError, Encode, FaultModel, Input, InvalidOption, Message, NodeId, Outline,
+    Output, Protocol, Reader, RecoverError, Recovered, Refused, Role, Setup, Status, Time,
 };
 
 /// The members of a cluster that has none.
@@ -108,11 +108,11 @@ impl Protocol for Toy {
 
     fn checker(&self) -> Self::Checker {}
 
-    fn check((): &(), _from: NodeId, message: ToyMessage) -> Result<Checked<ToyMessage>, Refused> {
+    fn check((): &(), _from: NodeId, message: ToyMessage) -> Result<ToyMessage, Refused> {
         if message.number() == FORBIDDEN {
             return Err(Refused { kind: message.kind(), why: "that number is forbidden" });
         }
-        Ok(Checked::vouch(message))
+        Ok(message)
     }
 
     fn handle(&mut self, _now: Time, _input: Input<ToyMessage>, _out: &mut Output<ToyMessage, NoRecord>) {}

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{NoRecord, Toy, ToyMessage, no_members};
 use crate::{
-    Behaviour, Checked, Committed, Configuration, Epoch, FaultModel, Index, Input, InstallProgress,
-    InvalidOption, Misbehaviour, NodeId, Outcome, Output, Proof, Protocol, Recall, RecoverError, Recovered,
-    Refused, RejectReason, Rejection, RequestId, Setup, Status, Time,
+    Behaviour, Committed, Configuration, Epoch, FaultModel, Index, Input, InstallProgress, InvalidOption,
+    Misbehaviour, NodeId, Outcome, Output, Proof, Protocol, Recall, RecoverError, Recovered, Refused,
+    RejectReason, Rejection, RequestId, Setup, Status, Time,
 };
 
 /// The protocol has no settings.
@@ -48,7 +48,7 @@ impl Protocol for SingleNode {
 
     fn checker(&self) -> Self::Checker {}
 
-    fn check((): &(), from: NodeId, message: ToyMessage) -> Result<Checked<ToyMessage>, Refused> {
+    fn check((): &(), from: NodeId, message: ToyMessage) -> Result<ToyMessage, Refused> {
         Toy::check(&(), from, message)
     }
 

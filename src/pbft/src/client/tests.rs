@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use consensusctl_core::{
-    ClientOutput, ClientSetup, Configuration, Digest, Distrust, Index, NodeId, Outcome, Proposal, RequestId,
-    Time, TrustedCheckpoint, VotingClient as _, WallTime,
+    Checked, ClientOutput, ClientSetup, Configuration, Digest, Distrust, Index, NodeId, Outcome, Proposal,
+    RequestId, Time, TrustedCheckpoint, VotingClient as _, WallTime,
 };
 
 use super::Client;
+use crate::Pbft;
 use crate::message::{Message, Reply, Sequence, Succession, View};
 use crate::proof::Checker;
 use crate::testing::{CLIENT, CLUSTER, Signers};
@@ -44,7 +45,7 @@ impl Process {
     /// Returns whether the message completes an answer.
     fn receive(&mut self, from: u64, message: Message) -> bool {
         let mut out = ClientOutput::default();
-        if let Ok(checked) = self.links.check(NodeId(from), message) {
+        if let Ok(checked) = Checked::new::<Pbft>(&self.links, NodeId(from), message) {
             self.client.on_message(Time::ZERO, NodeId(from), checked, &mut out);
         }
         !out.answers.is_empty()

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Committed, Configuration, DataId, Encode as _, Epoch, Index, Input, Install, InstallProgress, Lsn,
-    Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal, Protocol, Recovered, Rejection,
-    RequestId, Role, Setup, SnapshotMeta, SnapshotPiece, Status, Time, TraceEvent, WallTime,
+    Checked, Committed, Configuration, DataId, Encode as _, Epoch, Index, Input, Install, InstallProgress,
+    Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal, Protocol, Recovered,
+    Rejection, RequestId, Role, Setup, SnapshotMeta, SnapshotPiece, Status, Time, TraceEvent, WallTime,
 };
 
 use super::promises::Promises;
@@ -495,7 +495,7 @@ impl Cluster {
         self.delivered += 1;
         let Some(node) = self.nodes.get(&to).filter(|node| node.pbft.is_some() && !lost) else { return };
         let Some(pbft) = &node.pbft else { return };
-        let message = Pbft::check(&pbft.checker(), NodeId(from), message)
+        let message = Checked::new::<Pbft>(&pbft.checker(), NodeId(from), message)
             .expect("all messages of honest replicas are valid");
         self.handle(to, Input::Message { from: NodeId(from), message });
     }

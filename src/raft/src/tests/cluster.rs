@@ -8,9 +8,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::text::counted;
 use consensusctl_core::{
-    Change, Committed, Configuration, DataId, Digest, Encode as _, Index, Input, InstallProgress, Keys, Lsn,
-    Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal, Protocol, ReadId, Recovered,
-    Rejection, RequestId, Role, Seat, Setup, SnapshotMeta, SnapshotPiece, Status, Time, TraceEvent, WallTime,
+    Change, Checked, Committed, Configuration, DataId, Digest, Encode as _, Index, Input, InstallProgress,
+    Keys, Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal, Protocol, ReadId,
+    Recovered, Rejection, RequestId, Role, Seat, Setup, SnapshotMeta, SnapshotPiece, Status, Time,
+    TraceEvent, WallTime,
 };
 
 use crate::simulated::describe::{appended, installed};
@@ -376,7 +377,8 @@ impl Cluster {
         let checker = self.node(to).raft.as_ref().expect("it runs").checker();
         let line = format!("n{from} -> n{to}: {}\n", describe(&message));
         self.journal += &line;
-        let message = Raft::check(&checker, NodeId(from), message).expect("own messages pass the check");
+        let message =
+            Checked::new::<Raft>(&checker, NodeId(from), message).expect("own messages pass the check");
         self.handle(to, Input::Message { from: NodeId(from), message });
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use consensusctl_core::Protocol;
+use consensusctl_core::Checked;
 use consensusctl_core::transport::{Lane, Wire};
 use consensusctl_engine::telemetry::MessageId;
 use tokio::sync::Mutex;
@@ -67,7 +67,7 @@ impl<P: Wire> MessageReceiver<P> {
     async fn deliver(&self, message: P::Message, id: MessageId) -> Result<(), Closed> {
         let from = self.context.peer;
         let _checking = self.checking.lock().await;
-        match <P as Protocol>::check(&self.checker, from, message) {
+        match Checked::new::<P>(&self.checker, from, message) {
             Ok(message) => self.inbox.send(Received { from, id, message }).await,
             Err(refused) => {
                 self.counters().refused();

@@ -5,9 +5,10 @@ mod view_change;
 
 use std::collections::BTreeMap;
 
-use consensusctl_core::{Configuration, Digest, Keys, Lsn, Outcome, Scheme, SecretKey, WallTime};
+use consensusctl_core::{Checked, Configuration, Digest, Keys, Lsn, Outcome, Scheme, SecretKey, WallTime};
 
 use super::*;
+use crate::Pbft;
 use crate::message::{
     Batch, Checkpoint, Commit, Message, NewView, PrePrepare, Prepare, Request, Sequence, Signed, State, View,
     ViewChange,
@@ -298,7 +299,7 @@ fn delayed_proposals_stay_in_order_and_below_the_request_timer() {
 
 fn delivers(liar: &mut Adversary, message: Message) -> bool {
     let checker = checker(1);
-    let message = checker.check(NodeId(4), message).unwrap();
+    let message = Checked::new::<Pbft>(&checker, NodeId(4), message).unwrap();
     liar.delivers(&Input::Message { from: NodeId(4), message })
 }
 

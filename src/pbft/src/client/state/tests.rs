@@ -118,7 +118,7 @@ impl Harness {
         };
         let message = Message::Reply(self.signers.signer(replica).sign(body));
         let checked = self.client.checker.check(NodeId(replica), message).unwrap();
-        let Message::Reply(reply) = checked.into_inner() else { panic!("not a REPLY") };
+        let Message::Reply(reply) = checked else { panic!("not a REPLY") };
         self.step(|client, now, out| client.on_reply(now, reply, out));
     }
 

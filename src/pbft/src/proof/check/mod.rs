@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use consensusctl_core::{Checked, Message as _, NodeId, Refused};
+use consensusctl_core::{Message as _, NodeId, Refused};
 
 use super::certificate::{check_pre_prepare, check_slot, require};
 use super::configuration::{Generation, Generations};
@@ -72,14 +72,14 @@ impl Checker {
     /// Checks a message from `from`: a member, or a client that sends a request of its own or disputes a reply. A message
     /// from members that are not known here yet arrives as an empty list of successors, so that the receiver asks its sender
     /// for them.
-    pub fn check(&self, from: NodeId, message: Message) -> Result<Checked<Message>, Refused> {
+    pub fn check(&self, from: NodeId, message: Message) -> Result<Message, Refused> {
         match self.check_sender(from, &message).and_then(|()| self.check_content(from, &message)) {
-            Ok(()) => Ok(Checked::vouch(message)),
-            Err(Unaccepted::Later) => Ok(Checked::vouch(Message::Successors(Vec::new()))),
+            Ok(()) => Ok(message),
+            Err(Unaccepted::Later) => Ok(Message::Successors(Vec::new())),
             // The message is refused, but it may prove that its signer lied.
             Err(Unaccepted::Refused(why)) => {
                 match evidence_in(&message).filter(|evidence| self.proves(evidence).is_ok()) {
-                    Some(evidence) => Ok(Checked::vouch(Message::Evidence(evidence))),
+                    Some(evidence) => Ok(Message::Evidence(evidence)),
                     None => Err(Refused { kind: message.kind(), why }),
                 }
             }

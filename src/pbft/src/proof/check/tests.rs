@@ -15,7 +15,7 @@ fn checker(signers: &Signers) -> Checker {
 fn verdict(from: u64, message: Message) -> Result<(), &'static str> {
     let signers = Signers::new(4);
     let checked = checker(&signers).check(NodeId(from), message).map_err(|refused| refused.why)?;
-    let is_later = matches!(checked.get(), Message::Successors(successors) if successors.is_empty());
+    let is_later = matches!(checked, Message::Successors(successors) if successors.is_empty());
     if is_later { Err(LATER) } else { Ok(()) }
 }
 
@@ -233,7 +233,7 @@ fn proofs() {
     forged.prepared[0].prepares[1].signature.0[0] ^= 1;
     let forged = signers.signer(2).sign(forged);
     let taken = checker(&signers).check(NodeId(1), Message::ViewChange(forged.clone())).unwrap();
-    assert!(matches!(taken.get(), Message::Evidence(_)), "used only as proof against its signer: {taken:?}");
+    assert!(matches!(taken, Message::Evidence(_)), "used only as proof against its signer: {taken:?}");
     let mut unsigned = forged;
     unsigned.signature.0[0] ^= 1;
     assert_eq!(verdict(1, Message::ViewChange(unsigned)), Err(FORGED), "it proves nothing against anyone");

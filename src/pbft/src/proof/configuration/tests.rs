@@ -108,7 +108,7 @@ fn a_replica_that_joins_takes_nothing_but_the_chain_from_members_before_its_chec
     let joiner = alone.generations();
     joiner.trust(alone.generations().add(grown.clone()).checkpoint());
     let checker = Checker::new(joiner.clone(), &Options::default());
-    let check = |message| checker.check(NodeId(1), message).unwrap().into_inner();
+    let check = |message| checker.check(NodeId(1), message).unwrap();
 
     let far_ahead = Message::Stable(alone.stable(Sequence(1 << 30), Digest([1; 32])));
     assert!(

@@ -28,7 +28,7 @@ impl<P: Simulated> World<P> {
         }
         let (sender, receiver) = (self.nodes[from].id, self.nodes[to].id);
         let verified = self.plan.keys[&receiver].uses().verifications;
-        let checked = P::check(&self.replica(to).checker, sender, message);
+        let checked = Valid::new::<P>(&self.replica(to).checker, sender, message);
         let cost = self.costs.of_signatures(self.plan.keys[&receiver].uses().verifications - verified);
         let now = self.now;
         let done = self.replica(to).core.contact.checked_at.entry(from).or_default();

@@ -1,13 +1,12 @@
 //! The order in which messages are taken, and the limits for each sender.
 
-use consensusctl_core::Protocol as _;
 use consensusctl_core::testing::{Toy, ToyMessage};
 
 use super::*;
 
 fn checked(from: u64, message: ToyMessage) -> Received<ToyMessage> {
     let from = NodeId(from);
-    Received { from, id: MessageId::default(), message: Toy::check(&(), from, message).unwrap() }
+    Received { from, id: MessageId::default(), message: Checked::new::<Toy>(&(), from, message).unwrap() }
 }
 
 fn of(from: u64, number: u64) -> Received<ToyMessage> {
