@@ -57,5 +57,6 @@ pub use protocol::snapshot::{Install, InstallProgress, PieceRequest, Release, Sn
 pub use protocol::status::{
     Conviction, LostCommit, PeerStatus, Receiving, Role, Status, Suspicion, TraceEvent,
 };
+pub use protocol::vocabulary::Vocabulary;
 pub use protocol::*;
 pub use types::*;

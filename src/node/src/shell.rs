@@ -384,8 +384,12 @@ fn open<P: Wire>(
 
 /// Records what happens at the node, if that is wanted.
 fn recorder<P: Wire>(config: &NodeConfig, clock: &Clock) -> Recorder {
-    let terms =
-        Terms { epoch: P::EPOCH, index: P::INDEX, show_epoch: P::show_epoch, describe: P::describe_event };
+    let terms = Terms {
+        epoch: P::VOCABULARY.epoch,
+        index: P::VOCABULARY.index,
+        show_epoch: P::show_epoch,
+        describe: P::describe_event,
+    };
     if config.record_events {
         Recorder::new(config.id, terms, both_clocks(clock))
     } else {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use consensusctl_core::{
     Behaviour, Configuration, Digest, Encode, FaultModel, Founder, Input, InvalidOption, Judgement,
     Misbehaviour, NodeId, Output, Proofs, Protocol, ProvenMembers, RecoverError, Recovered, Refused, Remains,
-    Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster,
+    Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster, Vocabulary,
 };
 
 use crate::adversary;
@@ -51,8 +51,19 @@ impl Protocol for Pbft {
     type Checker = Checker;
 
     const NAME: &'static str = "pbft";
-    const EPOCH: &'static str = "view";
-    const INDEX: &'static str = "sequence";
+    const VOCABULARY: Vocabulary = Vocabulary {
+        leader: "primary",
+        follower: "backup",
+        candidate: "changing view",
+        epoch: "view",
+        index: "sequence",
+        details: &[
+            ("low_water_mark", "low mark"),
+            ("high_water_mark", "high mark"),
+            ("stable_checkpoint", "stable"),
+            ("waiting_requests", "waiting"),
+        ],
+    };
     const MEMBERS_CHANGE: bool = true;
     const FAULT_MODEL: FaultModel = FaultModel::Byzantine;
     const BEHAVIOURS: &'static [Behaviour] = BEHAVIOURS;
@@ -142,7 +153,7 @@ impl Protocol for Pbft {
             TraceEvent::Follows { leader, epoch } => {
                 format!("the primary of view {} is node {leader}", View::from(*epoch))
             }
-            other => other.describe(Self::EPOCH, "sequence number"),
+            other => other.describe(Self::VOCABULARY.epoch, "sequence number"),
         }
     }
 

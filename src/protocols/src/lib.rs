@@ -1,50 +1,17 @@
 //! The built-in protocols.
 
-use consensusctl_client::{Client, EquivocatingClient};
-use consensusctl_core::Protocol as _;
 use consensusctl_pbft as pbft;
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
 use consensusctl_server::registry;
-use consensusctl_server::registry::{Entry, Profile, Vocabulary, entry};
+use consensusctl_server::registry::Entry;
 use consensusctl_sim::Simulator;
 
 /// Raft.
-pub static RAFT: Entry = entry::<Raft>(Profile {
-    default_nodes: 5,
-    default_port: 5001,
-    words: Vocabulary {
-        leader: "leader",
-        follower: "follower",
-        candidate: "candidate",
-        epoch: Raft::EPOCH,
-        index: Raft::INDEX,
-        details: &[],
-    },
-    connect: None,
-    connect_equivocating: None,
-});
+pub static RAFT: Entry = Entry::of::<Raft>().with_nodes(5).with_port(5001);
 
 /// PBFT.
-pub static PBFT: Entry = entry::<Pbft>(Profile {
-    default_nodes: 4,
-    default_port: 6001,
-    words: Vocabulary {
-        leader: "primary",
-        follower: "backup",
-        candidate: "changing view",
-        epoch: Pbft::EPOCH,
-        index: Pbft::INDEX,
-        details: &[
-            ("low_water_mark", "low mark"),
-            ("high_water_mark", "high mark"),
-            ("stable_checkpoint", "stable"),
-            ("waiting_requests", "waiting"),
-        ],
-    },
-    connect: Some(Client::connect_as::<pbft::Client>),
-    connect_equivocating: Some(Client::connect_as::<EquivocatingClient<pbft::Client>>),
-});
+pub static PBFT: Entry = Entry::of::<Pbft>().with_port(6001).with_voting_client::<pbft::Client>();
 
 /// Both protocols with their simulators, as the command line takes them. Raft is the default.
 pub static BUILT_IN: [(&Entry, Option<Simulator>); 2] =

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use consensusctl_core::{
     CommitPoint, Configuration, FaultModel, Input, InvalidOption, Lsn, Message as _, NodeId, Pressure,
     Protocol, RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage, Status, Time,
-    TrustedCluster,
+    TrustedCluster, Vocabulary,
 };
 
 use crate::message::check::Checker;
@@ -25,7 +25,8 @@ impl Protocol for Raft {
     type Checker = Checker;
 
     const NAME: &'static str = "raft";
-    const EPOCH: &'static str = "term";
+    const VOCABULARY: Vocabulary = Vocabulary { epoch: "term", ..Vocabulary::NEUTRAL };
+    const CHOOSES_SUCCESSOR: bool = true;
     const MEMBERS_CHANGE: bool = true;
     const FAULT_MODEL: FaultModel = FaultModel::Crash;
 

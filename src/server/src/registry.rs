@@ -9,12 +9,12 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use consensusctl_client as client;
-use consensusctl_client::{Client, VoterConfig};
+use consensusctl_client::{Client, EquivocatingClient, VoterConfig};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Behaviour, Configuration, Decode, FaultModel, Founder, InvalidOption, JudgeEvidence, Message,
-    Misbehaviour, NodeId, Protocol, ProvenMembers, Role, TrustedCluster,
+    Misbehaviour, NodeId, Protocol, ProvenMembers, TrustedCluster, Vocabulary, VotingClient,
 };
 use consensusctl_engine as engine;
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
@@ -39,6 +39,8 @@ pub struct Entry {
     pub signs: bool,
     /// Whether nodes can join and leave a running cluster.
     pub members_change: bool,
+    /// Whether a leader can hand over to a node of the operator's choice.
+    pub chooses_successor: bool,
     /// How it writes an epoch.
     pub show_epoch: fn(u64) -> String,
     /// The names of its messages.
@@ -50,7 +52,7 @@ pub struct Entry {
     pub check_misbehaviour: fn(&Misbehaviour) -> Result<(), String>,
     /// Creates a client that signs its requests and counts votes. `None` if clients trust a single node.
     pub connect: Option<Connect>,
-    /// Creates a client that sends two different requests with the same id, for scenarios. See [`client::EquivocatingClient`].
+    /// Creates a client that sends two different requests with the same id, for scenarios. See [`EquivocatingClient`].
     pub connect_equivocating: Option<Connect>,
     /// The rules for its nodes' stores. See [`engine::rules`].
     pub rules: fn(&[NodeId], usize, usize) -> Rules,
@@ -78,49 +80,6 @@ pub type Connect = fn(&VoterConfig, client::Options) -> Result<Client, client::E
 /// Writes the data directory of one of the founding members of a new cluster.
 pub type Found = fn(&mut Backup, &Path, (&Founder, &Configuration), WalOptions) -> Result<(), WalError>;
 
-/// A protocol's own terms for what the crate's shared code has neutral terms for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Vocabulary {
-    /// The node that orders the commands.
-    pub leader: &'static str,
-    /// Any other node.
-    pub follower: &'static str,
-    /// A node that is trying to replace the leader.
-    pub candidate: &'static str,
-    /// The period of one leader. Each new one has a higher number.
-    pub epoch: &'static str,
-    /// A position in the agreed order.
-    pub index: &'static str,
-    /// The fields that only this protocol's status has, each with a short column title.
-    pub details: &'static [(&'static str, &'static str)],
-}
-
-impl Vocabulary {
-    /// The protocol's term for a role, given the neutral one. Unknown terms are returned unchanged.
-    pub fn role<'a>(&self, neutral: &'a str) -> &'a str {
-        if neutral == Role::Leader.name() {
-            self.leader
-        } else if neutral == Role::Follower.name() {
-            self.follower
-        } else if neutral == Role::Candidate.name() {
-            self.candidate
-        } else {
-            neutral
-        }
-    }
-}
-
-/// The parts of an [`Entry`] that the protocol's own type does not define. The fields are those of the entry.
-#[derive(Clone, Copy, Debug)]
-#[expect(missing_docs, reason = "documented in `Entry`")]
-pub struct Profile {
-    pub default_nodes: u64,
-    pub default_port: u16,
-    pub words: Vocabulary,
-    pub connect: Option<Connect>,
-    pub connect_equivocating: Option<Connect>,
-}
-
 /// The protocols of this process.
 static REGISTERED: OnceLock<Vec<&'static Entry>> = OnceLock::new();
 
@@ -138,6 +97,61 @@ pub fn protocols() -> impl Iterator<Item = &'static Entry> + Clone {
 }
 
 impl Entry {
+    /// The entry of `P`. By default, its clusters are the smallest that tolerate one fault, and begin at port 7001.
+    pub const fn of<P: Wire>() -> Self {
+        Self {
+            name: P::NAME,
+            fault_model: P::FAULT_MODEL,
+            default_nodes: P::FAULT_MODEL.nodes_per_fault() as u64 + 1,
+            default_port: 7001,
+            words: P::VOCABULARY,
+            signs: matches!(P::FAULT_MODEL, FaultModel::Byzantine),
+            members_change: P::MEMBERS_CHANGE,
+            chooses_successor: P::CHOOSES_SUCCESSOR,
+            show_epoch: P::show_epoch,
+            message_kinds: <P::Message as Message>::KINDS,
+            behaviours: P::BEHAVIOURS,
+            check_misbehaviour: P::check_misbehaviour,
+            connect: None,
+            connect_equivocating: None,
+            rules: engine::rules::<P>,
+            salvage: |nodes, trusted, rules, report| {
+                engine::salvage::<P>(&RealDisk, nodes, trusted, rules, report)
+            },
+            found: |backup, dir, founder, options| {
+                backup.found::<P>(Arc::new(RealDisk), dir, founder, options)
+            },
+            start: Node::start::<P>,
+            check_options: check_options::<P>,
+            default_options: default_options::<P>,
+            render_record: render_record::<P>,
+            judge_evidence: P::judge_evidence,
+            proven_members: P::proven_members,
+        }
+    }
+
+    /// Sets the default number of nodes in a cluster.
+    #[must_use]
+    pub const fn with_nodes(self, default_nodes: u64) -> Self {
+        Self { default_nodes, ..self }
+    }
+
+    /// Sets the default port of node 1.
+    #[must_use]
+    pub const fn with_port(self, default_port: u16) -> Self {
+        Self { default_port, ..self }
+    }
+
+    /// Sets the client of a protocol that tolerates Byzantine faults.
+    #[must_use]
+    pub const fn with_voting_client<C: VotingClient<Protocol: Wire>>(self) -> Self {
+        Self {
+            connect: Some(Client::connect_as::<C>),
+            connect_equivocating: Some(Client::connect_as::<EquivocatingClient<C>>),
+            ..self
+        }
+    }
+
     /// The behaviour of this name, or the default without a name.
     pub fn behaviour(&self, name: Option<&str>) -> Option<&'static Behaviour> {
         self.behaviours.iter().find(|behaviour| name.is_none_or(|name| behaviour.name == name))
@@ -193,36 +207,6 @@ pub fn named(name: &str) -> Result<&'static Entry, String> {
 /// The names of the protocols whose nodes can be made to lie.
 pub fn byzantine_protocols() -> Vec<&'static str> {
     protocols().filter(|entry| !entry.behaviours.is_empty()).map(|entry| entry.name).collect()
-}
-
-/// The entry of `P`.
-pub const fn entry<P: Wire>(profile: Profile) -> Entry {
-    Entry {
-        name: P::NAME,
-        fault_model: P::FAULT_MODEL,
-        default_nodes: profile.default_nodes,
-        default_port: profile.default_port,
-        words: profile.words,
-        signs: matches!(P::FAULT_MODEL, FaultModel::Byzantine),
-        members_change: P::MEMBERS_CHANGE,
-        show_epoch: P::show_epoch,
-        message_kinds: <P::Message as Message>::KINDS,
-        behaviours: P::BEHAVIOURS,
-        check_misbehaviour: P::check_misbehaviour,
-        connect: profile.connect,
-        connect_equivocating: profile.connect_equivocating,
-        rules: engine::rules::<P>,
-        salvage: |nodes, trusted, rules, report| {
-            engine::salvage::<P>(&RealDisk, nodes, trusted, rules, report)
-        },
-        found: |backup, dir, founder, options| backup.found::<P>(Arc::new(RealDisk), dir, founder, options),
-        start: Node::start::<P>,
-        check_options: check_options::<P>,
-        default_options: default_options::<P>,
-        render_record: render_record::<P>,
-        judge_evidence: P::judge_evidence,
-        proven_members: P::proven_members,
-    }
 }
 
 /// Checks that a setting is a whole number that is not negative.

@@ -12,11 +12,16 @@ pub trait Message: Clone + Debug + Send + 'static {
     /// The message's name in the paper, such as `AppendEntries`. Used for faults, traces and counters.
     fn kind(&self) -> &'static str;
 
-    /// The approximate size of the message on the network, in bytes. Used to limit a link's queue.
-    fn size(&self) -> usize;
+    /// The approximate size of the message on the network, in bytes. Used to limit a link's queue. The default does not
+    /// count what the message points to, so messages that carry commands or pieces of snapshots need their own.
+    fn size(&self) -> usize {
+        size_of::<Self>()
+    }
 
-    /// What the message says, in a few numbers.
-    fn outline(&self) -> Outline;
+    /// What the message says, in a few numbers. Traces show them, and the web UI follows a command by them.
+    fn outline(&self) -> Outline {
+        Outline::default()
+    }
 }
 
 /// What a message says, in a few numbers: cheap enough to note down for every message.

@@ -7,6 +7,7 @@ pub(crate) mod pressure;
 pub(crate) mod salvage;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod vocabulary;
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -17,10 +18,11 @@ use fault_model::FaultModel;
 use message::{Message, Refused};
 use pressure::Pressure;
 use salvage::{Incomplete, Remains};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece};
 use status::{Status, TraceEvent};
+use vocabulary::Vocabulary;
 
 use crate::byzantine::evidence::{Judgement, Proofs, ProvenMembers, TrustedCluster};
 use crate::byzantine::misbehaviour::{Behaviour, Misbehaviour};
@@ -33,39 +35,109 @@ use crate::types::{
     CommitPoint, DataId, Digest, Epoch, Index, Lsn, NodeId, ReadId, RequestId, Time, WallTime,
 };
 
-/// A consensus protocol: a deterministic state machine (see the [module](crate) for the caller's duty).
+/// A consensus protocol: a deterministic state machine (see the [module](crate) for the required items, and for the
+/// caller's duty).
 pub trait Protocol: Sized + Send + 'static {
+    // Required.
+
     /// The messages between replicas.
     type Message: Message;
+
     /// The records that must survive a crash.
     type Record: Encode + Decode + Clone + Debug + Send + 'static;
-    /// The protocol's own settings: its section of `cluster.toml`.
+
+    /// The protocol's own settings: its section of `cluster.toml`. [`NoOptions`] if it has none.
     type Options: Clone + Debug + Default + Serialize + DeserializeOwned + Send + Sync + 'static;
+
     /// What is needed to check a message: the members, limits and public keys. Cheap to clone, and usable from any
-    /// thread.
+    /// thread. `()` if [`check`](Self::check) needs nothing.
     type Checker: Clone + Send + Sync + 'static;
 
     /// The protocol's name on the command line and in data directories.
     const NAME: &'static str;
 
-    /// The protocol's word for an epoch.
-    const EPOCH: &'static str;
+    /// Rebuilds the replica from the contents of its disk.
+    fn recover(setup: Setup<Self::Options>, recovered: Recovered<Self::Record>)
+    -> Result<Self, RecoverError>;
 
-    /// The protocol's word for an index.
-    const INDEX: &'static str = "index";
+    /// The checker for [`check`](Self::check). It remains valid when the members change.
+    fn checker(&self) -> Self::Checker;
+
+    /// Handles one input and appends the results to `out`.
+    fn handle(
+        &mut self,
+        now: Time,
+        input: Input<Self::Message>,
+        out: &mut Output<Self::Message, Self::Record>,
+    );
+
+    /// When [`Input::Timeout`] is due. An early one does nothing.
+    fn deadline(&self) -> Option<Time>;
+
+    /// The members as this replica currently sees them: whom it needs links to. It returns the same [`Arc`] until this
+    /// changes.
+    fn configuration(&self) -> &Arc<Configuration>;
+
+    /// How the replica sees itself and the cluster, in neutral terms.
+    fn status(&self) -> Status;
+
+    // Optional: checks of settings and messages.
+
+    /// Refuses settings that cannot work.
+    fn check_options(_options: &Self::Options) -> Result<(), InvalidOption> {
+        Ok(())
+    }
+
+    /// The approximate size in bytes of the largest record in a cluster of `members` nodes, if it can be larger than a
+    /// command. The log must be able to hold it, or the node would have to stop when such a record is written.
+    fn largest_record(_options: &Self::Options, _members: usize) -> u64 {
+        0
+    }
+
+    /// Checks a message from `from`, and returns what [`handle`](Self::handle) gets: a pure function, callable from any
+    /// thread. The default accepts everything, so `handle` must then cope with any message that can be decoded.
+    fn check(
+        _checker: &Self::Checker,
+        _from: NodeId,
+        message: Self::Message,
+    ) -> Result<Self::Message, Refused> {
+        Ok(message)
+    }
+
+    /// Reports that [`check`](Self::check) refused `count` messages from a peer, for protocols that keep statistics
+    /// about it. Has no effect on the protocol itself.
+    fn note_refused(&mut self, _now: Time, _from: NodeId, _count: u64) {}
+
+    // Optional: terms for people.
+
+    /// The protocol's own terms for roles, epochs and indices.
+    const VOCABULARY: Vocabulary = Vocabulary::NEUTRAL;
+
+    /// An epoch as the protocol writes it.
+    fn show_epoch(epoch: u64) -> String {
+        epoch.to_string()
+    }
+
+    /// Describes an event in the protocol's own terms, for logs and traces.
+    fn describe_event(event: &TraceEvent) -> String {
+        event.describe(Self::VOCABULARY.epoch, Self::VOCABULARY.index)
+    }
+
+    // Optional: membership changes and leadership transfer.
 
     /// Whether nodes can join and leave a running cluster.
     const MEMBERS_CHANGE: bool = false;
 
-    /// The faults that the protocol tolerates.
-    const FAULT_MODEL: FaultModel;
+    /// The newest configuration that is decided, as far as this replica knows. Unlike one that is only in its log, it is never
+    /// taken back.
+    fn decided_configuration(&self) -> &Arc<Configuration> {
+        self.configuration()
+    }
 
-    /// The ways in which a replica can be made to lie. Empty if the protocol does not tolerate lies.
-    const BEHAVIOURS: &'static [Behaviour] = &[];
+    /// Whether a leader can hand over to any voter that [`Input::TransferLeadership`] names. The web UI then offers that.
+    const CHOOSES_SUCCESSOR: bool = false;
 
-    /// Rebuilds the replica from the contents of its disk.
-    fn recover(setup: Setup<Self::Options>, recovered: Recovered<Self::Record>)
-    -> Result<Self, RecoverError>;
+    // Optional: restoring a backup, and recovering from the loss of a quorum.
 
     /// The epoch of the state with which a new cluster starts, if it does not start empty.
     const FIRST_EPOCH: Epoch = Epoch::ZERO;
@@ -84,14 +156,7 @@ pub trait Protocol: Sized + Send + 'static {
         Vec::new()
     }
 
-    /// Refuses settings that cannot work.
-    fn check_options(options: &Self::Options) -> Result<(), InvalidOption>;
-
-    /// The approximate size in bytes of the largest record in a cluster of `members` nodes, if it can be larger than a
-    /// command. The log must be able to hold it, or the node would have to stop when such a record is written.
-    fn largest_record(_options: &Self::Options, _members: usize) -> u64 {
-        0
-    }
+    // Optional: protection against older copies of a data directory.
 
     /// Whether a node that restarts asks the others what it may have forgotten. Then its disk may be replaced by an
     /// older copy without anybody noticing it, one node at a time, but nearly all nodes must run.
@@ -114,49 +179,28 @@ pub trait Protocol: Sized + Send + 'static {
     /// it, but reports a leader that contradicts it: see [`Status::lost`].
     fn remember(&mut self, _committed: CommitPoint) {}
 
-    /// The checker for [`check`](Self::check). It remains valid when the members change.
-    fn checker(&self) -> Self::Checker;
+    // Optional: Byzantine faults.
 
-    /// Checks a message from `from`: a pure function, callable from any thread.
-    fn check(checker: &Self::Checker, from: NodeId, message: Self::Message)
-    -> Result<Self::Message, Refused>;
+    /// The faults that the protocol tolerates.
+    const FAULT_MODEL: FaultModel = FaultModel::Crash;
 
-    /// Handles one input and appends the results to `out`.
-    fn handle(
-        &mut self,
-        now: Time,
-        input: Input<Self::Message>,
-        out: &mut Output<Self::Message, Self::Record>,
-    );
+    /// The ways in which a replica can be made to lie. Empty if the protocol does not tolerate lies.
+    const BEHAVIOURS: &'static [Behaviour] = &[];
 
-    /// When [`Input::Timeout`] is due. An early one does nothing.
-    fn deadline(&self) -> Option<Time>;
-
-    /// Reports that [`check`](Self::check) refused `count` messages from a peer, for protocols that keep statistics
-    /// about it. Has no effect on the protocol itself.
-    fn note_refused(&mut self, _now: Time, _from: NodeId, _count: u64) {}
-
-    /// The members as this replica currently sees them: whom it needs links to. It returns the same [`Arc`] until this
-    /// changes.
-    fn configuration(&self) -> &Arc<Configuration>;
-
-    /// The newest configuration that is decided, as far as this replica knows. Unlike one that is only in its log, it is never
-    /// taken back.
-    fn decided_configuration(&self) -> &Arc<Configuration> {
-        self.configuration()
+    /// Refuses a misbehaviour that no replica supports: an unknown behaviour, or an invalid target.
+    fn check_misbehaviour(misbehaviour: &Misbehaviour) -> Result<(), String> {
+        misbehaviour.check(Self::BEHAVIOURS)
     }
 
-    /// How the replica sees itself and the cluster, in neutral terms.
-    fn status(&self) -> Status;
-
-    /// An epoch as the protocol writes it.
-    fn show_epoch(epoch: u64) -> String {
-        epoch.to_string()
-    }
-
-    /// Describes an event in the protocol's own terms, for logs and traces.
-    fn describe_event(event: &TraceEvent) -> String {
-        event.describe(Self::EPOCH, Self::INDEX)
+    /// Makes the replica lie from now on; `None` makes it honest again. Refuses whatever
+    /// [`check_misbehaviour`](Self::check_misbehaviour) refuses. For test clusters only; the caller must ensure that.
+    fn misbehave(&mut self, misbehaviour: Option<Misbehaviour>) -> Result<(), String> {
+        match misbehaviour {
+            None => Ok(()),
+            Some(_) => {
+                Err(format!("{} tolerates crashes only: its replicas cannot be made to lie", Self::NAME))
+            }
+        }
     }
 
     /// The evidence that the replica holds against others, for [`judge_evidence`](Self::judge_evidence). Bounded.
@@ -179,23 +223,11 @@ pub trait Protocol: Sized + Send + 'static {
     ) -> Result<Judgement, String> {
         Err(format!("{} does not use signatures, so there is no evidence of lies", Self::NAME))
     }
-
-    /// Refuses a misbehaviour that no replica supports: an unknown behaviour, or an invalid target.
-    fn check_misbehaviour(misbehaviour: &Misbehaviour) -> Result<(), String> {
-        misbehaviour.check(Self::BEHAVIOURS)
-    }
-
-    /// Makes the replica lie from now on; `None` makes it honest again. Refuses whatever
-    /// [`check_misbehaviour`](Self::check_misbehaviour) refuses. For test clusters only; the caller must ensure that.
-    fn misbehave(&mut self, misbehaviour: Option<Misbehaviour>) -> Result<(), String> {
-        match misbehaviour {
-            None => Ok(()),
-            Some(_) => {
-                Err(format!("{} tolerates crashes only: its replicas cannot be made to lie", Self::NAME))
-            }
-        }
-    }
 }
+
+/// The settings of a protocol that has none: an empty section.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct NoOptions {}
 
 /// Everything that a replica needs to know in addition to the contents of its disk. `O` is [`Protocol::Options`].
 #[derive(Clone, Debug)]

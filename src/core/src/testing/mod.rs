@@ -8,11 +8,11 @@ mod wire;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
-pub use single_node::{NoOptions, SingleNode};
+pub use single_node::SingleNode;
 
 use crate::{
-    Configuration, Decode, DecodeError, Encode, FaultModel, Input, InvalidOption, Message, NodeId, Outline,
-    Output, Protocol, Reader, RecoverError, Recovered, Refused, Role, Setup, Status, Time,
+    Configuration, Input, Message, NodeId, Outline, Output, Protocol, RecoverError, Recovered, Refused,
+    Setup, Status, Time,
 };
 
 /// The members of a cluster that has none.
@@ -74,36 +74,16 @@ impl Message for ToyMessage {
     }
 }
 
-/// The record type of a protocol that keeps no records.
-#[derive(Clone, Debug)]
-pub struct NoRecord;
-
-impl Encode for NoRecord {
-    fn encode(&self, _buf: &mut bytes::BytesMut) {}
-}
-
-impl Decode for NoRecord {
-    fn decode(_reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self)
-    }
-}
-
 impl Protocol for Toy {
     type Message = ToyMessage;
-    type Record = NoRecord;
+    type Record = u64;
     type Options = ();
     type Checker = ();
 
     const NAME: &'static str = "toy";
-    const EPOCH: &'static str = "epoch";
-    const FAULT_MODEL: FaultModel = FaultModel::Crash;
 
-    fn recover(_setup: Setup<()>, _recovered: Recovered<NoRecord>) -> Result<Self, RecoverError> {
+    fn recover(_setup: Setup<()>, _recovered: Recovered<u64>) -> Result<Self, RecoverError> {
         Ok(Self)
-    }
-
-    fn check_options((): &Self::Options) -> Result<(), InvalidOption> {
-        Ok(())
     }
 
     fn checker(&self) -> Self::Checker {}
@@ -115,7 +95,7 @@ impl Protocol for Toy {
         Ok(message)
     }
 
-    fn handle(&mut self, _now: Time, _input: Input<ToyMessage>, _out: &mut Output<ToyMessage, NoRecord>) {}
+    fn handle(&mut self, _now: Time, _input: Input<ToyMessage>, _out: &mut Output<ToyMessage, u64>) {}
 
     fn deadline(&self) -> Option<Time> {
         None
@@ -126,22 +106,6 @@ impl Protocol for Toy {
     }
 
     fn status(&self) -> Status {
-        Status {
-            role: Role::Follower,
-            epoch: 0,
-            leader: None,
-            last: 0,
-            committed: 0,
-            applied: 0,
-            snapshot: 0,
-            details: [].into(),
-            peers: Vec::new(),
-            why: Vec::new(),
-            convicted: Vec::new(),
-            suspicions: Vec::new(),
-            needs_key: false,
-            lost: None,
-            receiving: None,
-        }
+        Status::default()
     }
 }

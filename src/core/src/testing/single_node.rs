@@ -2,18 +2,13 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use super::{NoRecord, Toy, ToyMessage, no_members};
+use super::no_members;
+use crate::transport::CanonicalWire;
 use crate::{
-    Behaviour, Committed, Configuration, Epoch, FaultModel, Index, Input, InstallProgress, InvalidOption,
-    Misbehaviour, NodeId, Outcome, Output, Proof, Protocol, Recall, RecoverError, Recovered, Refused,
-    RejectReason, Rejection, RequestId, Setup, Status, Time,
+    Behaviour, Committed, Configuration, Epoch, FaultModel, Index, Input, InstallProgress, Message,
+    Misbehaviour, NoOptions, Outcome, Output, Proof, Protocol, Recall, RecoverError, Recovered, RejectReason,
+    Rejection, RequestId, Setup, Status, Time,
 };
-
-/// The protocol has no settings.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct NoOptions {}
 
 /// The protocol.
 #[derive(Debug)]
@@ -26,33 +21,35 @@ pub struct SingleNode {
     babbles: bool,
 }
 
+/// It has no peers, so any type will do as its message.
+impl Message for u64 {
+    const KINDS: &'static [&'static str] = &["Number"];
+
+    fn kind(&self) -> &'static str {
+        "Number"
+    }
+}
+
+impl CanonicalWire for SingleNode {}
+
 impl Protocol for SingleNode {
-    type Message = ToyMessage;
-    type Record = NoRecord;
+    type Message = u64;
+    type Record = u64;
     type Options = NoOptions;
     type Checker = ();
 
     const NAME: &'static str = "single-node";
-    const EPOCH: &'static str = "epoch";
     const FAULT_MODEL: FaultModel = FaultModel::Byzantine;
     const BEHAVIOURS: &'static [Behaviour] =
         &[Behaviour::new("babble", Proof::Never, "answers with bytes that are not a valid reply")];
 
-    fn recover(_setup: Setup<NoOptions>, _recovered: Recovered<NoRecord>) -> Result<Self, RecoverError> {
+    fn recover(_setup: Setup<NoOptions>, _recovered: Recovered<u64>) -> Result<Self, RecoverError> {
         Ok(Self { committed: Index::ZERO, recalled: Vec::new(), babbles: false })
-    }
-
-    fn check_options(_options: &Self::Options) -> Result<(), InvalidOption> {
-        Ok(())
     }
 
     fn checker(&self) -> Self::Checker {}
 
-    fn check((): &(), from: NodeId, message: ToyMessage) -> Result<ToyMessage, Refused> {
-        Toy::check(&(), from, message)
-    }
-
-    fn handle(&mut self, _now: Time, input: Input<ToyMessage>, out: &mut Output<ToyMessage, NoRecord>) {
+    fn handle(&mut self, _now: Time, input: Input<u64>, out: &mut Output<u64, u64>) {
         match input {
             Input::Propose(proposals) => {
                 out.recall.extend(proposals.iter().map(|proposal| proposal.id));
@@ -83,7 +80,7 @@ impl Protocol for SingleNode {
     }
 
     fn status(&self) -> Status {
-        Toy.status()
+        Status::default()
     }
 
     fn misbehave(&mut self, misbehaviour: Option<Misbehaviour>) -> Result<(), String> {

@@ -3,7 +3,7 @@
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message as _;
 
-use super::{SingleNode, Toy, ToyMessage};
+use super::{Toy, ToyMessage};
 use crate::transport::{Lane, Malformed, Wire};
 
 const ASK: usize = 0;
@@ -49,22 +49,5 @@ impl Wire for Toy {
             Lane::Request(TELL) => Ok(ToyMessage::Tell { number }),
             _ => Err(Malformed::Value { field: "number", why: "arrived on a lane that carries no messages" }),
         }
-    }
-}
-
-impl Wire for SingleNode {
-    const SERVICE: &'static str = "consensusctl.toy.v1.SingleNodeService";
-    const LANES: &'static [&'static str] = Toy::LANES;
-
-    fn lane(message: &ToyMessage) -> Lane {
-        Toy::lane(message)
-    }
-
-    fn encode(message: ToyMessage, buf: &mut impl BufMut) {
-        <Toy as Wire>::encode(message, buf);
-    }
-
-    fn decode(lane: Lane, buf: impl Buf) -> Result<ToyMessage, Malformed> {
-        <Toy as Wire>::decode(lane, buf)
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BufMut};
 
-use crate::{DecodeError, Protocol};
+use crate::{Decode, DecodeError, Encode, Protocol};
 
 /// The stream on which a message is sent. The number is a position in [`Wire::LANES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,8 +23,11 @@ impl Lane {
 }
 
 /// A protocol whose messages can be sent over gRPC, as one service whose RPCs all stream in both directions.
+///
+/// [`CanonicalWire`] implements it for protocols that need no proto file of their own.
 pub trait Wire: Protocol<Message: Sync> {
-    /// The service's full name in its proto file, as `package.Service`.
+    /// The service's full name in its proto file, as `package.Service`. The package must begin with `consensusctl.`: that
+    /// is how a node's port tells the calls of peers from those of clients.
     const SERVICE: &'static str;
     /// The names of its RPCs.
     const LANES: &'static [&'static str];
@@ -46,6 +49,28 @@ pub trait Wire: Protocol<Message: Sync> {
 
     /// Decodes a message that arrived on `lane`. Arbitrary bytes give an error, never a panic.
     fn decode(lane: Lane, buf: impl Buf) -> Result<Self::Message, Malformed>;
+}
+
+/// A protocol whose messages are sent in their canonical encoding, all on one lane, so that a large message delays the ones
+/// behind it. Clients do not take part. An empty implementation of this trait gives the protocol its [`Wire`].
+pub trait CanonicalWire: Protocol<Message: Encode + Decode + Sync> {}
+
+impl<P: CanonicalWire> Wire for P {
+    const SERVICE: &'static str = "consensusctl.peer.v1.PeerService";
+    const LANES: &'static [&'static str] = &["Send"];
+
+    fn lane(_message: &P::Message) -> Lane {
+        Lane::Request(0)
+    }
+
+    fn encode(message: P::Message, buf: &mut impl BufMut) {
+        buf.put_slice(&message.to_bytes());
+    }
+
+    fn decode(_lane: Lane, mut buf: impl Buf) -> Result<P::Message, Malformed> {
+        let bytes = buf.copy_to_bytes(buf.remaining());
+        P::Message::from_bytes(bytes).map_err(|error| Malformed::Field { field: "message", error })
+    }
 }
 
 /// Why bytes could not be decoded as a message.
@@ -70,4 +95,19 @@ pub enum Malformed {
         /// What is wrong with it.
         why: &'static str,
     },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::SingleNode;
+
+    #[test]
+    fn the_canonical_wire_carries_exactly_one_message() {
+        let mut buf = Vec::new();
+        SingleNode::encode(7, &mut buf);
+        assert_eq!(SingleNode::decode(SingleNode::lane(&7), &buf[..]), Ok(7));
+        buf.push(0);
+        assert!(SingleNode::decode(SingleNode::lane(&7), &buf[..]).is_err());
+    }
 }

@@ -5,5 +5,5 @@ mod lanes;
 mod subject;
 
 pub use introduction::{Identity, Introduction};
-pub use lanes::{Lane, Malformed, Wire};
+pub use lanes::{CanonicalWire, Lane, Malformed, Wire};
 pub use subject::{SUBJECT_DOMAIN, Subject};

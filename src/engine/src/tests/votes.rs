@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_core::testing::{NoOptions, SingleNode};
+use consensusctl_core::testing::SingleNode;
 use consensusctl_core::{
-    Committed, Configuration, DataId, Encode, Epoch, Index, Install, InstallProgress, Keys, NodeId, Outcome,
-    PieceRequest, Proposal, ReadId, Recall, Release, RequestId, SnapshotMeta, SnapshotPiece, Time, WallTime,
+    Committed, Configuration, DataId, Encode, Epoch, Index, Install, InstallProgress, Keys, NoOptions,
+    NodeId, Outcome, PieceRequest, Proposal, ReadId, Recall, Release, RequestId, SnapshotMeta, SnapshotPiece,
+    Time, WallTime,
 };
 use consensusctl_kv::{
     COMPACTION_STEP, Command, MAX_SESSIONS, Op, PIECE_BYTES, PutRequest, RangeRequest, Reply, Response,

@@ -94,35 +94,34 @@ impl Simulated for Pbft {
     }
 
     // Those that wait, and those that were sent.
-    fn most_pending(options: &Options) -> usize {
-        options.max_pending_requests + REQUEST_SPAN as usize
+    fn most_pending(options: &Options) -> Option<usize> {
+        Some(options.max_pending_requests + REQUEST_SPAN as usize)
     }
 
     /// Those in the window, those of the last two stable checkpoints, one for each replica that is fetching one, and
     /// those that a replica passes at once while it catches up.
-    fn most_states(options: &Options, nodes: usize) -> usize {
-        nodes + 2 + (options.window + SLOTS_AT_ONCE as u64).div_ceil(options.checkpoint_interval) as usize
+    fn most_states(options: &Options, nodes: usize) -> Option<usize> {
+        Some(
+            nodes
+                + 2
+                + (options.window + SLOTS_AT_ONCE as u64).div_ceil(options.checkpoint_interval) as usize,
+        )
     }
 
     /// The records since the last snapshot and during the next one, with those that are written again.
-    fn most_logged(options: &Options, nodes: usize) -> usize {
+    fn most_logged(options: &Options, nodes: usize) -> Option<usize> {
         // Another part is written while a snapshot is made.
-        3 * (options.snapshot_bytes + largest_record(options, nodes))
+        Some(3 * (options.snapshot_bytes + largest_record(options, nodes)))
     }
 
     /// From each replica to each other one: a PREPARE and a COMMIT for each slot, and what the batches and checkpoints
     /// need in addition.
-    fn most_messages(nodes: u64, calls: u64, time_us: u64) -> u64 {
+    fn most_messages(nodes: u64, calls: u64, time_us: u64) -> Option<u64> {
         let statuses = time_us / 1000 / Options::default().status_interval_ms;
-        nodes * (nodes - 1) * (6 * calls + statuses)
+        Some(nodes * (nodes - 1) * (6 * calls + statuses))
     }
 
-    /// Those between any two replicas, one in each direction.
-    fn most_links(nodes: u64) -> u64 {
-        nodes * (nodes - 1)
-    }
-
-    const MOST_BYTES: u64 = 3_000;
+    const MOST_BYTES: Option<u64> = Some(3_000);
 
     // A NEW-VIEW holds the VIEW-CHANGEs of a quorum, and is sent again to those who missed it.
     fn election_bytes(options: &Options, nodes: usize) -> u64 {
@@ -130,10 +129,10 @@ impl Simulated for Pbft {
     }
 
     // Liars are replaced as primaries, and so are honest ones whose disk or network is slow.
-    const MOST_ELECTIONS: u64 = 16;
+    const MOST_ELECTIONS: Option<u64> = Some(16);
 
     // One for each of the three phases, and one or two for checkpoints.
-    const SYNCS_PER_TEN_SLOTS: u64 = 80;
+    const SYNCS_PER_TEN_SLOTS: Option<u64> = Some(80);
 
     fn longest_view_change(options: &Options) -> u64 {
         options.max_timer_ms * 1000

@@ -31,25 +31,25 @@ impl Simulated for Raft {
         &[4, 8, 16, 24, 64, 128]
     }
 
-    fn most_pending(options: &Options) -> usize {
-        options.max_pending_requests
+    fn most_pending(options: &Options) -> Option<usize> {
+        Some(options.max_pending_requests)
     }
 
     // The one that is being saved, and the next one.
-    fn most_states(_: &Options, _: usize) -> usize {
-        2
+    fn most_states(_: &Options, _: usize) -> Option<usize> {
+        Some(2)
     }
 
     // Snapshots are taken long before this limit is reached.
-    fn most_logged(options: &Options, _: usize) -> usize {
-        options.max_log_bytes
+    fn most_logged(options: &Options, _: usize) -> Option<usize> {
+        Some(options.max_log_bytes)
     }
 
     /// For each follower: the entries, the commit index, a round for reads, forwarded requests, and heartbeats, all with
     /// responses.
-    fn most_messages(nodes: u64, calls: u64, time_us: u64) -> u64 {
+    fn most_messages(nodes: u64, calls: u64, time_us: u64) -> Option<u64> {
         let heartbeats = time_us / 1000 / Options::default().heartbeat_interval_ms;
-        (nodes - 1) * (10 * calls + 2 * heartbeats)
+        Some((nodes - 1) * (10 * calls + 2 * heartbeats))
     }
 
     /// Those between the leader and its followers.
@@ -57,13 +57,13 @@ impl Simulated for Raft {
         nodes - 1
     }
 
-    const MOST_BYTES: u64 = 1_500;
+    const MOST_BYTES: Option<u64> = Some(1_500);
 
     // A leader that cannot reach a quorum is replaced, and that may take several attempts.
-    const MOST_ELECTIONS: u64 = 6;
+    const MOST_ELECTIONS: Option<u64> = Some(6);
 
     // One for each slot, and a few for snapshots.
-    const SYNCS_PER_TEN_SLOTS: u64 = 15;
+    const SYNCS_PER_TEN_SLOTS: Option<u64> = Some(15);
 
     // Check-quorum (Diss. §6.2).
     const RESIGNS_WITHOUT_QUORUM: bool = true;

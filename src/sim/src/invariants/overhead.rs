@@ -82,30 +82,32 @@ impl<P: Simulated> World<P> {
                 "messages-are-needed",
                 "messages were sent",
                 now.messages - before.messages,
-                P::most_messages(nodes, calls.max(slots), now.at - before.at)
-                    + MESSAGES_TO_CATCH_UP * nodes * (nodes - 1)
-                    + self.observed.overload.messages,
+                P::most_messages(nodes, calls.max(slots), now.at - before.at).map(|most| {
+                    most + MESSAGES_TO_CATCH_UP * nodes * (nodes - 1) + self.observed.overload.messages
+                }),
             ),
             (
                 "bytes-are-needed",
                 "bytes were sent",
                 now.bytes - before.bytes,
-                P::most_links(nodes)
-                    * (P::MOST_BYTES * calls.max(slots)
-                        + IDLE_BYTES * (now.at - before.at) / 1_000_000
-                        + (now.elections - before.elections) * election_bytes
-                        + BYTES_TO_CATCH_UP)
-                    + self.observed.overload.bytes,
+                P::MOST_BYTES.map(|per_call| {
+                    P::most_links(nodes)
+                        * (per_call * calls.max(slots)
+                            + IDLE_BYTES * (now.at - before.at) / 1_000_000
+                            + (now.elections - before.elections) * election_bytes
+                            + BYTES_TO_CATCH_UP)
+                        + self.observed.overload.bytes
+                }),
             ),
             (
                 "syncs-are-needed",
                 "syncs were made",
                 now.syncs - before.syncs,
-                nodes * (P::SYNCS_PER_TEN_SLOTS * slots / 10 + SYNCS_TO_CATCH_UP),
+                P::SYNCS_PER_TEN_SLOTS.map(|syncs| nodes * (syncs * slots / 10 + SYNCS_TO_CATCH_UP)),
             ),
         ];
         for (invariant, what, count, most) in bounds {
-            if count > most {
+            if let Some(most) = most.filter(|most| count > *most) {
                 let detail = format!(
                     "{count} {what} for {calls} calls and retries in {slots} slots since the faults ended, but at most {most} are \
                      expected; {}",

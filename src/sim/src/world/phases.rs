@@ -175,7 +175,7 @@ impl<P: Simulated> World<P> {
     /// The logs contain only what the last snapshot lacks, and have no more segments than these records need. Snapshots
     /// replace each other. A log may be longer on nodes that are cut off, or whose disk is still writing.
     fn logs_are_short(&self, connected: &[usize]) -> Checked {
-        let most = P::most_logged(&self.plan.settings, self.plan.participants.nodes);
+        let most = P::most_logged(&self.plan.settings, self.plan.participants.nodes).unwrap_or(usize::MAX);
         for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.lies) {
             let Some(replica) = &node.replica else { continue };
             let files = |kind| node.disk.list(&Path::new(DATA_DIR).join(kind)).map_or(0, |files| files.len());

@@ -154,8 +154,8 @@ impl Replica {
         let (sender, inbox) = crate::transport::inbox(bound);
         let (faults, gate) = (LinkFaults::new(me.0), Gate::new());
         let terms = Terms {
-            epoch: Toy::EPOCH,
-            index: Toy::INDEX,
+            epoch: Toy::VOCABULARY.epoch,
+            index: Toy::VOCABULARY.index,
             show_epoch: Toy::show_epoch,
             describe: Toy::describe_event,
         };

@@ -337,7 +337,8 @@ impl<P: Simulated> World<P> {
             self.trace_decision(n, event);
         }
         effects.trace.clear();
-        let (pending, most) = (self.replica(n).core.pending.len(), P::most_pending(&self.plan.settings));
+        let (pending, most) =
+            (self.replica(n).core.pending.len(), P::most_pending(&self.plan.settings).unwrap_or(usize::MAX));
         if pending > most && !self.nodes[n].lies {
             let detail = format!(
                 "{pending} commands of its clients wait at node {id}, but at most {most} are allowed"

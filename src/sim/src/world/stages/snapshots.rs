@@ -48,7 +48,7 @@ impl<P: Simulated> World<P> {
     }
 
     fn states_are_released(&mut self, n: usize) -> Checked {
-        let most = P::most_states(&self.plan.settings, self.plan.participants.nodes);
+        let most = P::most_states(&self.plan.settings, self.plan.participants.nodes).unwrap_or(usize::MAX);
         let states = self.replica(n).archive.kept();
         if states <= most || self.nodes[n].lies {
             return Ok(());

@@ -84,7 +84,7 @@ impl<P: Simulated> World<P> {
             let commands =
                 slots.iter().flat_map(|slot| &slot.proposals).map(|proposal| proposal.id.to_string());
             let commands: Vec<String> = commands.collect();
-            let text = format!("commits {} {first} to {last}: {}", P::INDEX, commands.join(" "));
+            let text = format!("commits {} {first} to {last}: {}", P::VOCABULARY.index, commands.join(" "));
             let slots = Some((first.0, last.0));
             let event = telemetry::Event { slots, commands, ..self.event_at(n, EventKind::Store, text) };
             self.trace.push(event);

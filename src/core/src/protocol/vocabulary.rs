@@ -1,0 +1,48 @@
+//! [`Vocabulary`]: what a protocol calls its roles and counters.
+
+use serde::Serialize;
+
+use super::status::Role;
+
+/// A protocol's own terms for what the shared code has neutral terms for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Vocabulary {
+    /// The node that orders the commands.
+    pub leader: &'static str,
+    /// Any other node.
+    pub follower: &'static str,
+    /// A node that is trying to replace the leader.
+    pub candidate: &'static str,
+    /// The period of one leader. Each new one has a higher number.
+    pub epoch: &'static str,
+    /// A position in the agreed order.
+    pub index: &'static str,
+    /// The names in [`Status::details`](crate::Status::details) that `status` shows, each with a short column title. The web
+    /// UI's table of slots shows `stable_checkpoint`, `low_water_mark` and `high_water_mark` if they are among them.
+    pub details: &'static [(&'static str, &'static str)],
+}
+
+impl Vocabulary {
+    /// The terms of the shared code.
+    pub const NEUTRAL: Self = Self {
+        leader: Role::Leader.name(),
+        follower: Role::Follower.name(),
+        candidate: Role::Candidate.name(),
+        epoch: "epoch",
+        index: "index",
+        details: &[],
+    };
+
+    /// The protocol's term for a role, given the neutral one. Unknown terms are returned unchanged.
+    pub fn role<'a>(&self, neutral: &'a str) -> &'a str {
+        if neutral == Role::Leader.name() {
+            self.leader
+        } else if neutral == Role::Follower.name() {
+            self.follower
+        } else if neutral == Role::Candidate.name() {
+            self.candidate
+        } else {
+            neutral
+        }
+    }
+}
