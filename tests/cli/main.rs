@@ -11,6 +11,7 @@ mod machine;
 mod mistakes;
 mod planted;
 mod scenarios;
+mod shared_code;
 mod signals;
 mod sim;
 #[path = "../support/mod.rs"]

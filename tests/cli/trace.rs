@@ -54,6 +54,8 @@ fn every_arrow_of_a_recorded_run_is_true() {
         let text = std::fs::read_to_string(&target).unwrap();
         assert!(text.contains(part) || name == "run.html", "{name} does not contain {part}");
     }
+    let page = std::fs::read_to_string(path(&lab, "run.html")).unwrap();
+    assert!(page.contains(r#""name":"InstallSnapshot""#), "the protocol is recognized by its messages");
 }
 
 #[test]

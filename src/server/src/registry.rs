@@ -4,6 +4,7 @@
 //! configuration has, how to print its log records, which terms it uses, which faults it tolerates, and the defaults
 //! for the command line.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
@@ -14,9 +15,10 @@ use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Behaviour, Configuration, Decode, FaultModel, Founder, InvalidOption, JudgeEvidence, Message,
-    Misbehaviour, NodeId, Protocol, ProvenMembers, TrustedCluster, Vocabulary, VotingClient,
+    MessageKind, Misbehaviour, NodeId, Protocol, ProvenMembers, TrustedCluster, Vocabulary, VotingClient,
 };
 use consensusctl_engine as engine;
+use consensusctl_engine::telemetry::{Event, EventKind};
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Rules;
 use consensusctl_node::{Node, NodeConfig, StartError};
@@ -43,8 +45,8 @@ pub struct Entry {
     pub chooses_successor: bool,
     /// How it writes an epoch.
     pub show_epoch: fn(u64) -> String,
-    /// The names of its messages.
-    pub message_kinds: &'static [&'static str],
+    /// Its kinds of messages.
+    pub message_kinds: &'static [MessageKind],
     /// The ways in which a node can be made to lie. The first is the default. Empty if the protocol tolerates only
     /// crashes.
     pub behaviours: &'static [Behaviour],
@@ -202,6 +204,16 @@ pub fn find(name: &str) -> Option<&'static Entry> {
 pub fn named(name: &str) -> Result<&'static Entry, String> {
     let known = || protocols().map(|entry| entry.name).collect::<Vec<_>>().join(", ");
     find(name).ok_or_else(|| format!("unknown protocol {name}; known protocols: {}", known()))
+}
+
+/// The kinds of messages of the first protocol that has all messages of a recorded run, which does not name its protocol. Empty
+/// if there is none.
+pub fn message_kinds_of(events: &[Event]) -> &'static [MessageKind] {
+    let messages = events.iter().filter(|event| matches!(event.kind, EventKind::Send | EventKind::Receive));
+    let names: BTreeSet<&str> = messages.filter_map(|event| event.message.as_deref()).collect();
+    let has_all =
+        |entry: &&Entry| names.iter().all(|name| entry.message_kinds.iter().any(|kind| kind.name == *name));
+    protocols().find(has_all).map_or(&[], |entry| entry.message_kinds)
 }
 
 /// The names of the protocols whose nodes can be made to lie.

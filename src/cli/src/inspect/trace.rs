@@ -7,11 +7,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use consensusctl_cluster::{ClusterStatus, EventCollector, EventLimits};
 use consensusctl_core::text::{counted, shell_path};
-use consensusctl_core::{NodeId, Role};
+use consensusctl_core::{MessageKind, NodeId, Role};
 use consensusctl_engine::telemetry;
 use consensusctl_engine::telemetry::{Event, EventKind};
 use consensusctl_lab::ui::picture;
 use consensusctl_lab::ui::picture::Caption;
+use consensusctl_server::registry;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::shell::parse;
@@ -127,7 +128,9 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
     let mut cluster = args.select.cluster(context).await?;
     let mut collector = EventCollector::new(cluster.access().clone());
     let (mut events, mut left_out) = (Vec::new(), 0);
-    let ClusterStatus { name, leader, .. } = cluster.status(false).await?;
+    let status = cluster.status(false).await?;
+    let kinds = status.entry().message_kinds;
+    let ClusterStatus { name, leader, .. } = status;
     let spinner = match args.time {
         Some(time) => context.out.countdown(time, "recording"),
         None => context.out.spinner("recording"),
@@ -177,10 +180,10 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
         ));
     }
     let caption = Caption { title: format!("The cluster {name}"), ..Caption::default() };
-    let Err(error) = write(context, &args.file, format, &caption, &events) else { return Ok(()) };
+    let Err(error) = write(context, &args.file, format, &caption, &events, kinds) else { return Ok(()) };
     // What was recorded must not be lost because it does not fit into a picture.
     let kept = args.file.with_extension("jsonl");
-    write(context, &kept, TraceFormat::Jsonl, &caption, &events)?;
+    write(context, &kept, TraceFormat::Jsonl, &caption, &events, kinds)?;
     let command =
         format!("trace export {} {} --from 1s --to 1.1s", shell_path(&kept), shell_path(&args.file));
     Err(error.hint(format!("draw a part of the recorded run: {}", context.state()?.command(command))))
@@ -202,6 +205,7 @@ fn export(context: &mut Context<'_>, args: &ExportArgs) -> CliResult {
             .hint("record a run with `trace record FILE.jsonl`, or with `sim --seed N --trace --output json`")
     })?;
     spinner.finish_and_clear();
+    let kinds = registry::message_kinds_of(&events);
     let start = events.first().map_or(0, |event| event.at_us);
     let since =
         |time: Option<Duration>, default: u64| time.map_or(default, |time| start + time.as_micros() as u64);
@@ -211,7 +215,7 @@ fn export(context: &mut Context<'_>, args: &ExportArgs) -> CliResult {
         return Err(CliError::failed("there are no events in this time"));
     }
     let title = args.run.file_stem().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
-    write(context, &args.file, format, &Caption { title, ..Caption::default() }, &events)
+    write(context, &args.file, format, &Caption { title, ..Caption::default() }, &events, kinds)
 }
 
 fn write(
@@ -220,11 +224,12 @@ fn write(
     format: TraceFormat,
     caption: &Caption,
     events: &[Event],
+    kinds: &[MessageKind],
 ) -> CliResult {
     let spinner = context.out.spinner("writing the events");
     let text = match format {
-        TraceFormat::Html => picture::html(caption, events),
-        TraceFormat::Svg => telemetry::svg(events)
+        TraceFormat::Html => picture::html(caption, events, kinds),
+        TraceFormat::Svg => telemetry::svg(events, kinds)
             .map_err(|why| CliError::failed(why).hint("choose a shorter time with --from and --to"))?,
         TraceFormat::Perfetto => telemetry::perfetto(events),
         TraceFormat::Mermaid => telemetry::mermaid(events),

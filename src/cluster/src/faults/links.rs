@@ -90,10 +90,11 @@ impl LinkFault {
         if !self.from.iter().any(|from| self.to.iter().any(|to| to != from)) {
             return Err(Error::usage("a node has no link to itself: name two different nodes"));
         }
-        match self.kinds.iter().find(|kind| !entry.message_kinds.contains(&kind.as_str())) {
+        let known: Vec<&str> = entry.message_kinds.iter().map(|kind| kind.name).collect();
+        match self.kinds.iter().find(|kind| !known.contains(&kind.as_str())) {
             None => Ok(()),
             Some(kind) => Err(Error::usage(format!("{} has no message type {kind}", entry.name))
-                .hint(format!("its message types are {}", entry.message_kinds.join(", ")))),
+                .hint(format!("its message types are {}", known.join(", ")))),
         }
     }
 
@@ -216,7 +217,7 @@ mod tests {
     fn unknown_links_and_message_types_are_refused() {
         let members = BTreeSet::from([1, 2, 3]);
         for entry in [raft(), pbft()] {
-            let kind = entry.message_kinds[0];
+            let kind = entry.message_kinds[0].name;
             let check = |from: &[u64], to: &[u64], kinds: &[&str]| {
                 fault(from, to, kinds, LinkEffect::CUT).check(entry, &members).map_err(|error| error.message)
             };

@@ -2,12 +2,14 @@
 
 use std::fmt::Debug;
 
+use serde::Serialize;
+
 use crate::types::Digest;
 
 /// A protocol's message.
 pub trait Message: Clone + Debug + Send + 'static {
-    /// All names that [`kind`](Self::kind) can return.
-    const KINDS: &'static [&'static str];
+    /// Describes each name that [`kind`](Self::kind) can return.
+    const KINDS: &'static [MessageKind];
 
     /// The message's name in the paper, such as `AppendEntries`. Used for faults, traces and counters.
     fn kind(&self) -> &'static str;
@@ -21,6 +23,93 @@ pub trait Message: Clone + Debug + Send + 'static {
     /// What the message says, in a few numbers. Traces show them, and the web UI follows a command by them.
     fn outline(&self) -> Outline {
         Outline::default()
+    }
+}
+
+/// A kind of message, as the web UI and the pictures of runs need to know it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct MessageKind {
+    /// As in [`Message::kind`].
+    pub name: &'static str,
+    /// Decides the colour of its arrows, and the filter that hides them.
+    pub phase: MessagePhase,
+    /// When such a message belongs to [`MessagePhase::Heartbeat`] instead.
+    pub heartbeat: Heartbeat,
+    /// Whether it takes commands to the leader, before they have a slot.
+    pub forwards_commands: bool,
+    /// Whether a linearizable read waits for it.
+    pub serves_reads: bool,
+    /// Whether its sender has prepared the slot. Only in protocols whose slots are prepared before they are committed.
+    pub shows_prepared: bool,
+}
+
+/// The part of a protocol that a message belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MessagePhase {
+    /// Elections, view changes, and the recovery of a node.
+    Election,
+    /// The leader proposes slots.
+    Order,
+    /// A node acknowledges slots.
+    Accept,
+    /// A node commits slots.
+    Commit,
+    /// Requests of clients, and their answers.
+    Client,
+    /// Periodic messages, which are hidden by default.
+    Heartbeat,
+    /// Snapshots, checkpoints, and everything else.
+    State,
+}
+
+/// When a message of another phase is only a heartbeat, judging by the [slots](Outline::slots) that it is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Heartbeat {
+    /// It always belongs to its own phase.
+    Never,
+    /// If it is about no slots.
+    IfNoSlots,
+    /// If it is about slots, but none beyond those of earlier such messages on its link.
+    IfOldSlots,
+}
+
+impl MessageKind {
+    /// A kind of message that has no special role within its phase.
+    pub const fn new(name: &'static str, phase: MessagePhase) -> Self {
+        Self {
+            name,
+            phase,
+            heartbeat: Heartbeat::Never,
+            forwards_commands: false,
+            serves_reads: false,
+            shows_prepared: false,
+        }
+    }
+
+    /// Says when it is only a heartbeat.
+    #[must_use]
+    pub const fn heartbeat(self, heartbeat: Heartbeat) -> Self {
+        Self { heartbeat, ..self }
+    }
+
+    /// Says that it takes commands to the leader.
+    #[must_use]
+    pub const fn forwarding_commands(self) -> Self {
+        Self { forwards_commands: true, ..self }
+    }
+
+    /// Says that linearizable reads wait for it.
+    #[must_use]
+    pub const fn serving_reads(self) -> Self {
+        Self { serves_reads: true, ..self }
+    }
+
+    /// Says that its sender has prepared the slot.
+    #[must_use]
+    pub const fn showing_prepared(self) -> Self {
+        Self { shows_prepared: true, ..self }
     }
 }
 

@@ -11,8 +11,8 @@ use bytes::Bytes;
 pub use single_node::SingleNode;
 
 use crate::{
-    Configuration, Input, Message, NodeId, Outline, Output, Protocol, RecoverError, Recovered, Refused,
-    Setup, Status, Time,
+    Configuration, Input, Message, MessageKind, MessagePhase, NodeId, Outline, Output, Protocol,
+    RecoverError, Recovered, Refused, Setup, Status, Time,
 };
 
 /// The members of a cluster that has none.
@@ -52,7 +52,11 @@ impl ToyMessage {
 }
 
 impl Message for ToyMessage {
-    const KINDS: &'static [&'static str] = &["Ask", "Answer", "Tell"];
+    const KINDS: &'static [MessageKind] = &[
+        MessageKind::new("Ask", MessagePhase::State),
+        MessageKind::new("Answer", MessagePhase::State),
+        MessageKind::new("Tell", MessagePhase::State),
+    ];
 
     fn kind(&self) -> &'static str {
         match self {

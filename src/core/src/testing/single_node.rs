@@ -6,8 +6,8 @@ use super::no_members;
 use crate::transport::CanonicalWire;
 use crate::{
     Behaviour, Committed, Configuration, Epoch, FaultModel, Index, Input, InstallProgress, Message,
-    Misbehaviour, NoOptions, Outcome, Output, Proof, Protocol, Recall, RecoverError, Recovered, RejectReason,
-    Rejection, RequestId, Setup, Status, Time,
+    MessageKind, MessagePhase, Misbehaviour, NoOptions, Outcome, Output, Proof, Protocol, Recall,
+    RecoverError, Recovered, RejectReason, Rejection, RequestId, Setup, Status, Time,
 };
 
 /// The protocol.
@@ -23,7 +23,7 @@ pub struct SingleNode {
 
 /// It has no peers, so any type will do as its message.
 impl Message for u64 {
-    const KINDS: &'static [&'static str] = &["Number"];
+    const KINDS: &'static [MessageKind] = &[MessageKind::new("Number", MessagePhase::State)];
 
     fn kind(&self) -> &'static str {
         "Number"

@@ -165,7 +165,7 @@ async fn draw(scenario: &Scenario, protocol: &Entry, dir: &ClusterDir, result: &
         moment: None,
     };
     let file = dir.path().with_file_name("events.html");
-    if let Err(error) = std::fs::write(&file, html(&caption, &events)) {
+    if let Err(error) = std::fs::write(&file, html(&caption, &events, protocol.message_kinds)) {
         tracing::debug!(%error, "cannot write {}", file.display());
     }
 }

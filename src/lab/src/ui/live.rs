@@ -1,5 +1,6 @@
 //! [`Live`]: what one open page is told.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_cluster::{
@@ -86,7 +87,8 @@ impl Live {
             updates.push(match self.status().await {
                 Ok((info, status)) => {
                     let leads = self.cluster.as_ref().map(|cluster| cluster.events.clocks().leads());
-                    Update::new("status", &json!({"status": status, "info": info, "clock_leads_us": leads}))
+                    let update = json!({"status": status, "info": info, "clock_leads_us": leads, "epochs": epochs(&status)});
+                    Update::new("status", &update)
                 }
                 Err(Error { message, hint, .. }) => {
                     self.cluster = None;
@@ -112,4 +114,10 @@ impl Live {
             none => none.insert(Followed::open(self.dir.clone()).await?).status().await,
         }
     }
+}
+
+/// The epoch of each node that has answered, as its protocol writes it.
+fn epochs(status: &ClusterStatus) -> BTreeMap<u64, String> {
+    let show = status.entry().show_epoch;
+    status.nodes.iter().filter_map(|node| Some((node.id, show(node.epoch()?)))).collect()
 }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use consensusctl_core::MessageKind;
 use consensusctl_engine::telemetry::Event;
 use serde_json::json;
 
@@ -24,13 +25,13 @@ pub struct Caption {
     pub moment: Option<u64>,
 }
 
-/// Draws the events as a page with the same diagram as the live one.
-pub fn html(caption: &Caption, events: &[Event]) -> String {
-    let data =
-        json!({"title": caption.title, "notes": caption.notes, "moment": caption.moment, "events": events});
+/// Draws the events as a page with the same diagram as the live one. `kinds` are those of the run's protocol.
+pub fn html(caption: &Caption, events: &[Event], kinds: &[MessageKind]) -> String {
+    let Caption { title, notes, moment } = caption;
+    let data = json!({"title": title, "notes": notes, "moment": moment, "events": events, "kinds": kinds});
     // `<` does not occur in the page's data, so nothing there can end the element.
     let data = data.to_string().replace('<', "\\u003c");
-    let title = caption.title.replace('&', "&amp;").replace('<', "&lt;");
+    let title = title.replace('&', "&amp;").replace('<', "&lt;");
     let mut page = format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>{title}</title>\n<style>\n{}</style>\n\
@@ -61,14 +62,14 @@ mod tests {
     fn text_of_nodes_and_clients_cannot_become_markup() {
         let evil = "</script><script>alert(1)</script>";
         let caption = Caption { title: evil.to_owned(), ..Caption::default() };
-        let page = html(&caption, &[Event::new(1, evil, EventKind::Fault, evil)]);
+        let page = html(&caption, &[Event::new(1, evil, EventKind::Fault, evil)], &[]);
         assert!(!page.contains("<script>alert"));
         assert_eq!(page.matches("</script>").count(), 2, "only those of the page itself");
     }
 
     #[test]
     fn a_picture_is_one_file() {
-        let page = html(&Caption::default(), &[]);
+        let page = html(&Caption::default(), &[], &[]);
         assert!(!page.contains("\nimport ") && !page.contains("\nexport "), "all modules are in the page");
         assert!(!page.contains("src=") && !page.contains("href="), "nothing is loaded");
     }

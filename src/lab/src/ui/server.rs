@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Cluster, ClusterDir, Error, Lock, Result, StateDir};
+use consensusctl_core::{MessageKind, Vocabulary};
 use consensusctl_server::registry::{Entry, protocols};
 use futures_util::stream::{self, Stream, StreamExt};
 use serde::Serialize;
@@ -71,26 +72,20 @@ struct ClusterRow {
 #[derive(Serialize)]
 struct ProtocolRow {
     name: &'static str,
-    leader: &'static str,
-    follower: &'static str,
-    candidate: &'static str,
-    epoch: &'static str,
-    index: &'static str,
-    messages: &'static [&'static str],
+    #[serde(flatten)]
+    words: Vocabulary,
+    chooses_successor: bool,
+    messages: &'static [MessageKind],
     /// Names and summaries.
     behaviours: Vec<(&'static str, &'static str)>,
 }
 
 impl From<&'static Entry> for ProtocolRow {
     fn from(entry: &'static Entry) -> Self {
-        let words = entry.words;
         Self {
             name: entry.name,
-            leader: words.leader,
-            follower: words.follower,
-            candidate: words.candidate,
-            epoch: words.epoch,
-            index: words.index,
+            words: entry.words,
+            chooses_successor: entry.chooses_successor,
             messages: entry.message_kinds,
             behaviours: entry.behaviours.iter().map(|one| (one.name, one.summary)).collect(),
         }

@@ -1,6 +1,6 @@
 //! The kinds of messages, and their approximate sizes.
 
-use consensusctl_core::{NodeId, Outcome, Outline};
+use consensusctl_core::{MessageKind, MessagePhase, NodeId, Outcome, Outline};
 
 use super::content::{Batch, NewView, Prepared, Reply, Request, Signed, Stable, Succession, ViewChange};
 use super::kinds::Message;
@@ -96,26 +96,26 @@ pub(crate) fn reply_size(reply: &Reply) -> usize {
 }
 
 impl consensusctl_core::Message for Message {
-    const KINDS: &'static [&'static str] = &[
-        "Request",
-        "PrePrepare",
-        "Prepare",
-        "Commit",
-        "Reply",
-        "Disputed",
-        "Checkpoint",
-        "Stable",
-        "ViewChange",
-        "NewView",
-        "Status",
-        "FetchBatch",
-        "Batch",
-        "FetchState",
-        "State",
-        "Evidence",
-        "FetchMembers",
-        "Members",
-        "Successors",
+    const KINDS: &'static [MessageKind] = &[
+        MessageKind::new("Request", MessagePhase::Client).forwarding_commands(),
+        MessageKind::new("PrePrepare", MessagePhase::Order),
+        MessageKind::new("Prepare", MessagePhase::Accept),
+        MessageKind::new("Commit", MessagePhase::Commit).showing_prepared(),
+        MessageKind::new("Reply", MessagePhase::Client),
+        MessageKind::new("Disputed", MessagePhase::Client),
+        MessageKind::new("Checkpoint", MessagePhase::State),
+        MessageKind::new("Stable", MessagePhase::State),
+        MessageKind::new("ViewChange", MessagePhase::Election),
+        MessageKind::new("NewView", MessagePhase::Election),
+        MessageKind::new("Status", MessagePhase::Heartbeat),
+        MessageKind::new("FetchBatch", MessagePhase::State),
+        MessageKind::new("Batch", MessagePhase::State),
+        MessageKind::new("FetchState", MessagePhase::State),
+        MessageKind::new("State", MessagePhase::State),
+        MessageKind::new("Evidence", MessagePhase::State),
+        MessageKind::new("FetchMembers", MessagePhase::State),
+        MessageKind::new("Members", MessagePhase::State),
+        MessageKind::new("Successors", MessagePhase::State),
     ];
 
     fn kind(&self) -> &'static str {

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Configuration, DataId, Index, Outline, Proposal, RejectReason, RequestId, Scope, SnapshotMeta,
+    Configuration, DataId, Heartbeat, Index, MessageKind, MessagePhase, Outline, Proposal, RejectReason,
+    RequestId, Scope, SnapshotMeta,
 };
 use crash_vector::CrashVector;
 
@@ -243,22 +244,26 @@ pub struct RecoveryResponse {
 }
 
 impl consensusctl_core::Message for Message {
-    const KINDS: &'static [&'static str] = &[
-        "PreVote",
-        "RequestVote",
-        "PreVoteResponse",
-        "RequestVoteResponse",
-        "AppendEntries",
-        "AppendEntriesResponse",
-        "InstallSnapshot",
-        "InstallSnapshotResponse",
-        "TimeoutNow",
-        "Forward",
-        "ForwardRejected",
-        "ReadIndex",
-        "ReadIndexResponse",
-        "Recovery",
-        "RecoveryResponse",
+    const KINDS: &'static [MessageKind] = &[
+        MessageKind::new("PreVote", MessagePhase::Election),
+        MessageKind::new("RequestVote", MessagePhase::Election),
+        MessageKind::new("PreVoteResponse", MessagePhase::Election),
+        MessageKind::new("RequestVoteResponse", MessagePhase::Election),
+        MessageKind::new("AppendEntries", MessagePhase::Order)
+            .heartbeat(Heartbeat::IfNoSlots)
+            .serving_reads(),
+        MessageKind::new("AppendEntriesResponse", MessagePhase::Accept)
+            .heartbeat(Heartbeat::IfOldSlots)
+            .serving_reads(),
+        MessageKind::new("InstallSnapshot", MessagePhase::State),
+        MessageKind::new("InstallSnapshotResponse", MessagePhase::State),
+        MessageKind::new("TimeoutNow", MessagePhase::Election),
+        MessageKind::new("Forward", MessagePhase::Client).forwarding_commands(),
+        MessageKind::new("ForwardRejected", MessagePhase::Client),
+        MessageKind::new("ReadIndex", MessagePhase::Client).serving_reads(),
+        MessageKind::new("ReadIndexResponse", MessagePhase::Client).serving_reads(),
+        MessageKind::new("Recovery", MessagePhase::Election),
+        MessageKind::new("RecoveryResponse", MessagePhase::Election),
     ];
 
     fn kind(&self) -> &'static str {

@@ -219,7 +219,7 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
     });
     if let (Some(file), Some(shrunk)) = (&args.html, &shrunk) {
         let options = RunOptions { tracing: picture::TRACING, ..shrunk.options.clone() };
-        picture::write(file, entry.name, &shrunk.options, &(simulator.run)(&options), out)?;
+        picture::write(file, entry, &shrunk.options, &(simulator.run)(&options), out)?;
     }
     let failure = shrunk.as_ref().map(|shrunk| report_failure(program, entry.name, shrunk));
     let simulated = outcome.stats.simulated_us as f64 / 1e6;
@@ -306,7 +306,7 @@ fn run_one(
         if out.is_json() { out.object(line)? } else { out.line(&line.to_string())? }
     }
     if let Some(file) = &args.html {
-        picture::write(file, entry.name, options, &report, out)?;
+        picture::write(file, entry, options, &report, out)?;
     }
     if let Some(path) = &args.history {
         let write =

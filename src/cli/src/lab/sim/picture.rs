@@ -6,6 +6,7 @@ use std::path::Path;
 use consensusctl_core::text::counted;
 use consensusctl_engine::telemetry::Event;
 use consensusctl_lab::ui::picture::{Caption, html};
+use consensusctl_server::registry::Entry;
 use consensusctl_sim::{Report, RunOptions, Tracing};
 
 use crate::{CliError, CliResult, Output};
@@ -19,11 +20,12 @@ pub(super) const TRACING: Tracing = Tracing::Last(EVENTS);
 /// Writes the picture of a run that these options repeat.
 pub(super) fn write(
     file: &Path,
-    protocol: &str,
+    entry: &Entry,
     options: &RunOptions,
     report: &Report,
     out: &mut Output,
 ) -> CliResult {
+    let protocol = entry.name;
     let mut notes = vec![report.participants.to_string()];
     if let Some(failure) = &report.failure {
         notes.insert(0, format!("{} violated: {}", failure.invariant, failure.detail));
@@ -39,7 +41,7 @@ pub(super) fn write(
         moment: report.failure.as_ref().map(|failure| failure.at),
     };
     let events = last(report);
-    std::fs::write(file, html(&caption, &events))
+    std::fs::write(file, html(&caption, &events, entry.message_kinds))
         .map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))?;
     out.note(&format!(
         "wrote the last {} to {}",

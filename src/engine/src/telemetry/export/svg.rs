@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use consensusctl_core::{Heartbeat, MessageKind, MessagePhase};
+
 use super::{arrows, places};
 use crate::telemetry::event::{Event, EventKind};
 
@@ -16,8 +18,9 @@ const LEGEND: f64 = 24.0;
 /// More arrows than this cannot be told apart.
 const MAX_ARROWS: usize = 1500;
 
-/// Draws the events: a lane for each place, an arrow for each message. Fails if there are too many messages.
-pub fn svg(events: &[Event]) -> Result<String, String> {
+/// Draws the events: a lane for each place, an arrow for each message, in the colour of its phase according to `kinds`. Fails
+/// if there are too many messages.
+pub fn svg(events: &[Event], kinds: &[MessageKind]) -> Result<String, String> {
     let (places, arrows) = (places(events), arrows(events));
     if arrows.len() > MAX_ARROWS {
         return Err(format!("{} messages are too many for a drawing: at most {MAX_ARROWS}", arrows.len()));
@@ -68,7 +71,7 @@ pub fn svg(events: &[Event]) -> Result<String, String> {
             // It never arrives, or after the end.
             None => (from + (to - from) / 2.0, "stroke-dasharray=\"4 3\""),
         };
-        let colour = if event.lost.is_some() { LOST } else { colour_of(event) };
+        let colour = if event.lost.is_some() { LOST } else { colour_of(event, kinds) };
         let _ = writeln!(
             drawing,
             "<line x1=\"{x1:.1}\" y1=\"{from}\" x2=\"{x2:.1}\" y2=\"{y2}\" stroke=\"{colour}\" {style}><title>{}</title></line>",
@@ -123,14 +126,14 @@ fn step_of(span: u64) -> u64 {
 }
 
 /// The same colours as on the page.
-fn colour_of(message: &Event) -> &'static str {
-    match message.message.as_deref().unwrap_or_default() {
-        // A heartbeat.
-        "AppendEntries" if message.slots.is_none() => "#7c8a9c",
-        "AppendEntries" | "PrePrepare" => "#1d4ed8",
-        "AppendEntriesResponse" | "Prepare" => "#0f766e",
-        "Commit" => "#15803d",
-        name if name.contains("Vote") || name.contains("View") => "#7e22ce",
+fn colour_of(message: &Event, kinds: &[MessageKind]) -> &'static str {
+    let kind = kinds.iter().find(|kind| Some(kind.name) == message.message.as_deref());
+    let is_heartbeat = |kind: &MessageKind| kind.heartbeat == Heartbeat::IfNoSlots && message.slots.is_none();
+    match kind.filter(|kind| !is_heartbeat(kind)).map(|kind| kind.phase) {
+        Some(MessagePhase::Order) => "#1d4ed8",
+        Some(MessagePhase::Accept) => "#0f766e",
+        Some(MessagePhase::Commit) => "#15803d",
+        Some(MessagePhase::Election) => "#7e22ce",
         _ => "#7c8a9c",
     }
 }
@@ -146,10 +149,12 @@ mod tests {
 
     #[test]
     fn every_message_and_mark_is_drawn_with_its_text() {
-        let drawing = svg(&run()).unwrap();
+        let drawing = svg(&run(), &[MessageKind::new("RequestVote", MessagePhase::Election)]).unwrap();
         // One of the three messages goes to a node that has no lane.
         assert_eq!((drawing.matches("<title>").count(), drawing.matches("url(#head)").count()), (4, 2));
         assert!(drawing.contains("RequestVote &lt;&amp;&gt;"), "{drawing}");
-        assert!(svg(&[]).is_ok());
+        let arrows = |colour| drawing.matches(&format!("stroke=\"{colour}\"")).count();
+        assert_eq!((arrows("#7e22ce"), arrows("#7c8a9c")), (1, 1), "the response is of an unknown kind");
+        assert!(svg(&[], &[]).is_ok());
     }
 }

@@ -58,11 +58,7 @@ function protocol() {
 // The protocol's own words for roles and numbers.
 function words() {
   const own = protocol();
-  const showEpoch = (epoch) => {
-    if (epoch == null) return "–";
-    const generation = own.name === "pbft" ? Math.floor(epoch / 1e6) : 0;
-    return generation ? `${epoch % 1e6}@${generation}` : String(epoch);
-  };
+  const showEpoch = (node) => state.latest.epochs[node.id] ?? "–";
   return { leader: own.leader, follower: own.follower, candidate: own.candidate, epochWord: own.epoch, indexWord: own.index, showEpoch };
 }
 
@@ -129,6 +125,8 @@ function follower() {
   source.addEventListener("error", () => isDown("the page has lost its connection: run `consensusctl ui` again if the cluster was down"));
   listen("status", (latest) => {
     state.latest = latest;
+    // The first status arrives before the first events.
+    timeline.setKinds(protocol().messages);
     correctTimeline(latest.status);
     charts.add(latest.status);
     refresh();
@@ -181,7 +179,7 @@ function refresh() {
   showInspector(byId("inspector"), state.latest, state.node, words());
   showControls(byId("controls"), state.latest, state.node, protocol(), act);
   showReasons(byId("reasons"), status);
-  slots.update(status, timeline, words());
+  slots.update(status, timeline, protocol());
   diagram.offerPlaces(byId("place"));
   members.update(status);
   links.update(state.latest, protocol());

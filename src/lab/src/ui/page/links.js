@@ -33,7 +33,7 @@ export class LinkForm {
     const nodes = this.ids.map((id) => [id, `node ${id}`]);
     offer(this.fields.from, [...nodes, ["", "all nodes"]]);
     offer(this.fields.to, [["", "all nodes"], ...nodes]);
-    offer(this.fields.kind, [["", "all"], ...protocol.messages.map((kind) => [kind, kind])]);
+    offer(this.fields.kind, [["", "all"], ...protocol.messages.map(({ name }) => [name, name])]);
     this.fields.mend.disabled = info.links.length === 0;
   }
 

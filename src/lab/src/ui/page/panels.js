@@ -14,7 +14,7 @@ export function showInspector(element, latest, id, words) {
     ["address", node.address],
     ["role", node.role && (words[node.role] ?? node.role)],
     ["member", node.standing],
-    [words.epochWord, node.epoch == null ? null : words.showEpoch(node.epoch)],
+    [words.epochWord, node.epoch == null ? null : words.showEpoch(node)],
     ["last, committed, executed", node.last == null ? null : `${node.last}, ${node.committed}, ${node.applied}`],
     ["snapshot", node.snapshot || null],
     ["revision", node.revision],
@@ -75,8 +75,7 @@ function controls(status, node, known, protocol, act) {
         : button("pause", { do: "pause", ids }, "SIGSTOP", runs),
       button(runs ? "restart" : "start", { do: "restart", ids, rolling: false }, "cluster restart"),
       button("cut off", { do: "partition", groups: [ids, others] }, "Cut all its links", others.length > 0),
-      // In PBFT, the view decides who is the primary.
-      protocol.name === "pbft" ? null
+      !protocol.chooses_successor ? null
         : button("let it lead", { do: "lead", id }, "The leader hands over", runs && status.leader !== id)),
     el("div", { class: "buttons" },
       choice("disk", disk, [["ok", "works"], ["slow", "slow (500 ms)"], ["stall", "stalls"], ["full", "full"], ["fail", "fails"]],

@@ -6,6 +6,7 @@ import { GROUP_NAMES, Timeline } from "./timeline.js";
 
 const data = JSON.parse(document.getElementById("data").textContent);
 const timeline = new Timeline(Infinity);
+timeline.setKinds(data.kinds);
 timeline.add(data.events);
 
 const canvas = el("canvas", { class: "diagram", tabindex: 0, role: "img", "aria-label": "Space-time diagram of the run" });

@@ -86,7 +86,7 @@ export class Ring {
     const state = !["running", "unknown"].includes(node.state) ? node.state : node.reachable ? "running" : "silent";
     const role = node.role == null ? state : words[node.role] ?? node.role;
     const notes = notesOf(latest, node);
-    const label = `node ${node.id}, ${role}, ${words.epochWord} ${words.showEpoch(node.epoch)}${notes.length ? `, ${notes.join(", ")}` : ""}`;
+    const label = `node ${node.id}, ${role}, ${words.epochWord} ${words.showEpoch(node)}${notes.length ? `, ${notes.join(", ")}` : ""}`;
     const choose = () => this.onSelect(node.id);
     return el("g", {
       class: `node ${state} ${leads ? "leads" : ""} ${node.malicious ? "lies" : ""} ${this.selected === node.id ? "selected" : ""}`,
@@ -102,7 +102,7 @@ export class Ring {
     el("circle", { cx: x, cy: y, r: NODE }),
     el("text", { x, y: y - 8, class: "name" }, node.id),
     el("text", { x, y: y + 8, class: role.length > 10 ? "role long" : "role" }, role),
-    el("text", { x, y: y + 20, class: "role" }, node.epoch == null ? "" : `${words.epochWord} ${words.showEpoch(node.epoch)}`),
+    el("text", { x, y: y + 20, class: "role" }, node.epoch == null ? "" : `${words.epochWord} ${words.showEpoch(node)}`),
     el("text", { x, y: y - 38, class: "position" }),
     el("text", { x, y: y + 45, class: "notes" }, notes.join(", ")));
   }

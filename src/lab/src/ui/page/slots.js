@@ -18,8 +18,9 @@ export class Slots {
     element.replaceChildren(el("div", { class: "scrolls" }, el("table", { "aria-label": "The newest slots" }, this.rows)), this.legend);
   }
 
-  update(status, timeline, words) {
-    const hasWindow = status.protocol === "pbft";
+  update(status, timeline, protocol) {
+    const hasWindow = protocol.details.some(([name]) => name === "high_water_mark");
+    const prepares = protocol.messages.some((kind) => kind.shows_prepared);
     const last = Math.max(0, ...status.nodes.map((node) => node.last ?? 0));
     const count = Math.min(last, last < LONG_NUMBER ? SLOTS : WIDE_SLOTS);
     const isRacing = last - this.last > count;
@@ -27,7 +28,7 @@ export class Slots {
     if (isRacing && performance.now() - this.painted < READING_MS) return;
     this.painted = performance.now();
     const slots = Array.from({ length: count }, (_, n) => last - count + 1 + n);
-    const prepared = hasWindow ? preparedOf(timeline, slots[0]) : null;
+    const prepared = prepares ? preparedOf(timeline, slots[0]) : null;
     const limits = hasWindow ? ["stable checkpoint", "watermarks"] : ["snapshot"];
     const limit = (text) => [text, "limit"];
     const row = (node) => {
@@ -40,8 +41,8 @@ export class Slots {
       };
       return [name, ...slots.map(cell), limit(checkpoint), ...(hasWindow ? [limit(`${low} to ${high}`)] : [])];
     };
-    this.paint([[[words.indexWord], ...slots.map((slot) => [slot]), ...limits.map(limit)], ...status.nodes.map(row)]);
-    const phases = [...(hasWindow ? ["pre-prepared", "prepared"] : ["stored"]), "committed", "executed"];
+    this.paint([[[protocol.index], ...slots.map((slot) => [slot]), ...limits.map(limit)], ...status.nodes.map(row)]);
+    const phases = [...(prepares ? ["pre-prepared", "prepared"] : ["stored"]), "committed", "executed"];
     write(this.legend, `${phases.map((phase) => `${LETTERS[phase]}: ${phase}`).join(", ")}. The ${limits[0]} covers the grey slots.`
       + (hasWindow ? " A replica accepts only slots between its watermarks." : ""));
   }
@@ -72,8 +73,8 @@ function phaseOf(node, slot, prepared) {
   return prepared.has(`n${node.id} ${slot}`) ? "prepared" : "pre-prepared";
 }
 
-// A replica that sends a COMMIT has prepared the slot.
+// Which replicas have prepared which slots, as their messages show.
 function preparedOf(timeline, first) {
-  const commits = timeline.events.filter((event) => event.kind === "send" && event.message === "Commit" && event.slots?.[0] >= first);
-  return new Set(commits.map((event) => `${event.place} ${event.slots[0]}`));
+  const sent = timeline.events.filter((event) => event.kind === "send" && timeline.kindOf(event).shows_prepared && event.slots?.[0] >= first);
+  return new Set(sent.map((event) => `${event.place} ${event.slots[0]}`));
 }

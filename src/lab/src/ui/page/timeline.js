@@ -5,12 +5,24 @@
 export const RANKS = 1 << 16;
 // RANKS divided by the golden ratio, so that no rhythm of the protocol favours a link.
 const RANK_STEP = 40503;
+// The kind of a message that its protocol does not describe.
+const UNKNOWN_KIND = { phase: "state" };
 
 export class Timeline {
   constructor(limit = 20000) {
     this.limit = limit;
     this.rank = 0;
+    this.kinds = new Map();
     this.clear();
+  }
+
+  // Sets the protocol's kinds of messages, before its events are added. Each is what `MessageKind` in the sources describes.
+  setKinds(kinds) {
+    this.kinds = new Map(kinds.map((kind) => [kind.name, kind]));
+  }
+
+  kindOf(event) {
+    return this.kinds.get(event.message) ?? UNKNOWN_KIND;
   }
 
   clear() {
@@ -82,14 +94,15 @@ export class Timeline {
     event.arrow = arrow;
   }
 
-  // The group of a message. The answer to a heartbeat says nothing new.
+  // The group of a message: its phase, unless it is only a heartbeat. The answer to a heartbeat says nothing new.
   groupOf(event, { from, to }) {
-    const group = groupOf(event);
-    if (event.message !== "AppendEntriesResponse" || !event.slots) return group;
+    const { phase, heartbeat } = this.kindOf(event);
+    if (heartbeat === "if-no-slots" && !event.slots) return "heartbeat";
+    if (heartbeat !== "if-old-slots" || !event.slots) return phase;
     const link = `${from}>${to}`;
     const before = this.acknowledged.get(link) ?? -1;
     this.acknowledged.set(link, Math.max(before, event.slots[1]));
-    return event.slots[1] > before ? group : "heartbeat";
+    return event.slots[1] > before ? phase : "heartbeat";
   }
 
   get start() {
@@ -159,7 +172,7 @@ export class Timeline {
     for (const event of this.events.slice(this.events.indexOf(first))) {
       // On its way to the leader, the command has no index yet. A read has none at all: its node asks the leader for one, or if
       // it leads, asks the others whether it still does.
-      const carries = event.place === first.place && (isRead ? READS : ["Forward", "Request"]).includes(event.message);
+      const carries = event.place === first.place && this.kindOf(event)[isRead ? "serves_reads" : "forwards_commands"];
       if (carries && event.at_us <= last.at_us && (isRead || event.kind === "send")) once(`${event.kind} ${event.message}>${event.peer}`, event);
       if (slot == null || !event.slots) continue;
       const covers = event.slots[0] <= slot && slot <= event.slots[1];
@@ -194,17 +207,7 @@ function uniform({ at_us, place, lies, kind, message, id, peer, lost, slots, com
   return { at_us, place, lies, kind, message, id, peer, lost, slots, commands, role, text, rank, arrow: null };
 }
 
-const READS = ["ReadIndex", "ReadIndexResponse", "AppendEntries", "AppendEntriesResponse"];
-
-const GROUPS = {
-  election: /Vote|TimeoutNow|ViewChange|NewView|Recovery/,
-  order: /^(AppendEntries|PrePrepare)$/,
-  accept: /^(AppendEntriesResponse|Prepare)$/,
-  commit: /^Commit$/,
-  client: /^(Forward|ForwardRejected|ReadIndex|ReadIndexResponse|Request|Reply|Disputed)$/,
-};
-
-// The groups of messages, with their names. Each has a colour.
+// The groups of messages, one for each `MessagePhase`, with their names. Each has a colour.
 export const GROUP_NAMES = {
   election: "elections",
   order: "entries",
@@ -214,10 +217,3 @@ export const GROUP_NAMES = {
   heartbeat: "heartbeats",
   state: "snapshots and others",
 };
-
-function groupOf(event) {
-  const name = event.message ?? "";
-  if (name === "Status" || (name === "AppendEntries" && !event.slots)) return "heartbeat";
-  for (const group in GROUPS) if (GROUPS[group].test(name)) return group;
-  return "state";
-}

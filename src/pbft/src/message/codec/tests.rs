@@ -11,7 +11,7 @@ use crate::message::samples::message;
 proptest! {
     #[test]
     fn messages_survive_a_round_trip(message in message()) {
-        prop_assert!(Message::KINDS.contains(&message.kind()), "{} is missing in KINDS", message.kind());
+        prop_assert!(Message::KINDS.iter().any(|kind| kind.name == message.kind()), "{} is missing in KINDS", message.kind());
         prop_assert_eq!(Message::from_bytes(message.to_bytes()), Ok(message));
     }
 

@@ -193,7 +193,7 @@ fn encoded(message: Message) -> Bytes {
 proptest! {
     #[test]
     fn every_message_arrives_as_it_was_sent(message in message()) {
-        prop_assert!(Message::KINDS.contains(&message.kind()), "{} is not among the kinds", message.kind());
+        prop_assert!(Message::KINDS.iter().any(|kind| kind.name == message.kind()), "{} is not among the kinds", message.kind());
         let lane = Raft::lane(&message);
         let bytes = encoded(message.clone());
         prop_assert_eq!(Raft::decode(lane, bytes), Ok(message));
