@@ -1,12 +1,101 @@
-//! The contract that every consensus protocol implements, and the protocols themselves.
+//! The contract that every consensus protocol implements.
 //!
 //! A protocol is a **deterministic state machine**: [`Input`]s go in, [`Output`]s come out. It owns no socket, file,
 //! thread, clock or source of randomness: each input comes with the time, and [`Setup`] holds a seed. So the same code
 //! runs in a real node, in the simulator and in unit tests, and equal inputs give equal outputs, bit for bit.
 //!
+//! # A minimal protocol
+//!
+//! This one orders commands on a single node, and keeps no log.
+//!
+//! ```
+//! use std::sync::Arc;
+//!
+//! use consensusctl_core::simulation::Simulated;
+//! use consensusctl_core::transport::CanonicalWire;
+//! use consensusctl_core::*;
+//!
+//! #[derive(Clone, Debug)]
+//! struct Ping(u64);
+//!
+//! impl Message for Ping {
+//!     const KINDS: &[MessageKind] = &[MessageKind::new("Ping", MessagePhase::Heartbeat)];
+//!
+//!     fn kind(&self) -> &'static str { "Ping" }
+//! }
+//! # impl Encode for Ping {
+//! #     fn encode(&self, buf: &mut bytes::BytesMut) { self.0.encode(buf) }
+//! # }
+//! # impl Decode for Ping {
+//! #     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> { reader.u64().map(Self) }
+//! # }
+//!
+//! struct Solo {
+//!     members: Arc<Configuration>,
+//!     committed: Index,
+//! }
+//!
+//! impl Protocol for Solo {
+//!     type Message = Ping;
+//!     type Record = u64;
+//!     type Options = NoOptions;
+//!     type Checker = ();
+//!
+//!     const NAME: &str = "solo";
+//!
+//!     fn recover(setup: Setup<NoOptions>, _: Recovered<u64>) -> Result<Self, RecoverError> {
+//!         Ok(Self { members: Arc::new(setup.configuration), committed: Index::ZERO })
+//!     }
+//!
+//!     fn checker(&self) {}
+//!
+//!     fn handle(&mut self, _now: Time, input: Input<Ping>, out: &mut Output<Ping, u64>) {
+//!         match input {
+//!             Input::Propose(proposals) => {
+//!                 self.committed = self.committed.next();
+//!                 out.committed.push(Committed::new(self.committed, Epoch::ZERO, proposals));
+//!             }
+//!             Input::Read(ids) => out.reads.extend(ids.into_iter().map(|id| (id, Ok(self.committed)))),
+//!             _ => {}
+//!         }
+//!     }
+//!
+//!     fn deadline(&self) -> Option<Time> { None }
+//!
+//!     fn configuration(&self) -> &Arc<Configuration> { &self.members }
+//!
+//!     fn status(&self) -> Status {
+//!         let leader = self.members.ids().next().map(|id| id.0);
+//!         Status { role: Role::Leader, leader, committed: self.committed.0, ..Status::default() }
+//!     }
+//! }
+//!
+//! impl CanonicalWire for Solo {} // For real nodes. It needs `Encode` and `Decode` for `Ping`.
+//!
+//! impl Simulated for Solo {
+//!     type Watch = ();
+//! }
+//!
+//! let mut solo = Solo::recover(Setup::new(NodeId(1), [NodeId(1)], NoOptions {}), Recovered::default())?;
+//! let proposal = Proposal { id: RequestId::default(), time: WallTime(0), command: "hello".into() };
+//! let mut out = Output::default();
+//! solo.handle(Time::ZERO, Input::Propose(vec![proposal]), &mut out);
+//! assert_eq!(out.committed[0].proposals[0].command, "hello");
+//! # Ok::<(), RecoverError>(())
+//! ```
+//!
+//! These are all the required items: thirteen for real nodes, and one more for the simulator. All others have defaults.
+//!
+//! | trait | required items |
+//! |---|---|
+//! | [`Protocol`] | `Message`, `Record`, `Options`, `Checker`, `NAME`, `recover`, `checker`, `handle`, `deadline`, `configuration`, `status` |
+//! | [`Message`] | `KINDS`, `kind` |
+//! | [`CanonicalWire`](transport::CanonicalWire) | none. A protocol with a proto file of its own implements [`Wire`](transport::Wire) instead |
+//! | [`Simulated`](simulation::Simulated) | `Watch` |
+//!
 //! # The caller's duty
 //!
-//! The code that drives a protocol (in this crate only [`consensusctl_engine`]) must do six things:
+//! The code that drives a protocol (`consensusctl-engine` in nodes and in the simulator) must do six things:
 //!
 //! 1. Start it with [`Protocol::recover`], from the newest durable snapshot and *all* durable records, in order.
 //! 2. Call [`Protocol::handle`] with each input and a `now` that never goes backward. When [`Protocol::deadline`] has

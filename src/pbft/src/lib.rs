@@ -2,6 +2,35 @@
 //! Tolerance and Proactive Recovery" (TOCS 2002), in the variant with public-key signatures, with the same names.
 //! `docs/pbft.md` describes the protocol for users and shows it on a running cluster.
 //!
+//! A cluster of one replica takes a command through the three phases. The caller plays the clock, the store and the disk:
+//!
+//! ```
+//! use consensusctl_core::*;
+//! use consensusctl_pbft::{Options, Pbft};
+//!
+//! let (id, secret) = (NodeId(1), SecretKey::from_seed(Scheme::Ed25519, [7; 32]));
+//! let public = [(id, secret.public())].into();
+//! let setup = Setup { keys: Keys::new(secret, public), ..Setup::new(id, [id], Options::default()) };
+//! let mut pbft = Pbft::recover(setup, Recovered::default())?;
+//! let proposal = Proposal {
+//!     id: RequestId { origin: id, incarnation: 1, counter: 1 },
+//!     time: WallTime(0),
+//!     command: "hello".into(),
+//! };
+//! let mut out = Output::default();
+//! pbft.handle(Time::ZERO, Input::Propose(vec![proposal]), &mut out);
+//! // It asks the store whether the request was executed before.
+//! let recalled = out.recall.drain(..).map(|id| (id, Recall::NotExecuted)).collect();
+//! pbft.handle(Time::ZERO, Input::Recalled(recalled), &mut out);
+//! // Its own votes count only once they are durable.
+//! while let Some((lsn, _)) = std::mem::take(&mut out.records).pop() {
+//!     pbft.handle(Time::ZERO, Input::Durable(lsn), &mut out);
+//! }
+//! assert!(pbft.is_primary());
+//! assert_eq!(out.committed[0].proposals[0].command, "hello");
+//! # Ok::<(), RecoverError>(())
+//! ```
+//!
 //! # The idea
 //!
 //! n replicas execute the same requests in the same order, although up to f = (n - 1) / 3 of them may behave

@@ -1,4 +1,14 @@
-//! The built-in protocols.
+//! The built-in protocols, as entries of the [registry](consensusctl_server::registry).
+//!
+//! ```
+//! consensusctl_protocols::register();
+//! let pbft = consensusctl_server::registry::find("pbft").unwrap();
+//! assert_eq!(pbft.words.leader, "primary");
+//! assert_eq!(pbft.tolerance(7), "a cluster of 7 nodes tolerates 2 faults");
+//! ```
+//!
+//! A program with a protocol of its own makes an entry with [`Entry::of`], and passes it to the command line together with
+//! [`BUILT_IN`].
 
 use consensusctl_pbft as pbft;
 use consensusctl_pbft::Pbft;

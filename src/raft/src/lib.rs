@@ -1,5 +1,32 @@
 //! Raft as in Diego Ongaro's dissertation ("Consensus: Bridging Theory and Practice", 2014), with the same names.
 //!
+//! A cluster of one server elects itself and commits a command. The caller plays the clock and the disk:
+//!
+//! ```
+//! use consensusctl_core::*;
+//! use consensusctl_raft::{Options, Raft};
+//!
+//! let id = NodeId(1);
+//! let mut raft = Raft::recover(Setup::new(id, [id], Options::default()), Recovered::default())?;
+//! let election_timeout = raft.deadline().unwrap();
+//! let proposal = Proposal {
+//!     id: RequestId { origin: id, incarnation: 1, counter: 1 },
+//!     time: WallTime(0),
+//!     command: "hello".into(),
+//! };
+//! let mut out = Output::default();
+//! for input in [Input::Timeout, Input::Propose(vec![proposal])] {
+//!     raft.handle(election_timeout, input, &mut out);
+//!     // Votes and entries count only once they are durable.
+//!     while let Some((lsn, _)) = std::mem::take(&mut out.records).pop() {
+//!         raft.handle(election_timeout, Input::Durable(lsn), &mut out);
+//!     }
+//! }
+//! assert_eq!(raft.role(), Role::Leader);
+//! assert_eq!(out.committed.last().unwrap().proposals[0].command, "hello");
+//! # Ok::<(), RecoverError>(())
+//! ```
+//!
 //! # The idea
 //!
 //! Time is divided into *terms*, each with at most one *leader*. Only the leader appends clients' commands to its log,

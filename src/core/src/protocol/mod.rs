@@ -260,6 +260,24 @@ pub struct Setup<O> {
 }
 
 impl<O> Setup<O> {
+    /// The first start of one of these founding members, without keys. For tests and examples that drive a replica by hand.
+    pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>, options: O) -> Self {
+        Self {
+            id,
+            cluster_id: 1,
+            keys: Keys::default(),
+            configuration: Configuration::without_addresses(members),
+            data: DataId::FOUNDING,
+            incarnation: 1,
+            restarted: false,
+            key_is_spent: false,
+            seed: id.0,
+            now: Time::ZERO,
+            request_timeout: Duration::from_secs(5),
+            options,
+        }
+    }
+
     /// The ids of the members that the cluster started with, in ascending order.
     pub fn members(&self) -> Vec<NodeId> {
         self.configuration.ids().collect()
@@ -287,6 +305,13 @@ pub struct Recovered<R> {
     pub records: Vec<(Lsn, R)>,
     /// The number of the next record.
     pub next_lsn: Lsn,
+}
+
+/// An empty disk.
+impl<R> Default for Recovered<R> {
+    fn default() -> Self {
+        Self { snapshot: None, records: Vec::new(), next_lsn: Lsn::ZERO.next() }
+    }
 }
 
 /// The slots that follow the snapshot of a node that does not run.
