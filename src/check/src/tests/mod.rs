@@ -163,6 +163,23 @@ fn an_absurd_revision_is_a_violation_and_causes_no_search() {
     }
 }
 
+/// The file has every field of every operation and reply, and each of them once with only default values.
+#[test]
+fn the_format_is_pinned() {
+    let text = include_str!("every-field.jsonl");
+    let written = History::read(text.as_bytes()).unwrap().write(Vec::new()).unwrap();
+    assert_eq!(String::from_utf8(written).unwrap(), text);
+    for (valid, invalid) in [
+        ("\"open-session\",", "\"freeze\","),
+        ("empty-key", "no-space"),
+        ("ff00", "ff0"),
+        ("\"lease\":4", "\"leased\":4"),
+        ("{\"compact\":{}}}}", "{\"compact\":{\"pending\":true}}}}"),
+    ] {
+        assert!(History::read(text.replace(valid, invalid).as_bytes()).is_err(), "{invalid}");
+    }
+}
+
 #[test]
 fn a_format_error_names_the_line_and_column() {
     let text =

@@ -15,6 +15,18 @@ use crate::{
     Outline, Output, Protocol, Reader, RecoverError, Recovered, Refused, Role, Setup, Status, Time,
 };
 
+/// The first 16 hexadecimal digits of the SHA-256 of the samples' encodings, for tests that pin a format. Also checks that
+/// each encoding can be decoded.
+pub fn encoding_digest<T: Encode + Decode>(samples: &[T]) -> String {
+    let mut all = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
+    for bytes in samples.iter().map(Encode::to_bytes) {
+        assert_eq!(T::from_bytes(bytes.clone()).map(|decoded| decoded.to_bytes()), Ok(bytes.clone()));
+        all.update(&bytes);
+    }
+    let digest = crate::Digest(all.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"));
+    digest.to_string()[..16].to_owned()
+}
+
 /// The members of a cluster that has none.
 fn no_members() -> &'static Arc<Configuration> {
     static NOBODY: LazyLock<Arc<Configuration>> = LazyLock::new(Arc::default);

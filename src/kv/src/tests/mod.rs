@@ -8,6 +8,7 @@ mod etcd;
 mod generate;
 mod leases;
 mod model;
+mod pinned;
 mod requests;
 mod sessions;
 mod size;

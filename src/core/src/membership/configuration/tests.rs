@@ -6,6 +6,8 @@ use super::encoding::CHANGE_COMMAND;
 use super::*;
 use crate::codec::{Decode as _, Encode as _};
 use crate::keys::Scheme;
+use crate::testing::encoding_digest;
+use crate::{Digest, Epoch, Outcome, SnapshotMeta};
 
 const OLD: DataId = DataId::FOUNDING;
 const NEW: DataId = DataId(7);
@@ -160,4 +162,30 @@ fn the_id_of_a_removed_member_is_never_used_again() {
         assert_eq!(now.towards(&change(&[1, 2, 3])), Err(ChangeError::RemovedId));
         assert!(now.after(&change(&[1, 4]), Index(9)).removed().iter().eq(&[NodeId(2), NodeId(3)]));
     }
+}
+
+/// These bytes are signed, and stored in logs and backups.
+#[test]
+fn the_encoding_is_pinned() {
+    let [operator, tag] = [Scheme::Ed25519, Scheme::Tag].map(|scheme| SecretKey::from_seed(scheme, [7; 32]));
+    let seats = [
+        (NodeId(4), Seat::new(address(4), false)),
+        (NodeId(5), Seat { address: address(5), votes: true, key: Some(tag.public()) }),
+    ];
+    let plain = Change::new(Index(3), seats.into());
+    let keys = [(NodeId::FIRST_CLIENT, None), (NodeId::OPERATOR, Some(operator.public()))].into();
+    let signed = Change { keys, ..plain.clone() }.sign(9, &operator);
+    let joint = voters(&founding(&[1, 2, 3]), &[1]).next(healthy).unwrap();
+    let configuration = joint.after(&plain, Index(6)).after(&signed, Index(8));
+    let configurations = [Configuration::default(), joint, configuration.clone()];
+    let meta =
+        SnapshotMeta { index: Index(1), epoch: Epoch(2), configuration, digest: Digest([3; 32]), pieces: 4 };
+    let outcomes = [Outcome::Answered("a".into()), Outcome::Forgotten, Outcome::LifeEnded { newest: 5 }];
+    let digests = [
+        encoding_digest(&[plain, signed]),
+        encoding_digest(&configurations),
+        encoding_digest(&[meta]),
+        encoding_digest(&outcomes),
+    ];
+    assert_eq!(digests, ["4bd7f86565f908e3", "64c336ea63e4929a", "2a5e4b7c4498692f", "7381b2884e0602a0"]);
 }

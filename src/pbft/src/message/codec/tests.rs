@@ -1,12 +1,16 @@
 //! Tests of the codec: round trips, and arbitrary bytes.
 
 use bytes::Bytes;
-use consensusctl_core::Message as _;
+use consensusctl_core::testing::encoding_digest;
+use consensusctl_core::{
+    Configuration, Decode as _, DecodeError, Digest, Encode as _, Message as _, NodeId, Outcome, Signature,
+    WallTime,
+};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::*;
 use crate::message::samples::message;
+use crate::*;
 
 proptest! {
     #[test]
@@ -52,7 +56,80 @@ proptest! {
 /// No memory is reserved for the length that a list claims to have.
 #[test]
 fn a_huge_count_is_an_error() {
-    let mut bytes = vec![STABLE];
-    bytes.extend(u32::MAX.to_le_bytes());
+    let mut bytes = Message::Stable(Stable::default()).to_bytes().to_vec();
+    bytes[1..].copy_from_slice(&u32::MAX.to_le_bytes());
     assert!(matches!(Message::from_bytes(bytes.into()), Err(DecodeError::Truncated(_))));
+}
+
+fn signed<T>(body: T) -> Signed<T> {
+    Signed { body, signature: Signature([99; 64]) }
+}
+
+/// These bytes are signed, and are in the logs and the evidence of existing clusters.
+#[test]
+fn the_encoding_is_pinned() {
+    let (view, sequence, digest, replica) = (View(1), Sequence(2), Digest([3; 32]), NodeId(4));
+    let (client, incarnation, other) = (NodeId(5), 6, Digest([7; 32]));
+    let request = signed(Request { client, incarnation, time: WallTime(8), commands: vec![(9, "c".into())] });
+    let batch = Batch(vec![request.clone()]);
+    let pre_prepare = signed(PrePrepare { view, sequence, digest, replica });
+    let prepare = signed(Prepare { view, sequence, digest, replica });
+    let commit = signed(Commit { view, sequence, digest, replica });
+    let checkpoint = signed(Checkpoint { sequence, digest, configuration: other, replica });
+    let stable = Stable { checkpoints: vec![checkpoint] };
+    let prepared = Prepared { pre_prepare, prepares: vec![prepare] };
+    let view_change =
+        signed(ViewChange { view, stable: stable.clone(), prepared: vec![prepared.clone()], replica });
+    let view_changes = vec![view_change.clone()];
+    let new_view = signed(NewView { view, view_changes, pre_prepares: vec![pre_prepare], replica });
+    let results = vec![(10, Outcome::Forgotten)];
+    let reply = signed(Reply { view, client, incarnation, results, replica, history: other });
+    let (committed, fetching) = (Sequence(11), Sequence(12));
+    let status =
+        Status { view, active: true, view_changes: 13, stable: sequence, committed, fetching, replica };
+    let configuration = Configuration::without_addresses([replica]);
+    let succession = Succession { configuration, stable: stable.clone() };
+    let statements = [
+        SignedStatement::PrePrepare(pre_prepare),
+        SignedStatement::Prepare(prepare),
+        SignedStatement::Commit(commit),
+        SignedStatement::Checkpoint(checkpoint),
+        SignedStatement::ViewChange(view_change.clone().into()),
+        SignedStatement::NewView(new_view.clone().into()),
+        SignedStatement::Certificate(prepared.clone()),
+    ];
+    let messages = [
+        Message::Request(request),
+        Message::PrePrepare { pre_prepare, batch: batch.clone() },
+        Message::Prepare(prepare),
+        Message::Commit(commit),
+        Message::Reply(reply.clone()),
+        Message::Disputed(reply),
+        Message::Checkpoint(checkpoint),
+        Message::Stable(stable.clone()),
+        Message::ViewChange(view_change.clone()),
+        Message::NewView(new_view.clone()),
+        Message::Status(signed(status)),
+        Message::FetchBatch(FetchBatch { sequence, digest }),
+        Message::Batch { sequence, batch: batch.clone() },
+        Message::FetchState(FetchState { sequence, number: 14 }),
+        Message::State(State { sequence, pieces: 15, number: 16, data: Some("d".into()) }),
+        Message::Evidence(Evidence::pair(statements[0].clone(), statements[1].clone())),
+        Message::FetchMembers(FetchMembers { after: sequence }),
+        Message::Members(vec![succession.clone()]),
+        Message::Successors(vec![succession.clone()]),
+    ];
+    let records = [
+        Record::PrePrepare { pre_prepare, batch: None },
+        Record::Prepared(prepared),
+        Record::Committed { sequence, digest, batch: Some(batch) },
+        Record::Checkpoint(checkpoint),
+        Record::Stable(stable),
+        Record::ViewChange(view_change),
+        Record::NewView(new_view),
+        Record::Evidence { statement: statements[2].clone(), more: true },
+        Record::Members(succession),
+    ];
+    let digests = [encoding_digest(&statements), encoding_digest(&messages), encoding_digest(&records)];
+    assert_eq!(digests, ["154e643ab838e113", "5b299226d41b84f3", "c38d9af57de4bc3b"]);
 }

@@ -1,6 +1,8 @@
 //! The codec: round trips, and arbitrary bytes.
 
 use bytes::Bytes;
+use consensusctl_core::WallTime;
+use consensusctl_core::testing::encoding_digest;
 use proptest::prelude::*;
 
 use super::*;
@@ -56,4 +58,24 @@ proptest! {
         let bytes = record.to_bytes();
         prop_assert!(Record::from_bytes(bytes.slice(..cut.index(bytes.len()))).is_err());
     }
+}
+
+/// These bytes are in the logs of existing clusters.
+#[test]
+fn the_encoding_is_pinned() {
+    let id = RequestId { origin: NodeId(1), incarnation: 2, counter: 3 };
+    let proposal = Proposal { id, time: WallTime(4), command: "command".into() };
+    let configuration = Arc::new(Configuration::without_addresses([NodeId(5)]));
+    let entry = |payload| Record::Entry(Entry { index: Index(6), term: Epoch(7), payload });
+    let runs = [(NodeId(8), 9), (NodeId(10), 11)].into_iter().collect();
+    let records = [
+        Record::HardState { term: Epoch(12), voted_for: None, runs: CrashVector::default() },
+        Record::HardState { term: Epoch(13), voted_for: Some(NodeId(14)), runs },
+        entry(Payload::Noop),
+        entry(Payload::Command(proposal.clone())),
+        entry(Payload::Configuration(configuration.clone(), None)),
+        entry(Payload::Configuration(configuration, Some(proposal))),
+        Record::Reset { index: Index(15), term: Epoch(16) },
+    ];
+    assert_eq!(encoding_digest(&records), "ee3dada47cc20a2d");
 }
