@@ -74,7 +74,7 @@ const ED25519: u8 = 1;
 const TAG: u8 = 2;
 
 /// A signature: 64 bytes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Signature(pub [u8; 64]);
 
 impl SecretKey {
@@ -193,18 +193,6 @@ impl Decode for PublicKey {
             _ => None,
         }
         .ok_or(DecodeError::Invalid { what: "the scheme of a public key", value: scheme.into() })
-    }
-}
-
-impl Encode for Signature {
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_slice(&self.0);
-    }
-}
-
-impl Decode for Signature {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        reader.array().map(Self)
     }
 }
 

@@ -26,6 +26,9 @@
 //! 3. `committed` has no gaps and never goes back: index `i + 1` follows index `i`.
 //! 4. Input from a peer never causes a panic: it is refused and traced, or reported as evidence.
 
+// The derive macros name this crate, also when it uses them itself.
+extern crate self as consensusctl_core;
+
 mod byzantine;
 mod codec;
 mod keys;
@@ -37,11 +40,12 @@ pub mod text;
 pub mod transport;
 mod types;
 
+pub use bytes;
 pub use byzantine::evidence::{
     FieldValue, JudgeEvidence, Judgement, Proofs, ProvenMembers, Statement, TrustedCluster, hex,
 };
 pub use byzantine::misbehaviour::{Behaviour, Misbehaviour, Proof};
-pub use codec::{Decode, DecodeError, Encode, Reader, Tagged, put_bytes, put_list};
+pub use codec::{Decode, DecodeError, Encode, Reader, Tagged, put_bytes};
 pub use keys::{BadKey, KeyChanges, KeyUses, Keys, PublicKey, Scheme, SecretKey, Signature, unhex};
 pub use membership::configuration::{
     Change, ChangeError, Configuration, Goal, Member, Observed, Seat, Standing, Tally,

@@ -3,10 +3,12 @@
 use std::fmt;
 use std::time::Duration;
 
+use crate::codec::{Decode, Encode};
+
 macro_rules! counter {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
         pub struct $name(pub u64);
 
         impl $name {
@@ -141,11 +143,11 @@ impl std::ops::Add<Duration> for Time {
 
 /// Milliseconds since the Unix epoch, by the clock of the node that proposed an entry. Part of the replicated state;
 /// displayed, and mixed into ids, but never compared.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
 pub struct WallTime(pub u64);
 
 /// A SHA-256 digest of something that replicas compare.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Encode, Decode)]
 pub struct Digest(pub [u8; 32]);
 
 impl Digest {
@@ -169,7 +171,7 @@ impl fmt::Debug for Digest {
 
 /// Identifies one proposal permanently. A proposal that is forwarded or resent keeps its id, and the store executes
 /// each id once.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
 pub struct RequestId {
     /// The node (or, where clients sign their requests, the client) that proposed it.
     pub origin: NodeId,

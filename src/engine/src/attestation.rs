@@ -2,17 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{BufMut, Bytes, BytesMut};
-use consensusctl_core::{
-    Decode, DecodeError, Digest, Encode, NodeId, PublicKey, Reader, Signature, put_bytes,
-};
+use bytes::Bytes;
+use consensusctl_core::{Decode, Digest, Encode, NodeId, PublicKey, Signature};
 
 /// Separates the signatures of states from all others.
 const DOMAIN: &[u8] = b"consensusctl backup 1";
 
 /// Signatures of replicas that have had a state. If f + 1 members have signed, one of them is honest, so the state is the
 /// cluster's, no matter who has kept the backup since.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Seal {
     /// Proves who the members were, like [`Proofs::members`](consensusctl_core::Proofs::members).
     pub members: Bytes,
@@ -32,26 +30,5 @@ impl Seal {
             self.signatures.get(id).is_some_and(|signature| key.verify(statement, signature))
         };
         keys.iter().filter(has_signed).map(|(id, _)| *id).collect()
-    }
-}
-
-impl Encode for Seal {
-    fn encode(&self, buf: &mut BytesMut) {
-        put_bytes(buf, &self.members);
-        buf.put_u32_le(self.signatures.len() as u32);
-        for (id, signature) in &self.signatures {
-            id.encode(buf);
-            buf.put_slice(&signature.0);
-        }
-    }
-}
-
-impl Decode for Seal {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let mut seal = Self { members: reader.bytes()?, ..Self::default() };
-        for _ in 0..reader.u32()? {
-            seal.signatures.insert(NodeId::decode(reader)?, Signature(reader.array()?));
-        }
-        Ok(seal)
     }
 }

@@ -311,7 +311,7 @@ pub struct RecoverError {
 }
 
 /// A command on its way to the store. The protocol does not interpret it, unless it is a [`Change`] of the members.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Proposal {
     /// Its unique id.
     pub id: RequestId,
@@ -461,14 +461,17 @@ impl Committed {
 }
 
 /// The store's answer to a proposal.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Outcome {
     /// The answer, from now or from an earlier execution of the same request: the same bytes on every honest replica.
+    #[codec(tag = 1)]
     Answered(Bytes),
     /// The request was executed before, but its answer is no longer kept; or it is too old to tell.
+    #[codec(tag = 0)]
     Forgotten,
     /// The store has dropped the life of the client that sent the request, or its number is below that of a dropped one.
     /// The store executes nothing more from that life, and cannot tell whether it executed this request earlier.
+    #[codec(tag = 2)]
     LifeEnded {
         /// The highest dropped life of that client. A new life needs a higher number.
         newest: u64,

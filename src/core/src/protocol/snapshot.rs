@@ -1,8 +1,8 @@
 //! Snapshots of the store's state, as protocols name and transfer them.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
-use crate::codec::{Decode, DecodeError, Encode, Reader};
+use crate::codec::{Decode, Encode};
 use crate::membership::configuration::Configuration;
 use crate::types::{Digest, Epoch, Index, NodeId};
 
@@ -28,7 +28,7 @@ impl Release {
 }
 
 /// Describes a snapshot, without its content.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SnapshotMeta {
     /// The last index whose execution the snapshot includes.
     pub index: Index,
@@ -40,28 +40,6 @@ pub struct SnapshotMeta {
     pub digest: Digest,
     /// The number of pieces. Piece 0 is the manifest, against which all others are checked.
     pub pieces: u32,
-}
-
-impl Encode for SnapshotMeta {
-    fn encode(&self, buf: &mut BytesMut) {
-        self.index.encode(buf);
-        self.epoch.encode(buf);
-        self.configuration.encode(buf);
-        self.digest.encode(buf);
-        buf.put_u32_le(self.pieces);
-    }
-}
-
-impl Decode for SnapshotMeta {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            index: Index::decode(reader)?,
-            epoch: Epoch::decode(reader)?,
-            configuration: Configuration::decode(reader)?,
-            digest: Digest::decode(reader)?,
-            pieces: reader.u32()?,
-        })
-    }
 }
 
 /// A request to read a piece, to send it to a peer.

@@ -11,8 +11,8 @@ use bytes::Bytes;
 pub use single_node::{NoOptions, SingleNode};
 
 use crate::{
-    Answers, Checked, Configuration, Decode, DecodeError, Encode, Input, InvalidOption, Message, NodeId,
-    Outline, Output, Protocol, Reader, RecoverError, Recovered, Refused, Role, Setup, Status, Time,
+    Answers, Checked, Configuration, Decode, Encode, Input, InvalidOption, Message, NodeId, Outline, Output,
+    Protocol, RecoverError, Recovered, Refused, Role, Setup, Status, Time,
 };
 
 /// The first 16 hexadecimal digits of the SHA-256 of the samples' encodings, for tests that pin a format. Also checks that
@@ -87,18 +87,8 @@ impl Message for ToyMessage {
 }
 
 /// The record type of a protocol that keeps no records.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub struct NoRecord;
-
-impl Encode for NoRecord {
-    fn encode(&self, _buf: &mut bytes::BytesMut) {}
-}
-
-impl Decode for NoRecord {
-    fn decode(_reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self)
-    }
-}
 
 impl Protocol for Toy {
     type Message = ToyMessage;

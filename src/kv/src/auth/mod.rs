@@ -4,25 +4,23 @@
 //! executed, so a right that was taken away ends at the same point of the order on every replica.
 
 pub(crate) mod authorize;
-mod codec;
 pub(crate) mod request;
 pub(crate) mod token;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{BufMut, Bytes, BytesMut};
-use consensusctl_core::{Decode, DecodeError, Digest, Encode, Index, Reader, put_bytes};
+use bytes::Bytes;
+use consensusctl_core::{Decode, Digest, Encode, Index};
 use request::{
     Access, AuthOp, AuthResult, AuthStatus, Challenge, MAX_AUTH_BYTES, Password, Permission, ROOT, Validity,
 };
 
-use crate::codec::{invalid, put_text, text};
 use crate::mvcc::hash::{Domain, Hasher};
 use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeyRange, KeySet};
 
 /// Users, roles and permissions.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Auth {
     pub(crate) enabled: bool,
     /// The number of changes, including the one that created this; 1 at first, as in etcd.
@@ -31,7 +29,7 @@ pub(crate) struct Auth {
     roles: BTreeMap<String, Role>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 struct User {
     /// `None` for a user who is known only by a certificate.
     password: Option<Password>,
@@ -220,70 +218,4 @@ impl Auth {
     pub(crate) fn digest(&self) -> Digest {
         Hasher::new(Domain::Auth).bytes(&self.to_bytes()).finish()
     }
-}
-
-impl Encode for Auth {
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_u8(self.enabled.into());
-        buf.put_u64_le(self.revision);
-        buf.put_u32_le(self.users.len() as u32);
-        for (name, User { password, roles }) in &self.users {
-            put_text(buf, name);
-            buf.put_u8(password.is_some().into());
-            if let Some(password) = password {
-                password.encode(buf);
-            }
-            buf.put_u32_le(roles.len() as u32);
-            for role in roles {
-                put_text(buf, role);
-            }
-        }
-        buf.put_u32_le(self.roles.len() as u32);
-        for (name, permissions) in &self.roles {
-            put_text(buf, name);
-            buf.put_u32_le(permissions.len() as u32);
-            for (keys, access) in permissions {
-                put_bytes(buf, &keys.key);
-                put_bytes(buf, &keys.range_end);
-                access.encode(buf);
-            }
-        }
-    }
-}
-
-impl Decode for Auth {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (enabled, revision) = (reader.bool()?, reader.u64()?);
-        let users = ascending(reader, |reader| {
-            let name = text(reader)?;
-            let password = if reader.bool()? { Some(Password::decode(reader)?) } else { None };
-            let roles = ascending(reader, |reader| Ok((text(reader)?, ())))?;
-            Ok((name, User { password, roles: roles.into_keys().collect() }))
-        })?;
-        let roles = ascending(reader, |reader| {
-            let name = text(reader)?;
-            let permission = |reader: &mut Reader| {
-                let Permission { keys, access } = Permission::decode(reader)?;
-                Ok((keys, access))
-            };
-            Ok((name, ascending(reader, permission)?))
-        })?;
-        Ok(Self { enabled, revision, users, roles })
-    }
-}
-
-/// Takes a map. Its keys must ascend, so that each state has only one encoding.
-fn ascending<K: Ord, V>(
-    reader: &mut Reader,
-    mut entry: impl FnMut(&mut Reader) -> Result<(K, V), DecodeError>,
-) -> Result<BTreeMap<K, V>, DecodeError> {
-    let mut entries = BTreeMap::new();
-    for number in 0..reader.u32()? {
-        let (key, value) = entry(reader)?;
-        if entries.last_key_value().is_some_and(|(last, _)| *last >= key) {
-            return Err(invalid("the order of users and roles", number));
-        }
-        entries.insert(key, value);
-    }
-    Ok(entries)
 }

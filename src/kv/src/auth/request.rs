@@ -1,6 +1,6 @@
 //! The requests and results of etcd's `Auth`.
 
-use consensusctl_core::{Index, SecretKey};
+use consensusctl_core::{Decode, Encode, Index, SecretKey};
 
 use crate::mvcc::hash::{Domain, Hasher};
 use crate::types::interval::KeyRange;
@@ -12,7 +12,7 @@ pub const ROOT: &str = "root";
 pub(crate) const MAX_AUTH_BYTES: usize = 512 << 10;
 
 /// The replicated state that decides which tokens are valid.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Validity {
     /// Only tokens of this epoch are valid. It changes with `auth disable`, and when a backup is restored.
     pub epoch: u64,
@@ -28,7 +28,7 @@ impl Validity {
 }
 
 /// What a user needs to know in order to make a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Challenge {
     /// The salt of their password.
     pub salt: [u8; 16],
@@ -37,7 +37,7 @@ pub struct Challenge {
 }
 
 /// What the store keeps of a password.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Password {
     /// Makes equal passwords give different keys.
     pub salt: [u8; 16],
@@ -53,7 +53,7 @@ impl Password {
 }
 
 /// What a command does with users, roles and permissions.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum AuthOp {
     /// From now on, everyone needs the permission for what they do. There must be a user `root` with the role `root`.
     Enable,
@@ -62,6 +62,7 @@ pub enum AuthOp {
     /// Reads whether permissions are needed.
     Status,
     /// Creates a user.
+    #[codec(option_in_tag)]
     AddUser {
         /// The name.
         name: String,
@@ -124,7 +125,7 @@ pub enum AuthOp {
 }
 
 /// What a server does for a caller without executing a command.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum Action {
     /// Accepts a credential.
     LogIn,
@@ -135,8 +136,10 @@ pub enum Action {
     /// Hashes its data.
     Hash,
     /// Sends its whole state.
+    #[codec(tag = 6)]
     Snapshot,
     /// Defragments, transfers leadership, or begins a membership change.
+    #[codec(tag = 4)]
     Administer,
     /// Derives the key of a new password, which is a lot of work.
     SetPassword,
@@ -169,7 +172,7 @@ impl AuthOp {
 }
 
 /// What a role may do with some keys.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Permission {
     /// The keys, selected as in [`RangeRequest`](crate::RangeRequest).
     pub keys: KeyRange,
@@ -178,7 +181,7 @@ pub struct Permission {
 }
 
 /// Whether keys may be read or written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum Access {
     /// They may be read.
     Read,
@@ -196,7 +199,7 @@ impl Access {
 }
 
 /// The result of an operation on users, roles and permissions.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum AuthResult {
     /// It is done, or the check has succeeded.
     Done,
@@ -211,7 +214,7 @@ pub enum AuthResult {
 }
 
 /// Whether permissions are needed, as of a slot.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct AuthStatus {
     /// Whether they are.
     pub enabled: bool,

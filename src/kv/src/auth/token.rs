@@ -23,13 +23,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::{BufMut, BytesMut};
-use consensusctl_core::{
-    Decode, DecodeError, Digest, Encode, NodeId, PublicKey, Reader, Scheme, SecretKey, Signature,
-};
+use consensusctl_core::{Decode, Digest, Encode, NodeId, PublicKey, Scheme, SecretKey, Signature};
 
 use super::request::Validity;
-use crate::codec::{put_text, text};
 use crate::mvcc::hash::{Domain, Hasher};
 
 /// How long a token is valid, in seconds.
@@ -43,7 +39,7 @@ const DELEGATION_DOMAIN: &[u8] = b"consensusctl delegation\0";
 const MAX_VERIFIED: usize = 65_536;
 
 /// A user's statement that the holder of a key may act for them.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 struct Certificate {
     user: String,
     epoch: u64,
@@ -67,7 +63,7 @@ impl Certificate {
 }
 
 /// The secret with which a user who has logged in makes calls. Whoever has it can act as that user.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Token {
     certificate: Certificate,
     /// The private key of the token.
@@ -111,7 +107,7 @@ impl fmt::Debug for Token {
 }
 
 /// The proof that an origin may act for a user. It is no secret, unless it is [read-only](Token::read_only).
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Delegation {
     certificate: Certificate,
     origin: NodeId,
@@ -175,68 +171,5 @@ impl Verifier {
         }
         verified.insert(digest);
         true
-    }
-}
-
-impl Encode for Validity {
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_u64_le(self.epoch);
-        buf.put_u64_le(self.clock);
-    }
-}
-
-impl Decode for Validity {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { epoch: reader.u64()?, clock: reader.u64()? })
-    }
-}
-
-impl Encode for Certificate {
-    fn encode(&self, buf: &mut BytesMut) {
-        put_text(buf, &self.user);
-        buf.put_u64_le(self.epoch);
-        buf.put_u64_le(self.expires);
-        buf.put_slice(&self.key);
-        self.signature.encode(buf);
-    }
-}
-
-impl Decode for Certificate {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            user: text(reader)?,
-            epoch: reader.u64()?,
-            expires: reader.u64()?,
-            key: reader.array()?,
-            signature: Signature::decode(reader)?,
-        })
-    }
-}
-
-impl Encode for Token {
-    fn encode(&self, buf: &mut BytesMut) {
-        self.certificate.encode(buf);
-        buf.put_slice(&self.seed);
-    }
-}
-
-impl Decode for Token {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { certificate: Certificate::decode(reader)?, seed: reader.array()? })
-    }
-}
-
-impl Encode for Delegation {
-    fn encode(&self, buf: &mut BytesMut) {
-        self.certificate.encode(buf);
-        self.origin.encode(buf);
-        self.signature.encode(buf);
-    }
-}
-
-impl Decode for Delegation {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (certificate, origin) = (Certificate::decode(reader)?, NodeId::decode(reader)?);
-        Ok(Self { certificate, origin, signature: Signature::decode(reader)? })
     }
 }

@@ -6,13 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{BufMut, BytesMut};
-use consensusctl_core::{Decode, DecodeError, Encode, NodeId, Reader};
-
-use crate::codec::{ascending, i64};
+use consensusctl_core::{Decode, Encode, NodeId};
 
 /// The latest votes of one member.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Vote {
     /// The history before this revision may be compacted.
     pub compact: i64,
@@ -23,7 +20,7 @@ pub struct Vote {
 }
 
 /// The votes of the current members.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Votes(pub(crate) BTreeMap<NodeId, Vote>);
 
 impl Votes {
@@ -44,32 +41,5 @@ impl Votes {
     /// Withdraws all votes in one `field`.
     pub(crate) fn withdraw<T: Default>(&mut self, field: fn(&mut Vote) -> &mut T) {
         self.0.values_mut().for_each(|vote| *field(vote) = T::default());
-    }
-}
-
-impl Encode for Votes {
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_u32_le(self.0.len() as u32);
-        for (member, vote) in &self.0 {
-            member.encode(buf);
-            buf.put_i64_le(vote.compact);
-            buf.put_u8(vote.no_space.into());
-            buf.put_u64_le(vote.time);
-        }
-    }
-}
-
-impl Decode for Votes {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let mut votes = BTreeMap::<NodeId, Vote>::new();
-        for _ in 0..reader.u32()? {
-            let member = NodeId::decode(reader)?;
-            ascending("the order of votes", member.0, votes.last_key_value().map(|(last, _)| last.0))?;
-            votes.insert(
-                member,
-                Vote { compact: i64(reader)?, no_space: reader.bool()?, time: reader.u64()? },
-            );
-        }
-        Ok(Self(votes))
     }
 }

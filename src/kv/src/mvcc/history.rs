@@ -3,7 +3,7 @@
 use std::ops::{AddAssign, SubAssign};
 use std::sync::Arc;
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader, put_bytes};
 
 use super::version::{Content, Moment, Version};
@@ -255,9 +255,9 @@ impl Decode for History {
         if count == 0 {
             return Err(DecodeError::Invalid { what: "the number of a key's versions", value: 0 });
         }
-        let mut history = Self::new(Version::new(key, &Content::decode(reader)?));
+        let mut history = Self::new(Version::new(key, &Content::<Bytes>::decode(reader)?));
         for _ in 1..count {
-            history.push(Version::new(history.key().clone(), &Content::decode(reader)?));
+            history.push(Version::new(history.key().clone(), &Content::<Bytes>::decode(reader)?));
         }
         Ok(history)
     }

@@ -1,23 +1,23 @@
 //! [`Version`]: the state of a key from one write to the next.
 
-use bytes::{BufMut, Bytes, BytesMut};
-use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader, put_bytes};
+use bytes::Bytes;
+use consensusctl_core::{Decode, Digest, Encode};
 use triomphe::ThinArc;
 
 use super::hash::{Domain, Hasher};
-use crate::codec::{i64, own};
+use crate::codec::own;
 use crate::types::key::Key;
 use crate::types::response::KeyValue;
 
 /// When a version was written: the revision, and its position among the writes of that revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(crate) struct Moment {
     pub(crate) revision: i64,
     pub(crate) sub: u32,
 }
 
 /// What a version consists of, apart from its key. `V` is the value, or a reference to it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Encode, Decode)]
 pub(crate) struct Content<V> {
     pub(crate) at: Moment,
     /// The revision that created the key; zero in a tombstone.
@@ -122,31 +122,5 @@ impl<V: AsRef<[u8]>> Content<V> {
         fixed[28] = self.value.is_some().into();
         fixed[29..].copy_from_slice(&self.lease.to_le_bytes());
         Hasher::new(Domain::Version).digest(chain).bytes(&fixed).bytes(self.bytes()).finish()
-    }
-}
-
-impl Encode for Content<&[u8]> {
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_i64_le(self.at.revision);
-        buf.put_u32_le(self.at.sub);
-        buf.put_i64_le(self.create);
-        buf.put_i64_le(self.count);
-        buf.put_u8(self.value.is_some().into());
-        if let Some(value) = self.value {
-            put_bytes(buf, value);
-        }
-        buf.put_i64_le(self.lease);
-    }
-}
-
-impl Decode for Content<Bytes> {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            at: Moment { revision: i64(reader)?, sub: reader.u32()? },
-            create: i64(reader)?,
-            count: i64(reader)?,
-            value: if reader.bool()? { Some(reader.bytes()?) } else { None },
-            lease: i64(reader)?,
-        })
     }
 }

@@ -90,5 +90,8 @@ fn transactions_nest_only_up_to_the_limit() {
 
     let deeper = Op::Txn(nested(MAX_TXN_DEPTH + 1));
     Op::from_bytes(deeper.to_bytes()).unwrap_err();
+    let around =
+        |inner, _| TxnResponse { responses: vec![TxnOpResponse::Txn(inner)], ..TxnResponse::default() };
+    TxnResponse::from_bytes((0..MAX_TXN_DEPTH).fold(TxnResponse::default(), around).to_bytes()).unwrap_err();
     assert_eq!(validate(&deeper, &Limits { max_txn_ops: 1000 }), Err(KvError::TooManyOps));
 }

@@ -1,5 +1,7 @@
 //! Errors of commands.
 
+use consensusctl_core::{Decode, Encode};
+
 use super::request::MAX_LEASES;
 use super::response::MAX_RESULT_BYTES;
 use crate::auth::request::MAX_AUTH_BYTES;
@@ -8,7 +10,7 @@ use crate::auth::request::MAX_AUTH_BYTES;
 ///
 /// A refused command changes nothing. If a session error refuses a retry, an earlier attempt may have been executed,
 /// see [`never_executed`](Self::never_executed).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error, Encode, Decode)]
 pub enum KvError {
     /// A key is empty.
     #[error("etcdserver: key is not provided")]
@@ -21,6 +23,7 @@ pub enum KvError {
     ValueProvided,
     /// `ignore_lease` was set, but there is a lease.
     #[error("etcdserver: lease is provided")]
+    #[codec(tag = 12)]
     LeaseProvided,
     /// There is no such lease.
     #[error("etcdserver: requested lease not found")]
@@ -36,6 +39,7 @@ pub enum KvError {
     TooManyLeases,
     /// A transaction has too many comparisons or operations, or is nested too deeply.
     #[error("etcdserver: too many operations in txn request")]
+    #[codec(tag = 3)]
     TooManyOps,
     /// A transaction could put a key twice, or put and delete it.
     #[error("etcdserver: duplicate key given in txn request")]
@@ -48,6 +52,7 @@ pub enum KvError {
     FutureRevision,
     /// The store has reached its quota; see [`AlarmKind::NoSpace`](crate::AlarmKind::NoSpace).
     #[error("etcdserver: mvcc: database space exceeded")]
+    #[codec(tag = 17)]
     NoSpace,
     /// The nodes' states differ; see [`AlarmKind::Corrupt`](crate::AlarmKind::Corrupt).
     #[error("etcdserver: corrupt cluster")]
@@ -60,12 +65,15 @@ pub enum KvError {
         "the result exceeds the limit of {MIB} MiB, so nothing was changed; request fewer keys, or only the keys",
         MIB = MAX_RESULT_BYTES >> 20
     )]
+    #[codec(tag = 11)]
     ResultTooLarge,
     /// Under BFT: the result exceeds what earlier commands of its slot have left of the size limit.
     #[error("too many large results at the same time, so nothing was changed; try again")]
+    #[codec(tag = 36)]
     SlotResultsTooLarge,
     /// The bytes cannot be decoded as a command.
     #[error("the command cannot be decoded: it comes from another version or was damaged in transit")]
+    #[codec(tag = 7)]
     Malformed,
     /// The session is unknown. It was never opened, belongs to someone else, or has expired because others were opened.
     #[error(
@@ -80,6 +88,7 @@ pub enum KvError {
     SessionSequenceTooOld,
     /// Permissions cannot be required without a user `root`.
     #[error("etcdserver: root user does not exist")]
+    #[codec(tag = 20)]
     RootUserMissing,
     /// The user `root` does not have the role `root`.
     #[error("etcdserver: root user does not have root role")]

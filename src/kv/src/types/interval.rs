@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use consensusctl_core::{Decode, Encode};
 
 /// The bounds of a range in an ordered map.
 pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
@@ -121,7 +122,7 @@ impl<'a> FromIterator<Interval<'a>> for KeySet<'a> {
 }
 
 /// A key or a range of keys, selected as in [`RangeRequest`](crate::RangeRequest).
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct KeyRange {
     /// The first key.
     pub key: Bytes,

@@ -15,11 +15,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use consensusctl_core::{Change, Decode, DecodeError, Encode, Reader, put_list};
+use consensusctl_core::{Change, Decode, DecodeError, Encode, Reader};
 
-use super::request::{Alarm, Command, Finding, Op};
+use super::request::{Alarm, Command, Finding, Op, SessionTag};
 use crate::auth::token::Delegation;
-use crate::codec::{command, i64, invalid, put_tagged, put_text, text};
+use crate::codec::invalid;
 
 /// What is proposed, ordered and logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct Read {
 
 /// All that a member may ask of the store. No member decides alone what its own settings or its own clock suggest: most
 /// of these are votes, which take effect once [enough members](crate::Rules::votes) agree.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Maintenance {
     /// Reports that leases have expired. If [enough members](crate::Rules::findings) agree, they end like revoked ones.
     ExpireLeases(Vec<Finding>),
@@ -103,11 +103,8 @@ impl Encode for Payload {
             Self::Client(credential, command) => {
                 match credential {
                     Credential::Anonymous => {}
-                    Credential::Delegation(delegation) => put_tagged(buf, 2, &**delegation),
-                    Credential::Certificate(name) => {
-                        buf.put_u8(3);
-                        put_text(buf, name);
-                    }
+                    Credential::Delegation(delegation) => put_tagged(buf, 2, delegation),
+                    Credential::Certificate(name) => put_tagged(buf, 3, name),
                 }
                 command.encode(buf);
             }
@@ -117,55 +114,25 @@ impl Encode for Payload {
     }
 }
 
+fn put_tagged(buf: &mut BytesMut, tag: u8, value: &impl Encode) {
+    buf.put_u8(tag);
+    value.encode(buf);
+}
+
 impl Decode for Payload {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let credential = match reader.u8()? {
-            has_session @ (0 | 1) => return command(reader, has_session == 1).map(Self::from),
+            has_session @ (0 | 1) => {
+                let session = (has_session == 1).then(|| SessionTag::decode(reader)).transpose()?;
+                return Ok(Command { session, op: Op::decode(reader)? }.into());
+            }
             2 => Credential::Delegation(Arc::new(Delegation::decode(reader)?)),
-            3 => Credential::Certificate(text(reader)?),
+            3 => Credential::Certificate(String::decode(reader)?),
             4 => return Maintenance::decode(reader).map(Self::Maintenance),
             Change::COMMAND => return Change::decode(reader).map(Self::Change),
             other => return Err(invalid("the kind of a payload", other)),
         };
         Ok(Self::Client(credential, Command::decode(reader)?))
-    }
-}
-
-impl Encode for Maintenance {
-    fn encode(&self, buf: &mut BytesMut) {
-        match self {
-            Self::ExpireLeases(findings) => {
-                buf.put_u8(0);
-                put_list(buf, findings);
-            }
-            Self::Compact(revision) => {
-                buf.put_u8(1);
-                buf.put_i64_le(*revision);
-            }
-            Self::ContinueCompaction => buf.put_u8(2),
-            Self::NoSpace => buf.put_u8(3),
-            Self::Raise(alarm) => put_tagged(buf, 4, alarm),
-            Self::Time(seconds) => {
-                buf.put_u8(5);
-                buf.put_u64_le(*seconds);
-            }
-            Self::Withdraw => buf.put_u8(6),
-        }
-    }
-}
-
-impl Decode for Maintenance {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(match reader.u8()? {
-            0 => Self::ExpireLeases(reader.list()?),
-            1 => Self::Compact(i64(reader)?),
-            2 => Self::ContinueCompaction,
-            3 => Self::NoSpace,
-            4 => Self::Raise(Alarm::decode(reader)?),
-            5 => Self::Time(reader.u64()?),
-            6 => Self::Withdraw,
-            other => return Err(invalid("the kind of maintenance", other)),
-        })
     }
 }
 

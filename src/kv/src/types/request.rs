@@ -4,13 +4,13 @@
 //! they must reach the store unchanged.
 
 use bytes::Bytes;
-use consensusctl_core::NodeId;
+use consensusctl_core::{Decode, Encode, NodeId};
 
 use super::interval::KeyRange;
 use crate::auth::request::{Action, AuthOp};
 
 /// The command of a client. It is ordered as part of a [`Payload`](crate::Payload).
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Command {
     /// Makes the command safe to retry; see [the module](crate).
     pub session: Option<SessionTag>,
@@ -19,7 +19,7 @@ pub struct Command {
 }
 
 /// Identifies a command of a session. All retries of a command carry the same tag.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct SessionTag {
     /// The session's id, as returned by [`Op::OpenSession`].
     pub session: u64,
@@ -29,7 +29,7 @@ pub struct SessionTag {
 }
 
 /// What a command does.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum Op {
     /// Reads at its place in the order of writes.
     Range(RangeRequest),
@@ -43,17 +43,21 @@ pub enum Op {
     Compact(CompactionRequest),
     /// Continues a compaction that is still [pending](crate::CompactionResponse::pending), for a caller who waits until the
     /// old versions are gone.
+    #[codec(tag = 8)]
     ContinueCompaction,
     /// Opens a session and returns its id. Changes no key and no revision.
+    #[codec(tag = 5)]
     OpenSession,
     /// Manages leases.
     Lease(LeaseOp),
     /// Manages alarms.
     Alarm(AlarmOp),
     /// Manages users, roles and permissions.
+    #[codec(tag = 9)]
     Auth(AuthOp),
     /// Keeps the present state in memory for a while, so that it can be [downloaded](crate::Store::frozen), and returns its
     /// digest. This is how clients who do not trust a single replica get a whole state.
+    #[codec(tag = 12)]
     Freeze,
 }
 
@@ -103,7 +107,7 @@ impl Op {
 }
 
 /// An alarm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Alarm {
     /// What is wrong.
     pub kind: AlarmKind,
@@ -112,7 +116,7 @@ pub struct Alarm {
 }
 
 /// What is wrong.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum AlarmKind {
     /// The store has reached its quota, or a node's disk is full. For the whole cluster, everything that adds data is
     /// refused.
@@ -123,7 +127,7 @@ pub enum AlarmKind {
 }
 
 /// What a command does with alarms.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum AlarmOp {
     /// Raises an alarm, unless it is already there.
     Raise(Alarm),
@@ -137,7 +141,7 @@ pub enum AlarmOp {
 pub const MAX_LEASES: usize = 50_000;
 
 /// What a command does with leases.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum LeaseOp {
     /// Creates a lease.
     Grant {
@@ -151,6 +155,7 @@ pub enum LeaseOp {
     /// Renews these leases.
     KeepAlive(Vec<i64>),
     /// Reads a lease.
+    #[codec(tag = 4)]
     Show {
         /// Its id.
         id: i64,
@@ -168,7 +173,7 @@ impl LeaseOp {
 }
 
 /// A replica's finding that a lease has expired.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Finding {
     /// The lease.
     pub lease: i64,
@@ -180,7 +185,7 @@ pub struct Finding {
 ///
 /// If `range_end` is empty, this selects only `key`. If it is a single zero byte, this selects all keys from `key` on.
 /// Otherwise, it selects the keys from `key` up to, but not including, `range_end`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct RangeRequest {
     /// The first key.
     pub key: Bytes,
@@ -216,7 +221,7 @@ impl RangeRequest {
 }
 
 /// The direction of a sort.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum SortOrder {
     /// Smallest first, but without a filter, the limit is applied before the sort.
     #[default]
@@ -228,7 +233,7 @@ pub enum SortOrder {
 }
 
 /// The field by which a result is sorted. Entries that are equal in it stay in key order.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum SortTarget {
     /// The key.
     #[default]
@@ -244,7 +249,7 @@ pub enum SortTarget {
 }
 
 /// Writes one key.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct PutRequest {
     /// The key.
     pub key: Bytes,
@@ -261,7 +266,7 @@ pub struct PutRequest {
 }
 
 /// Deletes a key or a range of keys, selected as in [`RangeRequest`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct DeleteRangeRequest {
     /// The first key.
     pub key: Bytes,
@@ -272,7 +277,7 @@ pub struct DeleteRangeRequest {
 }
 
 /// Evaluates comparisons, then executes one of two lists of operations atomically.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode)]
 pub struct TxnRequest {
     /// The conditions. If all hold, `success` is executed, otherwise `failure`.
     pub compare: Vec<Compare>,
@@ -321,7 +326,7 @@ impl TxnRequest {
 }
 
 /// One operation of a transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum TxnOp {
     /// Reads, including what the transaction has written so far.
     Range(RangeRequest),
@@ -337,7 +342,7 @@ pub enum TxnOp {
 ///
 /// If the key does not exist or the range is empty, version and revisions compare as zero, and a comparison of the
 /// value fails.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Compare {
     /// The required relation between the key's property and the target.
     pub result: CompareResult,
@@ -350,7 +355,7 @@ pub struct Compare {
 }
 
 /// A relation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum CompareResult {
     /// The property equals the target.
     #[default]
@@ -364,7 +369,7 @@ pub enum CompareResult {
 }
 
 /// A property of a key, and the value to compare it with.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum CompareTarget {
     /// The number of writes since the key was created; zero if the key does not exist.
     Version(i64),
@@ -379,7 +384,7 @@ pub enum CompareTarget {
 }
 
 /// Removes the versions that are not needed to read at a revision or later.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct CompactionRequest {
     /// The oldest revision that stays readable.
     pub revision: i64,

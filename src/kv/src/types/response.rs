@@ -2,7 +2,7 @@
 //! the only field that honest replicas agree on.
 
 use bytes::Bytes;
-use consensusctl_core::Digest;
+use consensusctl_core::{Decode, Digest, Encode};
 
 use super::error::KvError;
 use super::request::Alarm;
@@ -15,8 +15,8 @@ pub const MAX_RESULT_BYTES: usize = 60 << 20;
 /// The answer to a command.
 pub type Reply = Result<Response, KvError>;
 
-/// The answer to an executed command.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+/// The answer to an executed command. Its encoding is kept for sessions, hashed, and compared between replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum Response {
     /// The answer to [`Op::Range`](crate::Op::Range).
     Range(RangeResponse),
@@ -37,8 +37,10 @@ pub enum Response {
     /// The answer to [`Op::Auth`](crate::Op::Auth).
     Auth(AuthResponse),
     /// The answer to [`Op::Freeze`](crate::Op::Freeze).
+    #[codec(tag = 10)]
     Freeze(FreezeResponse),
     /// The answer to [`Payload::Change`](crate::Payload::Change).
+    #[codec(tag = 9)]
     Change(ChangeResponse),
 }
 
@@ -148,7 +150,7 @@ impl Budget {
 }
 
 /// A key with its value, revisions and version.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
@@ -165,7 +167,7 @@ pub struct KeyValue {
 }
 
 /// The answer to a read.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct RangeResponse {
     /// The store's revision at the time of the read.
     pub revision: i64,
@@ -178,7 +180,7 @@ pub struct RangeResponse {
 }
 
 /// The answer to a write.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct PutResponse {
     /// The revision of the write.
     pub revision: i64,
@@ -187,7 +189,7 @@ pub struct PutResponse {
 }
 
 /// The answer to a deletion.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct DeleteRangeResponse {
     /// The revision of the deletion, or the current one if nothing was deleted.
     pub revision: i64,
@@ -198,7 +200,7 @@ pub struct DeleteRangeResponse {
 }
 
 /// The answer to a transaction.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode)]
 pub struct TxnResponse {
     /// The store's revision after the transaction; zero in a nested one, as in etcd.
     pub revision: i64,
@@ -209,7 +211,7 @@ pub struct TxnResponse {
 }
 
 /// The answer to one operation of a transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum TxnOpResponse {
     /// The answer to a read.
     Range(RangeResponse),
@@ -222,7 +224,7 @@ pub enum TxnOpResponse {
 }
 
 /// The answer to a compaction.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct CompactionResponse {
     /// The store's revision.
     pub revision: i64,
@@ -231,7 +233,7 @@ pub struct CompactionResponse {
 }
 
 /// The answer to a request to keep the present state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct FreezeResponse {
     /// The store's revision.
     pub revision: i64,
@@ -240,14 +242,14 @@ pub struct FreezeResponse {
 }
 
 /// The answer to a change of the members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct ChangeResponse {
     /// The store's revision.
     pub revision: i64,
 }
 
 /// The answer to the opening of a session.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct OpenSessionResponse {
     /// The store's revision.
     pub revision: i64,
@@ -256,7 +258,7 @@ pub struct OpenSessionResponse {
 }
 
 /// The answer to an operation on alarms.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct AlarmResponse {
     /// The store's revision.
     pub revision: i64,
@@ -265,7 +267,7 @@ pub struct AlarmResponse {
 }
 
 /// The answer to an operation on users, roles and permissions.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct AuthResponse {
     /// The store's revision.
     pub revision: i64,
@@ -274,7 +276,7 @@ pub struct AuthResponse {
 }
 
 /// The answer to an operation on leases.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct LeaseResponse {
     /// The store's revision.
     pub revision: i64,
@@ -283,7 +285,7 @@ pub struct LeaseResponse {
 }
 
 /// The result of an operation on leases.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum LeaseResult {
     /// The lease exists now.
     Granted {
@@ -299,13 +301,14 @@ pub enum LeaseResult {
     /// The leases that have ended.
     Expired(Vec<i64>),
     /// A lease, if it exists.
+    #[codec(option_in_tag)]
     Shown(Option<LeaseInfo>),
     /// The ids of all leases, in ascending order.
     Listed(Vec<i64>),
 }
 
 /// What the store knows about a lease.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct LeaseInfo {
     /// Its time to live, in seconds.
     pub ttl: i64,

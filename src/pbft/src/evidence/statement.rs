@@ -9,9 +9,10 @@ use crate::message::{
 use crate::proof::Verifier;
 
 /// A signed statement that can prove something, alone or together with another one.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum SignedStatement {
     /// See [`PrePrepare`].
+    #[codec(tag = 1)]
     PrePrepare(Signed<PrePrepare>),
     /// See [`Prepare`].
     Prepare(Signed<Prepare>),
@@ -111,48 +112,6 @@ impl SignedStatement {
             _ => return None,
         };
         Some(Vote { view, sequence, digest, replica })
-    }
-}
-
-const PRE_PREPARE: u8 = 1;
-const PREPARE: u8 = 2;
-const COMMIT: u8 = 3;
-const CHECKPOINT: u8 = 4;
-const VIEW_CHANGE: u8 = 5;
-const NEW_VIEW: u8 = 6;
-const CERTIFICATE: u8 = 7;
-
-fn put_tagged(buf: &mut BytesMut, tag: u8, content: &impl Encode) {
-    buf.put_u8(tag);
-    content.encode(buf);
-}
-
-impl Encode for SignedStatement {
-    fn encode(&self, buf: &mut BytesMut) {
-        match self {
-            Self::PrePrepare(signed) => put_tagged(buf, PRE_PREPARE, signed),
-            Self::Prepare(signed) => put_tagged(buf, PREPARE, signed),
-            Self::Commit(signed) => put_tagged(buf, COMMIT, signed),
-            Self::Checkpoint(signed) => put_tagged(buf, CHECKPOINT, signed),
-            Self::ViewChange(signed) => put_tagged(buf, VIEW_CHANGE, signed.as_ref()),
-            Self::NewView(signed) => put_tagged(buf, NEW_VIEW, signed.as_ref()),
-            Self::Certificate(prepared) => put_tagged(buf, CERTIFICATE, prepared),
-        }
-    }
-}
-
-impl Decode for SignedStatement {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(match reader.u8()? {
-            PRE_PREPARE => Self::PrePrepare(Signed::decode(reader)?),
-            PREPARE => Self::Prepare(Signed::decode(reader)?),
-            COMMIT => Self::Commit(Signed::decode(reader)?),
-            CHECKPOINT => Self::Checkpoint(Signed::decode(reader)?),
-            VIEW_CHANGE => Self::ViewChange(Box::new(Signed::decode(reader)?)),
-            NEW_VIEW => Self::NewView(Box::new(Signed::decode(reader)?)),
-            CERTIFICATE => Self::Certificate(Prepared::decode(reader)?),
-            other => return Err(DecodeError::Invalid { what: "a statement's tag", value: other.into() }),
-        })
     }
 }
 

@@ -1,20 +1,22 @@
 //! The contents of the messages.
 
 use bytes::Bytes;
-use consensusctl_core::{Configuration, Digest, Encode, NodeId, Outcome, RequestId, Signature, WallTime};
+use consensusctl_core::{
+    Configuration, Decode, Digest, Encode, NodeId, Outcome, RequestId, Signature, WallTime,
+};
 
 /// A view, which determines the primary (TOCS §4.1). Each [generation](crate::proof::Generations) of members has
 /// views of its own.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
 pub struct View(pub u64);
 
 /// A sequence number: a position in the order of execution. Zero is before the first one. The contract calls it the
 /// index.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
 pub struct Sequence(pub u64);
 
 /// A content with the signature of the replica or client that the content names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Signed<T> {
     /// The signed content.
     pub body: T,
@@ -33,7 +35,7 @@ pub trait Statement: Encode {
 
 /// <REQUEST, o, t, c> from a client (TOCS §4.2). It contains one or more commands, which are executed in order. Each
 /// has an id of its own, and so a timestamp t, under which it is executed at most once.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Request {
     /// c: the client.
     pub client: NodeId,
@@ -55,11 +57,11 @@ impl Request {
 
 /// Requests that are ordered together under one sequence number. A batch is named by the digest of the signed requests,
 /// in order. An empty batch is the *null request* of a view change (TOCS §4.5).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Batch(pub Vec<Signed<Request>>);
 
 /// <PRE-PREPARE, v, n, d> from the primary (TOCS §4.3).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PrePrepare {
     /// v.
     pub view: View,
@@ -72,7 +74,7 @@ pub struct PrePrepare {
 }
 
 /// <PREPARE, v, n, d, i> from a backup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Prepare {
     /// v.
     pub view: View,
@@ -85,7 +87,7 @@ pub struct Prepare {
 }
 
 /// <COMMIT, v, n, d, i>.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Commit {
     /// v.
     pub view: View,
@@ -98,7 +100,7 @@ pub struct Commit {
 }
 
 /// <CHECKPOINT, n, d, i> (TOCS §4.4).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Checkpoint {
     /// n: the last sequence number whose execution is part of the state.
     pub sequence: Sequence,
@@ -112,7 +114,7 @@ pub struct Checkpoint {
 
 /// A PRE-PREPARE and matching PREPAREs from Q - 1 different backups: proof that nothing else can prepare in that view
 /// under that number.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Prepared {
     /// The PRE-PREPARE, without its batch.
     pub pre_prepare: Signed<PrePrepare>,
@@ -122,7 +124,7 @@ pub struct Prepared {
 
 /// CHECKPOINTs from Q different replicas with the same sequence number and digest: proof that this checkpoint is
 /// stable. Empty for the state before the first request, which needs no proof.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Stable {
     /// In ascending order of replicas.
     pub checkpoints: Vec<Signed<Checkpoint>>,
@@ -130,7 +132,7 @@ pub struct Stable {
 
 /// The next generation of members, with the proof by the one before it: the stable checkpoint at which that one ended, and
 /// which names the configuration.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Succession {
     /// The new members. Its index is the sequence number of the checkpoint.
     pub configuration: Configuration,
@@ -139,7 +141,7 @@ pub struct Succession {
 }
 
 /// <VIEW-CHANGE, v, n, C, P, i> (OSDI'99 §4.4).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ViewChange {
     /// v: the view that the replica wants to enter.
     pub view: View,
@@ -153,7 +155,7 @@ pub struct ViewChange {
 }
 
 /// <NEW-VIEW, v, V, O> from the primary of v.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NewView {
     /// v.
     pub view: View,
@@ -166,7 +168,7 @@ pub struct NewView {
 }
 
 /// <REPLY, v, t, c, i, r> (TOCS §4.2): one for all commands of a client that were executed together.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Reply {
     /// v: shows the client who the primary is. Not compared.
     pub view: View,
@@ -183,7 +185,7 @@ pub struct Reply {
 }
 
 /// A replica's progress, so that others can resend what it lacks (TOCS §5.2).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Status {
     /// The view that it is in, or wants to enter.
     pub view: View,
@@ -202,14 +204,14 @@ pub struct Status {
 }
 
 /// Requests the generations of members that begin after a later slot than this one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchMembers {
     /// The slot after which the newest generation that the sender knows begins.
     pub after: Sequence,
 }
 
 /// Requests a batch by its digest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchBatch {
     /// The sequence number under which it is ordered.
     pub sequence: Sequence,
@@ -218,7 +220,7 @@ pub struct FetchBatch {
 }
 
 /// Requests a piece of the state at a stable checkpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchState {
     /// The checkpoint.
     pub sequence: Sequence,
@@ -227,7 +229,7 @@ pub struct FetchState {
 }
 
 /// A piece of the state. It is not signed, because its digest proves it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct State {
     /// The checkpoint.
     pub sequence: Sequence,

@@ -1,5 +1,7 @@
 //! [`Message`]: everything that replicas and clients send.
 
+use consensusctl_core::{Decode, Encode};
+
 use super::content::{
     Batch, Checkpoint, Commit, FetchBatch, FetchMembers, FetchState, NewView, PrePrepare, Prepare, Reply,
     Request, Sequence, Signed, Stable, State, Status, Succession, ViewChange,
@@ -7,9 +9,10 @@ use super::content::{
 use crate::evidence::Evidence;
 
 /// A message.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Message {
     /// From a client, or relayed by a replica.
+    #[codec(tag = 1)]
     Request(Signed<Request>),
     /// Includes the batch, unless the receiver is known to have it.
     PrePrepare {
@@ -25,8 +28,10 @@ pub enum Message {
     /// To a client.
     Reply(Signed<Reply>),
     /// From a client: a REPLY that it got from another replica, and that f + 1 others contradict.
+    #[codec(tag = 16)]
     Disputed(Signed<Reply>),
     /// See [`Checkpoint`].
+    #[codec(tag = 6)]
     Checkpoint(Signed<Checkpoint>),
     /// The complete proof of a stable checkpoint, for a replica that missed it.
     Stable(Stable),
@@ -52,6 +57,7 @@ pub enum Message {
     /// Proof that a replica lied. It needs no other proof.
     Evidence(Evidence),
     /// See [`FetchMembers`].
+    #[codec(tag = 17)]
     FetchMembers(FetchMembers),
     /// The answer to [`FetchMembers`]: the next generations, in order.
     Members(Vec<Succession>),

@@ -3,8 +3,10 @@
 //! A replica signs the complete canonical content of each message (see [`Signed`]), so a message convinces anyone who
 //! has it, no matter who passed it on. That is why it names its signer itself. The link over which it arrived only
 //! shows where to send an answer.
+//!
+//! The canonical encoding of a message is what gets signed and hashed, and what the log on disk contains. Each value has
+//! exactly one encoding. So a decoded message, encoded again, has the bytes that its signer signed.
 
-mod codec;
 mod content;
 mod kinds;
 mod numbers;
@@ -13,6 +15,8 @@ mod proto;
 #[cfg(test)]
 pub(crate) mod samples;
 mod sizes;
+#[cfg(test)]
+mod tests;
 
 pub use content::*;
 pub use kinds::Message;

@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-use bytes::BytesMut;
-use consensusctl_core::{Decode, DecodeError, Encode, Epoch, Index, Reader};
+use consensusctl_core::{Epoch, Index};
 
 use super::content::{Sequence, View};
 
@@ -62,18 +61,6 @@ macro_rules! number {
         impl From<$shared> for $name {
             fn from(number: $shared) -> Self {
                 Self(number.0)
-            }
-        }
-
-        impl Encode for $name {
-            fn encode(&self, buf: &mut BytesMut) {
-                $shared(self.0).encode(buf);
-            }
-        }
-
-        impl Decode for $name {
-            fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-                $shared::decode(reader).map(Self::from)
             }
         }
     };

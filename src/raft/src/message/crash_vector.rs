@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 use consensusctl_core::{Decode, DecodeError, Encode, NodeId, Reader};
 
 /// The newest run of each server that one has heard of, its own included. Empty unless a server of the cluster has
@@ -49,28 +49,12 @@ impl FromIterator<(NodeId, u64)> for CrashVector {
 
 impl Encode for CrashVector {
     fn encode(&self, buf: &mut BytesMut) {
-        let runs = self.iter();
-        buf.put_u32_le(runs.len() as u32);
-        for (id, run) in runs {
-            id.encode(buf);
-            buf.put_u64_le(run);
-        }
+        self.iter().collect::<Vec<_>>().encode(buf);
     }
 }
 
 impl Decode for CrashVector {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let mut runs = BTreeMap::new();
-        for _ in 0..reader.u32()? {
-            let (id, run) = (NodeId::decode(reader)?, reader.u64()?);
-            if runs.last_key_value().is_some_and(|(last, _)| *last >= id) {
-                return Err(DecodeError::Invalid {
-                    what: "the order of servers in a crash vector",
-                    value: id.0,
-                });
-            }
-            runs.insert(id, run);
-        }
-        Ok(runs.into_iter().collect())
+        BTreeMap::decode(reader).map(Self::from_iter)
     }
 }

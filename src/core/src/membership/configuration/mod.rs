@@ -35,6 +35,7 @@ mod encoding;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::codec::{Decode, Encode};
 use crate::keys::{KeyChanges, PublicKey, SecretKey, Signature};
 use crate::types::{DataId, Index, NodeId};
 
@@ -54,7 +55,7 @@ pub struct Configuration {
 }
 
 /// A member of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Member {
     /// The address on which it listens for peers, clients and control, as `host:port`.
     pub address: String,
@@ -71,7 +72,7 @@ pub struct Member {
 }
 
 /// What a member should become.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Goal {
     /// A member that votes.
     Voter,
@@ -312,7 +313,7 @@ fn unasked(id: NodeId, voters: &[NodeId]) -> usize {
 }
 
 /// A member as an operator wants it.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Seat {
     /// Its address as `host:port`.
     pub address: String,

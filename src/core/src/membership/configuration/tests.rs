@@ -4,7 +4,6 @@ use bytes::Bytes;
 
 use super::encoding::CHANGE_COMMAND;
 use super::*;
-use crate::codec::{Decode as _, Encode as _};
 use crate::keys::Scheme;
 use crate::testing::encoding_digest;
 use crate::{Digest, Epoch, Outcome, SnapshotMeta};

@@ -1,7 +1,7 @@
 //! Converts the core's messages to those of the proto file.
 
-use bytes::{Bytes, BytesMut};
-use consensusctl_core::{Digest, Encode as _, Outcome, Signature, put_list};
+use bytes::Bytes;
+use consensusctl_core::{Digest, Encode as _, Outcome, Signature};
 
 use super::pb;
 use crate::evidence::Evidence;
@@ -164,22 +164,16 @@ pub(super) fn state(state: State) -> pb::FetchStateResponse {
     pb::FetchStateResponse { sequence: sequence.0, pieces, number, data }
 }
 
-fn encoded(successors: &[Succession]) -> Bytes {
-    let mut buf = BytesMut::new();
-    put_list(&mut buf, successors);
-    buf.freeze()
-}
-
 pub(super) fn fetch_members(fetch: FetchMembers) -> pb::MembersRequest {
     pb::MembersRequest { what: Some(pb::members_request::What::After(fetch.after.0)) }
 }
 
 pub(super) fn successors(successors: &[Succession]) -> pb::MembersRequest {
-    pb::MembersRequest { what: Some(pb::members_request::What::Successors(encoded(successors))) }
+    pb::MembersRequest { what: Some(pb::members_request::What::Successors(successors.to_bytes())) }
 }
 
 pub(super) fn members(successors: &[Succession]) -> pb::MembersResponse {
-    pb::MembersResponse { successors: encoded(successors) }
+    pb::MembersResponse { successors: successors.to_bytes() }
 }
 
 pub(super) fn evidence(evidence: &Evidence) -> pb::EvidenceRequest {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use consensusctl_core::transport::Malformed;
-use consensusctl_core::{Decode as _, Digest, NodeId, Outcome, Reader, Signature, WallTime};
+use consensusctl_core::{Decode as _, Digest, NodeId, Outcome, Signature, WallTime};
 
 use super::pb;
 use crate::evidence::Evidence;
@@ -176,11 +176,7 @@ pub(super) fn state(message: pb::FetchStateResponse) -> State {
 }
 
 pub(super) fn successors(bytes: Bytes) -> Result<Vec<Succession>, Malformed> {
-    let mut reader = Reader::new(bytes);
-    let malformed = |error| Malformed::Field { field: "successors", error };
-    let successors = reader.list().map_err(malformed)?;
-    reader.finish().map_err(malformed)?;
-    Ok(successors)
+    Vec::from_bytes(bytes).map_err(|error| Malformed::Field { field: "successors", error })
 }
 
 pub(super) fn members_request(request: pb::MembersRequest) -> Result<Message, Malformed> {

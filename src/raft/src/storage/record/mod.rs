@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use consensusctl_core::{
     Committed, Configuration, Decode, DecodeError, Encode, Epoch, Index, NodeId, Proposal, Reader, RequestId,
-    WallTime, put_bytes,
 };
 
 use crate::message::crash_vector::CrashVector;
@@ -17,7 +16,7 @@ pub type Term = Epoch;
 pub(crate) const HEADER_BYTES: usize = 64;
 
 /// An entry of the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Entry {
     /// Its position.
     pub index: Index,
@@ -28,7 +27,7 @@ pub struct Entry {
 }
 
 /// The content of an entry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Payload {
     /// No command. The first entry of a leader's term; committing it also commits the entries of earlier terms (Diss.
     /// §6.4).
@@ -109,61 +108,6 @@ pub(crate) fn proposal_size(proposal: &Proposal) -> usize {
     HEADER_BYTES + proposal.command.len()
 }
 
-const NOOP: u8 = 0;
-const COMMAND: u8 = 1;
-const CONFIGURATION: u8 = 2;
-
-impl Encode for Entry {
-    fn encode(&self, buf: &mut BytesMut) {
-        self.index.encode(buf);
-        self.term.encode(buf);
-        match &self.payload {
-            Payload::Noop => buf.put_u8(NOOP),
-            Payload::Command(proposal) => {
-                buf.put_u8(COMMAND);
-                put_proposal(buf, proposal);
-            }
-            Payload::Configuration(configuration, proposal) => {
-                buf.put_u8(CONFIGURATION);
-                configuration.encode(buf);
-                buf.put_u8(proposal.is_some().into());
-                if let Some(proposal) = proposal {
-                    put_proposal(buf, proposal);
-                }
-            }
-        }
-    }
-}
-
-impl Decode for Entry {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let index = Index::decode(reader)?;
-        let term = Epoch::decode(reader)?;
-        let payload = match reader.u8()? {
-            NOOP => Payload::Noop,
-            COMMAND => Payload::Command(proposal(reader)?),
-            CONFIGURATION => {
-                let configuration = Configuration::decode(reader)?;
-                let proposal = if reader.bool()? { Some(proposal(reader)?) } else { None };
-                Payload::Configuration(Arc::new(configuration), proposal)
-            }
-            other => return Err(DecodeError::Invalid { what: "an entry's payload", value: other.into() }),
-        };
-        Ok(Self { index, term, payload })
-    }
-}
-
-fn put_proposal(buf: &mut BytesMut, proposal: &Proposal) {
-    proposal.id.encode(buf);
-    proposal.time.encode(buf);
-    put_bytes(buf, &proposal.command);
-}
-
-fn proposal(reader: &mut Reader) -> Result<Proposal, DecodeError> {
-    let (id, time) = (RequestId::decode(reader)?, WallTime::decode(reader)?);
-    Ok(Proposal { id, time, command: reader.bytes()? })
-}
-
 const HARD_STATE: u8 = 1;
 const ENTRY: u8 = 2;
 const RESET: u8 = 3;
@@ -176,10 +120,7 @@ impl Encode for Record {
             Self::HardState { term, voted_for, runs } => {
                 buf.put_u8(if runs.is_empty() { HARD_STATE } else { HARD_STATE_WITH_RUNS });
                 term.encode(buf);
-                buf.put_u8(voted_for.is_some().into());
-                if let Some(node) = voted_for {
-                    node.encode(buf);
-                }
+                voted_for.encode(buf);
                 if !runs.is_empty() {
                     runs.encode(buf);
                 }
@@ -202,7 +143,7 @@ impl Decode for Record {
         match reader.u8()? {
             tag @ (HARD_STATE | HARD_STATE_WITH_RUNS) => {
                 let term = Epoch::decode(reader)?;
-                let voted_for = if reader.bool()? { Some(NodeId::decode(reader)?) } else { None };
+                let voted_for = Option::decode(reader)?;
                 let has_runs = tag == HARD_STATE_WITH_RUNS;
                 let runs = if has_runs { CrashVector::decode(reader)? } else { CrashVector::default() };
                 if has_runs && runs.is_empty() {

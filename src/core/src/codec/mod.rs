@@ -2,15 +2,24 @@
 //!
 //! Integers are little-endian and have a fixed width; a byte string is its length as a `u32`, then its bytes; an enum
 //! is a tag byte, then its fields. Each value has exactly one encoding, so that signed or hashed values can be compared
-//! byte by byte. Decoding copies no payload: byte strings are slices of the input buffer.
+//! byte by byte. Decoding copies no payload: a [`Bytes`] is a slice of the input buffer.
+//!
+//! This is not a library such as borsh, because those copy byte strings out of the input, and because existing logs and
+//! signatures fix the tags and the limits.
+
+mod impls;
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+pub use consensusctl_derive::{Decode, Encode};
 
-use crate::Outcome;
 use crate::text::counted;
-use crate::types::{DataId, Digest, Epoch, Index, Lsn, NodeId, RequestId, WallTime};
+
+/// How deep lists, maps and pointers may nest. Every recursive type recurses through one of them, so no input can
+/// overflow the stack.
+const MAX_DEPTH: usize = 128;
 
 /// Larger encodings are not copied.
 const MAX_SCRATCH_BYTES: usize = 16 << 10;
@@ -20,7 +29,19 @@ thread_local! {
     static SCRATCH: Cell<BytesMut> = Cell::new(BytesMut::new());
 }
 
-/// Writes a value in the canonical encoding.
+/// Writes a value in the canonical encoding. Usually derived, together with [`Decode`]:
+///
+/// ```
+/// use std::collections::VecDeque;
+///
+/// use consensusctl_core::{Decode, Encode};
+///
+/// #[derive(Debug, PartialEq, Encode, Decode)]
+/// struct Queue(VecDeque<String>);
+///
+/// let queue = Queue(["first".to_owned()].into());
+/// assert_eq!(Queue::from_bytes(queue.to_bytes()), Ok(queue));
+/// ```
 pub trait Encode {
     /// Appends the value to `buf`.
     fn encode(&self, buf: &mut BytesMut);
@@ -38,9 +59,23 @@ pub trait Encode {
         SCRATCH.set(buf);
         bytes
     }
+
+    /// Appends the items of a list. `u8` overrides this with a single copy.
+    #[doc(hidden)]
+    fn encode_items(items: &[Self], buf: &mut BytesMut)
+    where
+        Self: Sized,
+    {
+        for item in items {
+            item.encode(buf);
+        }
+    }
 }
 
 /// Reads a value in the canonical encoding.
+///
+/// The input need not be trusted, so two kinds of values are refused even though they can be encoded: those whose lists,
+/// maps and pointers nest more than 128 levels deep, and lists of items that take no bytes, such as `vec![()]`.
 pub trait Decode: Sized {
     /// Reads the value from the front of `reader`. Arbitrary bytes cause an error, never a panic.
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError>;
@@ -52,7 +87,17 @@ pub trait Decode: Sized {
         reader.finish()?;
         Ok(value)
     }
+
+    /// Reads a list with its length. `u8` overrides this with a single copy.
+    #[doc(hidden)]
+    fn decode_list(reader: &mut Reader) -> Result<Vec<Self>, DecodeError> {
+        reader.list()
+    }
 }
+
+/// An enum whose encoding begins with a tag below 255. A `Result` of it needs no tag of its own: 255 marks an error.
+/// Deriving [`Encode`] for an enum implements this, too.
+pub trait Tagged {}
 
 /// Why bytes are not a value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -78,13 +123,17 @@ pub enum DecodeError {
 pub struct Reader {
     rest: Bytes,
     total: usize,
+    /// The number of open calls of [`container`](Self::container).
+    containers: usize,
+    /// The number of open calls of [`recursive`](Self::recursive).
+    recursions: usize,
 }
 
 impl Reader {
     /// Starts at the front of `bytes`.
     pub fn new(bytes: Bytes) -> Self {
         let total = bytes.len();
-        Self { rest: bytes, total }
+        Self { rest: bytes, total, containers: 0, recursions: 0 }
     }
 
     fn need(&self, count: usize) -> Result<(), DecodeError> {
@@ -148,7 +197,69 @@ impl Reader {
     pub fn list<T: Decode>(&mut self) -> Result<Vec<T>, DecodeError> {
         let count = self.u32()? as usize;
         self.need(count)?;
-        (0..count).map(|_| T::decode(self)).collect()
+        self.container(|reader| (0..count).map(|_| reader.item()).collect())
+    }
+
+    /// Takes an item of a list. It must consume input, or the size of the input would not bound time and memory.
+    fn item<T: Decode>(&mut self) -> Result<T, DecodeError> {
+        let before = self.remaining();
+        let item = T::decode(self)?;
+        if self.remaining() == before {
+            return Err(DecodeError::Invalid { what: "the size of a list item", value: 0 });
+        }
+        Ok(item)
+    }
+
+    /// Takes the entries of a map. Their keys must strictly ascend, so that each map has only one encoding.
+    pub(crate) fn entries<K: Decode + Ord, V: Decode>(
+        &mut self,
+        count: u32,
+    ) -> Result<BTreeMap<K, V>, DecodeError> {
+        self.container(|reader| {
+            let mut entries = BTreeMap::new();
+            for number in 0..count {
+                let key = K::decode(reader)?;
+                if entries.last_key_value().is_some_and(|(last, _)| *last >= key) {
+                    return Err(DecodeError::Invalid {
+                        what: "the position of a key in a map",
+                        value: number.into(),
+                    });
+                }
+                entries.insert(key, V::decode(reader)?);
+            }
+            Ok(entries)
+        })
+    }
+
+    /// Takes the content of a list, map or pointer.
+    fn container<T>(
+        &mut self,
+        decode: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
+    ) -> Result<T, DecodeError> {
+        if self.containers >= MAX_DEPTH {
+            return Err(DecodeError::Invalid { what: "the depth of a value", value: MAX_DEPTH as u64 + 1 });
+        }
+        self.containers += 1;
+        let value = decode(self);
+        self.containers -= 1;
+        value
+    }
+
+    /// Takes one level of a recursive type that has a limit of its own: at most `max_depth` calls may be open at once,
+    /// including this one. `what` names the depth in the error.
+    pub fn recursive<T>(
+        &mut self,
+        what: &'static str,
+        max_depth: usize,
+        decode: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
+    ) -> Result<T, DecodeError> {
+        if self.recursions >= max_depth {
+            return Err(DecodeError::Invalid { what, value: max_depth as u64 + 1 });
+        }
+        self.recursions += 1;
+        let value = decode(self);
+        self.recursions -= 1;
+        value
     }
 }
 
@@ -158,145 +269,5 @@ pub fn put_bytes(buf: &mut BytesMut, bytes: &[u8]) {
     buf.put_slice(bytes);
 }
 
-/// Appends a list with its length.
-pub fn put_list<T: Encode>(buf: &mut BytesMut, items: &[T]) {
-    buf.put_u32_le(items.len() as u32);
-    for item in items {
-        item.encode(buf);
-    }
-}
-
-macro_rules! counters_as_u64 {
-    ($($name:ident),*) => {$(
-        impl Encode for $name {
-            fn encode(&self, buf: &mut BytesMut) {
-                buf.put_u64_le(self.0);
-            }
-        }
-
-        impl Decode for $name {
-            fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-                reader.u64().map(Self)
-            }
-        }
-    )*};
-}
-
-counters_as_u64!(NodeId, DataId, Index, Epoch, Lsn, WallTime);
-
-impl Encode for Digest {
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_slice(&self.0);
-    }
-}
-
-impl Decode for Digest {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        reader.array().map(Self)
-    }
-}
-
-impl Encode for RequestId {
-    fn encode(&self, buf: &mut BytesMut) {
-        self.origin.encode(buf);
-        buf.put_u64_le(self.incarnation);
-        buf.put_u64_le(self.counter);
-    }
-}
-
-impl Decode for RequestId {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { origin: NodeId::decode(reader)?, incarnation: reader.u64()?, counter: reader.u64()? })
-    }
-}
-
-impl Encode for u64 {
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_u64_le(*self);
-    }
-}
-
-impl Decode for u64 {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        reader.u64()
-    }
-}
-
-impl Encode for Bytes {
-    fn encode(&self, buf: &mut BytesMut) {
-        put_bytes(buf, self);
-    }
-}
-
-impl Decode for Bytes {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        reader.bytes()
-    }
-}
-
-impl<A: Encode, B: Encode> Encode for (A, B) {
-    fn encode(&self, buf: &mut BytesMut) {
-        self.0.encode(buf);
-        self.1.encode(buf);
-    }
-}
-
-impl<A: Decode, B: Decode> Decode for (A, B) {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok((A::decode(reader)?, B::decode(reader)?))
-    }
-}
-
-/// An enum whose encoding begins with a tag below 255. A `Result` of it needs no tag of its own: 255 marks an error.
-pub trait Tagged {}
-
-const ERROR_TAG: u8 = 255;
-
-impl<T: Encode + Tagged, E: Encode> Encode for Result<T, E> {
-    fn encode(&self, buf: &mut BytesMut) {
-        match self {
-            Ok(value) => value.encode(buf),
-            Err(error) => {
-                buf.put_u8(ERROR_TAG);
-                error.encode(buf);
-            }
-        }
-    }
-}
-
-impl<T: Decode + Tagged, E: Decode> Decode for Result<T, E> {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        if reader.rest.first() != Some(&ERROR_TAG) {
-            return T::decode(reader).map(Ok);
-        }
-        reader.rest.advance(1);
-        E::decode(reader).map(Err)
-    }
-}
-
-impl Encode for Outcome {
-    fn encode(&self, buf: &mut BytesMut) {
-        match self {
-            Self::Forgotten => buf.put_u8(0),
-            Self::Answered(answer) => {
-                buf.put_u8(1);
-                put_bytes(buf, answer);
-            }
-            Self::LifeEnded { newest } => {
-                buf.put_u8(2);
-                buf.put_u64_le(*newest);
-            }
-        }
-    }
-}
-
-impl Decode for Outcome {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(match reader.u8()? {
-            0 => Self::Forgotten,
-            1 => Self::Answered(reader.bytes()?),
-            2 => Self::LifeEnded { newest: reader.u64()? },
-            other => return Err(DecodeError::Invalid { what: "an outcome", value: other.into() }),
-        })
-    }
-}
+#[cfg(test)]
+mod tests;

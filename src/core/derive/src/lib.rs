@@ -1,0 +1,211 @@
+//! Derives `Encode` and `Decode`. Use the macros through `consensusctl_core`, which re-exports them next to the traits.
+
+use proc_macro2::TokenStream;
+use quote::{format_ident, quote};
+use syn::{Data, DeriveInput, Error, Fields, Ident, LitInt, Variant, parse_macro_input, parse_quote};
+
+/// Marks the error in the encoding of a `Result`, so no variant may have it.
+const ERROR_TAG: u8 = 255;
+
+/// Derives `Encode`, and for an enum also `Tagged`.
+///
+/// A struct is encoded as its fields, in the order of their declaration. An enum is a tag byte, then the fields of the
+/// variant. The first tag is 0, and each further one is one more than the one before. To keep existing data readable,
+/// add variants only at the end, or set their tags.
+///
+/// Attributes of a variant:
+///
+/// - `#[codec(tag = 7)]` sets its tag, from which the following variants count on. Tags must be unique and below 255.
+/// - `#[codec(option_in_tag)]` encodes its last field, an `Option`, without a flag. The variant takes two consecutive
+///   tags instead: the first for `None`, the second for `Some`.
+#[proc_macro_derive(Encode, attributes(codec))]
+pub fn derive_encode(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    encode(parse_macro_input!(input)).unwrap_or_else(Error::into_compile_error).into()
+}
+
+/// Derives `Decode`, the inverse of [`Encode`], with the same attributes.
+#[proc_macro_derive(Decode, attributes(codec))]
+pub fn derive_decode(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    decode(parse_macro_input!(input)).unwrap_or_else(Error::into_compile_error).into()
+}
+
+fn encode(input: DeriveInput) -> syn::Result<TokenStream> {
+    let cases = cases(&input)?;
+    let arms = cases.iter().map(|Case { tag, shape, bindings }| {
+        let tag = tag.iter();
+        quote!(#shape => {
+            #(::consensusctl_core::Encode::encode(&#tag, buf);)*
+            #(::consensusctl_core::Encode::encode(#bindings, buf);)*
+        })
+    });
+    // A reference to an enum without variants does not count as uninhabited.
+    let value = if cases.is_empty() { quote!(*self) } else { quote!(self) };
+    let (name, (generics, arguments, bounds)) = (&input.ident, input.generics.split_for_impl());
+    let tagged = matches!(input.data, Data::Enum(_))
+        .then(|| quote!(impl #generics ::consensusctl_core::Tagged for #name #arguments #bounds {}));
+    let method = quote! {
+        fn encode(&self, buf: &mut ::consensusctl_core::bytes::BytesMut) {
+            match #value { #(#arms)* }
+        }
+    };
+    let implementation = implement(input, &quote!(::consensusctl_core::Encode), &method);
+    Ok(quote!(#implementation #tagged))
+}
+
+fn decode(input: DeriveInput) -> syn::Result<TokenStream> {
+    let cases = cases(&input)?;
+    let blocks = cases.iter().map(|Case { shape, bindings, .. }| {
+        quote!({
+            #(let #bindings = ::consensusctl_core::Decode::decode(reader)?;)*
+            ::core::result::Result::Ok(#shape)
+        })
+    });
+    let body = if matches!(input.data, Data::Enum(_)) {
+        let (tags, what) = (cases.iter().map(|case| case.tag), format!("the tag of {}", input.ident));
+        quote!(match reader.u8()? {
+            #(#tags => #blocks)*
+            other => ::core::result::Result::Err(
+                ::consensusctl_core::DecodeError::Invalid { what: #what, value: other.into() }
+            ),
+        })
+    } else {
+        quote!(#(#blocks)*)
+    };
+    let method = quote! {
+        fn decode(
+            reader: &mut ::consensusctl_core::Reader,
+        ) -> ::core::result::Result<Self, ::consensusctl_core::DecodeError> {
+            #body
+        }
+    };
+    Ok(implement(input, &quote!(::consensusctl_core::Decode), &method))
+}
+
+/// Implements a trait, provided that all type parameters implement it.
+fn implement(mut input: DeriveInput, trait_path: &TokenStream, method: &TokenStream) -> TokenStream {
+    for parameter in input.generics.type_params_mut() {
+        parameter.bounds.push(parse_quote!(#trait_path));
+    }
+    let (name, (generics, arguments, bounds)) = (&input.ident, input.generics.split_for_impl());
+    quote! {
+        #[automatically_derived]
+        impl #generics #trait_path for #name #arguments #bounds { #method }
+    }
+}
+
+/// A struct, or the values of an enum that have one tag.
+struct Case {
+    /// `None` for a struct.
+    tag: Option<u8>,
+    /// Both a pattern and a constructor, such as `Self::Put { key: field0, value: field1 }`.
+    shape: TokenStream,
+    /// The variables in `shape`, in the order of the encoding.
+    bindings: Vec<Ident>,
+}
+
+impl Case {
+    /// With `is_some`, the case covers only the values whose last field is `Some`, or only those where it is `None`.
+    fn new(tag: Option<u8>, path: &TokenStream, fields: &Fields, is_some: Option<bool>) -> Self {
+        let mut bindings: Vec<_> = (0..fields.len()).map(|number| format_ident!("field{number}")).collect();
+        let mut values: Vec<_> = bindings.iter().map(|binding| quote!(#binding)).collect();
+        match (is_some, values.last_mut()) {
+            (Some(true), Some(last)) => *last = quote!(::core::option::Option::Some(#last)),
+            (Some(false), Some(last)) => {
+                *last = quote!(::core::option::Option::None);
+                bindings.pop();
+            }
+            _ => {}
+        }
+        let members = fields.members();
+        Self { tag, shape: quote!(#path { #(#members: #values),* }), bindings }
+    }
+}
+
+fn cases(input: &DeriveInput) -> syn::Result<Vec<Case>> {
+    let variants = match &input.data {
+        Data::Struct(data) => return Ok(vec![Case::new(None, &quote!(Self), &data.fields, None)]),
+        Data::Enum(data) => &data.variants,
+        Data::Union(_) => return Err(Error::new_spanned(&input.ident, "a union has no canonical encoding")),
+    };
+    let (mut cases, mut tag) = (Vec::<Case>::new(), 0);
+    for variant in variants {
+        let (name, attributes) = (&variant.ident, Attributes::of(variant)?);
+        tag = attributes.tag.unwrap_or(tag);
+        let options: &[_] = if attributes.option_in_tag { &[Some(false), Some(true)] } else { &[None] };
+        for is_some in options {
+            if tag == ERROR_TAG {
+                return Err(Error::new_spanned(name, "tag 255 is reserved for the error of a `Result`"));
+            }
+            if cases.iter().any(|case| case.tag == Some(tag)) {
+                return Err(Error::new_spanned(
+                    name,
+                    format!("duplicate tag {tag}: an earlier variant has it"),
+                ));
+            }
+            cases.push(Case::new(Some(tag), &quote!(Self::#name), &variant.fields, *is_some));
+            tag += 1;
+        }
+    }
+    Ok(cases)
+}
+
+/// The content of a variant's `#[codec(…)]`.
+#[derive(Default)]
+struct Attributes {
+    tag: Option<u8>,
+    option_in_tag: bool,
+}
+
+impl Attributes {
+    fn of(variant: &Variant) -> syn::Result<Self> {
+        let mut found = Self::default();
+        for attribute in variant.attrs.iter().filter(|attribute| attribute.path().is_ident("codec")) {
+            attribute.parse_nested_meta(|meta| {
+                if meta.path.is_ident("tag") {
+                    found.tag = Some(meta.value()?.parse::<LitInt>()?.base10_parse()?);
+                } else if meta.path.is_ident("option_in_tag") && !variant.fields.is_empty() {
+                    found.option_in_tag = true;
+                } else {
+                    return Err(meta.error("expected `tag = N`, or `option_in_tag` on a variant with fields"));
+                }
+                Ok(())
+            })?;
+        }
+        Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_tags_are_compile_errors() {
+        let error =
+            |variants: TokenStream| encode(parse_quote!(enum E { #variants })).unwrap_err().to_string();
+        assert!(
+            error(quote!(
+                A,
+                B,
+                #[codec(tag = 1)]
+                C
+            ))
+            .starts_with("duplicate tag 1")
+        );
+        assert!(
+            error(quote!(
+                #[codec(tag = 254)]
+                A,
+                B
+            ))
+            .starts_with("tag 255 is reserved")
+        );
+        assert!(
+            error(quote!(
+                #[codec(tga = 1)]
+                A
+            ))
+            .starts_with("expected `tag = N`")
+        );
+    }
+}

@@ -1,0 +1,48 @@
+//! The decoding of transactions, whose depth is limited, and helpers for the decoders that validate their input.
+
+use bytes::Bytes;
+use consensusctl_core::{Decode, DecodeError, Reader};
+
+use crate::types::request::TxnRequest;
+use crate::types::response::TxnResponse;
+
+/// How deep transactions may nest. Each level uses two of the hundred levels that protobuf decoders accept, and a
+/// gateway or proxy may wrap a transaction in further messages. With this limit, a transaction is accepted either by
+/// all of them or by none. It is also small enough for recursion over transactions on any stack. etcd allows 128
+/// levels.
+pub const MAX_TXN_DEPTH: usize = 32;
+
+impl Decode for TxnRequest {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        reader.recursive("the depth of a transaction", MAX_TXN_DEPTH, |reader| {
+            Ok(Self { compare: reader.list()?, success: reader.list()?, failure: reader.list()? })
+        })
+    }
+}
+
+impl Decode for TxnResponse {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        reader.recursive("the depth of a reply", MAX_TXN_DEPTH, |reader| {
+            Ok(Self { revision: i64(reader)?, succeeded: reader.bool()?, responses: reader.list()? })
+        })
+    }
+}
+
+pub(crate) fn invalid(what: &'static str, value: impl Into<u64>) -> DecodeError {
+    DecodeError::Invalid { what, value: value.into() }
+}
+
+pub(crate) fn i64(reader: &mut Reader) -> Result<i64, DecodeError> {
+    reader.u64().map(|value| value as i64)
+}
+
+/// Refuses values that are not in ascending order. Each value must have only one encoding: otherwise, the digest of a
+/// decoded value could differ from the digest of its bytes.
+pub(crate) fn ascending(what: &'static str, value: u64, last: Option<u64>) -> Result<(), DecodeError> {
+    if last.is_some_and(|last| value <= last) { Err(invalid(what, value)) } else { Ok(()) }
+}
+
+/// Copies `bytes` to its own allocation. A slice would keep the whole message that contains it in memory.
+pub(crate) fn own(bytes: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(bytes)
+}
