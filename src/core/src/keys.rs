@@ -151,7 +151,7 @@ impl PublicKey {
 
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.to_bytes().iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.to_bytes()))
     }
 }
 
@@ -163,7 +163,7 @@ impl fmt::Debug for PublicKey {
 
 impl fmt::Debug for Signature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0[..4].iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(&self.0[..4]))
     }
 }
 
@@ -209,14 +209,7 @@ pub enum BadKey {
 
 /// Parses 32 bytes from 64 hexadecimal digits.
 pub fn unhex(text: &str) -> Result<[u8; 32], BadKey> {
-    let mut bytes = [0; 32];
-    if text.len() != 64 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return Err(BadKey::NotHex);
-    }
-    for (byte, at) in bytes.iter_mut().zip((0..64).step_by(2)) {
-        *byte = u8::from_str_radix(&text[at..at + 2], 16).map_err(|_| BadKey::NotHex)?;
-    }
-    Ok(bytes)
+    hex::FromHex::from_hex(text).map_err(|_| BadKey::NotHex)
 }
 
 /// One secret key, and the public keys of all members and clients. Cheap to clone. All clones share the counts of

@@ -42,7 +42,7 @@ mod types;
 
 pub use bytes;
 pub use byzantine::evidence::{
-    FieldValue, JudgeEvidence, Judgement, Proofs, ProvenMembers, Statement, TrustedCluster, hex,
+    FieldValue, JudgeEvidence, Judgement, Proofs, ProvenMembers, Statement, TrustedCluster,
 };
 pub use byzantine::misbehaviour::{Behaviour, Misbehaviour, Proof};
 pub use codec::{Decode, DecodeError, Encode, Reader, Tagged, put_bytes};

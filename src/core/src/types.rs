@@ -153,13 +153,13 @@ pub struct Digest(pub [u8; 32]);
 impl Digest {
     /// The first eight hexadecimal digits, for tables and traces.
     pub fn short(&self) -> String {
-        self.to_string()[..8].to_owned()
+        hex::encode(&self.0[..4])
     }
 }
 
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 

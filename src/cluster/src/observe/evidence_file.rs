@@ -4,7 +4,7 @@
 //! `later_members`. A verifier builds the file again from these and compares the two byte by byte, so it detects every change.
 
 use bytes::Bytes;
-use consensusctl_core::{FieldValue, Judgement, Keys, NodeId, Statement, TrustedCluster, hex};
+use consensusctl_core::{FieldValue, Judgement, Keys, NodeId, Statement, TrustedCluster};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
@@ -80,9 +80,10 @@ impl VerifiedEvidence {
                 cluster_id(config)
             ));
         }
-        let piece = unhex(&header.proof).ok_or("its proof is not valid hexadecimal")?;
-        let members = unhex(&header.later_members).ok_or("its list of members is not valid hexadecimal")?;
-        let evidence = Self::judge(config, members, piece)?;
+        let piece = hex::decode(&header.proof).map_err(|_| "its proof is not valid hexadecimal")?;
+        let members =
+            hex::decode(&header.later_members).map_err(|_| "its list of members is not valid hexadecimal")?;
+        let evidence = Self::judge(config, members.into(), piece.into())?;
         if evidence.to_file(config).as_bytes() != text {
             return Err("its content does not match its proof: the file was changed".to_owned());
         }
@@ -100,8 +101,8 @@ impl VerifiedEvidence {
             charge,
             provided: *provided,
             messages: statements.iter().map(Message).collect(),
-            later_members: hex(&self.members),
-            proof: hex(&self.piece),
+            later_members: hex::encode(&self.members),
+            proof: hex::encode(&self.piece),
         };
         // This cannot fail: there are only strings, numbers and lists of them.
         let mut text = serde_json::to_string_pretty(&file).unwrap_or_default();
@@ -111,7 +112,7 @@ impl VerifiedEvidence {
 
     /// The id of this piece: the first digits of its hash.
     pub fn id(&self) -> String {
-        hex(&Sha256::digest(&self.piece))[..12].to_owned()
+        hex::encode(&Sha256::digest(&self.piece)[..6])
     }
 }
 
@@ -142,13 +143,4 @@ impl Serialize for Message<'_> {
         }
         map.end()
     }
-}
-
-fn unhex(text: &str) -> Option<Bytes> {
-    let digits = text.as_bytes();
-    if !digits.len().is_multiple_of(2) || !digits.iter().all(u8::is_ascii_hexdigit) {
-        return None;
-    }
-    let byte = |at: usize| u8::from_str_radix(&text[at..at + 2], 16).ok();
-    (0..digits.len()).step_by(2).map(byte).collect::<Option<Vec<u8>>>().map(Bytes::from)
 }

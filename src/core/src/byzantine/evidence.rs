@@ -1,6 +1,6 @@
 //! Evidence that a member lied, as the shared code sees it. Each protocol defines what counts as evidence.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 use bytes::Bytes;
 
@@ -83,12 +83,3 @@ impl fmt::Display for FieldValue {
 /// Checks an encoded piece of evidence and returns what it proves. The second argument is [`Proofs::members`]. The source of
 /// the bytes need not be trusted.
 pub type JudgeEvidence = fn(&TrustedCluster, &Bytes, &Bytes) -> Result<Judgement, String>;
-
-/// Formats bytes as hexadecimal digits.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut digits, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(digits, "{byte:02x}");
-        digits
-    })
-}

@@ -23,8 +23,7 @@ pub fn encoding_digest<T: Encode + Decode>(samples: &[T]) -> String {
         assert_eq!(T::from_bytes(bytes.clone()).map(|decoded| decoded.to_bytes()), Ok(bytes.clone()));
         all.update(&bytes);
     }
-    let digest = crate::Digest(all.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"));
-    digest.to_string()[..16].to_owned()
+    hex::encode(&all.finish().as_ref()[..8])
 }
 
 /// The members of a cluster that has none.

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use consensusctl_core::{
     Decode as _, Digest, Encode as _, FieldValue, Judgement, NodeId, Signature, Statement, TrustedCluster,
-    hex,
 };
 
 use super::judge::Verdict;
@@ -72,7 +71,7 @@ fn one(value: &impl ToString) -> FieldValue {
 fn vote_fields(vote: Vote, signature: &Signature) -> Fields {
     let Vote { view, sequence, digest, replica } = vote;
     let mut fields = slot(view, sequence, digest);
-    fields.extend([("replica", one(&replica)), ("signature", FieldValue::One(hex(&signature.0)))]);
+    fields.extend([("replica", one(&replica)), ("signature", FieldValue::One(hex::encode(signature.0)))]);
     fields
 }
 
@@ -86,7 +85,7 @@ fn other_fields(statement: &SignedStatement) -> Fields {
             ("sequence", one(&body.sequence)),
             ("digest", one(&body.digest)),
             ("replica", one(&body.replica)),
-            ("signature", FieldValue::One(hex(&signature.0))),
+            ("signature", FieldValue::One(hex::encode(signature.0))),
         ],
         SignedStatement::ViewChange(signed) => {
             let ViewChange { view, stable, prepared, replica } = &signed.body;
@@ -95,7 +94,7 @@ fn other_fields(statement: &SignedStatement) -> Fields {
                 ("stable", one(&checkpoint(stable))),
                 ("prepared", FieldValue::List(prepared.iter().map(certificate).collect())),
                 ("replica", one(&replica)),
-                ("signature", FieldValue::One(hex(&signed.signature.0))),
+                ("signature", FieldValue::One(hex::encode(signed.signature.0))),
             ]
         }
         SignedStatement::NewView(signed) => {
@@ -108,7 +107,7 @@ fn other_fields(statement: &SignedStatement) -> Fields {
                 ("V", FieldValue::List(view_changes.iter().map(view_change).collect())),
                 ("O", FieldValue::List(pre_prepares.iter().map(pre_prepare).collect())),
                 ("replica", one(&replica)),
-                ("signature", FieldValue::One(hex(&signed.signature.0))),
+                ("signature", FieldValue::One(hex::encode(signed.signature.0))),
             ]
         }
         SignedStatement::Certificate(prepared) => {

@@ -4,10 +4,6 @@ use tokio::io::AsyncReadExt;
 
 use super::*;
 
-fn unhex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
-}
-
 /// Strings from RFC 7541, appendix C.4 and C.6, and their Huffman code.
 const EXAMPLES: [(&str, &str); 7] = [
     ("www.example.com", "f1e3c2e5f23a6ba0ab90f4ff"),
@@ -42,7 +38,7 @@ fn letters(text: &[u8]) -> Option<String> {
 #[test]
 fn a_huffman_coded_string_is_replaced_by_letters_of_the_same_length() {
     for (text, coded) in EXAMPLES {
-        let mut coded = unhex(coded);
+        let mut coded = hex::decode(coded).unwrap();
         assert_eq!(huffman_length(&coded), Some(text.len()), "{text}");
         let length = coded.len();
         replace_huffman(&mut coded).unwrap_or_else(|| panic!("{text} is not replaced"));
@@ -66,7 +62,7 @@ fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
 fn stream() -> (Vec<u8>, Vec<u8>) {
     let odd = b"#initially=[http://10.0.0.1:5001]";
     let plain = |value: &[u8]| [&[value.len() as u8], value].concat();
-    let huffman = unhex(EXAMPLES[5].1);
+    let huffman = hex::decode(EXAMPLES[5].1).unwrap();
     let mut replaced = huffman.clone();
     replace_huffman(&mut replaced).unwrap();
     let coded = |value: &[u8]| [&[0x80 | value.len() as u8], value].concat();
