@@ -6,7 +6,6 @@ use std::sync::{Mutex, PoisonError};
 use consensusctl_kv as kv;
 use serde::{Deserialize, Serialize};
 
-use super::form::{KvErrorForm, OpForm, ResponseForm, SessionTagForm};
 use super::{CallOutcome, Consistency, Fact, Header, History, Operation};
 
 /// The version of the format that this module writes, and the only one it reads.
@@ -64,7 +63,7 @@ struct Line {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     client: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    session: Option<SessionLine>,
+    session: Option<kv::SessionTag>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     node: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -74,46 +73,9 @@ struct Line {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     serializable: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    op: Option<OpLine>,
+    op: Option<kv::Op>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    outcome: Option<OutcomeLine>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct SessionLine(#[serde(with = "SessionTagForm")] kv::SessionTag);
-
-#[derive(Serialize, Deserialize)]
-struct OpLine(#[serde(with = "OpForm")] kv::Op);
-
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-enum OutcomeLine {
-    Ok(#[serde(with = "ResponseForm")] kv::Response),
-    Error(#[serde(with = "KvErrorForm")] kv::KvError),
-    Refused(String),
-    Unknown(String),
-}
-
-impl From<CallOutcome> for OutcomeLine {
-    fn from(outcome: CallOutcome) -> Self {
-        match outcome {
-            CallOutcome::Ok(response) => Self::Ok(response),
-            CallOutcome::Error(error) => Self::Error(error),
-            CallOutcome::Refused(why) => Self::Refused(why),
-            CallOutcome::Unknown(why) => Self::Unknown(why),
-        }
-    }
-}
-
-impl From<OutcomeLine> for CallOutcome {
-    fn from(line: OutcomeLine) -> Self {
-        match line {
-            OutcomeLine::Ok(response) => Self::Ok(response),
-            OutcomeLine::Error(error) => Self::Error(error),
-            OutcomeLine::Refused(why) => Self::Refused(why),
-            OutcomeLine::Unknown(why) => Self::Unknown(why),
-        }
-    }
+    outcome: Option<CallOutcome>,
 }
 
 /// Writes a history line by line. Tasks can share it; each line is written as a whole.
@@ -143,13 +105,13 @@ impl<W: Write> HistoryWriter<W> {
             at: None,
             fact: None,
             client: Some(operation.client),
-            session: operation.session.map(SessionLine),
+            session: operation.session,
             node: operation.node,
             invoked: Some(operation.invoked),
             completed: operation.completed,
             serializable: operation.consistency == Consistency::Serializable,
-            op: Some(OpLine(operation.op.clone())),
-            outcome: Some(operation.outcome.clone().into()),
+            op: Some(operation.op.clone()),
+            outcome: Some(operation.outcome.clone()),
         })
     }
 
@@ -225,11 +187,11 @@ impl History {
         let line: Line = parse(number, text)?;
         match (line.at, line.fact, line.op) {
             (Some(at), Some(what), None) => self.facts.push(Fact { at, what }),
-            (None, None, Some(OpLine(op))) => {
+            (None, None, Some(op)) => {
                 let operation = Operation {
                     line: number,
                     client: line.client.ok_or_else(|| invalid(number, "`client` is missing"))?,
-                    session: line.session.map(|session| session.0),
+                    session: line.session,
                     op,
                     consistency: if line.serializable {
                         Consistency::Serializable
@@ -239,7 +201,7 @@ impl History {
                     node: line.node,
                     invoked: line.invoked.ok_or_else(|| invalid(number, "`invoked` is missing"))?,
                     completed: line.completed,
-                    outcome: line.outcome.ok_or_else(|| invalid(number, "`outcome` is missing"))?.into(),
+                    outcome: line.outcome.ok_or_else(|| invalid(number, "`outcome` is missing"))?,
                 };
                 validate(&operation)?;
                 self.operations.push(operation);

@@ -1,10 +1,10 @@
 //! What clients requested and which replies they got: the input of the checker.
 
-mod form;
 pub(crate) mod format;
 pub(crate) mod record;
 
 use consensusctl_kv::{KvError, Op, Response, SessionTag};
+use serde::{Deserialize, Serialize};
 
 /// A run as its clients observed it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,7 +74,8 @@ pub enum Consistency {
 }
 
 /// How a call ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum CallOutcome {
     /// It was executed, and returned this reply.
     Ok(Response),

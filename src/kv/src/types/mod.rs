@@ -4,6 +4,7 @@ pub(crate) mod changes;
 mod display;
 pub(crate) mod error;
 pub(crate) mod interval;
+mod json;
 pub(crate) mod key;
 pub(crate) mod payload;
 pub(crate) mod request;

@@ -5,8 +5,10 @@
 
 use bytes::Bytes;
 use consensusctl_core::{Decode, Encode, NodeId};
+use serde::{Deserialize, Serialize};
 
 use super::interval::KeyRange;
+use super::json::{is_default, text};
 use crate::auth::request::{Action, AuthOp};
 
 /// The command of a client. It is ordered as part of a [`Payload`](crate::Payload).
@@ -19,7 +21,10 @@ pub struct Command {
 }
 
 /// Identifies a command of a session. All retries of a command carry the same tag.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
+)]
+#[serde(deny_unknown_fields)]
 pub struct SessionTag {
     /// The session's id, as returned by [`Op::OpenSession`].
     pub session: u64,
@@ -29,7 +34,8 @@ pub struct SessionTag {
 }
 
 /// What a command does.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Op {
     /// Reads at its place in the order of writes.
     Range(RangeRequest),
@@ -44,20 +50,25 @@ pub enum Op {
     /// Continues a compaction that is still [pending](crate::CompactionResponse::pending), for a caller who waits until the
     /// old versions are gone.
     #[codec(tag = 8)]
+    #[serde(skip)]
     ContinueCompaction,
     /// Opens a session and returns its id. Changes no key and no revision.
     #[codec(tag = 5)]
     OpenSession,
     /// Manages leases.
+    #[serde(skip)]
     Lease(LeaseOp),
     /// Manages alarms.
+    #[serde(skip)]
     Alarm(AlarmOp),
     /// Manages users, roles and permissions.
     #[codec(tag = 9)]
+    #[serde(skip)]
     Auth(AuthOp),
     /// Keeps the present state in memory for a while, so that it can be [downloaded](crate::Store::frozen), and returns its
     /// digest. This is how clients who do not trust a single replica get a whole state.
     #[codec(tag = 12)]
+    #[serde(skip)]
     Freeze,
 }
 
@@ -185,31 +196,44 @@ pub struct Finding {
 ///
 /// If `range_end` is empty, this selects only `key`. If it is a single zero byte, this selects all keys from `key` on.
 /// Otherwise, it selects the keys from `key` up to, but not including, `range_end`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct RangeRequest {
     /// The first key.
+    #[serde(with = "text", skip_serializing_if = "is_default")]
     pub key: Bytes,
     /// The end of the range.
+    #[serde(with = "text", skip_serializing_if = "is_default")]
     pub range_end: Bytes,
     /// The maximum number of keys to return; no limit if zero or less.
+    #[serde(skip_serializing_if = "is_default")]
     pub limit: i64,
     /// The revision to read at; the current one if zero or less.
+    #[serde(skip_serializing_if = "is_default")]
     pub revision: i64,
     /// The direction in which the result is sorted.
+    #[serde(skip_serializing_if = "is_default")]
     pub sort_order: SortOrder,
     /// The field by which the result is sorted.
+    #[serde(skip_serializing_if = "is_default")]
     pub sort_target: SortTarget,
     /// Omit the values.
+    #[serde(skip_serializing_if = "is_default")]
     pub keys_only: bool,
     /// Return only the count.
+    #[serde(skip_serializing_if = "is_default")]
     pub count_only: bool,
     /// Omit keys last modified before this revision; ignored if zero.
+    #[serde(skip_serializing_if = "is_default")]
     pub min_mod_revision: i64,
     /// Omit keys last modified after this revision; ignored if zero.
+    #[serde(skip_serializing_if = "is_default")]
     pub max_mod_revision: i64,
     /// Omit keys created before this revision; ignored if zero.
+    #[serde(skip_serializing_if = "is_default")]
     pub min_create_revision: i64,
     /// Omit keys created after this revision; ignored if zero.
+    #[serde(skip_serializing_if = "is_default")]
     pub max_create_revision: i64,
 }
 
@@ -221,7 +245,8 @@ impl RangeRequest {
 }
 
 /// The direction of a sort.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum SortOrder {
     /// Smallest first, but without a filter, the limit is applied before the sort.
     #[default]
@@ -233,7 +258,8 @@ pub enum SortOrder {
 }
 
 /// The field by which a result is sorted. Entries that are equal in it stay in key order.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum SortTarget {
     /// The key.
     #[default]
@@ -249,41 +275,56 @@ pub enum SortTarget {
 }
 
 /// Writes one key.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct PutRequest {
     /// The key.
+    #[serde(with = "text", skip_serializing_if = "is_default")]
     pub key: Bytes,
     /// Its new value.
+    #[serde(with = "text", skip_serializing_if = "is_default")]
     pub value: Bytes,
     /// The lease that the key is attached to from now on; 0 for none.
+    #[serde(skip_serializing_if = "is_default")]
     pub lease: i64,
     /// Return the key's previous version.
+    #[serde(skip_serializing_if = "is_default")]
     pub prev_kv: bool,
     /// Keep the key's current value. Refused if the key does not exist.
+    #[serde(skip_serializing_if = "is_default")]
     pub ignore_value: bool,
     /// Keep the key's current lease. Refused if the key does not exist.
+    #[serde(skip_serializing_if = "is_default")]
     pub ignore_lease: bool,
 }
 
 /// Deletes a key or a range of keys, selected as in [`RangeRequest`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct DeleteRangeRequest {
     /// The first key.
+    #[serde(with = "text", skip_serializing_if = "is_default")]
     pub key: Bytes,
     /// The end of the range.
+    #[serde(with = "text", skip_serializing_if = "is_default")]
     pub range_end: Bytes,
     /// Return the deleted keys.
+    #[serde(skip_serializing_if = "is_default")]
     pub prev_kv: bool,
 }
 
 /// Evaluates comparisons, then executes one of two lists of operations atomically.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct TxnRequest {
     /// The conditions. If all hold, `success` is executed, otherwise `failure`.
+    #[serde(skip_serializing_if = "is_default")]
     pub compare: Vec<Compare>,
     /// Executed if all comparisons hold.
+    #[serde(skip_serializing_if = "is_default")]
     pub success: Vec<TxnOp>,
     /// Executed if a comparison does not hold.
+    #[serde(skip_serializing_if = "is_default")]
     pub failure: Vec<TxnOp>,
 }
 
@@ -326,7 +367,8 @@ impl TxnRequest {
 }
 
 /// One operation of a transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum TxnOp {
     /// Reads, including what the transaction has written so far.
     Range(RangeRequest),
@@ -342,20 +384,24 @@ pub enum TxnOp {
 ///
 /// If the key does not exist or the range is empty, version and revisions compare as zero, and a comparison of the
 /// value fails.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Compare {
     /// The required relation between the key's property and the target.
     pub result: CompareResult,
     /// The property to compare, and the value to compare it with.
     pub target: CompareTarget,
     /// The first key.
+    #[serde(default, with = "text")]
     pub key: Bytes,
     /// The end of the range.
+    #[serde(default, with = "text")]
     pub range_end: Bytes,
 }
 
 /// A relation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum CompareResult {
     /// The property equals the target.
     #[default]
@@ -369,7 +415,8 @@ pub enum CompareResult {
 }
 
 /// A property of a key, and the value to compare it with.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum CompareTarget {
     /// The number of writes since the key was created; zero if the key does not exist.
     Version(i64),
@@ -378,14 +425,17 @@ pub enum CompareTarget {
     /// The revision of the last write.
     Mod(i64),
     /// The value.
+    #[serde(with = "text")]
     Value(Bytes),
     /// The lease that the key is attached to; 0 if there is none.
     Lease(i64),
 }
 
 /// Removes the versions that are not needed to read at a revision or later.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct CompactionRequest {
     /// The oldest revision that stays readable.
+    #[serde(skip_serializing_if = "is_default")]
     pub revision: i64,
 }

@@ -3,8 +3,10 @@
 
 use bytes::Bytes;
 use consensusctl_core::{Decode, Digest, Encode};
+use serde::{Deserialize, Serialize};
 
 use super::error::KvError;
+use super::json::{is_default, text};
 use super::request::Alarm;
 use crate::auth::request::AuthResult;
 
@@ -16,7 +18,8 @@ pub const MAX_RESULT_BYTES: usize = 60 << 20;
 pub type Reply = Result<Response, KvError>;
 
 /// The answer to an executed command. Its encoding is kept for sessions, hashed, and compared between replicas.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Response {
     /// The answer to [`Op::Range`](crate::Op::Range).
     Range(RangeResponse),
@@ -31,16 +34,21 @@ pub enum Response {
     /// The answer to [`Op::OpenSession`](crate::Op::OpenSession).
     OpenSession(OpenSessionResponse),
     /// The answer to [`Op::Lease`](crate::Op::Lease).
+    #[serde(skip)]
     Lease(LeaseResponse),
     /// The answer to [`Op::Alarm`](crate::Op::Alarm).
+    #[serde(skip)]
     Alarm(AlarmResponse),
     /// The answer to [`Op::Auth`](crate::Op::Auth).
+    #[serde(skip)]
     Auth(AuthResponse),
     /// The answer to [`Op::Freeze`](crate::Op::Freeze).
     #[codec(tag = 10)]
+    #[serde(skip)]
     Freeze(FreezeResponse),
     /// The answer to [`Payload::Change`](crate::Payload::Change).
     #[codec(tag = 9)]
+    #[serde(skip)]
     Change(ChangeResponse),
 }
 
@@ -150,68 +158,90 @@ impl Budget {
 }
 
 /// A key with its value, revisions and version.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct KeyValue {
     /// The key.
+    #[serde(with = "text")]
     pub key: Bytes,
     /// The revision that created the key.
+    #[serde(rename = "create")]
     pub create_revision: i64,
     /// The revision of the last write.
+    #[serde(rename = "mod")]
     pub mod_revision: i64,
     /// The number of writes since the key was created, including the first.
     pub version: i64,
     /// The value.
+    #[serde(with = "text")]
     pub value: Bytes,
     /// The lease that the key is attached to; 0 if there is none.
     pub lease: i64,
 }
 
 /// The answer to a read.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct RangeResponse {
     /// The store's revision at the time of the read.
+    #[serde(skip_serializing_if = "is_default")]
     pub revision: i64,
     /// The selected keys.
+    #[serde(skip_serializing_if = "is_default")]
     pub kvs: Vec<KeyValue>,
     /// Whether the limit omitted any keys.
+    #[serde(skip_serializing_if = "is_default")]
     pub more: bool,
     /// The number of keys in the range, ignoring the limit and the filters.
+    #[serde(skip_serializing_if = "is_default")]
     pub count: i64,
 }
 
 /// The answer to a write.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct PutResponse {
     /// The revision of the write.
+    #[serde(skip_serializing_if = "is_default")]
     pub revision: i64,
     /// The key's previous version, if it was requested and exists.
+    #[serde(skip_serializing_if = "is_default")]
     pub prev_kv: Option<KeyValue>,
 }
 
 /// The answer to a deletion.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct DeleteRangeResponse {
     /// The revision of the deletion, or the current one if nothing was deleted.
+    #[serde(skip_serializing_if = "is_default")]
     pub revision: i64,
     /// The number of deleted keys.
+    #[serde(skip_serializing_if = "is_default")]
     pub deleted: i64,
     /// The deleted keys, if they were requested.
+    #[serde(skip_serializing_if = "is_default")]
     pub prev_kvs: Vec<KeyValue>,
 }
 
 /// The answer to a transaction.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct TxnResponse {
     /// The store's revision after the transaction; zero in a nested one, as in etcd.
+    #[serde(skip_serializing_if = "is_default")]
     pub revision: i64,
     /// Whether the comparisons held.
+    #[serde(skip_serializing_if = "is_default")]
     pub succeeded: bool,
     /// The answers to the operations of the executed branch.
+    #[serde(skip_serializing_if = "is_default")]
     pub responses: Vec<TxnOpResponse>,
 }
 
 /// The answer to one operation of a transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum TxnOpResponse {
     /// The answer to a read.
     Range(RangeResponse),
@@ -224,11 +254,14 @@ pub enum TxnOpResponse {
 }
 
 /// The answer to a compaction.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct CompactionResponse {
     /// The store's revision.
+    #[serde(skip_serializing_if = "is_default")]
     pub revision: i64,
     /// Whether there are old versions that still have to be dropped. Nobody can read them any more.
+    #[serde(skip)]
     pub pending: bool,
 }
 
@@ -249,11 +282,14 @@ pub struct ChangeResponse {
 }
 
 /// The answer to the opening of a session.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct OpenSessionResponse {
     /// The store's revision.
+    #[serde(skip_serializing_if = "is_default")]
     pub revision: i64,
     /// The session's id, which is never used again.
+    #[serde(skip_serializing_if = "is_default")]
     pub session: u64,
 }
 
