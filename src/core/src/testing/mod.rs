@@ -11,9 +11,20 @@ use bytes::Bytes;
 pub use single_node::SingleNode;
 
 use crate::{
-    Configuration, Input, Message, MessageKind, MessagePhase, NodeId, Outline, Output, Protocol,
+    Configuration, Decode, Encode, Input, Message, MessageKind, MessagePhase, NodeId, Outline, Output, Protocol,
     RecoverError, Recovered, Refused, Setup, Status, Time,
 };
+
+/// The first 16 hexadecimal digits of the SHA-256 of the samples' encodings, for tests that pin a format. Also checks that
+/// each encoding can be decoded.
+pub fn encoding_digest<T: Encode + Decode>(samples: &[T]) -> String {
+    let mut all = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
+    for bytes in samples.iter().map(Encode::to_bytes) {
+        assert_eq!(T::from_bytes(bytes.clone()).map(|decoded| decoded.to_bytes()), Ok(bytes.clone()));
+        all.update(&bytes);
+    }
+    hex::encode(&all.finish().as_ref()[..8])
+}
 
 /// The members of a cluster that has none.
 fn no_members() -> &'static Arc<Configuration> {
