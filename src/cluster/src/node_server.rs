@@ -10,6 +10,7 @@ use consensusctl_node::{Handle, Member, Node, NodeConfig, NodeFailure, StartErro
 use consensusctl_server as api;
 use consensusctl_server::registry::Entry;
 use consensusctl_wal::{WalError, WalOptions};
+use procfs_core::{FromRead, Meminfo};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -125,11 +126,9 @@ fn cannot_start(error: &StartError) -> Error {
 /// An eighth of the memory that this machine or container has, so that several nodes on it have enough. If that is
 /// unknown, [`StoreLimits::default`].
 fn default_quota() -> u64 {
-    let machine = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let total = machine.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let total = total.and_then(|total| total.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+    let machine = Meminfo::from_file("/proc/meminfo").map(|memory| memory.mem_total);
     let container = std::fs::read_to_string("/sys/fs/cgroup/memory.max").unwrap_or_default();
-    let memory = total.map(|total| 1024 * total).into_iter().chain(container.trim().parse().ok()).min();
+    let memory = machine.into_iter().chain(container.trim().parse().ok()).min();
     memory.map_or_else(|| StoreLimits::default().quota, |memory| memory / 8)
 }
 

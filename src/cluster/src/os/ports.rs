@@ -5,6 +5,9 @@ use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
+use procfs_core::net::{TcpNetEntries, TcpNetEntry, TcpState};
+use procfs_core::{ExplicitSystemInfo, FromReadSI};
+
 use super::files;
 use crate::config::MemberConfig;
 use crate::{Error, Result};
@@ -102,12 +105,9 @@ fn bind(who: &str, address: &str) -> std::result::Result<TcpListener, Failure> {
 /// processes of other users.
 #[cfg(target_os = "linux")]
 pub fn holder(port: u16) -> Option<String> {
-    let inodes: Vec<String> = sockets(port)
-        .into_iter()
-        .filter(|(state, _)| state == LISTEN)
-        .map(|(_, inode)| format!("socket:[{inode}]"))
-        .collect();
-    let pids =
+    let listening = sockets(port).filter(|socket| socket.state == TcpState::Listen);
+    let inodes: Vec<String> = listening.map(|socket| format!("socket:[{}]", socket.inode)).collect();
+    let mut pids =
         fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
     let has_socket = |pid: &u32| {
         fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|fds| {
@@ -115,47 +115,29 @@ pub fn holder(port: u16) -> Option<String> {
                 .any(|target| inodes.iter().any(|inode| target.as_os_str() == inode.as_str()))
         })
     };
-    let mut pids = pids;
     let pid = pids.find(has_socket)?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     Some(format!("{} (pid {pid})", name.trim()))
 }
 
-/// How the kernel writes the socket states `LISTEN` and `TIME_WAIT` (RFC 9293, section 3.3.2).
-#[cfg(target_os = "linux")]
-const LISTEN: &str = "0A";
-#[cfg(target_os = "linux")]
-const TIME_WAIT: &str = "06";
-
-/// The state and inode of each TCP socket on this machine with this local port.
-#[cfg(target_os = "linux")]
-fn sockets(port: u16) -> Vec<(String, String)> {
-    let tables =
-        ["/proc/net/tcp", "/proc/net/tcp6"].iter().filter_map(|table| fs::read_to_string(table).ok());
-    tables.flat_map(|table| sockets_of(&table, port)).collect()
+/// The TCP sockets on this machine with this local port. Only Linux lists any.
+fn sockets(port: u16) -> impl Iterator<Item = TcpNetEntry> {
+    // Only the byte order matters for these tables.
+    let is_little_endian = cfg!(target_endian = "little");
+    let system =
+        ExplicitSystemInfo { is_little_endian, boot_time_secs: 0, ticks_per_second: 0, page_size: 0 };
+    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|table| TcpNetEntries::from_file(table, &system));
+    tables
+        .into_iter()
+        .flatten()
+        .flat_map(|table| table.0)
+        .filter(move |socket| socket.local_address.port() == port)
 }
 
-/// The matching sockets in one table. `proc_pid_net(5)` describes its columns; ports are hexadecimal.
-#[cfg(target_os = "linux")]
-fn sockets_of(table: &str, port: u16) -> Vec<(String, String)> {
-    let suffix = format!(":{port:04X}");
-    let rows = table.lines().skip(1).map(|line| line.split_ascii_whitespace().collect::<Vec<_>>());
-    rows.filter(|row| row.len() > 9 && row[1].ends_with(&suffix))
-        .map(|row| (row[3].to_owned(), row[9].to_owned()))
-        .collect()
-}
-
-/// Whether a port is occupied only by closed connections.
-#[cfg(target_os = "linux")]
+/// Whether a port is known to be occupied only by closed connections.
 fn is_closing(port: u16) -> bool {
-    let sockets = sockets(port);
-    !sockets.is_empty() && sockets.iter().all(|(state, _)| state == TIME_WAIT)
-}
-
-/// Unknown on this platform; the error then mentions an unknown process.
-#[cfg(not(target_os = "linux"))]
-fn is_closing(_: u16) -> bool {
-    false
+    let mut sockets = sockets(port).peekable();
+    sockets.peek().is_some() && sockets.all(|socket| socket.state == TcpState::TimeWait)
 }
 
 /// The process that listens on a port of this machine. `None` if it is unknown.

@@ -98,13 +98,10 @@ pub(crate) async fn wait_until(limit: Duration, condition: impl Fn() -> bool) ->
 /// State letter and start time of a process.
 #[cfg(target_os = "linux")]
 fn look_up(pid: u32) -> Option<(char, String)> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may itself contain blanks and parentheses, so fields are counted from the last one.
-    let fields: Vec<&str> = stat[stat.rfind(')')? + 1..].split_ascii_whitespace().collect();
-    // proc(5): field 3 is the state, field 22 the start time in ticks since boot.
-    let (state, ticks) = (fields.first()?.chars().next()?, fields.get(19)?);
+    use procfs_core::FromRead;
+    let stat = procfs_core::process::Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    Some((state, format!("{}/{ticks}", boot.trim())))
+    Some((stat.state, format!("{}/{}", boot.trim(), stat.starttime)))
 }
 
 /// State letter and start time of a process.

@@ -1,12 +1,13 @@
 //! [`Meter`]: measures what a load costs the nodes, using their own counters.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::time::Duration;
 
 use consensusctl_client::{ControlClient, Error};
 use consensusctl_cluster::Access;
 use consensusctl_engine::telemetry::Totals;
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -66,12 +67,8 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The processor time that these processes have used so far. `None` if there are none, or the system does not say.
 pub(super) fn processor_time(processes: &BTreeSet<u32>) -> Option<Duration> {
-    let ticks = |pid: &u32| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The name of the program, in parentheses, may contain spaces. Fields 14 and 15 follow it: user and system time.
-        let fields = stat.rsplit_once(')')?.1.split_whitespace();
-        fields.skip(11).take(2).map(|field| field.parse::<u64>().ok()).sum::<Option<u64>>()
-    };
+    let stat = |pid: &u32| Stat::from_file(format!("/proc/{pid}/stat")).ok();
+    let ticks = |pid| stat(pid).map(|stat| stat.utime + stat.stime);
     let all = processes.iter().map(ticks).sum::<Option<u64>>()?;
     (!processes.is_empty()).then(|| Duration::from_secs_f64(all as f64 / TICKS_PER_SECOND))
 }

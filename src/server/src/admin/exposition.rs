@@ -10,6 +10,8 @@ use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use consensusctl_engine::telemetry::Histogram;
+use procfs_core::FromRead;
+use procfs_core::process::{Stat, Status};
 
 /// Writes metrics. The response also has those of this process. Labels are not escaped, so they must not come from outside.
 pub struct Metrics {
@@ -102,19 +104,11 @@ impl IntoResponse for Metrics {
 
 /// What Prometheus's own libraries report about a process. Only on Linux.
 fn add_process(metrics: &mut Metrics) {
-    let read = |name: &str| fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
-    let (stat, status) = (read("stat"), read("status"));
-    // The second field is the name, which may contain spaces.
-    let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
-    let field = |number: usize| fields.get(number - 3).and_then(|value| value.parse::<f64>().ok());
-    // Linux reports times in hundredths of a second to programs, whatever it uses itself.
-    if let (Some(user), Some(system)) = (field(14), field(15)) {
-        metrics.counter("process_cpu_seconds_total", "Processor time.", (user + system) / 100.0);
+    if let Ok(Stat { utime, stime, .. }) = Stat::from_file("/proc/self/stat") {
+        // Linux reports times in hundredths of a second to programs, whatever it uses itself.
+        metrics.counter("process_cpu_seconds_total", "Processor time.", (utime + stime) as f64 / 100.0);
     }
-    let resident = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    if let Some(kib) = resident {
+    if let Ok(Status { vmrss: Some(kib), .. }) = Status::from_file("/proc/self/status") {
         metrics.gauge("process_resident_memory_bytes", "Memory.", kib * 1024);
     }
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
