@@ -44,23 +44,23 @@ pub(crate) async fn serve(listener: TcpListener, supervisor: Arc<Supervisor>) {
 fn add_cluster(metrics: &mut Metrics, info: &Info, status: &ClusterStatus) {
     metrics.gauge(
         "consensusctl_cluster_healthy",
-        "Whether there is a leader, and all nodes that should run keep up.",
-        u8::from(status.healthy),
+        "Whether there is a leader, and all nodes that should run keep up",
+        status.healthy,
     );
     metrics.gauge(
         "consensusctl_cluster_leader",
-        "The leader that a quorum follows, or 0.",
+        "The leader that a quorum follows, or 0",
         status.leader.unwrap_or(0),
     );
     let nodes = |is: &dyn Fn(&NodeInfo) -> bool| info.nodes.iter().filter(|node| is(node)).count() as u64;
     let by_state = [NodeState::Running, NodeState::Paused, NodeState::Stopped, NodeState::Failed]
         .map(|state| (state.name(), nodes(&|node| node.state == state)));
-    metrics.labelled(("consensusctl_cluster_nodes", "gauge"), "Nodes in each state.", "state", &by_state);
+    metrics.gauges("consensusctl_cluster_nodes", "Nodes in each state", "state", &by_state);
     let faults = [
         ("partition", u64::from(!info.partition.is_healed())),
         ("link", info.links.len() as u64),
         ("disk", nodes(&|node| node.disk != DiskFault::Ok)),
         ("lie", nodes(&|node| node.malicious.is_some())),
     ];
-    metrics.labelled(("consensusctl_cluster_faults", "gauge"), "Injected faults.", "kind", &faults);
+    metrics.gauges("consensusctl_cluster_faults", "Injected faults", "kind", &faults);
 }

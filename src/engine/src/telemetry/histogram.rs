@@ -33,16 +33,10 @@ impl Histogram {
         (count, self.sum_us.load(Ordering::Relaxed))
     }
 
-    /// For each bound, in seconds, how many durations were not above it; then the total, and the sum in seconds.
-    pub fn read(&self) -> (Vec<(f64, u64)>, u64, f64) {
-        let mut total = 0;
-        let mut up_to = |bucket: &AtomicU64| {
-            total += bucket.load(Ordering::Relaxed);
-            total
-        };
-        let counts: Vec<u64> = self.buckets.iter().map(&mut up_to).collect();
-        let bounds = BOUNDS_US.iter().map(|us| *us as f64 / 1e6);
-        (bounds.zip(counts).collect(), total, self.sum_us.load(Ordering::Relaxed) as f64 / 1e6)
+    /// The upper bound of each bucket, in seconds, and the number of durations in it. The last bound is infinite.
+    pub fn buckets(&self) -> Vec<(f64, u64)> {
+        let bounds = BOUNDS_US.iter().map(|us| *us as f64 / 1e6).chain([f64::INFINITY]);
+        bounds.zip(self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed))).collect()
     }
 }
 
@@ -51,13 +45,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_counts_everything_up_to_its_bound() {
+    fn a_bucket_includes_its_upper_bound() {
         let histogram = Histogram::default();
         for us in [0, 125, 126, 8_192_001] {
             histogram.add(Duration::from_micros(us));
         }
-        let (buckets, total, sum) = histogram.read();
-        assert_eq!((buckets[0], buckets[1], buckets[16]), ((0.000_125, 2), (0.000_25, 3), (8.192, 3)));
-        assert_eq!((total, sum), (4, 8.192_252));
+        let buckets = histogram.buckets();
+        assert_eq!(
+            (buckets[0], buckets[1], buckets[17]),
+            ((0.000_125, 2), (0.000_25, 1), (f64::INFINITY, 1))
+        );
+        assert_eq!(histogram.total(), (4, 8_192_252));
     }
 }

@@ -1,95 +1,86 @@
 //! [`Metrics`]: the response to `/metrics`.
 //!
-//! It has the OpenMetrics format for those who ask for it, and otherwise Prometheus's own, older one. The two differ in the
-//! names of counters in comments, and at the end.
+//! It has the OpenMetrics format for those who ask for it, and otherwise Prometheus's own, older one.
+//!
+//! Each scrape fills a new registry with the current values. The library's own histograms are not used for recording,
+//! because they take a lock.
 
-use std::fmt::{Display, Write as _};
-use std::fs;
+use std::{fmt, fs};
 
-use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use consensusctl_engine::telemetry::Histogram;
 use procfs_core::FromRead;
 use procfs_core::process::{Stat, Status};
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, prometheus_text, text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
 
-/// Writes metrics. The response also has those of this process. Labels are not escaped, so they must not come from outside.
+/// The metrics of one scrape. The response also has those of this process.
+///
+/// The library appends a full stop to each help text, and `_total` to the name of each counter.
 pub struct Metrics {
     is_open_metrics: bool,
-    text: String,
+    registry: Registry,
 }
 
 impl Metrics {
     /// Begins the response to a request with these headers.
     pub fn for_request(headers: &HeaderMap) -> Self {
         let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
-        Self { is_open_metrics: accept.contains("application/openmetrics-text"), text: String::new() }
-    }
-
-    // Writing to a string cannot fail, so the results are ignored.
-
-    fn head(&mut self, name: &str, kind: &str, help: &str) {
-        let name =
-            if self.is_open_metrics && kind == "counter" { name.trim_end_matches("_total") } else { name };
-        let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
-    }
-
-    /// Adds a gauge.
-    pub fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
-        self.head(name, "gauge", help);
-        let _ = writeln!(self.text, "{name} {value}");
-    }
-
-    /// The name must end with `_total`.
-    pub(crate) fn counter(&mut self, name: &str, help: &str, value: impl Display) {
-        self.head(name, "counter", help);
-        let _ = writeln!(self.text, "{name} {value}");
-    }
-
-    /// A gauge or counter with a value for each of a few labels.
-    pub fn labelled(&mut self, (name, kind): (&str, &str), help: &str, label: &str, values: &[(&str, u64)]) {
-        self.head(name, kind, help);
-        for (of, value) in values {
-            let _ = writeln!(self.text, "{name}{{{label}=\"{of}\"}} {value}");
+        Self {
+            is_open_metrics: accept.contains("application/openmetrics-text"),
+            registry: Registry::default(),
         }
     }
 
-    pub(crate) fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
-        self.head(name, "histogram", help);
-        self.buckets(name, None, histogram);
+    /// Adds a gauge.
+    pub fn gauge(&mut self, name: &str, help: &str, value: impl Into<u64>) {
+        self.registry.register(name, help, ConstGauge::<u64>::new(value.into()));
     }
 
-    /// A histogram for each of a few labels.
+    pub(crate) fn counter(&mut self, name: &str, help: &str, value: u64) {
+        self.registry.register(name, help, ConstCounter::new(value));
+    }
+
+    pub(crate) fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
+        self.registry.register(name, help, ConstHistogram::new(histogram));
+    }
+
+    /// Adds a gauge for each value of a label.
+    pub fn gauges(&mut self, name: &str, help: &str, label: &'static str, values: &[(&str, u64)]) {
+        let series = values.iter().map(|(of, value)| ((*of).to_owned(), ConstGauge::new(*value))).collect();
+        self.registry.register(name, help, Family { kind: MetricType::Gauge, label, series });
+    }
+
+    pub(crate) fn counters(&mut self, name: &str, help: &str, label: &'static str, values: &[(&str, u64)]) {
+        let series = values.iter().map(|(of, value)| ((*of).to_owned(), ConstCounter::new(*value))).collect();
+        self.registry.register(name, help, Family { kind: MetricType::Counter, label, series });
+    }
+
     pub(crate) fn histograms<'a>(
         &mut self,
         name: &str,
         help: &str,
-        label: &str,
-        histograms: impl Iterator<Item = (impl Display, &'a Histogram)>,
+        label: &'static str,
+        histograms: impl Iterator<Item = (String, &'a Histogram)>,
     ) {
-        self.head(name, "histogram", help);
-        for (of, histogram) in histograms {
-            self.buckets(name, Some(format!("{label}=\"{of}\"")), histogram);
-        }
-    }
-
-    fn buckets(&mut self, name: &str, label: Option<String>, histogram: &Histogram) {
-        let (first, only) =
-            label.map(|label| (format!("{label},"), format!("{{{label}}}"))).unwrap_or_default();
-        let (buckets, total, sum) = histogram.read();
-        for (bound, count) in buckets {
-            let _ = writeln!(self.text, "{name}_bucket{{{first}le=\"{bound:?}\"}} {count}");
-        }
-        let _ = writeln!(self.text, "{name}_bucket{{{first}le=\"+Inf\"}} {total}");
-        let _ = writeln!(self.text, "{name}_sum{only} {sum}\n{name}_count{only} {total}");
+        let series = histograms.map(|(of, histogram)| (of, ConstHistogram::new(histogram))).collect();
+        self.registry.register(name, help, Family { kind: MetricType::Histogram, label, series });
     }
 
     /// The content type and the text.
-    fn finish(self) -> (&'static str, String) {
+    fn encode(&self) -> Result<(&'static str, String), fmt::Error> {
+        let mut body = String::new();
         if self.is_open_metrics {
-            ("application/openmetrics-text; version=1.0.0; charset=utf-8", self.text + "# EOF\n")
+            text::encode(&mut body, &self.registry)?;
+            Ok(("application/openmetrics-text; version=1.0.0; charset=utf-8", body))
         } else {
-            ("text/plain; version=0.0.4; charset=utf-8", self.text)
+            prometheus_text::encode(&mut body, &self.registry)?;
+            Ok(("text/plain; version=0.0.4; charset=utf-8", body))
         }
     }
 }
@@ -97,8 +88,10 @@ impl Metrics {
 impl IntoResponse for Metrics {
     fn into_response(mut self) -> Response {
         add_process(&mut self);
-        let (content_type, text) = self.finish();
-        ([(CONTENT_TYPE, content_type)], text).into_response()
+        match self.encode() {
+            Ok((content_type, body)) => ([(CONTENT_TYPE, content_type)], body).into_response(),
+            Err(fmt::Error) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+        }
     }
 }
 
@@ -106,31 +99,97 @@ impl IntoResponse for Metrics {
 fn add_process(metrics: &mut Metrics) {
     if let Ok(Stat { utime, stime, .. }) = Stat::from_file("/proc/self/stat") {
         // Linux reports times in hundredths of a second to programs, whatever it uses itself.
-        metrics.counter("process_cpu_seconds_total", "Processor time.", (utime + stime) as f64 / 100.0);
+        let seconds = ConstCounter::new((utime + stime) as f64 / 100.0);
+        metrics.registry.register("process_cpu_seconds", "Processor time", seconds);
     }
     if let Ok(Status { vmrss: Some(kib), .. }) = Status::from_file("/proc/self/status") {
-        metrics.gauge("process_resident_memory_bytes", "Memory.", kib * 1024);
+        metrics.gauge("process_resident_memory_bytes", "Memory", kib * 1024);
     }
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
-        metrics.gauge("process_open_fds", "Open file descriptors.", open.count());
+        metrics.gauge("process_open_fds", "Open file descriptors", open.count() as u64);
+    }
+}
+
+/// A metric for each value of a label. The library's `Family` cannot hold constant metrics, and does not keep their order.
+#[derive(Debug)]
+struct Family<M> {
+    kind: MetricType,
+    label: &'static str,
+    series: Vec<(String, M)>,
+}
+
+impl<M: EncodeMetric> EncodeMetric for Family<M> {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        self.series
+            .iter()
+            .try_for_each(|(of, metric)| metric.encode(encoder.encode_family(&[(self.label, of)])?))
+    }
+
+    fn metric_type(&self) -> MetricType {
+        self.kind
+    }
+}
+
+/// The state of a [`Histogram`] at the time of a scrape.
+#[derive(Debug)]
+struct ConstHistogram {
+    buckets: Vec<(f64, u64)>,
+    seconds: f64,
+}
+
+impl ConstHistogram {
+    fn new(histogram: &Histogram) -> Self {
+        Self { buckets: histogram.buckets(), seconds: histogram.total().1 as f64 / 1e6 }
+    }
+}
+
+impl EncodeMetric for ConstHistogram {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        let count = self.buckets.iter().map(|(_, count)| count).sum();
+        encoder.encode_histogram::<NoLabelSet>(self.seconds, count, &self.buckets, None)
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Histogram
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+
+    fn encoded(is_open_metrics: bool, add: impl Fn(&mut Metrics)) -> String {
+        let mut metrics = Metrics { is_open_metrics, registry: Registry::default() };
+        add(&mut metrics);
+        metrics.encode().unwrap().1
+    }
 
     #[test]
     fn the_two_formats_differ_in_counters_and_at_the_end() {
-        let written = |is_open_metrics| {
-            let mut metrics = Metrics { is_open_metrics, text: String::new() };
-            metrics.counter("a_total", "Help.", 1);
-            metrics.labelled(("b", "gauge"), "Help.", "of", &[("x", 2)]);
-            metrics.finish().1
+        let add = |metrics: &mut Metrics| {
+            metrics.counter("a", "Help", 1);
+            metrics.gauges("b", "Help", "of", &[("x", 2)]);
         };
         let old = "# HELP a_total Help.\n# TYPE a_total counter\na_total 1\n# HELP b Help.\n# TYPE b gauge\nb{of=\"x\"} 2\n";
-        assert_eq!(written(false), old);
+        assert_eq!(encoded(false, add), old);
         let new = old.replace("HELP a_total", "HELP a").replace("TYPE a_total", "TYPE a") + "# EOF\n";
-        assert_eq!(written(true), new);
+        assert_eq!(encoded(true, add), new);
+    }
+
+    #[test]
+    fn the_buckets_of_a_histogram_are_cumulative_in_both_formats() {
+        let histogram = Histogram::default();
+        histogram.add(Duration::from_millis(500));
+        histogram.add(Duration::from_secs(10));
+        let buckets = [("0.000125", 0), ("0.512", 1), ("8.192", 1), ("+Inf", 2)];
+        let buckets = buckets.map(|(bound, count)| format!("h_bucket{{le=\"{bound}\"}} {count}"));
+        for is_open_metrics in [false, true] {
+            let text = encoded(is_open_metrics, |metrics| metrics.histogram("h", "Help", &histogram));
+            for line in buckets.iter().map(String::as_str).chain(["h_sum 10.5", "h_count 2"]) {
+                assert!(text.lines().any(|found| found == line), "{line} is missing in {text}");
+            }
+        }
     }
 }

@@ -15,66 +15,62 @@ pub(crate) async fn add_node(metrics: &mut Metrics, node: &Handle) -> Result<(),
     add_timings(metrics, node.timings());
     metrics.histograms(
         "etcd_network_peer_round_trip_time_seconds",
-        "How long round trips to each peer take.",
+        "How long round trips to each peer take",
         "To",
-        round_trips.iter().map(|(peer, histogram)| (peer, &**histogram)),
+        round_trips.iter().map(|(peer, histogram)| (peer.to_string(), &**histogram)),
     );
     Ok(())
 }
 
 /// Adds the metrics of a gateway, which has no state of its own.
 pub(crate) fn add_gateway(metrics: &mut Metrics, has_leader: bool, requests: &Histogram) {
-    metrics.gauge("etcd_server_has_leader", "Whether the cluster answers.", u8::from(has_leader));
+    metrics.gauge("etcd_server_has_leader", "Whether the cluster answers", has_leader);
     add_requests(metrics, requests);
 }
 
 fn add_requests(metrics: &mut Metrics, requests: &Histogram) {
     metrics.histogram(
         "consensusctl_request_duration_seconds",
-        "How long requests take that are answered.",
+        "How long requests take that are answered",
         requests,
     );
 }
 
 fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, bytes_on_disk: u64, pending: usize) {
     let (status, counters) = (&node.replica, &node.counters);
-    let leads = u8::from(status.role == Role::Leader);
-    metrics.gauge(
-        "etcd_server_has_leader",
-        "Whether the node knows a leader.",
-        u8::from(status.leader.is_some()),
-    );
-    metrics.gauge("etcd_server_is_leader", "Whether the node is the leader.", leads);
+    let leads = status.role == Role::Leader;
+    metrics.gauge("etcd_server_has_leader", "Whether the node knows a leader", status.leader.is_some());
+    metrics.gauge("etcd_server_is_leader", "Whether the node is the leader", leads);
     metrics.counter(
-        "etcd_server_leader_changes_seen_total",
-        "How many times the node has seen a new leader.",
+        "etcd_server_leader_changes_seen",
+        "How many times the node has seen a new leader",
         counters.leader_changes,
     );
     // etcd has these two as gauges, too: they go on after a restart, and can be queried as counters all the same.
     metrics.gauge(
         "etcd_server_proposals_committed_total",
-        "The index of the last committed slot.",
+        "The index of the last committed slot",
         status.committed,
     );
     metrics.gauge(
         "etcd_server_proposals_applied_total",
-        "The index of the last executed slot.",
+        "The index of the last executed slot",
         status.applied,
     );
-    metrics.gauge("etcd_server_proposals_pending", "Requests of clients in progress.", pending);
+    metrics.gauge("etcd_server_proposals_pending", "Requests of clients in progress", pending as u64);
     metrics.counter(
-        "etcd_server_proposals_failed_total",
-        "Requests of clients that were rejected.",
+        "etcd_server_proposals_failed",
+        "Requests of clients that were rejected",
         counters.rejected,
     );
     metrics.gauge(
         "etcd_mvcc_db_total_size_in_bytes",
-        "The size of the log and snapshots on disk.",
+        "The size of the log and snapshots on disk",
         bytes_on_disk,
     );
     metrics.gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
-        "The size of all keys and values, including old revisions.",
+        "The size of all keys and values, including old revisions",
         node.store_bytes,
     );
 }
@@ -82,80 +78,51 @@ fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, bytes_on_disk: u64, pendin
 fn add_own(metrics: &mut Metrics, node: &NodeStatus) {
     let (status, links, counters) = (&node.replica, &node.counters.links, &node.counters);
     let info = [(env!("CARGO_PKG_VERSION"), 1)];
-    metrics.labelled(("consensusctl_build_info", "gauge"), "The version of the program.", "version", &info);
+    metrics.gauges("consensusctl_build_info", "The version of the program", "version", &info);
     let protocol = [(&*node.protocol, 1)];
-    metrics.labelled(
-        ("consensusctl_protocol_info", "gauge"),
-        "The protocol of the cluster.",
-        "protocol",
-        &protocol,
-    );
-    metrics.gauge("consensusctl_epoch", "Raft's term, PBFT's view.", status.epoch);
-    metrics.gauge("consensusctl_revision", "The store's revision.", node.revision);
-    metrics.gauge(
-        "consensusctl_snapshot_index",
-        "The index of the newest durable snapshot.",
-        status.snapshot,
-    );
+    metrics.gauges("consensusctl_protocol_info", "The protocol of the cluster", "protocol", &protocol);
+    metrics.gauge("consensusctl_epoch", "Raft's term, PBFT's view", status.epoch);
+    metrics.gauge("consensusctl_revision", "The store's revision", node.revision as u64);
+    metrics.gauge("consensusctl_snapshot_index", "The index of the newest durable snapshot", status.snapshot);
     metrics.gauge(
         "consensusctl_problems",
-        "How many reasons the node has not to be healthy.",
-        status.why.len(),
+        "How many reasons the node has not to be healthy",
+        status.why.len() as u64,
     );
-    metrics.gauge("consensusctl_convicted_nodes", "Nodes that provably lied.", status.convicted.len());
+    metrics.gauge("consensusctl_convicted_nodes", "Nodes that provably lied", status.convicted.len() as u64);
     metrics.gauge(
         "consensusctl_suspected_nodes",
-        "Nodes that are suspected without proof.",
-        status.suspicions.len(),
+        "Nodes that are suspected without proof",
+        status.suspicions.len() as u64,
     );
     let messages = [("sent", links.messages_sent), ("received", links.messages_received)];
-    metrics.labelled(
-        ("consensusctl_messages_total", "counter"),
-        "Messages between nodes.",
-        "direction",
-        &messages,
-    );
+    metrics.counters("consensusctl_messages", "Messages between nodes", "direction", &messages);
     let bytes = [("sent", links.bytes_sent), ("received", links.bytes_received)];
-    metrics.labelled(
-        ("consensusctl_message_bytes_total", "counter"),
-        "Bytes in these messages.",
-        "direction",
-        &bytes,
-    );
+    metrics.counters("consensusctl_message_bytes", "Bytes in these messages", "direction", &bytes);
     let dropped = [
         ("fault", links.dropped_by_fault),
         ("full_queue", links.dropped_by_full_queue),
         ("unconnected", links.dropped_unconnected),
         ("refused", links.refused),
     ];
-    metrics.labelled(
-        ("consensusctl_messages_dropped_total", "counter"),
-        "Messages that had no effect.",
-        "why",
-        &dropped,
-    );
+    metrics.counters("consensusctl_messages_dropped", "Messages that had no effect", "why", &dropped);
     let signatures = [("made", counters.signatures), ("verified", counters.verifications)];
-    metrics.labelled(
-        ("consensusctl_signatures_total", "counter"),
-        "Signatures of messages.",
-        "work",
-        &signatures,
-    );
+    metrics.counters("consensusctl_signatures", "Signatures of messages", "work", &signatures);
 }
 
 fn add_timings(metrics: &mut Metrics, timings: &Timings) {
     let Timings { fsync, commit, apply, request } = timings;
     add_requests(metrics, request);
     for (name, help, histogram) in [
-        ("etcd_disk_wal_fsync_duration_seconds", "How long syncs of the log take.", fsync),
+        ("etcd_disk_wal_fsync_duration_seconds", "How long syncs of the log take", fsync),
         (
             "consensusctl_commit_duration_seconds",
-            "How long commands of this node's clients take until they are committed.",
+            "How long commands of this node's clients take until they are committed",
             commit,
         ),
         (
             "consensusctl_apply_duration_seconds",
-            "How long the store takes to execute what is committed together.",
+            "How long the store takes to execute what is committed together",
             apply,
         ),
     ] {
