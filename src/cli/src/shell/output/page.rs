@@ -1,7 +1,9 @@
 //! Text for a screen: lines made of spans, each with a tone.
 //!
-//! Layout (columns, wrapping, cutting) counts characters, so colour is added last, when a page is printed. Control
-//! characters are escaped when a span is made, so no span can move the cursor.
+//! Layout (columns, wrapping, cutting) counts terminal columns, so colour is added last, when a page is printed.
+//! Control characters are escaped when a span is made, so no span can move the cursor.
+
+use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use super::cell_visible;
 
@@ -52,7 +54,7 @@ impl Span {
 
     /// The number of columns it takes.
     pub fn width(&self) -> usize {
-        self.text.chars().count()
+        self.text.width()
     }
 }
 
@@ -72,7 +74,11 @@ impl Line {
         for span in &mut self.0 {
             let width = span.width();
             if width > left {
-                span.text = span.text.chars().take(left).collect();
+                let mut used = 0;
+                span.text.retain(|c| {
+                    used += c.width().unwrap_or(0);
+                    used <= left
+                });
             }
             left = left.saturating_sub(width);
         }
@@ -166,7 +172,7 @@ impl Page {
 fn wrap(text: &str, columns: usize, indent: &str) -> Vec<String> {
     let (mut lines, mut line) = (Vec::new(), String::new());
     for word in text.split(' ') {
-        let full = line.chars().count() + 1 + word.chars().count() > columns;
+        let full = line.width() + 1 + word.width() > columns;
         if full && !line.trim().is_empty() {
             lines.push(std::mem::replace(&mut line, format!("{indent}{word}")));
         } else {
@@ -214,6 +220,15 @@ mod tests {
             None,
         );
         assert_eq!(page.paint(true), "ID  ADDRESS         WHY\n1   127.0.0.1:5001\n10  -               lost");
+    }
+
+    #[test]
+    fn wide_characters_take_two_columns_and_combining_marks_none() {
+        let row = |text| vec![Span::plain(text), Span::plain("x")];
+        let mut page = Page::default();
+        page.table(&["a", "b"], vec![row("日本"), row("e\u{301}")], None);
+        assert_eq!(page.paint(false), "A     B\n日本  x\ne\u{301}     x");
+        assert_eq!(page.cut(3, 3).paint(false), "A  \n日\ne\u{301}  ");
     }
 
     #[test]
