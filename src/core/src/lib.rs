@@ -26,6 +26,7 @@
 //! 3. `committed` has no gaps and never goes back: index `i + 1` follows index `i`.
 //! 4. Input from a peer never causes a panic: it is refused and traced, or reported as evidence.
 
+mod backoff;
 mod byzantine;
 mod codec;
 mod keys;
@@ -37,6 +38,7 @@ pub mod text;
 pub mod transport;
 mod types;
 
+pub use backoff::Backoff;
 pub use byzantine::evidence::{
     FieldValue, JudgeEvidence, Judgement, Proofs, ProvenMembers, Statement, TrustedCluster, hex,
 };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use consensusctl_core::{NodeId, RejectReason};
+use consensusctl_core::{Backoff, NodeId, RejectReason};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Code, Response, Status};
 
@@ -13,11 +13,9 @@ use crate::Error;
 use crate::login::Login;
 use crate::proto::{Execution, Reason, leader_of, outcome_of, reason_of};
 
-/// The pause after the first round without success. It doubles after each further round.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-
-/// The longest pause. An election takes a few hundred milliseconds, and the client should not wait much longer.
-const BACKOFF_MAX: Duration = Duration::from_millis(100);
+/// The pause after each round without success. An election takes a few hundred milliseconds, and the client should not
+/// wait much longer.
+const BACKOFF: Backoff = Backoff { first: Duration::from_millis(10), limit: Duration::from_millis(100) };
 
 /// No further attempt starts with less time than this left. It would end without an answer, and so make an outcome
 /// unknown that was clear before.
@@ -125,7 +123,7 @@ impl Nodes {
     {
         let mut failed = FailedAttempts::default();
         let mut attempt = limits.attempt;
-        let mut pause = BACKOFF_MIN;
+        let mut rounds = 0;
         let mut at = self.preferred();
         for tried in 1.. {
             let endpoint = &self.endpoints[at];
@@ -147,8 +145,8 @@ impl Nodes {
             at = self.move_on(at, status.as_ref().and_then(leader_of));
             let mut next = Instant::now();
             if tried % self.endpoints.len() == 0 {
-                next += pause;
-                pause = BACKOFF_MAX.min(pause * 2);
+                next += BACKOFF.delay(rounds);
+                rounds += 1;
             }
             if failed.forbid(retry) || next + ATTEMPT_MIN > limits.deadline {
                 break;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use consensusctl_core::NodeId;
 use consensusctl_core::transport::{Identity, Lane, Wire};
+use consensusctl_core::{Backoff, NodeId};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::{AbortHandle, JoinSet};
@@ -25,10 +25,9 @@ use crate::transport::handshake::probe::Prober;
 use crate::transport::handshake::{Greeter, introduce};
 use crate::transport::streams::peer::Peer;
 
-/// The pause before the next attempt doubles from the first value to the last. The last value is short, because a
-/// cluster that has just restarted has to wait for it, and an attempt costs little.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LAST_PAUSE: Duration = Duration::from_millis(250);
+/// The pause before the next attempt. Its limit is short, because a cluster that has just restarted has to wait for it,
+/// and an attempt costs little.
+const BACKOFF: Backoff = Backoff { first: Duration::from_millis(20), limit: Duration::from_millis(250) };
 
 /// After a connection that lasted at least this long, the pauses start from the first value again.
 const GOOD_CONNECTION: Duration = Duration::from_secs(1);
@@ -67,7 +66,8 @@ pub(crate) struct Dialer<P: Wire> {
     identity: Identity,
     /// The addresses to try, beginning with the first.
     addresses: VecDeque<(String, Endpoint)>,
-    pause: Duration,
+    /// The number of attempts since the last good connection.
+    failures: u32,
     rng: ChaCha8Rng,
     /// What only replicas have.
     replica: Option<(Arc<Greeter>, Credentials)>,
@@ -92,7 +92,7 @@ impl<P: Wire> Dialer<P> {
     fn new(peer: Arc<Peer<P>>, identity: Identity, addresses: VecDeque<(String, Endpoint)>) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(peer.context().faults.seed() ^ identity.me.0);
         rng.set_stream(peer.context().peer.0);
-        Self { peer, identity, addresses, pause: FIRST_PAUSE, rng, replica: None }
+        Self { peer, identity, addresses, failures: 0, rng, replica: None }
     }
 
     /// Connects as a replica: with its newest credentials, with a greeting, and with probes.
@@ -109,7 +109,7 @@ impl<P: Wire> Dialer<P> {
             let began = Instant::now();
             let (Ok(why) | Err(why)) = self.connect().await;
             if began.elapsed() >= GOOD_CONNECTION {
-                self.pause = FIRST_PAUSE;
+                self.failures = 0;
             }
             self.peer.reports_removal.fetch_or(is_removal(&why), Ordering::Relaxed);
             self.report(&why);
@@ -192,12 +192,12 @@ impl<P: Wire> Dialer<P> {
     /// Waits before the next attempt; less if the peer has just connected to this replica, since it must be back up.
     async fn wait(&mut self) {
         let jitter = self.rng.random_range(0.5..1.0);
-        let pause = self.pause.mul_f64(jitter);
-        self.pause = (self.pause * 2).min(LAST_PAUSE);
+        let pause = BACKOFF.delay(self.failures).mul_f64(jitter);
+        self.failures = self.failures.saturating_add(1);
         tokio::select! {
             () = sleep(pause) => {}
             () = async {
-                sleep(FIRST_PAUSE).await;
+                sleep(BACKOFF.first).await;
                 self.peer.retry_now.notified().await;
             } => {}
         }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::{
-    Checked, ClientOutput, ClientSetup, Configuration, Distrust, NodeId, Outcome, Proposal, RejectReason,
-    Rejection, RequestId, Time, TrustedCheckpoint, VotingClient,
+    Backoff, Checked, ClientOutput, ClientSetup, Configuration, Distrust, NodeId, Outcome, Proposal,
+    RejectReason, Rejection, RequestId, Time, TrustedCheckpoint, VotingClient,
 };
 
 use super::limits::REQUEST_SPAN;
@@ -27,8 +27,8 @@ const DISPUTE_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between two requests for later members.
 const FETCH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How many times the retry interval of a request doubles: up to eight times its initial value.
-const MAX_DOUBLINGS: u32 = 3;
+/// The longest retry interval of a request, as a multiple of the first one.
+const MAX_RETRY_FACTOR: u32 = 8;
 
 /// A PBFT client.
 #[derive(Debug)]
@@ -453,8 +453,9 @@ impl Client {
     fn send_again(&mut self, now: Time, number: u64, out: &mut Out) {
         let sent = self.requests.get_mut(&number).expect("a request with a retry timer is kept");
         self.retries.remove(&(sent.retry_at, number));
-        sent.doublings = (sent.doublings + 1).min(MAX_DOUBLINGS);
-        sent.retry_at = now + self.retry * (1 << sent.doublings);
+        let backoff = Backoff { first: self.retry, limit: self.retry.saturating_mul(MAX_RETRY_FACTOR) };
+        sent.doublings = sent.doublings.saturating_add(1);
+        sent.retry_at = now + backoff.delay(sent.doublings);
         self.retries.insert((sent.retry_at, number));
         let request = sent.request.clone();
         self.send_to_all(&request, out);

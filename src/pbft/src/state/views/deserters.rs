@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consensusctl_core::{NodeId, Time};
+use consensusctl_core::{Backoff, NodeId, Time};
 
 use crate::message::{Status, View};
 use crate::options::Options;
@@ -37,9 +37,8 @@ struct Deserter {
 
 impl Deserter {
     fn has_waited(&self, now: Time, options: &Options) -> bool {
-        const MAX_DOUBLINGS: u32 = 16; // Far beyond the longest wait.
         let first = options.request_timer().saturating_mul(FIRST_WAIT);
-        let wait = first.saturating_mul(1 << self.followed.min(MAX_DOUBLINGS)).min(LONGEST_WAIT);
+        let wait = Backoff { first, limit: LONGEST_WAIT }.delay(self.followed);
         self.since.is_some_and(|since| now.since(since) >= wait)
     }
 }

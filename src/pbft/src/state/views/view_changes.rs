@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consensusctl_core::{Lsn, NodeId, Time};
+use consensusctl_core::{Backoff, Lsn, NodeId, Time};
 
 use crate::message::{Sequence, Signed, View, ViewChange};
 use crate::options::Options;
@@ -112,9 +112,7 @@ impl ViewChanges {
     }
 
     fn with_backoff(&self, timer: Duration, options: &Options) -> Duration {
-        const MAX_DOUBLINGS: u32 = 16; // Far beyond the limit of either timer.
-        let doublings = self.changes_since_reset.saturating_sub(1).min(MAX_DOUBLINGS);
-        timer.saturating_mul(1 << doublings).min(options.max_timer())
+        Backoff { first: timer, limit: options.max_timer() }.delay(self.changes_since_reset.saturating_sub(1))
     }
 
     /// Keeps a VIEW-CHANGE, unless the replica has already sent one for the same view. `current` is this replica's view.

@@ -9,7 +9,7 @@ mod ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use consensusctl_core::{NodeId, Outcome, RequestId, Signature, Time};
+use consensusctl_core::{Backoff, NodeId, Outcome, RequestId, Signature, Time};
 
 use super::executed::Executed;
 use super::fair_queue::{Turn, Turns};
@@ -23,8 +23,8 @@ const CLIENT_SHARE: usize = 4;
 /// The approximate number of bytes that the indexes take for a command.
 const COMMAND_BYTES: usize = 256;
 
-/// How often the pause between two relays of a request doubles: up to a few minutes.
-const MOST_DOUBLINGS: u32 = 11;
+/// The longest pause between two relays of a request, as a multiple of the first one: a few minutes.
+const MAX_RELAY_FACTOR: u32 = 2048;
 
 /// The waiting requests. The options limit their number and bytes, in total and for each client.
 #[derive(Debug, Default)]
@@ -348,7 +348,8 @@ impl Pool {
         if !self.unordered.contains_key(&waiting.turn) || now < due {
             return None;
         }
-        waiting.relayed = (times + 1, now + pause * (1 << times.min(MOST_DOUBLINGS)));
+        let backoff = Backoff { first: pause, limit: pause.saturating_mul(MAX_RELAY_FACTOR) };
+        waiting.relayed = (times + 1, now + backoff.delay(times));
         Some(waiting.request.clone())
     }
 
