@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use consensusctl_cluster::ErrorKind;
 use consensusctl_lab::scenario;
-use consensusctl_lab::scenario::{Failure, RunError, Scenario, TestResult, TestSetup};
+use consensusctl_lab::scenario::{ClusterSpec, Failure, RunError, Scenario, TestResult, TestSetup};
 use tokio::sync::watch;
 
 use crate::support::{CommandOutput, Running, eventually, signal};
@@ -106,10 +106,7 @@ static RIGGED: Scenario = Scenario {
     suite: "rigged",
     name: "to-fail",
     shows: "what a failure looks like",
-    faults: 1,
-    spare_nodes: 0,
-    settings: &[],
-    liars: None,
+    cluster: ClusterSpec { faults: 1, spare_nodes: 0, settings: &[], liars: None },
     script: |cluster| {
         Box::pin(async move {
             cluster.wait_for_writes(20).await?;

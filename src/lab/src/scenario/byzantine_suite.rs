@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use consensusctl_core::{Behaviour, Proof};
 use consensusctl_server::registry::protocols;
 
-use super::Scenario;
 use super::scripts::byzantine;
+use super::{BFT, ClusterSpec, Scenario};
 
 /// The suite's name.
 const SUITE: &str = "byzantine";
@@ -42,10 +42,7 @@ fn for_behaviour(behaviour: &Behaviour) -> Scenario {
         suite: SUITE,
         name: behaviour.name,
         shows: shows.leak(),
-        faults: 1,
-        spare_nodes: 0,
-        settings: &[],
-        liars: Some(vec![(1, behaviour.name)].leak()),
+        cluster: ClusterSpec { liars: Some(vec![(1, behaviour.name)].leak()), ..BFT },
         script: |cluster| Box::pin(byzantine::one_behaviour(cluster)),
     }
 }
@@ -55,40 +52,28 @@ const WITH_OCCASION: [Scenario; 4] = [
         suite: SUITE,
         name: "forge-members",
         shows: "a replica that once was the only voter cannot make up members for clients, new replicas or the operator",
-        faults: 1,
-        spare_nodes: 0,
-        settings: &[],
-        liars: Some(&[]),
+        cluster: BFT,
         script: |cluster| Box::pin(byzantine::false_members(cluster, "forge-members")),
     },
     Scenario {
         suite: SUITE,
         name: "stale-members",
         shows: "a replica cannot lead clients back to a time when its answer alone was enough",
-        faults: 1,
-        spare_nodes: 0,
-        settings: &[],
-        liars: Some(&[]),
+        cluster: BFT,
         script: |cluster| Box::pin(byzantine::false_members(cluster, "stale-members")),
     },
     Scenario {
         suite: SUITE,
         name: Behaviour::FALSE_STATUS.name,
         shows: "a primary that lies about its status cannot prevent its own replacement",
-        faults: 1,
-        spare_nodes: 0,
-        settings: &[],
-        liars: Some(&[]),
+        cluster: BFT,
         script: |cluster| Box::pin(byzantine::false_status(cluster)),
     },
     Scenario {
         suite: SUITE,
         name: "usurp",
         shows: "a replica is not root: alone, it cannot disable auth, compact the history, raise alarms or end tokens",
-        faults: 1,
-        spare_nodes: 0,
-        settings: &[],
-        liars: Some(&[(2, "usurp")]),
+        cluster: ClusterSpec { liars: Some(&[(2, "usurp")]), ..BFT },
         script: |cluster| Box::pin(byzantine::usurp(cluster)),
     },
 ];
@@ -97,10 +82,7 @@ const NEGLECTED_CLIENT: Scenario = Scenario {
     suite: SUITE,
     name: "neglected-client",
     shows: "if the primary ignores one client and serves all others, the next primary serves that client too",
-    faults: 1,
-    spare_nodes: 0,
-    settings: &[],
-    liars: Some(&[]),
+    cluster: BFT,
     script: |cluster| Box::pin(byzantine::neglected_client(cluster)),
 };
 
@@ -108,10 +90,7 @@ const COMES_AND_GOES: Scenario = Scenario {
     suite: SUITE,
     name: "comes-and-goes",
     shows: "a replica that starts to lie under load does no harm, and works normally again once it stops",
-    faults: 1,
-    spare_nodes: 0,
-    settings: &[],
-    liars: Some(&[]),
+    cluster: BFT,
     script: |cluster| Box::pin(byzantine::comes_and_goes(cluster)),
 };
 
@@ -119,10 +98,7 @@ const FAULTY_CLIENTS: Scenario = Scenario {
     suite: SUITE,
     name: "faulty-clients",
     shows: "clients that equivocate, forge signatures or are unknown do not affect other clients",
-    faults: 1,
-    spare_nodes: 0,
-    settings: &[],
-    liars: Some(&[]),
+    cluster: BFT,
     script: |cluster| Box::pin(byzantine::faulty_clients(cluster)),
 };
 
@@ -130,9 +106,6 @@ const TWO_LIARS: Scenario = Scenario {
     suite: SUITE,
     name: "two-liars",
     shows: "the status warns that two liars of four are outside the fault model, where nothing is guaranteed",
-    faults: 1,
-    spare_nodes: 0,
-    settings: &[],
-    liars: Some(&[(1, "equivocate"), (2, "accomplice")]),
+    cluster: ClusterSpec { liars: Some(&[(1, "equivocate"), (2, "accomplice")]), ..BFT },
     script: |cluster| Box::pin(byzantine::two_liars(cluster)),
 };

@@ -71,18 +71,31 @@ pub struct Scenario {
     pub name: &'static str,
     /// What it shows, in a sentence.
     pub shows: &'static str,
-    /// How many faults its cluster tolerates. It is fewer if that would take more than [`MAX_NODES`].
+    /// The cluster that the script needs.
+    pub cluster: ClusterSpec,
+    /// The script.
+    pub script: for<'a> fn(&'a mut TestCluster) -> ScriptFuture<'a>,
+}
+
+/// The cluster that a scenario needs.
+#[derive(Clone, Copy, Debug)]
+pub struct ClusterSpec {
+    /// How many faults it tolerates. It is fewer if that would take more than [`MAX_NODES`].
     pub faults: u64,
-    /// How many nodes the cluster has in addition to those.
+    /// How many nodes it has in addition to those.
     pub spare_nodes: u64,
     /// Protocol settings that the script needs. The scenario applies only to protocols that have them.
     pub settings: &'static [(&'static str, i64)],
     /// `None` for a scenario that fits every protocol. `Some` restricts it to protocols that tolerate lies, and lists
     /// the nodes that lie from the start, with their behaviours.
     pub liars: Option<&'static [(u64, &'static str)]>,
-    /// The script.
-    pub script: for<'a> fn(&'a mut TestCluster) -> ScriptFuture<'a>,
 }
+
+/// The smallest cluster that tolerates a fault, with any protocol.
+const ANY_PROTOCOL: ClusterSpec = ClusterSpec { faults: 1, spare_nodes: 0, settings: &[], liars: None };
+
+/// The same with a BFT protocol. All nodes are honest at the start.
+const BFT: ClusterSpec = ClusterSpec { liars: Some(&[]), ..ANY_PROTOCOL };
 
 impl Scenario {
     /// Its name on the command line, such as `chaos/pause`.
@@ -92,28 +105,28 @@ impl Scenario {
 
     /// How many faults its cluster tolerates under this protocol.
     pub fn faults(&self, protocol: &Entry) -> u64 {
-        let fits = |faults: &u64| protocol.nodes_for(*faults) + self.spare_nodes <= MAX_NODES;
-        (1..=self.faults).rev().find(fits).unwrap_or(1)
+        let fits = |faults: &u64| protocol.nodes_for(*faults) + self.cluster.spare_nodes <= MAX_NODES;
+        (1..=self.cluster.faults).rev().find(fits).unwrap_or(1)
     }
 
     /// How many nodes its cluster has under this protocol.
     pub fn nodes(&self, protocol: &Entry) -> u64 {
-        protocol.nodes_for(self.faults(protocol)) + self.spare_nodes
+        protocol.nodes_for(self.faults(protocol)) + self.cluster.spare_nodes
     }
 
     /// Whether the protocol has everything that the script needs.
     pub fn applies_to(&self, protocol: &Entry) -> bool {
         let known = (protocol.default_options)();
         let can_lie = |name: &str| protocol.behaviour(Some(name)).is_some();
-        let has_behaviours = self.liars.is_none_or(|liars| {
+        let has_behaviours = self.cluster.liars.is_none_or(|liars| {
             !protocol.behaviours.is_empty() && liars.iter().all(|(_, behaviour)| can_lie(behaviour))
         });
-        has_behaviours && self.settings.iter().all(|(name, _)| known.contains_key(*name))
+        has_behaviours && self.cluster.settings.iter().all(|(name, _)| known.contains_key(*name))
     }
 
     /// The nodes that lie from the start.
     pub fn liars(&self) -> Vec<u64> {
-        self.liars.unwrap_or_default().iter().map(|(id, _)| *id).collect()
+        self.cluster.liars.unwrap_or_default().iter().map(|(id, _)| *id).collect()
     }
 
     /// The warning to show if more nodes lie than the protocol tolerates. Nothing is guaranteed then, so whatever the

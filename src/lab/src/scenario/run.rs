@@ -204,10 +204,11 @@ impl Environment {
         let mut config = ClusterConfig::defaults(protocol);
         scenario.name.clone_into(&mut config.name);
         config.segment_bytes = MIN_SEGMENT_BYTES; // So that even short logs have several segments.
-        let settings = scenario.settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).into()));
+        let settings =
+            scenario.cluster.settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).into()));
         config.options.extend(settings);
         let temporary = TemporaryCluster::new("consensusctl-test-", config, scenario.nodes(protocol))?;
-        let liars = scenario.liars.unwrap_or_default().iter();
+        let liars = scenario.cluster.liars.unwrap_or_default().iter();
         let liars = liars
             .map(|(id, behaviour)| MaliciousChoice::Node {
                 id: *id,

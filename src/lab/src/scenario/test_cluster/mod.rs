@@ -70,7 +70,7 @@ impl TestCluster {
         let load = Load::start(&journal, &connector, &honest, seed)
             .await
             .map_err(|error| failed(error.to_string()))?;
-        let initial_liars = scenario.liars.unwrap_or_default();
+        let initial_liars = scenario.cluster.liars.unwrap_or_default();
         let may_be_convicted = initial_liars.iter().filter(|(_, how)| may_convict(protocol, Some(*how)));
         Ok(Self {
             cluster,
