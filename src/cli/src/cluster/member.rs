@@ -198,13 +198,7 @@ pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: Chan
 
 fn scaled(now: &ConfigurationReport, nodes: usize) -> CliResult<WantedMembers> {
     let mut wanted = WantedMembers::from(now);
-    while wanted.voters().len() < nodes {
-        wanted.add(None, None, true, now)?;
-    }
-    while wanted.voters().len() > nodes {
-        let last = wanted.voters().pop_last().unwrap_or_default();
-        wanted.remove(last)?;
-    }
+    wanted.scale(nodes, now)?;
     Ok(wanted)
 }
 

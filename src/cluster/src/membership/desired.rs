@@ -63,6 +63,14 @@ impl WantedMembers {
         })
     }
 
+    /// Adds voters, or removes those with the highest ids, until there are `nodes`.
+    pub fn scale(&mut self, nodes: usize, now: &ConfigurationReport) -> Result<()> {
+        while self.voters().len() < nodes {
+            self.add(None, None, true, now)?;
+        }
+        self.voters().into_iter().skip(nodes).try_for_each(|id| self.remove(id).map(drop))
+    }
+
     /// The ids of those who should vote.
     pub fn voters(&self) -> BTreeSet<u64> {
         self.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect()

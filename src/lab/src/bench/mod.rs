@@ -59,18 +59,11 @@ pub enum Fault {
     One,
 }
 
-impl Fault {
-    /// The name on the command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::None => "none",
-            Self::One => "one",
-        }
-    }
-}
-
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+        f.write_str(match self {
+            Self::None => "none",
+            Self::One => "one",
+        })
     }
 }

@@ -233,15 +233,14 @@ impl Environment {
     /// the scenario did not pass.
     fn clean_up(self, history: &History, setup: &TestSetup, report: &mut Report) -> Result<(), Error> {
         let keep = setup.keep || report.outcome() != super::TestResult::Passed;
-        if let Some(dir) = &setup.histories {
-            let name = format!("{}-{}.jsonl", report.protocol, report.scenario.replace('/', "-"));
-            let path = dir.join(name);
-            write_history(history, &path)?;
-            report.history = Some(path);
-        } else if keep {
-            let path = self.temporary.path().join("history.jsonl");
-            write_history(history, &path)?;
-            report.history = Some(path);
+        report.history = match &setup.histories {
+            Some(dir) => {
+                Some(dir.join(format!("{}-{}.jsonl", report.protocol, report.scenario.replace('/', "-"))))
+            }
+            None => keep.then(|| self.temporary.path().join("history.jsonl")),
+        };
+        if let Some(path) = &report.history {
+            write_history(history, path)?;
         }
         if keep {
             report.directory = Some(self.temporary.keep());

@@ -161,13 +161,7 @@ impl LoadClient for LedgerWriter {
 
 /// Increments the counter, unless another client was faster.
 pub(super) struct Counter {
-    caller: Caller,
-}
-
-impl Counter {
-    pub(super) fn new(caller: Caller) -> Self {
-        Self { caller }
-    }
+    pub(super) caller: Caller,
 }
 
 impl LoadClient for Counter {
@@ -198,13 +192,7 @@ impl LoadClient for Counter {
 
 /// Reads the writers' keys with linearizable reads.
 pub(super) struct LinearizableReader {
-    caller: Caller,
-}
-
-impl LinearizableReader {
-    pub(super) fn new(caller: Caller) -> Self {
-        Self { caller }
-    }
+    pub(super) caller: Caller,
 }
 
 impl LoadClient for LinearizableReader {
@@ -220,13 +208,7 @@ impl LoadClient for LinearizableReader {
 /// Reads the writers' keys from single nodes, with serializable reads.
 pub(super) struct SerializableReader {
     /// One for each node. They share an id, since only one call is made at a time.
-    callers: Vec<Caller>,
-}
-
-impl SerializableReader {
-    pub(super) fn new(callers: Vec<Caller>) -> Self {
-        Self { callers }
-    }
+    pub(super) callers: Vec<Caller>,
 }
 
 impl LoadClient for SerializableReader {

@@ -28,14 +28,10 @@ pub(super) const GUARDED: &str = "guarded";
 /// Takes a lock again and again. While it has the lock, it reads a number and writes the next one. If two clients had the
 /// lock at the same time, one of their increments would be lost.
 pub(super) struct LockUser {
-    caller: Caller,
+    pub(super) caller: Caller,
 }
 
 impl LockUser {
-    pub(super) fn new(caller: Caller) -> Self {
-        Self { caller }
-    }
-
     async fn increment(&self, lease: i64) -> Result<(), Error> {
         let lock = self.caller.lock(LOCK, lease).await?;
         let found = self.caller.get(one(GUARDED), Consistency::Linearizable).await?;
@@ -91,13 +87,7 @@ async fn until_lost(caller: &Caller, lease: i64) {
 /// Keeps a lease alive for a while, and then waits until it ends. A key that is attached to it must exist until the time
 /// to live has passed since the last keep-alive was sent, and must be deleted some time after that.
 pub(super) struct LeaseHolder {
-    caller: Caller,
-}
-
-impl LeaseHolder {
-    pub(super) fn new(caller: Caller) -> Self {
-        Self { caller }
-    }
+    pub(super) caller: Caller,
 }
 
 impl LoadClient for LeaseHolder {

@@ -75,28 +75,28 @@ impl Load {
             clients.spawn(run_client(Writer::new(caller, seed), stopped.clone(), seed));
         }
         for _ in 0..COUNTERS {
-            clients.spawn(run_client(Counter::new(caller().await?), stopped.clone(), seed));
+            clients.spawn(run_client(Counter { caller: caller().await? }, stopped.clone(), seed));
         }
         clients.spawn(run_client(LedgerWriter::new(caller().await?), stopped.clone(), seed));
-        clients.spawn(run_client(LinearizableReader::new(caller().await?), stopped.clone(), seed));
+        clients.spawn(run_client(LinearizableReader { caller: caller().await? }, stopped.clone(), seed));
         let watchers = vec![caller().await?.watch()];
         let id = next + 1;
-        let mut each = Vec::new();
+        let mut callers = Vec::new();
         for node in honest {
-            each.push(Caller::for_node(id, node, journal).await?);
+            callers.push(Caller::for_node(id, node, journal).await?);
         }
-        clients.spawn(run_client(SerializableReader::new(each), stopped, seed));
+        clients.spawn(run_client(SerializableReader { callers }, stopped, seed));
         Ok(Self { clients, stop, watchers })
     }
 
     /// Adds a client that takes a lock again and again.
     pub fn add_lock_user(&mut self, caller: Caller) {
-        self.spawn(LockUser::new(caller));
+        self.spawn(LockUser { caller });
     }
 
     /// Adds a client that checks how long leases last.
     pub fn add_lease_holder(&mut self, caller: Caller) {
-        self.spawn(LeaseHolder::new(caller));
+        self.spawn(LeaseHolder { caller });
     }
 
     fn spawn(&mut self, client: impl LoadClient + 'static) {

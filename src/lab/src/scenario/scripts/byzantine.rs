@@ -122,10 +122,7 @@ pub(crate) async fn gateway(cluster: &mut TestCluster) -> StepResult {
 pub(crate) async fn two_clients_one_key(cluster: &mut TestCluster) -> StepResult {
     const WRITES: u64 = 60;
     let names = ["left", "right"];
-    for (name, version) in names.iter().zip(cluster.write_own_keys(&names, WRITES).await?) {
-        let once = format!("each of the {WRITES} writes of {name} is executed once");
-        cluster.expect(version == WRITES as i64, &once, format!("its key has version {version}"))?;
-    }
+    write_as_new_clients(cluster, &names, WRITES).await?;
     cluster.wait_for_writes(60).await
 }
 
@@ -172,10 +169,7 @@ pub(crate) async fn neglected_client(cluster: &mut TestCluster) -> StepResult {
     let lie = Lie { aim: Some(format!("key={}", names[0])), ..Lie::always(neglect) };
     let primary = cluster.wait_for_leader().await?;
     cluster.make_lie(&[primary], lie).await?;
-    for (name, version) in names.iter().zip(cluster.write_own_keys(&names, WRITES).await?) {
-        let once = format!("each of the {WRITES} writes of {name} is executed once");
-        cluster.expect(version == WRITES as i64, &once, format!("its key has version {version}"))?;
-    }
+    write_as_new_clients(cluster, &names, WRITES).await?;
     cluster.make_all_honest().await?;
     cluster.wait_for_writes(20).await
 }
@@ -200,11 +194,11 @@ pub(crate) async fn false_members(cluster: &mut TestCluster, behaviour: &str) ->
     cluster.scale(1).await?;
     cluster.scale(size).await?;
     cluster.make_lie(&[1], Lie::always(Some(behaviour.to_owned()))).await?;
-    write_as_new_clients(cluster, &["first", "second", "third", "fourth"]).await?;
+    write_as_new_clients(cluster, &["first", "second", "third", "fourth"], 5).await?;
     let renewed = cluster.client_in_new_incarnation().await?;
     // The operator signs the keys of all members again, and the new replica has to find them.
     cluster.scale(size + 1).await?;
-    write_as_new_clients(cluster, &["fifth", "sixth"]).await?;
+    write_as_new_clients(cluster, &["fifth", "sixth"], 5).await?;
     let written = write_times(renewed, "renewed", 5).await;
     let once = "each of 5 writes of a client in a new incarnation is executed once";
     cluster.expect(matches!(written, Ok(5)), once, format!("its key's version: {written:?}"))?;
@@ -216,11 +210,10 @@ pub(crate) async fn false_members(cluster: &mut TestCluster, behaviour: &str) ->
 }
 
 /// Writes with clients that have not seen the membership changes.
-async fn write_as_new_clients(cluster: &mut TestCluster, names: &[&'static str]) -> StepResult {
-    const WRITES: u64 = 5;
-    for (name, version) in names.iter().zip(cluster.write_own_keys(names, WRITES).await?) {
-        let once = format!("each of the {WRITES} writes of {name} is executed once");
-        cluster.expect(version == WRITES as i64, &once, format!("its key has version {version}"))?;
+async fn write_as_new_clients(cluster: &mut TestCluster, names: &[&'static str], writes: u64) -> StepResult {
+    for (name, version) in names.iter().zip(cluster.write_own_keys(names, writes).await?) {
+        let once = format!("each of the {writes} writes of {name} is executed once");
+        cluster.expect(version == writes as i64, &once, format!("its key has version {version}"))?;
     }
     Ok(())
 }

@@ -15,15 +15,7 @@ impl TestCluster {
     /// Adds or removes nodes until this many vote.
     pub async fn scale(&mut self, nodes: usize) -> StepResult {
         let what = self.record_action(&format!("scale the cluster to {nodes} nodes"));
-        let changed = change(self.cluster.dir().clone(), |wanted, now| {
-            while wanted.voters().len() < nodes {
-                wanted.add(None, None, true, now)?;
-            }
-            while let Some(last) = wanted.voters().pop_last().filter(|_| wanted.voters().len() > nodes) {
-                wanted.remove(last)?;
-            }
-            Ok(())
-        });
+        let changed = change(self.cluster.dir().clone(), |wanted, now| wanted.scale(nodes, now));
         done(&what, changed.await)?;
         self.refresh_nodes().await
     }
@@ -52,15 +44,7 @@ impl TestCluster {
         };
         let (replaced, killed) = tokio::join!(timeout(STEP_TIMEOUT, replaced), killed);
         killed?;
-        match replaced {
-            Ok(replaced) => done(&what, replaced)?,
-            Err(_) => {
-                return Err(Failure::new(
-                    format!("this step succeeds: {what}"),
-                    "it takes too long".to_owned(),
-                ));
-            }
-        }
+        done(&what, replaced.map_err(|_| step_failed(&what, &"it takes too long"))?)?;
         self.refresh_nodes().await?;
         if leader != old {
             self.restart(&[leader]).await?;
