@@ -9,7 +9,7 @@ use consensusctl_cluster::{Cluster, ClusterDir, Error, ErrorKind, StateDir};
 use consensusctl_wal::WalError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
 use super::{candidates, logging};
 use crate::{CliError, CliResult, Exit, Format, Output};
@@ -102,7 +102,7 @@ pub fn interrupted() -> CliResult<impl Future<Output = ()>> {
 #[derive(Debug)]
 pub struct Interrupt {
     received: watch::Receiver<bool>,
-    listener: JoinHandle<()>,
+    _listener: JoinSet<()>,
 }
 
 impl Interrupt {
@@ -110,13 +110,14 @@ impl Interrupt {
     pub fn listen() -> CliResult<Self> {
         let interrupted = interrupted()?;
         let (interrupt, received) = watch::channel(false);
-        let listener = tokio::spawn(async move {
+        let mut listener = JoinSet::new();
+        listener.spawn(async move {
             interrupted.await;
             interrupt.send_replace(true);
             // Keep the sender: receivers must not see a closed channel.
             std::future::pending::<()>().await;
         });
-        Ok(Self { received, listener })
+        Ok(Self { received, _listener: listener })
     }
 
     /// Returns a receiver that turns true on the first signal.
@@ -127,12 +128,6 @@ impl Interrupt {
     /// Whether a signal was received.
     pub fn received(&self) -> bool {
         *self.received.borrow()
-    }
-}
-
-impl Drop for Interrupt {
-    fn drop(&mut self) {
-        self.listener.abort();
     }
 }
 

@@ -13,7 +13,7 @@ use consensusctl_cluster::{Access, Connector, Error};
 use consensusctl_net::ProstCodec;
 use consensusctl_node::CLIENT_THREADS;
 use tokio::net::TcpListener;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::{Grpc, UnaryService};
@@ -29,13 +29,7 @@ const KV: &str = "/etcdserverpb.KV/";
 /// A running server. It stops when this is dropped.
 pub(super) struct Echo {
     address: String,
-    server: JoinHandle<Result<(), tonic::transport::Error>>,
-}
-
-impl Drop for Echo {
-    fn drop(&mut self) {
-        self.server.abort();
-    }
+    _server: JoinSet<Result<(), tonic::transport::Error>>,
 }
 
 impl Echo {
@@ -47,12 +41,10 @@ impl Echo {
         let address = listener.local_addr().map_err(|error| failed(&error))?.to_string();
         let connections = TcpIncoming::from(listener).with_nodelay(Some(true));
         let never = std::future::pending::<()>();
-        let server = CLIENT_THREADS.spawn(Server::builder().serve_with_incoming_shutdown(
-            EchoService,
-            connections,
-            never,
-        ));
-        Ok(Self { address, server })
+        let serving = Server::builder().serve_with_incoming_shutdown(EchoService, connections, never);
+        let mut server = JoinSet::new();
+        server.spawn_on(serving, CLIENT_THREADS.handle());
+        Ok(Self { address, _server: server })
     }
 
     /// The server as a target for a load.

@@ -94,8 +94,7 @@ impl<P: Wire> ClientLinks<P> {
         let host = address.rsplit_once(':').map_or("", |(host, _)| host);
         let tls = self.tls.as_ref().map(|tls| tls.to_host(host));
         let dialer: Dialer<P> = dialer(&peer, self.identity.clone(), &[address], tls.as_ref())?;
-        let dialing = Dialing::start(dialer.run());
-        self.replicas.insert(id, Replica { peer, address: address.to_owned(), _dialing: dialing });
+        self.replicas.insert(id, Replica { peer, address: address.to_owned(), _dialing: dialer.start() });
         Ok(())
     }
 

@@ -142,9 +142,7 @@ impl<P: Wire> Links<P> {
         let addresses: Vec<&str> = std::iter::once(address).chain(hint.map(String::as_str)).collect();
         let tls = Some(self.credentials.to_node(id));
         let dialer = dialer(&self.shared.peers.add(id), self.identity.clone(), &addresses, tls.as_ref())?;
-        Ok(Dialing::start(
-            dialer.of_replica(Arc::clone(&self.shared.greeter), self.credentials.clone()).run(),
-        ))
+        Ok(dialer.of_replica(Arc::clone(&self.shared.greeter), self.credentials.clone()).start())
     }
 
     /// Makes sure that a request can reach a node that has called this replica without being among its peers, such as a member that

@@ -9,7 +9,7 @@ use consensusctl_core::transport::{Identity, Lane, Wire};
 use consensusctl_core::{Backoff, NodeId};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_stream::StreamExt;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -45,20 +45,7 @@ pub struct BadAddress {
 }
 
 /// A task that connects to a replica, until this is dropped.
-pub(crate) struct Dialing(AbortHandle);
-
-impl Dialing {
-    /// Must be called within a tokio runtime.
-    pub(crate) fn start(dialer: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(tokio::spawn(dialer).abort_handle())
-    }
-}
-
-impl Drop for Dialing {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
+pub(crate) type Dialing = JoinSet<()>;
 
 /// Keeps a connection to a peer open for as long as the task runs.
 pub(crate) struct Dialer<P: Wire> {
@@ -100,8 +87,13 @@ impl<P: Wire> Dialer<P> {
         Self { replica: Some((greeter, credentials)), ..self }
     }
 
+    /// Runs it as a task. Must be called within a tokio runtime.
+    pub(crate) fn start(self) -> Dialing {
+        JoinSet::from_iter([self.run()])
+    }
+
     /// Connects, and reconnects whenever the connection is lost. Returns only when the links have stopped.
-    pub(crate) async fn run(mut self) {
+    async fn run(mut self) {
         loop {
             if !self.peer.context().run_state.wait_until_running().await {
                 return;
