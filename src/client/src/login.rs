@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use consensusctl_core::NodeId;
 use consensusctl_kv::{Challenge, Credential, Password, Token};
@@ -81,10 +81,13 @@ pub async fn hash_password(password: String) -> Password {
 
 /// The time in seconds since 1970.
 pub fn unix_seconds() -> u64 {
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "tokens are valid on all nodes, which share no other clock"
-    )]
-    let now = SystemTime::now();
-    now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    since_epoch().as_secs()
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "tokens and requests go to all nodes, which share no other clock"
+)]
+pub(crate) fn since_epoch() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

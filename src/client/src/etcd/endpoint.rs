@@ -129,14 +129,12 @@ impl Endpoint {
 
 /// Whether a call failed before anything was sent, because there was no connection.
 pub(crate) fn never_sent(status: &Status) -> bool {
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        if error.is::<ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+    causes(status).any(<dyn std::error::Error>::is::<ConnectError>)
+}
+
+/// The causes of an error, from the outermost to the innermost.
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(status.source(), |cause| (*cause).source())
 }
 
 /// Whether the error arose on this side: the connection was lost, or could not be opened. Only such errors have a
@@ -151,11 +149,7 @@ pub(crate) fn text_of(status: &Status) -> String {
     if let Some(problem) = status.source().and_then(tls::problem) {
         return problem;
     }
-    let mut innermost: Option<&dyn std::error::Error> = status.source();
-    while let Some(cause) = innermost.and_then(std::error::Error::source) {
-        innermost = Some(cause);
-    }
-    match innermost {
+    match causes(status).last() {
         Some(cause) => cause.to_string(),
         None if status.message().is_empty() => format!("{:?}", status.code()),
         None => one_line(status.message()),

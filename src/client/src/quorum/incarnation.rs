@@ -1,9 +1,10 @@
 //! The numbers of a client's lives, and its clock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use consensusctl_core::WallTime;
+
+use crate::login::since_epoch;
 
 /// How many of the low bits of a life's number contain the process id: enough for the largest one.
 const PROCESS_BITS: u32 = 22;
@@ -37,11 +38,6 @@ pub(super) fn new_life(above: u64) -> u64 {
 /// The wall clock, for people who read the log.
 pub(super) fn wall_time() -> WallTime {
     WallTime(since_epoch().as_millis() as u64)
-}
-
-#[expect(clippy::disallowed_methods, reason = "a client has no node whose clock it could use")]
-fn since_epoch() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]

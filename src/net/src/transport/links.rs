@@ -11,7 +11,7 @@ use tonic::service::Routes;
 use super::connection::acceptor::Acceptor;
 use super::connection::dial::{BadAddress, Dialing, dialer};
 use super::connection::run_state::RunState;
-use super::connection::server::{PeerServer, PeerService, Shared};
+use super::connection::server::{PeerServer, Shared};
 use super::counters::Counters;
 use super::faults::LinkFaults;
 use super::faults::gate::Gate;
@@ -171,8 +171,7 @@ impl<P: Wire> Links<P> {
 
     /// The services for peers, to be served on this replica's port.
     pub fn routes(&self) -> Routes {
-        Routes::new(PeerService::new(self.server.clone()))
-            .add_service(ProbeService::server(Arc::clone(&self.shared)))
+        Routes::new(self.server.clone()).add_service(ProbeService::server(Arc::clone(&self.shared)))
     }
 
     /// Accepts the connections to this replica's port.

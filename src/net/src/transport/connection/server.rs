@@ -98,7 +98,8 @@ impl<P: Wire> Shared<P> {
     }
 }
 
-/// The receiving end of a replica's links: accepts the streams that peers and clients open. Cheap to clone.
+/// The receiving end of a replica's links: the gRPC service of its protocol, which accepts the streams that peers and
+/// clients open. Cheap to clone.
 pub struct PeerServer<P: Wire> {
     shared: Arc<Shared<P>>,
     readers: Arc<Mutex<Readers>>,
@@ -210,26 +211,11 @@ enum Caller<P: Wire> {
     Client(ClientProcess),
 }
 
-/// [`PeerServer`] as the gRPC service of its protocol.
-pub(crate) struct PeerService<P: Wire>(PeerServer<P>);
-
-impl<P: Wire> PeerService<P> {
-    pub(crate) fn new(server: PeerServer<P>) -> Self {
-        Self(server)
-    }
-}
-
-impl<P: Wire> Clone for PeerService<P> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<P: Wire> NamedService for PeerService<P> {
+impl<P: Wire> NamedService for PeerServer<P> {
     const NAME: &'static str = P::SERVICE;
 }
 
-impl<P: Wire> Service<http::Request<Body>> for PeerService<P> {
+impl<P: Wire> Service<http::Request<Body>> for PeerServer<P> {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
@@ -244,7 +230,7 @@ impl<P: Wire> Service<http::Request<Body>> for PeerService<P> {
             let status = Status::unimplemented(format!("{} has no RPC {rpc:?}", P::SERVICE));
             return Box::pin(async move { Ok(status.into_http()) });
         };
-        let server = self.0.clone();
+        let server = self.clone();
         let codec = LaneCodec::<P>::new(Lane::Request(number), Arc::clone(&server.shared.peers.counters));
         Box::pin(async move {
             let mut grpc = Grpc::new(codec).max_decoding_message_size(MAX_MESSAGE_BYTES);

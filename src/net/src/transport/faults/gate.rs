@@ -8,19 +8,13 @@ use tokio::sync::watch;
 ///
 /// Code that must stop while the node is paused calls [`wait_until_open`](Self::wait_until_open) before each step. A
 /// step that has begun is finished.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Gate(Arc<watch::Sender<bool>>);
-
-impl Default for Gate {
-    fn default() -> Self {
-        Self::new()
-    }
-}
 
 impl Gate {
     /// Creates an open gate.
     pub fn new() -> Self {
-        Self(Arc::new(watch::Sender::new(false)))
+        Self::default()
     }
 
     /// Pauses everything that waits for the gate.
