@@ -19,7 +19,7 @@ use tempfile::NamedTempFile;
 
 use super::launch::{NewClusterArgs, write_temporary};
 use crate::kv::connect::ConnectArgs;
-use crate::kv::failure::Failure;
+use crate::kv::failure::{Failure, explained};
 use crate::shell::parse::positive_duration;
 use crate::{CliError, CliResult, Context, interrupted};
 
@@ -115,7 +115,7 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
     // Only its owner may read it: it contains everything in the store, and the users' password hashes. It is removed when it
     // is dropped.
     let part = tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(dir);
-    let part = part.map_err(|error| cannot_write(file, &error))?;
+    let part = part.map_err(|error| CliError::cannot("write", file, error))?;
     let bar = context.out.byte_progress(0, "saving");
     let attempts = async {
         // Under BFT, replicas keep one state for downloads, and another save may replace it before this one has begun.
@@ -132,15 +132,12 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
         () = interrupted => Err(CliError::failed("interrupted; nothing was saved").into()),
     };
     bar.finish_and_clear();
-    let backup = match saved {
-        Ok(backup) => backup,
-        Err(failure) => return Err(failure.explain(connector).await),
-    };
+    let backup = explained(saved, connector).await?;
     part.persist_noclobber(file).map_err(|failed| match failed.error.kind() {
         ErrorKind::AlreadyExists => exists(),
-        _ => cannot_write(file, &failed.error),
+        _ => CliError::cannot("write", file, failed.error),
     })?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| cannot_write(file, &error))?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| CliError::cannot("write", file, error))?;
     if connector.counts_votes() && backup.seal.is_none() {
         context.out.warn(
             "too few nodes have signed the backup in time, so it cannot be proved later that it is genuine",
@@ -192,7 +189,7 @@ async fn fetch(
     part: &NamedTempFile,
     bar: &ProgressBar,
 ) -> Result<Backup, Failure> {
-    let cannot = |error| cannot_write(part.path(), &error);
+    let cannot = |error| CliError::cannot("write", part.path(), error);
     // It may contain what another node has sent.
     let mut output = part.as_file();
     output.set_len(0).and_then(|()| output.rewind()).map_err(cannot)?;
@@ -212,10 +209,6 @@ async fn fetch(
         return Err(CliError::failed("the state differs from the one on which the nodes agree").into());
     }
     Ok(backup)
-}
-
-fn cannot_write(file: &Path, error: &std::io::Error) -> CliError {
-    CliError::failed(format!("cannot write {}: {error}", file.display()))
 }
 
 fn describe(

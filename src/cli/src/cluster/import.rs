@@ -14,7 +14,7 @@ use consensusctl_server::registry;
 use indicatif::ProgressBar;
 
 use super::launch::{NewClusterArgs, write_temporary};
-use crate::kv::failure::Failure;
+use crate::kv::failure::{Failure, explained};
 use crate::kv::pages::each_page;
 use crate::security::password::log_in_as;
 use crate::{CliError, CliResult, Context};
@@ -88,10 +88,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
 
 /// Reads everything as of one revision: the current one, unless it is given.
 async fn read(connector: &Connector, revision: Option<i64>, bar: ProgressBar) -> CliResult<Contents> {
-    match read_from(connector, revision, &bar).await {
-        Ok(contents) => Ok(contents),
-        Err(failure) => Err(failure.explain(connector).await),
-    }
+    explained(read_from(connector, revision, &bar).await, connector).await
 }
 
 async fn connect(connector: &Connector) -> Result<Client, Failure> {
@@ -154,10 +151,7 @@ async fn leases(client: &Client, bar: &ProgressBar) -> Result<BTreeMap<i64, i64>
 
 async fn read_revision(connector: &Connector) -> CliResult<i64> {
     let read = async { Ok::<i64, Failure>(connect(connector).await?.revision().await?) };
-    match read.await {
-        Ok(revision) => Ok(revision),
-        Err(failure) => Err(failure.explain(connector).await),
-    }
+    explained(read.await, connector).await
 }
 
 /// Reads everything from the new cluster, and compares it with what was imported.

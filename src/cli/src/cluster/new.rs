@@ -1,7 +1,7 @@
 //! `cluster new`: writes the configuration of a cluster that spans several hosts, or gives one a new id.
 
 use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -159,9 +159,9 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         .write(true)
         .create_new(true)
         .open(path)
-        .map_err(|error| cannot("write", path, &error))?;
+        .map_err(|error| CliError::cannot("write", path, error))?;
     let written = file.write_all(format!("{head}\n{sections}\n").as_bytes()).and_then(|()| file.sync_all());
-    written.map_err(|error| cannot("write", path, &error))?;
+    written.map_err(|error| CliError::cannot("write", path, error))?;
     let files = certified(&draft.into_new(), path)?;
     let next = if known { "" } else { "fill in the addresses, run `keys certify`, then " };
     let nodes = counted(count as u64, "node", "nodes");
@@ -190,8 +190,4 @@ fn certified(config: &ClusterConfig, path: &Path) -> CliResult<String> {
     certify(config, dir, &CertificateTerms::default())?;
     link_host_folders(config, path)?;
     Ok(format!("copy each folder {} to the host of node N with `scp -r`", host_folder(path, "N").display()))
-}
-
-fn cannot(what: &str, path: &Path, error: &io::Error) -> CliError {
-    CliError::failed(format!("cannot {what} {}: {error}", path.display()))
 }

@@ -225,7 +225,7 @@ fn save_all(
     config: &ClusterConfig,
     held: &[HeldEvidence],
 ) -> CliResult {
-    std::fs::create_dir_all(dir).map_err(|error| cannot("create the directory", dir, &error))?;
+    std::fs::create_dir_all(dir).map_err(|error| CliError::cannot("create the directory", dir, error))?;
     for HeldEvidence { evidence, .. } in held {
         let name = format!("evidence-{}-{}.json", evidence.judgement.accused, evidence.id());
         save(context, &dir.join(name), config, evidence)?;
@@ -239,13 +239,9 @@ fn save(
     config: &ClusterConfig,
     evidence: &VerifiedEvidence,
 ) -> CliResult {
-    std::fs::write(path, evidence.to_file(config)).map_err(|error| cannot("write", path, &error))?;
+    std::fs::write(path, evidence.to_file(config)).map_err(|error| CliError::cannot("write", path, error))?;
     context.out.note(&format!("wrote {}", path.display()));
     Ok(())
-}
-
-fn cannot(what: &str, path: &Path, error: &std::io::Error) -> CliError {
-    CliError::failed(format!("cannot {what} {}: {error}", path.display()))
 }
 
 async fn show(context: &mut Context<'_>, args: &ShowArgs) -> CliResult {
@@ -332,10 +328,10 @@ fn verify(
 }
 
 fn read(path: &Path) -> CliResult<Vec<u8>> {
-    let open = std::fs::File::open(path).map_err(|error| cannot("read", path, &error))?;
+    let open = std::fs::File::open(path).map_err(|error| CliError::cannot("read", path, error))?;
     let mut text = Vec::new();
     let limited = open.take(MAX_EVIDENCE_BYTES + 1).read_to_end(&mut text);
-    limited.map_err(|error| cannot("read", path, &error))?;
+    limited.map_err(|error| CliError::cannot("read", path, error))?;
     if text.len() as u64 > MAX_EVIDENCE_BYTES {
         return Err(CliError::failed(format!("{} is too large to be an evidence file", path.display())));
     }

@@ -189,14 +189,14 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
 /// Fails before the recording, and not after it, if the file cannot be written.
 fn check_writable(file: &Path) -> CliResult {
     let opened = OpenOptions::new().create(true).append(true).open(file);
-    opened.map(drop).map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))
+    opened.map(drop).map_err(|error| CliError::cannot("write", file, error))
 }
 
 fn export(context: &mut Context<'_>, args: &ExportArgs) -> CliResult {
     let format = TraceFormat::of(args.format, &args.file)?;
     let spinner = context.out.spinner("reading the run");
-    let text = std::fs::read_to_string(&args.run)
-        .map_err(|error| CliError::failed(format!("cannot read {}: {error}", args.run.display())))?;
+    let text =
+        std::fs::read_to_string(&args.run).map_err(|error| CliError::cannot("read", &args.run, error))?;
     let mut events = telemetry::read_jsonl(&text).map_err(|why| {
         CliError::failed(format!("{}: {why}", args.run.display()))
             .hint("record a run with `trace record FILE.jsonl`, or with `sim --seed N --trace --output json`")
@@ -230,8 +230,7 @@ fn write(
         TraceFormat::Mermaid => telemetry::mermaid(events),
         TraceFormat::Jsonl => telemetry::jsonl(events),
     };
-    std::fs::write(file, text)
-        .map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))?;
+    std::fs::write(file, text).map_err(|error| CliError::cannot("write", file, error))?;
     spinner.finish_and_clear();
     context.out.note(&format!(
         "wrote {} to {}",

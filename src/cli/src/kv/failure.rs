@@ -9,7 +9,7 @@ use consensusctl_core::RejectReason;
 use consensusctl_engine::telemetry::NodeStatus;
 use consensusctl_kv::KvError;
 
-use crate::CliError;
+use crate::{CliError, CliResult};
 
 /// How long to wait for a node's reasons for not serving.
 const REASON_TIMEOUT: Duration = Duration::from_millis(500);
@@ -22,24 +22,14 @@ const QUORUM: &str = "enough nodes must be running and able to reach each other:
 const ROOM: &str = "free some space on the nodes' disks; they then continue by themselves";
 
 /// Why a command failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     /// An error that is ready to be printed.
-    Explained(CliError),
+    #[error(transparent)]
+    Explained(#[from] CliError),
     /// The cluster did not execute the call, or did not answer.
-    Call(Error),
-}
-
-impl From<CliError> for Failure {
-    fn from(error: CliError) -> Self {
-        Self::Explained(error)
-    }
-}
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Self {
-        Self::Call(error)
-    }
+    #[error(transparent)]
+    Call(#[from] Error),
 }
 
 impl Failure {
@@ -62,6 +52,14 @@ impl Failure {
             Error::Unknown { .. } | Error::Unreachable { .. } => reports(connector).await,
         };
         explain(&error, &reports, connector.local())
+    }
+}
+
+/// The result of a call, with its failure [explained](Failure::explain).
+pub(crate) async fn explained<T>(result: Result<T, Failure>, connector: &Connector) -> CliResult<T> {
+    match result {
+        Ok(value) => Ok(value),
+        Err(failure) => Err(failure.explain(connector).await),
     }
 }
 

@@ -201,10 +201,7 @@ impl KvArgs {
 
     /// Runs the command on the cluster that `connector` leads to.
     pub async fn run(self, connector: &Connector, out: &mut Output) -> CliResult {
-        match self.attempt(connector, out).await {
-            Ok(()) => Ok(()),
-            Err(failure) => Err(failure.explain(connector).await),
-        }
+        failure::explained(self.attempt(connector, out).await, connector).await
     }
 
     async fn attempt(self, connector: &Connector, out: &mut Output) -> Result<(), Failure> {

@@ -148,7 +148,7 @@ impl KeyPairs {
             }
         }
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        created.map_err(|error| CliError::failed(format!("cannot create {}: {error}", dir.display())))?;
+        created.map_err(|error| CliError::cannot("create", dir, error))?;
         let operator = generate(dir, vec![(NodeId::OPERATOR.0, None)])?.remove(0);
         Ok(Self { members: generate(dir, members)?, clients: generate(dir, clients)?, operator })
     }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::password::new_password;
 use crate::kv::connect::ConnectArgs;
-use crate::kv::failure::Failure;
+use crate::kv::failure::{Failure, explained};
 use crate::kv::span::span;
 use crate::shell::parse::positive_duration;
 use crate::{CliResult, Context, Output};
@@ -234,10 +234,7 @@ pub(crate) async fn auth(context: &mut Context<'_>, args: AuthArgs) -> CliResult
 async fn execute(context: &mut Context<'_>, common: &CommonArgs, op: AuthOp) -> CliResult {
     let connector = common.connect.connector(context).await?;
     let result = call(&connector, common.timeout, &op).await;
-    match result {
-        Ok(result) => print(context.out, result),
-        Err(error) => Err(Failure::from(error).explain(&connector).await),
-    }
+    print(context.out, explained(result.map_err(Failure::from), &connector).await?)
 }
 
 async fn call(connector: &Connector, timeout: Duration, op: &AuthOp) -> Result<AuthResult, Error> {

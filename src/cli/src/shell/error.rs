@@ -1,5 +1,6 @@
 //! Errors for the user.
 
+use std::path::Path;
 use std::{fmt, io};
 
 use crate::Exit;
@@ -8,7 +9,8 @@ use crate::Exit;
 pub type CliResult<T = ()> = Result<T, CliError>;
 
 /// An error for the user: what went wrong, where, and, if it helps, what to do next.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct CliError {
     /// What went wrong, and where. Printed after `error: `.
     pub message: String,
@@ -27,6 +29,11 @@ impl CliError {
     /// The command failed or was refused.
     pub fn failed(message: impl Into<String>) -> Self {
         Self::new(Exit::Failed, message)
+    }
+
+    /// An operation on a file failed, such as `write`.
+    pub fn cannot(action: &str, path: &Path, error: impl fmt::Display) -> Self {
+        Self::failed(format!("cannot {action} {}: {error}", path.display()))
     }
 
     /// The command line is wrong.
@@ -61,14 +68,6 @@ impl CliError {
         self.message.is_empty()
     }
 }
-
-impl fmt::Display for CliError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for CliError {}
 
 impl From<io::Error> for CliError {
     /// For errors while writing to standard output; other I/O errors need their own message.

@@ -18,7 +18,5 @@ pub struct ManArgs {
 /// Writes the pages of `program`.
 pub(crate) fn run(args: &ManArgs, program: Command) -> CliResult {
     let written = fs::create_dir_all(&args.dir).and_then(|()| clap_mangen::generate_to(program, &args.dir));
-    written.map_err(|error| {
-        CliError::failed(format!("cannot write man pages to {}: {error}", args.dir.display()))
-    })
+    written.map_err(|error| CliError::cannot("write man pages to", &args.dir, error))
 }

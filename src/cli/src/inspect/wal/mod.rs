@@ -115,7 +115,7 @@ fn chosen(context: &Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
     }
     let dir = context.dir()?;
     let mut nodes: Vec<(u64, PathBuf)> = std::fs::read_dir(dir.path())
-        .map_err(|error| CliError::failed(format!("cannot list {}: {error}", dir.path().display())))?
+        .map_err(|error| CliError::cannot("list", dir.path(), error))?
         .filter_map(|entry| {
             let entry = entry.ok()?;
             let id = entry.file_name().to_str()?.strip_prefix("node-")?.parse().ok()?;

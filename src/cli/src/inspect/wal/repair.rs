@@ -217,6 +217,6 @@ fn keep_in(dir: &Path, id: u64) -> CliResult<PathBuf> {
         let parent = lost.parent().unwrap_or(Path::new("/"));
         std::fs::File::open(parent)?.sync_all()
     };
-    create().map_err(|error| CliError::failed(format!("cannot create {}: {error}", lost.display())))?;
+    create().map_err(|error| CliError::cannot("create", &lost, error))?;
     Ok(lost.join("wal"))
 }

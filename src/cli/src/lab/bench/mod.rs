@@ -294,8 +294,7 @@ fn cannot(error: &ClientError) -> CliError {
 fn draw(settings: &Settings, results: &Results<'_>) -> CliResult {
     let Some(file) = &settings.plot else { return Ok(()) };
     let svg = plot::svg(&results.title(), results.summary()).map_err(CliError::failed)?;
-    std::fs::write(file, svg)
-        .map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))
+    std::fs::write(file, svg).map_err(|error| CliError::cannot("write", file, error))
 }
 
 /// Whether files in this directory are only in memory. False if that is unknown.

@@ -39,8 +39,7 @@ pub(super) fn write(
         moment: report.failure.as_ref().map(|failure| failure.at),
     };
     let events = last(report);
-    std::fs::write(file, html(&caption, &events))
-        .map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))?;
+    std::fs::write(file, html(&caption, &events)).map_err(|error| CliError::cannot("write", file, error))?;
     out.note(&format!(
         "wrote the last {} to {}",
         counted(events.len() as u64, "event", "events"),

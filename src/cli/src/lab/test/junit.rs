@@ -17,9 +17,8 @@ pub(super) fn write(path: &Path, reports: &[Report]) -> CliResult {
         suite.add_test_cases(of_protocol.iter().map(case));
         junit.add_test_suite(suite);
     }
-    let cannot = |why: String| CliError::failed(format!("cannot write {}: {why}", path.display()));
-    let file = File::create(path).map_err(|error| cannot(error.to_string()))?;
-    junit.serialize(BufWriter::new(file)).map_err(|error| cannot(error.to_string()))
+    let file = File::create(path).map_err(|error| CliError::cannot("write", path, error))?;
+    junit.serialize(BufWriter::new(file)).map_err(|error| CliError::cannot("write", path, error))
 }
 
 fn case(report: &Report) -> TestCase {

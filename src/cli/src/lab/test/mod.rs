@@ -116,8 +116,7 @@ fn cases(scenarios: &[&'static Scenario], protocols: &[&'static Entry]) -> Vec<T
 fn setup(context: &Context<'_>, args: TestArgs) -> CliResult<TestSetup> {
     let program = this_program()?;
     if let Some(dir) = &args.history {
-        std::fs::create_dir_all(dir)
-            .map_err(|error| CliError::failed(format!("cannot create {}: {error}", dir.display())))?;
+        std::fs::create_dir_all(dir).map_err(|error| CliError::cannot("create", dir, error))?;
     }
     // Any number will do; reports print it if it matters.
     let seed = args.seed.unwrap_or_else(|| RandomState::new().build_hasher().finish() >> 32);
