@@ -258,12 +258,7 @@ async fn within(
     entry: &Entry,
     changed: impl Future<Output = CliResult>,
 ) -> CliResult {
-    let time = async {
-        match timeout {
-            Some(timeout) => tokio::time::sleep(timeout).await,
-            None => std::future::pending().await,
-        }
-    };
+    let time = tokio::time::sleep(timeout.unwrap_or(Duration::MAX));
     let hint = if entry.signs {
         "to complete it, give the same command again"
     } else {

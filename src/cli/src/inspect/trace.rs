@@ -145,12 +145,7 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
             spinner.set_message(format!("recorded {count}, {rate:.0}/s; press Ctrl-C to stop"));
         }
     };
-    let limit = async {
-        match args.time {
-            Some(time) => tokio::time::sleep(time).await,
-            None => std::future::pending().await,
-        }
-    };
+    let limit = tokio::time::sleep(args.time.unwrap_or(Duration::MAX));
     let ended: CliResult = tokio::select! {
         ended = recording => ended,
         () = limit => Ok(()),

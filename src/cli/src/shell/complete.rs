@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use clap::{Args, Command};
 use clap_complete::CompleteEnv;
-use clap_complete::env::{Bash, Elvish, EnvCompleter, Fish, Powershell, Zsh};
+use clap_complete::env::Shells;
 
 use crate::{CliError, CliResult, Context};
 
@@ -25,13 +25,8 @@ pub struct CompletionsArgs {
 }
 
 pub(crate) fn run(context: &mut Context<'_>, args: &CompletionsArgs) -> CliResult {
-    let completer: &dyn EnvCompleter = match &*args.shell {
-        "bash" => &Bash,
-        "zsh" => &Zsh,
-        "fish" => &Fish,
-        "elvish" => &Elvish,
-        _ => &Powershell,
-    };
+    let shells = Shells::builtins();
+    let completer = shells.completer(&args.shell).expect("only supported shells are accepted");
     let name = "consensusctl";
     let mut script = Vec::new();
     completer

@@ -2,7 +2,6 @@
 
 mod junit;
 
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -119,7 +118,7 @@ fn setup(context: &Context<'_>, args: TestArgs) -> CliResult<TestSetup> {
         std::fs::create_dir_all(dir).map_err(|error| CliError::cannot("create", dir, error))?;
     }
     // Any number will do; reports print it if it matters.
-    let seed = args.seed.unwrap_or_else(|| RandomState::new().build_hasher().finish() >> 32);
+    let seed = args.seed.unwrap_or_else(|| rand::random::<u32>().into());
     Ok(TestSetup {
         in_process: args.in_process,
         program,
