@@ -7,6 +7,11 @@ pub fn counted(count: u64, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
 }
 
+/// Formats items as a list, such as `1, 2, 3`.
+pub fn joined(items: impl IntoIterator<Item: ToString>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
 /// Formats a path as one word for a shell, quoted if necessary.
 pub fn shell_path(path: &Path) -> String {
     shell_word(&path.to_string_lossy())

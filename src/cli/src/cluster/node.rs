@@ -9,6 +9,7 @@ use consensusctl_cluster::config::{ClusterConfig, MAKE_KEYS};
 use consensusctl_cluster::{
     DiskFault, Lie, NodeServer, NodeStart, RestoreTarget, certificate_file, is_loopback, node_config, restore,
 };
+use consensusctl_core::text::joined;
 use consensusctl_core::{DataId, Misbehaviour};
 use consensusctl_net::spans::SpanExport;
 use consensusctl_net::tls::ClientPolicy;
@@ -80,9 +81,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
     let _log = logging::start(context.log.as_deref(), &config.log, None)?;
     let _spans = SpanExport::from_environment();
     if config.member(args.id).is_none() {
-        let ids: Vec<String> = config.members.iter().map(|member| member.id.to_string()).collect();
         return Err(CliError::usage(format!("{} has no member {}", args.config.display(), args.id))
-            .hint(format!("its members are {}", ids.join(", "))));
+            .hint(format!("its members are {}", joined(config.members.iter().map(|member| member.id)))));
     }
     let malicious = misbehaviour(&args, &config)?;
     let key_file = key_file(&args, &config)?;

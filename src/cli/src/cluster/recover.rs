@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use clap::Args;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{ClusterDir, Lock, salvage};
-use consensusctl_core::text::counted;
+use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Incomplete, Tally};
 use consensusctl_engine::Salvage;
 
@@ -77,9 +77,8 @@ fn search(
 /// The nodes whose data directories to look at.
 fn candidates(dir: &ClusterDir, config: &ClusterConfig, from: Option<u64>) -> CliResult<Vec<u64>> {
     if let Some(id) = from.filter(|id| config.member(*id).is_none()) {
-        let known: Vec<String> = config.members.iter().map(|member| member.id.to_string()).collect();
         return Err(CliError::usage(format!("the cluster {} has no node {id}", dir.name()))
-            .hint(format!("its nodes are {}", known.join(", "))));
+            .hint(format!("its nodes are {}", joined(config.members.iter().map(|member| member.id)))));
     }
     let ids = config.members.iter().map(|member| member.id).filter(|id| from.is_none_or(|from| from == *id));
     Ok(ids.filter(|id| from.is_some() || dir.node_dir(*id).is_dir()).collect())

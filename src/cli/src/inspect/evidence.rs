@@ -8,7 +8,7 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{
     AnyCluster, HeldEvidence, MAX_EVIDENCE_BYTES, SuspectedNode, VerifiedEvidence, collect_evidence,
 };
-use consensusctl_core::text::counted;
+use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{FieldValue, Misbehaviour};
 use serde::Serialize;
 
@@ -185,7 +185,7 @@ async fn list(context: &mut Context<'_>, args: &ListArgs) -> CliResult {
     } else {
         let row = |(number, held): (usize, &HeldEvidence)| {
             let ConvictionRow { id, accused, charge, held_by, .. } = conviction_row(held);
-            vec![(number + 1).to_string(), id, accused.to_string(), in_words(held_by), charge.to_owned()]
+            vec![(number + 1).to_string(), id, accused.to_string(), joined(held_by), charge.to_owned()]
         };
         let rows = held.iter().enumerate().map(row).collect();
         context.out.table(&["n", "id", "node", "held by", "charge"], rows)?;
@@ -213,10 +213,6 @@ fn conviction_row(held: &HeldEvidence) -> ConvictionRow<'_> {
         provided: judgement.provided,
         held_by: &held.nodes,
     }
-}
-
-fn in_words(ids: &[u64]) -> String {
-    ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
 }
 
 fn save_all(

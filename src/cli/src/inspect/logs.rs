@@ -9,6 +9,7 @@ use clap::Args;
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Cluster, Target};
+use consensusctl_core::text::joined;
 
 use crate::fault::targets;
 use crate::{CliError, CliResult, Context, interrupted};
@@ -91,10 +92,9 @@ async fn logs_of(context: &mut Context<'_>, target: &str) -> CliResult<Vec<Log>>
             .filter_map(|target| if let Target::Id(id) = target { Some(*id) } else { None })
             .collect();
         if let Some(id) = ids.iter().find(|id| !all.contains(id)) {
-            let all: Vec<String> = all.iter().map(ToString::to_string).collect();
             return Err(CliError::usage(format!("there is no node {id}")).hint(format!(
                 "the nodes are {}; you can also use `leader`, `follower`, `all` and `supervisor`",
-                all.join(", ")
+                joined(&all)
             )));
         }
         if wanted.iter().any(|target| target.is_role()) {

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use clap::Args;
 use consensusctl_cluster::{Cluster, this_program};
+use consensusctl_core::text::joined;
 use consensusctl_lab::lessons::{Class, Lesson, Question, Ran, Step, built_in};
 
 use crate::inspect::ui;
@@ -64,9 +65,8 @@ fn find(name: &str) -> CliResult<Lesson> {
         return Ok(lesson);
     }
     if !Path::new(name).is_file() {
-        let names: Vec<_> = built_in().map(|(name, _)| name).collect();
         return Err(CliError::usage(format!("there is no lesson {name}, and no such file"))
-            .hint(format!("the lessons are {}", names.join(", "))));
+            .hint(format!("the lessons are {}", joined(built_in().map(|(name, _)| name)))));
     }
     let text = std::fs::read_to_string(name)
         .map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;

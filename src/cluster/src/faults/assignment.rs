@@ -12,7 +12,7 @@ use consensusctl_core::text::counted;
 use consensusctl_server::registry::Entry;
 use serde::{Deserialize, Serialize};
 
-use super::list;
+use super::no_such_node;
 use crate::config::ClusterConfig;
 use crate::os::files::{remove_if_there, replace};
 use crate::{ClusterDir, Error, Lie, Result};
@@ -86,9 +86,7 @@ impl MaliciousNodes {
             let lie = Lie::always(behaviour.map(str::to_owned));
             let misbehaviour = lie.for_node(entry, config.cluster_id, id)?;
             if config.member(id).is_none() {
-                let ids: Vec<u64> = config.members.iter().map(|member| member.id).collect();
-                return Err(Error::usage(format!("there is no node {id}"))
-                    .hint(format!("the nodes are {}", list(&ids))));
+                return Err(no_such_node(id, config.members.iter().map(|member| member.id)));
             }
             if liars.insert(id, misbehaviour.clone()).is_some_and(|other| other != misbehaviour) {
                 return Err(Error::usage(format!("node {id} can only have one behaviour at a time")));

@@ -9,11 +9,12 @@ use std::fmt;
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
+use consensusctl_core::text::joined;
 use consensusctl_net::transport::{Direction, Effect, Rule};
 use consensusctl_server::registry::Entry;
 use serde::{Deserialize, Serialize};
 
-use super::list;
+use super::no_such_node;
 use crate::{Error, Result};
 
 /// A fault of the links from some nodes to others.
@@ -84,8 +85,7 @@ impl LinkFault {
     /// Checks that the links and types of messages exist.
     pub fn check(&self, entry: &Entry, members: &BTreeSet<u64>) -> Result<()> {
         if let Some(id) = self.from.union(&self.to).find(|id| !members.contains(id)) {
-            return Err(Error::usage(format!("there is no node {id}"))
-                .hint(format!("the nodes are {}", list(members))));
+            return Err(no_such_node(*id, members));
         }
         if !self.from.iter().any(|from| self.to.iter().any(|to| to != from)) {
             return Err(Error::usage("a node has no link to itself: name two different nodes"));
@@ -133,10 +133,9 @@ pub(crate) fn add(faults: &mut Vec<LinkFault>, fault: LinkFault) {
 
 impl fmt::Display for LinkFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "from {} to {}: ", list(&self.from), list(&self.to))?;
+        write!(f, "from {} to {}: ", joined(&self.from), joined(&self.to))?;
         if !self.kinds.is_empty() {
-            let kinds: Vec<&str> = self.kinds.iter().map(String::as_str).collect();
-            write!(f, "{} ", kinds.join(", "))?;
+            write!(f, "{} ", joined(&self.kinds))?;
         }
         write!(f, "{}", self.effect)
     }

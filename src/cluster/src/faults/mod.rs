@@ -9,7 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use consensusctl_core::text::counted;
+use consensusctl_core::text::{counted, joined};
 use consensusctl_wal as wal;
 use serde::{Deserialize, Serialize};
 
@@ -31,8 +31,7 @@ impl Partition {
         let mut seen = BTreeSet::new();
         for id in groups.iter().flatten() {
             if !members.contains(id) {
-                return Err(Error::usage(format!("there is no node {id}"))
-                    .hint(format!("the nodes are {}", list(members))));
+                return Err(no_such_node(*id, members));
             }
             if !seen.insert(*id) {
                 return Err(Error::usage(format!(
@@ -112,7 +111,7 @@ impl Partition {
 
 impl fmt::Display for Partition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let groups: Vec<String> = self.groups.iter().map(list).collect();
+        let groups: Vec<String> = self.groups.iter().map(joined).collect();
         f.write_str(if groups.is_empty() { "none" } else { "" })?;
         f.write_str(&groups.join(" | "))
     }
@@ -127,14 +126,14 @@ fn others(members: &BTreeSet<u64>, one: u64) -> Result<Vec<u64>> {
     Ok(others)
 }
 
-/// Ids as a list, for example `1, 2, 3`.
-pub(crate) fn list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
-    ids.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+/// The error for an id that is not among `nodes`.
+fn no_such_node(id: u64, nodes: impl IntoIterator<Item: ToString>) -> Error {
+    Error::usage(format!("there is no node {id}")).hint(format!("the nodes are {}", joined(nodes)))
 }
 
 /// Ids as a list with a noun, for example `node 1` or `nodes 1, 2, 3`.
 pub fn node_list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
-    let list = list(ids);
+    let list = joined(ids);
     if list.contains(", ") { format!("nodes {list}") } else { format!("node {list}") }
 }
 

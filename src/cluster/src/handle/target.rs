@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use crate::faults::list;
+use consensusctl_core::text::joined;
+
 use crate::{ClusterDir, ClusterStatus, Error, NodeState, Result};
 
 /// One or several nodes, by id or role.
@@ -59,7 +60,7 @@ pub fn resolve(targets: &[Target], status: &ClusterStatus, dir: &ClusterDir) -> 
                 ids.insert(*id);
             }
             Target::Id(id) => {
-                let (words, all) = (status.entry().words, list(&all));
+                let (words, all) = (status.entry().words, joined(&all));
                 let (leader, follower) = (words.leader, words.follower);
                 return Err(Error::usage(format!("there is no node {id}"))
                     .hint(format!("valid targets are {all}, `{leader}`, `{follower}` and `all`")));

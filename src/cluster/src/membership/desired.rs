@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use consensusctl_core::text::joined;
 use consensusctl_core::{Index, MemberChange, NodeId, Standing, WantedMember};
 use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
 use serde::{Deserialize, Serialize};
@@ -56,10 +57,9 @@ impl WantedMembers {
 
     /// Removes a member, and returns whether it would have voted.
     pub fn remove(&mut self, id: u64) -> Result<bool> {
-        let known: Vec<String> = self.members.keys().map(u64::to_string).collect();
         self.members.remove(&id).map(|(_, votes)| votes).ok_or_else(|| {
             Error::usage(format!("node {id} is not a member of the cluster"))
-                .hint(format!("its members are {}", known.join(", ")))
+                .hint(format!("its members are {}", joined(self.members.keys())))
         })
     }
 

@@ -6,6 +6,7 @@
 
 use std::path::PathBuf;
 
+use consensusctl_core::text::joined;
 use consensusctl_core::{Index, NodeId};
 
 use super::keys;
@@ -92,6 +93,5 @@ fn has_key(config: &ClusterConfig, id: u64) -> bool {
 
 /// Lists the clients, for a hint.
 fn clients(config: &ClusterConfig) -> String {
-    let ids: Vec<String> = config.clients.iter().map(|client| client.id.to_string()).collect();
-    format!("the clients are {}", ids.join(", "))
+    format!("the clients are {}", joined(config.clients.iter().map(|client| client.id)))
 }

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
+use consensusctl_core::text::joined;
 use consensusctl_net::transport::Rule;
 
 use super::node_handle;
 use super::node_handle::{MemberState, Order};
 use crate::faults::attack::only_crashes;
 use crate::faults::links::rules_of;
-use crate::faults::{list, node_list};
+use crate::faults::node_list;
 use crate::{
     Access, DiskFault, Error, KillSignal, Lie, LinkFault, NodeInfo, NodeState, Partition, Request, Result,
     Supervisor,
@@ -117,7 +118,7 @@ impl Supervisor {
         if down.is_empty() {
             return Ok(());
         }
-        let ids = list(&down).replace(", ", ",");
+        let ids = joined(&down).replace(", ", ",");
         let start = self.setup.dir.command(format!("cluster restart {ids}"));
         let they_are = if down.len() == 1 { "it is" } else { "they are" };
         Err(Error::failed(format!("{} cannot be {done}: {they_are} not running", node_list(&down)))
@@ -131,7 +132,7 @@ impl Supervisor {
         if paused.is_empty() {
             return Ok(());
         }
-        let ids = list(&paused).replace(", ", ",");
+        let ids = joined(&paused).replace(", ", ",");
         let resume = self.setup.dir.command(format!("resume {ids}"));
         let they_are = if paused.len() == 1 { "it is" } else { "they are" };
         Err(Error::failed(format!("{} cannot be {done}: {they_are} paused", node_list(&paused)))

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use consensusctl_client::proto::pb::control as pb;
 use consensusctl_client::proto::pb::control::control_service_server::ControlService;
 use consensusctl_client::proto::pb::control::set_disk_fault_request::Fault;
+use consensusctl_core::text::joined;
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{
     Decode as _, Digest, Encode as _, Index, MemberChange, NodeId, Proofs, WantedMember,
@@ -82,10 +83,9 @@ impl Control {
         if members.iter().any(|member| member.id == id) {
             return Ok(id);
         }
-        let known: Vec<String> = members.iter().map(|member| member.id.to_string()).collect();
+        let known = joined(members.iter().map(|member| member.id));
         Err(Status::invalid_argument(format!(
-            "node {id} is not a member of the cluster: its nodes are {}",
-            known.join(", ")
+            "node {id} is not a member of the cluster: its nodes are {known}"
         )))
     }
 
@@ -95,10 +95,9 @@ impl Control {
         if let Some(member) = members.iter().find(|member| member.address == address) {
             return self.peer(member.id);
         }
-        let known: Vec<&str> = members.iter().map(|member| member.address.as_str()).collect();
+        let known = joined(members.iter().map(|member| &member.address));
         Err(Status::invalid_argument(format!(
-            "no node of the cluster has the address {address:?}: its nodes are at {}",
-            known.join(", ")
+            "no node of the cluster has the address {address:?}: its nodes are at {known}"
         )))
     }
 }

@@ -1,12 +1,12 @@
 //! Determines the leader, the reasons why a cluster or node is not healthy, and the headline.
 
 use consensusctl_core::Role;
+use consensusctl_core::text::joined;
 use consensusctl_engine::telemetry::NodeStatus;
 use consensusctl_server::registry::Entry;
 
 use super::types::{ClusterStatus, ObservedNode};
 use crate::NodeState;
-use crate::faults::list;
 
 /// The number of honest voters that must agree: a quorum, or all of them if fewer are honest.
 fn needed(entry: &Entry, nodes: &[ObservedNode]) -> usize {
@@ -155,6 +155,6 @@ pub(super) fn headline(entry: &Entry, status: &ClusterStatus, causes: Vec<String
 fn of_nodes(ids: &[u64], one: &str, many: &str) -> String {
     match ids {
         [id] => format!("node {id} {one}"),
-        _ => format!("nodes {} {many}", list(ids)),
+        _ => format!("nodes {} {many}", joined(ids)),
     }
 }

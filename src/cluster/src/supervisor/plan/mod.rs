@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use consensusctl_core::text::{counted, shell_path, shell_word};
+use consensusctl_core::text::{counted, joined, shell_path, shell_word};
 use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
 use consensusctl_wal::{RealDisk, WalError, clean, final_name, in_use, list_data_dir};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{ClientConfig, ClusterConfig, ConfigError, Draft, FIRST_CLIENT, MAX_NODES};
-use crate::faults::list;
 use crate::os::files::remove_if_there;
 use crate::pki::keys;
 use crate::{Attempt, ClusterDir, Error, Lock, MaliciousChoice, MaliciousNodes, ProcessId, Result};
@@ -150,7 +149,7 @@ impl LaunchOptions {
             return refused(format!("{}, not {}", counted(has.len() as u64, "node", "nodes"), wants.len()));
         }
         if has != wants {
-            return refused(format!("the nodes {}, not {}", list(&has), list(&wants)));
+            return refused(format!("the nodes {}, not {}", joined(&has), joined(&wants)));
         }
         for (has, wants) in data.members.iter().zip(&wanted.members) {
             // The other nodes' logs contain signatures that only the old key can verify.
