@@ -136,11 +136,6 @@ impl MaliciousNodes {
     pub fn count(&self) -> usize {
         self.0.len()
     }
-
-    /// Whether no node lies.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
 }
 
 /// A warning if there are more liars than the protocol tolerates with this number of nodes.
@@ -171,7 +166,7 @@ mod tests {
         assert_eq!(liars.behaviours(), [(1, "silent".to_owned()), (4, first.to_owned())].into());
         let behaviour = |id| liars.misbehaviour(id).map(|how| how.behaviour.as_str());
         assert_eq!((behaviour(1), behaviour(2)), (Some("silent"), None));
-        assert!(choose("none").unwrap().is_empty());
+        assert_eq!(choose("none").unwrap().count(), 0);
         for text in ["4", "4=silent", "none"] {
             assert_eq!(text.parse::<MaliciousChoice>().unwrap().to_string(), text);
         }
@@ -196,7 +191,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = crate::StateDir::new(Some(temp.path().to_owned())).unwrap().cluster("lab").unwrap();
         dir.create().unwrap();
-        assert!(MaliciousNodes::load(&dir).unwrap().is_empty());
+        assert_eq!(MaliciousNodes::load(&dir).unwrap().count(), 0);
         let liars = choose("4").unwrap();
         liars.save(&dir).unwrap();
         assert_eq!(MaliciousNodes::load(&dir).unwrap(), liars);

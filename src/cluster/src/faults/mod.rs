@@ -4,9 +4,8 @@ pub(crate) mod assignment;
 pub(crate) mod attack;
 pub(crate) mod links;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
-use std::str::FromStr;
 use std::time::Duration;
 
 use consensusctl_core::text::{counted, joined};
@@ -102,11 +101,6 @@ impl Partition {
         let reachable: BTreeSet<u64> = own.into_iter().flatten().copied().collect();
         others.into_iter().flatten().copied().filter(|peer| !reachable.contains(peer)).collect()
     }
-
-    /// For each of `members`, the peers from which it is cut off.
-    pub fn blocks(&self, members: &BTreeSet<u64>) -> BTreeMap<u64, BTreeSet<u64>> {
-        members.iter().map(|id| (*id, self.blocked(*id))).collect()
-    }
 }
 
 impl fmt::Display for Partition {
@@ -178,22 +172,6 @@ impl fmt::Display for DiskFault {
     }
 }
 
-impl FromStr for DiskFault {
-    type Err = String;
-
-    fn from_str(text: &str) -> std::result::Result<Self, String> {
-        match text {
-            "ok" => Ok(Self::Ok),
-            "stall" => Ok(Self::Stall),
-            "fail" => Ok(Self::Fail),
-            "full" => Ok(Self::Full),
-            _ => text.strip_prefix("slow:").and_then(|ms| ms.parse().ok()).map(Self::Slow).ok_or_else(|| {
-                format!("unknown disk fault `{text}`; use ok, slow:MILLISECONDS, stall, fail or full")
-            }),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -208,9 +186,9 @@ mod tests {
         let partition = Partition::groups(&all, vec![set(&[1, 2]), set(&[3, 4, 5])]).unwrap();
         assert_eq!(partition.blocked(1), set(&[3, 4, 5]));
         assert_eq!(partition.blocked(4), set(&[1, 2]));
-        let blocks = partition.blocks(&all);
-        let symmetric = blocks.iter().all(|(id, peers)| peers.iter().all(|peer| blocks[peer].contains(id)));
-        assert!(symmetric);
+        let is_mutual =
+            |id: &u64| partition.blocked(*id).iter().all(|peer| partition.blocked(*peer).contains(id));
+        assert!(all.iter().all(is_mutual));
         assert_eq!(partition.to_string(), "1, 2 | 3, 4, 5");
         assert_eq!(Partition::default().to_string(), "none");
     }
@@ -255,15 +233,5 @@ mod tests {
         assert!(refused(vec![set(&[1]), set(&[1, 2])]).message.contains("twice"));
         assert!(refused(vec![set(&[1, 2, 3])]).message.contains("two sides"));
         assert!(refused(vec![]).message.contains("two sides"));
-    }
-
-    #[test]
-    fn disk_faults_survive_a_round_trip() {
-        for fault in
-            [DiskFault::Ok, DiskFault::Slow(3000), DiskFault::Stall, DiskFault::Fail, DiskFault::Full]
-        {
-            assert_eq!(fault.to_string().parse(), Ok(fault));
-        }
-        assert!("slow".parse::<DiskFault>().unwrap_err().contains("slow:MILLISECONDS"));
     }
 }
