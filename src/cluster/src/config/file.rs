@@ -192,25 +192,11 @@ pub(super) fn parse(
     config.first_keys = KeyReader::new(entry).first_keys(&file.first_keys)?;
     config.checkpoint = file.checkpoint.as_ref().map(FileCheckpoint::parse).transpose()?;
     config.client_tls = client_policy(&file.client_tls, &config.members)?;
-    if let Some(timeout) = &file.request_timeout_ms {
-        if *timeout.get_ref() < MIN_REQUEST_TIMEOUT_MS {
-            let message = format!("request_timeout_ms must be at least {MIN_REQUEST_TIMEOUT_MS}");
-            return Err(error_at(timeout, message));
-        }
-        config.request_timeout = Duration::from_millis(*timeout.get_ref());
-    }
-    if let Some(bytes) = &file.segment_bytes {
-        if *bytes.get_ref() < MIN_SEGMENT_BYTES {
-            return Err(error_at(bytes, format!("segment_bytes must be at least {MIN_SEGMENT_BYTES}")));
-        }
-        config.segment_bytes = *bytes.get_ref();
-    }
-    if let Some(bytes) = &file.quota_bytes {
-        if *bytes.get_ref() < MIN_QUOTA_BYTES {
-            return Err(error_at(bytes, format!("quota_bytes must be at least {MIN_QUOTA_BYTES}")));
-        }
-        config.quota_bytes = Some(*bytes.get_ref());
-    }
+    let timeout = at_least("request_timeout_ms", file.request_timeout_ms, MIN_REQUEST_TIMEOUT_MS)?;
+    config.request_timeout = timeout.map_or(config.request_timeout, Duration::from_millis);
+    let segment_bytes = at_least("segment_bytes", file.segment_bytes, MIN_SEGMENT_BYTES)?;
+    config.segment_bytes = segment_bytes.unwrap_or(config.segment_bytes);
+    config.quota_bytes = at_least("quota_bytes", file.quota_bytes, MIN_QUOTA_BYTES)?;
     if let Some(minutes) = &file.keep_minutes {
         if !(1..=MAX_KEEP_MINUTES).contains(minutes.get_ref()) {
             let message = format!("keep_minutes must be between 1 and {MAX_KEEP_MINUTES}");
@@ -218,12 +204,7 @@ pub(super) fn parse(
         }
         config.history.time = Some(Duration::from_secs(60 * minutes.get_ref()));
     }
-    if let Some(revisions) = &file.keep_revisions {
-        if *revisions.get_ref() == 0 {
-            return Err(error_at(revisions, "keep_revisions must be at least 1"));
-        }
-        config.history.revisions = Some(*revisions.get_ref());
-    }
+    config.history.revisions = at_least("keep_revisions", file.keep_revisions, 1)?;
     config.data_dir = file.data_dir;
     config.log = file.log.unwrap_or(config.log);
     config.record_events = file.record_events.unwrap_or(config.record_events);
@@ -234,6 +215,16 @@ pub(super) fn parse(
         return Err(error_at(&id, "cluster_id must not be 0"));
     }
     Ok((config, Some(id.span())))
+}
+
+/// The value of an optional setting that has a minimum.
+fn at_least(name: &str, setting: Option<Spanned<u64>>, minimum: u64) -> Result<Option<u64>, ParseError> {
+    match setting {
+        Some(value) if *value.get_ref() < minimum => {
+            Err(error_at(&value, format!("{name} must be at least {minimum}")))
+        }
+        _ => Ok(setting.map(Spanned::into_inner)),
+    }
 }
 
 /// Which clients the nodes accept. Without TLS, others can read what clients send to nodes on other hosts, so that must be

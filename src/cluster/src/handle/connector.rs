@@ -81,19 +81,8 @@ impl Connector {
             .iter()
             .map(|member| Member { id: NodeId(member.id), address: member.address.clone() });
         let known = Some(Membership { cluster_id: config.cluster_id, members: members.collect() });
-        let entry = config.entry();
-        let Some(connect) = entry.connect else {
-            return Ok(Self {
-                addresses,
-                known,
-                voters: None,
-                trusted: None,
-                checkpoints: None,
-                local: None,
-                access,
-                user: None,
-            });
-        };
+        let (entry, any_node) = (config.entry(), Self { known, ..Self::to_any_node(addresses, access) });
+        let Some(connect) = entry.connect else { return Ok(any_node) };
         let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
         let voters = VoterConfig {
             cluster_id: config.cluster_id,
@@ -105,16 +94,11 @@ impl Connector {
             votes: entry.max_faults(config.members.len() as u64) as usize + 1,
             retry: retry_of(config),
         };
-        let trusted = Some((entry, trusted_cluster(config)));
         Ok(Self {
-            addresses,
-            known,
             voters: Some((connect, voters)),
-            trusted,
+            trusted: Some((entry, trusted_cluster(config))),
             checkpoints: Some(CheckpointFiles::new(config, file)),
-            local: None,
-            access,
-            user: None,
+            ..any_node
         })
     }
 

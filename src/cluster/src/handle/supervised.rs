@@ -212,7 +212,7 @@ impl Cluster {
 
     /// Takes the cluster down, but keeps its data. Returns when its processes, socket and lock are gone.
     pub async fn down(self) -> Result<()> {
-        down(&self.dir).await.map(drop)
+        self.dir.down().await.map(drop)
     }
 }
 
@@ -237,28 +237,6 @@ pub(crate) async fn connect(dir: &ClusterDir) -> Result<UnixStream> {
     }
 }
 
-/// Takes down the cluster in `dir`: its supervisor, or what a killed supervisor left behind. Returns whether there was
-/// anything to take down.
-pub(crate) async fn down(dir: &ClusterDir) -> Result<bool> {
-    let Some(holder) = Lock::holder(&dir.lock())? else {
-        return sweep(dir).await;
-    };
-    let cluster = Cluster { dir: dir.clone(), collector: StatusCollector::new(Access::default()) };
-    let asked = cluster.call(Request::Down, |_| {}).await;
-    // A supervisor does not listen right after its start and before its exit, but it handles signals.
-    if let Err(error) = asked
-        && holder.signal(nix::sys::signal::Signal::SIGTERM).is_ok()
-    {
-        tracing::debug!("told the supervisor to exit with a signal, as it did not answer: {error}");
-    }
-    if !holder.wait_gone(EXIT).await {
-        return Err(Error::failed(format!("the supervisor (pid {}) does not exit", holder.pid))
-            .hint(format!("its log is {}", dir.supervisor_log().display())));
-    }
-    sweep(dir).await?;
-    Ok(true)
-}
-
 /// Removes what a killed supervisor left behind: processes, socket and lock.
 async fn sweep(dir: &ClusterDir) -> Result<bool> {
     if !dir.path().exists() {
@@ -278,34 +256,26 @@ impl ClusterDir {
         Access::of(&ClusterConfig::load(&self.config())?, self.path())
     }
 
-    /// Takes down the cluster in this directory; see [`Cluster::down`]. Returns whether there was anything to take
-    /// down.
+    /// Takes down the cluster in this directory: its supervisor, or what a killed supervisor left behind. Returns whether
+    /// there was anything to take down.
     pub async fn down(&self) -> Result<bool> {
-        down(self).await
-    }
-}
-
-/// Chooses a cluster: the one with this name, or else the only running one, or else the only existing one.
-pub(crate) fn choose_dir(state: &StateDir, name: Option<&str>) -> Result<ClusterDir> {
-    let dirs = state.clusters()?;
-    if let Some(name) = name {
-        let dir = state.cluster(name)?;
-        if dirs.contains(&dir) {
-            return Ok(dir);
+        let Some(holder) = Lock::holder(&self.lock())? else {
+            return sweep(self).await;
+        };
+        let cluster = Cluster { dir: self.clone(), collector: StatusCollector::new(Access::default()) };
+        let asked = cluster.call(Request::Down, |_| {}).await;
+        // A supervisor does not listen right after its start and before its exit, but it handles signals.
+        if let Err(error) = asked
+            && holder.signal(nix::sys::signal::Signal::SIGTERM).is_ok()
+        {
+            tracing::debug!("told the supervisor to exit with a signal, as it did not answer: {error}");
         }
-        let names: Vec<&str> = dirs.iter().map(ClusterDir::name).collect();
-        let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        return Err(Error::unreachable(format!("there is no cluster {name} in {}", state.path().display()))
-            .hint(format!("existing clusters: {known}")));
-    }
-    // A cluster whose supervisor was killed still has its lock file, and counts as running.
-    let in_use: Vec<&ClusterDir> = dirs.iter().filter(|dir| dir.lock().exists()).collect();
-    match (in_use.as_slice(), dirs.as_slice()) {
-        ([dir], _) => Ok((*dir).clone()),
-        ([], [dir]) => Ok(dir.clone()),
-        ([], []) => Err(nothing_running(state, &dirs)),
-        ([], several) => Err(ambiguous("there are several clusters", &several.iter().collect::<Vec<_>>())),
-        (several, _) => Err(ambiguous("several clusters are running", several)),
+        if !holder.wait_gone(EXIT).await {
+            return Err(Error::failed(format!("the supervisor (pid {}) does not exit", holder.pid))
+                .hint(format!("its log is {}", self.supervisor_log().display())));
+        }
+        sweep(self).await?;
+        Ok(true)
     }
 }
 
@@ -313,7 +283,31 @@ impl StateDir {
     /// The directory of the cluster with this name, or else of the only running cluster, or else of the only existing
     /// one.
     pub fn choose(&self, name: Option<&str>) -> Result<ClusterDir> {
-        choose_dir(self, name)
+        let dirs = self.clusters()?;
+        if let Some(name) = name {
+            let dir = self.cluster(name)?;
+            if dirs.contains(&dir) {
+                return Ok(dir);
+            }
+            let names: Vec<&str> = dirs.iter().map(ClusterDir::name).collect();
+            let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+            return Err(Error::unreachable(format!(
+                "there is no cluster {name} in {}",
+                self.path().display()
+            ))
+            .hint(format!("existing clusters: {known}")));
+        }
+        // A cluster whose supervisor was killed still has its lock file, and counts as running.
+        let in_use: Vec<&ClusterDir> = dirs.iter().filter(|dir| dir.lock().exists()).collect();
+        match (in_use.as_slice(), dirs.as_slice()) {
+            ([dir], _) => Ok((*dir).clone()),
+            ([], [dir]) => Ok(dir.clone()),
+            ([], []) => Err(nothing_running(self, &dirs)),
+            ([], several) => {
+                Err(ambiguous("there are several clusters", &several.iter().collect::<Vec<_>>()))
+            }
+            (several, _) => Err(ambiguous("several clusters are running", several)),
+        }
     }
 }
 

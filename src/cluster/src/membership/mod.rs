@@ -43,6 +43,9 @@ pub enum ChangeProgress {
     Instruction(String),
 }
 
+/// Receives the progress of a change.
+type OnProgress<'a> = &'a mut (dyn FnMut(ChangeProgress) + Send);
+
 impl AnyCluster {
     /// Waits a few seconds for a leader. Under BFT, they replace a leader only if it ignores a request, so this sends one.
     pub async fn await_leader(&mut self) -> Result<ClusterStatus> {
@@ -86,7 +89,7 @@ impl AnyCluster {
         now: &ConfigurationReport,
         wanted: &WantedMembers,
         if_index: Option<Index>,
-        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+        progress: OnProgress<'_>,
     ) -> Result<()> {
         let change = wanted.change(now, if_index);
         if let Some(expected) = if_index.filter(|expected| expected.0 != now.index) {
@@ -122,7 +125,7 @@ impl AnyCluster {
         &mut self,
         now: &ConfigurationReport,
         wanted: &WantedMembers,
-        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+        progress: OnProgress<'_>,
     ) -> Result<()> {
         let change = &wanted.change(now, None);
         if let Self::Supervised(cluster) = self {
@@ -148,11 +151,7 @@ impl AnyCluster {
     }
 
     /// Stops the nodes that have left, or removes the files for their hosts.
-    async fn remove_old(
-        &mut self,
-        left: BTreeSet<u64>,
-        progress: &mut (dyn FnMut(ChangeProgress) + Send),
-    ) -> Result<()> {
+    async fn remove_old(&mut self, left: BTreeSet<u64>, progress: OnProgress<'_>) -> Result<()> {
         let nodes = node_list(&left);
         if let Self::Supervised(cluster) = self {
             cluster.remove_nodes(left).await?;
@@ -216,7 +215,7 @@ impl AnyCluster {
         &mut self,
         index: u64,
         wanted: &BTreeSet<u64>,
-        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+        progress: OnProgress<'_>,
     ) -> Result<()> {
         let mut catch_up = CatchUp::default();
         loop {
@@ -238,7 +237,7 @@ async fn start_new(
     cluster: &Cluster,
     now: &ConfigurationReport,
     change: &MemberChange,
-    progress: &mut (dyn FnMut(ChangeProgress) + Send),
+    progress: OnProgress<'_>,
 ) -> Result<()> {
     let nodes = cluster.info().await?.nodes;
     let runs = |id: u64| nodes.iter().any(|node| node.id == id && node.state == NodeState::Running);
@@ -253,11 +252,7 @@ async fn start_new(
 impl AnyCluster {
     /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again, or once it can
     /// be started if it is on another host.
-    pub async fn recover_member(
-        &mut self,
-        id: u64,
-        progress: &mut (dyn FnMut(ChangeProgress) + Send),
-    ) -> Result<()> {
+    pub async fn recover_member(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
         // Without a leader, the checks below explain why the node cannot be recovered.
         let _ = self.await_leader().await;
         let Self::Supervised(cluster) = self else { return self.recover_host(id, progress).await };
@@ -282,11 +277,7 @@ impl AnyCluster {
         }
     }
 
-    async fn recover_host(
-        &mut self,
-        id: u64,
-        progress: &mut (dyn FnMut(ChangeProgress) + Send),
-    ) -> Result<()> {
+    async fn recover_host(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
         WantedMembers::from(&self.members().await?).remove(id)?;
         let (status, file) = (self.status(false).await?, self.required_file()?);
         if !status.has_quorum_without(id) {

@@ -24,10 +24,10 @@ use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
 use consensusctl_kv::{RangeRequest, RangeResponse};
 use tokio::time::Instant;
 
-use super::ChangeProgress;
 use super::catch_up::CatchUp;
 use super::desired::WantedMembers;
 use super::proven::{Proven, proven_members};
+use super::{ChangeProgress, OnProgress};
 use crate::config::{ClusterConfig, write_checkpoint};
 use crate::faults::node_list;
 use crate::observe::status::vouched;
@@ -94,7 +94,7 @@ impl AnyCluster {
         &mut self,
         wanted: &WantedMembers,
         if_index: Option<Index>,
-        progress: &mut (dyn FnMut(ChangeProgress) + Send),
+        progress: OnProgress<'_>,
     ) -> Result<()> {
         let voters = wanted.voters();
         let all: BTreeSet<u64> = wanted.members.keys().copied().collect();
@@ -168,11 +168,7 @@ impl AnyCluster {
     }
 
     /// Waits until a member has all data.
-    pub(crate) async fn await_everything(
-        &mut self,
-        id: u64,
-        progress: &mut (dyn FnMut(ChangeProgress) + Send),
-    ) -> Result<()> {
+    pub(crate) async fn await_everything(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
         let (now, mut catch_up) = (self.await_proven(Index::ZERO).await?.members, CatchUp::default());
         loop {
             let status = self.status(false).await?;

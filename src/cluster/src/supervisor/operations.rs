@@ -115,28 +115,25 @@ impl Supervisor {
 
     fn require_running(&self, ids: &BTreeSet<u64>, done: &str) -> Result<()> {
         let down: BTreeSet<u64> = ids.iter().copied().filter(|id| self.watch(*id).is_none()).collect();
-        if down.is_empty() {
-            return Ok(());
-        }
-        let ids = joined(&down).replace(", ", ",");
-        let start = self.setup.dir.command(format!("cluster restart {ids}"));
-        let they_are = if down.len() == 1 { "it is" } else { "they are" };
-        Err(Error::failed(format!("{} cannot be {done}: {they_are} not running", node_list(&down)))
-            .hint(format!("first run: {start}")))
+        self.require_none(&down, "not running", done, "cluster restart")
     }
 
     fn require_not_paused(&self, ids: &BTreeSet<u64>, done: &str) -> Result<()> {
         let is_paused = |node: &NodeInfo| ids.contains(&node.id) && node.state == NodeState::Paused;
-        let paused: Vec<u64> =
-            self.info().nodes.iter().filter(|node| is_paused(node)).map(|node| node.id).collect();
-        if paused.is_empty() {
+        let paused = self.info().nodes.iter().filter(|node| is_paused(node)).map(|node| node.id).collect();
+        self.require_none(&paused, "paused", done, "resume")
+    }
+
+    /// Fails unless `ids` is empty: these nodes are in a `state` in which something cannot be `done`, until the command
+    /// `remedy` is run for them.
+    fn require_none(&self, ids: &BTreeSet<u64>, state: &str, done: &str, remedy: &str) -> Result<()> {
+        if ids.is_empty() {
             return Ok(());
         }
-        let ids = joined(&paused).replace(", ", ",");
-        let resume = self.setup.dir.command(format!("resume {ids}"));
-        let they_are = if paused.len() == 1 { "it is" } else { "they are" };
-        Err(Error::failed(format!("{} cannot be {done}: {they_are} paused", node_list(&paused)))
-            .hint(format!("first run: {resume}")))
+        let remedy = self.setup.dir.command(format!("{remedy} {}", joined(ids).replace(", ", ",")));
+        let they_are = if ids.len() == 1 { "it is" } else { "they are" };
+        Err(Error::failed(format!("{} cannot be {done}: {they_are} {state}", node_list(ids)))
+            .hint(format!("first run: {remedy}")))
     }
 
     pub(crate) async fn restart(self: &Arc<Self>, ids: &BTreeSet<u64>, progress: Progress<'_>) -> Result<()> {
