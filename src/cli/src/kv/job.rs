@@ -12,15 +12,14 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Write as _};
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsFd as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{self, Child, Command, Stdio};
 use std::time::Duration;
 
-use nix::libc;
 use nix::sys::signal::{self, SigHandler, Signal, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{Pid, getpgrp};
+use nix::unistd::{Pid, getpgrp, tcgetpgrp, tcsetpgrp};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -202,20 +201,14 @@ impl Job {
     }
 
     /// Whether a process group is in the foreground of the terminal.
-    #[expect(unsafe_code, reason = "a system call on an open descriptor")]
     fn has_terminal(&self, group: Pid) -> bool {
-        // SAFETY: it takes no pointer.
-        self.terminal
-            .as_ref()
-            .is_some_and(|tty| unsafe { libc::tcgetpgrp(tty.as_raw_fd()) } == group.as_raw())
+        self.terminal.as_ref().is_some_and(|tty| tcgetpgrp(tty) == Ok(group))
     }
 
     /// Brings the group `to` to the foreground, if `from` is there. Returns whether it did.
-    #[expect(unsafe_code, reason = "a system call on an open descriptor")]
     fn pass_terminal(&self, from: Pid, to: Pid) -> bool {
         let terminal = self.terminal.as_ref().filter(|_| self.has_terminal(from));
-        // SAFETY: it takes no pointer.
-        terminal.is_some_and(|tty| unsafe { libc::tcsetpgrp(tty.as_raw_fd(), to.as_raw()) } == 0)
+        terminal.is_some_and(|tty| tcsetpgrp(tty, to).is_ok())
     }
 }
 

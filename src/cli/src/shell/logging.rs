@@ -8,7 +8,9 @@ use std::fs::File;
 use std::{env, io};
 
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
+use tracing_subscriber::{fmt, registry};
 
 use crate::{CliError, CliResult};
 
@@ -39,8 +41,12 @@ fn target_of(directive: &str) -> &str {
     directive.split(['=', ':', '[']).next().unwrap_or_default()
 }
 
-fn parse(filter: &str) -> CliResult<EnvFilter> {
-    EnvFilter::try_new(quiet_libraries(filter)).map_err(|error| {
+fn parse(filter: &str) -> CliResult<Targets> {
+    let quiet = quiet_libraries(filter);
+    // `Targets` would take a space as part of a name, and an empty directive as the level `error`.
+    let directives: Vec<&str> =
+        quiet.split(',').map(str::trim).filter(|directive| !directive.is_empty()).collect();
+    directives.join(",").parse().map_err(|error| {
         CliError::usage(format!("invalid log filter `{filter}`: {error}"))
             .hint("for example --log debug, or --log info,consensusctl::storage=debug")
     })
@@ -57,19 +63,19 @@ pub(crate) fn start(flag: Option<&str>, default: &str, file: Option<File>) -> Cl
         Some(file) => NonBlocking::new(file),
         None => NonBlocking::new(io::stderr()),
     };
-    let builder = tracing_subscriber::fmt().compact().with_ansi(false).with_env_filter(filter);
-    started(builder.with_writer(writer).try_init(), guard)
+    let lines = fmt::layer().compact().with_ansi(false).with_writer(writer);
+    started(registry().with(lines).with(filter).try_init(), guard)
 }
 
 /// Like [`start`], but for a user who is watching: to standard error, without timestamps and targets.
 pub(crate) fn start_plain(flag: Option<&str>, default: &str) -> CliResult<WorkerGuard> {
     let filter = filter(flag, default)?;
     let (writer, guard) = NonBlocking::new(io::stderr());
-    let builder = tracing_subscriber::fmt().compact().with_ansi(false).with_env_filter(filter);
-    started(builder.without_time().with_target(false).with_writer(writer).try_init(), guard)
+    let lines = fmt::layer().compact().with_ansi(false).with_writer(writer);
+    started(registry().with(lines.without_time().with_target(false)).with(filter).try_init(), guard)
 }
 
-fn filter(flag: Option<&str>, default: &str) -> CliResult<EnvFilter> {
+fn filter(flag: Option<&str>, default: &str) -> CliResult<Targets> {
     let environment = env::var("RUST_LOG").ok().filter(|filter| !filter.is_empty());
     parse(flag.or(environment.as_deref()).unwrap_or(default))
 }
@@ -96,6 +102,9 @@ mod tests {
         for filter in ["info", "debug", "trace,h2=trace"] {
             assert!(parse(filter).is_ok(), "{filter}");
         }
+        let spaced = parse("warn, consensusctl::storage=debug,").unwrap();
+        assert!(spaced.would_enable("consensusctl::storage", &tracing::Level::DEBUG));
+        assert_eq!(spaced.default_level(), Some(tracing::Level::WARN.into()));
         assert!(parse("consensusctl=loud").unwrap_err().message.contains("invalid log filter"));
     }
 }
