@@ -118,6 +118,7 @@
 // The derive macros name this crate, also when it uses them itself.
 extern crate self as consensusctl_core;
 
+mod backoff;
 mod byzantine;
 mod codec;
 mod keys;
@@ -129,6 +130,7 @@ pub mod text;
 pub mod transport;
 mod types;
 
+pub use backoff::Backoff;
 pub use bytes;
 pub use byzantine::evidence::{
     FieldValue, JudgeEvidence, Judgement, Proofs, ProvenMembers, Statement, TrustedCluster,

@@ -198,13 +198,7 @@ pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: Chan
 
 fn scaled(now: &ConfigurationReport, nodes: usize) -> CliResult<WantedMembers> {
     let mut wanted = WantedMembers::from(now);
-    while wanted.voters().len() < nodes {
-        wanted.add(None, None, true, now)?;
-    }
-    while wanted.voters().len() > nodes {
-        let last = wanted.voters().pop_last().unwrap_or_default();
-        wanted.remove(last)?;
-    }
+    wanted.scale(nodes, now)?;
     Ok(wanted)
 }
 
@@ -264,12 +258,7 @@ async fn within(
     entry: &Entry,
     changed: impl Future<Output = CliResult>,
 ) -> CliResult {
-    let time = async {
-        match timeout {
-            Some(timeout) => tokio::time::sleep(timeout).await,
-            None => std::future::pending().await,
-        }
-    };
+    let time = tokio::time::sleep(timeout.unwrap_or(Duration::MAX));
     let hint = if entry.signs {
         "to complete it, give the same command again"
     } else {

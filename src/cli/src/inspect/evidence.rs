@@ -8,7 +8,7 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{
     AnyCluster, HeldEvidence, MAX_EVIDENCE_BYTES, SuspectedNode, VerifiedEvidence, collect_evidence,
 };
-use consensusctl_core::text::counted;
+use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{FieldValue, Misbehaviour};
 use serde::Serialize;
 
@@ -185,7 +185,7 @@ async fn list(context: &mut Context<'_>, args: &ListArgs) -> CliResult {
     } else {
         let row = |(number, held): (usize, &HeldEvidence)| {
             let ConvictionRow { id, accused, charge, held_by, .. } = conviction_row(held);
-            vec![(number + 1).to_string(), id, accused.to_string(), in_words(held_by), charge.to_owned()]
+            vec![(number + 1).to_string(), id, accused.to_string(), joined(held_by), charge.to_owned()]
         };
         let rows = held.iter().enumerate().map(row).collect();
         context.out.table(&["n", "id", "node", "held by", "charge"], rows)?;
@@ -215,17 +215,13 @@ fn conviction_row(held: &HeldEvidence) -> ConvictionRow<'_> {
     }
 }
 
-fn in_words(ids: &[u64]) -> String {
-    ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
-}
-
 fn save_all(
     context: &mut Context<'_>,
     dir: &Path,
     config: &ClusterConfig,
     held: &[HeldEvidence],
 ) -> CliResult {
-    std::fs::create_dir_all(dir).map_err(|error| cannot("create the directory", dir, &error))?;
+    std::fs::create_dir_all(dir).map_err(|error| CliError::cannot("create the directory", dir, error))?;
     for HeldEvidence { evidence, .. } in held {
         let name = format!("evidence-{}-{}.json", evidence.judgement.accused, evidence.id());
         save(context, &dir.join(name), config, evidence)?;
@@ -239,13 +235,9 @@ fn save(
     config: &ClusterConfig,
     evidence: &VerifiedEvidence,
 ) -> CliResult {
-    std::fs::write(path, evidence.to_file(config)).map_err(|error| cannot("write", path, &error))?;
+    std::fs::write(path, evidence.to_file(config)).map_err(|error| CliError::cannot("write", path, error))?;
     context.out.note(&format!("wrote {}", path.display()));
     Ok(())
-}
-
-fn cannot(what: &str, path: &Path, error: &std::io::Error) -> CliError {
-    CliError::failed(format!("cannot {what} {}: {error}", path.display()))
 }
 
 async fn show(context: &mut Context<'_>, args: &ShowArgs) -> CliResult {
@@ -332,10 +324,10 @@ fn verify(
 }
 
 fn read(path: &Path) -> CliResult<Vec<u8>> {
-    let open = std::fs::File::open(path).map_err(|error| cannot("read", path, &error))?;
+    let open = std::fs::File::open(path).map_err(|error| CliError::cannot("read", path, error))?;
     let mut text = Vec::new();
     let limited = open.take(MAX_EVIDENCE_BYTES + 1).read_to_end(&mut text);
-    limited.map_err(|error| cannot("read", path, &error))?;
+    limited.map_err(|error| CliError::cannot("read", path, error))?;
     if text.len() as u64 > MAX_EVIDENCE_BYTES {
         return Err(CliError::failed(format!("{} is too large to be an evidence file", path.display())));
     }

@@ -12,7 +12,7 @@ use consensusctl_core::text::counted;
 use consensusctl_server::registry::Entry;
 use serde::{Deserialize, Serialize};
 
-use super::list;
+use super::no_such_node;
 use crate::config::ClusterConfig;
 use crate::os::files::{remove_if_there, replace};
 use crate::{ClusterDir, Error, Lie, Result};
@@ -86,9 +86,7 @@ impl MaliciousNodes {
             let lie = Lie::always(behaviour.map(str::to_owned));
             let misbehaviour = lie.for_node(entry, config.cluster_id, id)?;
             if config.member(id).is_none() {
-                let ids: Vec<u64> = config.members.iter().map(|member| member.id).collect();
-                return Err(Error::usage(format!("there is no node {id}"))
-                    .hint(format!("the nodes are {}", list(&ids))));
+                return Err(no_such_node(id, config.members.iter().map(|member| member.id)));
             }
             if liars.insert(id, misbehaviour.clone()).is_some_and(|other| other != misbehaviour) {
                 return Err(Error::usage(format!("node {id} can only have one behaviour at a time")));
@@ -138,11 +136,6 @@ impl MaliciousNodes {
     pub fn count(&self) -> usize {
         self.0.len()
     }
-
-    /// Whether no node lies.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
 }
 
 /// A warning if there are more liars than the protocol tolerates with this number of nodes.
@@ -173,7 +166,7 @@ mod tests {
         assert_eq!(liars.behaviours(), [(1, "silent".to_owned()), (4, first.to_owned())].into());
         let behaviour = |id| liars.misbehaviour(id).map(|how| how.behaviour.as_str());
         assert_eq!((behaviour(1), behaviour(2)), (Some("silent"), None));
-        assert!(choose("none").unwrap().is_empty());
+        assert_eq!(choose("none").unwrap().count(), 0);
         for text in ["4", "4=silent", "none"] {
             assert_eq!(text.parse::<MaliciousChoice>().unwrap().to_string(), text);
         }
@@ -198,7 +191,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = crate::StateDir::new(Some(temp.path().to_owned())).unwrap().cluster("lab").unwrap();
         dir.create().unwrap();
-        assert!(MaliciousNodes::load(&dir).unwrap().is_empty());
+        assert_eq!(MaliciousNodes::load(&dir).unwrap().count(), 0);
         let liars = choose("4").unwrap();
         liars.save(&dir).unwrap();
         assert_eq!(MaliciousNodes::load(&dir).unwrap(), liars);

@@ -4,12 +4,11 @@ pub(crate) mod assignment;
 pub(crate) mod attack;
 pub(crate) mod links;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
-use std::str::FromStr;
 use std::time::Duration;
 
-use consensusctl_core::text::counted;
+use consensusctl_core::text::{counted, joined};
 use consensusctl_wal as wal;
 use serde::{Deserialize, Serialize};
 
@@ -31,8 +30,7 @@ impl Partition {
         let mut seen = BTreeSet::new();
         for id in groups.iter().flatten() {
             if !members.contains(id) {
-                return Err(Error::usage(format!("there is no node {id}"))
-                    .hint(format!("the nodes are {}", list(members))));
+                return Err(no_such_node(*id, members));
             }
             if !seen.insert(*id) {
                 return Err(Error::usage(format!(
@@ -103,16 +101,11 @@ impl Partition {
         let reachable: BTreeSet<u64> = own.into_iter().flatten().copied().collect();
         others.into_iter().flatten().copied().filter(|peer| !reachable.contains(peer)).collect()
     }
-
-    /// For each of `members`, the peers from which it is cut off.
-    pub fn blocks(&self, members: &BTreeSet<u64>) -> BTreeMap<u64, BTreeSet<u64>> {
-        members.iter().map(|id| (*id, self.blocked(*id))).collect()
-    }
 }
 
 impl fmt::Display for Partition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let groups: Vec<String> = self.groups.iter().map(list).collect();
+        let groups: Vec<String> = self.groups.iter().map(joined).collect();
         f.write_str(if groups.is_empty() { "none" } else { "" })?;
         f.write_str(&groups.join(" | "))
     }
@@ -127,14 +120,14 @@ fn others(members: &BTreeSet<u64>, one: u64) -> Result<Vec<u64>> {
     Ok(others)
 }
 
-/// Ids as a list, for example `1, 2, 3`.
-pub(crate) fn list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
-    ids.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+/// The error for an id that is not among `nodes`.
+fn no_such_node(id: u64, nodes: impl IntoIterator<Item: ToString>) -> Error {
+    Error::usage(format!("there is no node {id}")).hint(format!("the nodes are {}", joined(nodes)))
 }
 
 /// Ids as a list with a noun, for example `node 1` or `nodes 1, 2, 3`.
 pub fn node_list<'a>(ids: impl IntoIterator<Item = &'a u64>) -> String {
-    let list = list(ids);
+    let list = joined(ids);
     if list.contains(", ") { format!("nodes {list}") } else { format!("node {list}") }
 }
 
@@ -179,22 +172,6 @@ impl fmt::Display for DiskFault {
     }
 }
 
-impl FromStr for DiskFault {
-    type Err = String;
-
-    fn from_str(text: &str) -> std::result::Result<Self, String> {
-        match text {
-            "ok" => Ok(Self::Ok),
-            "stall" => Ok(Self::Stall),
-            "fail" => Ok(Self::Fail),
-            "full" => Ok(Self::Full),
-            _ => text.strip_prefix("slow:").and_then(|ms| ms.parse().ok()).map(Self::Slow).ok_or_else(|| {
-                format!("unknown disk fault `{text}`; use ok, slow:MILLISECONDS, stall, fail or full")
-            }),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -209,9 +186,9 @@ mod tests {
         let partition = Partition::groups(&all, vec![set(&[1, 2]), set(&[3, 4, 5])]).unwrap();
         assert_eq!(partition.blocked(1), set(&[3, 4, 5]));
         assert_eq!(partition.blocked(4), set(&[1, 2]));
-        let blocks = partition.blocks(&all);
-        let symmetric = blocks.iter().all(|(id, peers)| peers.iter().all(|peer| blocks[peer].contains(id)));
-        assert!(symmetric);
+        let is_mutual =
+            |id: &u64| partition.blocked(*id).iter().all(|peer| partition.blocked(*peer).contains(id));
+        assert!(all.iter().all(is_mutual));
         assert_eq!(partition.to_string(), "1, 2 | 3, 4, 5");
         assert_eq!(Partition::default().to_string(), "none");
     }
@@ -256,15 +233,5 @@ mod tests {
         assert!(refused(vec![set(&[1]), set(&[1, 2])]).message.contains("twice"));
         assert!(refused(vec![set(&[1, 2, 3])]).message.contains("two sides"));
         assert!(refused(vec![]).message.contains("two sides"));
-    }
-
-    #[test]
-    fn disk_faults_survive_a_round_trip() {
-        for fault in
-            [DiskFault::Ok, DiskFault::Slow(3000), DiskFault::Stall, DiskFault::Fail, DiskFault::Full]
-        {
-            assert_eq!(fault.to_string().parse(), Ok(fault));
-        }
-        assert!("slow".parse::<DiskFault>().unwrap_err().contains("slow:MILLISECONDS"));
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use consensusctl_core::text::joined;
 use consensusctl_core::{Index, MemberChange, NodeId, Standing, WantedMember};
 use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
 use serde::{Deserialize, Serialize};
@@ -56,11 +57,18 @@ impl WantedMembers {
 
     /// Removes a member, and returns whether it would have voted.
     pub fn remove(&mut self, id: u64) -> Result<bool> {
-        let known: Vec<String> = self.members.keys().map(u64::to_string).collect();
         self.members.remove(&id).map(|(_, votes)| votes).ok_or_else(|| {
             Error::usage(format!("node {id} is not a member of the cluster"))
-                .hint(format!("its members are {}", known.join(", ")))
+                .hint(format!("its members are {}", joined(self.members.keys())))
         })
+    }
+
+    /// Adds voters, or removes those with the highest ids, until there are `nodes`.
+    pub fn scale(&mut self, nodes: usize, now: &ConfigurationReport) -> Result<()> {
+        while self.voters().len() < nodes {
+            self.add(None, None, true, now)?;
+        }
+        self.voters().into_iter().skip(nodes).try_for_each(|id| self.remove(id).map(drop))
     }
 
     /// The ids of those who should vote.

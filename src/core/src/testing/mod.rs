@@ -11,8 +11,8 @@ use bytes::Bytes;
 pub use single_node::SingleNode;
 
 use crate::{
-    Configuration, Decode, Encode, Input, Message, MessageKind, MessagePhase, NodeId, Outline, Output, Protocol,
-    RecoverError, Recovered, Refused, Setup, Status, Time,
+    Configuration, Decode, Encode, Input, Message, MessageKind, MessagePhase, NodeId, Outline, Output,
+    Protocol, RecoverError, Recovered, Refused, Setup, Status, Time,
 };
 
 /// The first 16 hexadecimal digits of the SHA-256 of the samples' encodings, for tests that pin a format. Also checks that

@@ -11,7 +11,7 @@ use tonic::service::Routes;
 use super::connection::acceptor::Acceptor;
 use super::connection::dial::{BadAddress, Dialing, dialer};
 use super::connection::run_state::RunState;
-use super::connection::server::{PeerServer, PeerService, Shared};
+use super::connection::server::{PeerServer, Shared};
 use super::counters::Counters;
 use super::faults::LinkFaults;
 use super::faults::gate::Gate;
@@ -142,9 +142,7 @@ impl<P: Wire> Links<P> {
         let addresses: Vec<&str> = std::iter::once(address).chain(hint.map(String::as_str)).collect();
         let tls = Some(self.credentials.to_node(id));
         let dialer = dialer(&self.shared.peers.add(id), self.identity.clone(), &addresses, tls.as_ref())?;
-        Ok(Dialing::start(
-            dialer.of_replica(Arc::clone(&self.shared.greeter), self.credentials.clone()).run(),
-        ))
+        Ok(dialer.of_replica(Arc::clone(&self.shared.greeter), self.credentials.clone()).start())
     }
 
     /// Makes sure that a request can reach a node that has called this replica without being among its peers, such as a member that
@@ -173,8 +171,7 @@ impl<P: Wire> Links<P> {
 
     /// The services for peers, to be served on this replica's port.
     pub fn routes(&self) -> Routes {
-        Routes::new(PeerService::new(self.server.clone()))
-            .add_service(ProbeService::server(Arc::clone(&self.shared)))
+        Routes::new(self.server.clone()).add_service(ProbeService::server(Arc::clone(&self.shared)))
     }
 
     /// Accepts the connections to this replica's port.

@@ -42,7 +42,7 @@ pub(super) fn write(
     };
     let events = last(report);
     std::fs::write(file, html(&caption, &events, entry.message_kinds))
-        .map_err(|error| CliError::failed(format!("cannot write {}: {error}", file.display())))?;
+        .map_err(|error| CliError::cannot("write", file, error))?;
     out.note(&format!(
         "wrote the last {} to {}",
         counted(events.len() as u64, "event", "events"),

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use consensusctl_core::NodeId;
 use consensusctl_core::transport::{Identity, Lane, Wire};
+use consensusctl_core::{Backoff, NodeId};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_stream::StreamExt;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -25,10 +25,9 @@ use crate::transport::handshake::probe::Prober;
 use crate::transport::handshake::{Greeter, introduce};
 use crate::transport::streams::peer::Peer;
 
-/// The pause before the next attempt doubles from the first value to the last. The last value is short, because a
-/// cluster that has just restarted has to wait for it, and an attempt costs little.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LAST_PAUSE: Duration = Duration::from_millis(250);
+/// The pause before the next attempt. Its limit is short, because a cluster that has just restarted has to wait for it,
+/// and an attempt costs little.
+const BACKOFF: Backoff = Backoff { first: Duration::from_millis(20), limit: Duration::from_millis(250) };
 
 /// After a connection that lasted at least this long, the pauses start from the first value again.
 const GOOD_CONNECTION: Duration = Duration::from_secs(1);
@@ -46,20 +45,7 @@ pub struct BadAddress {
 }
 
 /// A task that connects to a replica, until this is dropped.
-pub(crate) struct Dialing(AbortHandle);
-
-impl Dialing {
-    /// Must be called within a tokio runtime.
-    pub(crate) fn start(dialer: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(tokio::spawn(dialer).abort_handle())
-    }
-}
-
-impl Drop for Dialing {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
+pub(crate) type Dialing = JoinSet<()>;
 
 /// Keeps a connection to a peer open for as long as the task runs.
 pub(crate) struct Dialer<P: Wire> {
@@ -67,7 +53,8 @@ pub(crate) struct Dialer<P: Wire> {
     identity: Identity,
     /// The addresses to try, beginning with the first.
     addresses: VecDeque<(String, Endpoint)>,
-    pause: Duration,
+    /// The number of attempts since the last good connection.
+    failures: u32,
     rng: ChaCha8Rng,
     /// What only replicas have.
     replica: Option<(Arc<Greeter>, Credentials)>,
@@ -92,7 +79,7 @@ impl<P: Wire> Dialer<P> {
     fn new(peer: Arc<Peer<P>>, identity: Identity, addresses: VecDeque<(String, Endpoint)>) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(peer.context().faults.seed() ^ identity.me.0);
         rng.set_stream(peer.context().peer.0);
-        Self { peer, identity, addresses, pause: FIRST_PAUSE, rng, replica: None }
+        Self { peer, identity, addresses, failures: 0, rng, replica: None }
     }
 
     /// Connects as a replica: with its newest credentials, with a greeting, and with probes.
@@ -100,8 +87,13 @@ impl<P: Wire> Dialer<P> {
         Self { replica: Some((greeter, credentials)), ..self }
     }
 
+    /// Runs it as a task. Must be called within a tokio runtime.
+    pub(crate) fn start(self) -> Dialing {
+        JoinSet::from_iter([self.run()])
+    }
+
     /// Connects, and reconnects whenever the connection is lost. Returns only when the links have stopped.
-    pub(crate) async fn run(mut self) {
+    async fn run(mut self) {
         loop {
             if !self.peer.context().run_state.wait_until_running().await {
                 return;
@@ -109,7 +101,7 @@ impl<P: Wire> Dialer<P> {
             let began = Instant::now();
             let (Ok(why) | Err(why)) = self.connect().await;
             if began.elapsed() >= GOOD_CONNECTION {
-                self.pause = FIRST_PAUSE;
+                self.failures = 0;
             }
             self.peer.reports_removal.fetch_or(is_removal(&why), Ordering::Relaxed);
             self.report(&why);
@@ -192,12 +184,12 @@ impl<P: Wire> Dialer<P> {
     /// Waits before the next attempt; less if the peer has just connected to this replica, since it must be back up.
     async fn wait(&mut self) {
         let jitter = self.rng.random_range(0.5..1.0);
-        let pause = self.pause.mul_f64(jitter);
-        self.pause = (self.pause * 2).min(LAST_PAUSE);
+        let pause = BACKOFF.delay(self.failures).mul_f64(jitter);
+        self.failures = self.failures.saturating_add(1);
         tokio::select! {
             () = sleep(pause) => {}
             () = async {
-                sleep(FIRST_PAUSE).await;
+                sleep(BACKOFF.first).await;
                 self.peer.retry_now.notified().await;
             } => {}
         }
@@ -236,11 +228,6 @@ async fn run_lane<P: Wire>(
 
 /// Formats an error with its causes, since tonic's own message is only "transport error".
 fn explain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
+    let causes = std::iter::successors(error.source(), |cause| (*cause).source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
