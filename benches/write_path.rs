@@ -16,9 +16,10 @@ use std::time::{Duration, Instant};
 
 use consensusctl_kv::{Command, Op, Payload, PutRequest};
 use consensusctl_net::tls::ClientPolicy;
-use consensusctl_node::{Handle, Node, NodeConfig};
+use consensusctl_node::NodeConfig;
 use consensusctl_protocols::raft;
 use consensusctl_server as api;
+use consensusctl_server::{Handle, Node};
 use hdrhistogram::Histogram;
 use tokio::net::TcpListener;
 
@@ -45,7 +46,8 @@ impl Cluster {
             .expect("valid addresses");
         let mut nodes = Vec::new();
         for (config, listener) in configs.into_iter().zip(listeners) {
-            let node = (raft().start)(config).expect("the node starts");
+            let node =
+                (raft().start)(config, consensusctl_server::StoreLimits::default()).expect("the node starts");
             tokio::spawn(api::serve(&node, ClientPolicy::default(), listener, std::future::pending()));
             nodes.push(node);
         }
@@ -56,7 +58,7 @@ impl Cluster {
     async fn leader(&self) -> Handle {
         loop {
             for node in &self.nodes {
-                let handle = node.handle();
+                let handle = node.handle.clone();
                 let leads = handle
                     .status(false)
                     .await
@@ -71,7 +73,7 @@ impl Cluster {
     async fn fsyncs(&self) -> Vec<u64> {
         let mut counts = Vec::new();
         for node in &self.nodes {
-            counts.push(node.handle().status(false).await.expect("the node runs").counters.fsyncs);
+            counts.push(node.handle.status(false).await.expect("the node runs").counters.fsyncs);
         }
         counts
     }
@@ -142,7 +144,7 @@ async fn main() -> ExitCode {
         passed &= measure(&cluster, writers, seconds, limit).await;
     }
     for node in cluster.nodes {
-        node.stop().await;
+        node.replica.stop().await;
     }
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -3,12 +3,12 @@
 use std::process::Command;
 
 use consensusctl_raft::Raft;
-use consensusctl_sim::{RunOptions, run};
+use consensusctl_sim::RunOptions;
 use serde_json::Value;
 
 fn passes(seed: u64, seconds: u64) {
     let options = RunOptions { seed, nodes: Some(5), time_us: seconds * 1_000_000, ..RunOptions::default() };
-    let report = run::<Raft>(&options);
+    let report = consensusctl_protocols::BUILT_IN[0].1.unwrap().run(&options);
     let failure = report.failure.map(|failure| format!("{}: {}", failure.invariant, failure.detail));
     assert_eq!((failure, report.unknown), (None, None), "{}", options.command("raft"));
 }

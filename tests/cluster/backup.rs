@@ -183,7 +183,7 @@ fn the_signatures_of_a_backup_prove_it_to_whoever_knows_the_founding_members() {
     consensusctl_cluster::check_seal(&learning, &read(&first)).unwrap();
 
     let (mut state, mut forged) = (read(&first), fs::File::create(path("forged")).unwrap());
-    write_backup(&state.origin, &state.store.freeze(), &mut forged).unwrap();
+    write_backup(&state.origin, &*state.state.snapshot(), &mut forged).unwrap();
     verify(&path("forged")).fails(1, "error: the backup is not signed");
     write_seal(&read(&second).seal.unwrap(), &mut forged).unwrap();
     verify(&path("forged"))

@@ -69,7 +69,7 @@ pub use handle::{AnyCluster, UnsupervisedCluster};
 pub use membership::ChangeProgress;
 pub use membership::desired::{PendingChange, WantedMembers};
 pub use membership::hosts::{host_folder, link_host_folders};
-pub use node_server::{NodeServer, NodeStart, SupervisedNode, node_config};
+pub use node_server::{NodeServer, NodeStart, ServerConfig, SupervisedNode, node_config};
 pub use observe::events::{EventCollector, EventLimits};
 pub use observe::evidence::{HeldEvidence, collect_evidence};
 pub use observe::evidence_file::{MAX_EVIDENCE_BYTES, VerifiedEvidence};

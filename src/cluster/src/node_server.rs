@@ -6,9 +6,10 @@ use std::path::PathBuf;
 
 use consensusctl_core::{DataId, Keys, Misbehaviour, NodeId};
 use consensusctl_engine::OpenError;
-use consensusctl_node::{Handle, Member, Node, NodeConfig, NodeFailure, StartError, StoreLimits};
+use consensusctl_node::{Member, NodeConfig, NodeFailure, StartError};
 use consensusctl_server as api;
 use consensusctl_server::registry::Entry;
+use consensusctl_server::{Handle, Node, StoreLimits};
 use consensusctl_wal::{WalError, WalOptions};
 use procfs_core::{FromRead, Meminfo};
 use serde::{Deserialize, Serialize};
@@ -61,9 +62,16 @@ pub struct SupervisedNode {
     pub start: NodeStart,
 }
 
+/// The settings of a node and of its store.
+#[derive(Clone, Debug)]
+pub struct ServerConfig {
+    node: NodeConfig,
+    store: StoreLimits,
+}
+
 /// The configuration of one node of a cluster. Fails if the node's private key or certificate cannot be
 /// used.
-pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<NodeConfig> {
+pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerConfig> {
     let member = |member: &crate::config::MemberConfig| Member {
         id: NodeId(member.id),
         address: member.address.clone(),
@@ -74,7 +82,7 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<NodeConfi
         Some(file) => keys::ring(config, start.id, file)?,
         None => Keys::default(),
     };
-    Ok(NodeConfig {
+    let node = NodeConfig {
         id: NodeId(start.id),
         cluster_name: config.name.clone(),
         cluster_id: config.cluster_id,
@@ -90,16 +98,14 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<NodeConfi
         record_events: config.record_events,
         request_timeout: config.request_timeout,
         wal: WalOptions::with_segment_bytes(config.segment_bytes),
-        store: StoreLimits {
-            quota: config.quota_bytes.unwrap_or_else(default_quota),
-            history: config.history,
-        },
         options: config.options.clone(),
         blocked: start.blocked.into_iter().map(NodeId).collect(),
         link_rules: rules_of(&start.links, start.id),
         disk_fault: start.disk.into(),
         misbehaviour: lie,
-    })
+    };
+    let quota = config.quota_bytes.unwrap_or_else(default_quota);
+    Ok(ServerConfig { node, store: StoreLimits { quota, history: config.history } })
 }
 
 fn cannot_listen(address: &str, error: &io::Error) -> Error {
@@ -139,24 +145,24 @@ pub struct NodeServer {
     server: JoinHandle<std::result::Result<(), String>>,
     shutdown: oneshot::Sender<()>,
     /// How it was started, and where it listens.
-    started: Box<(&'static Entry, NodeConfig, String)>,
+    started: Box<(&'static Entry, ServerConfig, String)>,
 }
 
 impl NodeServer {
     /// Starts the node and serves it on `listen`, or else on its own address. Returns once it listens.
-    pub async fn start(entry: &'static Entry, config: NodeConfig, listen: Option<&str>) -> Result<Self> {
-        let id = config.id;
-        let member = config.member().map(|member| member.address.clone());
+    pub async fn start(entry: &'static Entry, config: ServerConfig, listen: Option<&str>) -> Result<Self> {
+        let id = config.node.id;
+        let member = config.node.member().map(|member| member.address.clone());
         let address = listen.map(str::to_owned).or(member);
         let address =
             address.ok_or_else(|| Error::usage(format!("node {id} is not a member of the cluster")))?;
-        let clients = config.clients;
+        let clients = config.node.clients;
         // Bind the port first: a node counts its starts, and a start that fails because the port is taken must not
         // count.
         let listener = TcpListener::bind(&address).await.map_err(|error| cannot_listen(&address, &error))?;
         let how = Box::new((entry, config.clone(), address));
         // Not on the runtime's own threads, as reading a long log takes time.
-        let started = tokio::task::spawn_blocking(move || (entry.start)(config)).await;
+        let started = tokio::task::spawn_blocking(move || (entry.start)(config.node, config.store)).await;
         let started = started.map_err(|panic| Error::failed(format!("a panic while starting: {panic}")))?;
         let node = started.map_err(|error| cannot_start(&error))?;
         let (shutdown, stopped) = oneshot::channel();
@@ -164,7 +170,7 @@ impl NodeServer {
             let _ = stopped.await;
         };
         let serving = api::serve(&node, clients, listener, stop);
-        let reloading = follow_file(node.handle().credentials().clone());
+        let reloading = follow_file(node.handle.credentials().clone());
         let server = tokio::spawn(async {
             tokio::select! {
                 ended = serving => ended.map_err(|error| error.to_string()),
@@ -177,7 +183,7 @@ impl NodeServer {
     /// Waits until the node fails, and returns the reason.
     pub async fn failed(&mut self) -> NodeFailure {
         tokio::select! {
-            failure = self.node.failed() => failure,
+            failure = self.node.replica.failed() => failure,
             ended = &mut self.server => NodeFailure::Broken(match ended {
                 Ok(Ok(())) => "its server stopped".to_owned(),
                 Ok(Err(error)) => format!("its server failed: {error}"),
@@ -189,7 +195,7 @@ impl NodeServer {
     /// Ends a node that has stopped by itself. If it has only found out that its data or its incarnation is old, it starts again.
     pub async fn recover(self, failure: NodeFailure) -> Result<Self> {
         let (entry, config, address) = *self.started.clone();
-        let config = self.handle().with_present_faults(config);
+        let config = ServerConfig { node: self.handle().with_present_faults(config.node), ..config };
         match failure {
             NodeFailure::Broken(why) => {
                 self.kill().await;
@@ -210,17 +216,17 @@ impl NodeServer {
 
     /// The node.
     pub fn handle(&self) -> Handle {
-        self.node.handle()
+        self.node.handle.clone()
     }
 
     /// Freezes the node, like SIGSTOP.
     pub fn pause(&self) {
-        self.node.pause();
+        self.node.replica.pause();
     }
 
     /// Resumes a paused node.
     pub fn resume(&self) {
-        self.node.resume();
+        self.node.replica.resume();
     }
 
     /// Shuts the node down cleanly.
@@ -229,7 +235,7 @@ impl NodeServer {
         // An error means that the server has already stopped.
         let _ = shutdown.send(());
         let _ = server.await;
-        node.stop().await;
+        node.replica.stop().await;
     }
 
     /// Kills the node, like SIGKILL: its connections break. The port is free when this returns.
@@ -240,6 +246,6 @@ impl NodeServer {
             server.abort();
             let _ = server.await;
         }
-        node.kill().await;
+        node.replica.kill().await;
     }
 }

@@ -122,6 +122,7 @@ mod backoff;
 mod byzantine;
 mod codec;
 mod keys;
+pub mod machine;
 mod membership;
 mod protocol;
 pub mod simulation;
@@ -138,6 +139,7 @@ pub use byzantine::evidence::{
 pub use byzantine::misbehaviour::{Behaviour, Misbehaviour, Proof};
 pub use codec::{Decode, DecodeError, Encode, Reader, Tagged, put_bytes};
 pub use keys::{BadKey, KeyChanges, KeyUses, Keys, PublicKey, Scheme, SecretKey, Signature, unhex};
+pub use machine::{SimpleStateMachine, State, StateMachine};
 pub use membership::configuration::{
     Change, ChangeError, Configuration, Goal, Member, Observed, Seat, Standing, Tally,
 };

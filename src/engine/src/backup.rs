@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
 use consensusctl_core::{
-    Configuration, DataId, Decode, DecodeError, Digest, Encode, Founder, Index, Lsn, Protocol, Reader,
-    SnapshotMeta, WallTime,
+    Configuration, DataId, Decode, DecodeError, Digest, Encode, FaultModel, Founder, Index, Lsn, Protocol,
+    Reader, SnapshotMeta, State, StateMachine, WallTime,
 };
-use consensusctl_kv::{Frozen, Restore, RestoreError, Rules, Store};
 use consensusctl_wal::{DataDir, Disk, Identity, WalError, WalOptions};
 use sha2::{Digest as _, Sha256};
 
@@ -37,13 +37,13 @@ const MAX_SEAL_BYTES: u64 = 64 << 20;
 
 /// The state of a replica, read from a backup and checked.
 #[derive(Debug)]
-pub struct Backup {
+pub struct Backup<M> {
     /// Where it comes from.
     pub origin: BackupOrigin,
     /// The digest of the state.
     pub digest: Digest,
     /// The state.
-    pub store: Store,
+    pub state: State<M>,
     /// The signatures of replicas, if there are any. They were not checked.
     pub seal: Option<Seal>,
 }
@@ -90,7 +90,10 @@ impl From<RestoreError> for BackupError {
 }
 
 /// The parts of a backup of this state, in order, without the checksum at the end.
-pub fn backup_parts<'a>(origin: &BackupOrigin, frozen: &'a Frozen) -> impl Iterator<Item = Bytes> + use<'a> {
+pub fn backup_parts<'a>(
+    origin: &BackupOrigin,
+    frozen: &'a dyn Snapshot,
+) -> impl Iterator<Item = Bytes> + use<'a> {
     let mut header = BytesMut::from(&MAGIC[..]);
     header.put_u32_le(FORMAT);
     header.put_u64_le(origin.cluster_id);
@@ -109,7 +112,7 @@ pub fn backup_parts<'a>(origin: &BackupOrigin, frozen: &'a Frozen) -> impl Itera
 }
 
 /// Writes a backup of this state.
-pub fn write_backup(origin: &BackupOrigin, frozen: &Frozen, output: &mut dyn Write) -> io::Result<()> {
+pub fn write_backup(origin: &BackupOrigin, frozen: &dyn Snapshot, output: &mut dyn Write) -> io::Result<()> {
     let mut checksum = Sha256::new();
     for part in backup_parts(origin, frozen) {
         checksum.update(&part);
@@ -137,10 +140,13 @@ fn with_length(bytes: &[u8]) -> Bytes {
     all.freeze()
 }
 
-impl Backup {
-    /// Reads a backup and checks everything in it. `rules` returns the rules for the store of a protocol, or `None` if
+impl<M: StateMachine> Backup<M> {
+    /// Reads a backup and checks everything in it. `fault_model` returns that of a protocol, or `None` if
     /// there is no such protocol.
-    pub fn read(input: impl Read, rules: impl FnOnce(&str) -> Option<Rules>) -> Result<Self, BackupError> {
+    pub fn read(
+        input: impl Read,
+        fault_model: impl FnOnce(&str) -> Option<FaultModel>,
+    ) -> Result<Self, BackupError> {
         let mut input = Input { file: input, checksum: Sha256::new(), bytes: 0 };
         let mut head = Reader::new(input.take(FIXED_BYTES).map_err(|error| match error {
             BackupError::Incomplete => BackupError::NotABackup,
@@ -159,13 +165,16 @@ impl Backup {
         let digest = Digest::decode(&mut head).map_err(damaged)?;
         let pieces = head.u32().map_err(damaged)?;
         let protocol = String::from_utf8_lossy(&input.take_with_length()?).into_owned();
-        let Some(rules) = rules(&protocol) else { return Err(BackupError::UnknownProtocol(protocol)) };
-        let mut restore = Restore::new(rules, index, digest);
+        let Some(fault_model) = fault_model(&protocol) else {
+            return Err(BackupError::UnknownProtocol(protocol));
+        };
+        let mut restore =
+            M::restore(State::new(M::default(), &Configuration::default(), fault_model), index, digest);
         for number in 0..pieces {
             restore.add(number, input.take_with_length()?)?;
         }
         let seal = input.finish()?;
-        Ok(Self { origin: BackupOrigin { cluster_id, protocol }, digest, store: restore.finish()?, seal })
+        Ok(Self { origin: BackupOrigin { cluster_id, protocol }, digest, state: restore.finish()?, seal })
     }
 
     /// Writes the state to a new data directory. Its owner is one of the `founding` members of a new cluster, all of which
@@ -180,7 +189,7 @@ impl Backup {
         let Founder { id, cluster_id, .. } = *founder;
         let owner = Identity { cluster_id, node: id, protocol: P::NAME.to_owned() };
         let dir = DataDir::open(disk, dir, owner, options, Some(DataId::FOUNDING), WallTime::default())?;
-        let frozen = self.store.freeze();
+        let frozen = self.state.snapshot();
         let meta = SnapshotMeta {
             index: frozen.index(),
             epoch: P::FIRST_EPOCH,
@@ -254,26 +263,26 @@ impl<R: Read> Input<R> {
 #[cfg(test)]
 mod tests {
     use consensusctl_core::{Keys, NodeId, Signature};
-    use consensusctl_kv::{Op, PutRequest, Retention};
+    use consensusctl_kv::{Op, PutRequest, Store};
     use consensusctl_raft::Raft;
     use consensusctl_wal::FaultyDisk;
 
     use super::*;
 
-    fn rules(protocol: &str) -> Option<Rules> {
-        (protocol == "known").then(|| Retention::Ids.into())
+    fn model(protocol: &str) -> Option<FaultModel> {
+        (protocol == "known").then_some(FaultModel::Crash)
     }
 
     fn backup(protocol: &str) -> (Digest, Vec<u8>) {
-        let mut store = Store::under(Retention::Ids);
+        let mut store = State::<Store>::default();
         for key in 0..50_u32 {
             let put = PutRequest { key: key.to_string().into(), ..PutRequest::default() };
             store.execute(&Op::Put(put)).unwrap();
         }
         let origin = BackupOrigin { cluster_id: 7, protocol: protocol.to_owned() };
-        let frozen = store.freeze();
+        let frozen = store.snapshot();
         let mut bytes = Vec::new();
-        write_backup(&origin, &frozen, &mut bytes).unwrap();
+        write_backup(&origin, &*frozen, &mut bytes).unwrap();
         assert_eq!(bytes.len() % SECTOR, 32);
         (frozen.digest(), bytes)
     }
@@ -281,9 +290,9 @@ mod tests {
     #[test]
     fn a_backup_has_the_state_and_starts_a_cluster_with_all_its_members() {
         let (digest, bytes) = backup("known");
-        let mut backup = Backup::read(&bytes[..], rules).unwrap();
+        let mut backup = Backup::<Store>::read(&bytes[..], model).unwrap();
         assert_eq!(backup.origin, BackupOrigin { cluster_id: 7, protocol: "known".to_owned() });
-        assert_eq!(backup.store.digest(), digest);
+        assert_eq!(backup.state.digest(), digest);
         let founder = Founder { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
         let owner = Identity { cluster_id: 8, node: NodeId(1), protocol: Raft::NAME.to_owned() };
         let (disk, dir, data) = (Arc::new(FaultyDisk::new()), Path::new("/node"), DataId::FOUNDING);
@@ -301,21 +310,21 @@ mod tests {
         let (_, mut bytes) = backup("known");
         let seal = Seal { members: "members".into(), signatures: [(NodeId(2), Signature([7; 64]))].into() };
         write_seal(&seal, &mut bytes).unwrap();
-        assert_eq!(Backup::read(&bytes[..], rules).unwrap().seal, Some(seal));
+        assert_eq!(Backup::<Store>::read(&bytes[..], model).unwrap().seal, Some(seal));
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
-            assert!(Backup::read(&damaged[..], rules).is_err(), "byte {at}");
+            assert!(Backup::<Store>::read(&damaged[..], model).is_err(), "byte {at}");
         }
         for length in [0, 3, 70, 600, bytes.len() - 1] {
-            assert!(Backup::read(&bytes[..length], rules).is_err(), "{length} bytes");
+            assert!(Backup::<Store>::read(&bytes[..length], model).is_err(), "{length} bytes");
         }
         assert!(matches!(
-            Backup::read(&[&bytes[..], b"x"].concat()[..], rules),
+            Backup::<Store>::read(&[&bytes[..], b"x"].concat()[..], model),
             Err(BackupError::Damaged(_))
         ));
-        assert!(matches!(Backup::read(&[1; 2000][..], rules), Err(BackupError::NotABackup)));
+        assert!(matches!(Backup::<Store>::read(&[1; 2000][..], model), Err(BackupError::NotABackup)));
         let (_, bytes) = backup("other");
-        assert!(matches!(Backup::read(&bytes[..], rules), Err(BackupError::UnknownProtocol(_))));
+        assert!(matches!(Backup::<Store>::read(&bytes[..], model), Err(BackupError::UnknownProtocol(_))));
     }
 }

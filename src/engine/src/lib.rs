@@ -35,11 +35,9 @@
 //! * [`Archive`] owns the snapshots: the states kept in memory from checkpoint to release, the states saved to disk,
 //!   and the snapshots being received.
 //!
-//! The executor also reports the changes of each slot if anyone watches the store. [`Recent`] keeps the latest of them
-//! for all streams of a node, and each stream's [`Watches`] turn them into notices for its client.
-//!
-//! [`Expiry`] measures the time since leases were renewed, and finds those that have expired. `AutoCompaction` decides
-//! when old revisions may be compacted.
+//! The engine is generic over the [`Protocol`](consensusctl_core::Protocol) and the
+//! [`StateMachine`](consensusctl_core::StateMachine), which this crate's comments also call the store. It applies each request
+//! at most once ([`apply_slot`]).
 //!
 //! # Invariants
 //!
@@ -54,6 +52,7 @@
 
 mod attestation;
 mod backup;
+mod dedup;
 mod executor;
 mod logger;
 mod recovery;
@@ -65,9 +64,10 @@ pub mod telemetry;
 pub use attestation::Seal;
 pub use backup::{Backup, BackupError, BackupOrigin, backup_parts, write_backup, write_seal};
 use consensusctl_core::{ReadId, RequestId};
-pub use executor::{Executed, Executor, ExecutorWork, Installed, PastChanges, Query, StoreStatus};
+pub use dedup::{Answered, apply_slot};
+pub use executor::{Executed, Executor, ExecutorWork, Installed, Query};
 pub use logger::{LogWork, Logged, Logger};
-pub use recovery::{EngineConfig, OpenError, Opened, Recovery, electorate, open, rules};
+pub use recovery::{EngineConfig, OpenError, Opened, Recovery, open};
 pub use salvage::{Salvage, SalvageReport, Survivor, salvage};
 pub use sequencer::{Effects, Event, Sequencer};
 pub use snapshot_store::{Archive, ArchiveWork, Archived, Kept};

@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use consensusctl_core::machine::{Restore, RestoreError};
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{
-    CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel, Index, Keys, Lsn, Member,
-    Misbehaviour, NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, Time, WallTime,
+    CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel, Index, Keys, Lsn,
+    Misbehaviour, NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, State,
+    StateMachine, Time, WallTime,
 };
-use consensusctl_kv::{DecodedPiece, Restore, RestoreError, Rules, Store};
 use consensusctl_wal::{
     Anchor, DataDir, Disk, Identity, Run, SnapshotReader, TornTail, WalError, WalOptions, is_partly_restored,
     is_spent, mark_spent,
@@ -52,10 +53,6 @@ pub struct EngineConfig<P: Protocol> {
     pub wal: WalOptions,
     /// The approximate size of a snapshot's pieces. Must be the same on all replicas.
     pub piece_bytes: usize,
-    /// The [number of sessions](Rules::max_sessions) that stores keep. Must be the same on all replicas.
-    pub max_sessions: usize,
-    /// How much work a [step](Rules::compaction_step) of a compaction does. Must be the same on all replicas.
-    pub compaction_step: usize,
     /// The protocol's settings.
     pub options: P::Options,
     /// How the replica misbehaves, in test clusters.
@@ -64,15 +61,15 @@ pub struct EngineConfig<P: Protocol> {
 
 /// A replica that is ready to run.
 #[derive(Debug)]
-pub struct Opened<P: Protocol> {
+pub struct Opened<P: Protocol, M: StateMachine> {
     /// The stage that owns the protocol.
-    pub sequencer: Sequencer<P>,
+    pub sequencer: Sequencer<P, M>,
     /// The stage that owns the log.
     pub logger: Logger,
     /// The stage that owns the store.
-    pub executor: Executor,
+    pub executor: Executor<M>,
     /// The stage that owns the snapshots.
-    pub archive: Archive,
+    pub archive: Archive<M>,
     /// Checks peers' messages.
     pub checker: P::Checker,
     /// Holds the lock on the directory for as long as the node runs.
@@ -142,8 +139,13 @@ pub enum OpenError {
     },
 }
 
-/// Opens the replica whose data is in `config.data_dir`. Initialises the directory if that is allowed.
-pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result<Opened<P>, OpenError> {
+/// Opens the replica whose data is in `config.data_dir`. Initialises the directory if that is allowed. `empty` is the
+/// state machine before its first command, with settings that must be the same on all replicas.
+pub fn open<P: Protocol, M: StateMachine>(
+    disk: Arc<dyn Disk>,
+    config: EngineConfig<P>,
+    empty: M,
+) -> Result<Opened<P, M>, OpenError> {
     let identity = Identity { cluster_id: config.cluster_id, node: config.id, protocol: P::NAME.to_owned() };
     let path = config.data_dir;
     let key = config.keys.secret().map(SecretKey::public).filter(|_| P::FAULT_MODEL == FaultModel::Byzantine);
@@ -172,9 +174,8 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
     // knows about the founding members.
     let founding = data_dir.data_id() == DataId::FOUNDING || P::FAULT_MODEL == FaultModel::Byzantine;
     let configuration = if founding { config.configuration } else { Configuration::default() };
-    let members: Vec<NodeId> = configuration.ids().collect();
-    let rules = rules::<P>(&members, config.max_sessions, config.compaction_step);
-    let (snapshot, store) = restore_snapshot::<P>(snapshots.reader()?, &rules, &path)?;
+    let (snapshot, state) =
+        load_state(snapshots.reader()?, empty.clone(), (&configuration, P::FAULT_MODEL), &path)?;
     let records = decode::<P>(log.records, &path)?;
 
     let setup = Setup {
@@ -203,70 +204,43 @@ pub fn open<P: Protocol>(disk: Arc<dyn Disk>, config: EngineConfig<P>) -> Result
     let epoch = snapshot.as_ref().map_or(Epoch::ZERO, |meta| meta.epoch);
     let configuration = snapshot.as_ref().map_or(&setup.configuration, |meta| &meta.configuration).clone();
     let origin = (config.id, incarnation);
-    let executor = Executor::new(
-        store,
-        P::FAULT_MODEL,
-        electorate::<P>,
-        origin,
-        Arc::new(configuration),
-        epoch,
-        config.piece_bytes,
-    );
+    let executor =
+        Executor::new(state, P::FAULT_MODEL, origin, Arc::new(configuration), epoch, config.piece_bytes);
     let recovered = Recovered { snapshot, records, next_lsn: log.next_lsn };
     let mut protocol = P::recover(setup, recovered).map_err(|source| OpenError::Recover { path, source })?;
     protocol.misbehave(config.misbehaviour).map_err(OpenError::Misbehaviour)?;
     if let Some(committed) = config.committed.filter(|_| newer.is_none()) {
         protocol.remember(committed);
     }
-    let (checker, applied) = (protocol.checker(), executor.store().applied());
+    let (checker, applied) = (protocol.checker(), executor.state().applied);
     Ok(Opened {
         sequencer: Sequencer::new(protocol, config.now, recovery.last_lsn, applied),
         logger: Logger::new(wal),
         executor,
-        archive: Archive::new(snapshots, rules),
+        archive: Archive::new(snapshots, empty, P::FAULT_MODEL),
         checker,
         data_dir,
         recovery,
     })
 }
 
-/// The rules for the stores of a cluster with these members.
-pub fn rules<P: Protocol>(members: &[NodeId], max_sessions: usize, compaction_step: usize) -> Rules {
-    Rules {
-        retention: P::FAULT_MODEL.into(),
-        members: members.into(),
-        findings: P::FAULT_MODEL.max_byzantine(members.len()) + 1,
-        trusts_nodes: P::FAULT_MODEL == FaultModel::Crash,
-        max_sessions,
-        compaction_step,
-    }
-}
-
-/// The members that can find that a lease has expired, and how many of them must.
-pub fn electorate<P: Protocol>(configuration: &Configuration) -> (Vec<NodeId>, usize) {
-    let counts = |member: &Member| P::FAULT_MODEL == FaultModel::Crash || member.votes();
-    let members: Vec<_> = configuration.members().filter(|(_, member)| counts(member)).collect();
-    let findings = P::FAULT_MODEL.max_byzantine(members.len()) + 1;
-    (members.into_iter().map(|(id, _)| id).collect(), findings)
-}
-
-/// Loads the store from the newest snapshot, if there is one, checking every piece against the digest.
-pub(crate) fn restore_snapshot<P: Protocol>(
+/// Loads the newest snapshot, checking every piece against its digest. Without one, returns the empty state of the founding
+/// members.
+pub(crate) fn load_state<M: StateMachine>(
     reader: Option<SnapshotReader>,
-    rules: &Rules,
+    empty: M,
+    (founding, fault_model): (&Configuration, FaultModel),
     path: &Path,
-) -> Result<(Option<SnapshotMeta>, Store), OpenError> {
-    let Some(reader) = reader else { return Ok((None, Store::under(rules.clone()))) };
+) -> Result<(Option<SnapshotMeta>, State<M>), OpenError> {
+    let Some(reader) = reader else { return Ok((None, State::new(empty, founding, fault_model))) };
     let meta = reader.meta().clone();
     let damaged = |source| OpenError::Snapshot { index: meta.index, path: path.to_owned(), source };
-    let mut restore = Restore::new(rules.clone(), meta.index, meta.digest);
-    let decode = |number, piece| DecodedPiece::new(rules, number, piece);
+    let empty = State::new(empty, &meta.configuration, fault_model);
+    let mut restore = M::restore(empty.clone(), meta.index, meta.digest);
+    let decode = |number, piece| M::Restore::decode(&empty, number, piece);
     reader.read_all(decode, |piece| restore.add_decoded(piece).map_err(damaged))?;
-    let mut store = restore.finish().map_err(damaged)?;
-    let (members, findings) = electorate::<P>(&meta.configuration);
-    store.set_members(members, findings);
-    store.set_client_keys(&meta.configuration.keys);
-    Ok((Some(meta), store))
+    let state = restore.finish().map_err(damaged)?;
+    Ok((Some(meta), state))
 }
 
 pub(crate) fn decode<P: Protocol>(

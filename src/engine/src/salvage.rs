@@ -8,14 +8,13 @@ use std::sync::Arc;
 
 use consensusctl_core::{
     Configuration, Digest, Epoch, FaultModel, Incomplete, Index, NodeId, Protocol, PublicKey, Remains,
-    Salvaged, TrustedCluster,
+    Salvaged, State, StateMachine, TrustedCluster,
 };
-use consensusctl_kv::{Rules, Store};
 use consensusctl_wal::{Anchor, Disk, Run, SnapshotReader, WalError, is_spent, read_as_far_as_possible};
 
 use crate::backup::BackupOrigin;
 use crate::executor::{Executed, Executor, ExecutorWork};
-use crate::recovery::{OpenError, decode, electorate, restore_snapshot};
+use crate::recovery::{OpenError, decode, load_state};
 
 /// Where a node that does not run has its data.
 #[derive(Clone, Debug)]
@@ -32,13 +31,13 @@ pub struct Survivor {
 
 /// The last state that can be reached from the snapshot of one node.
 #[derive(Debug)]
-pub struct Salvage {
+pub struct Salvage<M> {
     /// The node.
     pub id: NodeId,
     /// The cluster to which it belonged.
     pub origin: BackupOrigin,
     /// The state after the last slot.
-    pub store: Store,
+    pub state: State<M>,
     /// The digest of that state.
     pub digest: Digest,
     /// The epoch and the index of the last slot.
@@ -56,7 +55,7 @@ pub struct Salvage {
 }
 
 /// Is told what the data of each node leads to, or why it cannot be used.
-pub type SalvageReport<'a> = &'a mut dyn FnMut(NodeId, Result<&Salvage, OpenError>);
+pub type SalvageReport<'a, M> = &'a mut dyn FnMut(NodeId, Result<&Salvage<M>, OpenError>);
 
 /// What the protocol does not need of a data directory.
 struct Base<'a> {
@@ -66,15 +65,13 @@ struct Base<'a> {
     damage: Option<WalError>,
 }
 
-/// Reads the data of nodes that do not run, without changing it, and returns the best state. `rules` are those of the
-/// cluster's stores.
-pub fn salvage<P: Protocol>(
+/// Reads the data of nodes that do not run, without changing it, and returns the best state.
+pub fn salvage<P: Protocol, M: StateMachine>(
     disk: &dyn Disk,
     survivors: &[Survivor],
     trusted: &TrustedCluster,
-    rules: &Rules,
-    report: SalvageReport<'_>,
-) -> Option<Salvage> {
+    report: SalvageReport<'_, M>,
+) -> Option<Salvage<M>> {
     let (mut bases, mut remains) = (Vec::new(), Vec::new());
     for node in survivors {
         match read::<P>(disk, node, trusted) {
@@ -87,11 +84,11 @@ pub fn salvage<P: Protocol>(
     }
     let liars = (P::FAULT_MODEL == FaultModel::Byzantine).then(|| trusted.keys.checkpoint().min_faults);
     // One for each different state.
-    let mut states: Vec<Salvage> = Vec::new();
+    let mut states: Vec<Salvage<M>> = Vec::new();
     for (base, salvaged) in bases.into_iter().zip(P::salvage(trusted, remains)) {
         let Survivor { id, dir, .. } = base.node;
         let salvaged = salvaged.map_err(|source| OpenError::Recover { path: dir.clone(), source });
-        match salvaged.and_then(|salvaged| execute::<P>(base, salvaged, trusted, rules)) {
+        match salvaged.and_then(|salvaged| execute::<P, M>(base, salvaged, trusted)) {
             Ok(state) => {
                 report(*id, Ok(&state));
                 keep(&mut states, state, liars);
@@ -131,40 +128,32 @@ fn is_old_copy(disk: &dyn Disk, anchor: &Path, found: Anchor) -> bool {
     Anchor::read(disk, anchor).ok().flatten().is_some_and(|anchor| run.lacks(&anchor))
 }
 
-fn execute<P: Protocol>(
+fn execute<P: Protocol, M: StateMachine>(
     base: Base<'_>,
     Salvaged { slots, committed, incomplete }: Salvaged,
     trusted: &TrustedCluster,
-    rules: &Rules,
-) -> Result<Salvage, OpenError> {
-    let (meta, store) = restore_snapshot::<P>(base.snapshot, rules, &base.node.dir)?;
-    let founding = || (Epoch::ZERO, Configuration::without_addresses(trusted.members.iter().copied()));
-    let (epoch, configuration) = meta.map_or_else(founding, |meta| (meta.epoch, meta.configuration));
+) -> Result<Salvage<M>, OpenError> {
+    let founding = Configuration::without_addresses(trusted.members.iter().copied());
+    let (meta, state) = load_state(base.snapshot, M::default(), (&founding, P::FAULT_MODEL), &base.node.dir)?;
+    let (epoch, configuration) =
+        meta.map_or((Epoch::ZERO, founding), |meta| (meta.epoch, meta.configuration));
     let last_epoch = slots.last().map_or(epoch, |slot| slot.epoch);
     // No client waits here, and no checkpoint is cut into pieces.
     let (origin, piece_bytes) = ((NodeId::ZERO, 0), usize::MAX);
-    let mut executor = Executor::new(
-        store,
-        P::FAULT_MODEL,
-        electorate::<P>,
-        origin,
-        Arc::new(configuration),
-        epoch,
-        piece_bytes,
-    );
+    let mut executor =
+        Executor::new(state, P::FAULT_MODEL, origin, Arc::new(configuration), epoch, piece_bytes);
     for slot in slots {
-        executor.handle(ExecutorWork::Commit(vec![slot]), &mut Executed::default());
+        executor.handle(ExecutorWork::Commit(vec![slot]), &mut (), &mut Executed::default());
     }
-    let (status, mut store) = (executor.status(false), executor.store().clone());
     Ok(Salvage {
         id: base.node.id,
         origin: BackupOrigin { cluster_id: base.cluster_id, protocol: P::NAME.to_owned() },
-        digest: store.digest(),
-        store,
-        last: (last_epoch, status.applied),
+        digest: executor.digest(),
+        state: executor.state().clone(),
+        last: (last_epoch, executor.state().applied),
         committed,
         incomplete,
-        configuration: status.configuration,
+        configuration: Arc::clone(executor.configuration()),
         agree: 1,
         damage: base.damage,
     })
@@ -177,8 +166,8 @@ fn support(agree: usize, is_complete: bool, liars: Option<usize>) -> (bool, Opti
 }
 
 /// Adds a state to the others, and puts the best one first: that with the most [`support`], and then with the most slots.
-fn keep(states: &mut Vec<Salvage>, mut new: Salvage, liars: Option<usize>) {
-    let rank = |state: &Salvage| {
+fn keep<M>(states: &mut Vec<Salvage<M>>, mut new: Salvage<M>, liars: Option<usize>) {
+    let rank = |state: &Salvage<M>| {
         (support(state.agree, state.incomplete.is_none(), liars), state.last, state.committed)
     };
     match states.iter_mut().find(|known| (known.digest, known.last) == (new.digest, new.last)) {

@@ -3,11 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_core::{
-    Checked, Decode, Digest, Encode, Index, Input, InstallProgress, Lsn, Misbehaviour, NodeId, Outcome,
-    Output, Pressure, Proposal, Protocol, ReadId, Recall, Receiving, RejectReason, Rejection, RequestId,
-    SnapshotMeta, SnapshotPiece, Status, Time,
+    Decode, Encode, Index, Input, InstallProgress, Lsn, Misbehaviour, NodeId, Output, Pressure, Protocol,
+    ReadId, Receiving, RejectReason, Rejection, SnapshotPiece, StateMachine, Status, Time,
 };
-use consensusctl_kv as kv;
 
 use crate::Ticket;
 use crate::executor::{ExecutorWork, Installed};
@@ -21,74 +19,42 @@ const MAX_UNDURABLE_BYTES: usize = 32 << 20;
 /// How many bytes of commands may wait to be executed before proposals are refused.
 const MAX_UNEXECUTED_BYTES: usize = 64 << 20;
 
-/// An input of the sequencer.
+/// An input of the sequencer. `T` is the protocol's type of messages.
 #[derive(Debug)]
-pub enum Event<P: Protocol> {
-    /// A checked message from a peer arrived.
-    Message {
-        /// The sender.
-        from: NodeId,
-        /// The message.
-        message: Checked<P::Message>,
-    },
-    /// Clients propose commands: everything that was waiting.
-    Propose(Vec<Proposal>),
-    /// Clients request linearizable reads: everything that was waiting.
-    Read(Vec<(ReadId, kv::Read)>),
-    /// The deadline may have passed.
-    Timeout,
-    /// The log is durable up to this record.
-    Durable(Lsn),
-    /// The state of the disk has changed.
-    Storage(Pressure),
-    /// The store has executed slots.
-    Applied {
-        /// The index executed so far.
-        index: Index,
-        /// Its answers to the proposals, if clients count votes.
-        outcomes: Vec<(RequestId, Outcome)>,
-    },
-    /// What the store knows about the requests that the protocol asked about.
-    Recalled(Vec<(RequestId, Recall)>),
-    /// The digest of a checkpoint is ready, and the archive keeps its state.
-    Checkpointed {
-        /// The index of the checkpoint.
-        index: Index,
-        /// The digest of the state.
-        digest: Digest,
-    },
-    /// A state of this replica was saved to disk as a snapshot.
-    Saved(SnapshotMeta),
-    /// A requested piece.
-    Piece(SnapshotPiece),
-    /// The progress of a snapshot that is being received, except for its end.
-    Install(InstallProgress),
-    /// A received snapshot has replaced the store's state.
+pub enum Event<T> {
+    /// An input for the protocol. The ids of reads come from [`Sequencer::hold_reads`], and [`Input::Storage`] is the state of
+    /// the disk alone.
+    Input(Input<T>),
+    /// A received snapshot has replaced the state.
     Installed(Installed),
-    /// The operator requests another leader.
-    TransferLeadership(Option<NodeId>),
+}
+
+impl<T> From<Input<T>> for Event<T> {
+    fn from(input: Input<T>) -> Self {
+        Self::Input(input)
+    }
 }
 
 /// The actions that the sequencer requests. The caller empties it; each list is in order.
 #[derive(Debug)]
-pub struct Effects<P: Protocol> {
+pub struct Effects<P: Protocol, M: StateMachine> {
     /// Work for the logger.
     pub log: LogWork,
     /// Messages to send now.
     pub send: Vec<(NodeId, P::Message)>,
     /// Work for the executor.
-    pub execute: Vec<ExecutorWork>,
+    pub execute: Vec<ExecutorWork<M>>,
     /// Work for the archive.
     pub archive: Vec<ArchiveWork>,
     /// Answers that enough nodes agree on, if clients count votes.
-    pub answered: Vec<(Ticket, kv::Reply)>,
+    pub answered: Vec<(Ticket, M::Reply)>,
     /// Requests that get no answer.
     pub rejected: Vec<(Ticket, Rejection)>,
     /// Events for traces.
     pub trace: Vec<consensusctl_core::TraceEvent>,
 }
 
-impl<P: Protocol> Default for Effects<P> {
+impl<P: Protocol, M: StateMachine> Default for Effects<P, M> {
     fn default() -> Self {
         Self {
             log: LogWork::default(),
@@ -104,7 +70,7 @@ impl<P: Protocol> Default for Effects<P> {
 
 /// Owns the protocol, and everything that waits for the log or for a read point.
 #[derive(Debug)]
-pub struct Sequencer<P: Protocol> {
+pub struct Sequencer<P: Protocol, M: StateMachine> {
     protocol: P,
     out: Output<P::Message, P::Record>,
     /// The latest time seen. The protocol's clock never goes backward.
@@ -119,7 +85,7 @@ pub struct Sequencer<P: Protocol> {
     /// The last slot given to the executor.
     committed: Index,
     /// Linearizable reads without a read point yet.
-    reads: BTreeMap<ReadId, kv::Read>,
+    reads: BTreeMap<ReadId, M::Query>,
     /// The state of the disk as reported by the logger.
     disk: Pressure,
     /// The pressure last reported to the protocol.
@@ -128,7 +94,7 @@ pub struct Sequencer<P: Protocol> {
     receiving: Receiving,
 }
 
-impl<P: Protocol> Sequencer<P> {
+impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
     /// Wraps a recovered protocol whose log is durable up to `durable` and whose store is at `applied`.
     pub(crate) fn new(protocol: P, now: Time, durable: Lsn, applied: Index) -> Self {
         Self {
@@ -148,7 +114,7 @@ impl<P: Protocol> Sequencer<P> {
         }
     }
 
-    /// When [`Event::Timeout`] is due if nothing else happens first.
+    /// When [`Input::Timeout`] is due if nothing else happens first.
     pub fn deadline(&self) -> Option<Time> {
         self.protocol.deadline()
     }
@@ -187,42 +153,35 @@ impl<P: Protocol> Sequencer<P> {
     }
 
     /// Handles one event and appends the results to `effects`.
-    pub fn handle(&mut self, now: Time, event: Event<P>, effects: &mut Effects<P>) {
+    pub fn handle(&mut self, now: Time, event: impl Into<Event<P::Message>>, effects: &mut Effects<P, M>) {
         self.now = self.now.max(now);
-        let input = match event {
-            Event::Message { from, message } => Input::Message { from, message },
-            Event::Propose(proposals) => Input::Propose(proposals),
-            Event::Read(reads) => self.on_read(reads),
-            Event::Timeout => Input::Timeout,
-            Event::Durable(lsn) => self.on_durable(lsn, effects),
-            Event::Storage(disk) => {
+        let input = match event.into() {
+            Event::Input(Input::Durable(lsn)) => self.on_durable(lsn, effects),
+            Event::Input(Input::Storage(disk)) => {
                 self.disk = disk;
                 return self.update_pressure(effects);
             }
-            Event::Applied { index, outcomes } => {
-                self.unexecuted.settle(index);
-                Input::Applied { index, outcomes }
+            Event::Input(input) => {
+                if let Input::Applied { index, .. } = input {
+                    self.unexecuted.settle(index);
+                }
+                input
             }
-            Event::Recalled(requests) => Input::Recalled(requests),
-            Event::Checkpointed { index, digest } => Input::Checkpointed { index, digest },
-            Event::Saved(meta) => Input::Saved(meta),
-            Event::Piece(piece) => Input::Piece(piece),
-            Event::Install(progress) => Input::Install(progress),
             Event::Installed(installed) => self.on_installed(installed),
-            Event::TransferLeadership(to) => Input::TransferLeadership(to),
         };
         self.feed(input, effects);
         self.update_pressure(effects);
     }
 
-    fn on_read(&mut self, reads: Vec<(ReadId, kv::Read)>) -> Input<P::Message> {
+    /// Keeps linearizable reads until they have a read point, and returns the input that requests it.
+    pub fn hold_reads(&mut self, reads: Vec<(ReadId, M::Query)>) -> Input<P::Message> {
         let ids = reads.iter().map(|(id, _)| *id).collect();
         self.reads.extend(reads);
         Input::Read(ids)
     }
 
     /// Invariant 1: only messages that waited for records up to `lsn` leave now.
-    fn on_durable(&mut self, lsn: Lsn, effects: &mut Effects<P>) -> Input<P::Message> {
+    fn on_durable(&mut self, lsn: Lsn, effects: &mut Effects<P, M>) -> Input<P::Message> {
         assert!(
             self.durable <= lsn && lsn <= self.last_lsn,
             "the log cannot be durable up to {lsn}: it was durable up to {}, and the last record is {}",
@@ -249,7 +208,7 @@ impl<P: Protocol> Sequencer<P> {
         Input::Install(InstallProgress::Done(meta))
     }
 
-    fn feed(&mut self, input: Input<P::Message>, effects: &mut Effects<P>) {
+    fn feed(&mut self, input: Input<P::Message>, effects: &mut Effects<P, M>) {
         self.protocol.handle(self.now, input, &mut self.out);
         self.take_records(effects);
         self.take_messages(effects);
@@ -263,7 +222,7 @@ impl<P: Protocol> Sequencer<P> {
     }
 
     /// Invariant 3, for records; invariant 5.
-    fn take_records(&mut self, effects: &mut Effects<P>) {
+    fn take_records(&mut self, effects: &mut Effects<P, M>) {
         for (lsn, record) in self.out.records.drain(..) {
             assert_eq!(lsn, self.last_lsn.next(), "invariant 3: records are numbered without gaps");
             self.last_lsn = lsn;
@@ -278,7 +237,7 @@ impl<P: Protocol> Sequencer<P> {
     }
 
     /// Invariant 1.
-    fn take_messages(&mut self, effects: &mut Effects<P>) {
+    fn take_messages(&mut self, effects: &mut Effects<P, M>) {
         for outgoing in self.out.messages.drain(..) {
             assert!(outgoing.after <= self.last_lsn, "a message waits for a record that was never written");
             if outgoing.after <= self.durable {
@@ -290,7 +249,7 @@ impl<P: Protocol> Sequencer<P> {
     }
 
     /// Invariant 3, for slots.
-    fn take_committed(&mut self, effects: &mut Effects<P>) {
+    fn take_committed(&mut self, effects: &mut Effects<P, M>) {
         if self.out.committed.is_empty() {
             return;
         }
@@ -305,13 +264,13 @@ impl<P: Protocol> Sequencer<P> {
     }
 
     /// Comes after the slots of the same output, so that the answer takes them into account.
-    fn take_recalls(&mut self, effects: &mut Effects<P>) {
+    fn take_recalls(&mut self, effects: &mut Effects<P, M>) {
         if !self.out.recall.is_empty() {
             effects.execute.push(ExecutorWork::Recall(std::mem::take(&mut self.out.recall)));
         }
     }
 
-    fn take_reads(&mut self, effects: &mut Effects<P>) {
+    fn take_reads(&mut self, effects: &mut Effects<P, M>) {
         for (id, point) in self.out.reads.drain(..) {
             let Some(read) = self.reads.remove(&id) else { continue };
             match point {
@@ -321,7 +280,7 @@ impl<P: Protocol> Sequencer<P> {
         }
     }
 
-    fn take_snapshots(&mut self, effects: &mut Effects<P>) {
+    fn take_snapshots(&mut self, effects: &mut Effects<P, M>) {
         if let Some(index) = self.out.checkpoint.take() {
             assert_eq!(index, self.committed, "a checkpoint is taken at the last committed slot");
             effects.execute.push(ExecutorWork::Checkpoint(index));
@@ -337,10 +296,10 @@ impl<P: Protocol> Sequencer<P> {
 
     /// Passes on the answers that enough nodes agree on. Bytes that are not a valid reply only prove that the command
     /// was executed, so the client learns that its outcome is unknown.
-    fn take_answers(&mut self, effects: &mut Effects<P>) {
+    fn take_answers(&mut self, effects: &mut Effects<P, M>) {
         for (id, bytes) in self.out.answers.drain(..) {
             let ticket = Ticket::Command(id);
-            if let Ok(reply) = kv::Reply::from_bytes(bytes) {
+            if let Ok(reply) = M::Reply::from_bytes(bytes) {
                 effects.answered.push((ticket, reply));
             } else {
                 let (reason, leader) = (RejectReason::TimedOut, None);
@@ -350,7 +309,7 @@ impl<P: Protocol> Sequencer<P> {
     }
 
     /// Reports to the protocol when the state of the disk has changed.
-    fn update_pressure(&mut self, effects: &mut Effects<P>) {
+    fn update_pressure(&mut self, effects: &mut Effects<P, M>) {
         let behind =
             self.undurable.bytes > MAX_UNDURABLE_BYTES || self.unexecuted.bytes > MAX_UNEXECUTED_BYTES;
         let pressure = match self.disk {

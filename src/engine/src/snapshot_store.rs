@@ -14,11 +14,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use consensusctl_core::machine::{Restore, Snapshot};
 use consensusctl_core::{
-    Configuration, Digest, Epoch, Index, Install, InstallProgress, NodeId, PieceRequest, Release,
-    SnapshotMeta, SnapshotPiece,
+    Configuration, Digest, Epoch, FaultModel, Index, Install, InstallProgress, NodeId, PieceRequest, Release,
+    SnapshotMeta, SnapshotPiece, State, StateMachine,
 };
-use consensusctl_kv::{Frozen, Restore, Rules, Store};
 use consensusctl_wal::{SnapshotReader, SnapshotWriter, Snapshots, WalError};
 
 /// Work for the archive.
@@ -48,7 +48,7 @@ pub struct Kept {
     /// The members of the cluster as of that slot.
     pub configuration: Arc<Configuration>,
     /// The state.
-    pub frozen: Arc<Frozen>,
+    pub frozen: Arc<dyn Snapshot>,
 }
 
 impl Kept {
@@ -67,7 +67,7 @@ impl Kept {
 
 /// The result of a [`step`](Archive::step).
 #[derive(Debug)]
-pub enum Archived {
+pub enum Archived<M> {
     /// A snapshot of this replica's state is durable.
     Saved(SnapshotMeta),
     /// A requested piece.
@@ -79,7 +79,7 @@ pub enum Archived {
         /// Describes the snapshot.
         meta: SnapshotMeta,
         /// The store that was restored from it.
-        store: Box<Store>,
+        state: Box<State<M>>,
         /// Whether it replaces the store even if the store has executed more slots.
         repair: bool,
     },
@@ -89,10 +89,11 @@ pub enum Archived {
 
 /// Writes, reads and receives snapshots.
 #[derive(Debug)]
-pub struct Archive {
+pub struct Archive<M: StateMachine> {
     snapshots: Snapshots,
-    /// What a restored store remembers about requests.
-    rules: Rules,
+    /// The state machine before its first command, from which received ones take their settings.
+    empty: M,
+    fault_model: FaultModel,
     waiting: VecDeque<ArchiveWork>,
     /// The states in memory. The protocol limits their number.
     kept: BTreeMap<Index, Kept>,
@@ -103,7 +104,7 @@ pub struct Archive {
     has_read: bool,
     /// A state that could not be saved because the disk was full.
     given_up: Option<Kept>,
-    receiving: Option<Receiving>,
+    receiving: Option<Receiving<M>>,
     /// The snapshot on disk that each peer is reading. It stays readable after a newer one has replaced it.
     reading: BTreeMap<NodeId, Reading>,
 }
@@ -124,20 +125,21 @@ struct Reading {
 }
 
 #[derive(Debug)]
-struct Receiving {
+struct Receiving<M: StateMachine> {
     meta: SnapshotMeta,
     from: NodeId,
     writer: SnapshotWriter,
-    restore: Restore,
+    restore: M::Restore,
     repair: bool,
     next: u32,
 }
 
-impl Archive {
-    pub(crate) fn new(snapshots: Snapshots, rules: Rules) -> Self {
+impl<M: StateMachine> Archive<M> {
+    pub(crate) fn new(snapshots: Snapshots, empty: M, fault_model: FaultModel) -> Self {
         Self {
             snapshots,
-            rules,
+            empty,
+            fault_model,
             waiting: VecDeque::new(),
             kept: BTreeMap::new(),
             to_save: None,
@@ -187,7 +189,7 @@ impl Archive {
 
     /// Does one unit of work. Queued work comes first, then the next piece of this replica's own snapshot. Reads for
     /// peers take turns with it: otherwise, the log would fill up during a long transfer, and writes would be refused.
-    pub fn step(&mut self) -> Result<Option<Archived>, WalError> {
+    pub fn step(&mut self) -> Result<Option<Archived<M>>, WalError> {
         let is_saving = self.saving.is_some() || self.to_save.is_some();
         if is_saving && self.has_read && matches!(self.waiting.front(), Some(ArchiveWork::Read(_))) {
             return self.save();
@@ -220,7 +222,7 @@ impl Archive {
 
     /// Writes the next piece of the current snapshot, or starts the next snapshot. A snapshot is always finished before
     /// the next one starts. Otherwise, a slow disk that gets one request after another would never finish any.
-    fn save(&mut self) -> Result<Option<Archived>, WalError> {
+    fn save(&mut self) -> Result<Option<Archived<M>>, WalError> {
         self.has_read = false;
         match (self.saving.take(), self.to_save.take()) {
             (Some(saving), waiting) => {
@@ -232,7 +234,7 @@ impl Archive {
         }
     }
 
-    fn begin_saving(&mut self, kept: Kept) -> Result<Option<Archived>, WalError> {
+    fn begin_saving(&mut self, kept: Kept) -> Result<Option<Archived<M>>, WalError> {
         self.given_up = None;
         let meta = kept.meta();
         match self.snapshots.begin(meta.clone()) {
@@ -244,7 +246,7 @@ impl Archive {
         }
     }
 
-    fn save_piece(&mut self, mut saving: Saving) -> Result<Option<Archived>, WalError> {
+    fn save_piece(&mut self, mut saving: Saving) -> Result<Option<Archived<M>>, WalError> {
         if saving.next < saving.meta.pieces {
             let piece = saving.kept.frozen.piece(saving.next).expect("a frozen state has all its pieces");
             if let Err(error) = saving.writer.put(saving.next, &piece) {
@@ -266,7 +268,7 @@ impl Archive {
     }
 
     /// A full disk is not a failure: everything durable stays, and saving the snapshot is retried when there is space.
-    fn give_up(&mut self, kept: Kept, error: WalError) -> Result<Option<Archived>, WalError> {
+    fn give_up(&mut self, kept: Kept, error: WalError) -> Result<Option<Archived<M>>, WalError> {
         if matches!(error, WalError::StaleSnapshot { .. }) {
             return Ok(None); // A snapshot from a peer has overtaken it.
         }
@@ -278,7 +280,7 @@ impl Archive {
     }
 
     /// Reads a piece of a kept state, or of the newest snapshot on disk if the state is not kept.
-    fn read(&mut self, request: PieceRequest) -> Result<Archived, WalError> {
+    fn read(&mut self, request: PieceRequest) -> Result<Archived<M>, WalError> {
         let (meta, data) = match self.kept.get(&request.index) {
             Some(kept) => (kept.meta(), kept.frozen.piece(request.number)),
             None => match self.read_from_disk(request) {
@@ -311,7 +313,7 @@ impl Archive {
         Ok((meta, data))
     }
 
-    fn receive(&mut self, install: Install) -> Result<Option<Archived>, WalError> {
+    fn receive(&mut self, install: Install) -> Result<Option<Archived<M>>, WalError> {
         let Install { piece, repair } = install;
         let Some(data) = piece.data else { return Ok(None) };
         // The first piece starts over: a leader that sends it again does not know which pieces arrived before.
@@ -334,13 +336,14 @@ impl Archive {
     fn begin_receiving(&mut self, meta: SnapshotMeta, from: NodeId) -> Result<(), WalError> {
         self.receiving = None;
         let writer = self.snapshots.begin(meta.clone())?;
-        let restore = Restore::new(self.rules.clone(), meta.index, meta.digest);
+        let empty = State::new(self.empty.clone(), &meta.configuration, self.fault_model);
+        let restore = M::restore(empty, meta.index, meta.digest);
         self.receiving = Some(Receiving { meta, from, writer, restore, repair: false, next: 0 });
         Ok(())
     }
 
     /// Stores the piece if it is the next one, and reports which one is needed next.
-    fn store_piece(&mut self, number: u32, data: &Bytes) -> Result<Option<Archived>, WalError> {
+    fn store_piece(&mut self, number: u32, data: &Bytes) -> Result<Option<Archived<M>>, WalError> {
         let Some(mut receiving) = self.receiving.take() else { return Ok(None) };
         let index = receiving.meta.index;
         if number == receiving.next {
@@ -361,28 +364,28 @@ impl Archive {
         Ok(Some(stored(index, next)))
     }
 
-    fn finish_receiving(receiving: Receiving) -> Result<Option<Archived>, WalError> {
+    fn finish_receiving(receiving: Receiving<M>) -> Result<Option<Archived<M>>, WalError> {
         let Receiving { meta, from, writer, restore, repair, .. } = receiving;
-        let store = match restore.finish() {
-            Ok(store) => store,
+        let state = match restore.finish() {
+            Ok(state) => state,
             Err(error) => {
                 let why = format!("{error} (sent by node {from})");
                 return Ok(Some(Archived::Progress(InstallProgress::Failed { index: meta.index, why })));
             }
         };
         match writer.finish() {
-            Ok(meta) => Ok(Some(Archived::Received { meta, store: Box::new(store), repair })),
+            Ok(meta) => Ok(Some(Archived::Received { meta, state: Box::new(state), repair })),
             Err(error) => failed(meta.index, error),
         }
     }
 }
 
-fn stored(index: Index, next: u32) -> Archived {
+fn stored<M>(index: Index, next: u32) -> Archived<M> {
     Archived::Progress(InstallProgress::Stored { index, next })
 }
 
 /// If the disk is full or there is a newer snapshot, only the receiving ends. Any other error stops the node.
-fn failed(index: Index, error: WalError) -> Result<Option<Archived>, WalError> {
+fn failed<M>(index: Index, error: WalError) -> Result<Option<Archived<M>>, WalError> {
     if error.shortage().is_some() || matches!(error, WalError::StaleSnapshot { .. }) {
         Ok(Some(Archived::Progress(InstallProgress::Failed { index, why: error.to_string() })))
     } else {

@@ -36,12 +36,6 @@ pub(crate) fn i64(reader: &mut Reader) -> Result<i64, DecodeError> {
     reader.u64().map(|value| value as i64)
 }
 
-/// Refuses values that are not in ascending order. Each value must have only one encoding: otherwise, the digest of a
-/// decoded value could differ from the digest of its bytes.
-pub(crate) fn ascending(what: &'static str, value: u64, last: Option<u64>) -> Result<(), DecodeError> {
-    if last.is_some_and(|last| value <= last) { Err(invalid(what, value)) } else { Ok(()) }
-}
-
 /// Copies `bytes` to its own allocation. A slice would keep the whole message that contains it in memory.
 pub(crate) fn own(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(bytes)

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use consensusctl_core::NodeId;
 
-use crate::dedup::Retention;
-use crate::dedup::session::MAX_SESSIONS;
+use crate::session::MAX_SESSIONS;
 
 /// How much work a step of a compaction usually does: a few milliseconds.
 pub const COMPACTION_STEP: usize = 10_000;
@@ -13,8 +12,6 @@ pub const COMPACTION_STEP: usize = 10_000;
 /// The settings that must be the same for all stores of a cluster, because the state depends on them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// What the store remembers about executed requests.
-    pub retention: Retention,
     /// The replicas, in ascending order: at most 64. Only they can ask for [maintenance](crate::Maintenance).
     pub members: Arc<[NodeId]>,
     /// How many of them must have reported that a lease has expired before it ends. This is one more than the number of replicas
@@ -42,7 +39,7 @@ impl Rules {
     }
 
     /// How many deletions are completed together with the command that made them. The others are completed
-    /// [in steps](crate::Store::settle), or when their keys are read.
+    /// in the background, or when their keys are read.
     pub(crate) fn settled_at_once(&self) -> usize {
         self.compaction_step / 10
     }
@@ -51,14 +48,7 @@ impl Rules {
 impl Default for Rules {
     /// The rules of a single store.
     fn default() -> Self {
-        Retention::default().into()
-    }
-}
-
-impl From<Retention> for Rules {
-    fn from(retention: Retention) -> Self {
         Self {
-            retention,
             members: Arc::new([NodeId(1)]),
             findings: 1,
             trusts_nodes: true,

@@ -3,19 +3,19 @@
 //!
 //! # The idea
 //!
-//! A [`Store`] is a value. [`Store::apply`] executes the slots that a protocol has ordered, and returns the answers to
-//! their commands. It uses no clock, disk or random numbers, so equal slots produce equal stores. It behaves like etcd
+//! A [`Store`] is a value. As a [`StateMachine`](consensusctl_core::StateMachine), it executes the commands that a protocol has
+//! ordered, and returns their replies. It uses no clock, disk or random numbers, so equal slots produce equal stores. It behaves like etcd
 //! (revisions, ranges, transactions, compaction, error texts), with its own types that map one to one to etcd's
 //! messages: [`Op`], [`Response`], [`KvError`].
 //!
 //! All large data is in persistent structures whose nodes are shared between clones. So a snapshot is a clone
-//! ([`Store::freeze`]) that another thread can write out while the store continues, and a model checker can keep
+//! that another thread can write out while the store continues, and a model checker can keep
 //! thousands of stores that differ only slightly.
 //!
 //! ```text
 //! state digest ─┬─ applied index, revision, compacted, progress of the compaction, counters of sessions and leases, alarms
 //!               ├─ users, roles and permissions, the validity of tokens, the votes of the members
-//!               ├─ requests: a section for each origin ── its ids, or its lives ── replies
+//!               ├─ client table: a section for each origin ── its ids, or its lives ── replies
 //!               ├─ sections of 64 sessions ── session ── replies
 //!               ├─ 64 sections of leases
 //!               └─ root ── 64 groups ── 64 buckets each: hash chain over blocks of 64 histories
@@ -24,27 +24,9 @@
 //!
 //! # Exactly once
 //!
-//! A command can appear in the order twice for two reasons, and the store handles each in its own way:
-//!
-//! - **The same proposal twice**: a node forwarded it again because it got no answer. Both copies carry the same
-//!   [`RequestId`](consensusctl_core::RequestId). The [`Retention`] determines how much the store remembers about these
-//!   ids:
-//!   - [`Retention::Ids`], where a client trusts the answer of the node that it asked: for each origin, which counters
-//!     of its newest life were executed, within [`REQUEST_WINDOW`]. The second copy gets no answer, because the first
-//!     one had it. A request behind the window or from an older life is not executed, because the store no longer knows
-//!     whether it already was.
-//!   - [`Retention::Replies`], where clients count equal answers: for each origin up to [`REPLY_LIVES`] lives, and for
-//!     each life, which of the last [`REPLY_WINDOW`] counters were executed and what the replies were. The second copy
-//!     gets the same reply, byte for byte, even after a restart or a snapshot. Lives are processes that share a
-//!     client's key, and they do not affect each other. If there is one life too many, the store drops the one that was
-//!     idle the longest. From then on, it accepts no new life with a number up to the dropped one, because it no longer
-//!     knows what such a life had executed. Replies above [`SESSION_REPLY_BYTES`], and the oldest ones beyond
-//!     [`LIFE_REPLY_BYTES`] per life, are not kept; the store then only remembers that the request was executed. This
-//!     limits an origin to 32 MiB of replies and 1 MiB of ids. There are only as many origins as client keys, because a
-//!     protocol orders no other requests.
-//! - **A new proposal for the same command**: a client retried, perhaps at another node. Both proposals carry the same
-//!   [`SessionTag`]. For each session, the store remembers which sequence numbers within [`SESSION_WINDOW`] were
-//!   executed and what the replies were. A retry gets the same reply.
+//! The engine applies each *proposal* at most once. But a client that retries, perhaps at another node, causes a new proposal for
+//! the same command. Both carry the same [`SessionTag`]. For each session, the store remembers which sequence numbers within
+//! [`SESSION_WINDOW`] were executed and what the replies were, so a retry gets the same reply.
 //!
 //! A session is opened by a command of its own, [`Op::OpenSession`], and its id is never used again. If a session began
 //! implicitly with its first command, this would save a command. But then a late retry of the first command of an
@@ -80,7 +62,7 @@
 //!    digests were computed. Different states have different digests, even if an attacker chooses the keys and values:
 //!    hashes are chained and listed, never summed.
 //! 6. Parts that match a manifest, and a manifest that matches a state digest, form the state with that digest.
-//! 7. No piece of a snapshot is larger than [`MAX_PIECE_BYTES`], whatever the state, as long as no request exceeds the
+//! 7. No piece of a snapshot is larger than [`MAX_PIECE_BYTES`](consensusctl_core::machine::MAX_PIECE_BYTES), whatever the state, as long as no request exceeds the
 //!    API's size limit.
 //! 8. The writes from the compacted revision on are in an index, each with its version in the history of its key. So a
 //!    watch can start at any revision that can be read, on every replica alike, even on one that installed a snapshot.
@@ -101,10 +83,11 @@ mod apply;
 mod auth;
 mod codec;
 mod config;
-mod dedup;
+mod machine;
 mod maintenance;
 mod model;
 mod mvcc;
+mod session;
 mod snapshot;
 mod store;
 mod types;
@@ -117,18 +100,13 @@ pub use auth::request::{
 pub use auth::token::{Delegation, TOKEN_LIFETIME, Token};
 pub use codec::MAX_TXN_DEPTH;
 pub use config::{COMPACTION_STEP, Rules};
-pub use dedup::client_table::{LIFE_REPLY_BYTES, REPLY_LIVES, REPLY_WINDOW};
-pub use dedup::ids::REQUEST_WINDOW;
-pub use dedup::session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
-pub use dedup::{Answered, Retention};
 pub use maintenance::auto_compaction::HistoryLimits;
 pub use maintenance::expiry::Expiry;
 pub use maintenance::voter::Upkeep;
 pub use maintenance::votes::Vote;
 pub use model::Model;
 pub use mvcc::lease::{Leases, MAX_LEASE_TTL, MIN_LEASE_TTL, Renewal};
-pub use snapshot::restore::{DecodedPiece, Restore, RestoreError};
-pub use snapshot::{FORMAT as SNAPSHOT_FORMAT, Frozen, MAX_PIECE_BYTES, PIECE_BYTES};
+pub use session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
 pub use store::Store;
 pub use types::changes::{Change, Changes, Compacted};
 pub use types::error::{ErrorClass, KvError};
@@ -138,6 +116,7 @@ pub use types::request::*;
 pub use types::response::*;
 pub use types::validate::{Limits, validate};
 pub use watch::event_buffer::{Recent, Update};
+pub use watch::feed::ChangeFeed;
 pub use watch::response::{Lacking, Notice, NoticeKind, WatchError, WatchRequest};
 pub use watch::stream::{NOTICE_BYTES, Watches};
 

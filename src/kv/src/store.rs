@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use consensusctl_core::{
-    Committed, Decode, Digest, Encode, Index, KeyChanges, NodeId, Proposal, Recall, RequestId,
-};
+use consensusctl_core::machine::{ClientTable, Context, PIECE_BYTES, Snapshot};
+use consensusctl_core::{Decode, Digest, Encode, Index, NodeId, Proposal, State};
 
 use crate::apply;
 use crate::apply::txn;
@@ -14,15 +13,14 @@ use crate::auth::authorize::authorize;
 use crate::auth::request::{AuthOp, AuthResult, AuthStatus, Validity};
 use crate::auth::token::Verifier;
 use crate::config::Rules;
-use crate::dedup::session::{Admission, Sessions};
-use crate::dedup::{Answered, Requests};
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::votes::{Vote, Votes};
 use crate::mvcc::hash::{Domain, Hasher, digest_of_sections};
 use crate::mvcc::history::Size;
 use crate::mvcc::lease::Leases;
 use crate::mvcc::{Mvcc, Sweep};
-use crate::snapshot::{Frozen, PIECE_BYTES};
+use crate::session::{Admission, Sessions};
+use crate::snapshot::Frozen;
 use crate::types::changes::{Changes, Compacted};
 use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeyRange};
@@ -33,10 +31,6 @@ use crate::types::response::{
     OpenSessionResponse, RangeResponse, Reply, Response,
 };
 use crate::types::validate::check;
-
-/// How many slots later a kept state is dropped, if it has not been replaced. A large state takes minutes to download, and
-/// everything that is overwritten in the meantime stays in memory.
-const FROZEN_SLOTS: u64 = 1_000_000;
 
 /// What a value takes in addition to its content, in bytes.
 const VALUE_MEMORY: u64 = 256;
@@ -53,7 +47,6 @@ pub struct Store {
     pub(crate) applied: Index,
     pub(crate) mvcc: Mvcc,
     pub(crate) sessions: Sessions,
-    pub(crate) requests: Requests,
     pub(crate) alarms: Alarms,
     pub(crate) auth: Arc<Auth>,
     pub(crate) validity: Validity,
@@ -61,9 +54,7 @@ pub struct Store {
     pub(crate) rules: Rules,
     pub(crate) verifier: Verifier,
     /// The state that the last [`Op::Freeze`] kept. Not part of the state itself.
-    pub(crate) frozen: Option<Arc<Frozen>>,
-    /// The size of the encoded replies in the slot that is being executed; otherwise zero. Under BFT, every replica holds them all.
-    pub(crate) slot_bytes: usize,
+    pub(crate) frozen: Option<Arc<dyn Snapshot>>,
 }
 
 impl Default for Store {
@@ -79,13 +70,11 @@ impl Store {
     }
 
     /// An empty store at revision 1 of a cluster with these rules.
-    pub fn under(rules: impl Into<Rules>) -> Self {
-        let rules = rules.into();
+    pub fn under(rules: Rules) -> Self {
         Self {
             applied: Index::ZERO,
             mvcc: Mvcc::new(),
             sessions: Sessions::default(),
-            requests: Requests::new(rules.retention),
             alarms: Alarms::default(),
             auth: Arc::default(),
             validity: Validity::default(),
@@ -93,8 +82,12 @@ impl Store {
             verifier: Verifier::default(),
             rules,
             frozen: None,
-            slot_bytes: 0,
         }
+    }
+
+    /// Its settings and members.
+    pub fn rules(&self) -> &Rules {
+        &self.rules
     }
 
     /// The last index that was executed.
@@ -164,79 +157,16 @@ impl Store {
         bytes + VALUE_MEMORY * values
     }
 
-    /// Executes the commands of one slot, in order, and returns the result of each. A request whose id was executed
-    /// earlier is not executed again.
-    ///
-    /// Never fails: any bytes have a defined effect, which is the same on every replica.
-    pub fn apply(&mut self, committed: &Committed) -> Vec<(RequestId, Answered)> {
-        self.apply_each(committed, |_, _| {})
-    }
-
-    /// Like [`apply`](Self::apply). After each command, calls `executed` with the store and its revision before the
-    /// command. So the changes of one command can be read before the next one compacts them.
-    pub fn apply_each(
-        &mut self,
-        committed: &Committed,
-        mut executed: impl FnMut(&Self, i64),
-    ) -> Vec<(RequestId, Answered)> {
-        assert_eq!(
-            committed.index,
-            self.applied.next(),
-            "invariant 1: slots are executed in order, each once"
-        );
-        self.applied = committed.index;
-        self.frozen.take_if(|frozen| frozen.index().0 + FROZEN_SLOTS < committed.index.0);
-        let apply = |proposal: &Proposal| {
-            let before = self.mvcc.revision;
-            let answered = self.apply_request(proposal);
-            if let Answered::Now { encoded: Some(reply), .. } = &answered {
-                self.slot_bytes += reply.len();
-            }
-            executed(self, before);
-            (proposal.id, answered)
-        };
-        let answered = committed.proposals.iter().map(apply).collect();
-        self.slot_bytes = 0;
-        // Only now, because the slot that replaces a key can still contain requests with the old one.
-        if let (Some(next), Requests::Replies(lives)) = (&committed.configuration, &mut self.requests) {
-            lives.change_keys(&next.keys);
-        }
-        self.mvcc.continue_compaction(self.rules.compacted_after_slot());
-        answered
-    }
-
-    /// Whether large deletions have left no work for [`settle`](Self::settle).
-    pub fn is_settled(&self) -> bool {
+    /// Whether large deletions have left no work for the background.
+    pub(crate) fn is_settled(&self) -> bool {
         self.mvcc.tree.is_settled() && self.mvcc.leases.is_settled()
     }
 
-    /// Does a step of the work that large deletions have left. This changes no answer and no digest, so each replica
-    /// does it when it has time.
-    pub fn settle(&mut self) {
-        self.mvcc.settle(self.rules.compaction_step);
-    }
-
-    fn apply_request(&mut self, proposal: &Proposal) -> Answered {
-        if let Some(answered) = self.requests.answer(proposal.id) {
-            return answered;
-        }
-        let reply = self.apply_payload(proposal);
-        self.requests.executed(proposal.id, reply)
-    }
-
-    /// If no further request of this incarnation would be executed: the number that a new incarnation must exceed.
-    pub fn superseding(&self, origin: NodeId, incarnation: u64) -> Option<u64> {
-        self.requests.superseding(origin, incarnation)
-    }
-
-    /// What is known about a request: whether it was executed, and its reply if that is kept.
-    pub fn recall(&self, id: RequestId) -> Recall {
-        self.requests.recall(id)
-    }
-
-    fn apply_payload(&mut self, proposal: &Proposal) -> Reply {
+    pub(crate) fn apply_payload(&mut self, proposal: &Proposal, context: &mut Context<'_>) -> Reply {
         match Payload::from_bytes(proposal.command.clone()).map_err(|_| KvError::Malformed)? {
-            Payload::Client(credential, command) => self.apply_command(proposal, &credential, &command),
+            Payload::Client(credential, command) => {
+                self.apply_command(proposal, &credential, &command, context)
+            }
             Payload::Maintenance(maintenance) => self.maintain(proposal.id.origin, &maintenance),
             // The protocol decides about the change. Under BFT, it accepts only what the operator has signed.
             Payload::Change(change) if self.rules.trusts_nodes || change.signature.is_some() => {
@@ -248,7 +178,13 @@ impl Store {
 
     /// The order is: authentication, authorization, reply cache, validation, execution. Nothing expensive and nothing
     /// revealing comes before authorization.
-    fn apply_command(&mut self, proposal: &Proposal, credential: &Credential, command: &Command) -> Reply {
+    fn apply_command(
+        &mut self,
+        proposal: &Proposal,
+        credential: &Credential,
+        command: &Command,
+        context: &mut Context<'_>,
+    ) -> Reply {
         let owner =
             self.admit(credential, Some(proposal.id.origin), &command.op)?.map(|user| self.auth.owner(user));
         if let Some(tag) = command.session
@@ -258,7 +194,7 @@ impl Store {
         }
         let reply = match &command.op {
             Op::OpenSession => Ok(self.open_session(owner, session_seed(proposal))),
-            op => self.execute_admitted(op),
+            op => self.execute_admitted(op, context),
         };
         if let Some(tag) = command.session {
             self.sessions.executed(tag, &reply);
@@ -350,47 +286,50 @@ impl Store {
         Ok(Response::Alarm(AlarmResponse { revision: self.mvcc.revision, alarms }))
     }
 
-    /// The members of the cluster change: these, in ascending order, can find that a lease has expired, and so many of them
-    /// must.
-    pub fn change_members(&mut self, members: Vec<NodeId>, findings: usize) {
+    /// The members of the cluster change: these, in ascending order, can ask for maintenance, and `findings` of them must report
+    /// that a lease has expired.
+    pub(crate) fn change_members(&mut self, members: Vec<NodeId>, findings: usize) {
         self.mvcc.leases.change_members(&self.rules.members, &members);
         self.votes.0.retain(|member, _| members.contains(member));
-        self.set_members(members, findings);
-    }
-
-    /// Like [`change_members`](Self::change_members), for a store that was loaded: it contains the state of these members.
-    pub fn set_members(&mut self, members: Vec<NodeId>, findings: usize) {
         (self.rules.members, self.rules.findings) = (members.into(), findings);
-    }
-
-    /// Tells a store that was loaded the clients' keys in the configuration of its snapshot.
-    pub fn set_client_keys(&mut self, keys: &KeyChanges) {
-        if let Requests::Replies(lives) = &mut self.requests {
-            lives.keys = Arc::new(keys.clone());
-        }
     }
 
     /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does not
     /// change.
     pub fn execute(&mut self, op: &Op) -> Reply {
         self.admit(&Credential::Anonymous, None, op)?;
-        self.execute_admitted(op)
+        self.execute_unordered(op)
     }
 
-    fn execute_admitted(&mut self, op: &Op) -> Reply {
+    /// Answers an operation that does not write from the current state.
+    pub(crate) fn read(&self, Read { credential, op }: &Read) -> Reply {
+        self.admit(credential, None, op)?;
+        match op {
+            Op::Range(range) => self.range(range).map(Response::Range),
+            op if op.is_read_only() => self.clone().execute_unordered(op),
+            _ => Err(KvError::Malformed),
+        }
+    }
+
+    fn execute_unordered(&mut self, op: &Op) -> Reply {
+        self.execute_admitted(op, &mut Context { clients: &mut ClientTable::default(), reply_bytes: 0 })
+    }
+
+    fn execute_admitted(&mut self, op: &Op, context: &mut Context<'_>) -> Reply {
         check(op)?;
         self.alarms.check(op)?;
         // A refused command must change nothing, so a write whose result is too large is undone.
         let before = op.may_write_and_return_much().then(|| self.mvcc.clone());
         let was_settled = self.is_settled();
         let can_be_refused = before.is_some() || op.is_read_only();
-        let room = MAX_RESULT_BYTES.saturating_sub(self.slot_bytes).max(SMALL_RESULT_BYTES);
+        // Under BFT, every replica holds all replies of a slot.
+        let room = MAX_RESULT_BYTES.saturating_sub(context.reply_bytes).max(SMALL_RESULT_BYTES);
         let fitting = |response: Response| match response.bytes() {
             bytes if bytes > MAX_RESULT_BYTES => Err(KvError::ResultTooLarge),
             bytes if bytes > room && can_be_refused => Err(KvError::SlotResultsTooLarge),
             _ => Ok(response),
         };
-        let reply = self.execute_checked(op).and_then(fitting);
+        let reply = self.execute_checked(op, context.clients).and_then(fitting);
         match (&reply, before) {
             (Ok(_), _) => self.settle_own_deletions(was_settled),
             (Err(_), Some(before)) => self.mvcc = before,
@@ -406,7 +345,7 @@ impl Store {
         }
     }
 
-    fn execute_checked(&mut self, op: &Op) -> Reply {
+    fn execute_checked(&mut self, op: &Op, clients: &mut ClientTable) -> Reply {
         match op {
             Op::Range(request) => self.range(request).map(Response::Range),
             Op::Put(request) => {
@@ -449,7 +388,7 @@ impl Store {
             Op::Freeze => {
                 // Otherwise, each state would keep the one before it.
                 self.frozen = None;
-                let frozen = self.freeze();
+                let frozen = self.freeze(clients, PIECE_BYTES);
                 let response = FreezeResponse { revision: self.mvcc.revision, digest: frozen.digest() };
                 self.frozen = Some(Arc::new(frozen));
                 Ok(Response::Freeze(response))
@@ -458,7 +397,7 @@ impl Store {
     }
 
     /// The state with this digest, if an [`Op::Freeze`] has kept it.
-    pub fn frozen(&self, digest: &Digest) -> Option<Arc<Frozen>> {
+    pub fn frozen(&self, digest: &Digest) -> Option<Arc<dyn Snapshot>> {
         self.frozen.clone().filter(|frozen| frozen.digest() == *digest)
     }
 
@@ -470,16 +409,6 @@ impl Store {
         apply::range(&self.mvcc, request, self.mvcc.revision, &mut Budget::default())
     }
 
-    /// Answers an operation that does not write from the current state.
-    pub fn query(&self, Read { credential, op }: &Read) -> Reply {
-        self.admit(credential, None, op)?;
-        match op {
-            Op::Range(range) => self.range(range).map(Response::Range),
-            op if op.is_read_only() => self.clone().execute_admitted(op),
-            _ => Err(KvError::Malformed),
-        }
-    }
-
     /// The changes of the selected keys from revision `from` on, up to about `max_bytes`. The result
     /// [tells](Changes::through) where to continue.
     pub fn changes(&self, keys: &KeyRange, from: i64, max_bytes: usize) -> Result<Changes, Compacted> {
@@ -487,7 +416,7 @@ impl Store {
     }
 
     /// Whether there are more than `limit` changes from a revision on.
-    pub fn changes_exceed(&self, from: i64, limit: usize) -> bool {
+    pub(crate) fn changes_exceed(&self, from: i64, limit: usize) -> bool {
         self.mvcc.writes.exceed(from, limit)
     }
 
@@ -512,27 +441,14 @@ impl Store {
 
     /// The digest of the whole replicated state. It is the root of a Merkle tree, of which only the parts that have
     /// changed since the last call are hashed again.
-    pub fn digest(&mut self) -> Digest {
+    pub(crate) fn digest_with(&mut self, clients: &mut ClientTable) -> Digest {
         let tree = self.mvcc.tree.rehash();
-        self.summary().digest(&tree)
-    }
-
-    /// Does a step of the work for the [digest](Self::digest). Returns whether the rest takes no time worth mentioning.
-    pub fn prepare_digest(&self) -> bool {
-        self.mvcc.tree.hash_some(self.rules.compaction_step)
-    }
-
-    /// A clone whose digest will be needed. Hashes everything but the keys first, because clones do not share these
-    /// digests once they have parted.
-    #[must_use]
-    pub fn clone_for_digest(&mut self) -> Self {
-        self.summary();
-        self.clone()
+        self.summary(clients).digest(&tree)
     }
 
     /// Everything that the state digest covers in addition to the keys. Hashes only what has changed since the last
     /// call.
-    pub(crate) fn summary(&mut self) -> Summary {
+    pub(crate) fn summary(&mut self, clients: &mut ClientTable) -> Summary {
         Summary {
             applied: self.applied,
             revision: self.mvcc.revision,
@@ -545,22 +461,20 @@ impl Store {
             sessions_opened: self.sessions.opened,
             session_uses: self.sessions.uses,
             lease_renewals: self.mvcc.leases.renewals,
-            requests: self.requests.section_digests(),
+            requests: clients.digests(),
             sessions: self.sessions.section_digests(),
             leases: self.mvcc.leases.section_digests(),
         }
     }
 
-    /// The current state, to be written to disk or sent while this store continues. Takes the time of a
-    /// [digest](Self::digest) and a clone. It is split into pieces of about [`PIECE_BYTES`].
-    pub fn freeze(&mut self) -> Frozen {
-        self.freeze_in(PIECE_BYTES)
-    }
-
-    /// Like [`freeze`](Self::freeze), but with pieces of about `piece_bytes`, which must be the same on all replicas.
-    pub fn freeze_in(&mut self, piece_bytes: usize) -> Frozen {
-        let digest = self.digest();
-        Frozen::new(self.clone(), digest, piece_bytes)
+    /// The current state, to be written to disk or sent while this store continues. Takes the time of a digest and a clone.
+    pub(crate) fn freeze(&mut self, clients: &mut ClientTable, piece_bytes: usize) -> Frozen {
+        let digest = self.digest_with(clients);
+        Frozen::new(
+            State { applied: self.applied, clients: clients.clone(), machine: self.clone() },
+            digest,
+            piece_bytes,
+        )
     }
 }
 

@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::sync::mpsc;
 
+use consensusctl_core::StateMachine;
 use consensusctl_engine::{ExecutorWork, Ticket};
-use consensusctl_kv as kv;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::yield_now;
 
@@ -34,16 +34,16 @@ pub(crate) trait Receiver: Clone + Send + 'static {
     fn take(&self, batch: Vec<Self::Item>) -> Result<(), NodeError>;
 }
 
-impl Receiver for UnboundedSender<Request> {
-    type Item = Call;
+impl<M: StateMachine> Receiver for UnboundedSender<Request<M>> {
+    type Item = Call<M>;
 
-    fn take(&self, batch: Vec<Call>) -> Result<(), NodeError> {
+    fn take(&self, batch: Vec<Call<M>>) -> Result<(), NodeError> {
         self.send(Request::Calls(batch)).map_err(|_| NodeError::Stopped)
     }
 }
 
-impl Receiver for mpsc::Sender<ToStore> {
-    type Item = (ExecutorWork, Reply);
+impl<M: StateMachine> Receiver for mpsc::Sender<ToStore<M>> {
+    type Item = (ExecutorWork<M>, Reply<M::Reply>);
 
     fn take(&self, batch: Vec<Self::Item>) -> Result<(), NodeError> {
         self.send(ToStore::Reads(batch)).map_err(|_| NodeError::Stopped)
@@ -79,9 +79,9 @@ impl<R: Receiver> Batcher<R> {
 }
 
 /// Sends answers to those of their callers that are `waiting`.
-pub(crate) fn answer_all(
-    answers: &mut Vec<(Ticket, kv::Reply)>,
-    waiting: &mut BTreeMap<Ticket, Reply>,
+pub(crate) fn answer_all<R: Send + 'static>(
+    answers: &mut Vec<(Ticket, R)>,
+    waiting: &mut BTreeMap<Ticket, Reply<R>>,
     epoch: u64,
 ) {
     let with_caller = |(ticket, reply)| Some((waiting.remove(&ticket)?, Answer { reply, epoch }));

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{
-    Configuration, DataId, FaultModel, Keys, Misbehaviour, NodeId, Protocol, Scheme, SecretKey,
+    Configuration, DataId, FaultModel, Keys, Misbehaviour, NodeId, Protocol, Scheme, SecretKey, StateMachine,
     TrustedCheckpoint,
 };
 use consensusctl_engine::telemetry::{Version, WireVersions};
-use consensusctl_kv::HistoryLimits;
 use consensusctl_net::tls::{Authority, ClientPolicy, Credentials};
 use consensusctl_net::transport::Rule;
 use consensusctl_wal::{DiskFault, WalOptions};
@@ -29,23 +28,6 @@ pub struct Member {
     pub id: NodeId,
     /// The address on which it listens for peers, clients and control, as `host:port`.
     pub address: String,
-}
-
-/// How large the store may become, and how much of its history is kept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreLimits {
-    /// The [memory](consensusctl_kv::Store::memory) that the store may need, in bytes. Above it, writes that add data are refused until an
-    /// operator has made space and disarmed the alarm.
-    pub quota: u64,
-    /// The history that is kept. Without limits, it is kept until a client compacts it.
-    pub history: HistoryLimits,
-}
-
-impl Default for StoreLimits {
-    /// No automatic compaction, and a quota that suits small machines.
-    fn default() -> Self {
-        Self { quota: 256 << 20, history: HistoryLimits::default() }
-    }
 }
 
 /// The settings of a node.
@@ -84,8 +66,6 @@ pub struct NodeConfig {
     pub request_timeout: Duration,
     /// The log's settings.
     pub wal: WalOptions,
-    /// How large the store may become.
-    pub store: StoreLimits,
     /// The protocol's own section of the configuration.
     pub options: toml::Table,
     /// Peers that are blocked from the start.
@@ -137,7 +117,6 @@ impl NodeConfig {
                 record_events: true,
                 request_timeout: DEFAULT_REQUEST_TIMEOUT,
                 wal: WalOptions::default(),
-                store: StoreLimits::default(),
                 options: toml::Table::new(),
                 blocked: Vec::new(),
                 link_rules: Vec::new(),
@@ -154,13 +133,13 @@ impl NodeConfig {
     }
 }
 
-/// The version of this program.
-pub fn version() -> Version {
+/// The version of this program, and of its formats.
+pub fn version<M: StateMachine>() -> Version {
     Version {
         release: env!("CARGO_PKG_VERSION").to_owned(),
         wire: WireVersions::OURS,
         log_format: consensusctl_wal::FORMAT,
-        snapshot_format: consensusctl_kv::SNAPSHOT_FORMAT,
+        snapshot_format: M::SNAPSHOT_FORMAT,
     }
 }
 

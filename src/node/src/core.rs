@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
-    Committed, Configuration, Epoch, FaultModel, Index, LostCommit, Message as _, Misbehaviour, NodeId,
-    Pressure, Protocol, RequestId, Role, Shortage, TraceEvent,
+    Committed, Configuration, Epoch, FaultModel, Index, Input, LostCommit, Message as _, Misbehaviour,
+    NodeId, Pressure, Protocol, RequestId, Role, Shortage, StateMachine, TraceEvent,
 };
 use consensusctl_engine::telemetry::{EventKind, Happening, MessageId, MessageRecord, NodeStatus, Recorder};
 use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer, Ticket, telemetry};
@@ -37,27 +37,27 @@ const MAX_RECORDED: usize = 2;
 pub(crate) type Inbound<P> = Received<<P as Protocol>::Message>;
 
 /// The core's inputs.
-pub(crate) struct Inputs<P: Protocol> {
+pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
     /// What the threads have done.
-    pub(crate) reports: UnboundedReceiver<Event<P>>,
+    pub(crate) reports: UnboundedReceiver<Event<P::Message>>,
     pub(crate) messages: Inbox<P::Message>,
     /// Keeps `messages` open in a cluster of one node, which has no links to do so.
     pub(crate) _inbox: InboxSender<P::Message>,
-    pub(crate) requests: UnboundedReceiver<Request>,
+    pub(crate) requests: UnboundedReceiver<Request<M>>,
 }
 
 /// The channels for work for the threads.
 #[derive(Clone, Debug)]
-pub(crate) struct Work {
+pub(crate) struct Work<M: StateMachine> {
     pub(crate) log: std::sync::mpsc::Sender<ToLog>,
-    pub(crate) store: std::sync::mpsc::Sender<ToStore>,
+    pub(crate) store: std::sync::mpsc::Sender<ToStore<M>>,
     pub(crate) archive: std::sync::mpsc::Sender<ToArchive>,
 }
 
 /// The core task's state.
-pub(crate) struct Core<P: Wire> {
-    pub(crate) sequencer: Sequencer<P>,
-    pub(crate) work: Work,
+pub(crate) struct Core<P: Wire, M: StateMachine> {
+    pub(crate) sequencer: Sequencer<P, M>,
+    pub(crate) work: Work<M>,
     pub(crate) applied: QuietProgress,
     pub(crate) links: Links<P>,
     /// The members to which there are links.
@@ -78,24 +78,24 @@ pub(crate) struct Core<P: Wire> {
     /// The origin of the commands that this node replies to: its id and its current incarnation.
     pub(crate) origin: (NodeId, u64),
     /// The reply channels of requests that the protocol is working on.
-    pub(crate) waiting: BTreeMap<Ticket, Reply>,
-    pub(crate) effects: Effects<P>,
+    pub(crate) waiting: BTreeMap<Ticket, Reply<M::Reply>>,
+    pub(crate) effects: Effects<P, M>,
     /// The replica's current misbehaviour, if any.
     pub(crate) misbehaviour: Option<Misbehaviour>,
 }
 
 /// The inputs of one pass.
-struct InputBatch<P: Protocol> {
-    reports: Vec<Event<P>>,
+struct InputBatch<P: Protocol, M: StateMachine> {
+    reports: Vec<Event<P::Message>>,
     messages: Vec<Inbound<P>>,
     /// How many messages of each sender were refused in the meantime.
     refused: Vec<(NodeId, u64)>,
-    requests: Vec<Request>,
+    requests: Vec<Request<M>>,
 }
 
-impl<P: Wire> Core<P> {
+impl<P: Wire, M: StateMachine> Core<P, M> {
     /// Runs until its inputs are closed, or until it is dropped.
-    pub(crate) async fn run(mut self, mut inputs: Inputs<P>) {
+    pub(crate) async fn run(mut self, mut inputs: Inputs<P, M>) {
         let (reports, messages, refused, requests) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let mut batch = InputBatch { reports, messages, refused, requests };
         // The deadline moves with most messages. Postponing a timer costs much less than replacing it.
@@ -149,18 +149,18 @@ impl<P: Wire> Core<P> {
 
     /// Passes a batch to the sequencer. Reports come first, since other inputs may be waiting for them. Then comes the
     /// deadline if it has passed, so that a flood of messages cannot delay a heartbeat.
-    fn process(&mut self, batch: &mut InputBatch<P>) {
+    fn process(&mut self, batch: &mut InputBatch<P, M>) {
         for report in batch.reports.drain(..) {
-            if let Event::Durable(lsn) = &report {
+            if let Event::Input(Input::Durable(lsn)) = &report {
                 tracing::debug!(target: crate::STORAGE, "the log is durable up to record {lsn}");
             }
             self.handle(report);
         }
         if let Some(index) = self.applied.take() {
-            self.handle(Event::Applied { index, outcomes: Vec::new() });
+            self.handle(Input::Applied { index, outcomes: Vec::new() });
         }
         if self.sequencer.deadline().is_some_and(|deadline| deadline <= self.clock.now()) {
-            self.handle(Event::Timeout);
+            self.handle(Input::Timeout);
         }
         for (from, count) in batch.refused.drain(..) {
             self.sequencer.note_refused(self.clock.now(), from, count);
@@ -168,12 +168,12 @@ impl<P: Wire> Core<P> {
         for Received { from, id, message } in batch.messages.drain(..) {
             tracing::debug!(target: crate::MESSAGES, "{} from {from}", message.get().kind());
             self.recorder.record(|| Happening::Received(MessageRecord::of(from, id, message.get())));
-            self.handle_caused(Event::Message { from, message }, Some((from, id)));
+            self.handle_caused(Input::Message { from, message }.into(), Some((from, id)));
         }
         self.process_requests(batch);
     }
 
-    fn process_requests(&mut self, batch: &mut InputBatch<P>) {
+    fn process_requests(&mut self, batch: &mut InputBatch<P, M>) {
         let mut calls = Vec::new();
         for request in batch.requests.drain(..) {
             match request {
@@ -199,7 +199,7 @@ impl<P: Wire> Core<P> {
                     let _ = reply.send(self.sequencer.protocol().evidence());
                 }
                 Request::LossReported => self.commits.lock().lost = None,
-                Request::TransferLeadership(to) => self.handle(Event::TransferLeadership(to)),
+                Request::TransferLeadership(to) => self.handle(Input::TransferLeadership(to)),
                 Request::Misbehave(how, reply) => {
                     let _ = reply.send(self.misbehave(how));
                 }
@@ -208,7 +208,7 @@ impl<P: Wire> Core<P> {
         self.process_calls(calls);
     }
 
-    fn process_calls(&mut self, calls: Vec<Call>) {
+    fn process_calls(&mut self, calls: Vec<Call<M>>) {
         let (mut proposals, mut reads) = (Vec::new(), Vec::new());
         let mut recorded = if self.recorder.is_on() { 0 } else { MAX_RECORDED };
         for call in calls {
@@ -227,7 +227,7 @@ impl<P: Wire> Core<P> {
                 Call::Read(id, read, mut reply) => {
                     if recorded < MAX_RECORDED {
                         recorded += 1;
-                        self.recorder.record(|| Happening::Read(id, read.op.to_string().into()));
+                        self.recorder.record(|| Happening::Read(id, M::describe_query(&read).into()));
                         reply.record(&self.recorder, telemetry::Request::Read(id));
                     }
                     self.waiting.insert(Ticket::Read(id), reply);
@@ -237,10 +237,11 @@ impl<P: Wire> Core<P> {
         }
         if !proposals.is_empty() {
             self.counters.proposals.fetch_add(proposals.len() as u64, Ordering::Relaxed);
-            self.handle(Event::Propose(proposals));
+            self.handle(Input::Propose(proposals));
         }
         if !reads.is_empty() {
-            self.handle(Event::Read(reads));
+            let input = self.sequencer.hold_reads(reads);
+            self.handle(input);
         }
     }
 
@@ -263,12 +264,12 @@ impl<P: Wire> Core<P> {
         Ok(())
     }
 
-    fn handle(&mut self, event: Event<P>) {
-        self.handle_caused(event, None);
+    fn handle(&mut self, event: impl Into<Event<P::Message>>) {
+        self.handle_caused(event.into(), None);
     }
 
     /// Handles an event. `cause` is the message that it consists of, if any.
-    fn handle_caused(&mut self, event: Event<P>, cause: Option<(NodeId, MessageId)>) {
+    fn handle_caused(&mut self, event: Event<P::Message>, cause: Option<(NodeId, MessageId)>) {
         let before = self.effects.trace.len();
         self.sequencer.handle(self.clock.now(), event, &mut self.effects);
         for event in &self.effects.trace[before..] {
@@ -347,7 +348,7 @@ impl<P: Wire> Core<P> {
 
     /// Takes the reply channels for these slots. Where clients count votes, the channels stay here, because the protocol
     /// decides the replies.
-    fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Reply)> {
+    fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Reply<M::Reply>)> {
         if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
             let (first, last) = (first.index, last.index);
             self.recorder.record(|| Happening::Committed { first, last });
@@ -363,7 +364,7 @@ impl<P: Wire> Core<P> {
     }
 
     /// Takes the reply channel of a command that is committed at `index`, unless clients count votes.
-    fn take_reply(&mut self, index: Index, id: RequestId) -> Option<(Ticket, Reply)> {
+    fn take_reply(&mut self, index: Index, id: RequestId) -> Option<(Ticket, Reply<M::Reply>)> {
         let ticket = Ticket::Command(id);
         let reply = self.waiting.get(&ticket)?;
         reply.committed();
@@ -405,9 +406,9 @@ impl<P: Wire> Core<P> {
 }
 
 /// Waits until something arrives or is due. Returns `false` when the node has ended.
-async fn wait_for_input<P: Protocol>(
-    inputs: &mut Inputs<P>,
-    batch: &mut InputBatch<P>,
+async fn wait_for_input<P: Protocol, M: StateMachine>(
+    inputs: &mut Inputs<P, M>,
+    batch: &mut InputBatch<P, M>,
     mut timer: Pin<&mut Sleep>,
     due: Option<Instant>,
 ) -> bool {
@@ -425,7 +426,7 @@ async fn wait_for_input<P: Protocol>(
 }
 
 /// Adds everything else that has arrived.
-fn take_arrived<P: Protocol>(inputs: &mut Inputs<P>, batch: &mut InputBatch<P>) {
+fn take_arrived<P: Protocol, M: StateMachine>(inputs: &mut Inputs<P, M>, batch: &mut InputBatch<P, M>) {
     let room = MAX_BATCH - batch.reports.len();
     batch.reports.extend(std::iter::from_fn(|| inputs.reports.try_recv().ok()).take(room));
     let room = MAX_BATCH.saturating_sub(batch.messages.len());

@@ -5,17 +5,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use bytes::Bytes;
 use consensusctl_core as consensus;
 use consensusctl_core::{
     Configuration, Digest, FaultModel, Index, Keys, Misbehaviour, NodeId, Proofs, Proposal, ReadId,
-    RejectReason, Rejection, RequestId, Time,
+    RejectReason, Rejection, RequestId, State, StateMachine, Time,
 };
 use consensusctl_engine::telemetry::{
-    ALARM, EventKind, Happening, Histogram, NodeStatus, Position, Recorded, Recorder,
+    EventKind, Happening, Histogram, NodeStatus, Position, Recorded, Recorder,
 };
-use consensusctl_engine::{ExecutorWork, Seal, StoreStatus};
-use consensusctl_kv as kv;
-use consensusctl_kv::KvError;
+use consensusctl_engine::{ExecutorWork, Seal};
 use consensusctl_net::tls::Credentials;
 use consensusctl_net::transport::{LinkFaults, Rule};
 use consensusctl_wal::{DiskFault, DiskFaults, bytes_on_disk};
@@ -23,11 +22,10 @@ use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 
 use crate::batches::Batcher;
 use crate::config::{Member, NodeConfig, version};
-use crate::messages::{Call, RemainingTime, Request, ToStore};
+use crate::messages::{Call, Progress, Request, ToStore};
 use crate::reply::{Answer, Held, NodeError, Reply, ReplyReceiver};
 use crate::runtime::clock::{Clock, wall_time};
 use crate::runtime::counters::{Counters, Timings};
-use crate::tasks::changes::{Follower, Publisher};
 
 /// How many requests a node may have in progress. Further ones are refused immediately instead of queued.
 pub(crate) const MAX_REQUESTS: usize = 16_384;
@@ -39,21 +37,21 @@ const READ_GRACE: Duration = Duration::from_millis(250);
 /// How long a status waits for the digest: less than callers wait for the status.
 const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// A running node of any protocol. Cheap to clone.
+/// A running node, with any protocol. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Handle {
-    shared: Arc<Shared>,
+pub struct Handle<M: StateMachine> {
+    shared: Arc<Shared<M>>,
     held: Option<Held>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct Shared<M: StateMachine> {
     about: About,
-    parts: Parts,
+    parts: Parts<M>,
     /// Limits the requests in progress, and thereby every queue that they pass through.
     permits: Arc<Semaphore>,
-    calls: Batcher<async_mpsc::UnboundedSender<Request>>,
-    local_reads: Batcher<mpsc::Sender<ToStore>>,
+    calls: Batcher<async_mpsc::UnboundedSender<Request<M>>>,
+    local_reads: Batcher<mpsc::Sender<ToStore<M>>>,
     next_command: AtomicU64,
     next_read: AtomicU64,
 }
@@ -77,21 +75,19 @@ pub(crate) struct About {
 
 /// The parts of a node that its handle uses.
 #[derive(Debug)]
-pub(crate) struct Parts {
+pub(crate) struct Parts<M: StateMachine> {
     pub(crate) clock: Clock,
-    pub(crate) requests: async_mpsc::UnboundedSender<Request>,
-    pub(crate) store: mpsc::Sender<ToStore>,
-    pub(crate) store_status: watch::Receiver<StoreStatus>,
-    pub(crate) publisher: Publisher,
-    pub(crate) leases: async_mpsc::UnboundedSender<RemainingTime>,
+    pub(crate) requests: async_mpsc::UnboundedSender<Request<M>>,
+    pub(crate) store: mpsc::Sender<ToStore<M>>,
+    pub(crate) progress: watch::Receiver<Progress>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) recorder: Recorder,
     pub(crate) links: LinkFaults,
     pub(crate) disk: DiskFaults,
 }
 
-impl Handle {
-    pub(crate) fn new(about: About, parts: Parts) -> Self {
+impl<M: StateMachine> Handle<M> {
+    pub(crate) fn new(about: About, parts: Parts<M>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
         let (next_command, next_read) = (AtomicU64::new(0), AtomicU64::new(0));
         let (calls, local_reads) =
@@ -124,7 +120,7 @@ impl Handle {
 
     /// The members of the cluster, as of the last slot that this node has executed.
     pub fn configuration(&self) -> Arc<Configuration> {
-        Arc::clone(&self.shared.parts.store_status.borrow().configuration)
+        Arc::clone(&self.shared.parts.progress.borrow().configuration)
     }
 
     /// The ids and addresses of the members.
@@ -156,7 +152,7 @@ impl Handle {
     }
 
     /// The time by the node's own clock.
-    pub(crate) fn now(&self) -> Time {
+    pub fn now(&self) -> Time {
         self.shared.parts.clock.now()
     }
 
@@ -172,21 +168,22 @@ impl Handle {
         Self { shared: Arc::clone(&self.shared), held: Some(Arc::new(permit)) }
     }
 
-    /// Proposes a command, and waits until this node has executed it or the protocol rejects it.
-    pub async fn execute(&self, payload: &kv::Payload) -> Result<Answer, NodeError> {
+    /// Proposes a command, and waits until this node has executed it, and under BFT until f + 1 replicas agree on the reply.
+    ///
+    /// Any node takes commands, and retries them across a change of the leader; each is applied at most once. After an error, the
+    /// command may still be applied, unless [`Rejection::never_executed`] says otherwise. Calling this again makes a new command.
+    pub async fn execute(&self, command: &M::Command) -> Result<Answer<M::Reply>, NodeError> {
+        self.propose(M::encode_command(command)).await
+    }
+
+    pub(crate) async fn propose(&self, command: Bytes) -> Result<Answer<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
         let counter = self.shared.next_command.fetch_add(1, Ordering::Relaxed) + 1;
         let id =
             RequestId { origin: self.shared.about.id, incarnation: self.shared.about.incarnation, counter };
-        let proposal =
-            Proposal { id, time: wall_time(), command: consensusctl_core::Encode::to_bytes(payload) };
+        let proposal = Proposal { id, time: wall_time(), command };
         self.shared.calls.send(Call::Propose(proposal, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
-    }
-
-    /// Asks for maintenance in the name of this node.
-    pub async fn maintain(&self, maintenance: kv::Maintenance) -> Result<Answer, NodeError> {
-        self.execute(&kv::Payload::Maintenance(maintenance)).await
     }
 
     /// Notes that the alarm for [lost writes](consensus::Status::lost) is committed, so that the next run need not raise it.
@@ -194,17 +191,12 @@ impl Handle {
         self.shared.parts.requests.send(Request::LossReported).map_err(|_| NodeError::Stopped)
     }
 
-    /// Whether auth is enabled, as of the last slot that this node has executed.
-    pub fn needs_login(&self) -> bool {
-        self.shared.parts.store_status.borrow().needs_login
-    }
-
     /// Waits until this node has executed a slot, but no longer than a request may take.
     pub async fn wait_until_applied(&self, index: Index) -> Result<(), NodeError> {
-        if self.shared.parts.store_status.borrow().applied >= index {
+        if self.shared.parts.progress.borrow().applied >= index {
             return Ok(());
         }
-        let mut status = self.shared.parts.store_status.clone();
+        let mut status = self.shared.parts.progress.clone();
         let applied = async { status.wait_for(|status| status.applied >= index).await.map(drop) };
         // In a box, because space for it would make every serializable read larger.
         let applied = Box::pin(tokio::time::timeout(self.request_timeout(), applied)).await;
@@ -213,10 +205,9 @@ impl Handle {
 
     /// Reads linearizably: the read sees every write that any node acknowledged before the call.
     /// Where clients count votes, the read is ordered like a command, but changes nothing.
-    pub async fn read(&self, read: kv::Read) -> Result<Answer, NodeError> {
+    pub async fn read(&self, read: M::Query) -> Result<Answer<M::Reply>, NodeError> {
         if self.shared.about.fault_model == FaultModel::Byzantine {
-            let command = kv::Command { session: None, op: read.op };
-            return self.execute(&kv::Payload::Client(read.credential, command)).await;
+            return self.propose(M::encode_query(read)).await;
         }
         let (reply, answer) = self.admit()?;
         self.shared.calls.send(Call::Read(self.next_read(), read, reply), self.pending() == 1)?;
@@ -230,34 +221,47 @@ impl Handle {
     }
 
     /// Reads this node's current store, which may be behind.
-    pub async fn read_serializable(&self, read: kv::Read) -> Result<Answer, NodeError> {
+    pub async fn read_serializable(&self, read: M::Query) -> Result<Answer<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
         let work = ExecutorWork::Read { id: self.next_read(), read, at: Index::ZERO };
         self.shared.local_reads.send((work, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
-    /// Follows the changes of this node's store, which may be behind the leader's.
-    pub async fn follow(&self) -> Result<Follower, NodeError> {
-        Follower::start(&self.shared.parts.publisher, self.shared.parts.store.clone()).await
+    /// Looks at this replica's current state, which may be behind, between two commands. They wait for `look`, so it must be
+    /// quick. It is queued by this call, even if the result is not awaited.
+    pub fn inspect<T, F>(&self, look: F) -> impl Future<Output = Result<T, NodeError>> + Send + use<M, T, F>
+    where
+        T: Send + 'static,
+        F: FnOnce(&State<M>) -> T + Send + 'static,
+    {
+        let (reply, result) = oneshot::channel();
+        // If the store thread has ended, `reply` is dropped.
+        let _ = self
+            .shared
+            .parts
+            .store
+            .send(ToStore::Inspect(Box::new(move |state| drop(reply.send(look(state))))));
+        async { result.await.map_err(|_| NodeError::Stopped) }
     }
 
-    /// A copy of this node's store, to be read while the node continues. It holds all data that is overwritten in the
-    /// meantime, so it should not be kept for long.
-    pub async fn store(&self) -> Result<kv::Store, NodeError> {
-        let (reply, store) = oneshot::channel();
-        self.shared.parts.store.send(ToStore::Copy(reply)).map_err(|_| NodeError::Stopped)?;
-        store.await.map_err(|_| NodeError::Stopped)
+    /// Like [`inspect`](Self::inspect), for work that may take long: it gets a clone of the state, on another thread. It is not
+    /// started if the caller has given up.
+    pub async fn scan<T: Send + 'static>(
+        &self,
+        look: impl FnOnce(&State<M>) -> T + Send + 'static,
+    ) -> Result<T, NodeError> {
+        let (reply, result) = oneshot::channel();
+        let scan = move |state: &State<M>| {
+            if !reply.is_closed() {
+                let _ = reply.send(look(state));
+            }
+        };
+        self.shared.parts.store.send(ToStore::Scan(Box::new(scan))).map_err(|_| NodeError::Stopped)?;
+        result.await.map_err(|_| NodeError::Stopped)
     }
 
-    /// How much of a renewal's time is left, as this node measures it.
-    pub async fn remaining_time(&self, renewal: kv::Renewal) -> Result<Duration, NodeError> {
-        let (reply, remaining) = oneshot::channel();
-        self.shared.parts.leases.send(RemainingTime { renewal, reply }).map_err(|_| NodeError::Stopped)?;
-        remaining.await.map_err(|_| NodeError::Stopped)
-    }
-
-    fn admit(&self) -> Result<(Reply, ReplyReceiver), NodeError> {
+    fn admit(&self) -> Result<(Reply<M::Reply>, ReplyReceiver<M::Reply>), NodeError> {
         let (mut reply, answer) = Reply::admit(&self.shared.permits, &self.shared.parts.counters)
             .ok_or_else(|| rejected(RejectReason::TooManyRequests))?;
         reply.hold(self.held.clone());
@@ -268,7 +272,7 @@ impl Handle {
         ReadId(self.shared.next_read.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    fn ask(&self, request: Request) -> Result<(), NodeError> {
+    fn ask(&self, request: Request<M>) -> Result<(), NodeError> {
         self.shared.parts.requests.send(request).map_err(|_| NodeError::Stopped)
     }
 
@@ -277,48 +281,39 @@ impl Handle {
         let (reply, status) = oneshot::channel();
         self.ask(Request::Status(reply))?;
         let mut status = status.await.map_err(|_| NodeError::Stopped)?;
-        let store = self.store_status(digest).await?;
+        let digest = if digest { self.digest().await? } else { None };
         let Shared { about, parts, .. } = &*self.shared;
-        status.replica.applied = store.applied.0;
+        let Progress { applied, configuration } = parts.progress.borrow().clone();
+        status.replica.applied = digest.map_or(applied, |(at, _)| at).0;
         let (why, blocked) = (&mut status.replica.why, parts.links.blocked());
         if !blocked.is_empty() {
             why.insert(0, format!("partitioned from {}", in_words(&blocked)));
         }
         why.extend(parts.counters.slow_sync(parts.clock.now()));
         why.extend(parts.counters.missing_space());
-        why.extend(store.refusal.map(alarm_text));
         Ok(NodeStatus {
             id: about.id.0,
             cluster_id: about.cluster_id,
             cluster_name: about.cluster_name.clone(),
             protocol: about.protocol.to_owned(),
             incarnation: about.incarnation,
-            version: version(),
+            version: version::<M>(),
             certificate_days: Some(about.credentials.time_left().as_secs() / (24 * 60 * 60)),
             pid: std::process::id(),
             laboratory: about.laboratory,
-            digest: store.digest.map(|digest| digest.to_string()),
-            digest_at: store.digest.map(|_| store.applied.0),
-            revision: store.revision,
-            store_bytes: store.bytes,
-            configuration: (&*store.configuration).into(),
+            digest: digest.map(|(_, digest)| digest.to_string()),
+            digest_at: digest.map(|(at, _)| at.0),
+            configuration: (&*configuration).into(),
             blocked: blocked.iter().map(|id| id.0).collect(),
             ..status
-        }
-        .reported())
+        })
     }
 
-    /// The status of the store. A command that takes long does not delay it: the status then describes the store after
-    /// the previous command, without the digest.
-    async fn store_status(&self, digest: bool) -> Result<StoreStatus, NodeError> {
-        if digest {
-            let (reply, status) = oneshot::channel();
-            self.shared.parts.store.send(ToStore::Digest(reply)).map_err(|_| NodeError::Stopped)?;
-            if let Ok(status) = tokio::time::timeout(DIGEST_TIMEOUT, status).await {
-                return status.map_err(|_| NodeError::Stopped);
-            }
-        }
-        Ok(self.shared.parts.store_status.borrow().clone())
+    /// The digest of the state, and its index; `None` if a long command keeps the store thread busy.
+    async fn digest(&self) -> Result<Option<(Index, Digest)>, NodeError> {
+        let (reply, digest) = oneshot::channel();
+        self.shared.parts.store.send(ToStore::Digest(reply)).map_err(|_| NodeError::Stopped)?;
+        tokio::time::timeout(DIGEST_TIMEOUT, digest).await.ok().transpose().map_err(|_| NodeError::Stopped)
     }
 
     /// The configuration for the node's next run: this one, with the faults that were injected into its links and disk since.
@@ -376,13 +371,17 @@ impl Handle {
         evidence.await.map_err(|_| NodeError::Stopped)
     }
 
-    /// Signs that this node has a state. `None` unless it is the last one that was frozen, and the node has a key.
-    pub async fn sign_state(&self, state: &Digest) -> Result<Option<Seal>, NodeError> {
+    /// Signs that this node has had the state with this digest. `None` unless `has_had` confirms it, and the node has a key.
+    pub async fn attest(
+        &self,
+        state: Digest,
+        has_had: impl FnOnce(&State<M>) -> bool + Send + 'static,
+    ) -> Result<Option<Seal>, NodeError> {
         // Anybody may ask, so this counts as a request.
         let _permit =
             self.shared.permits.try_acquire().map_err(|_| rejected(RejectReason::TooManyRequests))?;
-        let sign = |_| self.shared.about.keys.sign(&Seal::statement(self.cluster_id(), state));
-        let Some(signature) = self.store().await?.frozen(state).and_then(sign) else { return Ok(None) };
+        let sign = || self.shared.about.keys.sign(&Seal::statement(self.cluster_id(), &state));
+        let Some(signature) = self.inspect(has_had).await?.then(sign).flatten() else { return Ok(None) };
         Ok(Some(Seal {
             members: self.evidence().await?.members,
             signatures: [(self.id(), signature)].into(),
@@ -439,15 +438,6 @@ impl Handle {
 
 fn in_words(nodes: &[NodeId]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
-
-/// What an alarm means for writes.
-fn alarm_text(refusal: KvError) -> String {
-    let why = match refusal {
-        KvError::NoSpace => "the store has reached its quota",
-        _ => "the nodes' states differ",
-    };
-    format!("{ALARM}: {why} (see `kv alarm list`)")
 }
 
 /// The error for a request that was not and will not be executed.

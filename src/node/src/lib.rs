@@ -50,7 +50,7 @@ const MESSAGES: &str = "consensusctl::messages";
 /// The log target for storage; from level `debug` on it includes each write to the log.
 const STORAGE: &str = "consensusctl::storage";
 
-pub use config::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig, StoreLimits, new_data_id, version};
+pub use config::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig, new_data_id, version};
 pub use failure::NodeFailure;
 pub use handle::Handle;
 pub use reply::{Answer, NodeError};
@@ -58,7 +58,6 @@ pub use runtime::clock::{Clock, unix_micros, wall_time};
 pub use runtime::counters::Timings;
 pub use runtime::{CLIENT_THREADS, worker_threads};
 pub use shell::{Node, StartError};
-pub use tasks::changes::Follower;
 pub use tasks::membership::MemberChangeError;
 
 #[cfg(test)]

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-use consensusctl_core::{Index, Misbehaviour, NodeId, Proofs, Proposal, ReadId};
+use consensusctl_core::{
+    Configuration, Digest, Index, Misbehaviour, NodeId, Proofs, Proposal, ReadId, State, StateMachine,
+};
 use consensusctl_engine::telemetry::{Histogram, NodeStatus};
-use consensusctl_engine::{ArchiveWork, ExecutorWork, LogWork, PastChanges, Query, StoreStatus, Ticket};
-use consensusctl_kv as kv;
-use consensusctl_kv::{Changes, Compacted, KeyRange, Renewal};
+use consensusctl_engine::{ArchiveWork, Executor, ExecutorWork, LogWork, Query, Ticket};
 use consensusctl_wal::{Preparation, Prepared};
 use tokio::sync::oneshot;
 
@@ -16,15 +15,15 @@ use crate::reply::Reply;
 
 /// A request of a client that needs the protocol.
 #[derive(Debug)]
-pub(crate) enum Call {
-    Propose(Proposal, Reply),
-    Read(ReadId, kv::Read, Reply),
+pub(crate) enum Call<M: StateMachine> {
+    Propose(Proposal, Reply<M::Reply>),
+    Read(ReadId, M::Query, Reply<M::Reply>),
 }
 
 /// Requests from the handle to the core.
 #[derive(Debug)]
-pub(crate) enum Request {
-    Calls(Vec<Call>),
+pub(crate) enum Request<M: StateMachine> {
+    Calls(Vec<Call<M>>),
     /// Asks for the part of the status that the core knows.
     Status(oneshot::Sender<NodeStatus>),
     RoundTrips(oneshot::Sender<Vec<(NodeId, Arc<Histogram>)>>),
@@ -35,7 +34,7 @@ pub(crate) enum Request {
     Misbehave(Option<Misbehaviour>, oneshot::Sender<Result<(), String>>),
 }
 
-impl Request {
+impl<M: StateMachine> Request<M> {
     /// How many requests this stands for.
     pub(crate) fn count(&self) -> usize {
         if let Self::Calls(calls) = self { calls.len() } else { 1 }
@@ -58,13 +57,6 @@ impl QuietProgress {
     }
 }
 
-/// A question to the task that ends leases: how much of a renewal's time is left.
-#[derive(Debug)]
-pub(crate) struct RemainingTime {
-    pub(crate) renewal: Renewal,
-    pub(crate) reply: oneshot::Sender<Duration>,
-}
-
 /// Messages to the log thread.
 #[derive(Debug)]
 pub(crate) enum ToLog {
@@ -76,30 +68,43 @@ pub(crate) enum ToLog {
     Stop,
 }
 
+/// Reads a state, and sends the result to its caller.
+pub(crate) type Inspection<M> = Box<dyn FnOnce(&State<M>) + Send>;
+
+/// How far the store thread is.
+#[derive(Clone, Debug)]
+pub(crate) struct Progress {
+    pub(crate) applied: Index,
+    /// The members as of that slot.
+    pub(crate) configuration: Arc<Configuration>,
+}
+
+impl Progress {
+    pub(crate) fn of<M: StateMachine>(executor: &Executor<M>) -> Self {
+        Self { applied: executor.state().applied, configuration: Arc::clone(executor.configuration()) }
+    }
+}
+
 /// Messages to the store thread.
-#[derive(Debug)]
-pub(crate) enum ToStore {
+pub(crate) enum ToStore<M: StateMachine> {
     /// Work from the sequencer, with the reply channels for it.
-    Work { work: ExecutorWork, replies: Vec<(Ticket, Reply)> },
+    Work { work: ExecutorWork<M>, replies: Vec<(Ticket, Reply<M::Reply>)> },
     /// Reads that have their read point, or need none.
-    Reads(Vec<(ExecutorWork, Reply)>),
-    /// Asks for the status of the store with its digest.
-    Digest(oneshot::Sender<StoreStatus>),
-    /// Asks for a copy of the store.
-    Copy(oneshot::Sender<kv::Store>),
-    /// Confirms, through the hub, that all changes so far have been published.
-    Sync(oneshot::Sender<()>),
-    /// Asks for changes that are no longer among the latest.
-    PastChanges { keys: KeyRange, from: i64, reply: oneshot::Sender<Result<Changes, Compacted>> },
+    Reads(Vec<(ExecutorWork<M>, Reply<M::Reply>)>),
+    /// Asks for the digest of the state, and its index.
+    Digest(oneshot::Sender<(Index, Digest)>),
+    /// Looks at the state.
+    Inspect(Inspection<M>),
+    /// Looks at a clone of the state, on the query thread.
+    Scan(Inspection<M>),
     /// The last message.
     Stop,
 }
 
 /// Messages to the query thread: what to read, and where to send it. The channel closes when the store thread ends.
-#[derive(Debug)]
-pub(crate) enum ToQueries {
-    Read(Query, Reply),
-    Changes(PastChanges, oneshot::Sender<Result<Changes, Compacted>>),
+pub(crate) enum ToQueries<M: StateMachine> {
+    Read(Query<M>, Reply<M::Reply>),
+    Scan(Inspection<M>, State<M>),
 }
 
 /// Messages to the archive thread.

@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 
 use consensusctl_core::Rejection;
 use consensusctl_engine::telemetry::{Happening, Recorder, Request};
-use consensusctl_kv as kv;
 use consensusctl_net::spans::Phases;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
@@ -14,9 +13,9 @@ use crate::runtime::counters::Counters;
 
 /// The store's answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct Answer<R> {
     /// The store's reply; an error is a definite answer too.
-    pub reply: kv::Reply,
+    pub reply: R,
     /// The replica's epoch at that time.
     pub epoch: u64,
 }
@@ -35,8 +34,8 @@ pub enum NodeError {
 /// Carries the answer to a caller. It travels with the request and holds the request's permit, so a caller that gives
 /// up makes no room for another request while its own is still in progress.
 #[derive(Debug)]
-pub(crate) struct Reply {
-    channel: oneshot::Sender<Result<Answer, NodeError>>,
+pub(crate) struct Reply<R> {
+    channel: oneshot::Sender<Result<Answer<R>, NodeError>>,
     /// Records the answer, if the request is among those that are recorded.
     record: Option<(Recorder, Request)>,
     /// When the request was accepted.
@@ -52,11 +51,14 @@ pub(crate) struct Reply {
 pub(crate) type Held = Arc<dyn std::fmt::Debug + Send + Sync>;
 
 /// The receiving end for the answer.
-pub(crate) type ReplyReceiver = oneshot::Receiver<Result<Answer, NodeError>>;
+pub(crate) type ReplyReceiver<R> = oneshot::Receiver<Result<Answer<R>, NodeError>>;
 
-impl Reply {
+impl<R> Reply<R> {
     /// Takes a permit for a new request. Returns `None` if the limit of requests in progress is reached.
-    pub(crate) fn admit(permits: &Arc<Semaphore>, counters: &Arc<Counters>) -> Option<(Self, ReplyReceiver)> {
+    pub(crate) fn admit(
+        permits: &Arc<Semaphore>,
+        counters: &Arc<Counters>,
+    ) -> Option<(Self, ReplyReceiver<R>)> {
         let permit = permits.clone().try_acquire_owned().ok()?;
         let (channel, answer) = oneshot::channel();
         let (began, counters) = (Instant::now(), Arc::clone(counters));
@@ -92,7 +94,7 @@ impl Reply {
         self.record.is_some()
     }
 
-    pub(crate) fn send(self, answer: Result<Answer, NodeError>) {
+    pub(crate) fn send(self, answer: Result<Answer<R>, NodeError>) {
         if let Some((recorder, request)) = self.record {
             recorder.record(|| Happening::Answered { request, accepted: answer.is_ok() });
         }
@@ -108,7 +110,7 @@ impl Reply {
     }
 
     /// Sends the result of `work`, which is not started if the caller has given up.
-    pub(crate) fn send_with(self, work: impl FnOnce() -> Answer) {
+    pub(crate) fn send_with(self, work: impl FnOnce() -> Answer<R>) {
         if !self.is_abandoned() {
             self.send(Ok(work()));
         }
@@ -117,32 +119,31 @@ impl Reply {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_kv::KvError;
 
     use super::*;
 
-    fn answer() -> Answer {
-        Answer { reply: Err(KvError::Malformed), epoch: 1 }
+    fn answer() -> Answer<()> {
+        Answer { reply: (), epoch: 1 }
     }
 
     #[test]
     fn a_caller_that_gives_up_makes_no_room_until_its_work_is_done() {
         let permits = Arc::new(Semaphore::new(1));
-        let (reply, caller) = Reply::admit(&permits, &Arc::default()).unwrap();
+        let (reply, caller) = Reply::<()>::admit(&permits, &Arc::default()).unwrap();
         drop(caller);
         assert!(reply.is_abandoned());
-        assert!(Reply::admit(&permits, &Arc::default()).is_none(), "its work is still in progress");
+        assert!(Reply::<()>::admit(&permits, &Arc::default()).is_none(), "its work is still in progress");
         reply.send(Ok(answer()));
-        assert!(Reply::admit(&permits, &Arc::default()).is_some());
+        assert!(Reply::<()>::admit(&permits, &Arc::default()).is_some());
     }
 
     #[test]
     fn work_is_not_started_for_a_caller_that_gave_up() {
         let permits = Arc::new(Semaphore::new(2));
-        let (abandoned, caller) = Reply::admit(&permits, &Arc::default()).unwrap();
+        let (abandoned, caller) = Reply::<()>::admit(&permits, &Arc::default()).unwrap();
         drop(caller);
         abandoned.send_with(|| panic!("the work was started"));
-        let (awaited, mut caller) = Reply::admit(&permits, &Arc::default()).unwrap();
+        let (awaited, mut caller) = Reply::<()>::admit(&permits, &Arc::default()).unwrap();
         awaited.send_with(answer);
         assert_eq!(caller.try_recv().unwrap(), Ok(answer()));
         assert_eq!(permits.available_permits(), 2);

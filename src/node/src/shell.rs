@@ -5,33 +5,31 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
+use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
-use consensusctl_core::{DataId, FaultModel, NodeId, WallTime};
+use consensusctl_core::{DataId, FaultModel, NodeId, StateMachine, WallTime};
 use consensusctl_engine as engine;
 use consensusctl_engine::telemetry::{EventKind, Happening, Recorder, Terms};
 use consensusctl_engine::{EngineConfig, OpenError, Opened};
-use consensusctl_kv::{COMPACTION_STEP, MAX_SESSIONS, PIECE_BYTES};
 use consensusctl_net::transport;
 use consensusctl_net::transport::{
     Acceptor, BadAddress, Gate, Greeter, InboxSender, LinkFaults, LinkSetup, Links,
 };
 use consensusctl_wal::{DiskFault, DiskFaults, RealDisk, Run, WalOptions};
+use tokio::net::TcpListener;
 use tokio::sync::{mpsc as async_mpsc, watch};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
 
 use crate::config::{NodeConfig, new_data_id};
 use crate::core::{Core, Inputs, Work, follow};
 use crate::failure::NodeFailure;
 use crate::handle::{About, Handle, Parts};
-use crate::messages::{QuietProgress, ToArchive, ToLog, ToStore};
+use crate::messages::{Progress, QuietProgress, ToArchive, ToLog, ToStore};
 use crate::runtime::clock::{Clock, both_clocks, wall_time};
 use crate::runtime::counters::Counters;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
 use crate::runtime::threads::ThreadContext;
-use crate::tasks::changes::Publisher;
-use crate::tasks::leases::run_leases;
-use crate::tasks::maintenance::run_upkeep;
 use crate::tasks::removals::Removals;
 use crate::tasks::rollback_markers::{Anchors, ToAnchors, watch_incarnation};
 
@@ -65,40 +63,50 @@ pub enum StartError {
 
 /// A running node, with its tasks and threads. Dropping it kills it.
 #[derive(Debug)]
-pub struct Node {
-    handle: Handle,
+pub struct Node<M: StateMachine> {
+    handle: Handle<M>,
+    /// The task that serves the port, if the node does that itself.
+    listener: JoinSet<()>,
     routes: tonic::service::Routes,
     acceptor: Acceptor,
     gate: Gate,
     killed: Arc<AtomicBool>,
     disk: DiskFaults,
     core: AbortHandle,
-    work: Work,
+    work: Work<M>,
     threads: Vec<JoinHandle<()>>,
     anchors: mpsc::Sender<ToAnchors>,
     failure: watch::Receiver<Option<NodeFailure>>,
 }
 
-impl Node {
-    /// Recovers the replica from its disk and starts it. Its peers reach it once the caller serves
-    /// [`peer_routes`](Self::peer_routes) on the node's port.
+impl<M: StateMachine> Node<M> {
+    /// Recovers the replica from its disk and starts it. Its peers reach it once it [listens](Self::listen). Must be called within
+    /// a tokio runtime, and blocks while it reads the log.
+    pub fn start<P: Wire>(config: NodeConfig) -> Result<Self, StartError> {
+        Self::start_observed::<P>(config, Box::new(()))
+    }
+
+    /// Like [`start`](Self::start), with an observer of the state machine.
     #[expect(
         clippy::too_many_lines,
         reason = "it only connects the parts, each of which needs several others"
     )]
-    pub fn start<P: Wire>(config: NodeConfig) -> Result<Self, StartError> {
+    pub fn start_observed<P: Wire>(
+        config: NodeConfig,
+        mut observer: Box<dyn Observer<M> + Send>,
+    ) -> Result<Self, StartError> {
         let clock = Clock::start();
         let disk = DiskFaults::new();
         disk.set(config.disk_fault);
         let (options, mut anchors) =
             (options::<P>(&config)?, Anchors::read(&config).map_err(OpenError::from)?);
-        let opened = open::<P>(&config, options, &anchors, &disk, &clock)?;
+        let opened = open::<P, M>(&config, options, &anchors, &disk, &clock)?;
         let gate = Gate::new();
         let killed = Arc::new(AtomicBool::new(false));
         let counters = Arc::new(Counters::new(config.keys.clone()));
-        let recorder = recorder::<P>(&config, &clock);
+        let recorder = recorder::<P, M>(&config, &clock);
         let (reports, from_threads) = async_mpsc::unbounded_channel();
-        let context = Arc::new(ThreadContext {
+        let context = Arc::new(ThreadContext::<P> {
             reports,
             applied: QuietProgress::default(),
             gate: gate.clone(),
@@ -133,11 +141,11 @@ impl Node {
         let epoch = Arc::new(AtomicU64::new(sequencer.status().epoch));
         let address = config.member().map(|member| member.address.clone());
         let (failed, failure) = watch::channel(None);
-        let mut stages = Stages { logger, executor, archive, data_dir };
-        let publisher = Publisher::default();
-        let (store_status, of_store) = watch::channel(stages.executor.status(false));
-        let outputs = (publisher.clone(), store_status);
-        let (mut threads, work) = start_threads(config.id, &context, stages, &epoch, outputs, &failed)?;
+        observer.on_idle(executor.state());
+        let (publish_progress, progress) = watch::channel(Progress::of(&executor));
+        let stages = Stages { logger, executor, observer, archive, data_dir };
+        let (mut threads, work) =
+            start_threads(config.id, &context, stages, &epoch, publish_progress, &failed)?;
         let commits = anchors.commits(sequencer.protocol().commit_point());
         let lost = commits.lock().lost;
         let shared = commits.clone();
@@ -169,26 +177,24 @@ impl Node {
         let inputs = Inputs { reports: from_threads, messages, _inbox: inbox, requests: from_handle };
         let core = spawn_core(core.run(inputs), failed);
 
-        let (leases, questions) = async_mpsc::unbounded_channel();
         let parts = Parts {
             clock,
             requests,
             store: work.store.clone(),
-            store_status: of_store,
-            publisher,
-            leases,
+            progress,
             counters,
             recorder,
             links: faults,
             disk: disk.clone(),
         };
-        let limits = config.store;
         let handle = Handle::new(about::<P>(config, recovery.incarnation), parts);
         tokio::spawn(watch_incarnation(handle.clone(), to_anchors.clone()));
-        tokio::spawn(run_leases(handle.clone(), questions));
-        tokio::spawn(run_upkeep(handle.clone(), limits, address));
+        if let Some(address) = address.filter(|_| handle.members_change()) {
+            tokio::spawn(handle.clone().publish_address(address));
+        }
         Ok(Self {
             handle,
+            listener: JoinSet::new(),
             routes,
             acceptor,
             gate,
@@ -202,8 +208,15 @@ impl Node {
         })
     }
 
-    /// A handle for the API and the supervisor.
-    pub fn handle(&self) -> Handle {
+    /// Serves its peers on this port until the node ends. Only members can open links, but anybody can open connections, and
+    /// nothing limits them. A port that others can reach, or that also serves clients, needs a server of its own for the
+    /// [`peer_routes`](Self::peer_routes).
+    pub fn listen(&mut self, listener: TcpListener) {
+        self.listener.spawn(transport::serve_peers(listener, self.acceptor(), self.peer_routes()));
+    }
+
+    /// A handle for requests, and for the status.
+    pub fn handle(&self) -> Handle<M> {
         self.handle.clone()
     }
 
@@ -261,6 +274,7 @@ impl Node {
     }
 
     async fn end(&mut self) {
+        self.listener.shutdown().await;
         self.stop_threads();
         let threads = std::mem::take(&mut self.threads);
         let join = move || threads.into_iter().for_each(|thread| drop(thread.join()));
@@ -277,7 +291,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl<M: StateMachine> Drop for Node<M> {
     fn drop(&mut self) {
         self.killed.store(true, Ordering::Release);
         self.core.abort();
@@ -318,18 +332,18 @@ fn options<P: Wire>(config: &NodeConfig) -> Result<P::Options, StartError> {
     config.options.clone().try_into().map_err(invalid)
 }
 
-fn open<P: Wire>(
+fn open<P: Wire, M: StateMachine>(
     config: &NodeConfig,
     options: P::Options,
     anchors: &Anchors,
     disk: &DiskFaults,
     clock: &Clock,
-) -> Result<Opened<P>, StartError> {
+) -> Result<Opened<P, M>, StartError> {
     config.member().ok_or(StartError::NotAMember(config.id))?;
     // The cluster may grow.
     let wal = config.wal.with_room_for(P::largest_record(&options, 2 * config.members.len()));
     let floor = anchors.floor();
-    let opened = engine::open::<P>(
+    let opened = engine::open::<P, M>(
         disk.wrap(Arc::new(RealDisk)),
         EngineConfig {
             keys: config.keys.clone(),
@@ -348,11 +362,10 @@ fn open<P: Wire>(
             // Clients must not be able to know the salt of the log's checksums.
             wal: WalOptions { salt: rand::random(), ..wal },
             piece_bytes: PIECE_BYTES,
-            max_sessions: MAX_SESSIONS,
-            compaction_step: COMPACTION_STEP,
             options,
             misbehaviour: config.misbehaviour.clone(),
         },
+        M::default(),
     )?;
     let recovery = &opened.recovery;
     if recovery.is_old_copy {
@@ -383,12 +396,13 @@ fn open<P: Wire>(
 }
 
 /// Records what happens at the node, if that is wanted.
-fn recorder<P: Wire>(config: &NodeConfig, clock: &Clock) -> Recorder {
+fn recorder<P: Wire, M: StateMachine>(config: &NodeConfig, clock: &Clock) -> Recorder {
     let terms = Terms {
         epoch: P::VOCABULARY.epoch,
         index: P::VOCABULARY.index,
         show_epoch: P::show_epoch,
         describe: P::describe_event,
+        describe_command: M::describe_command,
     };
     if config.record_events {
         Recorder::new(config.id, terms, both_clocks(clock))

@@ -36,7 +36,7 @@ fn get() -> Read {
 #[tokio::test(flavor = "multi_thread")]
 async fn where_clients_count_votes_the_protocol_answers_and_reads_are_ordered() {
     let data = tempfile::tempdir().unwrap();
-    let node = Node::start::<SingleNode>(config(&data, None)).unwrap();
+    let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, None)).unwrap();
     let handle = node.handle();
     assert!(matches!(handle.execute(&put()).await.unwrap().reply, Ok(Response::Put(_))));
     let Ok(Response::Range(range)) = handle.read(get()).await.unwrap().reply else { panic!("no range") };
@@ -52,9 +52,10 @@ async fn where_clients_count_votes_the_protocol_answers_and_reads_are_ordered() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_can_start_with_a_misbehaviour_and_an_unknown_one_is_refused() {
     let data = tempfile::tempdir().unwrap();
-    let refused = Node::start::<SingleNode>(config(&data, Some("moonwalk"))).unwrap_err();
+    let refused =
+        Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, Some("moonwalk"))).unwrap_err();
     assert_eq!(refused.to_string(), "there is no behaviour `moonwalk`; available: babble");
-    let node = Node::start::<SingleNode>(config(&data, Some("babble"))).unwrap();
+    let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, Some("babble"))).unwrap();
     let handle = node.handle();
     // The nodes agree on bytes that are not a valid reply, so it is only known that the command was executed.
     let unknown = handle.execute(&put()).await.unwrap_err();
@@ -66,7 +67,7 @@ async fn a_node_can_start_with_a_misbehaviour_and_an_unknown_one_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_misbehaviour_of_a_running_node_can_be_changed() {
     let data = tempfile::tempdir().unwrap();
-    let node = Node::start::<SingleNode>(config(&data, None)).unwrap();
+    let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, None)).unwrap();
     let handle = node.handle();
     let lies = async || handle.status(false).await.unwrap().misbehaviour;
     assert!(handle.execute(&put()).await.is_ok());
@@ -86,7 +87,7 @@ async fn the_misbehaviour_of_a_running_node_can_be_changed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_were_given_up_count_until_the_node_is_done_with_them() {
     let data = tempfile::tempdir().unwrap();
-    let node = Node::start::<SingleNode>(config(&data, None)).unwrap();
+    let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, None)).unwrap();
     let handle = node.handle();
     node.pause();
     for _ in 0..handle::MAX_REQUESTS {
@@ -111,7 +112,7 @@ async fn requests_that_were_given_up_count_until_the_node_is_done_with_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_way_of_a_command_is_recorded() {
     let data = tempfile::tempdir().unwrap();
-    let node = Node::start::<SingleNode>(config(&data, None)).unwrap();
+    let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, None)).unwrap();
     let handle = node.handle();
     handle.execute(&put()).await.unwrap();
     let recorded = handle.events(Position::default(), usize::MAX);
@@ -129,8 +130,11 @@ async fn the_way_of_a_command_is_recorded() {
     assert_eq!((last.events.len(), last.skipped + 1), (1, last.next.next));
     node.stop().await;
 
-    let quiet =
-        Node::start::<SingleNode>(NodeConfig { record_events: false, ..config(&data, None) }).unwrap();
+    let quiet = Node::<consensusctl_kv::Store>::start::<SingleNode>(NodeConfig {
+        record_events: false,
+        ..config(&data, None)
+    })
+    .unwrap();
     quiet.handle().execute(&put()).await.unwrap();
     assert_eq!(quiet.handle().events(Position::default(), usize::MAX).events, []);
     quiet.stop().await;

@@ -3,7 +3,7 @@
 //!
 //! A service turns a message into the store's own request, refuses what etcd's API layer would refuse, executes the
 //! request, and turns the result back into a message. On a node the request is executed through its
-//! [`Handle`](consensusctl_node::Handle), on a gateway through its [`Client`](consensusctl_client::Client). Both therefore have the
+//! [`Handle`](crate::Handle), on a gateway through its [`Client`](consensusctl_client::Client). Both therefore have the
 //! same semantics, limits, codes and texts.
 //!
 //! # Semantics
@@ -45,6 +45,7 @@ mod admission;
 mod backend;
 mod etcd;
 mod listener;
+mod node;
 pub mod registry;
 #[cfg(test)]
 mod tests;
@@ -53,3 +54,4 @@ pub use admin::exposition::Metrics;
 pub use backend::gateway::GatewayConfig;
 pub use etcd::lock::HeldLock;
 pub use listener::{ServeError, serve, serve_gateway};
+pub use node::{Handle, Node, StoreLimits, version};

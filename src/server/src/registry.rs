@@ -15,14 +15,16 @@ use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Behaviour, Configuration, Decode, FaultModel, Founder, InvalidOption, JudgeEvidence, Message,
-    MessageKind, Misbehaviour, NodeId, Protocol, ProvenMembers, TrustedCluster, Vocabulary, VotingClient,
+    MessageKind, Misbehaviour, Protocol, ProvenMembers, TrustedCluster, Vocabulary, VotingClient,
 };
 use consensusctl_engine as engine;
 use consensusctl_engine::telemetry::{Event, EventKind};
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
-use consensusctl_kv::Rules;
-use consensusctl_node::{Node, NodeConfig, StartError};
+use consensusctl_kv::Store;
+use consensusctl_node::{NodeConfig, StartError};
 use consensusctl_wal::{RealDisk, WalError, WalOptions};
+
+use crate::{Node, StoreLimits};
 
 /// A protocol, as the rest of the crate sees it.
 #[derive(Debug)]
@@ -56,14 +58,12 @@ pub struct Entry {
     pub connect: Option<Connect>,
     /// Creates a client that sends two different requests with the same id, for scenarios. See [`EquivocatingClient`].
     pub connect_equivocating: Option<Connect>,
-    /// The rules for its nodes' stores. See [`engine::rules`].
-    pub rules: fn(&[NodeId], usize, usize) -> Rules,
     /// Reads the data of nodes that do not run. See [`engine::salvage`].
-    pub salvage: fn(&[Survivor], &TrustedCluster, &Rules, SalvageReport<'_>) -> Option<Salvage>,
+    pub salvage: fn(&[Survivor], &TrustedCluster, SalvageReport<'_, Store>) -> Option<Salvage<Store>>,
     /// Writes the data directory of a founding member of a new cluster. See [`Backup::found`].
     pub found: Found,
     /// Starts a node. Must be called within a tokio runtime.
-    pub start: fn(NodeConfig) -> Result<Node, StartError>,
+    pub start: fn(NodeConfig, StoreLimits) -> Result<Node, StartError>,
     /// Checks the protocol's section of the configuration.
     pub check_options: fn(&toml::Table) -> Result<(), InvalidOption>,
     /// The protocol's section of the configuration, with all defaults.
@@ -80,7 +80,8 @@ pub struct Entry {
 pub type Connect = fn(&VoterConfig, client::Options) -> Result<Client, client::Error>;
 
 /// Writes the data directory of one of the founding members of a new cluster.
-pub type Found = fn(&mut Backup, &Path, (&Founder, &Configuration), WalOptions) -> Result<(), WalError>;
+pub type Found =
+    fn(&mut Backup<Store>, &Path, (&Founder, &Configuration), WalOptions) -> Result<(), WalError>;
 
 /// The protocols of this process.
 static REGISTERED: OnceLock<Vec<&'static Entry>> = OnceLock::new();
@@ -116,10 +117,7 @@ impl Entry {
             check_misbehaviour: P::check_misbehaviour,
             connect: None,
             connect_equivocating: None,
-            rules: engine::rules::<P>,
-            salvage: |nodes, trusted, rules, report| {
-                engine::salvage::<P>(&RealDisk, nodes, trusted, rules, report)
-            },
+            salvage: |nodes, trusted, report| engine::salvage::<P, Store>(&RealDisk, nodes, trusted, report),
             found: |backup, dir, founder, options| {
                 backup.found::<P>(Arc::new(RealDisk), dir, founder, options)
             },

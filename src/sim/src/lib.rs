@@ -75,7 +75,7 @@ mod world;
 
 pub use nemesis::faults::{Fault, FaultMix};
 pub use nemesis::schedule::{Injection, Target};
-pub use run::{Failure, Report, RunOptions, run};
+pub use run::{Failure, Report, RunOptions};
 pub use search::causality::{Chance, Chances, MOST_RUNS, when};
 pub use search::coverage::Coverage;
 pub use search::shrink::{Shrunk, shrink};
@@ -83,4 +83,5 @@ pub use search::sweep::{Sweep, SweepReport, sweep};
 pub use simulator::Simulator;
 pub use stats::Stats;
 pub use trace::Tracing;
-pub use world::participants::{Participants, check_liars, parse_liar};
+pub use workload::simple::SimulatedMachine;
+pub use world::participants::{Participants, parse_liar};

@@ -4,11 +4,9 @@ use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
-use consensusctl_check::{Header, History, Limits, Verdict, Witness};
+use consensusctl_check::History;
 use consensusctl_core::simulation::{Checked, Fingerprint, Simulated, Violation};
-use consensusctl_core::text::counted;
 use consensusctl_core::{NodeId, Scheme};
-use consensusctl_engine::rules;
 use consensusctl_engine::telemetry::Event;
 
 use crate::nemesis::faults::FaultMix;
@@ -16,11 +14,9 @@ use crate::nemesis::schedule::Injection;
 use crate::search::coverage::Coverage;
 use crate::stats::Stats;
 use crate::trace::{Trace, Tracing};
+use crate::workload::Workload;
+use crate::world::World;
 use crate::world::participants::Participants;
-use crate::world::{Observed, World};
-
-/// The effort for checking a history. It is counted in steps, so that the verdict is the same on any machine.
-const CHECK_STEPS: u64 = 3_000_000;
 
 /// Selects a run. Equal options give equal runs.
 #[derive(Clone, Debug)]
@@ -91,16 +87,6 @@ impl RunOptions {
         print.value()
     }
 
-    pub(crate) fn header(&self, protocol: &str, participants: &Participants) -> Header {
-        let about = format!(
-            "{participants}, {}, faults {}",
-            counted(self.clients as u64, "client", "clients"),
-            self.faults
-        );
-        let source = format!("sim --seed {}", self.seed);
-        Header { protocol: protocol.to_owned(), source, started: String::new(), about }
-    }
-
     /// The options of one run of a sweep.
     #[must_use]
     pub fn of(&self, report: &Report) -> Self {
@@ -109,8 +95,8 @@ impl RunOptions {
 
     /// The same options, with the participants named instead of determined by the seed.
     #[must_use]
-    pub fn with<P: Simulated>(&self, participants: &Participants) -> Self {
-        let malicious = (!P::LIES.is_empty()).then(|| participants.malicious.clone());
+    pub fn with(&self, participants: &Participants) -> Self {
+        let malicious = participants.may_lie.then(|| participants.malicious.clone());
         Self { nodes: Some(participants.nodes), malicious, ..self.clone() }
     }
 
@@ -190,64 +176,27 @@ pub struct Failure {
 }
 
 /// Runs one seed.
-pub fn run<P: Simulated>(options: &RunOptions) -> Report {
-    let mut world = World::<P>::new(options.clone(), Trace::new(options.tracing));
+pub(crate) fn run<P: Simulated, W: Workload>(options: &RunOptions) -> Report {
+    let mut world = World::<P, W>::new(options.clone(), Trace::new(options.tracing));
     let ended = catching(|| world.run());
-    let failure = ended.err().map(|violation| Failure {
-        invariant: violation.invariant,
-        detail: violation.detail,
-        at: world.now,
-    });
-    let stats = world.stats();
-    let World { plan, observed, nodes, now, mut trace, .. } = world;
-    let Observed { recorder, digest, agreement, coverage, .. } = observed;
     let mut report = Report {
         seed: options.seed,
         variant: options.variant,
-        participants: plan.participants,
-        digest: digest.value(),
-        stats,
-        failure,
+        participants: world.plan.participants.clone(),
+        digest: world.observed.digest.value(),
+        stats: world.stats(),
+        failure: None,
         unknown: None,
-        schedule: plan.schedule.into_iter().filter(|injection| injection.at <= now).collect(),
-        coverage,
-        trace: trace.take(),
-        earlier_roles: trace.earlier_roles(),
-        history: recorder.finish(),
+        schedule: world.plan.schedule.iter().filter(|injection| injection.at <= world.now).cloned().collect(),
+        coverage: std::mem::take(&mut world.observed.coverage),
+        trace: world.trace.take(),
+        earlier_roles: world.trace.earlier_roles(),
+        history: world.workload.take_history(),
     };
-    if report.failure.is_none() {
-        let replayed = {
-            let (members, liars) = (report.participants.founding(), report.participants.liars());
-            agreement.replay::<P>(
-                &rules::<P>(&members, plan.max_sessions, plan.compaction_step),
-                liars.into_iter().collect(),
-                &report.history,
-            )
-        };
-        let watched = replayed.and_then(|(witness, expected)| {
-            nodes.iter().try_for_each(|node| node.programs.watcher.judge(node.name(), &expected))?;
-            Ok(witness)
-        });
-        match watched {
-            Ok(witness) => judge(&mut report, &witness, now),
-            Err(Violation { invariant, detail }) => {
-                report.failure = Some(Failure { invariant, detail, at: now });
-            }
-        }
-    }
+    let violation = ended.and_then(|()| W::judge(&world, &mut report)).err();
+    report.failure =
+        violation.map(|Violation { invariant, detail }| Failure { invariant, detail, at: world.now });
     report
-}
-
-/// Checks the clients' history. The order that the nodes agreed on only guides the search.
-fn judge(report: &mut Report, witness: &Witness, now: u64) {
-    match consensusctl_check::check_with(&report.history, witness, &Limits::steps(CHECK_STEPS)) {
-        Verdict::Passed { .. } => {}
-        Verdict::Violated(explanation) => {
-            let (invariant, detail) = ("linearizability", explanation.to_string());
-            report.failure = Some(Failure { invariant, detail, at: now });
-        }
-        Verdict::Unknown(why) => report.unknown = Some(why),
-    }
 }
 
 thread_local! {

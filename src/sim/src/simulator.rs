@@ -1,37 +1,41 @@
-//! [`Simulator`]: the simulator of one protocol, for callers that choose the protocol at run time.
+//! [`Simulator`]: the simulator of one protocol and one state machine.
 
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Simulated;
 
-use crate::{Chances, Failure, Report, RunOptions, Shrunk, Sweep, SweepReport};
+use crate::run::{Report, RunOptions, run};
+use crate::workload::kv::Kv;
+use crate::workload::simple::{Simple, SimulatedMachine};
+use crate::world::participants::check_liars;
 
-/// Checks a choice of lying nodes and their behaviours. The number of nodes is given if it is known.
-type CheckLiars = fn(&[(NodeId, String)], Option<usize>) -> Result<(), String>;
+/// The lying nodes and their behaviours.
+type Liars = [(NodeId, String)];
 
-/// The simulator's functions for one protocol.
+/// Runs one protocol with one state machine.
 #[derive(Clone, Copy, Debug)]
 pub struct Simulator {
-    /// Runs one seed.
-    pub run: fn(&RunOptions) -> Report,
-    /// Runs many seeds.
-    pub sweep: fn(&Sweep, &(dyn Fn(u64) + Sync)) -> SweepReport,
-    /// Checks a choice of lying nodes. See [`check_liars`](crate::check_liars).
-    pub check_liars: CheckLiars,
-    /// Finds the smallest set of faults that still causes a failure.
-    pub shrink: fn(&RunOptions, &Report) -> Shrunk,
-    /// Finds out when a failure became inevitable. See [`when`](crate::search::causality()).
-    pub when: fn(&RunOptions, &Report, &Failure, &(dyn Fn() + Sync)) -> Chances,
+    run: fn(&RunOptions) -> Report,
+    check_liars: fn(&Liars, Option<usize>) -> Result<(), String>,
 }
 
 impl Simulator {
-    /// The simulator of `P`.
+    /// The simulator of `P` with the key-value store.
     pub const fn of<P: Simulated>() -> Self {
-        Self {
-            run: crate::run::<P>,
-            sweep: crate::sweep::<P>,
-            check_liars: crate::check_liars::<P>,
-            shrink: crate::shrink::<P>,
-            when: crate::when::<P>,
-        }
+        Self { run: run::<P, Kv>, check_liars: check_liars::<P> }
+    }
+
+    /// The simulator of `P` with another state machine.
+    pub const fn with_machine<P: Simulated, M: SimulatedMachine>() -> Self {
+        Self { run: run::<P, Simple<M>>, check_liars: check_liars::<P> }
+    }
+
+    /// Runs one seed.
+    pub fn run(self, options: &RunOptions) -> Report {
+        (self.run)(options)
+    }
+
+    /// Checks a choice of lying nodes and their behaviours. The number of nodes is given if it is known.
+    pub fn check_liars(self, liars: &Liars, nodes: Option<usize>) -> Result<(), String> {
+        (self.check_liars)(liars, nodes)
     }
 }

@@ -1,8 +1,10 @@
 //! Tests of whole runs.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use consensusctl_core::{NodeId, Scheme};
+use consensusctl_core::simulation::Dice;
+use consensusctl_core::{Decode, Encode, NodeId, Scheme, SimpleStateMachine};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
@@ -14,7 +16,7 @@ fn short(seed: u64) -> RunOptions {
 }
 
 fn passes(options: &RunOptions) -> Report {
-    let report = run::<Raft>(options);
+    let report = Simulator::of::<Raft>().run(options);
     let failure = report.failure.as_ref().map(|failure| format!("{}: {}", failure.invariant, failure.detail));
     assert_eq!((failure, report.unknown.clone()), (None, None), "{}", options.command("raft"));
     report
@@ -35,7 +37,11 @@ fn a_seed_gives_the_same_run_twice_with_or_without_a_trace() {
 #[test]
 fn the_number_of_jobs_changes_nothing() {
     let runs = |jobs| {
-        let outcome = sweep::<Raft>(&Sweep { options: short(10), seeds: 6, jobs, guided: false }, &|_| {});
+        let outcome = sweep(
+            Simulator::of::<Raft>(),
+            &Sweep { options: short(10), seeds: 6, jobs, guided: false },
+            &|_| {},
+        );
         assert!(outcome.failure.is_none(), "{:?}", outcome.failure.map(|report| report.failure));
         (outcome.runs, outcome.stats)
     };
@@ -46,13 +52,21 @@ fn the_number_of_jobs_changes_nothing() {
 fn a_guided_sweep_varies_seeds_and_gives_the_same_results_with_any_number_of_jobs() {
     let options = || RunOptions { time_us: 6_000_000, ..short(1) };
     let runs = |jobs| {
-        let outcome = sweep::<Raft>(&Sweep { options: options(), seeds: 40, jobs, guided: true }, &|_| {});
+        let outcome = sweep(
+            Simulator::of::<Raft>(),
+            &Sweep { options: options(), seeds: 40, jobs, guided: true },
+            &|_| {},
+        );
         assert!(outcome.failure.is_none(), "{:?}", outcome.failure.map(|report| report.failure));
         (outcome.runs, outcome.stats)
     };
     let guided = runs(1);
     assert_eq!(guided, runs(3));
-    let plain = sweep::<Raft>(&Sweep { options: options(), seeds: 40, jobs: 1, guided: false }, &|_| {});
+    let plain = sweep(
+        Simulator::of::<Raft>(),
+        &Sweep { options: options(), seeds: 40, jobs: 1, guided: false },
+        &|_| {},
+    );
     assert_ne!(guided.1, plain.stats);
 }
 
@@ -72,7 +86,8 @@ fn a_variant_has_the_same_cluster_and_faults() {
 #[test]
 fn faults_are_injected_and_counted() {
     let options = RunOptions { faults: FaultMix::parse("crashes,partitions,links").unwrap(), ..short(1) };
-    let outcome = sweep::<Raft>(&Sweep { options, seeds: 60, jobs: 1, guided: false }, &|_| {});
+    let outcome =
+        sweep(Simulator::of::<Raft>(), &Sweep { options, seeds: 60, jobs: 1, guided: false }, &|_| {});
     let stats = outcome.stats;
     assert!(outcome.failure.is_none());
     assert!(stats.injected.len() > 12, "{:?}", stats.injected);
@@ -101,7 +116,7 @@ fn with_liars(seed: u64, liars: &[(u64, &str)]) -> RunOptions {
 }
 
 fn pbft_passes(options: &RunOptions) -> Report {
-    let report = run::<Pbft>(options);
+    let report = Simulator::of::<Pbft>().run(options);
     let failure = report.failure.as_ref().map(|failure| format!("{}: {}", failure.invariant, failure.detail));
     assert_eq!(failure, None, "{} ({})", options.command("pbft"), report.participants);
     report
@@ -116,7 +131,7 @@ fn replicas_that_may_lie_give_the_same_run_twice() {
             (two.digest, &two.stats, &two.participants),
             "seed {seed}"
         );
-        let named = pbft_passes(&short(seed).with::<Pbft>(&one.participants));
+        let named = pbft_passes(&short(seed).with(&one.participants));
         assert_eq!(named.digest, one.digest, "seed {seed}: naming the participants changes nothing");
     }
 }
@@ -140,7 +155,7 @@ fn a_lying_primary_causes_at_most_two_view_changes() {
 fn two_colluding_replicas_of_four_break_agreement_and_one_of_them_does_not() {
     let run = |seed, liars: &[(u64, &str)]| {
         let options = RunOptions { nodes: Some(4), faults: FaultMix::none(), ..with_liars(seed, liars) };
-        run::<Pbft>(&options)
+        Simulator::of::<Pbft>().run(&options)
     };
     let colluders = [(1, "equivocate"), (2, "accomplice")];
     let broken = (1..=10).map(|seed| run(seed, &colluders)).filter(|report| {
@@ -211,4 +226,62 @@ fn a_fork_changes_only_what_comes_after_it() {
     let (original, fork) = (traced(None), traced(Some((at, 1))));
     assert!(original.0 == fork.0 && original.1 != fork.1);
     assert!(fork == traced(Some((at, 1))) && fork.1 != traced(Some((at, 2))).1);
+}
+
+/// A counter, with one of the mistakes that the author of a state machine can make.
+#[derive(Clone, Debug, Default, Encode, Decode)]
+struct Counter(u64);
+
+#[derive(Clone, Copy, PartialEq)]
+enum Mistake {
+    None,
+    NotDeterministic,
+    Panics,
+}
+
+thread_local! {
+    static MISTAKE: Cell<Mistake> = const { Cell::new(Mistake::None) };
+    static CALLS: Cell<u64> = const { Cell::new(0) };
+}
+
+impl SimpleStateMachine for Counter {
+    type Command = u64;
+    type Query = ();
+    type Reply = u64;
+
+    fn apply(&mut self, amount: u64) -> u64 {
+        assert!(MISTAKE.get() != Mistake::Panics || self.0 < 1000);
+        CALLS.set(CALLS.get() + 1);
+        self.0 += amount + if MISTAKE.get() == Mistake::NotDeterministic { CALLS.get() } else { 0 };
+        self.0
+    }
+
+    fn query(&self, (): &()) -> u64 {
+        self.0
+    }
+}
+
+impl SimulatedMachine for Counter {
+    fn draw_command(dice: &mut Dice) -> u64 {
+        dice.below(100)
+    }
+
+    fn draw_query(_: &mut Dice) {}
+}
+
+#[test]
+fn another_state_machine_runs_on_both_protocols_and_its_mistakes_are_found() {
+    let (raft, pbft) =
+        (Simulator::with_machine::<Raft, Counter>(), Simulator::with_machine::<Pbft, Counter>());
+    for (simulator, seeds) in [(raft, 8), (pbft, 2)] {
+        let outcome = (1..=seeds).map(|seed| simulator.run(&RunOptions { nodes: Some(4), ..short(seed) }));
+        let reports: Vec<_> = outcome.inspect(|report| assert_eq!(report.failure, None)).collect();
+        assert!(reports.iter().all(|report| report.stats.answered > 0));
+        assert!(reports.iter().any(|report| report.stats.snapshots > 0 && report.stats.restarts > 0));
+    }
+    for (mistake, invariant) in [(Mistake::NotDeterministic, "equal-states"), (Mistake::Panics, "panic")] {
+        MISTAKE.set(mistake);
+        let report = raft.run(&RunOptions { nodes: Some(3), ..short(1) });
+        assert_eq!(report.failure.map(|failure| failure.invariant), Some(invariant));
+    }
 }

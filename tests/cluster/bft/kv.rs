@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_client::{Client, Consistency, Options};
 use consensusctl_cluster::{Connector, StateDir};
-use consensusctl_kv::{PutRequest, REPLY_LIVES, RangeRequest};
+use consensusctl_core::machine::REPLY_LIVES;
+use consensusctl_kv::{PutRequest, RangeRequest};
 
 use crate::support::{CommandOutput, Lab, Mode, TIMEOUT};
 

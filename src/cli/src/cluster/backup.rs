@@ -12,7 +12,7 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Connector, check_seal, collect_seal, node_list, read_backup};
 use consensusctl_core::text::counted;
 use consensusctl_engine::{Backup, Seal, write_seal};
-use consensusctl_kv::RangeRequest;
+use consensusctl_kv::{RangeRequest, Store};
 use indicatif::ProgressBar;
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -92,7 +92,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: BackupArgs) -> CliResul
             describe(context, "", &file, &backup, &signers.unwrap_or_default())
         }
         BackupCommand::Restore { new, anew, file } => {
-            let Backup { origin, store, .. } = read_backup(&file, |input| context.out.reading(input))?;
+            let Backup { origin, state: store, .. } = read_backup(&file, |input| context.out.reading(input))?;
             let changed = anew.then(|| write_temporary(&origin, store.begun_anew())).transpose()?;
             drop(store);
             new.start(context, changed.as_ref().map_or(&file, |changed| changed.path()), &origin.protocol)
@@ -154,7 +154,7 @@ async fn download(
     timeout: Duration,
     part: &NamedTempFile,
     bar: &ProgressBar,
-) -> Result<Result<Backup, Failure>, Failure> {
+) -> Result<Result<Backup<Store>, Failure>, Failure> {
     let client = connector.connect(Options { timeout, ..Options::default() }).await?;
     let mut sources = client.download().await?;
     let seal = match sources.agreed_digest() {
@@ -188,7 +188,7 @@ async fn fetch(
     seal: Option<&Seal>,
     part: &NamedTempFile,
     bar: &ProgressBar,
-) -> Result<Backup, Failure> {
+) -> Result<Backup<Store>, Failure> {
     let cannot = |error| CliError::cannot("write", part.path(), error);
     // It may contain what another node has sent.
     let mut output = part.as_file();
@@ -215,10 +215,10 @@ fn describe(
     context: &mut Context<'_>,
     done: &str,
     file: &Path,
-    backup: &Backup,
+    backup: &Backup<Store>,
     signers: &BTreeSet<u64>,
 ) -> CliResult {
-    let Backup { origin, store, .. } = backup;
+    let Backup { origin, state: store, .. } = backup;
     let (first, end) = (vec![0].into(), vec![0].into());
     let all = RangeRequest { key: first, range_end: end, count_only: true, ..RangeRequest::default() };
     let keys = store.range(&all).map_or(0, |all| all.count.max(0) as u64);

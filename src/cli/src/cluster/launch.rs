@@ -80,12 +80,17 @@ pub(crate) async fn start(context: &mut Context<'_>, boot: &Boot) -> CliResult<U
 }
 
 /// Writes a state to a temporary file, from which a cluster can start.
-pub(crate) fn write_temporary(origin: &BackupOrigin, mut store: Store) -> CliResult<NamedTempFile> {
+pub(crate) fn write_temporary(
+    origin: &BackupOrigin,
+    state: impl Into<consensusctl_core::State<Store>>,
+) -> CliResult<NamedTempFile> {
     let failed = |error: std::io::Error| CliError::failed(format!("cannot write a temporary file: {error}"));
     // Only its owner can read it.
     let mut file = NamedTempFile::new().map_err(failed)?;
     let mut output = BufWriter::new(file.as_file_mut());
-    write_backup(origin, &store.freeze(), &mut output).and_then(|()| output.flush()).map_err(failed)?;
+    write_backup(origin, &*state.into().snapshot(), &mut output)
+        .and_then(|()| output.flush())
+        .map_err(failed)?;
     drop(output);
     Ok(file)
 }

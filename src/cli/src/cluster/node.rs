@@ -13,7 +13,8 @@ use consensusctl_core::text::joined;
 use consensusctl_core::{DataId, Misbehaviour};
 use consensusctl_net::spans::SpanExport;
 use consensusctl_net::tls::ClientPolicy;
-use consensusctl_node::{Handle, new_data_id};
+use consensusctl_node::new_data_id;
+use consensusctl_server::Handle;
 use consensusctl_wal::{RealDisk, list_data_dir};
 use sd_notify::NotifyState;
 

@@ -8,6 +8,7 @@ use consensusctl_cluster::{ClusterDir, Lock, salvage};
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Incomplete, Tally};
 use consensusctl_engine::Salvage;
+use consensusctl_kv::Store;
 
 use super::launch::{NewClusterArgs, write_temporary};
 use crate::{CliError, CliResult, Context};
@@ -46,7 +47,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
     let found = search(context, &dir, &config, args.from)?;
     context.out.note(&what_may_be_missing(&config, &found));
     let spinner = context.out.spinner("preparing the data");
-    let backup = write_temporary(&found.origin, found.store)?;
+    let backup = write_temporary(&found.origin, found.state)?;
     spinner.finish_and_clear();
     context.name = Some(args.new_name.clone().unwrap_or_else(|| format!("{}-recovered", dir.name())));
     args.new.start(context, backup.path(), config.protocol).await
@@ -58,7 +59,7 @@ fn search(
     dir: &ClusterDir,
     config: &ClusterConfig,
     from: Option<u64>,
-) -> CliResult<Salvage> {
+) -> CliResult<Salvage<Store>> {
     let candidates = candidates(dir, config, from)?;
     let bar = context.out.progress(candidates.len() as u64, "reading data directories");
     let best = salvage(config, dir, &candidates, &mut |id, salvaged| {
@@ -84,7 +85,7 @@ fn candidates(dir: &ClusterDir, config: &ClusterConfig, from: Option<u64>) -> Cl
     Ok(ids.filter(|id| from.is_some() || dir.node_dir(*id).is_dir()).collect())
 }
 
-fn describe(config: &ClusterConfig, data: &Salvage) -> String {
+fn describe(config: &ClusterConfig, data: &Salvage<Store>) -> String {
     let (entry, (epoch, index)) = (config.entry(), data.last);
     let words = entry.words;
     let mut text = format!(
@@ -93,7 +94,7 @@ fn describe(config: &ClusterConfig, data: &Salvage) -> String {
         words.index,
         words.epoch,
         (entry.show_epoch)(epoch.0),
-        data.store.revision()
+        data.state.revision()
     );
     if let Some(damage) = &data.damage {
         let _ = write!(text, "; its log is damaged: {damage}");
@@ -102,7 +103,7 @@ fn describe(config: &ClusterConfig, data: &Salvage) -> String {
 }
 
 /// Says what the new cluster may lack or have in addition, compared with what the old one has acknowledged.
-fn what_may_be_missing(config: &ClusterConfig, found: &Salvage) -> String {
+fn what_may_be_missing(config: &ClusterConfig, found: &Salvage<Store>) -> String {
     let entry = config.entry();
     let missing = match found.incomplete {
         None => ", which has everything that was acknowledged".to_owned(),

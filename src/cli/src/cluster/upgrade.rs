@@ -58,7 +58,7 @@ pub(crate) async fn restart(
 
 /// `version`.
 pub(crate) fn version(context: &mut Context<'_>) -> CliResult {
-    let version = consensusctl_node::version();
+    let version = consensusctl_server::version();
     if context.out.is_json() {
         return context.out.document(&version);
     }

@@ -4,7 +4,8 @@ use std::sync::{Arc, Mutex};
 use clap::Parser;
 use consensusctl_cluster::Access;
 use consensusctl_kv::{CompareResult, CompareTarget, TxnOp};
-use consensusctl_node::{Node, NodeConfig};
+use consensusctl_node::NodeConfig;
+use consensusctl_server::Node;
 
 use super::*;
 use crate::{Exit, Format};
@@ -25,7 +26,8 @@ async fn start() -> Served {
             .unwrap()
             .remove(0);
     let clients = config.clients;
-    let node = (consensusctl_protocols::raft().start)(config).unwrap();
+    let node =
+        (consensusctl_protocols::raft().start)(config, consensusctl_server::StoreLimits::default()).unwrap();
     tokio::spawn(consensusctl_server::serve(&node, clients, listener, std::future::pending()));
     Served { address, _node: node, _data: data }
 }

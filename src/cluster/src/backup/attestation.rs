@@ -8,6 +8,7 @@ use consensusctl_client::ControlClient;
 use consensusctl_core::text::counted;
 use consensusctl_core::{Digest, NodeId, ProvenMembers, PublicKey, TrustedCheckpoint, TrustedCluster};
 use consensusctl_engine::{Backup, Seal};
+use consensusctl_kv::Store;
 use consensusctl_server::registry::Entry;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
@@ -46,7 +47,7 @@ pub async fn collect_seal(connector: &Connector, state: Digest, limit: Duration)
 }
 
 /// Checks that enough members of the cluster in `config` have signed a backup, and returns their ids.
-pub fn check_seal(config: &ClusterConfig, backup: &Backup) -> Result<BTreeSet<u64>> {
+pub fn check_seal(config: &ClusterConfig, backup: &Backup<Store>) -> Result<BTreeSet<u64>> {
     if backup.origin.cluster_id != config.cluster_id {
         let (found, expected) = (backup.origin.cluster_id, config.cluster_id);
         return Err(Error::failed(format!(

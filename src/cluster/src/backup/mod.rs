@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_core::{Founder, Index, Keys, NodeId};
 use consensusctl_engine::{Backup, BackupError, Salvage, SalvageReport, Survivor};
-use consensusctl_kv::{COMPACTION_STEP, MAX_SESSIONS};
+use consensusctl_kv::Store;
 use consensusctl_server::registry;
 use consensusctl_wal::{RealDisk, WalOptions, is_partly_restored, restore_into};
 
@@ -21,10 +21,10 @@ use crate::{ClusterDir, Error, Result};
 const FIRST: Index = Index(1);
 
 /// Reads a backup and checks everything in it. `observe` can wrap the open file, to show progress.
-pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Result<Backup> {
-    let rules = |protocol: &str| Some((registry::find(protocol)?.rules)(&[], MAX_SESSIONS, COMPACTION_STEP));
+pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Result<Backup<Store>> {
+    let fault_model = |protocol: &str| Some(registry::find(protocol)?.fault_model);
     let opened = File::open(file).map_err(BackupError::from);
-    let read = opened.and_then(|input| Backup::read(BufReader::new(observe(input)), rules));
+    let read = opened.and_then(|input| Backup::read(BufReader::new(observe(input)), fault_model));
     read.map_err(|error| Error::usage(format!("cannot use the backup {}: {error}", file.display())))
 }
 
@@ -60,9 +60,8 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
         .hint("restore it to a new cluster: see `consensusctl cluster new --help`"));
     }
     let (entry, founding) = (config.entry(), config.founding());
-    let rules = (entry.rules)(&founding.ids().collect::<Vec<_>>(), MAX_SESSIONS, COMPACTION_STEP);
     let mut backup =
-        Backup { store: backup.store.for_new_cluster(config.cluster_id, rules, FIRST), ..backup };
+        Backup { state: backup.state.machine.for_new_cluster(config.cluster_id, FIRST).into(), ..backup };
     for RestoreTarget { id, data_dir, key_file } in targets {
         let keys =
             key_file.as_ref().map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, *id, file))?;
@@ -80,8 +79,8 @@ pub fn salvage(
     config: &ClusterConfig,
     dir: &ClusterDir,
     ids: &[u64],
-    report: SalvageReport<'_>,
-) -> Option<Salvage> {
+    report: SalvageReport<'_, Store>,
+) -> Option<Salvage<Store>> {
     let survivor = |&id: &u64| Survivor {
         id: NodeId(id),
         dir: dir.node_dir(id),
@@ -89,6 +88,5 @@ pub fn salvage(
         key: config.member(id).and_then(|member| member.public_key),
     };
     let (entry, trusted) = (config.entry(), trusted_cluster(config));
-    let rules = (entry.rules)(&trusted.members, MAX_SESSIONS, COMPACTION_STEP);
-    (entry.salvage)(&ids.iter().map(survivor).collect::<Vec<_>>(), &trusted, &rules, report)
+    (entry.salvage)(&ids.iter().map(survivor).collect::<Vec<_>>(), &trusted, report)
 }

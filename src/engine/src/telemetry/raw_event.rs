@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_core::{Decode as _, Index, Lsn, NodeId, Outline, ReadId, RequestId, Scope, TraceEvent};
-use consensusctl_kv::Payload;
+use consensusctl_core::{Index, Lsn, NodeId, Outline, ReadId, RequestId, Scope, TraceEvent};
 
 use super::event::{Event, EventKind, MessageId};
 
@@ -112,6 +111,8 @@ pub struct Terms {
     pub show_epoch: fn(u64) -> String,
     /// How it describes its decisions.
     pub describe: fn(&TraceEvent) -> String,
+    /// How the state machine describes a command.
+    pub describe_command: fn(Bytes) -> Option<String>,
 }
 
 impl Terms {
@@ -163,9 +164,9 @@ impl Terms {
                 ..event(EventKind::Protocol, (self.describe)(&decided))
             },
             Happening::Proposed { id, command } => {
-                let text = match Payload::from_bytes(command) {
-                    Ok(payload) => format!("accepts command {id}: {payload}"),
-                    Err(_) => format!("accepts command {id}, which is long"),
+                let text = match (self.describe_command)(command) {
+                    Some(command) => format!("accepts command {id}: {command}"),
+                    None => format!("accepts command {id}, which is long"),
                 };
                 Event { commands: vec![id.to_string()], ..event(EventKind::Request, text) }
             }
@@ -243,6 +244,7 @@ pub(super) mod tests {
 
     pub(crate) fn terms() -> Terms {
         Terms {
+            describe_command: |_| None,
             epoch: "term",
             index: "index",
             show_epoch: |epoch| epoch.to_string(),

@@ -8,21 +8,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::{
-    Committed, Configuration, DataId, Encode, Epoch, Index, Keys, Lsn, NodeId, Proposal, RequestId, Time,
-    WallTime,
+    Committed, Configuration, DataId, Encode, Epoch, Index, Input, Keys, Lsn, NodeId, Proposal, RequestId,
+    Time, WallTime,
 };
-use consensusctl_kv::{
-    COMPACTION_STEP, Command, MAX_SESSIONS, Op, PIECE_BYTES, PutRequest, RangeRequest, Reply,
-};
+use consensusctl_kv::{Command, Op, PutRequest, RangeRequest, Reply, Store};
 use consensusctl_raft::{Options, Raft};
 use consensusctl_wal::{Crash, FaultyDisk, WalOptions};
 
 use super::*;
 
 struct Replica {
-    stages: Opened<Raft>,
-    effects: Effects<Raft>,
+    stages: Opened<Raft, Store>,
+    effects: Effects<Raft, Store>,
     answers: Vec<(Ticket, Reply)>,
     now: Time,
     counter: u64,
@@ -31,7 +30,7 @@ struct Replica {
 impl Replica {
     fn open(disk: &FaultyDisk) -> Result<Self, OpenError> {
         let options = Options { snapshot_log_bytes: 4096, keep_log_bytes: 1024, ..Options::default() };
-        let stages = open::<Raft>(
+        let stages = open::<Raft, _>(
             Arc::new(disk.clone()),
             EngineConfig {
                 keys: Keys::default(),
@@ -49,11 +48,10 @@ impl Replica {
                 request_timeout: Duration::from_secs(5),
                 wal: WalOptions::with_segment_bytes(16 << 10),
                 piece_bytes: PIECE_BYTES,
-                max_sessions: MAX_SESSIONS,
-                compaction_step: COMPACTION_STEP,
                 options,
                 misbehaviour: None,
             },
+            Store::default(),
         )?;
         Ok(Self { stages, effects: Effects::default(), answers: Vec::new(), now: Time::ZERO, counter: 0 })
     }
@@ -63,13 +61,13 @@ impl Replica {
         let mut replica = Self::open(disk).unwrap();
         while replica.stages.sequencer.status().role != consensusctl_core::Role::Leader {
             replica.now = replica.stages.sequencer.deadline().unwrap();
-            replica.give(Event::Timeout);
+            replica.give(Input::Timeout);
             replica.settle();
         }
         replica
     }
 
-    fn give(&mut self, event: Event<Raft>) {
+    fn give(&mut self, event: impl Into<Event<<Raft as consensusctl_core::Protocol>::Message>>) {
         self.stages.sequencer.handle(self.now, event, &mut self.effects);
     }
 
@@ -84,7 +82,7 @@ impl Replica {
         let put =
             PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
         let command = Command { session: None, op: Op::Put(put) }.to_bytes();
-        self.give(Event::Propose(vec![Proposal { id, time: WallTime(0), command }]));
+        self.give(Input::Propose(vec![Proposal { id, time: WallTime(0), command }]));
         id
     }
 
@@ -99,22 +97,22 @@ impl Replica {
 
     fn sync(&mut self) {
         let logged = self.stages.logger.sync().unwrap();
-        self.give(Event::Durable(logged.durable));
+        self.give(Input::Durable(logged.durable));
     }
 
     fn execute(&mut self) {
         let mut done = Executed::default();
         for work in std::mem::take(&mut self.effects.execute) {
-            self.stages.executor.handle(work, &mut done);
+            self.stages.executor.handle(work, &mut (), &mut done);
         }
         self.answers.append(&mut done.answers);
         self.answers.extend(done.queries.drain(..).map(|query| (Ticket::Read(query.id), query.answer())));
         self.effects.archive.append(&mut done.archive);
         if let Some(index) = done.applied {
-            self.give(Event::Applied { index, outcomes: done.outcomes });
+            self.give(Input::Applied { index, outcomes: done.outcomes });
         }
         if let Some((index, digest)) = done.checkpointed {
-            self.give(Event::Checkpointed { index, digest });
+            self.give(Input::Checkpointed { index, digest });
         }
     }
 
@@ -124,7 +122,7 @@ impl Replica {
         }
         while !self.stages.archive.is_idle() {
             if let Some(Archived::Saved(meta)) = self.stages.archive.step().unwrap() {
-                self.give(Event::Saved(meta));
+                self.give(Input::Saved(meta));
             }
         }
     }
@@ -156,7 +154,7 @@ impl Replica {
             }
             if self.stages.logger.write()? {
                 let logged = self.stages.logger.sync()?;
-                self.give(Event::Durable(logged.durable));
+                self.give(Input::Durable(logged.durable));
             }
             self.execute();
             if self.answered(id) {
@@ -172,7 +170,7 @@ impl Replica {
 
     fn get(&self, key: &str) -> Option<Bytes> {
         let request = RangeRequest { key: key.to_owned().into(), ..Default::default() };
-        let found = self.stages.executor.store().range(&request).unwrap();
+        let found = self.stages.executor.state().range(&request).unwrap();
         found.kvs.first().map(|kv| kv.value.clone())
     }
 }
@@ -221,16 +219,16 @@ fn a_snapshot_and_the_log_after_it_give_the_same_state() {
         replica.propose(&format!("key-{}", number % 17), &"v".repeat(number));
         replica.settle();
     }
-    let before = replica.stages.executor.status(true);
+    let (before, applied) = (replica.stages.executor.digest(), replica.stages.executor.state().applied);
     drop(replica);
 
     let mut replica = Replica::open(&disk.crash(&Crash::Lose)).unwrap();
     assert!(replica.stages.recovery.snapshot > Some(Index(1)), "no snapshot was taken");
     assert!(replica.stages.recovery.records < 200, "the log was never truncated");
     assert_eq!(replica.stages.recovery.incarnation, 2);
-    while replica.stages.executor.store().applied() < before.applied {
+    while replica.stages.executor.state().applied() < applied {
         replica.now = replica.stages.sequencer.deadline().unwrap();
-        replica.give(Event::Timeout);
+        replica.give(Input::Timeout);
         // The no-op of the new term changes the state, so compare before it is executed.
         while replica.write() {
             replica.sync();
@@ -238,11 +236,11 @@ fn a_snapshot_and_the_log_after_it_give_the_same_state() {
         let slots: Vec<_> = std::mem::take(&mut replica.effects.execute);
         for work in slots {
             let ExecutorWork::Commit(slots) = work else { continue };
-            let slots = slots.into_iter().filter(|slot| slot.index <= before.applied).collect();
-            replica.stages.executor.handle(ExecutorWork::Commit(slots), &mut Executed::default());
+            let slots = slots.into_iter().filter(|slot| slot.index <= applied).collect();
+            replica.stages.executor.handle(ExecutorWork::Commit(slots), &mut (), &mut Executed::default());
         }
     }
-    assert_eq!(replica.stages.executor.status(true), before);
+    assert_eq!(replica.stages.executor.digest(), before);
 }
 
 #[test]
@@ -286,7 +284,7 @@ fn only_synced_records_are_reported_durable_to_the_protocol() {
     assert!(replica.stages.sequencer.durable() > durable);
     let beyond = Lsn(replica.stages.sequencer.durable().0 + 1);
     let beyond =
-        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| replica.give(Event::Durable(beyond))));
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| replica.give(Input::Durable(beyond))));
     assert!(beyond.is_err(), "accepted as durable, but never written");
 }
 
@@ -299,10 +297,10 @@ fn a_client_learns_that_its_command_was_executed_earlier() {
     // This happens if the first execution came with a snapshot: the client is still waiting when the retry is executed.
     let executor = &mut replica.stages.executor;
     let again = Proposal { id, time: WallTime(0), command: Bytes::new() };
-    let index = executor.store().applied().next();
+    let index = executor.state().applied().next();
     let slot = Committed::new(index, Epoch(9), vec![again]);
     let mut done = Executed::default();
-    executor.handle(ExecutorWork::Commit(vec![slot]), &mut done);
+    executor.handle(ExecutorWork::Commit(vec![slot]), &mut (), &mut done);
     assert_eq!((done.answers.len(), done.unanswered), (0, vec![Ticket::Command(id)]));
 }
 

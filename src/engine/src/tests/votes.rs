@@ -5,27 +5,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::testing::SingleNode;
 use consensusctl_core::{
-    Committed, Configuration, DataId, Encode, Epoch, Index, Install, InstallProgress, Keys, NoOptions,
+    Committed, Configuration, DataId, Encode, Epoch, Index, Input, Install, InstallProgress, Keys, NoOptions,
     NodeId, Outcome, PieceRequest, Proposal, ReadId, Recall, Release, RequestId, SnapshotMeta, SnapshotPiece,
     Time, WallTime,
 };
-use consensusctl_kv::{
-    COMPACTION_STEP, Command, MAX_SESSIONS, Op, PIECE_BYTES, PutRequest, RangeRequest, Reply, Response,
-};
+use consensusctl_kv::{Command, Op, PutRequest, RangeRequest, Reply, Response, Store};
 use consensusctl_wal::{FaultyDisk, WalOptions};
 
 use crate::*;
 
 struct Replica {
-    stages: Opened<SingleNode>,
-    effects: Effects<SingleNode>,
+    stages: Opened<SingleNode, Store>,
+    effects: Effects<SingleNode, Store>,
 }
 
 impl Replica {
     fn open(disk: &FaultyDisk) -> Self {
-        Self::with_steps_of(COMPACTION_STEP, disk)
+        Self::with_steps_of(consensusctl_kv::COMPACTION_STEP, disk)
     }
 
     fn with_steps_of(compaction_step: usize, disk: &FaultyDisk) -> Self {
@@ -45,22 +44,25 @@ impl Replica {
             request_timeout: Duration::from_secs(5),
             wal: WalOptions::with_segment_bytes(16 << 10),
             piece_bytes: PIECE_BYTES,
-            max_sessions: MAX_SESSIONS,
-            compaction_step,
             options: NoOptions::default(),
             misbehaviour: None,
         };
-        let stages = open::<SingleNode>(Arc::new(disk.clone()), config).unwrap();
+        let stages = open::<SingleNode, _>(
+            Arc::new(disk.clone()),
+            config,
+            Store::under(consensusctl_kv::Rules { compaction_step, ..Default::default() }),
+        )
+        .unwrap();
         Self { stages, effects: Effects::default() }
     }
 
-    fn do_work(&mut self, work: ExecutorWork) -> Executed {
+    fn do_work(&mut self, work: ExecutorWork<Store>) -> Executed<Store> {
         let mut done = Executed::default();
-        self.stages.executor.handle(work, &mut done);
+        self.stages.executor.handle(work, &mut (), &mut done);
         done
     }
 
-    fn commit(&mut self, indices: std::ops::RangeInclusive<u64>, value: &str) -> Executed {
+    fn commit(&mut self, indices: std::ops::RangeInclusive<u64>, value: &str) -> Executed<Store> {
         self.do_work(ExecutorWork::Commit(indices.map(|index| slot(index, value)).collect()))
     }
 
@@ -73,12 +75,12 @@ impl Replica {
         digest
     }
 
-    fn archive(&mut self, work: ArchiveWork) -> Vec<Archived> {
+    fn archive(&mut self, work: ArchiveWork) -> Vec<Archived<Store>> {
         self.stages.archive.push(work);
         self.settle()
     }
 
-    fn settle(&mut self) -> Vec<Archived> {
+    fn settle(&mut self) -> Vec<Archived<Store>> {
         let mut archived = Vec::new();
         while !self.stages.archive.is_idle() {
             archived.extend(self.stages.archive.step().unwrap());
@@ -101,21 +103,21 @@ impl Replica {
     }
 
     /// Receives a peer's snapshot and lets it replace the store.
-    fn install(&mut self, pieces: Vec<SnapshotPiece>, repair: bool) -> Executed {
+    fn install(&mut self, pieces: Vec<SnapshotPiece>, repair: bool) -> Executed<Store> {
         let receive = |piece| self.archive(ArchiveWork::Receive(Install { piece, repair })).pop();
         match pieces.into_iter().filter_map(receive).last() {
-            Some(Archived::Received { meta, store, repair }) => {
-                self.do_work(ExecutorWork::Replace { meta, store, repair })
+            Some(Archived::Received { meta, state, repair }) => {
+                self.do_work(ExecutorWork::Replace { meta, state, repair })
             }
             other => panic!("{other:?}"),
         }
     }
 
     fn applied(&self) -> u64 {
-        self.stages.executor.store().applied().0
+        self.stages.executor.state().applied().0
     }
 
-    fn give(&mut self, event: Event<SingleNode>) {
+    fn give(&mut self, event: impl Into<Event<<SingleNode as consensusctl_core::Protocol>::Message>>) {
         self.stages.sequencer.handle(Time::ZERO, event, &mut self.effects);
     }
 }
@@ -131,8 +133,8 @@ fn slot(index: u64, value: &str) -> Committed {
     Committed::new(Index(index), Epoch(1), vec![proposal(index, value)])
 }
 
-fn saved(archived: &[Archived]) -> Vec<u64> {
-    let index = |archived: &Archived| match archived {
+fn saved(archived: &[Archived<Store>]) -> Vec<u64> {
+    let index = |archived: &Archived<Store>| match archived {
         Archived::Saved(meta) => Some(meta.index.0),
         _ => None,
     };
@@ -232,7 +234,7 @@ fn a_repair_resets_the_store_and_the_slots_after_it_are_executed_again() {
 
     let mut other = Replica::open(&FaultyDisk::new());
     other.commit(1..=7, "right");
-    assert_eq!(replica.stages.executor.status(true), other.stages.executor.status(true));
+    assert_eq!(replica.stages.executor.digest(), other.stages.executor.digest());
 }
 
 /// A replica that has begun the checkpoint at index 3, which takes several steps.
@@ -245,7 +247,7 @@ fn in_a_checkpoint(value: &str) -> Replica {
 }
 
 /// Does all steps, and returns the result of the last one.
-fn finish(replica: &mut Replica) -> Executed {
+fn finish(replica: &mut Replica) -> Executed<Store> {
     (0..100).map(|_| replica.do_work(ExecutorWork::Continue)).find(|done| !done.unfinished).unwrap()
 }
 
@@ -286,7 +288,7 @@ fn without_a_repair_an_older_snapshot_does_not_change_the_store() {
 fn after_a_repair_the_protocol_may_commit_the_same_slots_again() {
     let mut replica = Replica::open(&FaultyDisk::new());
     for counter in 1..=3 {
-        replica.give(Event::Propose(vec![proposal(counter, "v")]));
+        replica.give(Input::Propose(vec![proposal(counter, "v")]));
     }
     let meta = SnapshotMeta {
         index: Index(1),
@@ -297,10 +299,10 @@ fn after_a_repair_the_protocol_may_commit_the_same_slots_again() {
     };
     replica.give(Event::Installed(Installed { meta, repair: true }));
     replica.effects = Effects::default();
-    replica.give(Event::Propose(vec![proposal(4, "v")]));
+    replica.give(Input::Propose(vec![proposal(4, "v")]));
     assert!(matches!(&replica.effects.execute[0], ExecutorWork::Commit(slots) if slots[0].index == Index(2)));
     let progress = InstallProgress::Stored { index: Index(1), next: 1 };
-    replica.give(Event::Install(progress));
+    replica.give(Input::Install(progress));
 }
 
 #[test]
@@ -323,22 +325,22 @@ fn every_outcome_is_reported_and_a_repeated_request_has_the_same_one() {
 fn the_protocols_answers_reach_the_clients_and_an_invalid_reply_means_an_unknown_outcome() {
     let mut replica = Replica::open(&FaultyDisk::new());
     let id = proposal(1, "v").id;
-    replica.give(Event::Propose(vec![proposal(1, "v")]));
+    replica.give(Input::Propose(vec![proposal(1, "v")]));
     assert!(matches!(&replica.effects.execute[1], ExecutorWork::Recall(ids) if *ids == [id]));
     let reply: Reply = Err(consensusctl_kv::KvError::KeyNotFound);
     for bytes in [reply.to_bytes(), Bytes::from_static(&[0xff])] {
         let outcomes = vec![(id, Outcome::Answered(bytes))];
-        replica.give(Event::Applied { index: Index(1), outcomes });
+        replica.give(Input::Applied { index: Index(1), outcomes });
     }
     assert_eq!(replica.effects.answered, [(Ticket::Command(id), reply)]);
     let [(ticket, rejection)] = &replica.effects.rejected[..] else { panic!("not rejected") };
     assert_eq!((*ticket, rejection.never_executed), (Ticket::Command(id), false));
-    replica.give(Event::Recalled(vec![(id, Recall::NotExecuted)]));
+    replica.give(Input::Recalled(vec![(id, Recall::NotExecuted)]));
     assert_eq!(replica.stages.sequencer.protocol().recalled, [(id, Recall::NotExecuted)]);
 }
 
 /// A read of the keys from `a` to `range_end` at read point `at`. An empty `range_end` reads one key.
-fn read(id: u64, at: u64, range_end: &'static str) -> ExecutorWork {
+fn read(id: u64, at: u64, range_end: &'static str) -> ExecutorWork<Store> {
     let op = Op::Range(RangeRequest { key: "a".into(), range_end: range_end.into(), ..Default::default() });
     ExecutorWork::Read { id: ReadId(id), read: op.into(), at: Index(at) }
 }

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use consensusctl_core::Digest;
-use sha2::{Digest as _, Sha256};
+pub(crate) use consensusctl_core::machine::Hasher;
 
 /// The digest of an empty node.
 pub(crate) const EMPTY: Digest = Digest([0; 32]);
 
-/// The kind of data that is hashed.
+/// The kind of data that is hashed. The client table and the reply caches use the missing numbers.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub(crate) enum Domain {
@@ -28,22 +28,12 @@ pub(crate) enum Domain {
     SessionSection,
     /// All sections of sessions.
     Sessions,
-    /// The windows of request ids.
-    Requests,
     /// The whole state.
-    State,
-    /// The requests executed for one life of an origin.
-    Life,
-    /// All lives of an origin.
-    Origin,
+    State = 10,
     /// All sections of requests.
-    RequestSections,
-    /// Some consecutive numbers of a session or life, with their replies.
-    ReplyBlock,
-    /// All such blocks of a session or life.
-    Replies,
+    RequestSections = 13,
     /// The leases of a section.
-    LeaseSection,
+    LeaseSection = 16,
     /// All sections of leases.
     Leases,
     /// The keys and values at a revision, in the order of keys.
@@ -64,35 +54,9 @@ pub(crate) enum Domain {
     FirstSession,
 }
 
-/// Computes a hash. The caller must ensure that different contents never give the same bytes: fields have a fixed
-/// width, and strings are preceded by their length.
-pub(crate) struct Hasher(Sha256);
-
-impl Hasher {
-    pub(crate) fn new(domain: Domain) -> Self {
-        Self(Sha256::new_with_prefix([domain as u8]))
-    }
-
-    pub(crate) fn bytes(mut self, bytes: &[u8]) -> Self {
-        self.0.update(bytes);
-        self
-    }
-
-    pub(crate) fn u64(self, value: u64) -> Self {
-        self.bytes(&value.to_le_bytes())
-    }
-
-    pub(crate) fn digest(self, digest: &Digest) -> Self {
-        self.bytes(&digest.0)
-    }
-
-    /// The first 64 bits of the digest.
-    pub(crate) fn number(self) -> u64 {
-        self.finish().0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
-    }
-
-    pub(crate) fn finish(self) -> Digest {
-        Digest(self.0.finalize().into())
+impl From<Domain> for u8 {
+    fn from(domain: Domain) -> Self {
+        domain as Self
     }
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::Index;
 
-use crate::config::Rules;
 use crate::mvcc::version::{Content, Moment};
 use crate::store::Store;
 use crate::types::error::KvError;
@@ -12,14 +11,14 @@ use crate::types::interval::Interval;
 use crate::types::response::KeyValue;
 
 impl Store {
-    /// The same data for a new cluster with this id and these rules, as its state after the slot `index`. What concerned
-    /// only the old cluster is left out: the requests that it has executed, its sessions, tokens and alarms, and its members'
+    /// The same data for a new cluster with this id, as its state after the slot `index`. What concerned
+    /// only the old cluster is left out: its sessions, tokens and alarms, and its members'
     /// votes and findings.
     #[must_use]
-    pub fn for_new_cluster(mut self, cluster_id: u64, rules: impl Into<Rules>, index: Index) -> Self {
+    pub fn for_new_cluster(mut self, cluster_id: u64, index: Index) -> Self {
         self.mvcc.leases.change_members(&[], &[]);
         let validity = self.validity.next_epoch(cluster_id);
-        Self { applied: index, mvcc: self.mvcc, auth: self.auth, validity, ..Self::under(rules) }
+        Self { applied: index, mvcc: self.mvcc, auth: self.auth, validity, ..Self::new() }
     }
 
     /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys are
@@ -40,7 +39,7 @@ impl Store {
             ..kv
         });
         let new = Self::with_keys(FIRST_WRITE, keys, []).expect("no key has a lease");
-        Self { auth: self.auth.clone(), ..new }.for_new_cluster(0, self.rules.clone(), self.applied)
+        Self { auth: self.auth.clone(), ..new }.for_new_cluster(0, self.applied)
     }
 
     /// A store at `revision` with these keys, and leases with these ids and times to live in seconds. Earlier revisions

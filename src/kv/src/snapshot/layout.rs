@@ -7,18 +7,16 @@
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use consensusctl_core::{Digest, Encode, put_bytes};
+use consensusctl_core::machine::TablePartId;
+use consensusctl_core::{Digest, Encode, State, put_bytes};
 
-use crate::dedup::Part;
 use crate::mvcc::bucket::{BLOCK, Bucket, Name, Slot};
 use crate::mvcc::history::History;
 use crate::mvcc::version::Version;
 use crate::store::Store;
 
-/// The kinds of nodes in a piece.
+/// The kinds of nodes in a piece. 0 and 1 are parts of the client table.
 pub(crate) mod kind {
-    pub(crate) const ORIGIN: u8 = 0;
-    pub(crate) const LIFE: u8 = 1;
     pub(crate) const SESSIONS_WITHOUT_OWNERS: u8 = 2;
     pub(crate) const BLOCK: u8 = 3;
     pub(crate) const OUTLINE: u8 = 4;
@@ -31,8 +29,7 @@ pub(crate) mod kind {
 /// A part of the state that is transferred and checked as a whole.
 #[derive(Debug)]
 enum Node {
-    /// Executed requests.
-    Requests(Part),
+    Clients(TablePartId),
     /// A section of sessions.
     Sessions(u64),
     /// A section of leases.
@@ -42,7 +39,11 @@ enum Node {
     /// The same with only the chains of the histories. The histories follow as nodes of their own.
     Outline(Place, Digest),
     /// Versions of one key, with the chain of the versions before them; `None` if there are none.
-    Run { place: Place, versions: Range<usize>, before: Option<Digest> },
+    Run {
+        place: Place,
+        versions: Range<usize>,
+        before: Option<Digest>,
+    },
 }
 
 /// Some slots of a bucket.
@@ -66,10 +67,10 @@ struct Piece {
 impl Layout {
     /// Splits a store into pieces of about `bytes`. A piece is larger only if it contains a single version or part that
     /// is.
-    pub(crate) fn of(store: &Store, bytes: usize) -> Self {
+    pub(crate) fn of(store: &State<Store>, bytes: usize) -> Self {
         let mut builder = LayoutBuilder { limit: bytes, pieces: Vec::new(), piece: Piece::default() };
-        for (part, weight) in store.requests.parts() {
-            builder.add(Node::Requests(part), weight);
+        for (part, weight) in store.clients.parts() {
+            builder.add(Node::Clients(part), weight);
         }
         for (number, weight) in store.sessions.weights() {
             builder.add(Node::Sessions(number), weight);
@@ -87,7 +88,7 @@ impl Layout {
     }
 
     /// Encodes a piece of `store`, which must be the store of this layout. Piece 0 is the first after the manifest.
-    pub(crate) fn encode(&self, store: &Store, number: usize) -> Option<Bytes> {
+    pub(crate) fn encode(&self, store: &State<Store>, number: usize) -> Option<Bytes> {
         let Piece { nodes, bytes } = self.0.get(number)?;
         let mut buf = BytesMut::with_capacity(bytes + bytes / 8);
         buf.put_u32_le(nodes.len() as u32);
@@ -182,16 +183,9 @@ fn chains_at(history: &History, starts: &[usize]) -> Vec<Option<Digest>> {
 }
 
 impl Node {
-    fn encode(&self, store: &Store, buf: &mut BytesMut) {
+    fn encode(&self, store: &State<Store>, buf: &mut BytesMut) {
         match self {
-            Self::Requests(Part::Section(number)) => {
-                buf.put_u8(kind::ORIGIN);
-                store.requests.encode_section(*number, buf);
-            }
-            Self::Requests(Part::Life(number, life)) => {
-                buf.put_u8(kind::LIFE);
-                store.requests.encode_life(*number, *life, buf);
-            }
+            Self::Clients(part) => store.clients.encode_part(*part, buf),
             Self::Sessions(number) => {
                 buf.put_u8(kind::SESSIONS);
                 store.sessions.encode_section(*number, buf);

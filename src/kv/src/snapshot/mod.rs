@@ -2,7 +2,7 @@
 //!
 //! The state consists of *sections*: the requests of each origin, sessions in groups of 64 ids, leases in 64 groups,
 //! and each nonempty bucket of keys. Piece 0 is the manifest. It lists the digest of each section, and the state digest
-//! follows from it. The other pieces contain the sections, in order. No piece is much larger than [`PIECE_BYTES`],
+//! follows from it. The other pieces contain the sections, in order. No piece is much larger than was asked for,
 //! whatever the state: a larger section is split into parts, each of which contains the digests of the parts that
 //! follow from it (see [`layout`](layout)). So every piece can be checked when it arrives, whatever its source,
 //! given the pieces before it.
@@ -37,7 +37,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use consensusctl_core::{Decode, DecodeError, Digest, Encode, Index, Reader};
+use consensusctl_core::machine::Snapshot;
+use consensusctl_core::{Decode, DecodeError, Digest, Encode, Index, Reader, State};
 use layout::Layout;
 
 use crate::auth::Auth;
@@ -52,24 +53,16 @@ use crate::store::{Store, Summary};
 use crate::types::request::Alarm;
 
 /// The version of the piece format.
-pub const FORMAT: u32 = 8;
+pub(crate) const FORMAT: u32 = 8;
 
 /// The previous version, which is still read, because backups have it. It lacks the validity of tokens, the votes, and the
 /// owners of sessions. A state without these has the same digest in both.
 pub(crate) const PREVIOUS_FORMAT: u32 = 7;
 
-/// The approximate size of a piece: large enough to transfer a store in few round trips, and small enough for a
-/// message.
-pub const PIECE_BYTES: usize = 1024 * 1024;
-
-/// The maximum size of a piece. A single version, a life's replies or a section of sessions may exceed [`PIECE_BYTES`],
-/// but the limits of requests and replies keep them below this.
-pub const MAX_PIECE_BYTES: usize = 2 * 1024 * 1024;
-
 /// A state that no longer changes.
 #[derive(Debug)]
-pub struct Frozen {
-    store: Store,
+pub(crate) struct Frozen {
+    store: State<Store>,
     digest: Digest,
     piece_bytes: usize,
     /// The content of each piece after the manifest. Computed on first use, so that it does not delay writes.
@@ -78,36 +71,13 @@ pub struct Frozen {
 
 impl Frozen {
     /// Wraps a store whose digests are up to date.
-    pub(crate) fn new(store: Store, digest: Digest, piece_bytes: usize) -> Self {
+    pub(crate) fn new(store: State<Store>, digest: Digest, piece_bytes: usize) -> Self {
         Self { store, digest, piece_bytes, layout: OnceLock::new() }
-    }
-
-    /// The last index whose execution the state includes.
-    pub fn index(&self) -> Index {
-        self.store.applied
-    }
-
-    /// The state's digest.
-    pub fn digest(&self) -> Digest {
-        self.digest
-    }
-
-    /// The number of pieces. The same state has the same pieces on every replica.
-    pub fn pieces(&self) -> u32 {
-        self.layout().len() as u32 + 1
-    }
-
-    /// Returns a piece; `None` if it does not exist.
-    pub fn piece(&self, number: u32) -> Option<Bytes> {
-        match (number as usize).checked_sub(1) {
-            None => Some(self.manifest().to_bytes()),
-            Some(number) => self.layout().encode(&self.store, number),
-        }
     }
 
     fn manifest(&self) -> Manifest {
         Manifest {
-            summary: self.store.clone().summary(),
+            summary: self.store.machine.clone().summary(&mut self.store.clients.clone()),
             buckets: self
                 .store
                 .mvcc
@@ -120,6 +90,28 @@ impl Frozen {
 
     fn layout(&self) -> &Layout {
         self.layout.get_or_init(|| Layout::of(&self.store, self.piece_bytes))
+    }
+}
+
+impl Snapshot for Frozen {
+    fn index(&self) -> Index {
+        self.store.applied
+    }
+
+    fn digest(&self) -> Digest {
+        self.digest
+    }
+
+    /// The same state has the same pieces on every replica.
+    fn pieces(&self) -> u32 {
+        self.layout().len() as u32 + 1
+    }
+
+    fn piece(&self, number: u32) -> Option<Bytes> {
+        match (number as usize).checked_sub(1) {
+            None => Some(self.manifest().to_bytes()),
+            Some(number) => self.layout().encode(&self.store, number),
+        }
     }
 }
 

@@ -1,33 +1,28 @@
 //! [`Restore`]: restores a store from the pieces of a snapshot.
 
 use bytes::Bytes;
-use consensusctl_core::{Decode, DecodeError, Digest, Index, NodeId, Reader};
+use consensusctl_core::machine::{self, ClientTable, RestoreError, TablePart, TablePlace};
+use consensusctl_core::{Decode, DecodeError, Digest, Index, Reader, State};
 
 use super::layout::kind;
 use super::{FORMAT, Manifest, PREVIOUS_FORMAT};
 use crate::codec::invalid;
-use crate::config::Rules;
-use crate::dedup::client_table::{Life, OriginHeader};
-use crate::dedup::ids::Ids;
-use crate::dedup::session::Sessions;
-use crate::dedup::{Requests, Retention, session};
 use crate::mvcc::bucket::{Name, Slot, block_digest};
 use crate::mvcc::hash::EMPTY;
 use crate::mvcc::history::History;
 use crate::mvcc::lease;
 use crate::mvcc::lease::Leases;
 use crate::mvcc::version::{Content, Version};
+use crate::session::{self, Sessions};
 use crate::store::Store;
 use crate::types::key::Key;
 
-/// Builds a store from the pieces of a snapshot, which may come from any source, but must come in order. Each piece is
-/// checked before it has any effect, against the digest that the caller trusts or a digest in an earlier piece. Each
-/// piece must add something that was missing: otherwise, a peer could send correct pieces forever.
+/// Builds a store from the pieces of a snapshot.
 #[derive(Debug)]
 pub struct Restore {
     index: Index,
     digest: Digest,
-    store: Store,
+    state: State<Store>,
     /// The missing parts with their digests, the next one last; `None` before the manifest.
     wanted: Option<Vec<(Wanted, Digest)>>,
     /// The runs of a key's versions received so far, while older ones are missing. The newest run comes first.
@@ -37,11 +32,7 @@ pub struct Restore {
 /// A missing part whose digest is known.
 #[derive(Clone, Copy, Debug)]
 enum Wanted {
-    Origin,
-    Life {
-        origin: NodeId,
-        incarnation: u64,
-    },
+    Clients(TablePlace),
     Sessions,
     Leases,
     /// The part of a bucket that precedes the parts received so far.
@@ -50,66 +41,6 @@ enum Wanted {
     History {
         bucket: u32,
         chain: Digest,
-    },
-}
-
-/// Why a piece is refused, or the snapshot cannot be completed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RestoreError {
-    /// The first piece was not the manifest.
-    #[error("piece {piece} came before the manifest (piece 0)")]
-    NoManifest {
-        /// The piece.
-        piece: u32,
-    },
-    /// The manifest describes another state.
-    #[error(
-        "the manifest describes state {found} at index {found_index}, not {expected} at index {expected_index}"
-    )]
-    WrongManifest {
-        /// The digest that the manifest describes.
-        found: Digest,
-        /// The index in the manifest.
-        found_index: Index,
-        /// The digest of the snapshot.
-        expected: Digest,
-        /// The index of the snapshot.
-        expected_index: Index,
-    },
-    /// Another version of this program wrote the snapshot.
-    #[error(
-        "the snapshot has format {found}, but this version reads format {FORMAT}: run the version that wrote it, or \
-         start a new cluster and copy the keys to it"
-    )]
-    OtherFormat {
-        /// The format of the snapshot.
-        found: u32,
-    },
-    /// A piece cannot be decoded.
-    #[error("piece {piece} cannot be decoded: {error}")]
-    Malformed {
-        /// The piece.
-        piece: u32,
-        /// What is wrong with it.
-        error: DecodeError,
-    },
-    /// A piece does not match the digests in the earlier pieces.
-    #[error("piece {piece} does not match the manifest and the pieces before it")]
-    WrongPiece {
-        /// The piece.
-        piece: u32,
-    },
-    /// The snapshot was already complete.
-    #[error("unexpected piece {piece}: the snapshot is already complete")]
-    AlreadyComplete {
-        /// The piece.
-        piece: u32,
-    },
-    /// Pieces are missing.
-    #[error("the snapshot is incomplete (missing parts: {parts})")]
-    Incomplete {
-        /// The number of parts that are known to be missing.
-        parts: usize,
     },
 }
 
@@ -123,22 +54,10 @@ enum Decoded {
     Parts(u32, Result<Vec<(Part, Digest)>, DecodeError>),
 }
 
-impl DecodedPiece {
-    /// Decodes the piece with this number, for a store with these rules.
-    pub fn new(rules: &Rules, number: u32, piece: Bytes) -> Self {
-        Self(match number {
-            0 => Decoded::Manifest(piece),
-            _ => Decoded::Parts(number, decode_piece(rules.retention, piece)),
-        })
-    }
-}
-
 /// A decoded part.
 #[derive(Debug)]
 enum Part {
-    Ids(Ids),
-    Origin(OriginHeader),
-    Life(Life),
+    Clients(TablePart),
     Sessions(session::Section),
     Leases(lease::Section),
     Block { before: Digest, slots: Vec<Slot> },
@@ -146,19 +65,17 @@ enum Part {
     Run { key: Option<Key>, before: Digest, versions: Vec<Content<Bytes>> },
 }
 
-impl Restore {
-    /// Starts to restore the state at `index` with the given digest, for a store of a cluster with these rules.
-    pub fn new(rules: impl Into<Rules>, index: Index, digest: Digest) -> Self {
-        Self { index, digest, store: Store::under(rules), wanted: None, runs: Vec::new() }
+impl machine::Restore<Store> for Restore {
+    type Piece = DecodedPiece;
+
+    fn decode(empty: &State<Store>, number: u32, piece: Bytes) -> DecodedPiece {
+        DecodedPiece(match number {
+            0 => Decoded::Manifest(piece),
+            _ => Decoded::Parts(number, decode_piece(&empty.clients, piece)),
+        })
     }
 
-    /// Adds the next piece. An error changes nothing, and the piece may be fetched from another source.
-    pub fn add(&mut self, number: u32, piece: Bytes) -> Result<(), RestoreError> {
-        self.add_decoded(DecodedPiece::new(&self.store.rules, number, piece))
-    }
-
-    /// Like [`add`](Self::add), for a piece that another thread has decoded.
-    pub fn add_decoded(&mut self, piece: DecodedPiece) -> Result<(), RestoreError> {
+    fn add_decoded(&mut self, piece: DecodedPiece) -> Result<(), RestoreError> {
         let (number, parts) = match piece.0 {
             Decoded::Manifest(piece) => return self.add_manifest(piece),
             Decoded::Parts(number, parts) => (number, parts),
@@ -184,11 +101,33 @@ impl Restore {
         Ok(())
     }
 
+    fn finish(mut self) -> Result<State<Store>, RestoreError> {
+        let wanted = self.wanted.ok_or(RestoreError::NoManifest { piece: 1 })?;
+        if !wanted.is_empty() {
+            return Err(RestoreError::Incomplete { parts: wanted.len() });
+        }
+        self.state.mvcc.index_restored_tree();
+        let digest = self.state.digest();
+        assert_eq!(digest, self.digest, "invariant 6: parts that match a manifest form its state");
+        Ok(self.state)
+    }
+
+    /// Decoding needs only the kind of its client table, which stays the same.
+    fn empty(&self) -> &State<Store> {
+        &self.state
+    }
+}
+
+impl Restore {
+    pub(crate) fn new(empty: State<Store>, index: Index, digest: Digest) -> Self {
+        Self { index, digest, state: empty, wanted: None, runs: Vec::new() }
+    }
+
     fn add_manifest(&mut self, piece: Bytes) -> Result<(), RestoreError> {
         if let Some(found) =
             Reader::new(piece.clone()).u32().ok().filter(|found| ![PREVIOUS_FORMAT, FORMAT].contains(found))
         {
-            return Err(RestoreError::OtherFormat { found });
+            return Err(RestoreError::OtherFormat { found, expected: FORMAT });
         }
         let manifest =
             Manifest::from_bytes(piece).map_err(|error| RestoreError::Malformed { piece: 0, error })?;
@@ -200,18 +139,21 @@ impl Restore {
         if self.wanted.is_some() {
             return Ok(());
         }
-        self.store.applied = manifest.summary.applied;
-        self.store.mvcc.revision = manifest.summary.revision;
-        self.store.mvcc.compacted = manifest.summary.compacted;
-        self.store.mvcc.sweep = manifest.summary.sweep;
-        self.store.alarms = manifest.summary.alarms;
-        self.store.auth = manifest.summary.auth;
-        self.store.validity = manifest.summary.validity;
-        self.store.votes = manifest.summary.votes;
-        self.store.sessions.opened = manifest.summary.sessions_opened;
-        self.store.sessions.uses = manifest.summary.session_uses;
-        self.store.mvcc.leases.renewals = manifest.summary.lease_renewals;
-        let requests = manifest.summary.requests.values().map(|digest| (Wanted::Origin, *digest));
+        self.state.applied = manifest.summary.applied;
+        let store = &mut self.state.machine;
+        store.applied = manifest.summary.applied;
+        store.mvcc.revision = manifest.summary.revision;
+        store.mvcc.compacted = manifest.summary.compacted;
+        store.mvcc.sweep = manifest.summary.sweep;
+        store.alarms = manifest.summary.alarms;
+        store.auth = manifest.summary.auth;
+        store.validity = manifest.summary.validity;
+        store.votes = manifest.summary.votes;
+        store.sessions.opened = manifest.summary.sessions_opened;
+        store.sessions.uses = manifest.summary.session_uses;
+        store.mvcc.leases.renewals = manifest.summary.lease_renewals;
+        let requests =
+            manifest.summary.requests.values().map(|digest| (Wanted::Clients(TablePlace::Origin), *digest));
         let sessions = manifest.summary.sessions.values().map(|digest| (Wanted::Sessions, *digest));
         let leases = manifest.summary.leases.values().map(|digest| (Wanted::Leases, *digest));
         let buckets = manifest.buckets.iter().map(|(number, digest)| (Wanted::Bucket(*number), *digest));
@@ -223,19 +165,15 @@ impl Restore {
 
     /// Adds a part whose digest was verified.
     fn install(&mut self, place: Wanted, part: Part) {
-        let Store { mvcc, sessions, requests, .. } = &mut self.store;
-        match (part, place, requests) {
-            (Part::Ids(of), _, Requests::Ids(ids)) => ids.restore_section(of),
-            (Part::Origin(header), _, Requests::Replies(lives)) => lives.restore_origin(&header),
-            (Part::Life(life), Wanted::Life { origin, incarnation }, Requests::Replies(lives)) => {
-                lives.restore_life(origin, incarnation, life);
-            }
+        let Store { mvcc, sessions, .. } = &mut self.state.machine;
+        match (part, place) {
+            (Part::Clients(part), Wanted::Clients(place)) => self.state.clients.restore(place, part),
             (Part::Sessions(section), ..) => sessions.restore_section(section),
             (Part::Leases(section), ..) => mvcc.leases.restore_section(section),
-            (Part::Block { slots, .. }, Wanted::Bucket(number), _) => {
+            (Part::Block { slots, .. }, Wanted::Bucket(number)) => {
                 mvcc.tree.restore(number as usize, slots);
             }
-            (Part::Run { key, versions, .. }, Wanted::History { bucket, chain }, _) => {
+            (Part::Run { key, versions, .. }, Wanted::History { bucket, chain }) => {
                 self.runs.push(versions);
                 let Some(key) = key else { return };
                 let versions = self.runs.drain(..).rev().flatten();
@@ -246,28 +184,17 @@ impl Restore {
             _ => {} // An outline contains only digests.
         }
     }
-
-    /// Returns the store after all pieces were added.
-    pub fn finish(mut self) -> Result<Store, RestoreError> {
-        let wanted = self.wanted.ok_or(RestoreError::NoManifest { piece: 1 })?;
-        if !wanted.is_empty() {
-            return Err(RestoreError::Incomplete { parts: wanted.len() });
-        }
-        self.store.mvcc.index_restored_tree();
-        let digest = self.store.digest();
-        assert_eq!(digest, self.digest, "invariant 6: parts that match a manifest form its state");
-        Ok(self.store)
-    }
 }
 
 impl Part {
     /// Whether the part is of the expected kind.
     fn is(&self, wanted: Wanted) -> bool {
+        if let (Self::Clients(part), Wanted::Clients(place)) = (self, wanted) {
+            return part.fits(place);
+        }
         matches!(
             (self, wanted),
-            (Self::Ids(_) | Self::Origin(_), Wanted::Origin)
-                | (Self::Life(_), Wanted::Life { .. })
-                | (Self::Sessions(_), Wanted::Sessions)
+            (Self::Sessions(_), Wanted::Sessions)
                 | (Self::Leases(_), Wanted::Leases)
                 | (Self::Block { .. } | Self::Outline { .. }, Wanted::Bucket(_))
                 | (Self::Run { .. }, Wanted::History { .. })
@@ -285,11 +212,8 @@ impl Part {
         };
         wanted.extend(before.map(|before| (place, before)));
         match (self, place) {
-            (Self::Origin(OriginHeader { id, lives, .. }), _) => {
-                let life = |(incarnation, digest): &(u64, Digest)| {
-                    (Wanted::Life { origin: *id, incarnation: *incarnation }, *digest)
-                };
-                wanted.extend(lives.iter().rev().map(life));
+            (Self::Clients(part), _) => {
+                wanted.extend(part.children().rev().map(|(place, digest)| (Wanted::Clients(place), digest)));
             }
             (Self::Outline { chains, .. }, Wanted::Bucket(bucket)) => {
                 wanted.extend(chains.iter().map(|chain| (Wanted::History { bucket, chain: *chain }, *chain)));
@@ -300,10 +224,10 @@ impl Part {
 }
 
 /// Decodes a piece and computes the digest of each of its parts.
-fn decode_piece(retention: Retention, piece: Bytes) -> Result<Vec<(Part, Digest)>, DecodeError> {
+fn decode_piece(clients: &ClientTable, piece: Bytes) -> Result<Vec<(Part, Digest)>, DecodeError> {
     let mut reader = Reader::new(piece);
     let count = reader.u32()?;
-    let parts = (0..count).map(|_| decode_part(retention, &mut reader)).collect::<Result<Vec<_>, _>>()?;
+    let parts = (0..count).map(|_| decode_part(clients, &mut reader)).collect::<Result<Vec<_>, _>>()?;
     if parts.is_empty() {
         return Err(invalid("the number of parts in a piece", 0_u32));
     }
@@ -311,50 +235,37 @@ fn decode_piece(retention: Retention, piece: Bytes) -> Result<Vec<(Part, Digest)
     Ok(parts)
 }
 
-fn decode_part(retention: Retention, reader: &mut Reader) -> Result<(Part, Digest), DecodeError> {
-    match (reader.u8()?, retention) {
-        (kind::ORIGIN, Retention::Ids) => {
-            let (ids, digest) = Ids::decode_section(reader)?;
-            Ok((Part::Ids(ids), digest))
-        }
-        (kind::ORIGIN, Retention::Replies) => {
-            let header = OriginHeader::decode(reader)?;
-            let digest = header.digest();
-            Ok((Part::Origin(header), digest))
-        }
-        (kind::LIFE, _) => {
-            let (life, digest) = Life::decode_with_digest(reader)?;
-            Ok((Part::Life(life), digest))
-        }
-        (kind @ (kind::SESSIONS | kind::SESSIONS_WITHOUT_OWNERS), _) => {
+fn decode_part(clients: &ClientTable, reader: &mut Reader) -> Result<(Part, Digest), DecodeError> {
+    match reader.u8()? {
+        kind @ (kind::SESSIONS | kind::SESSIONS_WITHOUT_OWNERS) => {
             let (section, digest) = Sessions::decode_section(reader, kind == kind::SESSIONS)?;
             Ok((Part::Sessions(section), digest))
         }
-        (kind::LEASES, _) => {
+        kind::LEASES => {
             let (section, digest) = Leases::decode_section(reader)?;
             Ok((Part::Leases(section), digest))
         }
-        (kind::BLOCK, _) => {
+        kind::BLOCK => {
             let (before, histories) = (Digest::decode(reader)?, reader.list::<History>()?);
             let slots: Vec<_> = histories.into_iter().map(Slot::new).collect();
             let digest = block_digest(&before, slots.iter().map(|slot| &slot.chain));
             Ok((Part::Block { before, slots }, digest))
         }
-        (kind::OUTLINE, _) => {
+        kind::OUTLINE => {
             let (before, chains) = (Digest::decode(reader)?, reader.list::<Digest>()?);
             let digest = block_digest(&before, chains.iter());
             Ok((Part::Outline { before, chains }, digest))
         }
-        (kind::FIRST_RUN, _) => {
+        kind::FIRST_RUN => {
             let key = Key::from(&reader.bytes()?[..]);
             let start = Name::hash(&key);
             decode_run(Some(key), start, reader)
         }
-        (kind::RUN, _) => {
+        kind::RUN => {
             let before = Digest::decode(reader)?;
             decode_run(None, before, reader)
         }
-        (other, _) => Err(invalid("the kind of a part", other)),
+        other => clients.decode_part(other, reader).map(|(part, digest)| (Part::Clients(part), digest)),
     }
 }
 

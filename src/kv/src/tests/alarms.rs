@@ -2,7 +2,7 @@
 
 use consensusctl_core::NodeId;
 
-use super::{delete, get, put};
+use super::{Store, delete, get, put};
 use crate::*;
 
 fn alarm(store: &mut Store, op: impl Fn(Alarm) -> AlarmOp, kind: AlarmKind, member: u64) -> Vec<Alarm> {
@@ -35,7 +35,7 @@ fn a_full_store_accepts_only_what_adds_no_data() {
 
 #[test]
 fn an_alarm_of_one_node_refuses_nothing() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     alarm(&mut store, AlarmOp::Raise, AlarmKind::NoSpace, 1);
     alarm(&mut store, AlarmOp::Raise, AlarmKind::Corrupt, 1);
     assert_eq!((store.refusal(), store.alarms().count()), (None, 2));

@@ -1,9 +1,13 @@
 //! Users, roles and permissions.
 
+use consensusctl_core::machine::*;
 use consensusctl_core::{
-    Committed, Decode, Encode, Epoch, Index, NodeId, Proposal, RequestId, Scheme, SecretKey, WallTime,
+    Committed, Decode, Encode, Epoch, FaultModel, Index, NodeId, Proposal, RequestId, Scheme, SecretKey,
+    StateMachine as _, WallTime,
 };
+use consensusctl_engine::Answered;
 
+use super::Store;
 use crate::*;
 
 /// When the tokens are made, in seconds since 1970.
@@ -34,7 +38,7 @@ fn propose(store: &mut Store, origin: u64, payload: &Payload) -> Reply {
     let index = store.applied().next();
     let id = RequestId { origin: NodeId(origin), incarnation: 1, counter: index.0 };
     let proposal = Proposal { id, time: WallTime::default(), command: payload.to_bytes() };
-    match store.apply(&Committed::new(index, Epoch(1), vec![proposal])).remove(0).1 {
+    match super::apply(store, &Committed::new(index, Epoch(1), vec![proposal])).remove(0).1 {
         Answered::Now { reply, .. } => reply,
         before @ Answered::Before(_) => panic!("{before:?}"),
     }
@@ -77,7 +81,7 @@ fn role(user: &str, role: &str) -> Op {
 
 /// A store in which `root` has the password 0, and `alice` has the password 1 and the role `shop`.
 fn protected(rules: Rules) -> Store {
-    let mut store = Store::under(rules);
+    let mut store = Store::from(crate::Store::under(rules));
     assert_eq!(store.execute(&Op::Auth(AuthOp::Enable)), Err(KvError::RootUserMissing));
     store.execute(&add_user(ROOT, 0)).unwrap();
     assert_eq!(store.execute(&Op::Auth(AuthOp::Enable)), Err(KvError::RootRoleMissing));
@@ -154,7 +158,7 @@ fn a_token_ends_with_the_password_the_user_or_the_role() {
 fn a_token_ends_when_auth_is_disabled_and_does_not_reach_a_restored_cluster() {
     let store = &mut protected(Rules::default());
     let root = login(store, ROOT, 0);
-    let restored = &mut store.clone().for_new_cluster(7, Rules::default(), Index(1));
+    let restored = &mut Store::from(store.clone().machine.for_new_cluster(7, Index(1)));
     assert_eq!(by(restored, &root, write("b")), Err(KvError::InvalidAuthToken));
     by(store, &root, Op::Auth(AuthOp::Disable)).unwrap();
     assert_eq!(by(store, &root, write("b")), Ok(()), "nobody needs to log in");
@@ -272,8 +276,8 @@ fn users_votes_and_the_owners_of_sessions_are_part_of_snapshots() {
     let digest = store.digest();
     store.maintain(NodeId(1), &Maintenance::Time(NOW)).unwrap();
     assert_ne!(store.digest(), digest);
-    let frozen = store.freeze();
-    let mut restore = Restore::new(Rules::default(), frozen.index(), frozen.digest());
+    let frozen = store.snapshot();
+    let mut restore = crate::Store::restore(Store::default(), frozen.index(), frozen.digest());
     for number in 0..frozen.pieces() {
         restore.add(number, frozen.piece(number).unwrap()).unwrap();
     }
@@ -317,7 +321,7 @@ fn everything_about_users_survives_its_encoding() {
         Action::Administer,
         Action::SetPassword,
     ];
-    let token = token(&Store::new(), "alice", 1);
+    let token = token(&Store::default(), "alice", 1);
     for op in ops.into_iter().chain(actions.map(AuthOp::Check)) {
         for credential in [Credential::Anonymous, at(5, &token), Credential::Certificate(name())] {
             let payload = Payload::Client(credential, Command { session: None, op: Op::Auth(op.clone()) });
@@ -340,7 +344,7 @@ fn everything_about_users_survives_its_encoding() {
 
 #[test]
 fn the_users_cannot_outgrow_a_snapshots_first_piece() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     let long = "x".repeat(100_000);
     for number in 0..5 {
         store.execute(&add_user(&format!("{number}{long}"), 0)).unwrap();
@@ -353,7 +357,7 @@ fn the_users_cannot_outgrow_a_snapshots_first_piece() {
 #[test]
 fn a_challenge_reveals_nothing_about_any_password() {
     let challenges = |of: u8| {
-        let (mut store, password) = (Store::new(), Some(Password::new([1; 16], &secret(of))));
+        let (mut store, password) = (Store::default(), Some(Password::new([1; 16], &secret(of))));
         let grant = AuthOp::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() };
         for op in [AuthOp::AddUser { name: ROOT.to_owned(), password }, grant, AuthOp::Enable] {
             store.execute(&Op::Auth(op)).unwrap();
@@ -366,8 +370,8 @@ fn a_challenge_reveals_nothing_about_any_password() {
 #[test]
 fn a_new_user_does_not_get_the_sessions_of_a_deleted_one() {
     let (mut store, [root, bob]) =
-        (Store::new(), [ROOT, "bob"].map(|name| Credential::Certificate(name.to_owned())));
-    store.set_members(vec![NodeId(1)], 1);
+        (Store::default(), [ROOT, "bob"].map(|name| Credential::Certificate(name.to_owned())));
+    store.change_members(vec![NodeId(1)], 1);
     let add = |name: &str| AuthOp::AddUser { name: name.to_owned(), password: None };
     let grant = AuthOp::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() };
     for op in [add(ROOT), grant, add("bob"), AuthOp::Enable] {
@@ -382,7 +386,7 @@ fn a_new_user_does_not_get_the_sessions_of_a_deleted_one() {
 
 #[test]
 fn under_bft_the_commands_of_a_slot_share_the_limit_for_results() {
-    let mut store = Store::under(Rules { retention: Retention::Replies, ..bft() });
+    let mut store = super::store_under(bft(), FaultModel::Byzantine);
     for (key, bytes) in [("large", MAX_RESULT_BYTES / 3), ("small", 1)] {
         store.execute(&Op::Put(super::put(key, &"v".repeat(bytes)))).unwrap();
     }
@@ -397,7 +401,7 @@ fn under_bft_the_commands_of_a_slot_share_the_limit_for_results() {
             }
         };
         let reads = (1..).zip(["large", "large", "large", "small"]).map(read).collect();
-        let answers = store.apply(&Committed::new(Index(index), Epoch(1), reads));
+        let answers = super::apply(&mut store, &Committed::new(Index(index), Epoch(1), reads));
         let errors = answers.into_iter().map(|(_, answered)| match answered {
             Answered::Now { reply, .. } => reply.err(),
             Answered::Before(_) => panic!("not executed"),

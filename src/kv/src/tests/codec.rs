@@ -1,12 +1,13 @@
 //! The encodings of commands and replies.
 
 use bytes::Bytes;
+use consensusctl_core::machine::*;
 use consensusctl_core::{
     Change, Committed, Decode, Encode, Epoch, Index, NodeId, Proposal, RequestId, Seat, WallTime,
 };
 use proptest::prelude::*;
 
-use super::{generate, put};
+use super::{Store, generate, put};
 use crate::*;
 
 fn command() -> impl Strategy<Value = Command> {
@@ -22,7 +23,7 @@ proptest! {
 
     #[test]
     fn replies_survive_encoding_and_decoding(ops in generate::ops(20)) {
-        let mut store = Store::new();
+        let mut store = Store::default();
         for op in &ops {
             let reply = store.execute(op);
             prop_assert_eq!(Reply::from_bytes(reply.to_bytes()), Ok(reply));
@@ -46,8 +47,8 @@ proptest! {
             if let Ok(command) = Command::from_bytes(bytes.clone().into()) {
                 prop_assert_eq!(&command.to_bytes()[..], &bytes[..], "a command has only one encoding");
             }
-            let mut store = Store::new();
-            let replies = store.apply(&slot(bytes.into()));
+            let mut store = Store::default();
+            let replies = super::apply(&mut store, &slot(bytes.into()));
             prop_assert_eq!(replies.len(), 1);
         }
     }
@@ -55,7 +56,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
         Reply::from_bytes(bytes.clone().into()).ok();
-        prop_assert_eq!(Store::new().apply(&slot(bytes.into())).len(), 1);
+        prop_assert_eq!(super::apply(&mut Store::default(), &slot(bytes.into())).len(), 1);
     }
 }
 
@@ -85,7 +86,7 @@ fn transactions_nest_only_up_to_the_limit() {
     let op = Op::Txn(nested(MAX_TXN_DEPTH));
     assert_eq!(Op::from_bytes(op.to_bytes()).as_ref(), Ok(&op));
     assert_eq!(validate(&op, &Limits { max_txn_ops: 1000 }), Ok(()));
-    let reply = Store::new().execute(&op);
+    let reply = Store::default().execute(&op);
     assert_eq!(Reply::from_bytes(reply.to_bytes()), Ok(reply));
 
     let deeper = Op::Txn(nested(MAX_TXN_DEPTH + 1));

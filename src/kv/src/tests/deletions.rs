@@ -1,8 +1,12 @@
 //! Deletions of more keys than a leaf of the index has, and than a step completes.
 
+use std::sync::Arc;
+
+use consensusctl_core::StateMachine as _;
+use consensusctl_core::machine::*;
 use proptest::prelude::*;
 
-use super::{delete, get, put};
+use super::{Store, delete, get, put};
 use crate::*;
 
 const KEYS: u32 = 700;
@@ -25,8 +29,8 @@ fn commands() -> impl Strategy<Value = Vec<Op>> {
     ]
 }
 
-fn restored(frozen: &Frozen) -> Store {
-    let mut restore = Restore::new(Rules::default(), frozen.index(), frozen.digest());
+fn restored(frozen: &Arc<dyn Snapshot>) -> Store {
+    let mut restore = crate::Store::restore(Store::default(), frozen.index(), frozen.digest());
     (0..frozen.pieces()).for_each(|number| restore.add(number, frozen.piece(number).unwrap()).unwrap());
     restore.finish().unwrap()
 }
@@ -38,8 +42,8 @@ proptest! {
     fn nobody_can_tell_when_deletions_are_completed(
         script in proptest::collection::vec((commands(), 0..20_usize, any::<bool>()), 1..12),
     ) {
-        let mut lazy = Store::under(Rules { compaction_step: 9, ..Rules::default() });
-        let (mut eager, mut model) = (Store::new(), Model::default());
+        let mut lazy = Store::from(crate::Store::under(Rules { compaction_step: 9, ..Rules::default() }));
+        let (mut eager, mut model) = (Store::default(), Model::default());
         let (mut changes, mut clones) = (Vec::new(), Vec::new());
         let grants = (1..3).map(|id| Op::Lease(LeaseOp::Grant { id, ttl: 10 })).collect();
         for (mut ops, steps, is_cloned) in std::iter::once((grants, 0, false)).chain(script) {
@@ -56,17 +60,17 @@ proptest! {
                 }
             }
             if is_cloned {
-                clones.push((lazy.clone_for_digest(), eager.digest()));
+                clones.push((Store::from(lazy.clone_for_digest()), eager.digest()));
             }
             for _ in 0..steps {
-                lazy.settle();
+                lazy.do_background_work();
                 clones.last().map(|(clone, _)| clone.prepare_digest());
             }
         }
         for (mut clone, digest) in clones {
             prop_assert_eq!(clone.digest(), digest);
         }
-        for mut store in [lazy, restored(&eager.freeze())] {
+        for mut store in [lazy, restored(&eager.snapshot())] {
             prop_assert_eq!(&store.changes(&KeyRange::ALL, 0, usize::MAX).unwrap().changes, &changes);
             prop_assert_eq!(store.digest(), eager.digest());
         }
@@ -75,7 +79,7 @@ proptest! {
 
 #[test]
 fn a_large_deletion_is_completed_by_steps_and_not_by_the_next_commands() {
-    let mut store = Store::under(Rules { compaction_step: 100, ..Rules::default() });
+    let mut store = Store::from(crate::Store::under(Rules { compaction_step: 100, ..Rules::default() }));
     for number in 0..KEYS {
         store.execute(&Op::Put(put(&key(number), "v"))).unwrap();
     }
@@ -85,6 +89,6 @@ fn a_large_deletion_is_completed_by_steps_and_not_by_the_next_commands() {
     for _ in 0..KEYS {
         store.execute(&Op::Put(put("other", "v"))).unwrap();
     }
-    let steps = std::iter::from_fn(|| (!store.is_settled()).then(|| store.settle())).count();
+    let steps = std::iter::from_fn(|| (!store.is_settled()).then(|| store.do_background_work())).count();
     assert_eq!(steps, 7);
 }

@@ -1,6 +1,9 @@
 //! etcd's behaviour, case by case. The expected results were observed on etcd 3.4.23 through its JSON gateway.
 
-use super::{bytes, delete, get, put, store_with};
+use consensusctl_core::StateMachine as _;
+use consensusctl_core::machine::*;
+
+use super::{Store, bytes, delete, get, put, store_with};
 use crate::*;
 
 fn range(key: &str, range_end: &str) -> RangeRequest {
@@ -38,7 +41,7 @@ fn keys(response: &RangeResponse) -> String {
 
 #[test]
 fn an_empty_store_is_at_revision_1_and_the_first_put_makes_it_2() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     assert_eq!(store.range(&get("a")).unwrap(), RangeResponse { revision: 1, ..RangeResponse::default() });
     let nothing = store.execute(&Op::DeleteRange(delete("a", ""))).unwrap();
     assert_eq!(nothing.revision(), 1, "deleting nothing keeps the revision");
@@ -141,7 +144,7 @@ fn compacted_and_future_revisions_are_refused() {
     assert_eq!(at(&store, 4), Err(KvError::Compacted));
     assert_eq!(at(&store, 5).unwrap().count, 1);
 
-    let mut fresh = Store::new();
+    let mut fresh = Store::default();
     assert_eq!(compact(&mut fresh, 0), Ok(1), "revision 0 was not compacted before");
     assert_eq!(compact(&mut fresh, 0), Err(KvError::Compacted));
     assert_eq!(compact(&mut fresh, -1), Err(KvError::Compacted));
@@ -328,7 +331,7 @@ fn a_peek_changes_nothing() {
 #[test]
 fn a_result_above_the_limit_is_refused_and_changes_nothing() {
     const VALUE: usize = 1 << 20;
-    let mut store = Store::new();
+    let mut store = Store::default();
     let last = MAX_RESULT_BYTES / VALUE;
     for number in 0..=last {
         store.execute(&Op::Put(put(&format!("k{number:02}"), &"v".repeat(VALUE)))).unwrap();
@@ -389,7 +392,7 @@ fn the_check_for_overlaps_does_not_pay_for_a_long_key_again_and_again() {
 
 #[test]
 fn a_transaction_cannot_scan_the_store_again_and_again() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for number in 0..10_000 {
         store.execute(&Op::Put(put(&format!("k{number}"), ""))).unwrap();
     }
@@ -411,7 +414,7 @@ fn a_transaction_cannot_scan_the_store_again_and_again() {
 /// The whole result would have 3 GB.
 #[test]
 fn a_result_is_refused_before_it_is_built() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for number in 0..10_000 {
         store.execute(&Op::Put(put(&format!("k{number}"), &"v".repeat(1000)))).unwrap();
     }

@@ -1,8 +1,9 @@
 //! Leases: the rules that the model cannot show, because it knows no origins and no limits.
 
-use consensusctl_core::NodeId;
+use consensusctl_core::machine::*;
+use consensusctl_core::{NodeId, StateMachine as _};
 
-use super::{bytes, get, put};
+use super::{Store, bytes, get, put};
 use crate::*;
 
 fn execute(store: &mut Store, op: LeaseOp) -> Result<LeaseResult, KvError> {
@@ -29,7 +30,7 @@ fn expire(store: &mut Store, by: u64, lease: i64, renewal: u64) -> Result<LeaseR
 /// A store of four replicas, of which one may lie.
 fn store() -> Store {
     let members = [1, 2, 3, 4].map(NodeId).into();
-    let mut store = Store::under(Rules { members, findings: 2, ..Rules::default() });
+    let mut store = Store::from(crate::Store::under(Rules { members, findings: 2, ..Rules::default() }));
     execute(&mut store, LeaseOp::Grant { id: 7, ttl: 10 }).unwrap();
     store.execute(&Op::Put(PutRequest { lease: 7, ..put("a", "x") })).unwrap();
     store
@@ -82,12 +83,12 @@ fn a_key_belongs_to_the_lease_of_its_last_write() {
 
 #[test]
 fn the_number_of_leases_is_limited() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for id in 1..=MAX_LEASES as i64 {
         // All in one section, which a snapshot transfers as a whole.
         execute(&mut store, LeaseOp::Grant { id: id * 64, ttl: 10 }).unwrap();
     }
     assert_eq!(execute(&mut store, LeaseOp::Grant { id: 1, ttl: 10 }), Err(KvError::TooManyLeases));
-    let frozen = store.freeze();
+    let frozen = store.snapshot();
     assert!((0..frozen.pieces()).all(|number| frozen.piece(number).unwrap().len() <= MAX_PIECE_BYTES));
 }

@@ -15,8 +15,34 @@ mod size;
 mod snapshots;
 
 use bytes::Bytes;
+use consensusctl_core::machine::{ClientTable, Restore as _, Snapshot};
+use consensusctl_core::{Committed, FaultModel, RequestId, State, StateMachine};
+use consensusctl_engine::{Answered, apply_slot};
 
-use super::{DeleteRangeRequest, Op, PutRequest, RangeRequest, Store};
+use super::{DeleteRangeRequest, Op, PutRequest, RangeRequest, Reply, Rules};
+
+/// A store with its client table, as a replica has it.
+type Store = State<crate::Store>;
+
+/// An empty store with these rules, and the client table for this fault model.
+fn store_under(rules: Rules, fault_model: FaultModel) -> Store {
+    Store { clients: ClientTable::new(fault_model), ..crate::Store::under(rules).into() }
+}
+
+/// Applies a slot as the engine does.
+fn apply(store: &mut Store, slot: &Committed) -> Vec<(RequestId, Answered<Reply>)> {
+    let fault_model = if store.rules.trusts_nodes { FaultModel::Crash } else { FaultModel::Byzantine };
+    apply_slot(store, slot, fault_model, &mut ())
+}
+
+/// Restores a snapshot into an empty store.
+fn restored(empty: Store, snapshot: &dyn Snapshot) -> Store {
+    let mut restore = crate::Store::restore(empty, snapshot.index(), snapshot.digest());
+    for number in 0..snapshot.pieces() {
+        restore.add(number, snapshot.piece(number).unwrap()).unwrap();
+    }
+    restore.finish().unwrap()
+}
 
 fn put(key: &str, value: &str) -> PutRequest {
     PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() }
@@ -36,7 +62,7 @@ fn bytes(text: &str) -> Bytes {
 
 /// A store with the given keys, written one after the other.
 fn store_with(keys: &[(&str, &str)]) -> Store {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for (key, value) in keys {
         store.execute(&Op::Put(put(key, value))).unwrap();
     }

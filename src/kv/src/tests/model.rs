@@ -1,9 +1,11 @@
 //! Compares the store with the [`Model`].
 
 use bytes::Bytes;
+use consensusctl_core::StateMachine as _;
+use consensusctl_core::machine::*;
 use proptest::prelude::*;
 
-use super::generate;
+use super::{Store, generate};
 use crate::*;
 
 fn execute_all(store: &mut Store, ops: &[Op]) {
@@ -21,7 +23,7 @@ proptest! {
         reports in proptest::collection::vec(proptest::option::weighted(0.2, generate::report()), 40),
         rules in generate::rules(),
     ) {
-        let (mut store, mut model) = (Store::under(rules.clone()), Model::under(rules));
+        let (mut store, mut model) = (Store::from(crate::Store::under(rules.clone())), Model::under(rules));
         let steps = ops.iter().zip(&reports).flat_map(|(op, report)| [Some(Ok(op)), report.as_ref().map(Err)]);
         for op in steps.flatten() {
             let before = store.revision();
@@ -56,7 +58,7 @@ proptest! {
         ops in generate::ops(40),
         asked in proptest::collection::vec(any::<bool>(), 40),
     ) {
-        let (mut often, mut once) = (Store::new(), Store::new());
+        let (mut often, mut once) = (Store::default(), Store::default());
         for (op, asked) in ops.iter().zip(asked) {
             let before = often.digest();
             let (read_only, revision) = (op.is_read_only(), often.revision());
@@ -81,7 +83,7 @@ proptest! {
     #[test]
     fn a_compaction_in_steps_changes_no_answer(ops in generate::ops(40), step in 1..5000_usize) {
         let slow = Rules { compaction_step: step, ..Rules::default() };
-        let (mut store, mut model) = (Store::under(slow), Model::default());
+        let (mut store, mut model) = (Store::from(crate::Store::under(slow)), Model::default());
         for op in &ops {
             let mut reply = store.execute(op);
             if let Ok(Response::Compact(compaction)) = &mut reply {
@@ -90,7 +92,7 @@ proptest! {
             }
             prop_assert_eq!(reply, model.execute(op), "{:?}", op);
         }
-        let mut fast = Store::new();
+        let mut fast = Store::default();
         execute_all(&mut fast, &ops);
         while store.is_compacting() {
             store.execute(&Op::ContinueCompaction).unwrap();
@@ -101,7 +103,7 @@ proptest! {
 
     #[test]
     fn writes_to_a_store_do_not_affect_its_clone(before in generate::ops(20), after in generate::ops(20)) {
-        let mut store = Store::new();
+        let mut store = Store::default();
         execute_all(&mut store, &before);
         let mut clone = store.clone();
         let digest = store.digest();

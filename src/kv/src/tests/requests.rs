@@ -3,10 +3,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consensusctl_core::{Committed, Encode, Epoch, NodeId, Outcome, Proposal, Recall, RequestId, WallTime};
+use consensusctl_core::machine::*;
+use consensusctl_core::{
+    Committed, Encode, Epoch, FaultModel, NodeId, Outcome, Proposal, Recall, RequestId, StateMachine as _,
+    WallTime,
+};
+use consensusctl_engine::Answered;
 use proptest::prelude::*;
 
-use super::{get, put};
+use super::{Store, get, put};
 use crate::*;
 
 const CLIENT: NodeId = NodeId(1001);
@@ -16,14 +21,14 @@ fn id(incarnation: u64, counter: u64) -> RequestId {
 }
 
 fn store() -> Store {
-    Store::under(Retention::Replies)
+    super::store_under(Rules::default(), FaultModel::Byzantine)
 }
 
 /// Applies a slot with one command.
-fn apply(store: &mut Store, id: RequestId, op: Op) -> Answered {
+fn apply(store: &mut Store, id: RequestId, op: Op) -> Answered<Reply> {
     let proposal = Proposal { id, time: WallTime(0), command: Command { session: None, op }.to_bytes() };
     let index = store.applied().next();
-    let mut answered = store.apply(&Committed::new(index, Epoch(1), vec![proposal]));
+    let mut answered = super::apply(store, &Committed::new(index, Epoch(1), vec![proposal]));
     assert_eq!(answered.len(), 1);
     answered.remove(0).1
 }
@@ -39,17 +44,12 @@ fn execute(store: &mut Store, id: RequestId) -> Bytes {
     }
 }
 
-fn again(store: &mut Store, id: RequestId) -> Answered {
+fn again(store: &mut Store, id: RequestId) -> Answered<Reply> {
     apply(store, id, Op::Put(put("k", "again")))
 }
 
 fn restored(store: &mut Store) -> Store {
-    let frozen = store.freeze();
-    let mut restore = Restore::new(Retention::Replies, frozen.index(), frozen.digest());
-    for number in 0..frozen.pieces() {
-        restore.add(number, frozen.piece(number).unwrap()).unwrap();
-    }
-    restore.finish().unwrap()
+    super::restored(self::store(), &*store.snapshot())
 }
 
 #[test]
@@ -59,10 +59,10 @@ fn a_repeated_request_gets_the_same_bytes_even_after_a_snapshot() {
     execute(&mut original, id(1, 2));
     let mut restored = restored(&mut original);
     for store in [&mut original, &mut restored] {
-        assert_eq!(store.recall(id(1, 1)), Recall::Executed(Outcome::Answered(reply.clone())));
+        assert_eq!(store.clients.recall(id(1, 1)), Recall::Executed(Outcome::Answered(reply.clone())));
         assert_eq!(again(store, id(1, 1)), Answered::Before(Outcome::Answered(reply.clone())));
         assert_eq!(store.revision(), 3);
-        assert_eq!(store.recall(id(1, 3)), Recall::NotExecuted);
+        assert_eq!(store.clients.recall(id(1, 3)), Recall::NotExecuted);
     }
     assert_eq!(original.digest(), restored.digest());
 }
@@ -98,7 +98,7 @@ fn one_life_too_many_permanently_ends_the_one_that_was_idle_for_longest() {
     // that are not kept.
     for forgotten in [id(20, 1), id(20, 2), id(20, 9), id(15, 1), id(1, 1)] {
         let ended = Outcome::LifeEnded { newest: 20 };
-        assert_eq!(store.recall(forgotten), Recall::Executed(ended.clone()), "{forgotten}");
+        assert_eq!(store.clients.recall(forgotten), Recall::Executed(ended.clone()), "{forgotten}");
         assert_eq!(again(&mut store, forgotten), Answered::Before(ended));
     }
     assert_eq!(
@@ -136,7 +136,7 @@ fn a_reply_that_is_too_large_to_keep_is_returned_only_once() {
     };
     assert!(encoded.len() > SESSION_REPLY_BYTES);
     assert_eq!(apply(&mut store, id(1, 2), Op::Range(get("k"))), Answered::Before(Outcome::Forgotten));
-    assert_eq!(store.recall(id(1, 2)), Recall::Executed(Outcome::Forgotten));
+    assert_eq!(store.clients.recall(id(1, 2)), Recall::Executed(Outcome::Forgotten));
 }
 
 #[test]
@@ -148,8 +148,8 @@ fn the_oldest_replies_of_a_life_are_dropped_when_all_exceed_the_limit() {
     for counter in 2..2 + fit {
         apply(&mut store, id(1, counter), Op::Range(get("k")));
     }
-    assert_eq!(store.recall(id(1, 2)), Recall::Executed(Outcome::Forgotten));
-    assert!(matches!(store.recall(id(1, 1 + fit)), Recall::Executed(Outcome::Answered(_))));
+    assert_eq!(store.clients.recall(id(1, 2)), Recall::Executed(Outcome::Forgotten));
+    assert!(matches!(store.clients.recall(id(1, 1 + fit)), Recall::Executed(Outcome::Answered(_))));
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn kept_replies_are_part_of_the_digest() {
     assert_ne!(one.digest(), other.digest(), "executed in another life");
 }
 
-/// A simple model of what [`Retention::Replies`] promises.
+/// A simple model of what [`FaultModel::Byzantine`] promises.
 #[derive(Default)]
 struct Model {
     /// For each life, when it was last used, and its replies.
@@ -213,7 +213,7 @@ proptest! {
             }
             let id = id(life, counter);
             let expected = model.expects(id);
-            prop_assert_eq!(store.recall(id), expected.clone());
+            prop_assert_eq!(store.clients.recall(id), expected.clone());
             match expected {
                 Recall::NotExecuted => model.executed(id, execute(&mut store, id)),
                 Recall::Executed(outcome) => {
@@ -234,7 +234,7 @@ fn an_origin_starts_over_after_the_slot_that_replaces_its_key() {
         configuration.keys.insert(CLIENT, Some(SecretKey::from_seed(Scheme::Tag, [seed; 32]).public()));
         let proposal = |id: &RequestId| Proposal { id: *id, time: WallTime(0), command: Bytes::new() };
         let slot = Committed::new(store.applied().next(), Epoch(1), ids.iter().map(proposal).collect());
-        store.apply(&Committed { configuration: Some(configuration.into()), ..slot });
+        super::apply(store, &Committed { configuration: Some(configuration.into()), ..slot });
     };
     let mut store = store();
     let stolen: Vec<_> = (0..=REPLY_LIVES as u64).map(|number| id(u64::MAX - number, 1)).collect();
@@ -242,7 +242,7 @@ fn an_origin_starts_over_after_the_slot_that_replaces_its_key() {
     execute(&mut store, id(5, 1));
     change(&mut store, 1, &stolen);
     let ended = Recall::Executed(Outcome::LifeEnded { newest: u64::MAX });
-    assert_eq!(store.recall(id(6, 1)), ended, "another change leaves the key's requests alone");
+    assert_eq!(store.clients.recall(id(6, 1)), ended, "another change leaves the key's requests alone");
     change(&mut store, 2, &stolen);
     execute(&mut store, id(6, 1));
 }

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_core::{Committed, Encode, Epoch, NodeId, Proposal, RequestId, WallTime};
+use consensusctl_core::machine::*;
+use consensusctl_core::{Committed, Encode, Epoch, NodeId, Proposal, RequestId, StateMachine as _, WallTime};
+use consensusctl_engine::Answered;
 use proptest::prelude::*;
 
-use super::{get, put, store_with};
+use super::{Store, get, put, store_with};
 use crate::*;
 
 fn id(incarnation: u64, counter: u64) -> RequestId {
@@ -17,7 +19,7 @@ fn apply(store: &mut Store, id: RequestId, session: Option<(u64, u64)>, op: Op) 
     let session = session.map(|(session, sequence)| SessionTag { session, sequence });
     let proposal = Proposal { id, time: WallTime::default(), command: Command { session, op }.to_bytes() };
     let index = store.applied().next();
-    let mut answered = store.apply(&Committed::new(index, Epoch(1), vec![proposal]));
+    let mut answered = super::apply(store, &Committed::new(index, Epoch(1), vec![proposal]));
     match answered.pop().filter(|(answered, _)| *answered == id) {
         Some((_, Answered::Now { reply, encoded: None })) => Some(reply),
         Some((_, Answered::Before(_))) => None,
@@ -33,7 +35,7 @@ struct Client {
 
 impl Client {
     fn new() -> Self {
-        Self { store: Store::new(), counter: 0 }
+        Self { store: Store::default(), counter: 0 }
     }
 
     fn open(&mut self) -> u64 {
@@ -56,7 +58,7 @@ impl Client {
 
 #[test]
 fn a_request_that_is_ordered_twice_is_executed_and_answered_once() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     assert!(apply(&mut store, id(1, 0), None, Op::Put(put("a", "1"))).is_some());
     assert_eq!(apply(&mut store, id(1, 0), None, Op::Put(put("a", "1"))), None);
     assert_eq!((store.revision(), store.applied().0), (2, 2));
@@ -64,7 +66,7 @@ fn a_request_that_is_ordered_twice_is_executed_and_answered_once() {
 
 #[test]
 fn a_request_of_an_older_life_is_not_executed() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     assert!(apply(&mut store, id(2, 1), None, Op::Put(put("a", "1"))).is_some());
     assert_eq!(apply(&mut store, id(1, 9), None, Op::Put(put("a", "2"))), None);
     assert!(apply(&mut store, id(3, 1), None, Op::Put(put("a", "3"))).is_some());
@@ -73,7 +75,7 @@ fn a_request_of_an_older_life_is_not_executed() {
 
 #[test]
 fn the_largest_counter_does_not_reopen_the_window() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for counter in [1, u64::MAX] {
         assert!(apply(&mut store, id(1, counter), None, Op::OpenSession).is_some());
     }
@@ -90,7 +92,7 @@ proptest! {
             prop_oneof![0..40_u64, REQUEST_WINDOW - 20..REQUEST_WINDOW + 60], 0..80,
         ),
     ) {
-        let (mut store, mut executed, mut newest) = (Store::new(), BTreeSet::new(), 0);
+        let (mut store, mut executed, mut newest) = (Store::default(), BTreeSet::new(), 0);
         for counter in counters {
             let expected = counter + REQUEST_WINDOW > newest && executed.insert(counter);
             newest = newest.max(if expected { counter } else { 0 });
@@ -179,7 +181,7 @@ fn the_sessions_of_another_cluster_do_not_exist() {
     let mut old = Client::new();
     let backup = old.store.clone();
     let session = old.open();
-    let store = backup.for_new_cluster(9, Rules::default(), consensusctl_core::Index(1));
+    let store = Store::from(backup.machine.for_new_cluster(9, consensusctl_core::Index(1)));
     let mut new = Client { store, counter: 100 };
     let own = new.open();
     new.put(own, 1, "new").unwrap();
@@ -191,7 +193,7 @@ fn sessions_duplicates_and_no_ops_do_not_change_the_revision() {
     let mut store = store_with(&[("a", "1")]);
     let index = store.applied().next();
     let digest = store.digest();
-    assert!(store.apply(&Committed::new(index, Epoch(2), Vec::new())).is_empty());
+    assert!(super::apply(&mut store, &Committed::new(index, Epoch(2), Vec::new())).is_empty());
     apply(&mut store, id(1, 1), None, Op::OpenSession).unwrap().unwrap();
     assert_eq!(apply(&mut store, id(1, 1), None, Op::OpenSession), None);
     assert_eq!((store.revision(), store.applied().0), (2, 3));
@@ -201,6 +203,6 @@ fn sessions_duplicates_and_no_ops_do_not_change_the_revision() {
 #[test]
 #[should_panic(expected = "invariant 1")]
 fn a_gap_in_the_order_is_not_executed() {
-    let mut store = Store::new();
-    store.apply(&Committed::new(consensusctl_core::Index(2), Epoch(1), Vec::new()));
+    let mut store = Store::default();
+    super::apply(&mut store, &Committed::new(consensusctl_core::Index(2), Epoch(1), Vec::new()));
 }

@@ -1,5 +1,9 @@
 //! The size that the store reports.
 
+use consensusctl_core::machine::*;
+use consensusctl_core::{FaultModel, StateMachine as _};
+
+use super::Store;
 use crate::*;
 
 fn execute(store: &mut Store, op: &Op) {
@@ -12,7 +16,7 @@ fn put(store: &mut Store, key: &'static str, value: &'static str) {
 
 #[test]
 fn the_size_follows_puts_deletes_and_compactions() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     assert_eq!(store.bytes(), 0);
     put(&mut store, "key", "four");
     assert_eq!(store.bytes(), 3 + 4);
@@ -24,8 +28,12 @@ fn the_size_follows_puts_deletes_and_compactions() {
     assert_eq!(store.bytes(), 3 + 4 + 7 + 5 + 1, "a tombstone has no value");
 
     let restored = {
-        let frozen = store.freeze();
-        let mut restore = Restore::new(Retention::Ids, frozen.index(), frozen.digest());
+        let frozen = store.snapshot();
+        let mut restore = crate::Store::restore(
+            super::store_under(Rules::default(), FaultModel::Crash),
+            frozen.index(),
+            frozen.digest(),
+        );
         for number in 0..frozen.pieces() {
             restore.add(number, frozen.piece(number).unwrap()).unwrap();
         }

@@ -1,20 +1,26 @@
 //! Snapshots, and restoring a store from them.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use consensusctl_core::{Committed, Digest, Encode, Epoch, Index, NodeId, Proposal, RequestId, WallTime};
+use consensusctl_core::machine::*;
+use consensusctl_core::{
+    Committed, Digest, Encode, Epoch, FaultModel, Index, NodeId, Proposal, RequestId, StateMachine as _,
+    WallTime,
+};
 use proptest::prelude::*;
 
-use super::{generate, put, store_with};
+use super::{Store, generate, put, store_with};
 use crate::*;
 
 /// With these rules, compactions take a few slots.
-fn slow(retention: Retention) -> Rules {
-    Rules { compaction_step: 1000, ..retention.into() }
+fn slow(fault_model: FaultModel) -> Store {
+    super::store_under(Rules { compaction_step: 1000, ..Rules::default() }, fault_model)
 }
 
 /// A store with some of everything: keys, histories, sessions with replies, request windows with gaps.
-fn populated_store(retention: Retention, ops: &[Op]) -> Store {
-    let mut store = Store::under(slow(retention));
+fn populated_store(fault_model: FaultModel, ops: &[Op]) -> Store {
+    let mut store = slow(fault_model);
     for (number, op) in (1..).zip(ops) {
         let session = (number % 3 == 0).then_some(SessionTag {
             session: store.sessions.opened.saturating_sub(number % 2),
@@ -34,23 +40,27 @@ fn populated_store(retention: Retention, ops: &[Op]) -> Store {
 fn commit(store: &mut Store, id: RequestId, command: &Command) {
     let proposal = Proposal { id, time: WallTime::default(), command: command.to_bytes() };
     let index = store.applied().next();
-    store.apply(&Committed::new(index, Epoch(1), vec![proposal]));
+    super::apply(store, &Committed::new(index, Epoch(1), vec![proposal]));
 }
 
-fn pieces(frozen: &Frozen) -> Vec<Bytes> {
+fn pieces(frozen: &Arc<dyn Snapshot>) -> Vec<Bytes> {
     (0..frozen.pieces()).map(|number| frozen.piece(number).unwrap()).collect()
 }
 
-fn restore(retention: Retention, frozen: &Frozen, pieces: &[Bytes]) -> Result<Store, RestoreError> {
-    let mut restore = Restore::new(slow(retention), frozen.index(), frozen.digest());
+fn restore(
+    fault_model: FaultModel,
+    frozen: &Arc<dyn Snapshot>,
+    pieces: &[Bytes],
+) -> Result<Store, RestoreError> {
+    let mut restore = crate::Store::restore(slow(fault_model), frozen.index(), frozen.digest());
     for (number, piece) in (0..).zip(pieces) {
         restore.add(number, piece.clone())?;
     }
     restore.finish()
 }
 
-fn retentions() -> impl Strategy<Value = Retention> {
-    prop_oneof![Just(Retention::Ids), Just(Retention::Replies)]
+fn fault_models() -> impl Strategy<Value = FaultModel> {
+    prop_oneof![Just(FaultModel::Crash), Just(FaultModel::Byzantine)]
 }
 
 /// From one part per piece up to the real size.
@@ -63,12 +73,12 @@ proptest! {
     fn a_restored_store_behaves_like_the_original(
         before in generate::ops(40),
         after in generate::ops(20),
-        retention in retentions(),
+        fault_model in fault_models(),
         piece_bytes in piece_sizes(),
     ) {
-        let mut store = populated_store(retention, &before);
-        let frozen = store.freeze_in(piece_bytes);
-        let mut restored = restore(retention, &frozen, &pieces(&frozen)).unwrap();
+        let mut store = populated_store(fault_model, &before);
+        let frozen = crate::Store::snapshot(&mut store, piece_bytes);
+        let mut restored = restore(fault_model, &frozen, &pieces(&frozen)).unwrap();
         prop_assert_eq!(restored.applied(), store.applied());
         prop_assert_eq!(restored.digest(), store.digest());
         for op in &after {
@@ -80,12 +90,12 @@ proptest! {
     #[test]
     fn a_piece_with_any_changed_byte_is_refused(
         ops in generate::ops(40),
-        retention in retentions(),
+        fault_model in fault_models(),
         piece_bytes in piece_sizes(),
         place in any::<prop::sample::Index>(),
         change in 1..=255_u8,
     ) {
-        let frozen = populated_store(retention, &ops).freeze_in(piece_bytes);
+        let frozen = crate::Store::snapshot(&mut populated_store(fault_model, &ops), piece_bytes);
         let mut pieces = pieces(&frozen);
         let mut place = place.index(pieces.iter().map(Bytes::len).sum());
         let number = pieces.iter().position(|piece| {
@@ -98,7 +108,7 @@ proptest! {
         damaged[place] ^= change;
         let good = std::mem::replace(&mut pieces[number], damaged.into());
 
-        let mut restore = Restore::new(slow(retention), frozen.index(), frozen.digest());
+        let mut restore = crate::Store::restore(slow(fault_model), frozen.index(), frozen.digest());
         for (number, piece) in (0..).zip(&pieces[..number]) {
             restore.add(number, piece.clone()).unwrap();
         }
@@ -117,24 +127,24 @@ proptest! {
         puts in prop::collection::vec((0..6_u8, 0..3_000_usize), 0..120),
         limit in 100..4_000_usize,
     ) {
-        let mut store = Store::new();
+        let mut store = Store::default();
         for (key, bytes) in puts {
             store.execute(&Op::Put(put(&key.to_string(), &"v".repeat(bytes)))).unwrap();
         }
-        let frozen = store.freeze_in(limit);
+        let frozen = crate::Store::snapshot(&mut store, limit);
         let pieces = pieces(&frozen);
         let longest = pieces.iter().skip(1).map(Bytes::len).max().unwrap_or_default();
         prop_assert!(longest <= limit.max(3_000) + 100, "{longest}");
-        prop_assert_eq!(restore(Retention::Ids, &frozen, &pieces).unwrap().digest(), store.digest());
+        prop_assert_eq!(restore(FaultModel::Crash, &frozen, &pieces).unwrap().digest(), store.digest());
     }
 }
 
 /// Checks that no piece exceeds the maximum size, and that the pieces restore the same store.
-fn assert_bounded(retention: Retention, store: &mut Store) {
-    let frozen = store.freeze();
+fn assert_bounded(fault_model: FaultModel, store: &mut Store) {
+    let frozen = store.snapshot();
     let pieces = pieces(&frozen);
     assert!(pieces.iter().all(|piece| piece.len() <= MAX_PIECE_BYTES));
-    let mut restored = restore(retention, &frozen, &pieces).unwrap();
+    let mut restored = restore(fault_model, &frozen, &pieces).unwrap();
     assert_eq!(restored.digest(), store.digest());
     assert_eq!(restored.bytes(), store.bytes());
 }
@@ -142,15 +152,15 @@ fn assert_bounded(retention: Retention, store: &mut Store) {
 #[test]
 fn a_key_with_a_long_history_is_split() {
     for (puts, bytes) in [(52, 1_400_000), (60_000, 200)] {
-        let mut store = Store::new();
+        let mut store = Store::default();
         let value = "v".repeat(bytes);
         for _ in 0..puts {
             store.execute(&Op::Put(put("k", &value))).unwrap();
         }
-        assert!(store.freeze().pieces() as usize > puts * bytes / PIECE_BYTES / 2);
-        assert_bounded(Retention::Ids, &mut store);
+        assert!(store.snapshot().pieces() as usize > puts * bytes / PIECE_BYTES / 2);
+        assert_bounded(FaultModel::Crash, &mut store);
         store.execute(&Op::Compact(CompactionRequest { revision: puts as i64 / 2 })).unwrap();
-        assert_bounded(Retention::Ids, &mut store);
+        assert_bounded(FaultModel::Crash, &mut store);
     }
 }
 
@@ -158,20 +168,20 @@ fn a_key_with_a_long_history_is_split() {
 #[test]
 fn a_bucket_with_many_keys_is_split() {
     let hash = |key: &String| crate::mvcc::bucket::Name::of(key.as_bytes()).bucket();
-    let mut store = Store::new();
+    let mut store = Store::default();
     let keys = (0_u32..).map(|number| number.to_string()).filter(|key| hash(key) == 0);
     for key in keys.take(3 * 64 + 1) {
         store.execute(&Op::Put(put(&key, &"v".repeat(30_000)))).unwrap();
     }
-    assert!(store.freeze().pieces() > 4);
-    assert_bounded(Retention::Ids, &mut store);
+    assert!(store.snapshot().pieces() > 4);
+    assert_bounded(FaultModel::Crash, &mut store);
 }
 
 #[test]
 fn the_requests_and_sessions_of_a_client_at_its_limits_are_split() {
     let read = Op::Range(RangeRequest { key: "k".into(), ..RangeRequest::default() });
-    for retention in [Retention::Ids, Retention::Replies] {
-        let mut store = Store::under(slow(retention));
+    for fault_model in [FaultModel::Crash, FaultModel::Byzantine] {
+        let mut store = slow(fault_model);
         let id = |incarnation, counter| RequestId { origin: NodeId(9), incarnation, counter };
         let first = Command { session: None, op: Op::Put(put("k", &"v".repeat(SESSION_REPLY_BYTES - 200))) };
         commit(&mut store, id(1, 1), &first);
@@ -187,16 +197,16 @@ fn the_requests_and_sessions_of_a_client_at_its_limits_are_split() {
             commit(&mut store, id(99, counter + 1), &Command { session, op: read.clone() });
             counter += 2;
         }
-        let pieces = store.freeze().pieces();
-        assert!(if retention == Retention::Replies { pieces > 33 } else { pieces > 3 }, "{pieces}");
-        assert_bounded(retention, &mut store);
+        let pieces = store.snapshot().pieces();
+        assert!(if fault_model == FaultModel::Byzantine { pieces > 33 } else { pieces > 3 }, "{pieces}");
+        assert_bounded(fault_model, &mut store);
     }
 }
 
 #[test]
 fn a_frozen_state_can_be_written_out_by_another_thread() {
     let mut store = store_with(&[("a", "1")]);
-    let frozen = store.freeze();
+    let frozen = store.snapshot();
     let writer = std::thread::spawn(move || pieces(&frozen).len());
     store.execute(&Op::Put(put("a", "2"))).unwrap();
     assert_eq!(writer.join().unwrap(), 2);
@@ -205,10 +215,10 @@ fn a_frozen_state_can_be_written_out_by_another_thread() {
 #[test]
 fn writes_after_a_freeze_do_not_affect_the_frozen_state() {
     let mut store = store_with(&[("a", "1")]);
-    let frozen = store.freeze();
+    let frozen = store.snapshot();
     store.execute(&Op::Put(put("a", "2"))).unwrap();
     store.execute(&Op::Compact(CompactionRequest { revision: 3 })).unwrap();
-    let mut restored = restore(Retention::Ids, &frozen, &pieces(&frozen)).unwrap();
+    let mut restored = restore(FaultModel::Crash, &frozen, &pieces(&frozen)).unwrap();
     assert_eq!(restored.revision(), 2);
     assert_eq!(restored.digest(), frozen.digest());
     assert_ne!(restored.digest(), store.digest());
@@ -216,29 +226,33 @@ fn writes_after_a_freeze_do_not_affect_the_frozen_state() {
 
 #[test]
 fn a_small_store_has_at_most_two_pieces_and_a_large_one_has_pieces_of_a_mebibyte() {
-    assert_eq!(Store::new().freeze().pieces(), 1);
-    assert_eq!(store_with(&[("a", "1")]).freeze().pieces(), 2);
-    let mut store = Store::new();
+    assert_eq!(Store::default().snapshot().pieces(), 1);
+    assert_eq!(store_with(&[("a", "1")]).snapshot().pieces(), 2);
+    let mut store = Store::default();
     for number in 0..5_000 {
         let op = put(&format!("key-{number}"), &"v".repeat(1000));
         store.execute(&Op::Put(op)).unwrap();
     }
-    let frozen = store.freeze();
+    let frozen = store.snapshot();
     assert_eq!(frozen.pieces(), 7);
     assert!(pieces(&frozen).iter().all(|piece| piece.len() < 1_200_000));
     assert_eq!(frozen.piece(7), None);
-    let restored = restore(Retention::Ids, &frozen, &pieces(&frozen)).unwrap();
+    let restored = restore(FaultModel::Crash, &frozen, &pieces(&frozen)).unwrap();
     assert_eq!(restored.clone().digest(), store.digest());
 }
 
 #[test]
 fn pieces_are_accepted_only_in_order_and_only_once() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for number in 0..3_000 {
         store.execute(&Op::Put(put(&number.to_string(), &"v".repeat(1000)))).unwrap();
     }
-    let frozen = store.freeze();
-    let mut restore = Restore::new(Retention::Ids, frozen.index(), frozen.digest());
+    let frozen = store.snapshot();
+    let mut restore = crate::Store::restore(
+        super::store_under(Rules::default(), FaultModel::Crash),
+        frozen.index(),
+        frozen.digest(),
+    );
     let last = frozen.pieces() - 1;
     let piece = |number| frozen.piece(number).unwrap();
     assert_eq!(restore.add(last, piece(last)), Err(RestoreError::NoManifest { piece: last }));
@@ -258,15 +272,29 @@ fn pieces_are_accepted_only_in_order_and_only_once() {
 
 #[test]
 fn missing_pieces_and_pieces_of_another_state_are_refused() {
-    let frozen = store_with(&[("a", "1")]).freeze();
-    let other = store_with(&[("a", "2")]).freeze();
-    let mut restore = Restore::new(Retention::Ids, frozen.index(), frozen.digest());
+    let frozen = store_with(&[("a", "1")]).snapshot();
+    let other = store_with(&[("a", "2")]).snapshot();
+    let mut restore = crate::Store::restore(
+        super::store_under(Rules::default(), FaultModel::Crash),
+        frozen.index(),
+        frozen.digest(),
+    );
     assert!(matches!(restore.add(0, other.piece(0).unwrap()), Err(RestoreError::WrongManifest { .. })));
     restore.add(0, frozen.piece(0).unwrap()).unwrap();
     assert_eq!(restore.add(1, other.piece(1).unwrap()), Err(RestoreError::WrongPiece { piece: 1 }));
     assert_eq!(restore.finish().unwrap_err(), RestoreError::Incomplete { parts: 1 });
 
-    let mut at_another_index = Restore::new(Retention::Ids, Index(5), frozen.digest());
+    let mut at_another_index = crate::Store::restore(
+        super::store_under(Rules::default(), FaultModel::Crash),
+        Index(5),
+        frozen.digest(),
+    );
     at_another_index.add(0, frozen.piece(0).unwrap()).unwrap_err();
-    Restore::new(Retention::Ids, Index(0), Digest::default()).finish().unwrap_err();
+    crate::Store::restore(
+        super::store_under(Rules::default(), FaultModel::Crash),
+        Index(0),
+        Digest::default(),
+    )
+    .finish()
+    .unwrap_err();
 }

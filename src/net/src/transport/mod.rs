@@ -69,7 +69,7 @@ mod links;
 pub(crate) mod streams;
 
 pub use client_links::{ClientLinkSetup, ClientLinks};
-pub use connection::acceptor::Acceptor;
+pub use connection::acceptor::{Acceptor, serve_peers};
 pub use connection::coalescing::{Connector, Gathered};
 pub use connection::dial::BadAddress;
 pub use connection::endpoint::{MAX_MESSAGE_BYTES, is_valid_address};

@@ -4,43 +4,41 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
-use consensusctl_core::{NodeId, Protocol};
-use consensusctl_engine::{Archive, Executor, Logger, StoreStatus};
+use consensusctl_core::machine::Observer;
+use consensusctl_core::{NodeId, Protocol, StateMachine};
+use consensusctl_engine::{Archive, Executor, Logger};
 use consensusctl_wal::DataDir;
-use tokio::sync::{mpsc as async_mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::CLIENT_THREADS;
 use super::threads::{self, StoreOutputs, ThreadContext};
 use crate::core::Work;
 use crate::failure::NodeFailure;
-use crate::tasks::changes::{Publisher, run_hub};
+use crate::messages::Progress;
 
 /// The stages that the threads own.
-pub(crate) struct Stages {
+pub(crate) struct Stages<M: StateMachine> {
     pub(crate) logger: Logger,
-    pub(crate) executor: Executor,
-    pub(crate) archive: Archive,
+    pub(crate) executor: Executor<M>,
+    pub(crate) observer: Box<dyn Observer<M> + Send>,
+    pub(crate) archive: Archive<M>,
     pub(crate) data_dir: DataDir,
 }
 
 /// Starts the threads. Returns them and the channels for their work.
-pub(crate) fn start_threads<P: Protocol>(
+pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     id: NodeId,
     context: &Arc<ThreadContext<P>>,
-    stages: Stages,
+    stages: Stages<M>,
     epoch: &Arc<AtomicU64>,
-    (publisher, status): (Publisher, watch::Sender<StoreStatus>),
+    progress: watch::Sender<Progress>,
     failed: &watch::Sender<Option<NodeFailure>>,
-) -> std::io::Result<(Vec<JoinHandle<()>>, Work)> {
-    let Stages { logger, executor, archive, data_dir } = stages;
+) -> std::io::Result<(Vec<JoinHandle<()>>, Work<M>)> {
+    let Stages { logger, executor, mut observer, archive, data_dir } = stages;
     let (to_log, for_log) = mpsc::channel();
     let (to_store, for_store) = mpsc::channel();
     let (to_queries, for_queries) = mpsc::channel();
     let (to_archive, for_archive) = mpsc::channel();
-    let (to_hub, for_hub) = async_mpsc::unbounded_channel();
-    // Next to the streams that it wakes.
-    CLIENT_THREADS.spawn(run_hub(for_hub, publisher.clone()));
     let work = Work { log: to_log, store: to_store, archive: to_archive };
     let log_thread = spawn(format!("log-{id}"), failed.clone(), {
         let (context, work) = (context.clone(), work.clone());
@@ -56,12 +54,10 @@ pub(crate) fn start_threads<P: Protocol>(
             store: work.store.clone(),
             queries: to_queries,
             archive: work.archive.clone(),
-            hub: to_hub,
-            publisher,
-            status,
+            progress,
         };
         move || {
-            threads::run_store(&context, executor, &for_store, &outputs, &epoch);
+            threads::run_store(&context, executor, &mut *observer, &for_store, &outputs, &epoch);
             Ok(())
         }
     })?;

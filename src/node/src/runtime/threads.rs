@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
+use consensusctl_core::machine::Observer;
 use consensusctl_core::text::counted;
-use consensusctl_core::{FaultModel, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, Time};
-use consensusctl_engine::telemetry::{Happening, Recorder};
-use consensusctl_engine::{
-    Archive, Archived, Event, Executed, Executor, ExecutorWork, Logger, StoreStatus, Ticket,
+use consensusctl_core::{
+    FaultModel, Input, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, StateMachine, Time,
 };
-use consensusctl_kv::NOTICE_BYTES;
+use consensusctl_engine::telemetry::{Happening, Recorder};
+use consensusctl_engine::{Archive, Archived, Event, Executed, Executor, ExecutorWork, Logger, Ticket};
 use consensusctl_net::transport::Gate;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
@@ -24,9 +24,8 @@ use tokio::sync::watch;
 use super::clock::Clock;
 use super::counters::Counters;
 use crate::batches::answer_all;
-use crate::messages::{QuietProgress, ToArchive, ToLog, ToQueries, ToStore};
+use crate::messages::{Progress, QuietProgress, ToArchive, ToLog, ToQueries, ToStore};
 use crate::reply::{Answer, Reply};
-use crate::tasks::changes::{Publisher, ToHub};
 
 /// How long to wait before trying a full disk again. Only the background work waits for this, not the writes of
 /// clients.
@@ -35,7 +34,7 @@ const FULL_DISK_RETRY: Duration = Duration::from_millis(500);
 /// State that every thread needs.
 pub(crate) struct ThreadContext<P: Protocol> {
     /// For reports to the core.
-    pub(crate) reports: UnboundedSender<Event<P>>,
+    pub(crate) reports: UnboundedSender<Event<P::Message>>,
     pub(crate) applied: QuietProgress,
     pub(crate) gate: Gate,
     /// Set when the node is killed: nothing more is written or sent.
@@ -56,8 +55,8 @@ impl<P: Protocol> ThreadContext<P> {
     }
 
     /// Sends a report to the core. If the core has ended, the report is dropped.
-    fn report(&self, report: Event<P>) {
-        let _ = self.reports.send(report);
+    fn report(&self, report: impl Into<Event<P::Message>>) {
+        let _ = self.reports.send(report.into());
     }
 }
 
@@ -97,7 +96,7 @@ pub(crate) fn run_log<P: Protocol>(
             }
             context.counters.durable.store(synced.durable.0, Ordering::Relaxed);
             context.recorder.record(|| Happening::Durable { up_to: synced.durable, took });
-            context.report(Event::Durable(synced.durable));
+            context.report(Input::Durable(synced.durable));
             pressure = report_pressure(context, pressure, synced.pressure);
         }
         if last {
@@ -121,36 +120,34 @@ fn report_pressure<P: Protocol>(context: &ThreadContext<P>, before: Pressure, no
                 tracing::info!(target: crate::STORAGE, "the log has room again");
             }
         }
-        context.report(Event::Storage(now));
+        context.report(Input::Storage(now));
     }
     now
 }
 
 /// Where the results of the store thread go, apart from the core and the callers.
-pub(crate) struct StoreOutputs {
+pub(crate) struct StoreOutputs<M: StateMachine> {
     /// Its own queue, for work that is done in steps.
-    pub(crate) store: Sender<ToStore>,
-    pub(crate) queries: Sender<ToQueries>,
+    pub(crate) store: Sender<ToStore<M>>,
+    pub(crate) queries: Sender<ToQueries<M>>,
     pub(crate) archive: Sender<ToArchive>,
-    pub(crate) hub: UnboundedSender<ToHub>,
-    /// Has receivers only while someone follows the changes.
-    pub(crate) publisher: Publisher,
-    pub(crate) status: watch::Sender<StoreStatus>,
+    pub(crate) progress: watch::Sender<Progress>,
 }
 
-impl StoreOutputs {
+impl<M: StateMachine> StoreOutputs<M> {
     /// Puts work behind everything that is waiting for the store thread.
-    fn requeue(&self, work: ToStore) {
-        self.store.send(work).expect("the store thread holds the receiver");
+    fn requeue(&self, work: ToStore<M>) {
+        assert!(self.store.send(work).is_ok(), "the store thread holds the receiver");
     }
 }
 
 /// Executes commands and reads, and sends the replies.
-pub(crate) fn run_store<P: Protocol>(
+pub(crate) fn run_store<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
-    mut executor: Executor,
-    work: &Receiver<ToStore>,
-    outputs: &StoreOutputs,
+    mut executor: Executor<M>,
+    observer: &mut dyn Observer<M>,
+    work: &Receiver<ToStore<M>>,
+    outputs: &StoreOutputs<M>,
     epoch: &AtomicU64,
 ) {
     // The reply channels of reads that wait in the executor for their read point.
@@ -160,14 +157,12 @@ pub(crate) fn run_store<P: Protocol>(
         if !context.may_continue() {
             return;
         }
-        executor.set_watched(outputs.publisher.has_followers(), &mut done);
-        let mut synced = None;
         match item {
             ToStore::Work { work, replies } => {
                 waiting.extend(replies);
                 let is_commit = matches!(work, ExecutorWork::Commit(_));
                 count_commands(context, &work);
-                let (took, ()) = context.clock.time(|| executor.handle(work, &mut done));
+                let (took, ()) = context.clock.time(|| executor.handle(work, observer, &mut done));
                 if is_commit {
                     context.counters.timings.apply.add(took);
                 }
@@ -177,24 +172,25 @@ pub(crate) fn run_store<P: Protocol>(
                     if let ExecutorWork::Read { id, .. } = &work {
                         waiting.insert(Ticket::Read(*id), reply);
                     }
-                    executor.handle(work, &mut done);
+                    executor.handle(work, observer, &mut done);
                 }
             }
             // The caller gave up before the request was started.
             ToStore::Digest(reply) if reply.is_closed() => continue,
             // A status must not hold up commands for the whole of a large deletion. It waits for its next turn.
-            ToStore::Digest(_) if !executor.store().is_settled() => outputs.requeue(item),
+            ToStore::Digest(_) if executor.state().has_background_work() => outputs.requeue(item),
             ToStore::Digest(reply) => {
                 // The caller may have stopped waiting.
-                let _ = reply.send(executor.status(true));
+                let _ = reply.send((executor.state().applied, executor.digest()));
             }
-            ToStore::Copy(reply) => {
-                let _ = reply.send(executor.store().clone());
+            ToStore::Inspect(inspect) => {
+                observer.on_idle(executor.state());
+                inspect(executor.state());
+                continue;
             }
-            ToStore::Sync(reply) => synced = Some(reply),
-            ToStore::PastChanges { keys, from, reply } => {
+            ToStore::Scan(scan) => {
                 // If the query thread has ended, it has logged why.
-                let _ = outputs.queries.send(ToQueries::Changes(executor.past_changes(keys, from), reply));
+                let _ = outputs.queries.send(ToQueries::Scan(scan, executor.state().clone()));
             }
             ToStore::Stop => return,
         }
@@ -202,22 +198,17 @@ pub(crate) fn run_store<P: Protocol>(
             outputs.requeue(ToStore::Work { work: ExecutorWork::Continue, replies: Vec::new() });
         }
         // Before the answers, so that a caller that gets one finds its effect in the status.
-        outputs.status.send_replace(executor.status(false));
-        // Before the answers: the hub gives them a turn after each group of watches, so they leave with the first one.
-        let updates = done.updates.drain(..).map(ToHub::Update);
-        for message in updates.chain(synced.map(ToHub::Sync)) {
-            // The hub ends only with the runtime.
-            let _ = outputs.hub.send(message);
-        }
+        observer.on_idle(executor.state());
+        outputs.progress.send_replace(Progress::of(&executor));
         dispatch_queries(&mut done, &mut waiting, &outputs.queries);
         dispatch_results(context, &mut done, &mut waiting, &outputs.archive, epoch.load(Ordering::Relaxed));
     }
 }
 
 /// Serves reads that may take a long time, each from its own copy of the state, while the store thread continues.
-pub(crate) fn run_queries<P: Protocol>(
+pub(crate) fn run_queries<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
-    work: &Receiver<ToQueries>,
+    work: &Receiver<ToQueries<M>>,
     epoch: &AtomicU64,
 ) {
     while let Ok(item) = work.recv() {
@@ -228,15 +219,16 @@ pub(crate) fn run_queries<P: Protocol>(
             ToQueries::Read(query, reply) => {
                 reply.send_with(|| Answer { reply: query.answer(), epoch: epoch.load(Ordering::Relaxed) });
             }
-            ToQueries::Changes(_, reply) if reply.is_closed() => {}
-            ToQueries::Changes(changes, reply) => {
-                let _ = reply.send(changes.read(NOTICE_BYTES));
-            }
+            ToQueries::Scan(scan, state) => scan(&state),
         }
     }
 }
 
-fn dispatch_queries(done: &mut Executed, waiting: &mut BTreeMap<Ticket, Reply>, queries: &Sender<ToQueries>) {
+fn dispatch_queries<M: StateMachine>(
+    done: &mut Executed<M>,
+    waiting: &mut BTreeMap<Ticket, Reply<M::Reply>>,
+    queries: &Sender<ToQueries<M>>,
+) {
     for query in done.queries.drain(..) {
         if let Some(reply) = waiting.remove(&Ticket::Read(query.id)) {
             // If the query thread has ended, it has logged why.
@@ -245,17 +237,17 @@ fn dispatch_queries(done: &mut Executed, waiting: &mut BTreeMap<Ticket, Reply>, 
     }
 }
 
-fn count_commands<P: Protocol>(context: &ThreadContext<P>, work: &ExecutorWork) {
+fn count_commands<P: Protocol, M: StateMachine>(context: &ThreadContext<P>, work: &ExecutorWork<M>) {
     if let ExecutorWork::Commit(slots) = work {
         let commands: usize = slots.iter().map(|slot| slot.proposals.len()).sum();
         context.counters.applied_commands.fetch_add(commands as u64, Ordering::Relaxed);
     }
 }
 
-fn dispatch_results<P: Protocol>(
+fn dispatch_results<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
-    done: &mut Executed,
-    waiting: &mut BTreeMap<Ticket, Reply>,
+    done: &mut Executed<M>,
+    waiting: &mut BTreeMap<Ticket, Reply<M::Reply>>,
     archive: &Sender<ToArchive>,
     epoch: u64,
 ) {
@@ -280,25 +272,25 @@ fn dispatch_results<P: Protocol>(
         context.report(Event::Installed(installed));
     }
     if let Some(index) = done.applied.take() {
-        context.report(Event::Applied { index, outcomes: std::mem::take(&mut done.outcomes) });
+        context.report(Input::Applied { index, outcomes: std::mem::take(&mut done.outcomes) });
     }
     if !done.recalled.is_empty() {
-        context.report(Event::Recalled(std::mem::take(&mut done.recalled)));
+        context.report(Input::Recalled(std::mem::take(&mut done.recalled)));
     }
     // By now the archive has the state.
     if let Some((index, digest)) = done.checkpointed.take() {
-        context.report(Event::Checkpointed { index, digest });
+        context.report(Input::Checkpointed { index, digest });
     }
 }
 
 /// Writes and reads snapshots, and prepares log segments. Returns when the other threads have ended, with the error if
 /// the disk failed.
-pub(crate) fn run_archive<P: Protocol>(
+pub(crate) fn run_archive<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
-    mut archive: Archive,
+    mut archive: Archive<M>,
     work: &Receiver<ToArchive>,
     log: &Sender<ToLog>,
-    store: &Sender<ToStore>,
+    store: &Sender<ToStore<M>>,
 ) -> Result<(), String> {
     // When to try a full disk again.
     let mut retry_at: Option<Time> = None;
@@ -348,18 +340,22 @@ pub(crate) fn run_archive<P: Protocol>(
     }
 }
 
-fn report_archived<P: Protocol>(context: &ThreadContext<P>, archived: Archived, store: &Sender<ToStore>) {
+fn report_archived<P: Protocol, M: StateMachine>(
+    context: &ThreadContext<P>,
+    archived: Archived<M>,
+    store: &Sender<ToStore<M>>,
+) {
     match archived {
         Archived::Saved(meta) => {
             context.counters.snapshot_lacks_space.store(false, Ordering::Relaxed);
             tracing::info!(target: crate::STORAGE, "snapshot of index {} is durable: {}", meta.index, pieces(&meta));
-            context.report(Event::Saved(meta));
+            context.report(Input::Saved(meta));
         }
-        Archived::Piece(piece) => context.report(Event::Piece(piece)),
-        Archived::Progress(progress) => context.report(Event::Install(progress)),
-        Archived::Received { meta, store: received, repair } => {
+        Archived::Piece(piece) => context.report(Input::Piece(piece)),
+        Archived::Progress(progress) => context.report(Input::Install(progress)),
+        Archived::Received { meta, state, repair } => {
             tracing::info!(target: crate::STORAGE, "received the snapshot of index {}: {}", meta.index, pieces(&meta));
-            let work = ExecutorWork::Replace { meta, store: received, repair };
+            let work = ExecutorWork::Replace { meta, state, repair };
             // If the store thread has ended, there is no store to replace.
             let _ = store.send(ToStore::Work { work, replies: Vec::new() });
         }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::{
-    ChangeError, Configuration, Goal, MemberChange, RejectReason, Rejection, UnsuitableChange, WantedMember,
+    ChangeError, Configuration, Goal, MemberChange, RejectReason, Rejection, StateMachine, UnsuitableChange,
+    WantedMember,
 };
-use consensusctl_kv::Payload;
 use tokio::time::Instant;
 
 use crate::handle::Handle;
@@ -14,6 +14,9 @@ use crate::reply::NodeError;
 
 /// How long to wait before a change is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// How often a node tries to tell the others its new address.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why the members were not changed.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +34,7 @@ pub enum MemberChangeError {
     Node(#[from] NodeError),
 }
 
-impl Handle {
+impl<M: StateMachine> Handle<M> {
     /// Begins a change of the members, and returns the configuration with which it begins. The leader completes the change
     /// by itself, which [`configuration`](Self::configuration) shows.
     pub async fn change_members(
@@ -44,7 +47,7 @@ impl Handle {
         let limit = Instant::now() + self.request_timeout();
         loop {
             let change = wanted.from(&self.configuration())?;
-            let Err(refused) = self.execute(&Payload::Change(change)).await else {
+            let Err(refused) = self.propose(change.to_command()).await else {
                 return Ok(self.configuration());
             };
             if !is_temporary(&refused) || Instant::now() >= limit {
@@ -54,8 +57,15 @@ impl Handle {
         }
     }
 
-    /// Tells the other members this node's address, if they know another one. Returns whether they know it now.
-    pub(crate) async fn publish_address(&self, address: &str) -> bool {
+    /// Tells the other members this node's address, if they know another one. Returns when they know it, or the node has stopped.
+    pub(crate) async fn publish_address(self, address: String) {
+        while !self.try_to_publish(&address).await && self.inspect(|_| ()).await.is_ok() {
+            tokio::time::sleep(PUBLISH_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether the other members know the address.
+    async fn try_to_publish(&self, address: &str) -> bool {
         let configuration = self.configuration();
         // A node that has not joined yet is not among the members.
         let Some(member) = configuration.get(self.id()) else { return false };

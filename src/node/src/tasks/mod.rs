@@ -1,8 +1,5 @@
 //! Work beside the path of a request.
 
-pub(crate) mod changes;
-pub(crate) mod leases;
-pub(crate) mod maintenance;
 pub(crate) mod membership;
 pub(crate) mod removals;
 pub(crate) mod rollback_markers;

@@ -13,7 +13,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use consensusctl_core::{CommitPoint, Configuration, DataId, Index, Lsn, NodeId};
+use consensusctl_core::{CommitPoint, Configuration, DataId, Index, Lsn, NodeId, StateMachine};
 use consensusctl_net::transport::{Greeter, GreeterSetup};
 use consensusctl_wal::{Anchor, PeerAnchors, RealDisk, Run, WalError, restored_from};
 
@@ -85,8 +85,9 @@ impl SharedCommits {
 }
 
 /// Reports when the store no longer executes the commands of this incarnation. The peers that knew the higher one may all be gone.
-pub(crate) async fn watch_incarnation(node: Handle, anchors: Sender<ToAnchors>) {
-    while let Ok(floor) = node.store().await.map(|store| store.superseding(node.id(), node.incarnation())) {
+pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, anchors: Sender<ToAnchors>) {
+    let (id, incarnation) = (node.id(), node.incarnation());
+    while let Ok(floor) = node.inspect(move |state| state.clients.superseding(id, incarnation)).await {
         if let Some(floor) = floor.filter(|floor| *floor < DataId::MAX_INCARNATION) {
             // An error means that the node is stopping already.
             let _ = anchors.send(ToAnchors::Superseded(floor));

@@ -16,12 +16,12 @@ use consensusctl_core::{
 use consensusctl_engine::telemetry::{ConfigurationReport, Position, Recorded};
 use consensusctl_net::tls::{Caller, Credentials};
 use consensusctl_net::transport::{Direction, Effect, Rule};
-use consensusctl_node::Handle;
 use consensusctl_wal::{DiskFault, RealDisk, replace_file};
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
 use super::leadership::{TRANSFER_TIMEOUT, TransferError, transfer};
+use crate::Handle;
 use crate::etcd::errors::node_error;
 use crate::etcd::membership::change_members;
 

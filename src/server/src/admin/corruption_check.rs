@@ -17,10 +17,12 @@ use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::Maintenanc
 use consensusctl_core::{FaultModel, NodeId, Role};
 use consensusctl_kv::{Alarm, AlarmKind, Maintenance, Store};
 use consensusctl_net::tls::Credentials;
-use consensusctl_node::{Handle, Member, NodeError};
+use consensusctl_node::{Member, NodeError};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tonic::transport::Endpoint;
+
+use crate::Handle;
 
 /// How long after its election a leader compares the data. By then, clients have found it.
 const FIRST_CHECK: Duration = Duration::from_secs(10);

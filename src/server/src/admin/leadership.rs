@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use consensusctl_core::{NodeId, Role};
-use consensusctl_node::{Handle, NodeError};
+use consensusctl_node::NodeError;
+
+use crate::Handle;
 
 /// How long a transfer may take. If the successor can be reached, it catches up and is elected well within a second.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -2,9 +2,10 @@
 
 use consensusctl_core::Role;
 use consensusctl_engine::telemetry::{Histogram, NodeStatus};
-use consensusctl_node::{Handle, NodeError, Timings};
+use consensusctl_node::{NodeError, Timings};
 
 use super::exposition::Metrics;
+use crate::Handle;
 
 /// Adds the metrics of a node.
 pub(crate) async fn add_node(metrics: &mut Metrics, node: &Handle) -> Result<(), NodeError> {

@@ -26,7 +26,6 @@ use consensusctl_kv::{
     Action, AuthOp, AuthResponse, AuthResult, Command, KvError, Limits, Op, Password, RangeResponse, Renewal,
     Response, SystemPrincipal, validate,
 };
-use consensusctl_node::Handle;
 use identity::{Claim, Identity};
 use read_points::ReadPoint;
 use tokio::time::timeout;
@@ -34,6 +33,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Status};
 use upstream::Server;
 
+use crate::Handle;
 use crate::admission::authenticator::Authenticator;
 use crate::admission::connection_slots::{ConnectionMemory, HeldMemory};
 use crate::admission::fair_queue::{FairQueue, Flow, Permit};

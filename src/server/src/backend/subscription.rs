@@ -3,13 +3,13 @@
 use std::pin::Pin;
 
 use consensusctl_kv::{KeyRange, Recent};
-use consensusctl_node as node;
 use tonic::Status;
 
 use super::Backend;
 use super::gateway_feed::{GatewayFollower, PastChanges};
 use super::upstream::Server;
 use crate::etcd::errors::node_error;
+use crate::node;
 
 /// Completes when all changes up to a point have arrived.
 pub(crate) type Synced = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use consensusctl_client::proto::{Bearer, Header};
 use consensusctl_kv::{Command, Credential, Op, Payload, Read};
-use consensusctl_node::{Answer, Handle, NodeError};
+use consensusctl_node::{Answer, NodeError};
 
 use super::gateway::Gateway;
 use super::identity::Identity;
+use crate::Handle;
 use crate::admission::fair_queue::Permit;
 use crate::etcd::errors::{ExecuteResult, node_error, store_error};
 
@@ -76,7 +77,7 @@ impl Server {
     }
 }
 
-fn response(node: &Handle, answer: Result<Answer, NodeError>) -> ExecuteResult {
+fn response(node: &Handle, answer: Result<Answer<consensusctl_kv::Reply>, NodeError>) -> ExecuteResult {
     let Answer { reply, epoch } = answer.map_err(node_error)?;
     let header = Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch };
     Ok((reply.map_err(store_error)?, header))

@@ -11,13 +11,14 @@ use consensusctl_core::{Digest, NodeId, Role};
 use consensusctl_kv as kv;
 use consensusctl_kv::{Action, Alarm, AlarmKind, AlarmOp, AlarmResponse, KvError, Op, Store};
 use consensusctl_net::tls::Caller;
-use consensusctl_node::{Handle, NodeError};
+use consensusctl_node::NodeError;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
 use super::errors::{malformed, mismatch, node_error, store_error, too_many_streams};
 use super::{membership, snapshot};
+use crate::Handle;
 use crate::admin::leadership::{TransferError, transfer};
 use crate::backend::Backend;
 use crate::backend::upstream::Server;
@@ -41,7 +42,7 @@ impl MaintenanceService {
     /// Hashes a copy of the store, without delaying other tasks. Returns its header, its last compaction, and the hash.
     async fn hash_copy(
         &self,
-        hash: impl FnOnce(&mut Store) -> Result<Digest, KvError> + Send + 'static,
+        hash: impl FnOnce(&mut consensusctl_core::State<Store>) -> Result<Digest, KvError> + Send + 'static,
     ) -> Result<(pb::ResponseHeader, i64, u32), Status> {
         // The semaphore is never closed.
         let permit = Arc::clone(&self.copies).acquire_owned().await.map_err(|_| stopped())?;

@@ -6,10 +6,11 @@ use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_core as consensus;
 use consensusctl_core::{Configuration, MemberChange, NodeId, Standing, UnsuitableChange, WantedMember};
 use consensusctl_net::transport::is_valid_address;
-use consensusctl_node::{Handle, Member, MemberChangeError};
+use consensusctl_node::{Member, MemberChangeError};
 use tonic::{Code, Status};
 
 use super::errors::node_error;
+use crate::Handle;
 
 /// Begins a change of the members. Returns the configuration with which it begins.
 pub(crate) async fn change_members(

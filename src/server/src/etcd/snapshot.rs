@@ -1,13 +1,11 @@
 //! A node's state as a stream of bytes, for etcd's `Snapshot`. [`Backup`](consensusctl_engine::Backup) reads it.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb::SnapshotResponse;
 use consensusctl_core::Digest;
 use consensusctl_engine::{BackupOrigin, backup_parts};
-use consensusctl_node::Handle;
 use sha2::{Digest as _, Sha256};
 use tokio::runtime;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -17,6 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::errors::node_error;
+use crate::Handle;
 
 /// How long a client may take to read a piece. The old state stays in memory until the client has read everything.
 const PIECE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -42,9 +41,9 @@ pub(crate) async fn send(
     let runtime = runtime::Handle::current();
     spawn_blocking(move || {
         let _permit = permit;
-        let frozen = frozen.unwrap_or_else(|| Arc::new(store.freeze()));
+        let frozen = frozen.unwrap_or_else(|| store.snapshot());
         // The responses say how much will follow, so all pieces are made twice: together, they may not fit in memory.
-        let bytes: usize = backup_parts(&origin, &frozen).map(|part| part.len()).sum();
+        let bytes: usize = backup_parts(&origin, &*frozen).map(|part| part.len()).sum();
         let mut remaining = bytes + <Sha256 as sha2::Digest>::output_size();
         let mut send = |blob: Bytes| {
             remaining -= blob.len();
@@ -58,7 +57,7 @@ pub(crate) async fn send(
             false
         };
         let mut checksum = Sha256::new();
-        for part in backup_parts(&origin, &frozen) {
+        for part in backup_parts(&origin, &*frozen) {
             checksum.update(&part);
             if !send(part) {
                 return;

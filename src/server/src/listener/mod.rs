@@ -25,7 +25,7 @@ use consensusctl_client::proto::pb::v3lockpb::lock_server::LockServer;
 use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::tls::{ClientPolicy, ServerStream, ServerTls};
 use consensusctl_net::transport::{Acceptor, Gate};
-use consensusctl_node::{CLIENT_THREADS, Node};
+use consensusctl_node::CLIENT_THREADS;
 use middleware::Admission;
 use router::Front;
 use socket2::{SockRef, TcpKeepalive};
@@ -39,6 +39,7 @@ use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
+use crate::Node;
 use crate::admin::control::Control;
 use crate::admin::corruption_check::DataCheck;
 use crate::admin::health::HealthService;
@@ -111,12 +112,12 @@ pub fn serve<F>(
 where
     F: Future<Output = ()>,
 {
-    let handle = node.handle();
-    let port = Port { listener, acceptor: Some(node.acceptor()), clients, gate: node.gate() };
+    let handle = node.handle.clone();
+    let port = Port { listener, acceptor: Some(node.replica.acceptor()), clients, gate: node.replica.gate() };
     let backend = Backend::new(upstream::Server::Node(handle.clone()));
     let data_check = DataCheck::start(&handle, handle.credentials().clone());
     let stop = watch::Sender::new(false);
-    let routes = with_clients(node.peer_routes(), &backend, &data_check, &stop)
+    let routes = with_clients(node.replica.peer_routes(), &backend, &data_check, &stop)
         .add_service(ControlServiceServer::new(Control::new(handle)));
     serve_routes(routes, backend, data_check, port, stop, shutdown, GRACE)
 }

@@ -176,7 +176,7 @@ async fn old_tokens_and_delegations_from_the_log_are_refused() {
 #[tokio::test]
 async fn callers_without_a_login_get_nothing_ordered() {
     let (node, _) = protected().await;
-    let last = async || node.node.handle().status(false).await.unwrap().replica.last;
+    let last = async || node.node.handle.status(false).await.unwrap().replica.last;
     let (before, client) = (last().await, kv(&node).await);
     let anonymous = (0..100).map(|_| async { client.clone().put(pb::PutRequest::from(put("a", "1"))).await });
     for refused in join_all(anonymous).await {
@@ -204,7 +204,7 @@ async fn nobody_gets_the_empty_password() {
 }
 
 fn authenticator(node: &Served) -> Authenticator {
-    Authenticator::new(Server::Node(node.node.handle()))
+    Authenticator::new(Server::Node(node.node.handle.clone()))
 }
 
 /// On PBFT, each of these reads is ordered.

@@ -113,12 +113,12 @@ async fn unused_connections_cost_the_clients_at_their_address_no_call() {
 async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
     let node = start(true).await;
     let (queue, flow) = (FairQueue::new(1), Flow::default());
-    let handle = node.node.handle();
-    node.node.pause();
+    let handle = node.node.handle.clone();
+    node.node.replica.pause();
     let command = Command { session: None, op: Op::Put(put("a", "1")) }.into();
     assert!(handle.holding(queue.acquire(&flow).await).execute(&command).now_or_never().is_none());
     assert!(queue.acquire(&flow).now_or_never().is_none());
-    node.node.resume();
+    node.node.replica.resume();
     tokio::time::timeout(TIMEOUT, queue.acquire(&flow)).await.unwrap();
 }
 
@@ -150,10 +150,10 @@ async fn a_paused_node_is_silent_and_continues_where_it_was() {
     let node = start(true).await;
     // This call does not involve the node's threads.
     let mut version = Box::pin(http(&node.address, "GET /version", ""));
-    node.node.pause();
+    node.node.replica.pause();
     let early = tokio::time::timeout(Duration::from_millis(200), &mut version).await;
     assert!(early.is_err(), "a paused node answered: {early:?}");
-    node.node.resume();
+    node.node.replica.resume();
     let answer = tokio::time::timeout(TIMEOUT, version).await.expect("the node answers again");
     assert_eq!(answer.0, 200);
 }

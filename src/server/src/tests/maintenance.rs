@@ -3,8 +3,9 @@
 use bytes::Buf;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use consensusctl_core::{Digest, Index};
-use consensusctl_kv::{CompactionRequest, Restore, Retention};
+use consensusctl_core::machine::Restore as _;
+use consensusctl_core::{Digest, Index, State, StateMachine as _};
+use consensusctl_kv::{CompactionRequest, Store};
 use sha2::{Digest as _, Sha256};
 use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
@@ -79,7 +80,7 @@ async fn a_snapshot_can_be_restored() {
         rest.copy_to_bytes(length)
     };
     assert_eq!(next(), "raft");
-    let mut restore = Restore::new(Retention::Ids, index, Digest(digest));
+    let mut restore = Store::restore(State::default(), index, Digest(digest));
     for number in 0..pieces {
         restore.add(number, next()).unwrap();
     }

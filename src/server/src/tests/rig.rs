@@ -8,7 +8,7 @@ use consensusctl_core::transport::Subject;
 use consensusctl_core::{Configuration, DataId, Keys, NodeId};
 use consensusctl_kv::{PutRequest, RangeRequest};
 use consensusctl_net::tls::{Authority, ClientPolicy, ClientTls, Credentials};
-use consensusctl_node::{DEFAULT_REQUEST_TIMEOUT, Member, Node, NodeConfig, StoreLimits};
+use consensusctl_node::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig};
 use consensusctl_raft::Raft;
 use consensusctl_wal::{DiskFault, WalOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-use crate::{ServeError, serve};
+use crate::{Node, ServeError, StoreLimits, serve};
 
 /// How long any step may take on a loaded machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,7 +57,7 @@ impl Served {
 /// Starts the only member of a cluster, and waits until it is the leader.
 pub(crate) async fn start(laboratory: bool) -> Served {
     let served = start_among(&[], laboratory).await;
-    let handle = served.node.handle();
+    let handle = served.node.handle.clone();
     while handle.status(false).await.unwrap().replica.committed == 0 {
         tokio::task::yield_now().await;
     }
@@ -99,14 +99,13 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         record_events: true,
         request_timeout: DEFAULT_REQUEST_TIMEOUT,
         wal: WalOptions::with_segment_bytes(64 << 10),
-        store: StoreLimits::default(),
         options: toml::Table::new(),
         blocked: Vec::new(),
         link_rules: Vec::new(),
         disk_fault: DiskFault::Ok,
         misbehaviour: None,
     };
-    let node = Node::start::<Raft>(config).unwrap();
+    let node = Node::start::<Raft>(config, StoreLimits::default()).unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let server = tokio::spawn(serve(&node, clients, listener, async {
         let _ = stopped.await;

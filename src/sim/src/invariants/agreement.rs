@@ -1,17 +1,9 @@
 //! The invariants of any protocol: the order of slots, the states of the stores, and read points.
-//!
-//! The agreed order also tells the checker in which order the clients' writes were executed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use consensusctl_check::{History, Witness};
-use consensusctl_core::simulation::{Checked, Fingerprint, Simulated, Violation};
-use consensusctl_core::{Committed, Decode, Digest, Encode as _, Epoch, Index, NodeId};
-use consensusctl_engine::electorate;
-use consensusctl_kv::{Answered, Command, Op, Payload, Rules, Store};
-
-use super::model::Answers;
-use crate::workload::watchers::Expected;
+use consensusctl_core::simulation::{Checked, Fingerprint, Violation};
+use consensusctl_core::{Committed, Digest, Encode as _, Epoch, Index, NodeId};
 
 /// What all nodes have agreed on so far, as reported by the first node.
 #[derive(Debug, Default)]
@@ -20,8 +12,6 @@ pub(crate) struct Agreement {
     slots: Vec<(Epoch, u64, NodeId)>,
     /// The slots themselves.
     order: Vec<Committed>,
-    /// The store's revision after each slot; zero if it is unknown.
-    revisions: Vec<(i64, NodeId)>,
     digests: BTreeMap<Index, (Digest, NodeId)>,
     pub(crate) compared: u64,
 }
@@ -64,47 +54,9 @@ impl Agreement {
         Index(self.slots.len() as u64)
     }
 
-    /// Executes the agreed slots once more, to find the command behind each revision and all changes, and to judge the
-    /// store's answers.
-    pub(crate) fn replay<P: Simulated>(
-        &self,
-        rules: &Rules,
-        liars: BTreeSet<NodeId>,
-        history: &History,
-    ) -> Checked<(Witness, Expected)> {
-        let (mut witness, mut answers) = (Witness::default(), Answers::new(rules.clone(), liars, history));
-        let mut store = Store::under(rules.clone());
-        for slot in &self.order {
-            if let Some(configuration) = &slot.configuration {
-                let (members, findings) = electorate::<P>(configuration);
-                store.change_members(members.clone(), findings);
-                answers.change_members(members, findings);
-            }
-            let executed = store.apply(slot);
-            for (proposal, (_, answered)) in slot.proposals.iter().zip(executed) {
-                let Answered::Now { reply, .. } = answered else { continue };
-                match Payload::from_bytes(proposal.command.clone()) {
-                    // The model knows no users, and auth is never enabled.
-                    Ok(Payload::Client(_, Command { op: Op::Auth(_), .. }) | Payload::Change(_)) | Err(_) => {
-                        continue;
-                    }
-                    Ok(Payload::Maintenance(maintenance)) => {
-                        answers.maintained(proposal.id.origin, &maintenance, &reply)?;
-                    }
-                    Ok(Payload::Client(_, command)) => {
-                        answers.executed(&command, &reply)?;
-                        if !matches!(command.op, Op::Lease(_)) {
-                            if let Ok(response) = &reply {
-                                witness.executed(command.op, response);
-                            }
-                            continue;
-                        }
-                    }
-                }
-                answers.ended_leases().for_each(|(revision, lease)| witness.lease_ended(revision, lease));
-            }
-        }
-        Ok((witness, answers.finish()?))
+    /// The slots so far.
+    pub(crate) fn order(&self) -> &[Committed] {
+        &self.order
     }
 
     /// A linearizable read sees everything that was committed when it was requested, so its read point must not be
@@ -119,26 +71,6 @@ impl Agreement {
                 "node {node} reads at index {at}, though {committed} was committed when the read was requested"
             ),
         ))
-    }
-
-    /// Compares states at the same index by their revision. This is cheap enough for every slot.
-    pub(crate) fn revision(&mut self, node: NodeId, applied: Index, revision: i64) -> Checked {
-        let position = applied.0 as usize;
-        if self.revisions.len() <= position {
-            self.revisions.resize(position + 1, (0, NodeId::ZERO));
-        }
-        let (known, first) = self.revisions[position];
-        if known == 0 {
-            self.revisions[position] = (revision, node);
-        } else if known != revision {
-            return Err(Violation::new(
-                "equal-states",
-                format!(
-                    "after index {applied} node {node} is at revision {revision}, node {first} at {known}"
-                ),
-            ));
-        }
-        Ok(())
     }
 
     /// Compares states at the same index by their digest.
@@ -192,8 +124,6 @@ mod tests {
     #[test]
     fn different_states_at_one_index_are_found() {
         let mut agreement = Agreement::default();
-        agreement.revision(NodeId(1), Index(4), 9).unwrap();
-        assert_eq!(agreement.revision(NodeId(2), Index(4), 8).unwrap_err().invariant, "equal-states");
         agreement.digest(NodeId(1), Index(4), Digest([1; 32])).unwrap();
         assert_eq!(
             agreement.digest(NodeId(2), Index(4), Digest([2; 32])).unwrap_err().invariant,

@@ -5,6 +5,7 @@
 use consensusctl_core::Receiving;
 use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
 
+use crate::workload::Workload;
 use crate::world::World;
 
 /// The messages from each node to each other one in addition to those for calls, for nodes that catch up.
@@ -51,7 +52,7 @@ impl Overload {
     }
 }
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     /// What the honest nodes have done so far.
     pub(crate) fn effort(&self) -> Effort {
         let honest = self.observed.traffic.iter().filter(|((from, ..), _)| !self.nodes[*from].lies);

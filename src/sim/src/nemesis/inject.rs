@@ -3,20 +3,20 @@
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::simulation::{Checked, Dice, Simulated, Watch as _};
-use consensusctl_core::{Index, NodeId};
-use consensusctl_engine::Event;
+use consensusctl_core::{Index, Input, NodeId};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_wal as wal;
 use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, Inspection};
 
 use super::faults::Fault;
 use super::schedule::{Injection, Target};
+use crate::workload::Workload;
 use crate::world::event::{SimEvent, Step};
 use crate::world::network::is_partition;
 use crate::world::node::{Availability, NodeCrash, PendingCrash, WrongState};
 use crate::world::{DATA_DIR, World};
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     /// Starts a fault. If it has no effect, such as the crash of a node that is down, it is skipped and not counted.
     pub(crate) fn inject(&mut self, position: usize) -> Checked {
         let injection = self.plan.schedule[position].clone();
@@ -30,7 +30,7 @@ impl<P: Simulated> World<P> {
         }
         *self.observed.stats.injected.entry(injection.fault.name()).or_default() += 1;
         self.trace_at(n, EventKind::Fault, || format!("✗ {injection}"));
-        self.observed.recorder.fact(self.now, injection.to_string());
+        self.workload.on_fault(self.now, injection.to_string());
         self.plan.schedule[position].target = Target::Node(n);
         self.queue.at(self.now + injection.lasts, SimEvent::Heal(position));
         Ok(())
@@ -149,7 +149,7 @@ impl<P: Simulated> World<P> {
         let to = NodeId(dice.between(0, self.plan.participants.nodes as u64));
         let to = Some(to).filter(|to| *to != NodeId::ZERO);
         self.observed.watch.dismissed(self.nodes[leader].id);
-        self.core(leader, Event::TransferLeadership(to))?;
+        self.core(leader, Input::TransferLeadership(to))?;
         Ok(true)
     }
 
@@ -393,7 +393,7 @@ const PARTIAL: [Fault; 4] = [Fault::Bridge, Fault::Ring, Fault::OneWay, Fault::S
 /// The number of the fault that stays. All others have lower ones.
 const STAYS: usize = usize::MAX;
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     /// In some runs, a partial partition, a slow disk and different clocks stay to the end. A quorum is still connected,
     /// so it must work.
     fn leave_some_faults(&mut self, dice: &mut Dice) {

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation, Watch as _};
 use consensusctl_core::{Change, Configuration, DataId, FaultModel, Index, NodeId, Scheme, Seat, SecretKey};
-use consensusctl_kv::Payload;
 use consensusctl_wal::FaultyDisk;
 
+use crate::workload::Workload;
 use crate::world::node::{Caller, ClientRequest, KeyState, Storage};
-use crate::world::stages::encoded;
 use crate::world::{CLUSTER_ID, World};
 
 /// The client for whom someone requests a key, with a key of the operator that is void.
@@ -49,7 +48,7 @@ impl Members {
     }
 }
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     /// A node has committed this configuration.
     pub(crate) fn note_configuration(&mut self, configuration: &Configuration) -> Checked {
         if configuration.keys.contains_key(&THIEF) {
@@ -121,7 +120,7 @@ impl<P: Simulated> World<P> {
         index == Index::ZERO
             || replica.is_some_and(|replica| {
                 replica.sequencer.protocol().configuration().index == index
-                    && replica.executor.store().applied() >= index
+                    && replica.executor.state().applied >= index
             })
     }
 
@@ -132,14 +131,14 @@ impl<P: Simulated> World<P> {
         let Some(replica) = &mut node.replica else { return false };
         let others_vote = |known: &Configuration| known.ids().any(|id| id != node.id && known.is_voter(id));
         let (latest, applied) =
-            (replica.sequencer.protocol().configuration(), replica.executor.status(false).configuration);
+            (replica.sequencer.protocol().configuration(), replica.executor.configuration());
         latest.trusts(node.id, node.storage.data) && others_vote(latest) && others_vote(&applied)
     }
 
     /// Whether a node lacks something that it had before its disk was replaced by an older copy. Until then, the others must
     /// not forget it, too.
     fn is_behind(&self, n: usize) -> bool {
-        let applied = self.nodes[n].replica.as_ref().map(|replica| replica.executor.store().applied());
+        let applied = self.nodes[n].replica.as_ref().map(|replica| replica.executor.state().applied);
         self.nodes[n].storage.had.is_some_and(|had| applied.is_none_or(|applied| applied < had))
     }
 
@@ -207,8 +206,8 @@ impl<P: Simulated> World<P> {
     }
 
     fn request_change(&mut self, n: usize, change: Change, key: &SecretKey) {
-        let command = Payload::Change(change.sign(CLUSTER_ID, key));
-        self.request(n, Caller::Nobody, ClientRequest::Command(encoded(&command)));
+        let command = change.sign(CLUSTER_ID, key).to_command();
+        self.request(n, Caller::Nobody, ClientRequest::Command(command));
     }
 
     /// The operator's present key, and another one. Where nodes may lie, they swap places with each change.
@@ -221,7 +220,7 @@ impl<P: Simulated> World<P> {
 
     /// The members that stop voting. Where a change applies at once, they remain for a while, because the new ones may need
     /// the data that they have: until those who vote now have all of it.
-    fn leaving(&self, voters: &BTreeSet<NodeId>) -> impl Iterator<Item = (NodeId, bool)> + use<P> {
+    fn leaving(&self, voters: &BTreeSet<NodeId>) -> impl Iterator<Item = (NodeId, bool)> + use<P, W> {
         let committed = &self.observed.members.committed;
         let is_up_to_date = |id: &NodeId| {
             let replica = self.nodes[id.prev().0 as usize].replica.as_ref();

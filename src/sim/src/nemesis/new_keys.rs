@@ -3,6 +3,7 @@
 use consensusctl_core::simulation::{Dice, Simulated};
 use consensusctl_core::{Configuration, FaultModel, Keys, NodeId, PublicKey, SecretKey};
 
+use crate::workload::Workload;
 use crate::world::event::SimEvent;
 use crate::world::node::{KeyState, NodeCrash};
 use crate::world::participants::secret;
@@ -11,7 +12,7 @@ use crate::world::{Stream, World};
 /// The longest time between two steps of the operator, in microseconds.
 const PAUSE_US: u64 = 1_500_000;
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     /// The public key of a node, if the protocol signs.
     pub(crate) fn key_of(&self, id: NodeId) -> Option<PublicKey> {
         self.plan.keys[&id]

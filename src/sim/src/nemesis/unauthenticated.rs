@@ -9,6 +9,7 @@ use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation};
 use consensusctl_core::transport::{Identity, Introduction, Subject};
 use consensusctl_core::{Keys, NodeId};
 
+use crate::workload::Workload;
 use crate::world::event::SimEvent;
 use crate::world::{CLUSTER_ID, World};
 
@@ -29,7 +30,7 @@ enum Flaw {
     WrongSignature,
 }
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     /// What identifies a node, as in production: only protocols that tolerate lies have keys.
     fn identity(&self, n: usize) -> Identity {
         let node = &self.nodes[n];

@@ -6,10 +6,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use consensusctl_core::simulation::Simulated;
 use consensusctl_engine::telemetry::Event;
 
-use crate::run::{Failure, Report, RunOptions, run};
+use crate::Simulator;
+use crate::run::{Failure, Report, RunOptions};
 use crate::trace::Tracing;
 
 /// How many times a run is continued from each moment.
@@ -60,14 +60,15 @@ impl Chances {
 }
 
 /// Finds out when the failure of a run became inevitable. `progress` is called after each run.
-pub fn when<P: Simulated>(
+pub fn when(
+    simulator: Simulator,
     options: &RunOptions,
     failing: &Report,
     failure: &Failure,
     progress: &(dyn Fn() + Sync),
 ) -> Chances {
-    let options = RunOptions { tracing: Tracing::Off, ..options.with::<P>(&failing.participants) };
-    let chance = |at: u64| chance::<P>(&options, failure.invariant, at, progress);
+    let options = RunOptions { tracing: Tracing::Off, ..options.with(&failing.participants) };
+    let chance = |at: u64| chance(simulator, &options, failure.invariant, at, progress);
     let before = |time: u64| failure.at.saturating_sub(time);
     let mut moments: Vec<u64> = (0..10).map(|tenth| failure.at / 10 * tenth).collect();
     moments.extend([1_000_000, 100_000, 10_000, 1000, 0].map(before));
@@ -81,7 +82,7 @@ pub fn when<P: Simulated>(
         chances.moments.insert(place, middle);
     }
     if let Some((from, to)) = chances.turn() {
-        let traced = run::<P>(&RunOptions { tracing: Tracing::All, ..options.clone() });
+        let traced = simulator.run(&RunOptions { tracing: Tracing::All, ..options.clone() });
         chances.events =
             traced.trace.into_iter().filter(|event| (from..=to).contains(&event.at_us)).collect();
     }
@@ -89,7 +90,8 @@ pub fn when<P: Simulated>(
 }
 
 /// Continues a run several times from this moment on, on all cores.
-fn chance<P: Simulated>(
+fn chance(
+    simulator: Simulator,
     options: &RunOptions,
     invariant: &str,
     at: u64,
@@ -104,7 +106,8 @@ fn chance<P: Simulated>(
                     if number >= CONTINUATIONS {
                         return;
                     }
-                    let report = run::<P>(&RunOptions { fork: Some((at, number + 1)), ..options.clone() });
+                    let report =
+                        simulator.run(&RunOptions { fork: Some((at, number + 1)), ..options.clone() });
                     let fails = report.failure.is_some_and(|failure| failure.invariant == invariant);
                     *failed.lock().unwrap_or_else(PoisonError::into_inner) += u64::from(fails);
                     progress();

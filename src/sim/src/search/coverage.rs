@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use consensusctl_core::simulation::Fingerprint;
-use consensusctl_core::{Message as _, Protocol, TraceEvent};
+use consensusctl_core::{Input, Message, TraceEvent};
 use consensusctl_engine::Event;
 
 /// The situations that a run has reached, as hashes.
@@ -61,21 +61,21 @@ fn words(reported: &TraceEvent) -> [&str; 2] {
 }
 
 /// The kind of input that the protocol handled.
-pub(crate) fn cause<P: Protocol>(event: &Event<P>) -> &'static str {
-    match event {
-        Event::Message { message, .. } => message.get().kind(),
-        Event::Propose(_) => "propose",
-        Event::Read(_) => "read",
-        Event::Timeout => "timeout",
-        Event::Durable(_) => "durable",
-        Event::Storage(_) => "storage",
-        Event::Applied { .. } => "applied",
-        Event::Recalled(_) => "recalled",
-        Event::Checkpointed { .. } => "checkpointed",
-        Event::Saved(_) => "saved",
-        Event::Piece(_) => "piece",
-        Event::Install(_) => "install",
-        Event::Installed(_) => "installed",
-        Event::TransferLeadership(_) => "transfer",
+pub(crate) fn cause(event: &Event<impl Message>) -> &'static str {
+    let Event::Input(input) = event else { return "installed" };
+    match input {
+        Input::Message { message, .. } => message.get().kind(),
+        Input::Propose(_) => "propose",
+        Input::Read(_) => "read",
+        Input::Timeout => "timeout",
+        Input::Durable(_) => "durable",
+        Input::Storage(_) => "storage",
+        Input::Applied { .. } => "applied",
+        Input::Recalled(_) => "recalled",
+        Input::Checkpointed { .. } => "checkpointed",
+        Input::Saved(_) => "saved",
+        Input::Piece(_) => "piece",
+        Input::Install(_) => "install",
+        Input::TransferLeadership(_) => "transfer",
     }
 }

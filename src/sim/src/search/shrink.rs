@@ -1,8 +1,7 @@
 //! Finds a small schedule of faults that still causes a failure.
 
-use consensusctl_core::simulation::Simulated;
-
-use crate::run::{Report, RunOptions, run};
+use crate::Simulator;
+use crate::run::{Report, RunOptions};
 use crate::trace::Tracing;
 
 /// The maximum number of runs. They take about a minute.
@@ -24,8 +23,8 @@ pub struct Shrunk {
 
 /// Removes as many faults as possible while the run still violates the same invariant. This is delta debugging (Zeller
 /// and Hildebrandt, 2002) over the schedule.
-pub fn shrink<P: Simulated>(options: &RunOptions, failing: &Report) -> Shrunk {
-    let options = &options.with::<P>(&failing.participants);
+pub fn shrink(simulator: Simulator, options: &RunOptions, failing: &Report) -> Shrunk {
+    let options = &options.with(&failing.participants);
     let quiet = RunOptions { tracing: Tracing::Off, ..options.clone() };
     let wanted = failing.failure.as_ref().map(|failure| failure.invariant);
     let all: Vec<usize> = failing.schedule.iter().map(|injection| injection.number).collect();
@@ -34,11 +33,11 @@ pub fn shrink<P: Simulated>(options: &RunOptions, failing: &Report) -> Shrunk {
     let mut fails = |keep: &[usize]| {
         runs += 1;
         let options = RunOptions { keep: Some(keep.to_vec()), ..quiet.clone() };
-        runs <= BUDGET && run::<P>(&options).failure.map(|failure| failure.invariant) == wanted
+        runs <= BUDGET && simulator.run(&options).failure.map(|failure| failure.invariant) == wanted
     };
     let keep = minimize(all, &mut fails);
     let options = RunOptions { keep: Some(keep), tracing: Tracing::Last(TRACE_LINES), ..options.clone() };
-    let report = run::<P>(&options);
+    let report = simulator.run(&options);
     Shrunk { options: RunOptions { tracing: Tracing::Off, ..options }, report, faults_before }
 }
 

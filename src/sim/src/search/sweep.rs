@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use consensusctl_core::simulation::Simulated;
-
 use super::guided::Guide;
-use crate::run::{Report, RunOptions, run};
+use crate::Simulator;
+use crate::run::{Report, RunOptions};
 use crate::stats::Stats;
 
 /// The number of runs after which a guided sweep looks at the coverage. It does not depend on the number of threads, and
@@ -44,9 +43,9 @@ pub struct SweepReport {
 
 /// Runs the seeds in ascending order until one fails. If more nodes lie than the protocol tolerates, failures are
 /// expected: then it runs all seeds and counts them. `progress` is called after each run.
-pub fn sweep<P: Simulated>(sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> SweepReport {
+pub fn sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> SweepReport {
     if sweep.guided {
-        return guided_sweep::<P>(sweep, progress);
+        return guided_sweep(simulator, sweep, progress);
     }
     let (next, failed) = (AtomicU64::new(0), AtomicBool::new(false));
     let outcome = Mutex::new(SweepReport::default());
@@ -59,7 +58,7 @@ pub fn sweep<P: Simulated>(sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> Sw
                         return;
                     }
                     let seed = sweep.options.seed + number;
-                    let report = run::<P>(&RunOptions { seed, ..sweep.options.clone() });
+                    let report = simulator.run(&RunOptions { seed, ..sweep.options.clone() });
                     if report.failure.is_some() && !report.participants.outside_the_fault_model {
                         failed.store(true, Ordering::Release);
                     }
@@ -75,11 +74,11 @@ pub fn sweep<P: Simulated>(sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> Sw
 }
 
 /// Runs seeds and variants until one fails.
-fn guided_sweep<P: Simulated>(sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> SweepReport {
+fn guided_sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> SweepReport {
     let (mut outcome, mut guide) = (SweepReport::default(), Guide::default());
     while outcome.runs < sweep.seeds && !outcome.has_failed() {
         let round = guide.next_runs(&sweep.options, ROUND.min(sweep.seeds - outcome.runs));
-        for report in run_all::<P>(&round, sweep.jobs, progress) {
+        for report in run_all(simulator, &round, sweep.jobs, progress) {
             guide.learn(&report);
             outcome.add(report);
         }
@@ -88,7 +87,8 @@ fn guided_sweep<P: Simulated>(sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) ->
 }
 
 /// Runs all options on several threads. The reports are in the same order.
-fn run_all<P: Simulated>(
+fn run_all(
+    simulator: Simulator,
     options: &[RunOptions],
     jobs: usize,
     progress: &(dyn Fn(u64) + Sync),
@@ -100,7 +100,7 @@ fn run_all<P: Simulated>(
                 loop {
                     let number = next.fetch_add(1, Ordering::AcqRel);
                     let Some(options) = options.get(number) else { return };
-                    let report = run::<P>(options);
+                    let report = simulator.run(options);
                     reports.lock().unwrap_or_else(PoisonError::into_inner).insert(number, report);
                     progress(options.seed);
                 }

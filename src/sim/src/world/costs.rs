@@ -6,12 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use consensusctl_core::simulation::Dice;
-use consensusctl_core::{Committed, Decode as _, Index};
-use consensusctl_kv::{
-    Op, Payload, RangeRequest, Reply, Response, Store, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
-};
+use consensusctl_core::{Committed, Index, State};
+
+use crate::workload::Workload;
 
 /// How expensive the store's work is in a run. All times are in microseconds.
 #[derive(Clone, Copy, Debug)]
@@ -70,35 +68,25 @@ impl Costs {
 
     /// How long it takes to execute these slots on a store in this state. Slots that it has executed before take no
     /// time.
-    pub(crate) fn of_slots(&mut self, slots: &[Committed], store: &Store) -> u64 {
-        let new = slots.iter().filter(|slot| slot.index > store.applied());
-        new.map(|slot| self.of_slot(slot, store)).sum()
+    pub(crate) fn of_slots<W: Workload>(&mut self, slots: &[Committed], state: &State<W::Machine>) -> u64 {
+        let new = slots.iter().filter(|slot| slot.index > state.applied);
+        new.map(|slot| self.of_slot::<W>(slot, state)).sum()
     }
 
-    fn of_slot(&mut self, slot: &Committed, store: &Store) -> u64 {
+    fn of_slot<W: Workload>(&mut self, slot: &Committed, state: &State<W::Machine>) -> u64 {
         if let Some(cost) = self.slots.get(&slot.index) {
             return *cost;
         }
         let mut cost = 1;
         for proposal in &slot.proposals {
-            let keys = match Payload::from_bytes(proposal.command.clone()) {
-                Ok(Payload::Client(_, command)) => keys(&command.op, store),
-                Ok(Payload::Maintenance(_) | Payload::Change(_)) => 1,
-                Err(_) => 0,
-            };
-            cost += self.of_command(keys);
+            cost += self.of_command(W::work_of_command(proposal, state));
         }
         self.slots.insert(slot.index, cost);
         cost
     }
 
-    /// How long a read takes that got this reply. Only listings can be heavy.
-    pub(crate) fn of_read(&mut self, reply: &Reply, is_listing: bool) -> u64 {
-        let keys = match reply {
-            Ok(Response::Range(range)) => range.count as u64,
-            Ok(Response::Txn(txn)) => keys_read(txn),
-            _ => 0,
-        };
+    /// How long a read of this many keys takes. Only listings can be heavy.
+    pub(crate) fn of_read(&mut self, keys: u64, is_listing: bool) -> u64 {
         if is_listing { self.of_command(keys) } else { self.prices.command + keys * self.prices.key }
     }
 
@@ -113,53 +101,4 @@ impl Costs {
         }
         cost
     }
-}
-
-/// How many keys an operation reads or writes, at most.
-fn keys(op: &Op, store: &Store) -> u64 {
-    match op {
-        Op::Range(range) => keys_between(&range.key, &range.range_end, store),
-        Op::DeleteRange(delete) => keys_between(&delete.key, &delete.range_end, store),
-        Op::Txn(txn) => keys_of(txn, store),
-        Op::Put(_)
-        | Op::Compact(_)
-        | Op::ContinueCompaction
-        | Op::OpenSession
-        | Op::Lease(_)
-        | Op::Alarm(_)
-        | Op::Auth(_)
-        | Op::Freeze => 1,
-    }
-}
-
-fn keys_of(txn: &TxnRequest, store: &Store) -> u64 {
-    let compared = txn.compare.iter().map(|compare| keys_between(&compare.key, &compare.range_end, store));
-    let of_branch = |branch: &[TxnOp]| -> u64 {
-        let of_each = branch.iter().map(|op| match op {
-            TxnOp::Range(range) => keys_between(&range.key, &range.range_end, store),
-            TxnOp::DeleteRange(delete) => keys_between(&delete.key, &delete.range_end, store),
-            TxnOp::Put(_) => 1,
-            TxnOp::Txn(nested) => keys_of(nested, store),
-        });
-        of_each.sum()
-    };
-    compared.sum::<u64>() + of_branch(&txn.success).max(of_branch(&txn.failure))
-}
-
-fn keys_between(key: &Bytes, range_end: &Bytes, store: &Store) -> u64 {
-    if range_end.is_empty() {
-        return 1;
-    }
-    let (key, range_end) = (key.clone(), range_end.clone());
-    let count = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
-    store.range(&count).map_or(0, |range| range.count as u64)
-}
-
-fn keys_read(txn: &TxnResponse) -> u64 {
-    let of_each = txn.responses.iter().map(|response| match response {
-        TxnOpResponse::Range(range) => range.count as u64,
-        TxnOpResponse::Txn(nested) => keys_read(nested),
-        TxnOpResponse::Put(_) | TxnOpResponse::DeleteRange(_) => 1,
-    });
-    of_each.sum()
 }

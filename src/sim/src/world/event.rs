@@ -8,18 +8,18 @@ use consensusctl_core::{Checked, NodeId, Rejection};
 use consensusctl_engine as engine;
 use consensusctl_engine::Ticket;
 use consensusctl_engine::telemetry::MessageId;
-use consensusctl_kv::{Changes, Compacted, Reply};
 use consensusctl_wal::{Preparation, Prepared};
 
 use super::node::{Caller, ClientRequest};
+use crate::workload::{ReplyOf, Workload};
 
 /// An event.
-pub(crate) enum SimEvent<P: Simulated> {
+pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     /// For a node, if it has not crashed since.
     Node {
         node: usize,
         life: u32,
-        step: Step<P>,
+        step: Step<P, W>,
     },
     /// A message reaches a node, whether or not it has crashed since.
     Deliver {
@@ -32,13 +32,13 @@ pub(crate) enum SimEvent<P: Simulated> {
     Request {
         node: usize,
         caller: Caller,
-        request: ClientRequest,
+        request: ClientRequest<W::Machine>,
     },
     /// An answer reaches a client.
     Answer {
         caller: Caller,
         node: usize,
-        answer: Answer,
+        answer: Answer<ReplyOf<W>>,
     },
     /// A client has waited long enough for this attempt.
     GiveUp {
@@ -64,11 +64,11 @@ pub(crate) enum SimEvent<P: Simulated> {
 }
 
 /// The next step of one of a node's stages.
-pub(crate) enum Step<P: Simulated> {
+pub(crate) enum Step<P: Simulated, W: Workload> {
     /// The signatures of a message have been checked.
     Message { from: NodeId, sent: Sent, message: Checked<P::Message> },
     /// The core handles an event.
-    Core(engine::Event<P>),
+    Core(engine::Event<P::Message>),
     /// The core's timer, which was set for this time, expires.
     Timer(u64),
     /// The core handles the waiting requests.
@@ -88,15 +88,11 @@ pub(crate) enum Step<P: Simulated> {
     /// The store thread has finished its current piece of work.
     Executed,
     /// The query thread has finished a read.
-    Reply(Ticket, Reply),
+    Reply(Ticket, ReplyOf<W>),
     /// The archive does one piece of work.
     Archive,
-    /// The task that ends leases looks at them.
-    Leases,
-    /// The client that watches keys is served.
-    Watches,
-    /// Past changes were read for a watch.
-    PastRead(Box<Result<Changes, Compacted>>),
+    /// A task of the workload continues.
+    Task(W::Task),
 }
 
 /// Which message it is, and the position of the node that sent it. Twins have the same id.
@@ -108,9 +104,9 @@ pub(crate) struct Sent {
 
 /// What a client learns about an attempt.
 #[derive(Clone, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum Answer<R> {
     /// The store's reply.
-    Reply(Reply),
+    Reply(R),
     /// The store will not reply to this attempt.
     Rejected(Rejection),
     /// The node is down, so the attempt was never started.
@@ -133,17 +129,17 @@ pub(crate) enum Phase {
 }
 
 /// Events in order of time. If times are equal, the event that was added first comes first.
-pub(crate) struct Queue<P: Simulated> {
+pub(crate) struct Queue<P: Simulated, W: Workload> {
     heap: BinaryHeap<Reverse<(u64, u64, usize)>>,
     /// The events. The heap contains only their positions, because moving an event costs more.
-    slots: Vec<Option<SimEvent<P>>>,
+    slots: Vec<Option<SimEvent<P, W>>>,
     free: Vec<usize>,
     /// The events that happen immediately.
-    ready: VecDeque<SimEvent<P>>,
+    ready: VecDeque<SimEvent<P, W>>,
     added: u64,
 }
 
-impl<P: Simulated> Queue<P> {
+impl<P: Simulated, W: Workload> Queue<P, W> {
     pub(crate) fn new() -> Self {
         Self {
             heap: BinaryHeap::new(),
@@ -154,7 +150,7 @@ impl<P: Simulated> Queue<P> {
         }
     }
 
-    pub(crate) fn at(&mut self, time: u64, what: SimEvent<P>) {
+    pub(crate) fn at(&mut self, time: u64, what: SimEvent<P, W>) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             self.slots.len() - 1
@@ -165,12 +161,12 @@ impl<P: Simulated> Queue<P> {
     }
 
     /// Adds an event that happens before all others, at the current time.
-    pub(crate) fn immediately(&mut self, what: SimEvent<P>) {
+    pub(crate) fn immediately(&mut self, what: SimEvent<P, W>) {
         self.ready.push_back(what);
     }
 
     /// The next event and its time, which is `now` for immediate events.
-    pub(crate) fn pop(&mut self, now: u64) -> Option<(u64, SimEvent<P>)> {
+    pub(crate) fn pop(&mut self, now: u64) -> Option<(u64, SimEvent<P, W>)> {
         if let Some(what) = self.ready.pop_front() {
             return Some((now, what));
         }

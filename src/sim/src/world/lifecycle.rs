@@ -15,8 +15,9 @@ use super::event::{Answer, SimEvent, Step};
 use super::node::{Availability, Caller, NodeCrash, Replica};
 use super::stages::REQUEST_TIMEOUT;
 use super::{CLUSTER_ID, DATA_DIR, World};
+use crate::workload::Workload;
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     /// Opens a node's data directory and starts the node.
     pub(crate) fn start(&mut self, n: usize) -> Checked {
         self.damage(n);
@@ -47,18 +48,16 @@ impl<P: Simulated> World<P> {
             request_timeout: REQUEST_TIMEOUT,
             wal: WalOptions { salt: salt.value(), ..self.plan.wal },
             piece_bytes: self.plan.piece_bytes,
-            max_sessions: self.plan.max_sessions,
-            compaction_step: self.plan.compaction_step,
             options: self.plan.settings.clone(),
             misbehaviour: self.plan.participants.misbehaviour(node.id, self.plan.options.seed),
         };
-        match engine::open(Arc::new(node.disk.clone()), config) {
+        match engine::open(Arc::new(node.disk.clone()), config, self.workload.machine()) {
             Ok(opened) => self.started(n, opened),
             Err(error) => self.did_not_start(n, &error),
         }
     }
 
-    fn started(&mut self, n: usize, opened: Opened<P>) -> Checked {
+    fn started(&mut self, n: usize, opened: Opened<P, W::Machine>) -> Checked {
         let in_doubt = self.restarts_in_doubt();
         let node = &mut self.nodes[n];
         self.observed.stats.restarts += u64::from(node.life > 0);
@@ -106,8 +105,7 @@ impl<P: Simulated> World<P> {
         // First, the log thread prepares the next segment.
         self.queue.immediately(SimEvent::Node { node: n, life, step: Step::LogWrite });
         self.set_timer(n);
-        self.open_stream(n);
-        self.start_leases(n);
+        W::on_start(self, n);
         self.open_links(n)
     }
 

@@ -11,16 +11,15 @@ pub(crate) mod stages;
 
 use std::collections::BTreeMap;
 
-use consensusctl_check::Recorder;
+use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::simulation::{Checked, Dice, Fingerprint, Simulated, Violation, Watch as _};
 use consensusctl_core::{Keys, Message as _, NodeId, WallTime};
 use consensusctl_engine::telemetry::MessageId;
-use consensusctl_kv::{COMPACTION_STEP, MAX_SESSIONS, NOTICE_BYTES, PIECE_BYTES};
 use consensusctl_wal::{FaultyDisk, WalOptions};
 use costs::Costs;
 use event::{Answer, Phase, Queue, Sent, SimEvent};
 use network::{Fate, Network};
-use node::{Caller, Node, Programs};
+use node::{Caller, Node};
 use participants::Participants;
 use phases::SERVED_BOUND;
 
@@ -34,10 +33,7 @@ use crate::run::RunOptions;
 use crate::search::coverage::Coverage;
 use crate::stats::Stats;
 use crate::trace::Trace;
-use crate::workload::client::Client;
-use crate::workload::leases::Holder;
-use crate::workload::lockers::Locker;
-use crate::workload::watchers::Watcher;
+use crate::workload::{ReplyOf, Setup, Workload};
 
 /// How long each sender reaches the same twin, in microseconds: several request timers.
 const TWINS_PERIOD_US: u64 = 2_000_000;
@@ -70,15 +66,15 @@ pub(crate) enum Stream {
 }
 
 /// A run in progress.
-pub(crate) struct World<P: Simulated> {
+pub(crate) struct World<P: Simulated, W: Workload> {
     pub(crate) plan: Plan<P>,
     pub(crate) progress: Progress,
     pub(crate) observed: Observed<P>,
     pub(crate) now: u64,
-    pub(crate) queue: Queue<P>,
+    pub(crate) queue: Queue<P, W>,
     pub(crate) network: Network,
-    pub(crate) nodes: Vec<Node<P>>,
-    pub(crate) clients: Vec<Client>,
+    pub(crate) nodes: Vec<Node<P, W>>,
+    pub(crate) workload: W,
     pub(crate) trace: Trace,
     pub(crate) handover: Dice,
     pub(crate) strangers: Dice,
@@ -99,14 +95,6 @@ pub(crate) struct Plan<P: Simulated> {
     pub(crate) piece_delay: u64,
     /// The approximate size of these pieces. If they are small, a state has many.
     pub(crate) piece_bytes: usize,
-    /// How many bytes of changes a node keeps for watches, and the approximate size of its notices.
-    pub(crate) recent_bytes: usize,
-    pub(crate) notice_bytes: usize,
-    /// How many sessions the stores keep.
-    pub(crate) max_sessions: usize,
-    pub(crate) compaction_step: usize,
-    /// Whether programs attach keys to leases, and take locks.
-    pub(crate) leased_keys: bool,
 }
 
 /// How far a run is.
@@ -128,7 +116,6 @@ pub(crate) struct Observed<P: Simulated> {
     pub(crate) watch: P::Watch,
     pub(crate) agreement: Agreement,
     pub(crate) members: Members,
-    pub(crate) recorder: Recorder,
     pub(crate) digest: Fingerprint,
     pub(crate) stats: Stats,
     pub(crate) coverage: Coverage,
@@ -143,7 +130,7 @@ pub(crate) struct Observed<P: Simulated> {
     pub(crate) overload: Overload,
 }
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn new(options: RunOptions, trace: Trace) -> Self {
         let seed = options.seed;
         let variant = options.variant_seed();
@@ -155,24 +142,19 @@ impl<P: Simulated> World<P> {
             (0..participants.nodes).filter(|n| !liars.contains(&members[*n])).collect();
         let mut settings = stream(Stream::Settings);
         let mut clocks = stream(Stream::Clocks);
-        let leased_keys = stream(Stream::Holders).chance(250);
-        let programs = |id: NodeId| Programs {
-            watcher: Watcher::new(Dice::new(variant, Stream::Watchers as u64 + id.0)),
-            holder: Holder::new(id, leased_keys, Dice::new(variant, Stream::Holders as u64 + id.0)),
-            locker: Locker::new(id, Dice::new(variant, Stream::Lockers as u64 + id.0)),
-        };
-        let node = |id: &NodeId| Node::new(*id, clocks.below(1 << 40), liars.contains(id), programs(*id));
+        let node = |id: &NodeId| Node::new(*id, clocks.below(1 << 40), liars.contains(id));
         let mut nodes: Vec<_> = members.iter().map(node).collect();
-        nodes.extend(participants.twins().map(|id| Node::twin(id, clocks.below(1 << 40), programs(id))));
-        let mut streams = stream(Stream::Watchers);
+        nodes.extend(participants.twins().map(|id| Node::twin(id, clocks.below(1 << 40))));
         let wal = WalOptions::with_segment_bytes(*settings.pick(P::segments_kib(participants.nodes)) << 10);
         let rate = P::rate(options.rate, participants.nodes).max(1);
         let pause = 1_000_000 * options.clients as u64 / rate;
-        let client = |number| {
-            let dice = Dice::new(variant, Stream::Clients as u64 + number as u64);
-            Client::new(number, dice, pause, &gateways)
-        };
-        let clients = (0..options.clients).map(client).collect();
+        let workload = W::new(&Setup {
+            options: &options,
+            protocol: P::NAME,
+            participants: &participants,
+            gateways: &gateways,
+            pause,
+        });
         let mut schedule = {
             let faults = options.faults.of_interest(!P::LIES.is_empty(), P::MEMBERS_CHANGE);
             schedule::draw(&mut stream(Stream::Faults), &faults, participants.nodes, options.calm_at())
@@ -193,7 +175,6 @@ impl<P: Simulated> World<P> {
             watch: P::Watch::new(&members, participants.founding().len(), &liars),
             agreement: Agreement::default(),
             members: Members::new(participants.founding()),
-            recorder: Recorder::new(options.header(P::NAME, &participants)),
             digest: Fingerprint::default(),
             stats: Stats::default(),
             coverage: Coverage::default(),
@@ -209,12 +190,6 @@ impl<P: Simulated> World<P> {
             // If snapshots are slow, the log grows by whole segments in the meantime.
             piece_delay: *settings.pick(&[3_000, 3_000, P::SLOW_PIECE_US]),
             piece_bytes: *settings.pick(&[512, 4096, PIECE_BYTES]),
-            recent_bytes: *streams.pick(&[1 << 10, 16 << 10, 8 << 20]),
-            notice_bytes: *streams.pick(&[1 << 10, NOTICE_BYTES]),
-            max_sessions: *streams.pick(&[2, MAX_SESSIONS]),
-            // A compaction is complete at once, or takes hundreds of slots.
-            compaction_step: *streams.pick(&[4, 20, COMPACTION_STEP]),
-            leased_keys,
             wal,
             keys: participants::keys(seed, options.signatures, &members, participants.founding().len()),
             participants,
@@ -229,7 +204,7 @@ impl<P: Simulated> World<P> {
             queue: Queue::new(),
             network: Network::new(nodes.len(), varied(Stream::Network)),
             nodes,
-            clients,
+            workload,
             trace,
             handover: varied(Stream::Handover),
             strangers: varied(Stream::Strangers),
@@ -256,7 +231,7 @@ impl<P: Simulated> World<P> {
         for node in 0..self.nodes.len() {
             self.start(node)?;
         }
-        for client in 0..self.clients.len() {
+        for client in 0..self.plan.options.clients {
             self.queue.at(1000 + client as u64 * 997, SimEvent::Client(client));
         }
         for position in 0..self.plan.schedule.len() {
@@ -295,7 +270,7 @@ impl<P: Simulated> World<P> {
         self.costs.fork(stream(Stream::Execution));
     }
 
-    fn dispatch(&mut self, what: SimEvent<P>) -> Checked {
+    fn dispatch(&mut self, what: SimEvent<P, W>) -> Checked {
         match what {
             SimEvent::Node { node, life, step } => {
                 if !self.nodes[node].runs(life) {
@@ -332,20 +307,13 @@ impl<P: Simulated> World<P> {
                 self.request(node, caller, request);
                 Ok(())
             }
-            SimEvent::Answer { caller, node, answer } => match caller {
-                Caller::Client { client, attempt } => {
-                    self.on_answer(client, attempt, node, answer);
-                    Ok(())
-                }
-                Caller::Locker { node, number } => self.on_lock_answer(node, number, &answer),
-                Caller::Nobody => Ok(()),
-            },
+            SimEvent::Answer { caller, node, answer } => W::on_answer(self, caller, node, answer),
             SimEvent::GiveUp { client, attempt } => {
-                self.on_give_up(client, attempt);
+                W::on_give_up(self, client, attempt);
                 Ok(())
             }
             SimEvent::Client(client) => {
-                self.on_client(client);
+                W::on_client(self, client);
                 Ok(())
             }
             SimEvent::Inject(position) => self.inject(position),
@@ -410,12 +378,11 @@ impl<P: Simulated> World<P> {
     }
 
     /// Sends an answer to whoever waits for it.
-    pub(crate) fn answer(&mut self, node: usize, caller: Caller, answer: Answer) {
-        let delay = match caller {
-            Caller::Client { client, .. } => self.clients[client].delay(),
-            Caller::Locker { node, .. } => self.nodes[node].programs.locker.delay(),
-            Caller::Nobody => return,
-        };
+    pub(crate) fn answer(&mut self, node: usize, caller: Caller, answer: Answer<ReplyOf<W>>) {
+        if caller == Caller::Nobody {
+            return;
+        }
+        let delay = self.workload.delay(caller);
         self.queue.at(self.now + delay, SimEvent::Answer { caller, node, answer });
     }
 
@@ -427,8 +394,6 @@ impl<P: Simulated> World<P> {
             messages_delayed: self.network.delayed,
             messages_reordered: self.network.reordered,
             digests_compared: self.observed.agreement.compared,
-            changes_watched: self.nodes.iter().map(|node| node.programs.watcher.changes()).sum(),
-            locks_taken: self.nodes.iter().map(|node| node.programs.locker.taken).sum(),
             ..self.observed.stats.clone()
         }
     }

@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::{CommitPoint, DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, Time};
+use consensusctl_core::{
+    CommitPoint, DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, StateMachine, Time,
+};
 use consensusctl_engine::{
     Archive, Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, Ticket,
 };
-use consensusctl_kv::Op;
 use consensusctl_wal::{Anchor, DataDir, FaultyDisk, Prepared};
 
 use super::event::SimEvent;
-use crate::workload::leases::{Holder, LeaseTimes};
-use crate::workload::lockers::Locker;
-use crate::workload::watchers::{WatchStream, Watcher};
+use crate::workload::Workload;
 
 /// A node's clock. It has its own rate and can jump forward.
 #[derive(Clone, Copy, Debug)]
@@ -65,14 +64,14 @@ impl Clock {
 }
 
 /// A client's request to a node.
-#[derive(Clone, Debug)]
-pub(crate) enum ClientRequest {
+#[derive(Debug)]
+pub(crate) enum ClientRequest<M: StateMachine> {
     /// Execute an encoded command.
     Command(Bytes),
     /// Read everything that was acknowledged before.
-    Linearizable(Op),
+    Linearizable(M::Query),
     /// Read the current state of the node.
-    Serializable(Op),
+    Serializable(M::Query),
 }
 
 /// Who waits for the answer to a request, and which request it is.
@@ -80,8 +79,8 @@ pub(crate) enum ClientRequest {
 pub(crate) enum Caller {
     /// A client, with one of its attempts.
     Client { client: usize, attempt: u64 },
-    /// The program at a node that takes locks.
-    Locker { node: usize, number: u64 },
+    /// A program at a node, with one of its calls.
+    Program { node: usize, number: u64 },
     /// Nobody.
     Nobody,
 }
@@ -142,7 +141,7 @@ pub(crate) struct NodeCrash {
 }
 
 /// A node of the simulated cluster.
-pub(crate) struct Node<P: Simulated> {
+pub(crate) struct Node<P: Simulated, W: Workload> {
     pub(crate) id: NodeId,
     name: String,
     /// Whether it was told to lie. Then no invariant applies to it.
@@ -153,13 +152,12 @@ pub(crate) struct Node<P: Simulated> {
     pub(crate) clock: Clock,
     /// The number of its crashes. Events of an earlier life are dropped.
     pub(crate) life: u32,
-    pub(crate) replica: Option<Box<Replica<P>>>,
+    pub(crate) replica: Option<Box<Replica<P, W>>>,
     pub(crate) availability: Availability,
     /// Whether a digest of its state is wrong.
     pub(crate) wrong_state: WrongState,
-    pub(crate) pause: Pause<P>,
+    pub(crate) pause: Pause<P, W>,
     pub(crate) pending_crash: Option<PendingCrash>,
-    pub(crate) programs: Programs,
 }
 
 /// What is wrong with a node's disk, and what must be on it.
@@ -204,26 +202,15 @@ impl Storage {
 }
 
 /// The faults that pause a node.
-pub(crate) struct Pause<P: Simulated> {
+pub(crate) struct Pause<P: Simulated, W: Workload> {
     /// Their number.
     pub(crate) faults: u32,
     /// The events that arrived in the meantime.
-    pub(crate) events: Vec<SimEvent<P>>,
+    pub(crate) events: Vec<SimEvent<P, W>>,
 }
 
-/// The programs that use a node.
-#[derive(Debug)]
-pub(crate) struct Programs {
-    /// Watches keys.
-    pub(crate) watcher: Watcher,
-    /// Holds leases.
-    pub(crate) holder: Holder,
-    /// Takes locks.
-    pub(crate) locker: Locker,
-}
-
-impl<P: Simulated> Node<P> {
-    pub(crate) fn new(id: NodeId, shows: u64, lies: bool, programs: Programs) -> Self {
+impl<P: Simulated, W: Workload> Node<P, W> {
+    pub(crate) fn new(id: NodeId, shows: u64, lies: bool) -> Self {
         Self {
             id,
             name: format!("n{id}"),
@@ -238,14 +225,13 @@ impl<P: Simulated> Node<P> {
             wrong_state: WrongState::Correct,
             pause: Pause { faults: 0, events: Vec::new() },
             pending_crash: None,
-            programs,
         }
     }
 
     /// A second replica with the same id and key, but with its own disk. The two do not know about each other, and
     /// together they lie.
-    pub(crate) fn twin(id: NodeId, shows: u64, programs: Programs) -> Self {
-        Self { name: format!("n{id}'"), ..Self::new(id, shows, true, programs) }
+    pub(crate) fn twin(id: NodeId, shows: u64) -> Self {
+        Self { name: format!("n{id}'"), ..Self::new(id, shows, true) }
     }
 
     /// Its name in traces and messages.
@@ -270,25 +256,22 @@ impl<P: Simulated> Node<P> {
 }
 
 /// The stages of a running node, and the state of its threads.
-pub(crate) struct Replica<P: Simulated> {
-    pub(crate) sequencer: Sequencer<P>,
+pub(crate) struct Replica<P: Simulated, W: Workload> {
+    pub(crate) sequencer: Sequencer<P, W::Machine>,
     pub(crate) logger: Logger,
-    pub(crate) executor: Executor,
-    pub(crate) archive: Archive,
+    pub(crate) executor: Executor<W::Machine>,
+    pub(crate) archive: Archive<W::Machine>,
     pub(crate) checker: P::Checker,
-    pub(crate) core: CoreThread<P>,
+    pub(crate) core: CoreThread<P, W>,
     pub(crate) log: LogThread,
-    pub(crate) store: StoreThread,
-    pub(crate) leases: LeaseTimes,
-    /// The stream of the client that watches keys, unless the node lies.
-    pub(crate) stream: Option<WatchStream>,
+    pub(crate) store: StoreThread<W::Machine>,
     /// Keeps the directory locked.
     _data_dir: DataDir,
 }
 
-impl<P: Simulated> Replica<P> {
+impl<P: Simulated, W: Workload> Replica<P, W> {
     /// A node that has just started. Its log has this many segments.
-    pub(crate) fn new(opened: Opened<P>, segments: usize) -> Self {
+    pub(crate) fn new(opened: Opened<P, W::Machine>, segments: usize) -> Self {
         let Opened { sequencer, logger, executor, archive, checker, data_dir, recovery } = opened;
         Self {
             sequencer,
@@ -299,23 +282,21 @@ impl<P: Simulated> Replica<P> {
             core: CoreThread::new(recovery.incarnation),
             log: LogThread::new(recovery.last_lsn, segments),
             store: StoreThread::default(),
-            leases: LeaseTimes::default(),
-            stream: None,
             _data_dir: data_dir,
         }
     }
 }
 
 /// The thread that runs the protocol.
-pub(crate) struct CoreThread<P: Simulated> {
+pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     pub(crate) incarnation: u64,
-    pub(crate) effects: Effects<P>,
+    pub(crate) effects: Effects<P, W::Machine>,
     /// The time for which the timer is set.
     pub(crate) timer_at: Option<u64>,
     /// When the last delayed report to the core arrives.
     pub(crate) reports_at: u64,
     /// The requests that wait until the core wakes up.
-    pub(crate) requests: Vec<(Caller, ClientRequest)>,
+    pub(crate) requests: Vec<(Caller, ClientRequest<W::Machine>)>,
     pub(crate) waking: bool,
     pub(crate) waiting: BTreeMap<Ticket, Caller>,
     /// The commands of this node's clients that are neither rejected nor handed to the store.
@@ -339,7 +320,7 @@ pub(crate) struct Contact {
     pub(crate) checked_at: BTreeMap<usize, u64>,
 }
 
-impl<P: Simulated> CoreThread<P> {
+impl<P: Simulated, W: Workload> CoreThread<P, W> {
     fn new(incarnation: u64) -> Self {
         Self {
             incarnation,
@@ -404,10 +385,10 @@ impl LogThread {
 
 /// The threads that execute commands, serve reads and save snapshots.
 #[derive(Default)]
-pub(crate) struct StoreThread {
-    pub(crate) done: Executed,
+pub(crate) struct StoreThread<M: StateMachine> {
+    pub(crate) done: Executed<M>,
     /// The work, and when it was handed over.
-    pub(crate) work: VecDeque<(u64, ExecutorWork)>,
+    pub(crate) work: VecDeque<(u64, ExecutorWork<M>)>,
     pub(crate) busy: bool,
     /// When the store would have been done with all slots so far if it had executed nothing else.
     pub(crate) busy_until: u64,

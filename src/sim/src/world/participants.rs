@@ -45,6 +45,8 @@ pub struct Participants {
     pub malicious: Vec<(NodeId, String)>,
     /// How many nodes join only later. The cluster starts with the others.
     pub late: usize,
+    /// Whether the protocol has adversaries.
+    pub(crate) may_lie: bool,
     /// Whether there are more of them than the protocol tolerates, so that nothing is guaranteed.
     pub outside_the_fault_model: bool,
 }
@@ -70,7 +72,7 @@ impl Participants {
         } else {
             0
         };
-        Self { nodes, malicious, late, outside_the_fault_model }
+        Self { nodes, malicious, late, may_lie: !P::LIES.is_empty(), outside_the_fault_model }
     }
 
     /// The ids of the members that the cluster starts with.
@@ -191,7 +193,10 @@ pub fn parse_liar(text: &str) -> Result<(NodeId, String), String> {
 
 /// Refuses liars that are not nodes of the cluster, are named twice, or have an unknown behaviour. At least one node
 /// must be honest. If the number of nodes is open, this checks against the smallest possible cluster.
-pub fn check_liars<P: Simulated>(liars: &[(NodeId, String)], nodes: Option<usize>) -> Result<(), String> {
+pub(crate) fn check_liars<P: Simulated>(
+    liars: &[(NodeId, String)],
+    nodes: Option<usize>,
+) -> Result<(), String> {
     check(liars, nodes.unwrap_or_else(|| P::SIZES.iter().copied().min().unwrap_or(1)), P::BEHAVIOURS)
 }
 

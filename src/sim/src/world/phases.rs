@@ -8,6 +8,7 @@ use consensusctl_wal::Disk as _;
 use super::event::{Phase, SimEvent};
 use super::stages::RECORD_OVERHEAD;
 use super::{DATA_DIR, Stream, World};
+use crate::workload::Workload;
 
 /// How long it may take, in microseconds, until every client is served after the faults have ended. This is enough for
 /// several election timeouts, client timeouts, and the transfer of a snapshot. With slow disks, it may take twice as long,
@@ -30,7 +31,7 @@ const SPARE_SEGMENTS: usize = 4;
 /// How many snapshots a node may have on its disk: the newest one, its next one and a received one.
 const MOST_SNAPSHOTS: usize = 3;
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     /// The run enters its next phase.
     pub(crate) fn enter(&mut self, phase: Phase) -> Checked {
         match phase {
@@ -98,7 +99,7 @@ impl<P: Simulated> World<P> {
     }
 
     fn unserved(&self) -> Vec<usize> {
-        (0..self.clients.len()).filter(|client| !self.clients[*client].served).collect()
+        (0..self.plan.options.clients).filter(|client| !self.workload.is_served(*client)).collect()
     }
 
     /// Convergence: all connected replicas have executed the same, with the same result, and none of them was left behind
@@ -109,18 +110,15 @@ impl<P: Simulated> World<P> {
         for n in &able {
             let id = self.nodes[*n].id;
             let Some(replica) = self.nodes[*n].replica.as_mut() else { continue };
-            let store = replica.executor.status(true);
-            if let Some(digest) = store.digest {
-                self.observed.agreement.digest(id, store.applied, digest)?;
-                states.push((id, store.applied, digest));
-            }
+            let (applied, digest) = (replica.executor.state().applied, replica.executor.digest());
+            self.observed.agreement.digest(id, applied, digest)?;
+            states.push((id, applied, digest));
         }
         let differ = states.windows(2).find(|pair| (pair[0].1, pair[0].2) != (pair[1].1, pair[1].2));
         let are_equal = differ.is_none() && states.len() == able.len() && self.suffice(&able);
-        let uninformed = if are_equal { self.uninformed(&able) } else { None };
+        let unfinished = if are_equal { W::unfinished(self, &able) } else { None };
         let left_behind = self.left_behind(&able);
-        let holding = self.holds_leases(&able);
-        if let (Some((_, applied, digest)), None, None) = (states.first(), uninformed, holding)
+        if let (Some((_, applied, digest)), None) = (states.first(), &unfinished)
             && are_equal
             && left_behind.is_none()
         {
@@ -135,14 +133,12 @@ impl<P: Simulated> World<P> {
         let since = self.now - self.progress.compacting.clamp(quiet, quiet + COMPACTED_BOUND);
         // One node may have to read two snapshots for all others: the one that is under way, and its last one.
         if since > CONVERGED_BOUND + 2 * self.nodes.len() as u64 * self.snapshot_time() {
-            if let Some(n) = holding.filter(|_| are_equal) {
-                let detail = format!("{} has leases that nobody keeps alive", self.nodes[n].name());
-                return Err(Violation::new("leases-end", detail));
+            if let Some(Violation { invariant, detail }) = unfinished {
+                return Err(Violation::new(invariant, format!("{detail}; {}", self.waits())));
             }
             let name = |n: usize| self.nodes[n].name();
-            let who = match (differ, uninformed, left_behind) {
+            let who = match (differ, left_behind) {
                 (Some([(one, ..), (other, ..)]), ..) => format!("nodes {one} and {other} stay different"),
-                (_, Some(n), _) => format!("the watches at {} are missing changes", name(n)),
                 (.., Some(n)) => format!("{} knows no leader, although the others have one", name(n)),
                 _ => "there is no connected quorum of running nodes".to_owned(),
             };
@@ -222,7 +218,7 @@ impl<P: Simulated> World<P> {
                 status.leader,
                 status.last,
                 status.committed,
-                replica.executor.store().applied(),
+                replica.executor.state().applied,
                 if status.why.is_empty() { "healthy".to_owned() } else { status.why.join("; ") }
             )
         });

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, ValueEnum};
 use consensusctl_cluster::config::MAX_NODES;
+use consensusctl_core::machine::REPLY_LIVES;
 use consensusctl_core::text::counted;
-use consensusctl_kv::REPLY_LIVES;
 use consensusctl_lab::bench::{
     Api, Fault, Load, MAX_CONCURRENCY, MAX_VALUE_BYTES, MIN_WATCHED_BYTES, Operation, System,
 };

@@ -194,7 +194,8 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
         })?;
     let options = options(args);
     let liars = options.malicious.as_deref().unwrap_or_default();
-    (simulator.check_liars)(liars, options.nodes)
+    simulator
+        .check_liars(liars, options.nodes)
         .map_err(|why| CliError::usage(format!("--malicious: {why}")))?;
     if args.when {
         return when::run(&options, simulator, out);
@@ -208,18 +209,18 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
     let sweep = Sweep { options, seeds, jobs, guided: args.guided };
     let progress = out.progress(seeds, "simulating");
     let begun = Instant::now();
-    let outcome = (simulator.sweep)(&sweep, &|_| progress.inc(1));
+    let outcome = consensusctl_sim::sweep(simulator, &sweep, &|_| progress.inc(1));
     let took = begun.elapsed().as_secs_f64();
     progress.finish_and_clear();
 
     let shrunk = outcome.failure.as_ref().map(|failing| {
         out.note(&format!("seed {} fails: looking for the faults that cause it", failing.seed));
         let _spinner = out.spinner("repeating the run with fewer faults");
-        (simulator.shrink)(&sweep.options.of(failing), failing)
+        consensusctl_sim::shrink(simulator, &sweep.options.of(failing), failing)
     });
     if let (Some(file), Some(shrunk)) = (&args.html, &shrunk) {
         let options = RunOptions { tracing: picture::TRACING, ..shrunk.options.clone() };
-        picture::write(file, entry, &shrunk.options, &(simulator.run)(&options), out)?;
+        picture::write(file, entry, &shrunk.options, &simulator.run(&options), out)?;
     }
     let failure = shrunk.as_ref().map(|shrunk| report_failure(program, entry.name, shrunk));
     let simulated = outcome.stats.simulated_us as f64 / 1e6;
@@ -300,7 +301,7 @@ fn run_one(
     let tracing = if args.trace { Tracing::All } else { picture::TRACING };
     let tracing = if args.trace || args.html.is_some() { tracing } else { Tracing::Off };
     let spinner = out.spinner("simulating");
-    let report = (simulator.run)(&RunOptions { tracing, ..options.clone() });
+    let report = simulator.run(&RunOptions { tracing, ..options.clone() });
     spinner.finish_and_clear();
     for line in report.trace.iter().filter(|line| args.trace && is_selected(args, line)) {
         if out.is_json() { out.object(line)? } else { out.line(&line.to_string())? }

@@ -34,13 +34,13 @@ struct Moment {
 
 /// Runs the seed, and prints how likely its failure was from earlier moments on.
 pub(super) fn run(options: &RunOptions, simulator: Simulator, out: &mut Output) -> CliResult {
-    let report = (simulator.run)(options);
+    let report = simulator.run(options);
     let Some(failure) = &report.failure else {
         return Err(CliError::usage(format!("the run of seed {} does not fail", report.seed))
             .hint("`sim` prints the command that repeats a failed run: add --when to that"));
     };
     let progress = out.progress(MOST_RUNS, "repeating the run");
-    let chances = (simulator.when)(options, &report, failure, &|| progress.inc(1));
+    let chances = consensusctl_sim::when(simulator, options, &report, failure, &|| progress.inc(1));
     progress.finish_and_clear();
     if out.is_json() {
         let moment = |chance: &Chance| Moment { at_us: chance.at, failed: chance.failed, of: chance.of };

@@ -1,14 +1,13 @@
 //! A node as a task in the supervisor's own runtime.
 
-use consensusctl_node::NodeConfig;
 use consensusctl_server::registry::Entry;
 use tokio::sync::{mpsc, watch};
 
 use super::{Member, MemberState, Order};
-use crate::{KillSignal, NodeServer, ProcessId};
+use crate::{KillSignal, NodeServer, ProcessId, ServerConfig};
 
 /// Starts a node as a task.
-pub(crate) fn spawn(entry: &'static Entry, config: NodeConfig) -> Member {
+pub(crate) fn spawn(entry: &'static Entry, config: ServerConfig) -> Member {
     let (orders, inbox) = mpsc::unbounded_channel();
     let (report, state) = watch::channel(MemberState::Starting);
     tokio::spawn(async move {

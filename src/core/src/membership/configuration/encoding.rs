@@ -26,8 +26,13 @@ const REMOVED_FIRST: u32 = u32::MAX;
 const PREVIOUS_FIRST: u32 = u32::MAX - 1;
 
 impl Change {
-    /// The tag of this kind of command in the store's encoding.
+    /// The first byte of a command that is a membership change.
     pub const COMMAND: u8 = 11;
+
+    /// The command that requests this change.
+    pub fn to_command(&self) -> Bytes {
+        [&CHANGE_COMMAND[..], &self.to_bytes()].concat().into()
+    }
 
     /// The change that a command requests, if it is one. These are the only commands that protocols interpret.
     pub fn in_command(command: &Bytes) -> Option<Self> {

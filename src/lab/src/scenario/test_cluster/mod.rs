@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use consensusctl_client::{Consistency, Error as ClientError};
 use consensusctl_cluster::{Cluster, ClusterStatus, Condition, Connector, NodeState, ObservedNode};
+use consensusctl_core::machine::REPLY_LIVES;
 use consensusctl_core::{Proof, Role};
-use consensusctl_kv::{PutRequest, REPLY_LIVES, RangeRequest};
+use consensusctl_kv::{PutRequest, RangeRequest};
 use consensusctl_server::registry::Entry;
 use tokio::time::{sleep, timeout};
 

@@ -2,12 +2,23 @@
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
-use tokio::net::TcpStream;
-use tokio::time::Instant;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::service::Routes;
+use tonic::transport::Server;
 
+use super::endpoint::{CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::log_throttle::RepeatedWarning;
 use crate::tls::{self, ServerStream, ServerTls};
+
+/// How long a peer may take for the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Accepts connections to a port, with or without TLS.
 #[derive(Clone, Debug)]
@@ -36,5 +47,34 @@ impl Acceptor {
             }
         }
         accepted
+    }
+}
+
+/// Serves these routes to a replica's peers, until the future is dropped.
+pub async fn serve_peers(listener: TcpListener, acceptor: Acceptor, routes: Routes) {
+    let (accepted, connections) = mpsc::channel(1);
+    let incoming = ReceiverStream::new(connections).map(Ok::<_, io::Error>);
+    let server = Server::builder()
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .add_routes(routes);
+    // The server runs until `connections` is closed, and then asks its peers to close theirs.
+    tokio::spawn(server.serve_with_incoming_shutdown(incoming, std::future::pending()));
+    let mut handshakes = JoinSet::new();
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            // Probably no file descriptor is free.
+            tokio::time::sleep(CONNECT_TIMEOUT).await;
+            continue;
+        };
+        let (acceptor, accepted) = (acceptor.clone(), accepted.clone());
+        handshakes.spawn(async move {
+            if stream.set_nodelay(true).is_ok()
+                && let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await
+            {
+                let _ = accepted.send(stream).await;
+            }
+        });
+        while handshakes.try_join_next().is_some() {}
     }
 }

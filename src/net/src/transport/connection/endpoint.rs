@@ -9,8 +9,8 @@ use tonic::transport::{ClientTlsConfig, Endpoint, Error};
 pub const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
 /// How much a peer may send before it is read, on one stream and on the whole connection: a full second on a fast link.
-const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
+pub(super) const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+pub(super) const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
 
 /// How long a host that does not answer delays the next attempt.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

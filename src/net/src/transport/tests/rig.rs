@@ -154,6 +154,7 @@ impl Replica {
         let (sender, inbox) = crate::transport::inbox(bound);
         let (faults, gate) = (LinkFaults::new(me.0), Gate::new());
         let terms = Terms {
+            describe_command: |_| None,
             epoch: Toy::VOCABULARY.epoch,
             index: Toy::VOCABULARY.index,
             show_epoch: Toy::show_epoch,
@@ -234,26 +235,7 @@ fn greeter_at(address: String) -> Arc<Greeter> {
 
 /// Serves a replica's links on this port, until the task is aborted.
 pub(crate) fn serve<P: Wire>(links: &Links<P>, listener: TcpListener) -> JoinHandle<()> {
-    let (acceptor, routes) = (links.acceptor(), links.routes());
-    tokio::spawn(async move {
-        let (accepted, connections) = mpsc::channel(1);
-        let accepting = async {
-            loop {
-                let (stream, _) = listener.accept().await.unwrap();
-                let (acceptor, accepted) = (acceptor.clone(), accepted.clone());
-                tokio::spawn(async move {
-                    if let Ok(stream) = acceptor.accept(stream).await {
-                        let _ = accepted.send(stream).await;
-                    }
-                });
-            }
-        };
-        let incoming = ReceiverStream::new(connections).map(Ok::<_, std::io::Error>);
-        tokio::select! {
-            _ = Server::builder().add_routes(routes).serve_with_incoming(incoming) => {}
-            () = accepting => {}
-        }
-    })
+    tokio::spawn(crate::transport::serve_peers(listener, links.acceptor(), links.routes()))
 }
 
 /// Starts two replicas and waits until they are connected both ways.

@@ -5,8 +5,7 @@ use std::time::Duration;
 use consensusctl_core::{Configuration, DataId, Digest, Epoch, Input, Keys, Output, Protocol as _, Time};
 
 use super::*;
-use crate::Raft;
-use crate::{Options, Payload};
+use crate::{Options, Payload, Raft};
 
 fn entry(index: u64, term: u64) -> Record {
     Record::Entry(Entry { index: Index(index), term: Epoch(term), payload: Payload::Noop })

@@ -6,18 +6,20 @@ use bytes::Bytes;
 use consensusctl_core as consensus;
 use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
 use consensusctl_core::{
-    Checked as Valid, Decode as _, Message as _, NodeId, Proposal, ReadId, RejectReason, RequestId, WallTime,
+    Checked as Valid, Decode as _, Input, Message as _, NodeId, Proposal, ReadId, RejectReason, RequestId,
+    WallTime,
 };
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{Effects, Event, ExecutorWork, Ticket};
 
 use crate::invariants::agreement::Agreement;
 use crate::search::coverage;
+use crate::workload::Workload;
 use crate::world::World;
 use crate::world::event::{Answer, Sent, SimEvent, Step};
 use crate::world::node::{Caller, ClientRequest};
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     /// Checks a message that has arrived, and passes it to the core once the time for its signatures has passed. The
     /// messages of one sender are checked one after another.
     pub(crate) fn deliver(&mut self, to: usize, sent: Sent, message: P::Message) -> Checked {
@@ -68,7 +70,7 @@ impl<P: Simulated> World<P> {
             self.observed.watch.arrived(self.nodes[n].id, from, message.get());
         }
         self.trace.cause = self.trace.is_on().then(|| (sent.id, self.nodes[sent.by].name().to_owned()));
-        let handled = self.core(n, Event::Message { from, message });
+        let handled = self.core(n, Input::Message { from, message });
         self.trace.cause = None;
         handled
     }
@@ -107,7 +109,7 @@ impl<P: Simulated> World<P> {
 
     /// Queues a client's request. The core handles it when it wakes up, together with all others that have arrived by
     /// then.
-    pub(crate) fn request(&mut self, n: usize, caller: Caller, request: ClientRequest) {
+    pub(crate) fn request(&mut self, n: usize, caller: Caller, request: ClientRequest<W::Machine>) {
         let replica = self.replica(n);
         replica.core.requests.push((caller, request));
         if !std::mem::replace(&mut replica.core.waking, true) {
@@ -138,13 +140,13 @@ impl<P: Simulated> World<P> {
                     let id = ReadId(replica.core.reads);
                     replica.core.waiting.insert(Ticket::Read(id), caller);
                     replica.core.asked_at.insert(id, committed);
-                    reads.push((id, op.into()));
+                    reads.push((id, op));
                 }
                 ClientRequest::Serializable(op) => {
                     replica.core.reads += 1;
                     let id = ReadId(replica.core.reads);
                     replica.core.waiting.insert(Ticket::Read(id), caller);
-                    work.push(ExecutorWork::Read { id, read: op.into(), at: consensus::Index::ZERO });
+                    work.push(ExecutorWork::Read { id, read: op, at: consensus::Index::ZERO });
                 }
             }
         }
@@ -154,10 +156,11 @@ impl<P: Simulated> World<P> {
         let life = self.nodes[n].life;
         if !proposals.is_empty() {
             self.observed.watch.proposed(id, &proposals);
-            self.core(n, Event::Propose(proposals))?;
+            self.core(n, Input::Propose(proposals))?;
         }
         if !reads.is_empty() && self.nodes[n].runs(life) {
-            self.core(n, Event::Read(reads))?;
+            let input = self.replica(n).sequencer.hold_reads(reads);
+            self.core(n, input)?;
         }
         Ok(())
     }
@@ -172,7 +175,7 @@ impl<P: Simulated> World<P> {
         }
         replica.core.timer_at = None;
         if replica.sequencer.deadline().is_some_and(|deadline| deadline <= clock.at(now)) {
-            self.core(n, Event::Timeout)?;
+            self.core(n, Input::Timeout)?;
             let is_judged =
                 P::RESIGNS_WITHOUT_QUORUM && !self.nodes[n].lies && self.nodes[n].replica.is_some();
             return if is_judged { self.leads_a_quorum(n) } else { Ok(()) };
@@ -194,7 +197,8 @@ impl<P: Simulated> World<P> {
     }
 
     /// The sequencer handles an event, and its effects are carried out.
-    pub(crate) fn core(&mut self, n: usize, event: Event<P>) -> Checked {
+    pub(crate) fn core(&mut self, n: usize, event: impl Into<Event<P::Message>>) -> Checked {
+        let event = event.into();
         if self.trace.is_on() {
             self.trace_event(n, &event);
         }
@@ -227,7 +231,7 @@ impl<P: Simulated> World<P> {
     }
 
     /// Record numbers are never reused. The protocol's own invariants also see every record.
-    pub(super) fn watch_records(&mut self, n: usize, effects: &Effects<P>) -> Checked {
+    pub(super) fn watch_records(&mut self, n: usize, effects: &Effects<P, W::Machine>) -> Checked {
         if effects.log.is_empty() {
             return Ok(());
         }
@@ -284,7 +288,7 @@ impl<P: Simulated> World<P> {
     }
 
     /// Carries out the effects one by one. The node may crash between any two of them.
-    pub(super) fn carry_out(&mut self, n: usize, effects: &mut Effects<P>) -> Checked {
+    pub(super) fn carry_out(&mut self, n: usize, effects: &mut Effects<P, W::Machine>) -> Checked {
         if !effects.log.is_empty() {
             let work = std::mem::take(&mut effects.log);
             if self.crash_if_due(n) {
@@ -354,7 +358,7 @@ impl<P: Simulated> World<P> {
         }
     }
 
-    pub(super) fn watch_work(&mut self, n: usize, work: &ExecutorWork) -> Checked {
+    pub(super) fn watch_work(&mut self, n: usize, work: &ExecutorWork<W::Machine>) -> Checked {
         let (node, lies) = (self.nodes[n].id, self.nodes[n].lies);
         match work {
             ExecutorWork::Commit(_) if lies => Ok(()),

@@ -1,16 +1,16 @@
 //! The log thread.
 
-use consensusctl_core::Pressure;
 use consensusctl_core::simulation::{Checked, Simulated, Watch as _};
-use consensusctl_engine::Event;
+use consensusctl_core::{Input, Pressure};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_wal::Preparation;
 
 use super::FULL_DISK_RETRY;
+use crate::workload::Workload;
 use crate::world::World;
 use crate::world::event::Step;
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn wake_log(&mut self, n: usize) {
         let replica = self.replica(n);
         if !std::mem::replace(&mut replica.log.busy, true) {
@@ -74,7 +74,7 @@ impl<P: Simulated> World<P> {
         if !self.nodes[n].lies {
             self.observed.watch.durable(self.nodes[n].id, logged.durable)?;
         }
-        self.report(n, Event::Durable(logged.durable));
+        self.report(n, Input::Durable(logged.durable));
         self.report_pressure(n, logged.pressure);
         self.end_of_turn(n, true);
         Ok(())
@@ -98,7 +98,7 @@ impl<P: Simulated> World<P> {
 
     pub(super) fn report_pressure(&mut self, n: usize, pressure: Pressure) {
         if std::mem::replace(&mut self.replica(n).log.pressure, pressure) != pressure {
-            self.report(n, Event::Storage(pressure));
+            self.report(n, Input::Storage(pressure));
         }
     }
 

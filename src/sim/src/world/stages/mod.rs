@@ -4,12 +4,10 @@
 //! Each result is delayed by a random time, which is often zero. The node may crash between any two effects of a stage.
 
 mod core;
-mod leases;
 mod log;
 mod snapshots;
 mod store;
 mod traces;
-mod watches;
 
 pub(crate) use core::{RECORD_OVERHEAD, REQUEST_TIMEOUT, encoded};
 
@@ -18,13 +16,14 @@ use consensusctl_core::simulation::{Checked, Simulated};
 use super::World;
 use super::event::{SimEvent, Step};
 use super::node::Replica;
+use crate::workload::Workload;
 
 /// How long the archive waits before it tries a full disk again, in microseconds; the same as in production.
 const FULL_DISK_RETRY: u64 = 500_000;
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     /// Carries out a step of a running node.
-    pub(crate) fn step(&mut self, n: usize, step: Step<P>) -> Checked {
+    pub(crate) fn step(&mut self, n: usize, step: Step<P, W>) -> Checked {
         match step {
             Step::Message { from, sent, message } => self.arrived(n, from, sent, message),
             Step::Core(event) => self.core(n, event),
@@ -52,22 +51,17 @@ impl<P: Simulated> World<P> {
                 Ok(())
             }
             Step::Archive => self.archive(n),
-            Step::Leases => self.check_leases(n),
-            Step::Watches => self.serve_watches(n),
-            Step::PastRead(result) => {
-                self.past_read(n, *result);
-                Ok(())
-            }
+            Step::Task(task) => W::on_task(self, n, task),
         }
     }
 
     /// The stages of a running node. Steps of other nodes have been dropped.
-    fn replica(&mut self, n: usize) -> &mut Replica<P> {
+    pub(crate) fn replica(&mut self, n: usize) -> &mut Replica<P, W> {
         self.nodes[n].replica.as_mut().expect("steps reach only running nodes")
     }
 
     /// Passes work to the next stage, immediately or after a moment.
-    fn hand_over(&mut self, n: usize, step: Step<P>) {
+    fn hand_over(&mut self, n: usize, step: Step<P, W>) {
         let what = SimEvent::Node { node: n, life: self.nodes[n].life, step };
         if self.handover.chance(700) {
             self.queue.immediately(what);
@@ -78,7 +72,7 @@ impl<P: Simulated> World<P> {
         }
     }
 
-    fn later(&mut self, n: usize, delay: u64, step: Step<P>) {
+    pub(crate) fn later(&mut self, n: usize, delay: u64, step: Step<P, W>) {
         let what = SimEvent::Node { node: n, life: self.nodes[n].life, step };
         self.queue.at(self.now + delay, what);
     }

@@ -1,17 +1,19 @@
 //! The archive thread.
 
+use consensusctl_core::Input;
 use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
 use consensusctl_engine::telemetry::EventKind;
-use consensusctl_engine::{ArchiveWork, Archived, Event, ExecutorWork};
+use consensusctl_engine::{ArchiveWork, Archived, ExecutorWork};
 
 use super::FULL_DISK_RETRY;
+use crate::workload::Workload;
 use crate::world::World;
 use crate::world::event::Step;
 
 /// How long work may take that concerns no piece, in microseconds.
 const QUICK: u64 = 50;
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn give_archive(&mut self, n: usize, work: ArchiveWork) {
         self.replica(n).archive.push(work);
         self.wake_archive(n);
@@ -60,7 +62,7 @@ impl<P: Simulated> World<P> {
         Err(Violation::new("states-are-released", detail))
     }
 
-    pub(super) fn archived(&mut self, n: usize, archived: Archived) {
+    pub(super) fn archived(&mut self, n: usize, archived: Archived<W::Machine>) {
         let id = self.nodes[n].id;
         match archived {
             Archived::Saved(meta) => {
@@ -71,11 +73,11 @@ impl<P: Simulated> World<P> {
                 self.trace_at(n, EventKind::Snapshot, || {
                     format!("snapshot of index {} is durable", meta.index)
                 });
-                self.report(n, Event::Saved(meta));
+                self.report(n, Input::Saved(meta));
             }
-            Archived::Piece(piece) => self.report(n, Event::Piece(piece)),
-            Archived::Progress(progress) => self.report(n, Event::Install(progress)),
-            Archived::Received { meta, store, repair } => {
+            Archived::Piece(piece) => self.report(n, Input::Piece(piece)),
+            Archived::Progress(progress) => self.report(n, Input::Install(progress)),
+            Archived::Received { meta, state, repair } => {
                 let received = self.replica(n).sequencer.status().receiving;
                 self.observed.overload.received(received.unwrap_or_default());
                 if !self.nodes[n].lies {
@@ -84,7 +86,7 @@ impl<P: Simulated> World<P> {
                 self.trace_at(n, EventKind::Snapshot, || {
                     format!("received the snapshot of index {}", meta.index)
                 });
-                self.give_store(n, ExecutorWork::Replace { meta, store, repair });
+                self.give_store(n, ExecutorWork::Replace { meta, state, repair });
             }
             Archived::Full => self.later(n, FULL_DISK_RETRY, Step::Retry),
         }

@@ -5,11 +5,11 @@
 
 use consensusctl_core as consensus;
 use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
-use consensusctl_core::{RejectReason, Rejection};
+use consensusctl_core::{Input, RejectReason, Rejection, StateMachine as _};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{Event, Executed, ExecutorWork, Query, Ticket};
-use consensusctl_kv::Reply;
 
+use crate::workload::{ReplyOf, Workload};
 use crate::world::World;
 use crate::world::event::{Answer, SimEvent, Step};
 use crate::world::node::WrongState;
@@ -24,12 +24,12 @@ const MAX_DELAY: u64 = 100_000;
 /// How long a step of unfinished work takes, in microseconds: long enough for slots to overtake a checkpoint.
 const STEP: u64 = 500;
 
-impl<P: Simulated> World<P> {
-    pub(super) fn give_store(&mut self, n: usize, work: ExecutorWork) {
+impl<P: Simulated, W: Workload> World<P, W> {
+    pub(super) fn give_store(&mut self, n: usize, work: ExecutorWork<W::Machine>) {
         let now = self.now;
         let replica = self.replica(n);
         if let ExecutorWork::Read { id, read, .. } = &work
-            && !read.op.reads_one_key()
+            && W::Machine::is_slow(read)
         {
             replica.store.listings.insert(*id);
         }
@@ -51,7 +51,7 @@ impl<P: Simulated> World<P> {
         let node = &mut self.nodes[n];
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
         let mut cost = match &work {
-            ExecutorWork::Commit(slots) => self.costs.of_slots(slots, replica.executor.store()),
+            ExecutorWork::Commit(slots) => self.costs.of_slots::<W>(slots, replica.executor.state()),
             ExecutorWork::Continue => STEP,
             _ => 0,
         };
@@ -72,13 +72,13 @@ impl<P: Simulated> World<P> {
             replica.store.busy_until = earliest + cost;
         }
         let mut done = std::mem::take(&mut replica.store.done);
-        replica.executor.handle(work, &mut done);
+        replica.executor.handle(work, self.workload.observer(n).unwrap_or(&mut ()), &mut done);
         for (ticket, reply) in &done.answers {
             if let Ticket::Read(id) = ticket {
-                cost += self.costs.of_read(reply, replica.store.listings.remove(id));
+                cost += self.costs.of_read(W::work_of_read(reply), replica.store.listings.remove(id));
             }
         }
-        self.note_renewals(n);
+        W::on_executed(self, n, done.applied.is_some() && !self.nodes[n].lies)?;
         self.compare_states(n, &done)?;
         self.replica(n).store.done = done;
         self.later(n, cost, Step::Executed);
@@ -87,7 +87,7 @@ impl<P: Simulated> World<P> {
 
     /// The next piece of work, and since when it has been waiting. Slots are executed only up to the next one at which
     /// digests are compared.
-    fn next_work(&mut self, n: usize) -> Option<(u64, ExecutorWork)> {
+    fn next_work(&mut self, n: usize) -> Option<(u64, ExecutorWork<W::Machine>)> {
         let replica = self.replica(n);
         let (since, mut work) = replica.store.work.pop_front()?;
         if let ExecutorWork::Commit(slots) = &mut work
@@ -101,19 +101,14 @@ impl<P: Simulated> World<P> {
     }
 
     /// After the same slot, all honest nodes have the same state.
-    fn compare_states(&mut self, n: usize, done: &Executed) -> Checked {
+    fn compare_states(&mut self, n: usize, done: &Executed<W::Machine>) -> Checked {
         let Some(index) = done.applied.filter(|_| !self.nodes[n].lies) else { return Ok(()) };
         let id = self.nodes[n].id;
-        let replica = self.replica(n);
-        let (revision, sessions) = (replica.executor.store().revision(), replica.executor.store().sessions());
-        let digest = index.0.is_multiple_of(DIGEST_EVERY).then(|| replica.executor.status(true).digest);
-        self.observed.agreement.revision(id, index, revision)?;
-        if sessions > self.plan.max_sessions {
-            let most = self.plan.max_sessions;
-            let detail = format!("node {id} keeps {sessions} sessions, but at most {most} are allowed");
-            return Err(Violation::new("sessions-are-bounded", detail));
+        if !index.0.is_multiple_of(DIGEST_EVERY) {
+            return Ok(());
         }
-        digest.flatten().map_or(Ok(()), |digest| self.observed.agreement.digest(id, index, digest))
+        let digest = self.replica(n).executor.digest();
+        self.observed.agreement.digest(id, index, digest)
     }
 
     /// The store thread is done with a piece of work: its results leave, and it begins the next one.
@@ -138,14 +133,14 @@ impl<P: Simulated> World<P> {
         if std::mem::take(&mut done.unfinished) {
             self.give_store(n, ExecutorWork::Continue);
         }
-        self.publish(n, &mut done);
+        W::on_results(self, n);
         self.report_executed(n, &mut done)?;
         self.replica(n).store.done = done;
         self.execute(n)
     }
 
     /// Reports to the core in the same order as in production.
-    fn report_executed(&mut self, n: usize, done: &mut Executed) -> Checked {
+    fn report_executed(&mut self, n: usize, done: &mut Executed<W::Machine>) -> Checked {
         let (id, lies) = (self.nodes[n].id, self.nodes[n].lies);
         if let Some(installed) = done.installed.take() {
             self.observed.stats.installs += 1;
@@ -156,25 +151,25 @@ impl<P: Simulated> World<P> {
             if !lies {
                 self.observed.watch.executed(id, &outcomes)?;
             }
-            self.report(n, Event::Applied { index, outcomes });
+            self.report(n, Input::Applied { index, outcomes });
         }
         if !done.recalled.is_empty() {
-            self.report(n, Event::Recalled(std::mem::take(&mut done.recalled)));
+            self.report(n, Input::Recalled(std::mem::take(&mut done.recalled)));
         }
         if let Some((index, digest)) = done.checkpointed.take() {
             if !lies {
                 self.observed.agreement.digest(id, index, digest)?;
             }
             let digest = self.damaged(n, index, digest);
-            self.report(n, Event::Checkpointed { index, digest });
+            self.report(n, Input::Checkpointed { index, digest });
         }
         Ok(())
     }
 
     /// The query thread serves reads one after the other, each from the state that it was given.
-    fn begin_query(&mut self, n: usize, query: &Query) {
+    fn begin_query(&mut self, n: usize, query: &Query<W::Machine>) {
         let reply = query.answer();
-        let (now, cost) = (self.now, self.costs.of_read(&reply, true));
+        let (now, cost) = (self.now, self.costs.of_read(W::work_of_read(&reply), true));
         let replica = self.replica(n);
         replica.store.listings.remove(&query.id);
         replica.store.queries_busy_until = replica.store.queries_busy_until.max(now) + cost;
@@ -183,7 +178,7 @@ impl<P: Simulated> World<P> {
     }
 
     /// Answers the client that is waiting for a reply from the store, if there still is one.
-    pub(super) fn reply(&mut self, n: usize, ticket: Ticket, reply: Reply) {
+    pub(super) fn reply(&mut self, n: usize, ticket: Ticket, reply: ReplyOf<W>) {
         if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
             self.answer(n, caller, Answer::Reply(reply));
         }
@@ -206,11 +201,11 @@ impl<P: Simulated> World<P> {
 
     /// Sends a report to the core, immediately or after a moment. Reports arrive in the order in which they were sent, as
     /// through a channel.
-    pub(super) fn report(&mut self, n: usize, event: Event<P>) {
+    pub(super) fn report(&mut self, n: usize, event: impl Into<Event<P::Message>>) {
         let delay = if self.handover.chance(700) { 0 } else { self.handover.between(1, 300) };
         let (now, life) = (self.now, self.nodes[n].life);
         let replica = self.replica(n);
-        let event = SimEvent::Node { node: n, life, step: Step::Core(event) };
+        let event = SimEvent::Node { node: n, life, step: Step::Core(event.into()) };
         if delay == 0 && replica.core.reports_at < now {
             self.queue.immediately(event);
         } else {

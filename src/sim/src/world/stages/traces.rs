@@ -1,16 +1,17 @@
 //! The texts of trace lines.
 
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::{InstallProgress, Message as _, NodeId, Pressure, TraceEvent};
+use consensusctl_core::{Input, InstallProgress, Message as _, NodeId, Pressure, TraceEvent};
 use consensusctl_engine::telemetry::{EventKind, MessageId};
 use consensusctl_engine::{Event, ExecutorWork, telemetry};
 
 use crate::nemesis::faults::Fault;
 use crate::trace::marked;
+use crate::workload::Workload;
 use crate::world::World;
 use crate::world::network::Fate;
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated, W: Workload> World<P, W> {
     /// Adds a trace line for an event at a node.
     pub(crate) fn trace_at(&mut self, n: usize, kind: EventKind, what: impl FnOnce() -> String) {
         if self.trace.is_on() {
@@ -76,7 +77,7 @@ impl<P: Simulated> World<P> {
     }
 
     /// Adds a trace line for slots that a node commits.
-    pub(super) fn trace_commit(&mut self, n: usize, work: &ExecutorWork) {
+    pub(super) fn trace_commit(&mut self, n: usize, work: &ExecutorWork<W::Machine>) {
         let ExecutorWork::Commit(slots) = work else { return };
         let (Some(first), Some(last)) = (slots.first(), slots.last()) else { return };
         if self.trace.is_on() {
@@ -107,78 +108,80 @@ impl<P: Simulated> World<P> {
         marked(&format!("n{id}"), lies)
     }
 
-    pub(super) fn trace_event(&mut self, n: usize, event: &Event<P>) {
-        let text = match event {
-            Event::Message { from, message } => {
+    pub(super) fn trace_event(&mut self, n: usize, event: &Event<P::Message>) {
+        let input = match event {
+            Event::Input(input) => input,
+            Event::Installed(installed) => &Input::Install(InstallProgress::Done(installed.meta.clone())),
+        };
+        let repairs = matches!(event, Event::Installed(installed) if installed.repair);
+        let text = match input {
+            Input::Message { from, message } => {
                 format!("← {} {}", self.called(*from), P::describe(message.get()))
             }
-            Event::Propose(proposals) => {
+            Input::Propose(proposals) => {
                 let ids: Vec<_> = proposals.iter().map(|proposal| proposal.id.to_string()).collect();
                 format!("accepts commands {}", ids.join(", "))
             }
-            Event::Read(reads) => {
-                let ids: Vec<_> = reads.iter().map(|(id, _)| id.to_string()).collect();
+            Input::Read(reads) => {
+                let ids: Vec<_> = reads.iter().map(ToString::to_string).collect();
                 format!("accepts reads {}", ids.join(", "))
             }
-            Event::Timeout => "timeout".to_owned(),
-            Event::Durable(lsn) => format!("learns that record {lsn} is durable"),
-            Event::Applied { index, .. } => format!("executed up to {index}"),
-            Event::Recalled(requests) => {
+            Input::Timeout => "timeout".to_owned(),
+            Input::Durable(lsn) => format!("learns that record {lsn} is durable"),
+            Input::Applied { index, .. } => format!("executed up to {index}"),
+            Input::Recalled(requests) => {
                 let ids: Vec<_> = requests.iter().map(|(id, _)| id.to_string()).collect();
                 format!("learns what the store knows about commands {}", ids.join(", "))
             }
-            Event::Checkpointed { index, digest } => {
+            Input::Checkpointed { index, digest } => {
                 format!("checkpoint of index {index}: {}", digest.short())
             }
-            Event::Saved(meta) => format!("learns that the snapshot of index {} is durable", meta.index),
-            Event::Storage(room) => match room {
+            Input::Saved(meta) => format!("learns that the snapshot of index {} is durable", meta.index),
+            Input::Storage(room) => match room {
                 Pressure::Ok => "the disk has space and keeps up".to_owned(),
                 Pressure::Slow => "the disk does not keep up".to_owned(),
                 Pressure::Full(what) => what.in_words().to_owned(),
             },
-            Event::Piece(piece) => format!("read piece {} of snapshot {}", piece.number, piece.meta.index),
-            Event::Install(progress) => match progress {
+            Input::Piece(piece) => format!("read piece {} of snapshot {}", piece.number, piece.meta.index),
+            Input::Install(progress) => match progress {
                 InstallProgress::Stored { index, next } => {
                     format!("stored snapshot {index} up to piece {next}")
                 }
-                InstallProgress::Done(meta) => format!("installed the snapshot of index {}", meta.index),
+                InstallProgress::Done(meta) => {
+                    let again = if repairs { ", to repair the store" } else { "" };
+                    format!("installed the snapshot of index {}{again}", meta.index)
+                }
                 InstallProgress::Failed { index, why } => format!("cannot install snapshot {index}: {why}"),
             },
-            Event::Installed(installed) => {
-                let again = if installed.repair { ", to repair the store" } else { "" };
-                format!("installed the snapshot of index {}{again}", installed.meta.index)
-            }
-            Event::TransferLeadership(Some(to)) => format!("is asked to transfer the leadership to n{to}"),
-            Event::TransferLeadership(None) => "is asked to transfer the leadership".to_owned(),
+            Input::TransferLeadership(Some(to)) => format!("is asked to transfer the leadership to n{to}"),
+            Input::TransferLeadership(None) => "is asked to transfer the leadership".to_owned(),
         };
-        let mut line = self.event_at(n, kind_of(event), text);
-        match event {
-            Event::Message { message, .. } => {
+        let mut line = self.event_at(n, kind_of(input), text);
+        match input {
+            Input::Message { message, .. } => {
                 (line.id, line.peer) = self.trace.cause.clone().unzip();
                 line.message = Some(message.get().kind().into());
                 line.slots = message.get().outline().slots();
             }
-            Event::Propose(proposals) => {
+            Input::Propose(proposals) => {
                 line.commands = proposals.iter().map(|proposal| proposal.id.to_string()).collect();
             }
-            Event::Applied { index, .. } => line.slots = Some((0, index.0)),
+            Input::Applied { index, .. } => line.slots = Some((0, index.0)),
             _ => {}
         }
         self.trace.push(line);
     }
 }
 
-fn kind_of<P: Simulated>(event: &Event<P>) -> EventKind {
-    match event {
-        Event::Message { .. } => EventKind::Receive,
-        Event::Propose(_) | Event::Read(_) | Event::TransferLeadership(_) => EventKind::Request,
-        Event::Timeout => EventKind::Timer,
-        Event::Durable(_) | Event::Storage(_) => EventKind::Disk,
-        Event::Applied { .. } | Event::Recalled(_) => EventKind::Store,
-        Event::Checkpointed { .. }
-        | Event::Saved(_)
-        | Event::Piece(_)
-        | Event::Install(_)
-        | Event::Installed(_) => EventKind::Snapshot,
+fn kind_of<M>(input: &Input<M>) -> EventKind {
+    match input {
+        Input::Message { .. } => EventKind::Receive,
+        Input::Propose(_) | Input::Read(_) | Input::TransferLeadership(_) => EventKind::Request,
+        Input::Timeout => EventKind::Timer,
+        Input::Durable(_) | Input::Storage(_) => EventKind::Disk,
+        Input::Applied { .. } | Input::Recalled(_) => EventKind::Store,
+        Input::Checkpointed { .. } | Input::Saved(_) | Input::Piece(_) | Input::Install(_) => {
+            EventKind::Snapshot
+        }
     }
 }

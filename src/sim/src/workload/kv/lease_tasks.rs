@@ -3,13 +3,14 @@
 use consensusctl_check::{Call, Consistency};
 use consensusctl_core::FaultModel;
 use consensusctl_core::simulation::{Checked, Simulated, Violation};
-use consensusctl_kv::{Command, Maintenance, Op, Payload};
+use consensusctl_kv::{Command, Maintenance, Op, Payload, Reply};
 
-use super::encoded;
-use crate::workload::leases::finding;
+use super::leases::finding;
+use super::{Kv, Task};
 use crate::world::World;
 use crate::world::event::{Answer, Step};
 use crate::world::node::{Caller, ClientRequest};
+use crate::world::stages::encoded;
 
 /// The first id in the history of the programs that hold leases.
 const HOLDERS: u64 = 1000;
@@ -17,30 +18,30 @@ const HOLDERS: u64 = 1000;
 /// How often to look for leases whose time is over, in microseconds; the same as in production.
 const CHECK_INTERVAL: u64 = 500_000;
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated> World<P, Kv> {
     /// Starts the task and the program of a node that has just started.
     pub(crate) fn start_leases(&mut self, n: usize) {
         self.note_renewals(n);
-        self.later(n, CHECK_INTERVAL, Step::Leases);
+        self.later(n, CHECK_INTERVAL, Step::Task(Task::Leases));
     }
 
     /// Notes when the node has executed renewals, or found them in a snapshot.
     pub(super) fn note_renewals(&mut self, n: usize) {
         let now = self.nodes[n].clock.at(self.now);
-        let replica = self.replica(n);
-        replica.leases.note(now, replica.executor.store().leases());
+        let replica = self.nodes[n].replica.as_ref().expect("steps reach only running nodes");
+        self.workload.programs[n].leases.note(now, replica.executor.state().leases());
     }
 
     /// Does the same as the task in production. A lying node reports all leases at once.
     pub(super) fn check_leases(&mut self, n: usize) -> Checked {
         let (now, quiet) = (self.now, self.progress.quiet.is_some());
-        let node = &mut self.nodes[n];
+        let (node, programs) = (&mut self.nodes[n], &mut self.workload.programs[n]);
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
-        let (clock, leases) = (node.clock.at(now), replica.executor.store().leases().clone());
+        let (clock, leases) = (node.clock.at(now), replica.executor.state().leases().clone());
         let protocol = replica.sequencer.protocol();
-        let (leads, is_compacting) = (protocol.leads(), replica.executor.store().is_compacting());
+        let (leads, is_compacting) = (protocol.leads(), replica.executor.state().is_compacting());
         let reports = P::FAULT_MODEL == FaultModel::Byzantine || leads;
-        let times = &mut replica.leases;
+        let times = &mut programs.leases;
         let epoch =
             if P::FAULT_MODEL == FaultModel::Byzantine { 0 } else { replica.sequencer.status().epoch };
         if std::mem::replace(&mut times.epoch, epoch) != epoch {
@@ -54,12 +55,12 @@ impl<P: Simulated> World<P> {
         }
         let found = (reports && !findings.is_empty())
             .then_some(Payload::Maintenance(Maintenance::ExpireLeases(findings)));
-        let held = if quiet || node.lies { None } else { node.programs.holder.next(now, &leases) };
+        let held = if quiet || node.lies { None } else { programs.holder.next(now, &leases) };
         if let Some(op) = held.clone().filter(|op| !matches!(op, Op::Lease(_))) {
             let client = HOLDERS + n as u64;
             let call = Call { client, session: None, op, consistency: Consistency::Linearizable };
             // The program does not wait for the answer.
-            let _ = self.observed.recorder.invoke(now, call);
+            let _ = self.workload.recorder.invoke(now, call);
         }
         let compacts =
             (leads && is_compacting).then_some(Payload::Maintenance(Maintenance::ContinueCompaction));
@@ -70,33 +71,35 @@ impl<P: Simulated> World<P> {
         for payload in [found, held, compacts].into_iter().flatten() {
             self.request(n, Caller::Nobody, ClientRequest::Command(encoded(&payload)));
         }
-        if self.plan.leased_keys && !quiet && !self.nodes[n].lies {
+        if self.workload.leased_keys && !quiet && !self.nodes[n].lies {
             self.take_lock(n);
         }
-        self.later(n, CHECK_INTERVAL, Step::Leases);
+        self.later(n, CHECK_INTERVAL, Step::Task(Task::Leases));
         Ok(())
     }
 
     fn take_lock(&mut self, n: usize) {
-        if let Some((number, op)) = self.nodes[n].programs.locker.next(self.now, &self.observed.recorder) {
+        if let Some((number, op)) = self.workload.programs[n].locker.next(self.now, &self.workload.recorder) {
             let command = encoded(&Command { session: None, op });
-            self.request(n, Caller::Locker { node: n, number }, ClientRequest::Command(command));
+            self.request(n, Caller::Program { node: n, number }, ClientRequest::Command(command));
         }
     }
 
     /// A program that takes locks gets an answer. While it has the lock, no other program may have it, unless a clock was
     /// wrong and ended the other one's lease early.
-    pub(crate) fn on_lock_answer(&mut self, n: usize, number: u64, answer: &Answer) -> Checked {
+    pub(crate) fn on_lock_answer(&mut self, n: usize, number: u64, answer: &Answer<Reply>) -> Checked {
         let Answer::Reply(reply) = answer else { return Ok(()) };
-        let (now, recorder) = (self.now, &self.observed.recorder);
-        let got_lock = self.nodes[n].programs.locker.on_reply(now, number, reply, recorder);
-        let Some(held) = self.nodes[n].programs.locker.held(self.now).filter(|_| got_lock) else {
+        let (now, recorder) = (self.now, &self.workload.recorder);
+        let got_lock = self.workload.programs[n].locker.on_reply(now, number, reply, recorder);
+        let Some(held) = self.workload.programs[n].locker.held(self.now).filter(|_| got_lock) else {
             return Ok(());
         };
         let honest = self.nodes.iter().filter(|node| !node.lies);
         let exact_since = honest.map(|node| node.clock.exact_since()).max().unwrap_or_default();
-        let others = self.nodes.iter().enumerate().filter(|(other, _)| *other != n);
-        let mut holders = others.filter_map(|(_, node)| Some((node, node.programs.locker.held(self.now)?)));
+        let others =
+            self.nodes.iter().zip(&self.workload.programs).enumerate().filter(|(other, _)| *other != n);
+        let mut holders =
+            others.filter_map(|(_, (node, programs))| Some((node, programs.locker.held(self.now)?)));
         let Some((other, before)) = holders.find(|(_, before)| before.since >= exact_since) else {
             return Ok(());
         };
@@ -117,6 +120,6 @@ impl<P: Simulated> World<P> {
         nodes
             .iter()
             .copied()
-            .find(|n| replica(n).is_some_and(|replica| !replica.executor.store().leases().is_empty()))
+            .find(|n| replica(n).is_some_and(|replica| !replica.executor.state().leases().is_empty()))
     }
 }

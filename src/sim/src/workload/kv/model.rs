@@ -14,8 +14,8 @@ use consensusctl_kv::{
     SessionTag,
 };
 
-use crate::workload::leases::Findings;
-use crate::workload::watchers::Expected;
+use super::leases::Findings;
+use super::watchers::Expected;
 
 /// Follows the agreed order.
 #[derive(Debug)]

@@ -7,17 +7,23 @@
 use std::time::Duration;
 
 use consensusctl_core::FaultModel;
-use consensusctl_kv::{Expiry, Finding, Maintenance};
-use tokio::sync::mpsc;
+use consensusctl_kv::{Expiry, Finding, Maintenance, Renewal};
+use consensusctl_node::NodeError;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::handle::Handle;
-use crate::messages::RemainingTime;
-use crate::reply::NodeError;
+use super::Handle;
 
 /// How often to look for expired leases: the same as in etcd.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A question to the task that ends leases: how much of a renewal's time is left.
+#[derive(Debug)]
+pub(crate) struct RemainingTime {
+    pub(crate) renewal: Renewal,
+    pub(crate) reply: oneshot::Sender<Duration>,
+}
 
 /// Ends expired leases until the node has stopped.
 pub(crate) async fn run_leases(node: Handle, mut questions: mpsc::UnboundedReceiver<RemainingTime>) {
@@ -60,7 +66,7 @@ impl Keeper {
         if !self.report.is_empty() {
             return Ok(());
         }
-        let leases = self.node.store().await?.leases().clone();
+        let leases = self.node.inspect(|store| store.leases().clone()).await?;
         let may_report = leases.is_empty() || self.may_report().await?;
         let findings = self.expiry.check(self.node.now(), &leases);
         if may_report && !findings.is_empty() {

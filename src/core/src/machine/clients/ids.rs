@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
-use consensusctl_core::{Decode, DecodeError, Digest, Encode, NodeId, Reader, RequestId};
 use imbl::OrdMap;
 
-use crate::codec::ascending;
-use crate::mvcc::hash::{Domain, Hasher};
+use crate::machine::hasher::{Domain, Hasher};
+use crate::machine::snapshot::ascending;
+use crate::{Decode, DecodeError, Digest, Encode, NodeId, Reader, RequestId};
 
 /// How far a counter may lag behind its origin's newest executed one and still be executed. This is more than a node
-/// keeps in flight, because older requests are refused: the store no longer knows whether they were executed.
+/// keeps in flight, because older requests are refused: the table no longer knows whether they were executed.
 pub const REQUEST_WINDOW: u64 = 65_536;
 
 /// The executed requests of every origin.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ids {
+pub(super) struct Ids {
     origins: OrdMap<NodeId, Window>,
 }
 
@@ -75,7 +75,7 @@ fn too_old(counter: u64, newest: u64) -> bool {
 impl Ids {
     /// Marks a request as executed. Returns `false` if it must not be executed, because it already was or may have
     /// been.
-    pub(crate) fn admit(&mut self, id: RequestId) -> bool {
+    pub(super) fn admit(&mut self, id: RequestId) -> bool {
         let window = self.origins.entry(id.origin).or_default();
         if id.incarnation < window.incarnation {
             return false;
@@ -87,12 +87,12 @@ impl Ids {
     }
 
     /// The newest life of an origin from which a request was executed.
-    pub(crate) fn newest_life(&self, origin: NodeId) -> Option<u64> {
+    pub(super) fn newest_life(&self, origin: NodeId) -> Option<u64> {
         self.origins.get(&origin).map(|window| window.incarnation)
     }
 
     /// Whether a request was executed earlier, or may have been.
-    pub(crate) fn has(&self, id: RequestId) -> bool {
+    pub(super) fn has(&self, id: RequestId) -> bool {
         self.origins.get(&id.origin).is_some_and(|window| {
             id.incarnation < window.incarnation
                 || (id.incarnation == window.incarnation && window.has(id.counter))
@@ -103,20 +103,20 @@ impl Ids {
 /// Sections of a snapshot: one for each origin, numbered in the order of ids.
 impl Ids {
     /// The digest of each section.
-    pub(crate) fn section_digests(&self) -> BTreeMap<u32, Digest> {
+    pub(super) fn section_digests(&self) -> BTreeMap<u32, Digest> {
         let digest = |(id, window): (&NodeId, &Window)| digest(*id, window);
         (0..).zip(self.origins.iter().map(digest)).collect()
     }
 
     /// Encodes one section.
-    pub(crate) fn encode_section(&self, number: u32, buf: &mut BytesMut) {
+    pub(super) fn encode_section(&self, number: u32, buf: &mut BytesMut) {
         let (id, window) =
             self.origins.iter().nth(number as usize).expect("the layout lists existing origins");
         encode(*id, window, buf);
     }
 
     /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`].
-    pub(crate) fn decode_section(reader: &mut Reader) -> Result<(Self, Digest), DecodeError> {
+    pub(super) fn decode_section(reader: &mut Reader) -> Result<(Self, Digest), DecodeError> {
         let (origin, incarnation) = (NodeId::decode(reader)?, reader.u64()?);
         let mut window = Window { incarnation, ..Window::default() };
         for _ in 0..reader.u32()? {
@@ -129,12 +129,12 @@ impl Ids {
     }
 
     /// Adds a section whose digest was verified.
-    pub(crate) fn restore_section(&mut self, section: Self) {
+    pub(super) fn restore_section(&mut self, section: Self) {
         self.origins.extend(section.origins);
     }
 
     /// The size of each section in a snapshot, in bytes.
-    pub(crate) fn weights(&self) -> impl Iterator<Item = usize> {
+    pub(super) fn weights(&self) -> impl Iterator<Item = usize> {
         self.origins.values().map(|window| 20 + 16 * window.runs.len())
     }
 }

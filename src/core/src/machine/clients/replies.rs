@@ -1,7 +1,7 @@
 //! [`Lives`]: the executed requests of every life of every origin, with their replies.
 //!
 //! If clients sign their requests, an origin is a key, and several processes can share it. Each process is a separate
-//! life, identified by its incarnation. The store keeps the most recently used lives, and a new life does not end
+//! life, identified by its incarnation. The table keeps the most recently used lives, and a new life does not end
 //! another, so that processes with the same key do not affect each other.
 //!
 //! What is kept belongs to the key, not to the id. A thief of the key can use up all incarnations, so an origin starts over when
@@ -11,15 +11,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use consensusctl_core::{
-    Decode, DecodeError, Digest, Encode, KeyChanges, NodeId, Outcome, Reader, Recall, RequestId,
-};
 use imbl::OrdMap;
 
-use super::reply_cache::{Lookup, Replies, ReplyLimits};
-use super::session::SESSION_REPLY_BYTES;
-use crate::codec::ascending;
-use crate::mvcc::hash::{Domain, Hasher};
+use crate::machine::hasher::{Domain, Hasher};
+use crate::machine::snapshot::ascending;
+use crate::machine::{Lookup, Replies, ReplyLimits};
+use crate::{Decode, DecodeError, Digest, Encode, KeyChanges, NodeId, Outcome, Reader, Recall, RequestId};
 
 /// How far a counter may lag behind its life's newest executed one and still be executed, or answered again. This
 /// limits the number of requests that a client may have in flight.
@@ -34,23 +31,26 @@ pub const REPLY_LIVES: usize = 32;
 /// origin, and there are only as many origins as keys.
 pub const LIFE_REPLY_BYTES: usize = 1024 * 1024;
 
+/// Larger replies are not kept; the table then remembers only that the request was applied.
+const MAX_REPLY_BYTES: usize = 16 * 1024;
+
 /// How much a life keeps.
 const LIMITS: ReplyLimits =
-    ReplyLimits { window: REPLY_WINDOW, reply_bytes: SESSION_REPLY_BYTES, total_bytes: LIFE_REPLY_BYTES };
+    ReplyLimits { window: REPLY_WINDOW, reply_bytes: MAX_REPLY_BYTES, total_bytes: LIFE_REPLY_BYTES };
 
 /// The executed requests of every origin. There are only as many origins as client keys, because a protocol orders no
 /// other requests.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Lives {
+pub(super) struct Lives {
     origins: OrdMap<NodeId, Origin>,
     /// The clients' keys in the present configuration. Not part of the state: a snapshot has its configuration.
-    pub(crate) keys: Arc<KeyChanges>,
+    keys: Arc<KeyChanges>,
 }
 
 /// The executed requests of one origin.
 #[derive(Clone, Debug, Default)]
 struct Origin {
-    /// The highest life that was dropped. If a life up to this number is not kept, the store does not know what it had
+    /// The highest life that was dropped. If a life up to this number is not kept, the table does not know what it had
     /// executed.
     dropped: Option<u64>,
     /// The number of executions, used as a clock to find the life that was idle the longest.
@@ -59,7 +59,7 @@ struct Origin {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Life {
+pub(super) struct Life {
     last_use: u64,
     replies: Replies,
     /// `None` if it must be recomputed.
@@ -67,19 +67,19 @@ pub(crate) struct Life {
 }
 
 impl Lives {
-    pub(crate) fn recall(&self, id: RequestId) -> Recall {
+    pub(super) fn recall(&self, id: RequestId) -> Recall {
         let origin = self.origins.get(&id.origin);
         origin.map_or(Recall::NotExecuted, |origin| origin.recall(id.incarnation, id.counter))
     }
 
     /// Marks a request as executed, with its reply.
-    pub(crate) fn executed(&mut self, id: RequestId, reply: Bytes) {
+    pub(super) fn executed(&mut self, id: RequestId, reply: Bytes) {
         let origin = self.origins.entry(id.origin).or_default();
         origin.executed(id.incarnation, id.counter, reply);
     }
 
     /// A configuration with these keys begins: forgets the origins whose keys were others before.
-    pub(crate) fn change_keys(&mut self, keys: &KeyChanges) {
+    pub(super) fn change_keys(&mut self, keys: &KeyChanges) {
         for (id, _) in keys.iter().filter(|(id, key)| self.keys.get(id) != Some(key)) {
             self.origins.remove(id);
         }
@@ -87,7 +87,7 @@ impl Lives {
     }
 
     /// The digest of each origin, numbered in the order of ids.
-    pub(crate) fn section_digests(&mut self) -> BTreeMap<u32, Digest> {
+    pub(super) fn section_digests(&mut self) -> BTreeMap<u32, Digest> {
         let ids: Vec<_> = self.origins.keys().copied().collect();
         let mut digests = BTreeMap::new();
         for (number, id) in (0..).zip(ids) {
@@ -103,7 +103,7 @@ impl Lives {
     }
 
     /// Encodes one origin for a snapshot, with the digests of its lives instead of the lives.
-    pub(crate) fn encode_section(&self, number: u32, buf: &mut BytesMut) {
+    pub(super) fn encode_section(&self, number: u32, buf: &mut BytesMut) {
         let (id, origin) = self.at(number);
         buf.put_u64_le(id.0);
         buf.put_u8(origin.dropped.is_some().into());
@@ -119,7 +119,7 @@ impl Lives {
     }
 
     /// Encodes one life of an origin for a snapshot.
-    pub(crate) fn encode_life(&self, number: u32, incarnation: u64, buf: &mut BytesMut) {
+    pub(super) fn encode_life(&self, number: u32, incarnation: u64, buf: &mut BytesMut) {
         self.at(number).1.lives[&incarnation].encode(buf);
     }
 
@@ -128,18 +128,18 @@ impl Lives {
     }
 
     /// Adds an origin from a snapshot, without its lives. Its digest was verified.
-    pub(crate) fn restore_origin(&mut self, header: &OriginHeader) {
+    pub(super) fn restore_origin(&mut self, header: &OriginHeader) {
         let OriginHeader { id, dropped, uses, .. } = *header;
         self.origins.insert(id, Origin { dropped, uses, lives: OrdMap::new() });
     }
 
     /// Adds a life of such an origin. Its digest was verified.
-    pub(crate) fn restore_life(&mut self, id: NodeId, incarnation: u64, life: Life) {
+    pub(super) fn restore_life(&mut self, id: NodeId, incarnation: u64, life: Life) {
         self.origins.entry(id).or_default().lives.insert(incarnation, life);
     }
 
     /// The approximate size of each origin in a snapshot, and of each of its lives, in bytes.
-    pub(crate) fn weights(&self) -> impl Iterator<Item = (usize, Vec<(u64, usize)>)> {
+    pub(super) fn weights(&self) -> impl Iterator<Item = (usize, Vec<(u64, usize)>)> {
         self.origins.values().map(|origin| {
             let lives = origin.lives.iter().map(|(life, of)| (*life, 16 + of.replies.weight()));
             (32 + 40 * origin.lives.len(), lives.collect())
@@ -149,17 +149,17 @@ impl Lives {
 
 /// An origin in a snapshot, without its lives.
 #[derive(Debug)]
-pub(crate) struct OriginHeader {
-    pub(crate) id: NodeId,
+pub(super) struct OriginHeader {
+    pub(super) id: NodeId,
     dropped: Option<u64>,
     uses: u64,
     /// The digest of each life.
-    pub(crate) lives: Vec<(u64, Digest)>,
+    pub(super) lives: Vec<(u64, Digest)>,
 }
 
 impl OriginHeader {
     /// The origin's digest, as in [`Lives::section_digests`].
-    pub(crate) fn digest(&self) -> Digest {
+    pub(super) fn digest(&self) -> Digest {
         let lives = self.lives.iter().map(|(incarnation, digest)| (*incarnation, digest));
         digest(self.id, self.dropped, self.uses, lives)
     }
@@ -256,7 +256,7 @@ impl Life {
     }
 
     /// Decodes a life from a snapshot, and returns it with its digest.
-    pub(crate) fn decode_with_digest(reader: &mut Reader) -> Result<(Self, Digest), DecodeError> {
+    pub(super) fn decode_with_digest(reader: &mut Reader) -> Result<(Self, Digest), DecodeError> {
         let mut life = Self::decode(reader)?;
         let digest = life.compute_digest();
         life.digest = Some(digest);

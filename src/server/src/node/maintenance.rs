@@ -1,4 +1,4 @@
-//! Regular work: votes on compactions, on the quota and on the time, and publishes the node's address.
+//! Regular work: votes on compactions, on the quota and on the time.
 //!
 //! Each member says what its own settings and its own clock suggest. The store acts once enough of them agree.
 
@@ -6,29 +6,21 @@ use std::time::Duration;
 
 use consensusctl_core::FaultModel;
 use consensusctl_kv::{AlarmResponse, CompactionResponse, Maintenance, Response, Upkeep};
+use consensusctl_node::{NodeError, wall_time};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::config::StoreLimits;
-use crate::handle::Handle;
-use crate::reply::NodeError;
-use crate::runtime::clock::wall_time;
+use super::{Handle, StoreLimits};
 
 /// How often to look whether there is something to do.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Does the regular work until the node has stopped.
-pub(crate) async fn run_upkeep(node: Handle, limits: StoreLimits, address: Option<String>) {
+pub(crate) async fn run_upkeep(node: Handle, limits: StoreLimits) {
     let mut upkeep = Upkeep::new(node.id(), limits.history, limits.quota);
-    let mut unpublished = address.filter(|_| node.members_change());
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        if let Some(address) = &unpublished
-            && node.publish_address(address).await
-        {
-            unpublished = None;
-        }
         match check(&node, &mut upkeep).await {
             Err(NodeError::Stopped) => return,
             // The next check tries again.
@@ -45,7 +37,7 @@ async fn check(node: &Handle, upkeep: &mut Upkeep) -> Result<(), NodeError> {
     // A primary that lies might not continue a compaction.
     let continues = leads || node.fault_model() == FaultModel::Byzantine;
     // The copy of the store is dropped at once: it would keep old versions in memory.
-    let mut next = upkeep.next(&node.store().await?, node.now(), wall_time(), continues);
+    let mut next = upkeep.next(&node.store().await?.machine, node.now(), wall_time(), continues);
     while let Some(maintenance) = next.take() {
         match node.maintain(maintenance).await?.reply {
             Ok(Response::Compact(CompactionResponse { pending: true, .. })) if continues => {

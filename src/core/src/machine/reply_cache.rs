@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader, put_bytes};
 use imbl::OrdMap;
 
-use crate::codec::{ascending, own};
-use crate::mvcc::hash::{Domain, Hasher};
+use crate::machine::hasher::{Domain, Hasher};
+use crate::machine::snapshot::ascending;
+use crate::{Decode, DecodeError, Digest, Encode, Reader, put_bytes};
 
 /// How many consecutive numbers are hashed together. After a few executions, only the blocks at both ends of the window
 /// are hashed again, not up to a megabyte of replies.
@@ -15,18 +15,18 @@ const BLOCK: u64 = 32;
 
 /// How much is kept.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReplyLimits {
+pub struct ReplyLimits {
     /// The size of the window, which ends at the newest executed number. Nothing is known about older numbers.
-    pub(crate) window: u64,
+    pub window: u64,
     /// The maximum size of a kept reply. If a reply is larger, only the fact of its execution is kept.
-    pub(crate) reply_bytes: usize,
+    pub reply_bytes: usize,
     /// The maximum total size of the kept replies. If they exceed it, the oldest are dropped first.
-    pub(crate) total_bytes: usize,
+    pub total_bytes: usize,
 }
 
 /// The executed numbers within the window, with their encoded replies; `None` if a reply is not kept.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Replies {
+pub struct Replies {
     kept: OrdMap<u64, Option<Bytes>>,
     bytes: usize,
     /// The digests of the blocks that have not changed since they were hashed.
@@ -35,7 +35,7 @@ pub(crate) struct Replies {
 
 /// What is known about a number.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Lookup {
+pub enum Lookup {
     /// It was not executed.
     New,
     /// It was executed, with this reply.
@@ -47,7 +47,8 @@ pub(crate) enum Lookup {
 }
 
 impl Replies {
-    pub(crate) fn find(&self, number: u64, limits: ReplyLimits) -> Lookup {
+    /// What is known about a number.
+    pub fn find(&self, number: u64, limits: ReplyLimits) -> Lookup {
         match self.kept.get(&number) {
             Some(Some(reply)) => Lookup::Reply(reply.clone()),
             Some(None) => Lookup::Lost,
@@ -62,7 +63,7 @@ impl Replies {
     }
 
     /// Marks a number as executed, with its reply.
-    pub(crate) fn executed(&mut self, number: u64, reply: Bytes, limits: ReplyLimits) {
+    pub fn executed(&mut self, number: u64, reply: Bytes, limits: ReplyLimits) {
         let reply = Some(reply).filter(|reply| reply.len() <= limits.reply_bytes);
         self.bytes += reply.as_ref().map_or(0, Bytes::len);
         self.kept.insert(number, reply);
@@ -88,7 +89,7 @@ impl Replies {
     }
 
     /// The digest of the numbers and replies. Hashes only the blocks that have changed since the last call.
-    pub(crate) fn digest(&mut self) -> Digest {
+    pub fn digest(&mut self) -> Digest {
         let mut hasher = Hasher::new(Domain::Replies);
         let mut next = self.kept.get_min().map(|(number, _)| number / BLOCK);
         while let Some(block) = next {
@@ -108,7 +109,7 @@ impl Replies {
     }
 
     /// The approximate size in a snapshot, in bytes.
-    pub(crate) fn weight(&self) -> usize {
+    pub fn weight(&self) -> usize {
         self.bytes + 16 * self.kept.len()
     }
 }
@@ -136,7 +137,7 @@ impl Decode for Replies {
         for _ in 0..reader.u32()? {
             let number = reader.u64()?;
             ascending("the number of a reply", number, replies.kept.get_max().map(|(last, _)| *last))?;
-            let reply = if reader.bool()? { Some(own(&reader.bytes()?)) } else { None };
+            let reply = if reader.bool()? { Some(Bytes::copy_from_slice(&reader.bytes()?)) } else { None };
             replies.bytes += reply.as_ref().map_or(0, Bytes::len);
             replies.kept.insert(number, reply);
         }

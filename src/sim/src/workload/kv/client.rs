@@ -10,7 +10,8 @@ use consensusctl_core::simulation::{Dice, Simulated};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_kv::{Command, KvError, Op, Reply, Response, SessionTag};
 
-use super::Workload;
+use super::Kv;
+use super::requests::Requests;
 use crate::world::World;
 use crate::world::event::{Answer, SimEvent};
 use crate::world::node::{Caller, ClientRequest};
@@ -32,7 +33,7 @@ const LONGEST_CALL: u64 = 4_000_000;
 pub(crate) struct Client {
     number: usize,
     dice: Dice,
-    workload: Workload,
+    workload: Requests,
     /// Whether it uses a session.
     sessions: bool,
     session: Option<u64>,
@@ -88,7 +89,7 @@ impl Client {
             attempt: 0,
             current: None,
             served: false,
-            workload: Workload::new(number, &mut dice),
+            workload: Requests::new(number, &mut dice),
             dice,
         }
     }
@@ -112,11 +113,11 @@ impl Client {
     }
 }
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated> World<P, Kv> {
     /// Starts the client's next call, or the next attempt of the current one.
     pub(crate) fn on_client(&mut self, c: usize) {
         let now = self.now;
-        let client = &mut self.clients[c];
+        let client = &mut self.workload.clients[c];
         if client.current.is_none() {
             if self.progress.quiet.is_some() {
                 return;
@@ -131,7 +132,7 @@ impl<P: Simulated> World<P> {
                 SessionTag { session, sequence: client.sequence }
             });
             let call = Call { client: client.number as u64, session: tag, op: op.clone(), consistency };
-            let ticket = Some(self.observed.recorder.invoke(now, call));
+            let ticket = Some(self.workload.recorder.invoke(now, call));
             let until = now + client.patience.1;
             let current =
                 Current { ticket, op, tag, consistency, began: now, until, maybe: false, attempts: 0 };
@@ -144,7 +145,7 @@ impl<P: Simulated> World<P> {
     fn attempt(&mut self, c: usize) {
         let longest = if self.has_slow_disks() { LONGEST_SLOW_ATTEMPT } else { LONGEST_ATTEMPT };
         let longest = self.progress.calm.map(|_| longest);
-        let client = &mut self.clients[c];
+        let client = &mut self.workload.clients[c];
         let patience = client.attempt_patience(longest);
         let Some(current) = client.current.as_mut() else { return };
         client.attempt += 1;
@@ -152,27 +153,27 @@ impl<P: Simulated> World<P> {
         self.observed.stats.retries += u64::from(current.attempts > 1);
         let attempt = client.attempt;
         let request = match (current.consistency, current.reads()) {
-            (Consistency::Serializable, _) => ClientRequest::Serializable(current.op.clone()),
+            (Consistency::Serializable, _) => ClientRequest::Serializable(current.op.clone().into()),
             // A few reads are sent as commands, as some clients do. If clients count votes, all reads are.
             (_, true) if P::FAULT_MODEL == FaultModel::Crash && !client.dice.chance(50) => {
-                ClientRequest::Linearizable(current.op.clone())
+                ClientRequest::Linearizable(current.op.clone().into())
             }
             _ => ClientRequest::Command(encoded(&Command { session: current.tag, op: current.op.clone() })),
         };
         let node = client.node;
         if self.trace.is_on() {
-            let text = format!("→ n{} {}", node + 1, Workload::describe(&current.op, current.tag));
+            let text = format!("→ n{} {}", node + 1, Requests::describe(&current.op, current.tag));
             self.trace_elsewhere(format!("client {c}"), EventKind::Client, text);
         }
-        let delay = self.clients[c].delay();
+        let delay = self.workload.clients[c].delay();
         let caller = Caller::Client { client: c, attempt };
         self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
         self.queue.at(self.now + patience, SimEvent::GiveUp { client: c, attempt });
     }
 
     /// Handles an answer. Answers to earlier attempts are ignored.
-    pub(crate) fn on_answer(&mut self, c: usize, attempt: u64, node: usize, answer: Answer) {
-        let client = &mut self.clients[c];
+    pub(crate) fn on_answer(&mut self, c: usize, attempt: u64, node: usize, answer: Answer<Reply>) {
+        let client = &mut self.workload.clients[c];
         if client.attempt != attempt {
             return;
         }
@@ -201,7 +202,7 @@ impl<P: Simulated> World<P> {
     }
 
     fn on_reply(&mut self, c: usize, node: usize, reply: Reply) {
-        let client = &mut self.clients[c];
+        let client = &mut self.workload.clients[c];
         let Some(current) = client.current.as_ref() else { return };
         let writes = !current.reads();
         match reply {
@@ -237,7 +238,7 @@ impl<P: Simulated> World<P> {
 
     /// The client stops waiting for an attempt, which may still be executed.
     pub(crate) fn on_give_up(&mut self, c: usize, attempt: u64) {
-        let client = &mut self.clients[c];
+        let client = &mut self.workload.clients[c];
         if client.attempt != attempt {
             return;
         }
@@ -250,7 +251,7 @@ impl<P: Simulated> World<P> {
     /// Tries another node if this is safe and there is time. Otherwise, the call ends without a reply.
     fn try_elsewhere(&mut self, c: usize, why: &str) {
         let (gateways, now) = (&self.gateways(), self.now);
-        let client = &mut self.clients[c];
+        let client = &mut self.workload.clients[c];
         let Some(current) = client.current.as_ref() else { return };
         let is_unknown = current.maybe && !current.reads();
         let repeats = current.repeatable() && now < current.until;
@@ -286,10 +287,10 @@ impl<P: Simulated> World<P> {
         if let CallOutcome::Ok(response) = &outcome {
             self.mix(response.revision() as u64 ^ (c as u64) << 48);
         }
-        let client = &mut self.clients[c];
+        let client = &mut self.workload.clients[c];
         let Some(mut current) = client.current.take() else { return };
         if let Some(ticket) = current.ticket.take() {
-            self.observed.recorder.complete(self.now, ticket, node.map(|node| node as u64 + 1), outcome);
+            self.workload.recorder.complete(self.now, ticket, node.map(|node| node as u64 + 1), outcome);
         }
         client.attempt += 1;
         let pause = client.dice.below(2 * client.pause) + 1;

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
+use consensusctl_core::machine::{Lookup, Replies, ReplyLimits};
 use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader};
 use imbl::OrdMap;
 
-use super::reply_cache::{Lookup, Replies, ReplyLimits};
 use crate::mvcc::hash::{Domain, Hasher};
 use crate::types::error::KvError;
 use crate::types::request::SessionTag;

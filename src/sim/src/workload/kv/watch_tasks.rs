@@ -1,55 +1,53 @@
 //! The task that serves a client's watches.
 
 use consensusctl_core::simulation::{Checked, Simulated, Violation};
-use consensusctl_engine::Executed;
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_kv::{Changes, Compacted, Notice, NoticeKind};
 
-use crate::workload::watchers::WatchStream;
+use super::watchers::WatchStream;
+use super::{Kv, Task};
 use crate::world::World;
 use crate::world::event::{SimEvent, Step};
 
-impl<P: Simulated> World<P> {
+impl<P: Simulated> World<P, Kv> {
     /// The client of a node that has just started continues its watches there.
     pub(crate) fn open_stream(&mut self, n: usize) {
         if self.nodes[n].lies {
             return;
         }
-        let node = &mut self.nodes[n];
-        let replica = node.replica.as_mut().expect("the node has just started");
-        let mut stream = WatchStream::new(self.plan.recent_bytes, self.plan.notice_bytes);
-        replica.executor.set_watched(true, &mut replica.store.done);
-        replica.store.done.updates.drain(..).for_each(|update| stream.recent.push(update));
-        for request in node.programs.watcher.reconnect() {
+        let programs = &mut self.workload.programs[n];
+        let replica = self.nodes[n].replica.as_ref().expect("the node has just started");
+        let mut stream = WatchStream::new(self.workload.recent_bytes, self.workload.notice_bytes);
+        programs.feed.set_watched(true, replica.executor.state());
+        programs.feed.drain().for_each(|update| stream.recent.push(update));
+        for request in programs.watcher.reconnect() {
             stream.watches.create(request, &stream.recent);
         }
-        replica.stream = Some(stream);
+        programs.stream = Some(stream);
         self.wake_stream(n, 0);
     }
 
     /// Serves the stream soon, if it is not due already.
     fn wake_stream(&mut self, n: usize, delay: u64) {
-        let Some(stream) = &mut self.replica(n).stream else { return };
+        let Some(stream) = &mut self.workload.programs[n].stream else { return };
         if !std::mem::replace(&mut stream.is_due, true) {
-            let what = SimEvent::Node { node: n, life: self.nodes[n].life, step: Step::Watches };
+            let what = SimEvent::Node { node: n, life: self.nodes[n].life, step: Step::Task(Task::Watches) };
             self.queue.at(self.now + delay, what);
         }
     }
 
     /// Passes on what the store has changed.
-    pub(super) fn publish(&mut self, n: usize, done: &mut Executed) {
-        if done.updates.is_empty() {
-            return;
-        }
-        if let Some(stream) = &mut self.replica(n).stream {
-            done.updates.drain(..).for_each(|update| stream.recent.push(update));
+    pub(super) fn publish(&mut self, n: usize) {
+        let programs = &mut self.workload.programs[n];
+        let Some(stream) = &mut programs.stream else { return };
+        if programs.feed.drain().map(|update| stream.recent.push(update)).count() > 0 {
             self.wake_stream(n, 0);
         }
     }
 
     /// Changes were read for a watch.
     pub(super) fn past_read(&mut self, n: usize, result: Result<Changes, Compacted>) {
-        if let Some(stream) = &mut self.replica(n).stream {
+        if let Some(stream) = &mut self.workload.programs[n].stream {
             stream.past = Some(result);
             self.wake_stream(n, 0);
         }
@@ -57,38 +55,38 @@ impl<P: Simulated> World<P> {
 
     /// Does the same as the task in production each time that it wakes up.
     pub(super) fn serve_watches(&mut self, n: usize) -> Checked {
-        let (is_calm, notice_bytes) = (self.progress.calm.is_some(), self.plan.notice_bytes);
-        let node = &mut self.nodes[n];
+        let (is_calm, notice_bytes) = (self.progress.calm.is_some(), self.workload.notice_bytes);
+        let (node, programs) = (&mut self.nodes[n], &mut self.workload.programs[n]);
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
-        let Some(stream) = &mut replica.stream else { return Ok(()) };
+        let Some(stream) = &mut programs.stream else { return Ok(()) };
         stream.is_due = false;
         if stream.watches.are_ahead_of(&stream.recent) {
             // The node's state was wrong, and so is what the client was sent. It does not come back.
-            replica.stream = None;
+            programs.stream = None;
             return Ok(());
         }
         if let Some(result) = stream.past.take() {
             stream.watches.on_read(result, &stream.recent);
         }
         if self.progress.quiet.is_none()
-            && let Some(request) = node.programs.watcher.begin_again()
+            && let Some(request) = programs.watcher.begin_again()
         {
             stream.watches.cancel(request.id);
             stream.watches.create(request, &stream.recent);
         }
-        if node.programs.watcher.asks_for_progress() {
+        if programs.watcher.asks_for_progress() {
             stream.watches.request_progress();
         }
         let more = stream.watches.advance(&stream.recent);
         if let Some(lacking) = stream.watches.next_read() {
-            let result = replica.executor.past_changes(lacking.keys, lacking.from).read(notice_bytes);
-            let at = self.now + node.programs.watcher.reading_time();
-            let step = Step::PastRead(Box::new(result));
+            let result = replica.executor.state().changes(&lacking.keys, lacking.from, notice_bytes);
+            let at = self.now + programs.watcher.reading_time();
+            let step = Step::Task(Task::PastRead(Box::new(result)));
             self.queue.at(at, SimEvent::Node { node: n, life: node.life, step });
         }
         let notices: Vec<Notice> = std::iter::from_fn(|| stream.watches.next_notice()).collect();
         if more || !notices.is_empty() {
-            let delay = node.programs.watcher.delay(!is_calm);
+            let delay = programs.watcher.delay(!is_calm);
             self.wake_stream(n, delay);
         }
         notices.into_iter().try_for_each(|notice| self.tell(n, notice))
@@ -97,10 +95,10 @@ impl<P: Simulated> World<P> {
     /// The client gets a notice.
     fn tell(&mut self, n: usize, notice: Notice) -> Checked {
         self.trace_at(n, EventKind::Client, || describe(&notice));
-        match self.nodes[n].programs.watcher.on_notice(notice) {
+        match self.workload.programs[n].watcher.on_notice(notice) {
             Ok(None) => Ok(()),
             Ok(Some(request)) => {
-                if let Some(stream) = &mut self.replica(n).stream {
+                if let Some(stream) = &mut self.workload.programs[n].stream {
                     stream.watches.create(request, &stream.recent);
                 }
                 Ok(())
@@ -116,10 +114,10 @@ impl<P: Simulated> World<P> {
     pub(crate) fn uninformed(&mut self, nodes: &[usize]) -> Option<usize> {
         let mut first = None;
         for n in nodes.iter().copied() {
-            let node = &mut self.nodes[n];
+            let (node, programs) = (&mut self.nodes[n], &mut self.workload.programs[n]);
             let Some(replica) = &mut node.replica else { continue };
-            let Some(stream) = &mut replica.stream else { continue };
-            if !node.programs.watcher.has_seen(replica.executor.store().revision()) {
+            let Some(stream) = &mut programs.stream else { continue };
+            if !programs.watcher.has_seen(replica.executor.state().revision()) {
                 stream.watches.request_progress();
                 self.wake_stream(n, 0);
                 first = first.or(Some(n));

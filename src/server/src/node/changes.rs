@@ -8,13 +8,11 @@
 //! The store thread reports changes only while there are followers. The hub task keeps the latest of them and wakes the
 //! followers, so the store thread needs no lock and does no work for each follower.
 
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
-use consensusctl_kv::{Changes, Compacted, KeyRange, Recent, Update};
+use consensusctl_kv::{Changes, Compacted, KeyRange, NOTICE_BYTES, Recent, Store, Update};
+use consensusctl_node::{Handle, NodeError};
 use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
-
-use crate::messages::ToStore;
-use crate::reply::NodeError;
 
 /// The maximum number of updates that are published together.
 const MAX_BATCH: usize = 1024;
@@ -32,15 +30,15 @@ const MAX_PAST_READS: usize = 2;
 pub(crate) struct Publisher {
     groups: Arc<[watch::Sender<Recent>; GROUPS]>,
     past_reads: Arc<Semaphore>,
-}
-
-impl Default for Publisher {
-    fn default() -> Self {
-        Self { groups: Arc::default(), past_reads: Arc::new(Semaphore::new(MAX_PAST_READS)) }
-    }
+    /// Weak, so that the hub ends with the store thread.
+    hub: async_mpsc::WeakUnboundedSender<ToHub>,
 }
 
 impl Publisher {
+    pub(crate) fn new(hub: async_mpsc::WeakUnboundedSender<ToHub>) -> Self {
+        Self { groups: Arc::default(), past_reads: Arc::new(Semaphore::new(MAX_PAST_READS)), hub }
+    }
+
     /// Whether anyone follows the changes.
     pub(crate) fn has_followers(&self) -> bool {
         self.followers() > 0
@@ -100,56 +98,49 @@ pub(crate) async fn run_hub(mut messages: async_mpsc::UnboundedReceiver<ToHub>, 
 
 /// Follows the changes of a node's store.
 #[derive(Debug)]
-pub struct Follower {
+pub(crate) struct Follower {
     recent: watch::Receiver<Recent>,
-    past_reads: Arc<Semaphore>,
-    store: mpsc::Sender<ToStore>,
+    publisher: Publisher,
+    node: Handle<Store>,
 }
 
 impl Follower {
     /// Starts to follow. [`recent`](Self::recent) then includes everything that the store had executed before the call.
-    pub(crate) async fn start(
-        publisher: &Publisher,
-        store: mpsc::Sender<ToStore>,
-    ) -> Result<Self, NodeError> {
-        let follower =
-            Self { recent: publisher.subscribe(), past_reads: Arc::clone(&publisher.past_reads), store };
+    pub(crate) async fn start(publisher: Publisher, node: Handle<Store>) -> Result<Self, NodeError> {
+        let follower = Self { recent: publisher.subscribe(), publisher, node };
         follower.sync().await?;
         Ok(follower)
     }
 
     /// The latest changes.
-    pub fn recent(&mut self) -> Recent {
+    pub(crate) fn recent(&mut self) -> Recent {
         self.recent.borrow_and_update().clone()
     }
 
     /// Waits for changes that [`recent`](Self::recent) has not returned yet.
-    pub async fn changed(&mut self) -> Result<(), NodeError> {
+    pub(crate) async fn changed(&mut self) -> Result<(), NodeError> {
         self.recent.changed().await.map_err(|_| NodeError::Stopped)
     }
 
     /// Waits until [`recent`](Self::recent) includes everything that the store had executed before the call.
-    pub fn sync(&self) -> impl Future<Output = Result<(), NodeError>> + Send + use<> {
+    pub(crate) fn sync(&self) -> impl Future<Output = Result<(), NodeError>> + Send + use<> {
         let (reply, synced) = oneshot::channel();
-        let sent = self.store.send(ToStore::Sync(reply));
-        async move {
-            sent.map_err(|_| NodeError::Stopped)?;
-            synced.await.map_err(|_| NodeError::Stopped)
-        }
+        let hub = self.publisher.hub.clone();
+        // From the store thread, so that it follows the updates so far.
+        drop(self.node.inspect(move |_| hub.upgrade().map(|hub| hub.send(ToHub::Sync(reply)).is_ok())));
+        async move { synced.await.map_err(|_| NodeError::Stopped) }
     }
 
     /// Reads changes from revision `from` on, including those that are no longer among the latest.
-    pub fn past(
+    pub(crate) fn past(
         &self,
         keys: KeyRange,
         from: i64,
     ) -> impl Future<Output = Result<Result<Changes, Compacted>, NodeError>> + Send + use<> {
-        let (store, past_reads) = (self.store.clone(), Arc::clone(&self.past_reads));
+        let (node, past_reads) = (self.node.clone(), Arc::clone(&self.publisher.past_reads));
         async move {
             let _permit = past_reads.acquire().await.map_err(|_| NodeError::Stopped)?;
-            let (reply, changes) = oneshot::channel();
-            store.send(ToStore::PastChanges { keys, from, reply }).map_err(|_| NodeError::Stopped)?;
-            changes.await.map_err(|_| NodeError::Stopped)
+            node.scan(move |store| store.changes(&keys, from, NOTICE_BYTES)).await
         }
     }
 }

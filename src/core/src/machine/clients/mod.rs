@@ -1,0 +1,226 @@
+//! [`ClientTable`]: the requests that were applied, so that none is applied twice.
+//!
+//! How much it remembers depends on the [`FaultModel`]:
+//!
+//! - **Crash faults.** A client trusts the node that it asked, and that node has already replied, so ids are enough: for each
+//!   origin, which counters of its newest life were applied, within [`REQUEST_WINDOW`]. A request behind the window or from an
+//!   older life is not applied, because the table no longer knows whether it already was.
+//! - **Byzantine faults.** A client repeats a request until enough replicas have replied, so replies are kept (TOCS §4.1): for
+//!   each origin up to [`REPLY_LIVES`] lives, and for each life, the last [`REPLY_WINDOW`] counters. A copy of a request gets the
+//!   same reply, byte for byte, even after a restart or a snapshot. If there is one life too many, the table drops the one that
+//!   was idle the longest, and from then on accepts no new life with a number up to the dropped one. This limits an origin to
+//!   32 MiB of replies and 1 MiB of ids. There are only as many origins as client keys, because a protocol orders no other
+//!   requests.
+//!
+//! In a snapshot, the table consists of [parts](TablePart) of limited size, each with a digest: one for each origin, followed by
+//! one for each of its lives if replies are kept.
+
+mod ids;
+mod replies;
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use ids::Ids;
+pub use ids::REQUEST_WINDOW;
+pub use replies::{LIFE_REPLY_BYTES, REPLY_LIVES, REPLY_WINDOW};
+use replies::{Life, Lives, OriginHeader};
+
+use crate::{
+    Decode, DecodeError, Digest, FaultModel, KeyChanges, NodeId, Outcome, Reader, Recall, RequestId,
+};
+
+/// The first byte of each kind of part.
+const ORIGIN: u8 = 0;
+const LIFE: u8 = 1;
+
+/// The applied requests of every origin. A clone shares its data with the original.
+#[derive(Clone, Debug)]
+pub struct ClientTable(Table);
+
+#[derive(Clone, Debug)]
+enum Table {
+    Ids(Ids),
+    Replies(Lives),
+}
+
+impl Default for ClientTable {
+    fn default() -> Self {
+        Self::new(FaultModel::Crash)
+    }
+}
+
+impl ClientTable {
+    /// An empty table.
+    pub fn new(fault_model: FaultModel) -> Self {
+        Self(match fault_model {
+            FaultModel::Crash => Table::Ids(Ids::default()),
+            FaultModel::Byzantine => Table::Replies(Lives::default()),
+        })
+    }
+
+    /// Whether a request was applied, and its reply if that is kept.
+    pub fn recall(&self, id: RequestId) -> Recall {
+        match &self.0 {
+            Table::Ids(ids) if ids.has(id) => Recall::Executed(Outcome::Forgotten),
+            Table::Ids(_) => Recall::NotExecuted,
+            Table::Replies(lives) => lives.recall(id),
+        }
+    }
+
+    /// If no further request of this incarnation would be applied: the number that a new incarnation must exceed.
+    pub fn superseding(&self, origin: NodeId, incarnation: u64) -> Option<u64> {
+        match (&self.0, self.recall(RequestId { origin, incarnation, counter: u64::MAX })) {
+            (Table::Ids(ids), _) => ids.newest_life(origin).filter(|newest| *newest > incarnation),
+            (_, Recall::Executed(Outcome::LifeEnded { newest })) => Some(newest),
+            _ => None,
+        }
+    }
+
+    /// Marks a new request as applied. If replies are kept, encodes its reply, and returns that.
+    pub fn record(&mut self, id: RequestId, encode_reply: impl FnOnce() -> Bytes) -> Option<Bytes> {
+        match &mut self.0 {
+            Table::Ids(ids) => {
+                assert!(ids.admit(id), "a request is applied only once");
+                None
+            }
+            Table::Replies(lives) => {
+                let encoded = encode_reply();
+                lives.executed(id, encoded.clone());
+                Some(encoded)
+            }
+        }
+    }
+
+    /// A configuration with these keys begins: forgets the origins whose keys were others before.
+    pub fn set_keys(&mut self, keys: &KeyChanges) {
+        if let Table::Replies(lives) = &mut self.0 {
+            lives.change_keys(keys);
+        }
+    }
+}
+
+/// Names a part of a table that is being written to a snapshot: an origin by its position, or one of its lives.
+#[derive(Clone, Copy, Debug)]
+pub struct TablePartId(u32, Option<u64>);
+
+/// A part from a snapshot, decoded but not yet verified.
+#[derive(Debug)]
+pub struct TablePart(Part);
+
+#[derive(Debug)]
+enum Part {
+    Ids(Ids),
+    Origin(OriginHeader),
+    Life(Life),
+}
+
+/// Where a part of a snapshot belongs.
+#[derive(Clone, Copy, Debug)]
+pub enum TablePlace {
+    /// The next origin.
+    Origin,
+    /// The life of this origin with this incarnation.
+    Life(NodeId, u64),
+}
+
+/// Snapshots.
+impl ClientTable {
+    /// The digest of each origin, by its position. Hashes only what has changed since the last call.
+    pub fn digests(&mut self) -> BTreeMap<u32, Digest> {
+        match &mut self.0 {
+            Table::Ids(ids) => ids.section_digests(),
+            Table::Replies(lives) => lives.section_digests(),
+        }
+    }
+
+    /// All parts in order, with the approximate size of each in bytes.
+    pub fn parts(&self) -> Vec<(TablePartId, usize)> {
+        match &self.0 {
+            Table::Ids(ids) => (0..).map(|number| TablePartId(number, None)).zip(ids.weights()).collect(),
+            Table::Replies(lives) => (0..)
+                .zip(lives.weights())
+                .flat_map(|(number, (weight, lives))| {
+                    let lives = lives
+                        .into_iter()
+                        .map(move |(life, weight)| (TablePartId(number, Some(life)), weight));
+                    std::iter::once((TablePartId(number, None), weight)).chain(lives)
+                })
+                .collect(),
+        }
+    }
+
+    /// Encodes a part, beginning with its kind, which is 0 or 1. The [digests](Self::digests) must be up to date.
+    pub fn encode_part(&self, TablePartId(number, life): TablePartId, buf: &mut BytesMut) {
+        buf.put_u8(if life.is_some() { LIFE } else { ORIGIN });
+        match (&self.0, life) {
+            (Table::Ids(ids), _) => ids.encode_section(number, buf),
+            (Table::Replies(lives), None) => lives.encode_section(number, buf),
+            (Table::Replies(lives), Some(life)) => lives.encode_life(number, life, buf),
+        }
+    }
+
+    /// Decodes what follows the `kind` of a part, and returns the part with its digest.
+    pub fn decode_part(&self, kind: u8, reader: &mut Reader) -> Result<(TablePart, Digest), DecodeError> {
+        let (part, digest) = match (kind, &self.0) {
+            (ORIGIN, Table::Ids(_)) => {
+                Ids::decode_section(reader).map(|(ids, digest)| (Part::Ids(ids), digest))?
+            }
+            (ORIGIN, Table::Replies(_)) => {
+                let header = OriginHeader::decode(reader)?;
+                let digest = header.digest();
+                (Part::Origin(header), digest)
+            }
+            (LIFE, _) => Life::decode_with_digest(reader).map(|(life, digest)| (Part::Life(life), digest))?,
+            _ => return Err(DecodeError::Invalid { what: "the kind of a part", value: kind.into() }),
+        };
+        Ok((TablePart(part), digest))
+    }
+
+    /// Adds a part whose digest was verified, and that [fits](TablePart::fits) the place.
+    pub fn restore(&mut self, place: TablePlace, part: TablePart) {
+        match (part.0, place, &mut self.0) {
+            (Part::Ids(section), _, Table::Ids(ids)) => ids.restore_section(section),
+            (Part::Origin(header), _, Table::Replies(lives)) => lives.restore_origin(&header),
+            (Part::Life(life), TablePlace::Life(origin, incarnation), Table::Replies(lives)) => {
+                lives.restore_life(origin, incarnation, life);
+            }
+            _ => {}
+        }
+    }
+
+    /// Encodes the whole table, as the number of its parts and the parts.
+    pub(super) fn encode(&mut self, buf: &mut BytesMut) {
+        self.digests();
+        let parts = self.parts();
+        buf.put_u32_le(parts.len() as u32);
+        parts.into_iter().for_each(|(part, _)| self.encode_part(part, buf));
+    }
+
+    /// Adds a whole table, whose bytes were verified, to this empty one.
+    pub(super) fn decode_from(&mut self, reader: &mut Reader) -> Result<(), DecodeError> {
+        let mut next = Vec::new();
+        for _ in 0..reader.u32()? {
+            let (part, _) = self.decode_part(reader.u8()?, reader)?;
+            let place = next.pop().unwrap_or(TablePlace::Origin);
+            next.extend(part.children().rev().map(|(place, _)| place));
+            self.restore(place, part);
+        }
+        Ok(())
+    }
+}
+
+impl TablePart {
+    /// Whether it is the kind of part that belongs in this place.
+    pub fn fits(&self, place: TablePlace) -> bool {
+        matches!(self.0, Part::Life(_)) == matches!(place, TablePlace::Life(..))
+    }
+
+    /// The parts that follow this one, with their digests.
+    pub fn children(&self) -> impl DoubleEndedIterator<Item = (TablePlace, Digest)> {
+        let header = if let Part::Origin(header) = &self.0 { Some(header) } else { None };
+        header.into_iter().flat_map(|OriginHeader { id, lives, .. }| {
+            lives.iter().map(|(incarnation, digest)| (TablePlace::Life(*id, *incarnation), *digest))
+        })
+    }
+}

@@ -1,0 +1,71 @@
+//! [`Hasher`]: SHA-256 with domain separation.
+
+use sha2::{Digest as _, Sha256};
+
+use crate::Digest;
+
+/// The kinds of data that this module hashes. A state machine's own domains must be other numbers.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Domain {
+    /// The window of request ids of an origin.
+    Requests = 9,
+    /// The requests executed for one life of an origin.
+    Life = 11,
+    /// All lives of an origin.
+    Origin = 12,
+    /// Some consecutive numbers of a reply cache, with their replies.
+    ReplyBlock = 14,
+    /// All such blocks.
+    Replies = 15,
+    /// Piece 0 of a simple state machine's snapshot.
+    Manifest = 254,
+    /// One of its other pieces.
+    Piece = 255,
+}
+
+impl From<Domain> for u8 {
+    fn from(domain: Domain) -> Self {
+        domain as Self
+    }
+}
+
+/// Computes a hash. The caller must ensure that different contents never give the same bytes: fields have a fixed
+/// width, and strings are preceded by their length.
+#[derive(Debug)]
+pub struct Hasher(Sha256);
+
+impl Hasher {
+    /// Begins a hash. Each kind of data has its own `domain`, so that no hash of one kind is also that of another.
+    pub fn new(domain: impl Into<u8>) -> Self {
+        Self(Sha256::new_with_prefix([domain.into()]))
+    }
+
+    /// Adds bytes, without their length.
+    #[must_use]
+    pub fn bytes(mut self, bytes: &[u8]) -> Self {
+        self.0.update(bytes);
+        self
+    }
+
+    /// Adds eight bytes.
+    #[must_use]
+    pub fn u64(self, value: u64) -> Self {
+        self.bytes(&value.to_le_bytes())
+    }
+
+    /// Adds 32 bytes.
+    #[must_use]
+    pub fn digest(self, digest: &Digest) -> Self {
+        self.bytes(&digest.0)
+    }
+
+    /// The first 64 bits of the digest.
+    pub fn number(self) -> u64 {
+        self.finish().0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
+    }
+
+    /// The hash of all that was added.
+    pub fn finish(self) -> Digest {
+        Digest(self.0.finalize().into())
+    }
+}

@@ -1,0 +1,189 @@
+//! [`StateMachine`]: what a cluster replicates.
+//!
+//! A protocol orders commands, and each replica applies them to its own copy of a state machine. The copies stay equal
+//! because the state machine is deterministic: it reads no clock, disk or random numbers, and iterates only over ordered
+//! collections (Schneider, "Implementing Fault-Tolerant Services Using the State Machine Approach", 1990).
+//!
+//! There are two ways to write one:
+//!
+//! - [`SimpleStateMachine`] has two methods. Each snapshot encodes the whole state, so it suits states of a few megabytes.
+//! - [`StateMachine`] has its own snapshot format, and can do work in the background. The key-value store is one.
+//!
+//! Neither needs to detect duplicates. The engine applies each request at most once, and keeps a [`ClientTable`] for that.
+//! The table is replicated, too: with the state machine, it forms the [`State`] that digests and snapshots cover.
+
+mod clients;
+mod hasher;
+mod reply_cache;
+mod simple;
+mod snapshot;
+
+use std::fmt::Debug;
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use bytes::Bytes;
+pub use clients::{
+    ClientTable, LIFE_REPLY_BYTES, REPLY_LIVES, REPLY_WINDOW, REQUEST_WINDOW, TablePart, TablePartId,
+    TablePlace,
+};
+pub use hasher::Hasher;
+pub use reply_cache::{Lookup, Replies, ReplyLimits};
+pub use simple::SimpleStateMachine;
+pub use snapshot::{MAX_PIECE_BYTES, PIECE_BYTES, Restore, RestoreError, Snapshot};
+
+use crate::{Configuration, Decode, Digest, Encode, FaultModel, Index, Proposal};
+
+/// A deterministic state machine that may be large.
+///
+/// [`Default`] is the state before the first command. The engine clones the state machine for each checkpoint and each
+/// slow query, so a clone should share its data with the original.
+pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
+    /// A request that may change the state.
+    type Command: Sync;
+    /// A request that only reads.
+    type Query: Debug + Send + 'static;
+    /// The result of either. Under BFT, clients compare its encoding between replicas.
+    type Reply: Encode + Decode + Clone + Debug + Send + 'static;
+    /// Rebuilds a state from the pieces of a [`snapshot`](Self::snapshot).
+    type Restore: Restore<Self>;
+
+    /// The version of the snapshot format, which nodes report in their status.
+    const SNAPSHOT_FORMAT: u32;
+
+    /// The bytes that [`apply`](Self::apply) gets for a command. They must not begin with
+    /// [`Change::COMMAND`](crate::Change::COMMAND), which marks a membership change.
+    fn encode_command(command: &Self::Command) -> Bytes;
+
+    /// The bytes that [`apply`](Self::apply) gets for a query that is ordered like a command, as linearizable ones are under
+    /// BFT.
+    fn encode_query(query: Self::Query) -> Bytes;
+
+    /// Applies the command of a committed proposal. Its bytes may also be a membership change, which the protocol has
+    /// already carried out, or come from a Byzantine client: any bytes must have a defined effect, and none may cause a panic.
+    fn apply(&mut self, proposal: &Proposal, context: &mut Context<'_>) -> Self::Reply;
+
+    /// Answers a query from the current state.
+    fn query(&self, query: &Self::Query) -> Self::Reply;
+
+    /// A collision-resistant hash of the whole state, including its index and its client table.
+    fn digest(state: &mut State<Self>) -> Digest;
+
+    /// The state in pieces of about `piece_bytes`. Equal states must have equal pieces.
+    fn snapshot(state: &mut State<Self>, piece_bytes: usize) -> Arc<dyn Snapshot>;
+
+    /// Begins to restore the state at `index` that has this digest. `empty` has the settings and the members for it.
+    fn restore(empty: State<Self>, index: Index, digest: Digest) -> Self::Restore;
+
+    /// Tells the state machine the members: before its first slot, and before each slot that changes them.
+    fn reconfigure(&mut self, _configuration: &Configuration, _fault_model: FaultModel) {}
+
+    /// Called before the commands of each slot, even if it has none.
+    fn begin_slot(&mut self, _index: Index) {}
+
+    /// Called after the commands of each slot.
+    fn end_slot(&mut self) {}
+
+    /// Whether a query may take long. It is then answered from a clone, on another thread.
+    fn is_slow(_query: &Self::Query) -> bool {
+        false
+    }
+
+    /// Whether [`do_background_work`](Self::do_background_work) has something to do.
+    fn has_background_work(&self) -> bool {
+        false
+    }
+
+    /// Does a few milliseconds of work that changes no reply and no digest, so that each replica can do it when it has time.
+    fn do_background_work(&mut self) {}
+
+    /// A clone whose digest will be needed. A state machine that caches hashes can update them first, for both copies.
+    #[must_use]
+    fn clone_for_digest(&mut self) -> Self {
+        self.clone()
+    }
+
+    /// Does a few milliseconds of the work for the next [`digest`](Self::digest). Returns whether the rest is quick.
+    fn prepare_digest(&self) -> bool {
+        true
+    }
+
+    /// Describes the bytes of a command in a line, for traces; `None` if they are not one.
+    fn describe_command(_bytes: Bytes) -> Option<String> {
+        None
+    }
+
+    /// Describes a query in a line, for traces.
+    fn describe_query(query: &Self::Query) -> String {
+        format!("{query:?}")
+    }
+}
+
+/// What the engine knows while a command is applied.
+#[derive(Debug)]
+pub struct Context<'a> {
+    /// The requests that were applied before this one, for a command that takes a snapshot.
+    pub clients: &'a mut ClientTable,
+    /// The size of the earlier replies in this slot, in bytes, if replicas keep replies; otherwise zero.
+    pub reply_bytes: usize,
+}
+
+/// The whole replicated state. It dereferences to its state machine.
+#[derive(Clone, Debug, Default)]
+pub struct State<M> {
+    /// The index of the last slot that was applied.
+    pub applied: Index,
+    /// The requests that were applied.
+    pub clients: ClientTable,
+    /// The result of their commands.
+    pub machine: M,
+}
+
+impl<M: StateMachine> State<M> {
+    /// The state of a cluster with these members before its first slot.
+    pub fn new(mut machine: M, configuration: &Configuration, fault_model: FaultModel) -> Self {
+        machine.reconfigure(configuration, fault_model);
+        let mut clients = ClientTable::new(fault_model);
+        clients.set_keys(&configuration.keys);
+        Self { applied: Index::ZERO, clients, machine }
+    }
+
+    /// See [`StateMachine::digest`].
+    pub fn digest(&mut self) -> Digest {
+        M::digest(self)
+    }
+
+    /// See [`StateMachine::snapshot`]. The pieces have the usual size.
+    pub fn snapshot(&mut self) -> Arc<dyn Snapshot> {
+        M::snapshot(self, PIECE_BYTES)
+    }
+}
+
+impl<M> Deref for State<M> {
+    type Target = M;
+
+    fn deref(&self) -> &M {
+        &self.machine
+    }
+}
+
+impl<M> DerefMut for State<M> {
+    fn deref_mut(&mut self) -> &mut M {
+        &mut self.machine
+    }
+}
+
+/// Follows the state machine of one replica, for example to feed watches. It is not replicated, and runs on the thread
+/// that applies commands, so it must not block.
+pub trait Observer<M> {
+    /// A command was applied.
+    fn on_applied(&mut self, _machine: &M) {}
+
+    /// A snapshot has replaced the state.
+    fn on_replaced(&mut self, _machine: &M) {}
+
+    /// A batch of work is done, and its replies are about to leave.
+    fn on_idle(&mut self, _machine: &M) {}
+}
+
+impl<M> Observer<M> for () {}

@@ -1,0 +1,289 @@
+//! [`SimpleStateMachine`]: a state machine whose snapshots are its encoding.
+//!
+//! ```text
+//! command    u8 0 | the command        or        u8 1 | a query that is ordered
+//! piece 0    u64 index | list of the digests of all other pieces; its hash is the digest of the state
+//! piece n    the next bytes of: client table | state machine
+//! ```
+
+use std::fmt::Debug;
+use std::iter;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::hasher::Domain;
+use super::{Context, Hasher, PIECE_BYTES, Restore, RestoreError, Snapshot, State, StateMachine};
+use crate::{Decode, Digest, Encode, Index, Proposal, Reader};
+
+const COMMAND: u8 = 0;
+const QUERY: u8 = 1;
+
+/// A deterministic state machine that is small enough to be encoded for every snapshot and every checkpoint. Each is a
+/// [`StateMachine`]. [`Default`] is the state before the first command.
+///
+/// ```
+/// use consensusctl_core::{Decode, Encode, SimpleStateMachine};
+///
+/// #[derive(Clone, Debug, Default, Encode, Decode)]
+/// struct Counter(u64);
+///
+/// impl SimpleStateMachine for Counter {
+///     type Command = u64;
+///     type Query = ();
+///     type Reply = u64;
+///
+///     fn apply(&mut self, amount: u64) -> u64 {
+///         self.0 = self.0.saturating_add(amount);
+///         self.0
+///     }
+///
+///     fn query(&self, (): &()) -> u64 {
+///         self.0
+///     }
+/// }
+/// ```
+pub trait SimpleStateMachine: Encode + Decode + Clone + Debug + Default + Send + Sync + 'static {
+    /// A request that may change the state.
+    type Command: Encode + Decode + Debug + Sync;
+    /// A request that only reads.
+    type Query: Encode + Decode + Debug + Send + 'static;
+    /// The result of either. Its default is the reply to a membership change, and to bytes that cannot be decoded.
+    type Reply: Encode + Decode + Clone + Debug + Default + Send + 'static;
+
+    /// Applies a command. It must not panic, or every replica would, again after each restart.
+    fn apply(&mut self, command: Self::Command) -> Self::Reply;
+
+    /// Answers a query from the current state.
+    fn query(&self, query: &Self::Query) -> Self::Reply;
+}
+
+enum Request<S: SimpleStateMachine> {
+    Command(S::Command),
+    Query(S::Query),
+}
+
+impl<S: SimpleStateMachine> Request<S> {
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        match *bytes.first()? {
+            COMMAND => S::Command::from_bytes(bytes.slice(1..)).ok().map(Self::Command),
+            QUERY => S::Query::from_bytes(bytes.slice(1..)).ok().map(Self::Query),
+            _ => None,
+        }
+    }
+}
+
+impl<S: SimpleStateMachine> StateMachine for S {
+    type Command = S::Command;
+    type Query = S::Query;
+    type Reply = S::Reply;
+    type Restore = SimpleRestore<S>;
+
+    const SNAPSHOT_FORMAT: u32 = 1;
+
+    fn encode_command(command: &S::Command) -> Bytes {
+        [&[COMMAND], &command.to_bytes()[..]].concat().into()
+    }
+
+    fn encode_query(query: S::Query) -> Bytes {
+        (QUERY, query).to_bytes()
+    }
+
+    fn apply(&mut self, proposal: &Proposal, _: &mut Context<'_>) -> S::Reply {
+        match Request::<S>::decode(&proposal.command) {
+            Some(Request::Command(command)) => SimpleStateMachine::apply(self, command),
+            Some(Request::Query(query)) => SimpleStateMachine::query(self, &query),
+            None => S::Reply::default(),
+        }
+    }
+
+    fn query(&self, query: &S::Query) -> S::Reply {
+        SimpleStateMachine::query(self, query)
+    }
+
+    fn digest(state: &mut State<Self>) -> Digest {
+        state.snapshot().digest()
+    }
+
+    /// The digest covers the division into pieces, so their size is fixed.
+    fn snapshot(state: &mut State<Self>, _piece_bytes: usize) -> Arc<dyn Snapshot> {
+        let mut buf = BytesMut::new();
+        state.clients.encode(&mut buf);
+        state.machine.encode(&mut buf);
+        let all = buf.freeze();
+        let content = all.chunks(PIECE_BYTES).map(|piece| all.slice_ref(piece));
+        let digests: Vec<_> = content.clone().map(|piece| hash(Domain::Piece, &piece)).collect();
+        let pieces = iter::once((state.applied, digests).to_bytes()).chain(content).collect();
+        Arc::new(SimpleSnapshot { index: state.applied, pieces })
+    }
+
+    fn restore(empty: State<Self>, index: Index, digest: Digest) -> SimpleRestore<S> {
+        SimpleRestore { empty, index, digest, missing: None, content: BytesMut::new() }
+    }
+
+    fn describe_command(bytes: Bytes) -> Option<String> {
+        Some(match Request::<S>::decode(&bytes)? {
+            Request::Command(command) => format!("{command:?}"),
+            Request::Query(query) => format!("{query:?}"),
+        })
+    }
+}
+
+fn hash(domain: Domain, piece: &[u8]) -> Digest {
+    Hasher::new(domain).bytes(piece).finish()
+}
+
+#[derive(Debug)]
+struct SimpleSnapshot {
+    index: Index,
+    pieces: Vec<Bytes>,
+}
+
+impl Snapshot for SimpleSnapshot {
+    fn index(&self) -> Index {
+        self.index
+    }
+
+    fn digest(&self) -> Digest {
+        hash(Domain::Manifest, &self.pieces[0])
+    }
+
+    fn pieces(&self) -> u32 {
+        self.pieces.len() as u32
+    }
+
+    fn piece(&self, number: u32) -> Option<Bytes> {
+        self.pieces.get(number as usize).cloned()
+    }
+}
+
+/// Restores a [`SimpleStateMachine`].
+#[derive(Debug)]
+pub struct SimpleRestore<S> {
+    empty: State<S>,
+    index: Index,
+    digest: Digest,
+    /// The digests of the missing pieces, the next one last; `None` before the manifest.
+    missing: Option<Vec<Digest>>,
+    content: BytesMut,
+}
+
+impl<S: SimpleStateMachine> Restore<S> for SimpleRestore<S> {
+    type Piece = (u32, Bytes);
+
+    fn decode(_: &State<S>, number: u32, piece: Bytes) -> Self::Piece {
+        (number, piece)
+    }
+
+    fn add_decoded(&mut self, (piece, bytes): Self::Piece) -> Result<(), RestoreError> {
+        if piece == 0 {
+            let found = hash(Domain::Manifest, &bytes);
+            let (found_index, mut digests) = <(Index, Vec<Digest>)>::from_bytes(bytes)
+                .map_err(|error| RestoreError::Malformed { piece, error })?;
+            let (expected, expected_index) = (self.digest, self.index);
+            if (found, found_index) != (expected, expected_index) {
+                return Err(RestoreError::WrongManifest { found, found_index, expected, expected_index });
+            }
+            digests.reverse();
+            self.missing.get_or_insert(digests);
+            return Ok(());
+        }
+        let missing = self.missing.as_mut().ok_or(RestoreError::NoManifest { piece })?;
+        if missing.is_empty() {
+            return Err(RestoreError::AlreadyComplete { piece });
+        }
+        missing
+            .pop_if(|next| *next == hash(Domain::Piece, &bytes))
+            .ok_or(RestoreError::WrongPiece { piece })?;
+        self.content.extend_from_slice(&bytes);
+        Ok(())
+    }
+
+    fn finish(self) -> Result<State<S>, RestoreError> {
+        let parts = self.missing.ok_or(RestoreError::NoManifest { piece: 1 })?.len();
+        if parts > 0 {
+            return Err(RestoreError::Incomplete { parts });
+        }
+        let (mut reader, mut clients) = (Reader::new(self.content.freeze()), self.empty.clients);
+        let machine = clients.decode_from(&mut reader).and_then(|()| S::decode(&mut reader));
+        let machine = machine.and_then(|machine| reader.finish().map(|()| machine));
+        let machine = machine.map_err(|error| RestoreError::Malformed { piece: 1, error })?;
+        Ok(State { applied: self.index, clients, machine })
+    }
+
+    fn empty(&self) -> &State<S> {
+        &self.empty
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Configuration, FaultModel, NodeId, RequestId};
+
+    #[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
+    struct Register(Bytes);
+
+    impl SimpleStateMachine for Register {
+        type Command = Bytes;
+        type Query = ();
+        type Reply = Bytes;
+
+        fn apply(&mut self, value: Bytes) -> Bytes {
+            std::mem::replace(&mut self.0, value)
+        }
+
+        fn query(&self, (): &()) -> Bytes {
+            self.0.clone()
+        }
+    }
+
+    fn empty(fault_model: FaultModel) -> State<Register> {
+        State::new(Register::default(), &Configuration::default(), fault_model)
+    }
+
+    #[test]
+    fn a_state_is_restored_with_its_client_table_and_only_from_its_own_pieces() {
+        for fault_model in [FaultModel::Crash, FaultModel::Byzantine] {
+            let mut state = State { applied: Index(7), ..empty(fault_model) };
+            state.machine = Register((0..2 * PIECE_BYTES).map(|at| (at % 251) as u8).collect());
+            let ids = [(1, 1), (1, 2), (2, 5)].map(|(origin, incarnation)| RequestId {
+                origin: NodeId(origin),
+                incarnation,
+                counter: 3,
+            });
+            for id in ids {
+                state.clients.record(id, || Bytes::from_static(b"reply"));
+            }
+            let snapshot = state.snapshot();
+            assert_eq!(snapshot.pieces(), 4);
+            let mut restore = Register::restore(empty(fault_model), Index(7), snapshot.digest());
+            for number in 0..4 {
+                let piece = snapshot.piece(number).unwrap();
+                let mut damaged = piece.to_vec();
+                *damaged.last_mut().unwrap() ^= 1;
+                restore.add(number, damaged.into()).unwrap_err();
+                restore.add(number, piece).unwrap();
+            }
+            assert!(restore.add(4, snapshot.piece(3).unwrap()).is_err(), "no peer can send pieces forever");
+            let mut restored = restore.finish().unwrap();
+            assert_eq!((restored.digest(), &restored.machine), (snapshot.digest(), &state.machine));
+            assert_eq!(ids.map(|id| restored.clients.recall(id)), ids.map(|id| state.clients.recall(id)));
+        }
+    }
+
+    #[test]
+    fn no_command_is_taken_for_a_membership_change_and_other_bytes_change_nothing() {
+        let value = Bytes::from(vec![0; crate::Change::COMMAND.into()]);
+        assert_eq!(value.to_bytes()[0], crate::Change::COMMAND);
+        assert_ne!(Register::encode_command(&value)[0], crate::Change::COMMAND);
+        let mut state = empty(FaultModel::Crash);
+        for bytes in [&b""[..], b"\0", b"\x0b\x01\0\0\0x", b"\x01x"] {
+            let id = RequestId { origin: NodeId(1), incarnation: 1, counter: 1 };
+            let proposal = Proposal { id, time: crate::WallTime(0), command: bytes.into() };
+            let mut context = Context { clients: &mut state.clients, reply_bytes: 0 };
+            assert_eq!(StateMachine::apply(&mut state.machine, &proposal, &mut context), "");
+            assert_eq!(state.machine, Register::default());
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! A state in pieces, and the way back.
+
+use std::fmt::Debug;
+
+use bytes::Bytes;
+
+use super::State;
+use crate::{DecodeError, Digest, Index};
+
+/// The approximate size of a piece: large enough to transfer a store in few round trips, and small enough for a
+/// message.
+pub const PIECE_BYTES: usize = 1024 * 1024;
+
+/// The maximum size of a piece. Something that cannot be split may exceed [`PIECE_BYTES`], but protocols
+/// refuse larger pieces than this.
+pub const MAX_PIECE_BYTES: usize = 2 * 1024 * 1024;
+
+/// A [`State`] that no longer changes, in pieces. Another thread writes or sends them while the replica continues.
+pub trait Snapshot: Debug + Send + Sync {
+    /// The last slot that the state includes.
+    fn index(&self) -> Index;
+
+    /// The [digest](super::StateMachine::digest) of the state.
+    fn digest(&self) -> Digest;
+
+    /// The number of pieces, at least one.
+    fn pieces(&self) -> u32;
+
+    /// Returns a piece of at most [`MAX_PIECE_BYTES`]; `None` if it does not exist.
+    fn piece(&self, number: u32) -> Option<Bytes>;
+}
+
+/// Builds a state from the pieces of a snapshot, which come in order, but may come from a Byzantine replica. Each piece must be
+/// checked before it has any effect, against the digest of the state or a digest in an earlier piece. Each piece after the first
+/// must add something that was missing: otherwise, a peer could send correct pieces forever.
+pub trait Restore<M>: Debug + Send {
+    /// A piece that was decoded and hashed, but not checked.
+    type Piece: Send;
+
+    /// Does the work that needs none of the other pieces, so that several threads can share it. `empty` is the state with which
+    /// the restore has begun.
+    fn decode(empty: &State<M>, number: u32, piece: Bytes) -> Self::Piece;
+
+    /// Adds the next piece. An error changes nothing, and the piece may be fetched from another source.
+    fn add_decoded(&mut self, piece: Self::Piece) -> Result<(), RestoreError>;
+
+    /// Returns the state after all pieces were added.
+    fn finish(self) -> Result<State<M>, RestoreError>;
+
+    /// What [`add`](Self::add) passes to [`decode`](Self::decode).
+    fn empty(&self) -> &State<M>;
+
+    /// Decodes and adds the next piece.
+    fn add(&mut self, number: u32, piece: Bytes) -> Result<(), RestoreError> {
+        self.add_decoded(Self::decode(self.empty(), number, piece))
+    }
+}
+
+/// Why a piece is refused, or the snapshot cannot be completed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RestoreError {
+    /// The first piece was not the manifest.
+    #[error("piece {piece} came before the manifest (piece 0)")]
+    NoManifest {
+        /// The piece.
+        piece: u32,
+    },
+    /// The manifest describes another state.
+    #[error(
+        "the manifest describes state {found} at index {found_index}, not {expected} at index {expected_index}"
+    )]
+    WrongManifest {
+        /// The digest that the manifest describes.
+        found: Digest,
+        /// The index in the manifest.
+        found_index: Index,
+        /// The digest of the snapshot.
+        expected: Digest,
+        /// The index of the snapshot.
+        expected_index: Index,
+    },
+    /// Another version of this program wrote the snapshot.
+    #[error(
+        "the snapshot has format {found}, but this version reads format {expected}: run the version that wrote it, or \
+         start a new cluster and copy the keys to it"
+    )]
+    OtherFormat {
+        /// The format of the snapshot.
+        found: u32,
+        /// The format that this version writes.
+        expected: u32,
+    },
+    /// A piece cannot be decoded.
+    #[error("piece {piece} cannot be decoded: {error}")]
+    Malformed {
+        /// The piece.
+        piece: u32,
+        /// What is wrong with it.
+        error: DecodeError,
+    },
+    /// A piece does not match the digests in the earlier pieces.
+    #[error("piece {piece} does not match the manifest and the pieces before it")]
+    WrongPiece {
+        /// The piece.
+        piece: u32,
+    },
+    /// The snapshot was already complete.
+    #[error("unexpected piece {piece}: the snapshot is already complete")]
+    AlreadyComplete {
+        /// The piece.
+        piece: u32,
+    },
+    /// Pieces are missing.
+    #[error("the snapshot is incomplete (missing parts: {parts})")]
+    Incomplete {
+        /// The number of parts that are known to be missing.
+        parts: usize,
+    },
+}
+
+/// Refuses a number that does not follow the `last` one. If a later entry of a list could replace an earlier one, the digest of
+/// the decoded value would differ from the digest of its bytes.
+pub(super) fn ascending(what: &'static str, value: u64, last: Option<u64>) -> Result<(), DecodeError> {
+    if last.is_some_and(|last| value <= last) { Err(DecodeError::Invalid { what, value }) } else { Ok(()) }
+}

@@ -1,0 +1,68 @@
+//! Deduplication: applies each request at most once, however often it appears in the order.
+//!
+//! A node forwards a proposal again if it got no answer, and a client under BFT resends its request. All copies have the
+//! same [`RequestId`], which the [`ClientTable`](consensusctl_core::machine::ClientTable) remembers.
+
+use bytes::Bytes;
+use consensusctl_core::machine::{Context, Observer};
+use consensusctl_core::{Committed, Encode, FaultModel, Outcome, Recall, RequestId, State, StateMachine};
+
+/// The result of a request in the order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answered<R> {
+    /// It was applied now.
+    Now {
+        /// What the state machine returned.
+        reply: R,
+        /// The reply in its canonical encoding, if the client table keeps replies.
+        encoded: Option<Bytes>,
+    },
+    /// It was applied earlier, or may have been. Contains what is known about that.
+    Before(Outcome),
+}
+
+impl<R: Encode> Answered<R> {
+    /// Converts the result to the outcome that a replica reports.
+    pub fn into_outcome(self) -> Outcome {
+        match self {
+            Self::Now { reply, encoded } => Outcome::Answered(encoded.unwrap_or_else(|| reply.to_bytes())),
+            Self::Before(outcome) => outcome,
+        }
+    }
+}
+
+/// Applies the next slot to a state, and returns the result of each of its requests. `observer` sees the state machine after
+/// each command, before the next one can undo its changes.
+pub fn apply_slot<M: StateMachine>(
+    state: &mut State<M>,
+    slot: &Committed,
+    fault_model: FaultModel,
+    observer: &mut dyn Observer<M>,
+) -> Vec<(RequestId, Answered<M::Reply>)> {
+    let State { applied, clients, machine } = state;
+    assert_eq!(slot.index, applied.next(), "invariant 4: slots are applied in order, each once");
+    *applied = slot.index;
+    if let Some(configuration) = &slot.configuration {
+        machine.reconfigure(configuration, fault_model);
+    }
+    machine.begin_slot(slot.index);
+    let mut context = Context { clients, reply_bytes: 0 };
+    let mut results = Vec::with_capacity(slot.proposals.len());
+    for proposal in &slot.proposals {
+        if let Recall::Executed(outcome) = context.clients.recall(proposal.id) {
+            results.push((proposal.id, Answered::Before(outcome)));
+            continue;
+        }
+        let reply = machine.apply(proposal, &mut context);
+        let encoded = context.clients.record(proposal.id, || reply.to_bytes());
+        context.reply_bytes += encoded.as_ref().map_or(0, Bytes::len);
+        observer.on_applied(machine);
+        results.push((proposal.id, Answered::Now { reply, encoded }));
+    }
+    // Only now, because the slot that replaces a key can still contain requests with the old one.
+    if let Some(configuration) = &slot.configuration {
+        clients.set_keys(&configuration.keys);
+    }
+    machine.end_slot();
+    results
+}

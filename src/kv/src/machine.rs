@@ -1,0 +1,110 @@
+//! The store as a [`StateMachine`].
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consensusctl_core::machine::{ClientTable, Context, Snapshot};
+use consensusctl_core::{
+    Configuration, Decode, Digest, Encode, FaultModel, Index, Proposal, State, StateMachine,
+};
+
+use crate::snapshot::FORMAT;
+use crate::snapshot::restore::Restore;
+use crate::{Command, Payload, Read, Reply, Store};
+
+/// How many slots later a kept state is dropped, if it has not been replaced. A large state takes minutes to download, and
+/// everything that is overwritten in the meantime stays in memory.
+const FROZEN_SLOTS: u64 = 1_000_000;
+
+impl StateMachine for Store {
+    type Command = Payload;
+    type Query = Read;
+    type Reply = Reply;
+    type Restore = Restore;
+
+    const SNAPSHOT_FORMAT: u32 = FORMAT;
+
+    fn encode_command(payload: &Payload) -> Bytes {
+        payload.to_bytes()
+    }
+
+    fn encode_query(Read { credential, op }: Read) -> Bytes {
+        Payload::Client(credential, Command { session: None, op }).to_bytes()
+    }
+
+    fn apply(&mut self, proposal: &Proposal, context: &mut Context<'_>) -> Reply {
+        self.apply_payload(proposal, context)
+    }
+
+    fn query(&self, read: &Read) -> Reply {
+        self.read(read)
+    }
+
+    fn digest(state: &mut State<Self>) -> Digest {
+        state.machine.digest_with(&mut state.clients)
+    }
+
+    fn snapshot(state: &mut State<Self>, piece_bytes: usize) -> Arc<dyn Snapshot> {
+        Arc::new(state.machine.freeze(&mut state.clients, piece_bytes))
+    }
+
+    fn restore(empty: State<Self>, index: Index, digest: Digest) -> Restore {
+        Restore::new(empty, index, digest)
+    }
+
+    /// Under BFT, only voters take part in maintenance, and one of those that report an expired lease must be honest.
+    fn reconfigure(&mut self, configuration: &Configuration, fault_model: FaultModel) {
+        self.rules.trusts_nodes = fault_model == FaultModel::Crash;
+        let members = configuration.members().filter(|(_, member)| self.rules.trusts_nodes || member.votes());
+        let members: Vec<_> = members.map(|(id, _)| id).collect();
+        let findings = fault_model.max_byzantine(members.len()) + 1;
+        self.change_members(members, findings);
+    }
+
+    fn begin_slot(&mut self, index: Index) {
+        self.applied = index;
+        self.frozen.take_if(|frozen| frozen.index().0 + FROZEN_SLOTS < index.0);
+    }
+
+    fn end_slot(&mut self) {
+        self.mvcc.continue_compaction(self.rules.compacted_after_slot());
+    }
+
+    fn is_slow(read: &Read) -> bool {
+        !read.op.reads_one_key()
+    }
+
+    fn has_background_work(&self) -> bool {
+        !self.is_settled()
+    }
+
+    /// Continues large deletions.
+    fn do_background_work(&mut self) {
+        self.mvcc.settle(self.rules.compaction_step);
+    }
+
+    /// Hashes everything but the keys first, because clones do not share these digests once they have parted.
+    fn clone_for_digest(&mut self) -> Self {
+        self.summary(&mut ClientTable::default());
+        self.clone()
+    }
+
+    fn prepare_digest(&self) -> bool {
+        self.mvcc.tree.hash_some(self.rules.compaction_step)
+    }
+
+    fn describe_command(bytes: Bytes) -> Option<String> {
+        Payload::from_bytes(bytes).ok().map(|payload| payload.to_string())
+    }
+
+    fn describe_query(read: &Read) -> String {
+        read.op.to_string()
+    }
+}
+
+impl From<Store> for State<Store> {
+    /// The state of a cluster that starts with this store, and so has applied no requests yet.
+    fn from(store: Store) -> Self {
+        Self { applied: store.applied, clients: ClientTable::default(), machine: store }
+    }
+}

@@ -1,0 +1,72 @@
+//! [`ChangeFeed`]: turns what happens to a store into updates for its watches.
+
+use consensusctl_core::machine::Observer;
+
+use super::event_buffer::Update;
+use crate::{KeyRange, Store};
+
+/// How many changes of one command are reported to watches. If there are more, the watches read them from a copy of the
+/// store, so that other commands need not wait for it.
+const MAX_REPORTED: usize = 10_000;
+
+/// Collects the changes of a store while somebody watches it.
+#[derive(Debug, Default)]
+pub struct ChangeFeed {
+    /// The revision and the version of the permissions that were reported last; `None` while nobody watches.
+    seen: Option<(i64, u64)>,
+    updates: Vec<Update>,
+}
+
+impl ChangeFeed {
+    /// Starts or stops collecting. At the start, reports the revision that the changes follow.
+    pub fn set_watched(&mut self, is_watched: bool, store: &Store) {
+        if is_watched && self.seen.is_none() {
+            self.updates.push(Update::Jump(store.revision()));
+        }
+        self.seen = is_watched.then(|| position(store));
+    }
+
+    /// Takes the updates so far, in order.
+    pub fn drain(&mut self) -> impl Iterator<Item = Update> {
+        self.updates.drain(..)
+    }
+
+    fn report(&mut self, store: &Store, from: i64) {
+        if store.changes_exceed(from, MAX_REPORTED) {
+            self.updates.push(Update::Jump(store.revision()));
+            return;
+        }
+        let new = store.changes(&KeyRange::ALL, from, usize::MAX);
+        let new = new.expect("a command does not compact its own changes");
+        match self.updates.last_mut() {
+            Some(Update::Changes(changes)) => {
+                changes.through = new.through;
+                changes.changes.extend(new.changes);
+            }
+            _ => self.updates.push(Update::Changes(new)),
+        }
+    }
+}
+
+impl Observer<Store> for ChangeFeed {
+    fn on_applied(&mut self, store: &Store) {
+        let Some(seen) = &mut self.seen else { return };
+        let (revision, permissions) = std::mem::replace(seen, position(store));
+        if permissions != seen.1 {
+            self.updates.push(Update::Permissions);
+        }
+        if store.revision() > revision {
+            self.report(store, revision + 1);
+        }
+    }
+
+    fn on_replaced(&mut self, store: &Store) {
+        let Some(seen) = &mut self.seen else { return };
+        *seen = position(store);
+        self.updates.extend([Update::Permissions, Update::Jump(store.revision())]);
+    }
+}
+
+fn position(store: &Store) -> (i64, u64) {
+    (store.revision(), store.auth_status().version())
+}

@@ -1,0 +1,199 @@
+//! A [node](consensusctl_node) whose state machine is the key-value store, with the tasks that the store needs.
+//!
+//! One task passes the store's [changes](Follower) on to watches, one ends expired leases, and one votes on compactions,
+//! the quota and the time.
+
+mod changes;
+mod leases;
+mod maintenance;
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) use changes::Follower;
+use changes::{Publisher, ToHub};
+use consensusctl_core::machine::Observer;
+use consensusctl_core::transport::Wire;
+use consensusctl_core::{Digest, State};
+use consensusctl_engine::Seal;
+use consensusctl_engine::telemetry::{ALARM, NodeStatus, Version};
+use consensusctl_kv::{ChangeFeed, HistoryLimits, KvError, Maintenance, Payload, Renewal, Reply, Store};
+use consensusctl_node::{self as node, Answer, CLIENT_THREADS, NodeConfig, NodeError, StartError};
+use leases::RemainingTime;
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// How large the store may become, and how much of its history is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreLimits {
+    /// The [memory](Store::memory) that the store may need, in bytes. Above it, writes that add data are refused until an
+    /// operator has made space and disarmed the alarm.
+    pub quota: u64,
+    /// The history that is kept. Without limits, it is kept until a client compacts it.
+    pub history: HistoryLimits,
+}
+
+impl Default for StoreLimits {
+    /// No automatic compaction, and a quota that suits small machines.
+    fn default() -> Self {
+        Self { quota: 256 << 20, history: HistoryLimits::default() }
+    }
+}
+
+/// The version of this program, and of its formats.
+pub fn version() -> Version {
+    node::version::<Store>()
+}
+
+/// A running node of the key-value store. Dropping it kills it.
+#[derive(Debug)]
+pub struct Node {
+    /// Pauses, stops and kills it.
+    pub replica: node::Node<Store>,
+    /// For the API and the supervisor.
+    pub handle: Handle,
+}
+
+impl Node {
+    /// Recovers the node from its disk and starts it. Must be called within a tokio runtime.
+    pub fn start<P: Wire>(config: NodeConfig, limits: StoreLimits) -> Result<Self, StartError> {
+        let (hub, updates) = mpsc::unbounded_channel();
+        let publisher = Publisher::new(hub.downgrade());
+        let (status, store_status) = watch::channel(StoreStatus::default());
+        let observer =
+            StoreObserver { feed: ChangeFeed::default(), publisher: publisher.clone(), hub, status };
+        let replica = node::Node::start_observed::<P>(config, Box::new(observer))?;
+        let (leases, questions) = mpsc::unbounded_channel();
+        let shared = Arc::new(Shared { store_status, publisher: publisher.clone(), leases });
+        let handle = Handle { node: replica.handle(), shared };
+        // Next to the streams that it wakes.
+        CLIENT_THREADS.spawn(changes::run_hub(updates, publisher));
+        tokio::spawn(leases::run_leases(handle.clone(), questions));
+        tokio::spawn(maintenance::run_upkeep(handle.clone(), limits));
+        Ok(Self { replica, handle })
+    }
+}
+
+/// What callers need to know about the store without waiting for a long command.
+#[derive(Clone, Copy, Debug, Default)]
+struct StoreStatus {
+    revision: i64,
+    bytes: u64,
+    refusal: Option<KvError>,
+    needs_login: bool,
+}
+
+/// Publishes the store's status and changes.
+struct StoreObserver {
+    feed: ChangeFeed,
+    publisher: Publisher,
+    hub: mpsc::UnboundedSender<ToHub>,
+    status: watch::Sender<StoreStatus>,
+}
+
+impl Observer<Store> for StoreObserver {
+    fn on_applied(&mut self, store: &Store) {
+        self.feed.on_applied(store);
+    }
+
+    fn on_replaced(&mut self, store: &Store) {
+        self.feed.on_replaced(store);
+    }
+
+    /// A caller that gets a reply finds its effect in the status. The hub gives replies a turn after each group of watches, so
+    /// they leave with the first one.
+    fn on_idle(&mut self, store: &Store) {
+        self.status.send_replace(StoreStatus {
+            revision: store.revision(),
+            bytes: store.bytes(),
+            refusal: store.refusal(),
+            needs_login: store.auth_status().enabled,
+        });
+        self.feed.set_watched(self.publisher.has_followers(), store);
+        for update in self.feed.drain() {
+            // The hub ends only with the runtime.
+            let _ = self.hub.send(ToHub::Update(update));
+        }
+    }
+}
+
+/// A running node of the key-value store, with any protocol. Cheap to clone. It adds to the generic
+/// [handle](node::Handle), to which it dereferences.
+#[derive(Clone, Debug)]
+pub struct Handle {
+    node: node::Handle<Store>,
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    store_status: watch::Receiver<StoreStatus>,
+    publisher: Publisher,
+    leases: mpsc::UnboundedSender<RemainingTime>,
+}
+
+impl Deref for Handle {
+    type Target = node::Handle<Store>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.node
+    }
+}
+
+impl Handle {
+    /// See [`node::Handle::holding`].
+    pub(crate) fn holding(&self, permit: impl std::fmt::Debug + Send + Sync + 'static) -> Self {
+        Self { node: self.node.holding(permit), shared: Arc::clone(&self.shared) }
+    }
+
+    /// Asks for maintenance in the name of this node.
+    pub(crate) async fn maintain(&self, maintenance: Maintenance) -> Result<Answer<Reply>, NodeError> {
+        self.execute(&Payload::Maintenance(maintenance)).await
+    }
+
+    /// Whether auth is enabled, as of the last slot that this node has executed.
+    pub(crate) fn needs_login(&self) -> bool {
+        self.shared.store_status.borrow().needs_login
+    }
+
+    /// Follows the changes of this node's store, which may be behind the leader's.
+    pub(crate) async fn follow(&self) -> Result<Follower, NodeError> {
+        Follower::start(self.shared.publisher.clone(), self.node.clone()).await
+    }
+
+    /// A copy of this node's store, to be read while the node continues. It holds all data that is overwritten in the
+    /// meantime, so it should not be kept for long.
+    pub(crate) async fn store(&self) -> Result<State<Store>, NodeError> {
+        self.inspect(State::clone).await
+    }
+
+    /// How much of a renewal's time is left, as this node measures it.
+    pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, NodeError> {
+        let (reply, remaining) = oneshot::channel();
+        self.shared.leases.send(RemainingTime { renewal, reply }).map_err(|_| NodeError::Stopped)?;
+        remaining.await.map_err(|_| NodeError::Stopped)
+    }
+
+    /// The [status](node::Handle::status) of the node, with that of its store.
+    pub async fn status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
+        let mut status = self.node.status(digest).await?;
+        let store = *self.shared.store_status.borrow();
+        status.replica.why.extend(store.refusal.map(alarm_text));
+        Ok(NodeStatus { revision: store.revision, store_bytes: store.bytes, ..status }.reported())
+    }
+
+    /// Signs that this node has a state. `None` unless it is the last one that was frozen, and the node has a key.
+    pub(crate) async fn sign_state(&self, state: &Digest) -> Result<Option<Seal>, NodeError> {
+        let digest = *state;
+        self.attest(digest, move |store| store.frozen(&digest).is_some()).await
+    }
+}
+
+/// What an alarm means for writes.
+fn alarm_text(refusal: KvError) -> String {
+    let why = match refusal {
+        KvError::NoSpace => "the store has reached its quota",
+        _ => "the nodes' states differ",
+    };
+    format!("{ALARM}: {why} (see `kv alarm list`)")
+}

@@ -1,0 +1,302 @@
+//! [`Kv`]: the key-value store as a workload, with clients, watches, leases and locks.
+
+mod client;
+mod lease_tasks;
+mod leases;
+mod lockers;
+mod model;
+mod requests;
+mod watch_tasks;
+mod watchers;
+mod work;
+
+use client::Client;
+use consensusctl_check::{Header, History, Limits, Recorder, Verdict, Witness};
+use consensusctl_core::machine::Observer;
+use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation};
+use consensusctl_core::text::counted;
+use consensusctl_core::{Configuration, Decode as _, Index, NodeId, Proposal, State};
+use consensusctl_engine::{Answered, apply_slot};
+use consensusctl_kv::{
+    COMPACTION_STEP, ChangeFeed, Changes, Command, Compacted, MAX_SESSIONS, NOTICE_BYTES, Op, Payload, Reply,
+    Rules, Store,
+};
+use leases::{Holder, LeaseTimes};
+use lockers::Locker;
+use model::Answers;
+use watchers::{Expected, WatchStream, Watcher};
+
+use super::{Setup, Workload};
+use crate::run::Report;
+use crate::world::event::Answer;
+use crate::world::node::Caller;
+use crate::world::{Stream, World};
+
+/// The effort for checking a history. It is counted in steps, so that the verdict is the same on any machine.
+const CHECK_STEPS: u64 = 3_000_000;
+
+pub(crate) struct Kv {
+    clients: Vec<Client>,
+    /// For each node.
+    programs: Vec<Programs>,
+    recorder: Recorder,
+    /// The store's revision after each slot, and the first node that reported it; zero if it is unknown.
+    revisions: Vec<(i64, NodeId)>,
+    /// How many bytes of changes a node keeps for watches, and the approximate size of its notices.
+    recent_bytes: usize,
+    notice_bytes: usize,
+    rules: Rules,
+    /// Whether programs attach keys to leases, and take locks.
+    leased_keys: bool,
+}
+
+/// The programs that use a node, and the node's tasks that serve them. The tasks start over with the node.
+#[derive(Debug)]
+struct Programs {
+    watcher: Watcher,
+    holder: Holder,
+    locker: Locker,
+    leases: LeaseTimes,
+    feed: ChangeFeed,
+    /// The watcher's stream, unless the node lies.
+    stream: Option<WatchStream>,
+}
+
+pub(crate) enum Task {
+    /// The task that ends leases looks at them.
+    Leases,
+    /// The client that watches keys is served.
+    Watches,
+    /// Past changes were read for a watch.
+    PastRead(Box<Result<Changes, Compacted>>),
+}
+
+impl Workload for Kv {
+    type Machine = Store;
+    type Task = Task;
+
+    fn new(&Setup { options, protocol, participants, gateways, pause }: &Setup<'_>) -> Self {
+        let varied = |stream: Stream, number: u64| Dice::new(options.variant_seed(), stream as u64 + number);
+        let leased_keys = Dice::new(options.seed, Stream::Holders as u64).chance(250);
+        let programs = |id: NodeId| Programs {
+            watcher: Watcher::new(varied(Stream::Watchers, id.0)),
+            holder: Holder::new(id, leased_keys, varied(Stream::Holders, id.0)),
+            locker: Locker::new(id, varied(Stream::Lockers, id.0)),
+            leases: LeaseTimes::default(),
+            feed: ChangeFeed::default(),
+            stream: None,
+        };
+        let client = |number| Client::new(number, varied(Stream::Clients, number as u64), pause, gateways);
+        let clients = counted(options.clients as u64, "client", "clients");
+        let about = format!("{participants}, {clients}, faults {}", options.faults);
+        let source = format!("sim --seed {}", options.seed);
+        let mut settings = Dice::new(options.seed, Stream::Watchers as u64);
+        Self {
+            clients: (0..options.clients).map(client).collect(),
+            programs: participants.members().into_iter().chain(participants.twins()).map(programs).collect(),
+            recorder: Recorder::new(Header {
+                protocol: protocol.to_owned(),
+                source,
+                started: String::new(),
+                about,
+            }),
+            revisions: Vec::new(),
+            recent_bytes: *settings.pick(&[1 << 10, 16 << 10, 8 << 20]),
+            notice_bytes: *settings.pick(&[1 << 10, NOTICE_BYTES]),
+            rules: Rules {
+                max_sessions: *settings.pick(&[2, MAX_SESSIONS]),
+                // A compaction is complete at once, or takes hundreds of slots.
+                compaction_step: *settings.pick(&[4, 20, COMPACTION_STEP]),
+                ..Rules::default()
+            },
+            leased_keys,
+        }
+    }
+
+    fn machine(&self) -> Store {
+        Store::under(self.rules.clone())
+    }
+
+    fn on_client<P: Simulated>(world: &mut World<P, Self>, client: usize) {
+        world.on_client(client);
+    }
+
+    fn on_give_up<P: Simulated>(world: &mut World<P, Self>, client: usize, attempt: u64) {
+        world.on_give_up(client, attempt);
+    }
+
+    fn on_answer<P: Simulated>(
+        world: &mut World<P, Self>,
+        caller: Caller,
+        node: usize,
+        answer: Answer<Reply>,
+    ) -> Checked {
+        match caller {
+            Caller::Client { client, attempt } => world.on_answer(client, attempt, node, answer),
+            Caller::Program { node, number } => world.on_lock_answer(node, number, &answer)?,
+            Caller::Nobody => {}
+        }
+        Ok(())
+    }
+
+    fn delay(&mut self, caller: Caller) -> u64 {
+        match caller {
+            Caller::Client { client, .. } => self.clients[client].delay(),
+            Caller::Program { node, .. } => self.programs[node].locker.delay(),
+            Caller::Nobody => 0,
+        }
+    }
+
+    fn is_served(&self, client: usize) -> bool {
+        self.clients[client].served
+    }
+
+    /// The order that the nodes agreed on only guides the checker's search.
+    fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> Checked {
+        let programs = &world.workload.programs;
+        report.stats.changes_watched = programs.iter().map(|programs| programs.watcher.changes()).sum();
+        report.stats.locks_taken = programs.iter().map(|programs| programs.locker.taken).sum();
+        let (witness, expected) = world.replay(&report.history)?;
+        for (node, programs) in world.nodes.iter().zip(programs) {
+            programs.watcher.judge(node.name(), &expected)?;
+        }
+        match consensusctl_check::check_with(&report.history, &witness, &Limits::steps(CHECK_STEPS)) {
+            Verdict::Passed { .. } => {}
+            Verdict::Violated(why) => return Err(Violation::new("linearizability", why.to_string())),
+            Verdict::Unknown(why) => report.unknown = Some(why),
+        }
+        Ok(())
+    }
+
+    fn take_history(&mut self) -> History {
+        std::mem::replace(&mut self.recorder, Recorder::new(Header::default())).finish()
+    }
+
+    fn on_start<P: Simulated>(world: &mut World<P, Self>, node: usize) {
+        let programs = &mut world.workload.programs[node];
+        (programs.leases, programs.feed, programs.stream) = Default::default();
+        world.open_stream(node);
+        world.start_leases(node);
+    }
+
+    fn on_task<P: Simulated>(world: &mut World<P, Self>, node: usize, task: Task) -> Checked {
+        match task {
+            Task::Leases => world.check_leases(node),
+            Task::Watches => world.serve_watches(node),
+            Task::PastRead(result) => {
+                world.past_read(node, *result);
+                Ok(())
+            }
+        }
+    }
+
+    fn observer(&mut self, node: usize) -> Option<&mut dyn Observer<Store>> {
+        Some(&mut self.programs[node].feed)
+    }
+
+    fn on_executed<P: Simulated>(world: &mut World<P, Self>, node: usize, compares: bool) -> Checked {
+        world.note_renewals(node);
+        if !compares {
+            return Ok(());
+        }
+        let (id, most) = (world.nodes[node].id, world.workload.rules.max_sessions);
+        let store = world.replica(node).executor.state();
+        let (applied, revision, sessions) = (store.applied, store.revision(), store.sessions());
+        world.workload.revision(id, applied, revision)?;
+        if sessions > most {
+            let detail = format!("node {id} keeps {sessions} sessions, but at most {most} are allowed");
+            return Err(Violation::new("sessions-are-bounded", detail));
+        }
+        Ok(())
+    }
+
+    fn on_results<P: Simulated>(world: &mut World<P, Self>, node: usize) {
+        world.publish(node);
+    }
+
+    fn on_fault(&mut self, now: u64, what: String) {
+        self.recorder.fact(now, what);
+    }
+
+    fn unfinished<P: Simulated>(world: &mut World<P, Self>, nodes: &[usize]) -> Option<Violation> {
+        let uninformed = world.uninformed(nodes);
+        let name = |n: usize| world.nodes[n].name();
+        let leases =
+            |n| Violation::new("leases-end", format!("{} has leases that nobody keeps alive", name(n)));
+        let watches =
+            |n| Violation::new("convergence", format!("the watches at {} are missing changes", name(n)));
+        world.holds_leases(nodes).map(leases).or(uninformed.map(watches))
+    }
+
+    fn work_of_command(proposal: &Proposal, store: &Store) -> u64 {
+        work::of_command(proposal, store)
+    }
+
+    fn work_of_read(reply: &Reply) -> u64 {
+        work::of_read(reply)
+    }
+}
+
+impl Kv {
+    /// Compares states at the same index by their revision. This is cheap enough for every slot.
+    fn revision(&mut self, node: NodeId, applied: Index, revision: i64) -> Checked {
+        let position = applied.0 as usize;
+        if self.revisions.len() <= position {
+            self.revisions.resize(position + 1, (0, NodeId::ZERO));
+        }
+        let (known, first) = self.revisions[position];
+        if known == 0 {
+            self.revisions[position] = (revision, node);
+        } else if known != revision {
+            return Err(Violation::new(
+                "equal-states",
+                format!(
+                    "after index {applied} node {node} is at revision {revision}, node {first} at {known}"
+                ),
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl<P: Simulated> World<P, Kv> {
+    /// Executes the agreed slots once more, to find the command behind each revision and all changes, and to judge the
+    /// store's answers.
+    fn replay(&self, history: &History) -> Checked<(Witness, Expected)> {
+        let participants = &self.plan.participants;
+        let founding = Configuration::without_addresses(participants.founding());
+        let mut store = State::new(self.workload.machine(), &founding, P::FAULT_MODEL);
+        let mut answers =
+            Answers::new(store.rules().clone(), participants.liars().into_iter().collect(), history);
+        let mut witness = Witness::default();
+        for slot in self.observed.agreement.order() {
+            let executed = apply_slot(&mut store, slot, P::FAULT_MODEL, &mut ());
+            if slot.configuration.is_some() {
+                answers.change_members(store.rules().members.to_vec(), store.rules().findings);
+            }
+            for (proposal, (_, answered)) in slot.proposals.iter().zip(executed) {
+                let Answered::Now { reply, .. } = answered else { continue };
+                match Payload::from_bytes(proposal.command.clone()) {
+                    // The model knows no users, and auth is never enabled.
+                    Ok(Payload::Client(_, Command { op: Op::Auth(_), .. }) | Payload::Change(_)) | Err(_) => {
+                        continue;
+                    }
+                    Ok(Payload::Maintenance(maintenance)) => {
+                        answers.maintained(proposal.id.origin, &maintenance, &reply)?;
+                    }
+                    Ok(Payload::Client(_, command)) => {
+                        answers.executed(&command, &reply)?;
+                        if !matches!(command.op, Op::Lease(_)) {
+                            if let Ok(response) = &reply {
+                                witness.executed(command.op, response);
+                            }
+                            continue;
+                        }
+                    }
+                }
+                answers.ended_leases().for_each(|(revision, lease)| witness.lease_ended(revision, lease));
+            }
+        }
+        Ok((witness, answers.finish()?))
+    }
+}

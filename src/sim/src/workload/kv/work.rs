@@ -1,0 +1,72 @@
+//! How many keys a request reads or writes, which decides how long it takes.
+
+use bytes::Bytes;
+use consensusctl_core::{Decode as _, Proposal};
+use consensusctl_kv::{
+    Op, Payload, RangeRequest, Reply, Response, Store, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
+};
+
+pub(super) fn of_command(proposal: &Proposal, store: &Store) -> u64 {
+    match Payload::from_bytes(proposal.command.clone()) {
+        Ok(Payload::Client(_, command)) => keys(&command.op, store),
+        Ok(Payload::Maintenance(_) | Payload::Change(_)) => 1,
+        Err(_) => 0,
+    }
+}
+
+pub(super) fn of_read(reply: &Reply) -> u64 {
+    match reply {
+        Ok(Response::Range(range)) => range.count as u64,
+        Ok(Response::Txn(txn)) => keys_read(txn),
+        _ => 0,
+    }
+}
+
+/// How many keys an operation reads or writes, at most.
+fn keys(op: &Op, store: &Store) -> u64 {
+    match op {
+        Op::Range(range) => keys_between(&range.key, &range.range_end, store),
+        Op::DeleteRange(delete) => keys_between(&delete.key, &delete.range_end, store),
+        Op::Txn(txn) => keys_of(txn, store),
+        Op::Put(_)
+        | Op::Compact(_)
+        | Op::ContinueCompaction
+        | Op::OpenSession
+        | Op::Lease(_)
+        | Op::Alarm(_)
+        | Op::Auth(_)
+        | Op::Freeze => 1,
+    }
+}
+
+fn keys_of(txn: &TxnRequest, store: &Store) -> u64 {
+    let compared = txn.compare.iter().map(|compare| keys_between(&compare.key, &compare.range_end, store));
+    let of_branch = |branch: &[TxnOp]| -> u64 {
+        let of_each = branch.iter().map(|op| match op {
+            TxnOp::Range(range) => keys_between(&range.key, &range.range_end, store),
+            TxnOp::DeleteRange(delete) => keys_between(&delete.key, &delete.range_end, store),
+            TxnOp::Put(_) => 1,
+            TxnOp::Txn(nested) => keys_of(nested, store),
+        });
+        of_each.sum()
+    };
+    compared.sum::<u64>() + of_branch(&txn.success).max(of_branch(&txn.failure))
+}
+
+fn keys_between(key: &Bytes, range_end: &Bytes, store: &Store) -> u64 {
+    if range_end.is_empty() {
+        return 1;
+    }
+    let (key, range_end) = (key.clone(), range_end.clone());
+    let count = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
+    store.range(&count).map_or(0, |range| range.count as u64)
+}
+
+fn keys_read(txn: &TxnResponse) -> u64 {
+    let of_each = txn.responses.iter().map(|response| match response {
+        TxnOpResponse::Range(range) => range.count as u64,
+        TxnOpResponse::Txn(nested) => keys_read(nested),
+        TxnOpResponse::Put(_) | TxnOpResponse::DeleteRange(_) => 1,
+    });
+    of_each.sum()
+}

@@ -1,0 +1,195 @@
+//! [`Simple`]: any [`SimpleStateMachine`] as a workload, with clients that make random calls.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation};
+use consensusctl_core::{
+    Configuration, Encode as _, FaultModel, Index, SimpleStateMachine, State, StateMachine,
+};
+use consensusctl_engine::{Answered, apply_slot};
+
+use super::{Setup, Workload};
+use crate::run::Report;
+use crate::world::event::{Answer, SimEvent};
+use crate::world::node::{Caller, ClientRequest};
+use crate::world::{Stream, World};
+
+/// The longest time that a client waits for an answer, in microseconds: enough for a cluster with slow disks.
+const LONGEST_CALL: u64 = 6_000_000;
+
+/// A state machine that the simulator can run: it says which requests its clients make.
+///
+/// The run fails if replicas reach different states, as they do if the state machine is not deterministic or its encoding is
+/// incomplete; if it panics; or if a reply is not one that a single copy could have given during the call.
+pub trait SimulatedMachine: SimpleStateMachine {
+    /// A random command.
+    fn draw_command(dice: &mut Dice) -> Self::Command;
+
+    /// A random query.
+    fn draw_query(dice: &mut Dice) -> Self::Query;
+}
+
+pub(crate) struct Simple<M: SimulatedMachine> {
+    clients: Vec<Client<M>>,
+    pause: u64,
+    /// The calls that were answered: when, by the last committed slot, and with which encoded reply.
+    answered: Vec<(Call<M>, Index, Bytes)>,
+}
+
+struct Client<M: SimulatedMachine> {
+    dice: Dice,
+    attempt: u64,
+    call: Option<Call<M>>,
+    served: bool,
+}
+
+struct Call<M: SimulatedMachine> {
+    request: Request<M>,
+    /// The last slot that was committed when it began.
+    after: Index,
+    began: u64,
+}
+
+enum Request<M: SimulatedMachine> {
+    Ordered(Bytes),
+    Read(M::Query),
+}
+
+impl<M: SimulatedMachine> Workload for Simple<M> {
+    type Machine = M;
+    type Task = ();
+
+    fn new(setup: &Setup<'_>) -> Self {
+        let client = |number| {
+            let dice = Dice::new(setup.options.variant_seed(), Stream::Clients as u64 + number as u64);
+            Client { dice, attempt: 0, call: None, served: false }
+        };
+        Self {
+            clients: (0..setup.options.clients).map(client).collect(),
+            pause: setup.pause,
+            answered: Vec::new(),
+        }
+    }
+
+    /// A call has one attempt, at a random node.
+    fn on_client<P: Simulated>(world: &mut World<P, Self>, client: usize) {
+        if world.progress.quiet.is_some() {
+            return;
+        }
+        let (gateways, after, now) = (world.gateways(), world.observed.agreement.last(), world.now);
+        let Client { dice, attempt, call, .. } = &mut world.workload.clients[client];
+        let ordered = |bytes: Bytes| (Request::Ordered(bytes.clone()), ClientRequest::Command(bytes));
+        let (noted, request) = match (dice.chance(700), P::FAULT_MODEL) {
+            (true, _) => ordered(M::encode_command(&M::draw_command(dice))),
+            (false, FaultModel::Byzantine) => ordered(M::encode_query(M::draw_query(dice))),
+            (false, FaultModel::Crash) => (
+                Request::Read(M::draw_query(&mut dice.clone())),
+                ClientRequest::Linearizable(M::draw_query(dice)),
+            ),
+        };
+        *call = Some(Call { request: noted, after, began: now });
+        let (node, caller) = (*dice.pick(&gateways), Caller::Client { client, attempt: *attempt });
+        world.queue.at(now + dice.between(50, 400), SimEvent::Request { node, caller, request });
+        world
+            .queue
+            .at(now + dice.between(150_000, LONGEST_CALL), SimEvent::GiveUp { client, attempt: *attempt });
+        world.observed.stats.operations += 1;
+    }
+
+    fn on_give_up<P: Simulated>(world: &mut World<P, Self>, client: usize, attempt: u64) {
+        world.end_call(client, attempt, None);
+    }
+
+    fn on_answer<P: Simulated>(
+        world: &mut World<P, Self>,
+        caller: Caller,
+        _: usize,
+        answer: Answer<M::Reply>,
+    ) -> Checked {
+        if let Caller::Client { client, attempt } = caller {
+            world.end_call(
+                client,
+                attempt,
+                if let Answer::Reply(reply) = answer { Some(reply.to_bytes()) } else { None },
+            );
+        }
+        Ok(())
+    }
+
+    fn delay(&mut self, caller: Caller) -> u64 {
+        if let Caller::Client { client, .. } = caller {
+            self.clients[client].dice.between(50, 400)
+        } else {
+            0
+        }
+    }
+
+    fn is_served(&self, client: usize) -> bool {
+        self.clients[client].served
+    }
+
+    /// Applies the agreed slots to a single copy. Each reply must be that of its command in a slot that was committed during the
+    /// call, or that of its query in a state of that time. No execution explains two calls.
+    fn judge<P: Simulated>(world: &World<P, Self>, _: &mut Report) -> Checked {
+        let mut state = State::new(M::default(), &Configuration::default(), P::FAULT_MODEL);
+        let (mut states, mut executions) = (vec![M::default()], BTreeMap::<_, Vec<Index>>::new());
+        for slot in world.observed.agreement.order() {
+            for (proposal, (_, result)) in
+                slot.proposals.iter().zip(apply_slot(&mut state, slot, P::FAULT_MODEL, &mut ()))
+            {
+                if let Answered::Now { reply, .. } = result {
+                    executions
+                        .entry((proposal.command.clone(), reply.to_bytes()))
+                        .or_default()
+                        .push(slot.index);
+                }
+            }
+            states.push(state.machine.clone());
+        }
+        // The calls are in the order of their ends, so each can take the first execution that fits.
+        for (Call { request, after, began }, until, reply) in &world.workload.answered {
+            let (is_explained, what) = match request {
+                Request::Ordered(command) => {
+                    let slots = executions.entry((command.clone(), reply.clone())).or_default();
+                    let first = slots.iter().position(|slot| after < slot && slot <= until);
+                    (first.map(|first| slots.remove(first)).is_some(), M::describe_command(command.clone()))
+                }
+                Request::Read(query) => {
+                    let mut states = states[after.0 as usize..=until.0 as usize].iter();
+                    (
+                        states.any(|state| SimpleStateMachine::query(state, query).to_bytes() == reply),
+                        Some(M::describe_query(query)),
+                    )
+                }
+            };
+            if !is_explained {
+                let (what, seconds) = (what.unwrap_or_default(), *began as f64 / 1e6);
+                let detail = format!(
+                    "no state from slot {after} to {until} gives the reply to {what}, called at {seconds:.3} s"
+                );
+                return Err(Violation::new("linearizability", detail));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<P: Simulated, M: SimulatedMachine> World<P, Simple<M>> {
+    /// Ends a call, unless it has ended before, and schedules the next one.
+    fn end_call(&mut self, number: usize, attempt: u64, reply: Option<Bytes>) {
+        let client = &mut self.workload.clients[number];
+        let Some(call) = client.call.take_if(|_| client.attempt == attempt) else { return };
+        client.attempt += 1;
+        self.queue
+            .at(self.now + client.dice.below(2 * self.workload.pause + 1) + 1, SimEvent::Client(number));
+        let Some(reply) = reply else {
+            self.observed.stats.unknown += 1;
+            return;
+        };
+        client.served |= self.progress.calm.is_some_and(|calm| calm <= call.began);
+        self.observed.stats.answered += 1;
+        self.observed.digest.bytes(&reply);
+        self.workload.answered.push((call, self.observed.agreement.last(), reply));
+    }
+}
