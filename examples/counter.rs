@@ -12,7 +12,7 @@ use std::error::Error;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use consensusctl_core::simulation::Dice;
+use consensusctl_core::simulation::Rng;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{Decode, Encode, SimpleStateMachine};
 use consensusctl_node::{Node, NodeConfig};
@@ -58,11 +58,11 @@ impl SimpleStateMachine for Counter {
 
 /// Optional: lets the simulator test the counter under crashes, partitions and disk faults.
 impl SimulatedMachine for Counter {
-    fn draw_command(dice: &mut Dice) -> Command {
-        if dice.chance(20) { Command::Reset } else { Command::Add(dice.below(100)) }
+    fn draw_command(rng: &mut Rng) -> Command {
+        if rng.chance(20) { Command::Reset } else { Command::Add(rng.below(100)) }
     }
 
-    fn draw_query(_: &mut Dice) {}
+    fn draw_query(_: &mut Rng) {}
 }
 
 /// Recovers a node from its data directory, or creates that, and serves its peers.

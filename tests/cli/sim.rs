@@ -2,7 +2,6 @@
 
 use std::process::Command;
 
-use consensusctl_raft::Raft;
 use consensusctl_sim::RunOptions;
 use serde_json::Value;
 

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use clap::Parser as _;
 use consensusctl_cli::Cli;
-use consensusctl_cluster::{DiskFault, KillSignal, Lie, LinkEffect, LinkFault, Partition, Request, StateDir};
+use consensusctl_cluster::{
+    AttackSpec, DiskFault, KillSignal, LinkEffect, LinkFault, Partition, Request, StateDir,
+};
 
 #[test]
 fn every_command_is_understood_by_the_command_line() {
@@ -35,8 +37,8 @@ fn every_command_is_understood_by_the_command_line() {
         disk(DiskFault::Stall),
         disk(DiskFault::Fail),
         disk(DiskFault::Full),
-        Request::Lie { ids: ids.clone(), lie: None },
-        Request::Lie { ids: ids.clone(), lie: Some(Lie::always(Some("equivocate".to_owned()))) },
+        Request::SetAttack { ids: ids.clone(), lie: None },
+        Request::SetAttack { ids: ids.clone(), lie: Some(AttackSpec::always(Some("equivocate".to_owned()))) },
     ];
     for request in requests {
         let command = dir.command_for(&request).unwrap();

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use consensusctl_cluster::{free_ports, read_backup};
 use consensusctl_core::{Scheme, SecretKey};
-use consensusctl_engine::{write_backup, write_seal};
+use consensusctl_engine::{write_attestation, write_backup};
 
 use crate::support::{Lab, Mode, Running, eventually, files, signal};
 
@@ -180,12 +180,12 @@ fn the_signatures_of_a_backup_prove_it_to_whoever_knows_the_founding_members() {
     learning
         .members
         .extend((5..=7).map(|id| consensusctl_cluster::config::MemberConfig::new(id, "learner:1")));
-    consensusctl_cluster::check_seal(&learning, &read(&first)).unwrap();
+    consensusctl_cluster::check_attestation(&learning, &read(&first)).unwrap();
 
     let (mut state, mut forged) = (read(&first), fs::File::create(path("forged")).unwrap());
     write_backup(&state.origin, &*state.state.snapshot(), &mut forged).unwrap();
     verify(&path("forged")).fails(1, "error: the backup is not signed");
-    write_seal(&read(&second).seal.unwrap(), &mut forged).unwrap();
+    write_attestation(&read(&second).seal.unwrap(), &mut forged).unwrap();
     verify(&path("forged"))
         .fails(1, "error: the backup has 0 valid signatures, but needs 2: it may be forged");
 }

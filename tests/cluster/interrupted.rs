@@ -57,12 +57,12 @@ fn interrupt(protocol: &'static str, nodes: usize) {
     let lab = Lab::of(protocol, nodes, Mode::Processes);
     lab.start().ok();
     lab.put("a", "0");
-    let mut dice = ChaCha8Rng::seed_from_u64(1);
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut unused = nodes as u64 + 1..;
     let mut repeated = 0;
     for round in 0..rounds {
         let before = eventually("settled members", || settled(&lab));
-        let any = before.iter().nth(dice.random_range(0..before.len())).copied();
+        let any = before.iter().nth(rng.random_range(0..before.len())).copied();
         let (verb, old, new) = match round % 3 {
             0 => ("add", None, unused.next()),
             1 => ("remove", Some(eventually("a leader", || lab.status()["leader"].as_u64())), None),
@@ -71,7 +71,7 @@ fn interrupt(protocol: &'static str, nodes: usize) {
         let wanted: BTreeSet<u64> = before.iter().copied().filter(|id| Some(*id) != old).chain(new).collect();
         let ids: Vec<String> = old.iter().chain(&new).map(u64::to_string).collect();
         let change: Vec<&str> = ["member", verb].into_iter().chain(ids.iter().map(String::as_str)).collect();
-        let moment = Duration::from_millis(dice.random_range(0..400));
+        let moment = Duration::from_millis(rng.random_range(0..400));
         let victim = [Victim::Command, Victim::Leader, Victim::NewestMember][(round + round / 3) % 3];
         println!("{protocol} {round}: `{}`, and {victim:?} is killed after {moment:?}", change.join(" "));
 

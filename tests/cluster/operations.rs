@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{free_ports, host_folder};
-use consensusctl_wal::{Anchor, PeerAnchors, RealDisk};
+use consensusctl_wal::{PeerMarkers, RealDisk, RollbackMarker};
 
 use crate::support::{CommandOutput, Lab, Mode, Node, Running, eventually};
 
@@ -312,7 +312,7 @@ fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
     let (anchor, incarnation) = (hosts.path(3, "anchor"), 4_102_444_800_000);
     hosts.nodes.remove(&3);
     fs::remove_dir_all(hosts.path(3, "data")).unwrap();
-    Anchor { incarnation, ..Anchor::default() }.write(&RealDisk, &anchor).unwrap();
+    RollbackMarker { incarnation, ..RollbackMarker::default() }.write(&RealDisk, &anchor).unwrap();
     hosts.start(3, &["--join", "--anchor", anchor.to_str().unwrap()]);
     hosts.put_at(3, "ahead");
     for peers_remember in [true, false] {
@@ -372,7 +372,7 @@ fn an_old_copy_that_nobody_notices_in_time_raises_an_alarm() {
     }
     (1..=3).for_each(|id| hosts.start(id, &[]));
     let committed = |hosts: &Hosts| {
-        PeerAnchors::read(&RealDisk, &hosts.path(1, "data"))
+        PeerMarkers::read(&RealDisk, &hosts.path(1, "data"))
             .unwrap()
             .committed
             .map_or(0, |point| point.index.0)
@@ -382,9 +382,9 @@ fn an_old_copy_that_nobody_notices_in_time_raises_an_alarm() {
     eventually("node 1 has written down what is committed", || (committed(&hosts) >= last).then_some(()));
     hosts.nodes.clear();
     // It would expose the others, and with two older copies of three there would be no quorum.
-    let known = PeerAnchors::read(&RealDisk, &hosts.path(1, "data")).unwrap();
+    let known = PeerMarkers::read(&RealDisk, &hosts.path(1, "data")).unwrap();
     let epoch = known.committed.unwrap().epoch.0;
-    PeerAnchors { of: BTreeMap::new(), ..known }.write(&RealDisk, &hosts.path(1, "data")).unwrap();
+    PeerMarkers { of: BTreeMap::new(), ..known }.write(&RealDisk, &hosts.path(1, "data")).unwrap();
     for id in [2, 3] {
         hosts.put_back(id, "old");
     }

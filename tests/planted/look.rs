@@ -8,7 +8,7 @@ use consensusctl_sim::FaultMix;
 use consensusctl_sim::RunOptions;
 use consensusctl_sim::Sweep;
 use consensusctl_sim::SweepReport;
-use consensusctl_sim::parse_liar;
+use consensusctl_sim::parse_adversary;
 use consensusctl_sim::sweep;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
@@ -37,7 +37,7 @@ fn main() {
             "--rate" => options.rate = value.parse().expect("a rate"),
             "--faults" => options.faults = FaultMix::parse(&value).expect("a list of faults"),
             "--malicious" if value == "none" => options.malicious = Some(Vec::new()),
-            "--malicious" => options.malicious = Some(vec![parse_liar(&value).expect("a liar")]),
+            "--malicious" => options.malicious = Some(vec![parse_adversary(&value).expect("a liar")]),
             other => panic!("there is no option {other}"),
         }
     }

@@ -65,8 +65,8 @@ pub(crate) const ONLY_CRASHES: &str = "error: raft tolerates crashes only: its n
 
 /// The error for a behaviour that the protocol does not have.
 pub(crate) fn unknown_behaviour(name: &str, entry: &Entry) -> String {
-    let names: Vec<&str> = entry.behaviours.iter().map(|known| known.name).collect();
-    let known = entry.behaviours.iter().map(|known| format!("  {}: {}…", known.name, known.summary));
+    let names: Vec<&str> = entry.attacks.iter().map(|known| known.name).collect();
+    let known = entry.attacks.iter().map(|known| format!("  {}: {}…", known.name, known.summary));
     format!(
         "error: there is no behaviour `{name}`; available: {}\nhint: behaviours of {}:\n{}",
         names.join(", "),

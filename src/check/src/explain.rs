@@ -176,7 +176,7 @@ fn op(op: &Op) -> String {
         Op::ContinueCompaction => "continue the compaction".to_owned(),
         Op::Lease(op) => format!("{op:?}"),
         Op::Alarm(op) => format!("{op:?}"),
-        op @ (Op::Auth(_) | Op::Freeze) => format!("{op:?}"),
+        op @ (Op::Auth(_) | Op::PinSnapshot) => format!("{op:?}"),
     }
 }
 
@@ -248,7 +248,7 @@ pub(crate) fn response(response: &Response) -> String {
         },
         Response::DeleteRange(reply) => deleted(reply),
         Response::Txn(reply) => txn_reply(reply),
-        Response::Compact(_) | Response::Freeze(_) | Response::Change(_) => "done".to_owned(),
+        Response::Compact(_) | Response::PinSnapshot(_) | Response::MembershipChange(_) => "done".to_owned(),
         Response::OpenSession(reply) => format!("session {}", reply.session),
         Response::Lease(reply) => format!("{:?}", reply.result),
         Response::Alarm(reply) => format!("{:?}", reply.alarms),

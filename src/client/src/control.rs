@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use consensusctl_core::{
-    Decode as _, Digest, Encode as _, MemberChange, Misbehaviour, NodeId, Proofs, WantedMember,
+    Attack, Decode as _, DesiredMember, Digest, Encode as _, MembershipRequest, NodeId, Proofs,
 };
-use consensusctl_engine::Seal;
+use consensusctl_engine::Attestation;
 use consensusctl_engine::telemetry::{ConfigurationReport, NodeStatus, Position, Recorded};
 use consensusctl_net::tls::ClientTls;
 use consensusctl_net::transport::{Effect, Rule};
@@ -104,10 +104,10 @@ impl ControlClient {
     }
 
     /// Returns the node's signature of the state that was last frozen for a backup, unchecked.
-    pub async fn sign_state(&self, state: Digest) -> Result<Seal, Error> {
+    pub async fn sign_state(&self, state: Digest) -> Result<Attestation, Error> {
         let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
         let answer = self.call(client.sign_state(pb::SignStateRequest { digest: state.to_bytes() })).await?;
-        Seal::from_bytes(answer.seal)
+        Attestation::from_bytes(answer.seal)
             .map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
     }
 
@@ -183,16 +183,16 @@ impl ControlClient {
     }
 
     /// Makes the node lie to the others or, with `None`, makes it honest. Returns once the change is in effect.
-    pub async fn set_misbehaviour(&self, misbehaviour: Option<&Misbehaviour>) -> Result<(), Error> {
+    pub async fn set_misbehaviour(&self, misbehaviour: Option<&Attack>) -> Result<(), Error> {
         let request = pb::SetMisbehaviourRequest { misbehaviour: misbehaviour.cloned().map(Into::into) };
         self.call(self.client().set_misbehaviour(request)).await.map(drop)
     }
 
     /// Begins a change of the members, which the leader completes. Returns the configuration with which it begins. The
     /// timeout is at least ten seconds, because the node repeats a change that cannot begin yet.
-    pub async fn change_members(&self, change: &MemberChange) -> Result<ConfigurationReport, Error> {
+    pub async fn change_members(&self, change: &MembershipRequest) -> Result<ConfigurationReport, Error> {
         let client = self.clone().with_timeout(self.timeout.max(CHANGE_TIMEOUT));
-        let wanted = |member: &WantedMember| pb::WantedMember {
+        let wanted = |member: &DesiredMember| pb::DesiredMember {
             id: member.id.0,
             address: member.address.clone().unwrap_or_default(),
             learner: !member.votes,

@@ -59,6 +59,6 @@ pub use error::Error;
 pub use etcd::node::{NodeClient, NodeWatch};
 pub use login::{hash_password, sign_token, unix_seconds};
 pub use options::{Consistency, Options, User};
-pub use quorum::{CheckpointStore, DEFAULT_RETRY, EquivocatingClient, VARIANT_A, VARIANT_B, VoterConfig};
+pub use quorum::{CheckpointStore, DEFAULT_RETRY, EquivocatingClient, QuorumConfig, VARIANT_A, VARIANT_B};
 pub use store::Client;
 pub use watch::{Watch, WatchEnd};

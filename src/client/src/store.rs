@@ -4,11 +4,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use consensusctl_core::transport::Wire;
-use consensusctl_core::{Change, VotingClient};
+use consensusctl_core::{MembershipChange, VotingClient};
 use consensusctl_kv::{
-    Action, Alarm, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, ChangeResponse, Command,
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, FreezeResponse, KeyRange,
-    KvError, LeaseOp, LeaseResponse, LeaseResult, Op, Payload, PutRequest, PutResponse, RangeRequest,
+    Action, Alarm, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, Command, CompactionRequest,
+    CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyRange, KvError, LeaseOp, LeaseResponse,
+    LeaseResult, MembershipResponse, Op, Payload, PinSnapshotResponse, PutRequest, PutResponse, RangeRequest,
     RangeResponse, Renewal, Reply, Response, Token, TxnRequest, TxnResponse,
 };
 use futures_util::future::join_all;
@@ -24,7 +24,7 @@ use crate::etcd::any_node::AnyNode;
 use crate::login::{Login, sign_token};
 use crate::options::{Consistency, Options, User};
 use crate::proto::{MAX_BATCH_COMMANDS, Reason};
-use crate::quorum::{VoterConfig, Voters};
+use crate::quorum::{QuorumClient, QuorumConfig};
 use crate::watch::Watch;
 
 /// How often a client that has logged in gets a new token: long before the old one expires.
@@ -52,7 +52,7 @@ enum Backend {
     /// Trusts whichever node answers.
     AnyNode(Box<AnyNode>),
     /// Trusts answers on which enough replicas agree.
-    Voters(Voters),
+    QuorumClient(QuorumClient),
 }
 
 impl Client {
@@ -77,11 +77,11 @@ impl Client {
     ///
     /// # Errors
     /// Only if an address is invalid, or a key is missing or invalid.
-    pub fn connect_as<C>(config: &VoterConfig, options: Options) -> Result<Self, Error>
+    pub fn connect_as<C>(config: &QuorumConfig, options: Options) -> Result<Self, Error>
     where
         C: VotingClient<Protocol: Wire>,
     {
-        Voters::open::<C>(config, options).map(|voters| Self::of(Backend::Voters(voters)))
+        QuorumClient::open::<C>(config, options).map(|voters| Self::of(Backend::QuorumClient(voters)))
     }
 
     fn of(backend: Backend) -> Self {
@@ -124,7 +124,7 @@ impl Client {
     fn use_token(&self, token: Option<&Token>) {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes.login.set(token, None),
-            Backend::Voters(voters) => voters.login.set(token, Some(voters.id)),
+            Backend::QuorumClient(voters) => voters.login.set(token, Some(voters.id)),
         }
     }
 
@@ -133,7 +133,7 @@ impl Client {
     pub fn acting_for(&self, token: Option<&Token>) -> Self {
         let client = Self::of(match &*self.0 {
             Backend::AnyNode(nodes) => Backend::AnyNode(Box::new(nodes.with_login(&Login::default()))),
-            Backend::Voters(voters) => Backend::Voters(voters.with_login(&Login::default())),
+            Backend::QuorumClient(voters) => Backend::QuorumClient(voters.with_login(&Login::default())),
         });
         client.use_token(token);
         client
@@ -143,10 +143,10 @@ impl Client {
     pub async fn get(&self, range: RangeRequest, consistency: Consistency) -> Result<RangeResponse, Error> {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes.get(range, consistency).await,
-            Backend::Voters(voters) if consistency == Consistency::Serializable => {
+            Backend::QuorumClient(voters) if consistency == Consistency::Serializable => {
                 voters.one_replica().get(range, consistency).await
             }
-            Backend::Voters(voters) => voters.execute(Op::Range(range)).await,
+            Backend::QuorumClient(voters) => voters.execute(Op::Range(range)).await,
         }
     }
 
@@ -156,8 +156,8 @@ impl Client {
     pub async fn download(&self) -> Result<Sources, Error> {
         match &*self.0 {
             Backend::AnyNode(nodes) => Ok(Sources::trusted(nodes.download().await?)),
-            Backend::Voters(voters) => {
-                let FreezeResponse { digest, .. } = voters.execute(Op::Freeze).await?;
+            Backend::QuorumClient(voters) => {
+                let PinSnapshotResponse { digest, .. } = voters.execute(Op::PinSnapshot).await?;
                 Ok(Sources::agreed(voters.one_replica().endpoints(), digest))
             }
         }
@@ -165,8 +165,8 @@ impl Client {
 
     /// Requests a change of the members, which the operator has signed. The answer does not say whether the replicas
     /// accept it: the configuration shows that.
-    pub async fn change_members(&self, change: Change) -> Result<(), Error> {
-        let done: ChangeResponse = match &*self.0 {
+    pub async fn change_members(&self, change: MembershipChange) -> Result<(), Error> {
+        let done: MembershipResponse = match &*self.0 {
             Backend::AnyNode(_) => {
                 return Err(Error::Refused {
                     reason: None,
@@ -175,7 +175,7 @@ impl Client {
                     endpoint: "this client".to_owned(),
                 });
             }
-            Backend::Voters(voters) => voters.order(&Payload::Change(change)).await?,
+            Backend::QuorumClient(voters) => voters.order(&Payload::MembershipChange(change)).await?,
         };
         tracing::debug!(revision = done.revision, "a change of the members was ordered");
         Ok(())
@@ -185,7 +185,7 @@ impl Client {
     pub async fn put(&self, put: PutRequest) -> Result<PutResponse, Error> {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes.put(put, None).await,
-            Backend::Voters(voters) => voters.execute(Op::Put(put)).await,
+            Backend::QuorumClient(voters) => voters.execute(Op::Put(put)).await,
         }
     }
 
@@ -193,7 +193,7 @@ impl Client {
     pub async fn delete(&self, delete: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes.delete(delete, None).await,
-            Backend::Voters(voters) => voters.execute(Op::DeleteRange(delete)).await,
+            Backend::QuorumClient(voters) => voters.execute(Op::DeleteRange(delete)).await,
         }
     }
 
@@ -201,7 +201,7 @@ impl Client {
     pub async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes.txn(txn, None).await,
-            Backend::Voters(voters) => voters.execute(Op::Txn(txn)).await,
+            Backend::QuorumClient(voters) => voters.execute(Op::Txn(txn)).await,
         }
     }
 
@@ -209,7 +209,7 @@ impl Client {
     pub async fn compact(&self, compaction: CompactionRequest) -> Result<CompactionResponse, Error> {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes.compact(compaction, None).await,
-            Backend::Voters(voters) => voters.execute(Op::Compact(compaction)).await,
+            Backend::QuorumClient(voters) => voters.execute(Op::Compact(compaction)).await,
         }
     }
 
@@ -217,7 +217,7 @@ impl Client {
     pub async fn lease(&self, op: LeaseOp) -> Result<LeaseResult, Error> {
         let response: LeaseResponse = match &*self.0 {
             Backend::AnyNode(nodes) => nodes.lease(op, None).await?,
-            Backend::Voters(voters) => voters.execute(Op::Lease(op)).await?,
+            Backend::QuorumClient(voters) => voters.execute(Op::Lease(op)).await?,
         };
         Ok(response.result)
     }
@@ -229,7 +229,7 @@ impl Client {
                 Response::Auth(response) => response,
                 other => return Err(Error::Unknown { message: format!("unexpected answer: {other:?}") }),
             },
-            Backend::Voters(voters) => voters.execute(Op::Auth(op)).await?,
+            Backend::QuorumClient(voters) => voters.execute(Op::Auth(op)).await?,
         };
         Ok(response.result)
     }
@@ -238,7 +238,7 @@ impl Client {
     pub async fn alarm(&self, op: AlarmOp) -> Result<Vec<Alarm>, Error> {
         let response: AlarmResponse = match &*self.0 {
             Backend::AnyNode(nodes) => nodes.alarm(op, None).await?,
-            Backend::Voters(voters) => voters.execute(Op::Alarm(op)).await?,
+            Backend::QuorumClient(voters) => voters.execute(Op::Alarm(op)).await?,
         };
         Ok(response.alarms)
     }
@@ -248,7 +248,7 @@ impl Client {
     pub async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Error> {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes.remaining_time(renewal, 1).await,
-            Backend::Voters(voters) => voters.remaining_time(renewal).await,
+            Backend::QuorumClient(voters) => voters.remaining_time(renewal).await,
         }
     }
 
@@ -258,7 +258,7 @@ impl Client {
     pub fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes.watch(keys, from),
-            Backend::Voters(voters) => voters.watch(keys, from),
+            Backend::QuorumClient(voters) => voters.watch(keys, from),
         }
     }
 
@@ -271,7 +271,7 @@ impl Client {
     /// briefly for the client's report to the other replicas, which may be lost if the client is only dropped. While
     /// there are clones, this only drops one of them.
     pub async fn close(self) {
-        if let Ok(Backend::Voters(voters)) = Arc::try_unwrap(self.0) {
+        if let Ok(Backend::QuorumClient(voters)) = Arc::try_unwrap(self.0) {
             voters.close().await;
         }
     }
@@ -282,7 +282,7 @@ impl Client {
     pub async fn execute(&self, command: Command) -> Result<Reply, Error> {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes.execute(command).await,
-            Backend::Voters(voters) => voters.reply_to(command).await,
+            Backend::QuorumClient(voters) => voters.reply_to(command).await,
         }
     }
 
@@ -299,7 +299,7 @@ impl Client {
             results.extend(match &*self.0 {
                 Backend::AnyNode(nodes) => nodes.execute_batch(batch.collect()).await,
                 // This client always signs the commands that wait together.
-                Backend::Voters(voters) => {
+                Backend::QuorumClient(voters) => {
                     join_all(batch.map(|op| voters.reply_to(Command { session: None, op }))).await
                 }
             });
@@ -311,7 +311,7 @@ impl Client {
     pub(crate) fn any_node(&self) -> &AnyNode {
         match &*self.0 {
             Backend::AnyNode(nodes) => nodes,
-            Backend::Voters(_) => panic!("this client counts votes"),
+            Backend::QuorumClient(_) => panic!("this client counts votes"),
         }
     }
 }

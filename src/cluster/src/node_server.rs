@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
-use consensusctl_core::{DataId, Keys, Misbehaviour, NodeId};
+use consensusctl_core::{Attack, DataId, Keys, NodeId};
 use consensusctl_engine::OpenError;
 use consensusctl_node::{Member, NodeConfig, NodeFailure, StartError};
 use consensusctl_server as api;
@@ -48,7 +48,7 @@ pub struct NodeStart {
     /// The file with its private key, if the protocol signs.
     pub key_file: Option<PathBuf>,
     /// How it lies to the other nodes. Ignored outside a laboratory.
-    pub malicious: Option<Misbehaviour>,
+    pub malicious: Option<Attack>,
 }
 
 /// A node that a supervisor runs as a process. The supervisor passes this to the `supervised-node` subcommand as JSON.

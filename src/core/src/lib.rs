@@ -73,7 +73,7 @@
 //! impl CanonicalWire for Solo {} // For real nodes. It needs `Encode` and `Decode` for `Ping`.
 //!
 //! impl Simulated for Solo {
-//!     type Watch = ();
+//!     type InvariantChecker = ();
 //! }
 //!
 //! let mut solo = Solo::recover(Setup::new(NodeId(1), [NodeId(1)], NoOptions {}), Recovered::default())?;
@@ -91,7 +91,7 @@
 //! | [`Protocol`] | `Message`, `Record`, `Options`, `Checker`, `NAME`, `recover`, `checker`, `handle`, `deadline`, `configuration`, `status` |
 //! | [`Message`] | `KINDS`, `kind` |
 //! | [`CanonicalWire`](transport::CanonicalWire) | none. A protocol with a proto file of its own implements [`Wire`](transport::Wire) instead |
-//! | [`Simulated`](simulation::Simulated) | `Watch` |
+//! | [`Simulated`](simulation::Simulated) | `InvariantChecker` |
 //!
 //! # The caller's duty
 //!
@@ -104,7 +104,7 @@
 //! 4. Send each message only when the log is durable up to its `after`. Messages may be lost, repeated or reordered,
 //!    but not changed (that is a Byzantine fault).
 //! 5. Hand `committed` to the store in order, and report [`Input::Applied`] as it is executed.
-//! 6. Serve `reads`, `rejected`, `answers`, `recall`, `checkpoint`, `save`, `pieces` and `install` as each field of
+//! 6. Serve `reads`, `rejected`, `answers`, `request_status`, `checkpoint`, `save`, `pieces` and `install` as each field of
 //!    [`Output`] documents.
 //!
 //! # Invariants
@@ -136,14 +136,14 @@ pub use bytes;
 pub use byzantine::evidence::{
     FieldValue, JudgeEvidence, Judgement, Proofs, ProvenMembers, Statement, TrustedCluster,
 };
-pub use byzantine::misbehaviour::{Behaviour, Misbehaviour, Proof};
+pub use byzantine::misbehaviour::{Attack, AttackKind, Proof};
 pub use codec::{Decode, DecodeError, Encode, Reader, Tagged, put_bytes};
 pub use keys::{BadKey, KeyChanges, KeyUses, Keys, PublicKey, Scheme, SecretKey, Signature, unhex};
 pub use machine::{SimpleStateMachine, State, StateMachine};
 pub use membership::configuration::{
-    Change, ChangeError, Configuration, Goal, Member, Observed, Seat, Standing, Tally,
+    Configuration, Goal, Member, MemberRole, MemberSpec, MembershipChange, MembershipError, Observed, Tally,
 };
-pub use membership::request::{MemberChange, UnsuitableChange, WantedMember};
+pub use membership::request::{DesiredMember, InvalidMembershipRequest, MembershipRequest};
 pub use membership::trust::{Distrust, TrustedCheckpoint};
 pub use protocol::client::{ClientOutput, ClientSetup, MessageOf, VotingClient};
 pub use protocol::fault_model::FaultModel;

@@ -71,7 +71,7 @@ impl NodeId {
 
 impl DataId {
     /// The directory of a member that the cluster started with.
-    pub const FOUNDING: Self = Self::ZERO;
+    pub const BOOTSTRAP: Self = Self::ZERO;
 
     /// The highest incarnation above which there is certainly room for more directories. As a time, it is in the year 6429.
     pub const MAX_INCARNATION: u64 = 1 << 47;

@@ -1,4 +1,4 @@
-//! [`Seal`]: the signatures with which replicas vouch for a backup.
+//! [`Attestation`]: the signatures with which replicas vouch for a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,14 +11,14 @@ const DOMAIN: &[u8] = b"consensusctl backup 1";
 /// Signatures of replicas that have had a state. If f + 1 members have signed, one of them is honest, so the state is the
 /// cluster's, no matter who has kept the backup since.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Seal {
+pub struct Attestation {
     /// Proves who the members were, like [`Proofs::members`](consensusctl_core::Proofs::members).
     pub members: Bytes,
     /// The signatures of the [statement](Self::statement), unchecked.
     pub signatures: BTreeMap<NodeId, Signature>,
 }
 
-impl Seal {
+impl Attestation {
     /// What a replica signs about the state with this digest.
     pub fn statement(cluster_id: u64, state: &Digest) -> Vec<u8> {
         [DOMAIN, &cluster_id.to_le_bytes(), &state.0].concat()

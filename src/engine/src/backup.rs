@@ -10,13 +10,13 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
 use consensusctl_core::{
-    Configuration, DataId, Decode, DecodeError, Digest, Encode, FaultModel, Founder, Index, Lsn, Protocol,
-    Reader, SnapshotMeta, State, StateMachine, WallTime,
+    BootstrapMember, Configuration, DataId, Decode, DecodeError, Digest, Encode, FaultModel, Index, Lsn,
+    Protocol, Reader, SnapshotMeta, State, StateMachine, WallTime,
 };
 use consensusctl_wal::{DataDir, Disk, Identity, WalError, WalOptions};
 use sha2::{Digest as _, Sha256};
 
-use crate::Seal;
+use crate::Attestation;
 
 /// The first bytes.
 const MAGIC: &[u8; 8] = b"CCTLCOPY";
@@ -45,7 +45,7 @@ pub struct Backup<M> {
     /// The state.
     pub state: State<M>,
     /// The signatures of replicas, if there are any. They were not checked.
-    pub seal: Option<Seal>,
+    pub seal: Option<Attestation>,
 }
 
 /// Where a backup comes from.
@@ -122,7 +122,7 @@ pub fn write_backup(origin: &BackupOrigin, frozen: &dyn Snapshot, output: &mut d
 }
 
 /// Appends a seal to a complete backup.
-pub fn write_seal(seal: &Seal, output: &mut dyn Write) -> io::Result<()> {
+pub fn write_attestation(seal: &Attestation, output: &mut dyn Write) -> io::Result<()> {
     let bytes = seal.to_bytes();
     output.write_all(&bytes)?;
     output.write_all(&Sha256::digest(&bytes))
@@ -183,12 +183,12 @@ impl<M: StateMachine> Backup<M> {
         &mut self,
         disk: Arc<dyn Disk>,
         dir: &Path,
-        (founder, founding): (&Founder, &Configuration),
+        (founder, founding): (&BootstrapMember, &Configuration),
         options: WalOptions,
     ) -> Result<(), WalError> {
-        let Founder { id, cluster_id, .. } = *founder;
+        let BootstrapMember { id, cluster_id, .. } = *founder;
         let owner = Identity { cluster_id, node: id, protocol: P::NAME.to_owned() };
-        let dir = DataDir::open(disk, dir, owner, options, Some(DataId::FOUNDING), WallTime::default())?;
+        let dir = DataDir::open(disk, dir, owner, options, Some(DataId::BOOTSTRAP), WallTime::default())?;
         let frozen = self.state.snapshot();
         let meta = SnapshotMeta {
             index: frozen.index(),
@@ -197,7 +197,7 @@ impl<M: StateMachine> Backup<M> {
             digest: frozen.digest(),
             pieces: frozen.pieces(),
         };
-        let records = P::founding_records(founder, &meta);
+        let records = P::bootstrap_records(founder, &meta);
         let mut writer = dir.open_snapshots()?.begin(meta)?;
         for (number, piece) in (0..).zip((0..frozen.pieces()).filter_map(|number| frozen.piece(number))) {
             writer.put(number, &piece)?;
@@ -241,7 +241,7 @@ impl<R: Read> Input<R> {
     }
 
     /// Checks the end, and returns the seal that follows it.
-    fn finish(mut self) -> Result<Option<Seal>, BackupError> {
+    fn finish(mut self) -> Result<Option<Attestation>, BackupError> {
         self.take(padding(self.bytes) as u64)?;
         let expected = self.checksum.clone().finalize();
         let found = self.take(expected.len() as u64)?;
@@ -254,7 +254,7 @@ impl<R: Read> Input<R> {
         }
         let checksum = rest.split_off(rest.len().saturating_sub(expected.len()));
         let intact = Some(rest).filter(|seal| Sha256::digest(seal)[..] == checksum[..]);
-        let seal = intact.and_then(|seal| Seal::from_bytes(seal.into()).ok());
+        let seal = intact.and_then(|seal| Attestation::from_bytes(seal.into()).ok());
         seal.map(Some)
             .ok_or_else(|| BackupError::Damaged("what follows its end is not a valid seal".to_owned()))
     }
@@ -293,9 +293,9 @@ mod tests {
         let mut backup = Backup::<Store>::read(&bytes[..], model).unwrap();
         assert_eq!(backup.origin, BackupOrigin { cluster_id: 7, protocol: "known".to_owned() });
         assert_eq!(backup.state.digest(), digest);
-        let founder = Founder { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
+        let founder = BootstrapMember { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
         let owner = Identity { cluster_id: 8, node: NodeId(1), protocol: Raft::NAME.to_owned() };
-        let (disk, dir, data) = (Arc::new(FaultyDisk::new()), Path::new("/node"), DataId::FOUNDING);
+        let (disk, dir, data) = (Arc::new(FaultyDisk::new()), Path::new("/node"), DataId::BOOTSTRAP);
         let founding = Configuration::without_addresses([1, 2, 3].map(NodeId));
         let options = WalOptions::with_segment_bytes(64 << 10);
         backup.found::<Raft>(disk.clone(), dir, (&founder, &founding), options).unwrap();
@@ -308,8 +308,9 @@ mod tests {
     #[test]
     fn damaged_and_foreign_files_are_refused() {
         let (_, mut bytes) = backup("known");
-        let seal = Seal { members: "members".into(), signatures: [(NodeId(2), Signature([7; 64]))].into() };
-        write_seal(&seal, &mut bytes).unwrap();
+        let seal =
+            Attestation { members: "members".into(), signatures: [(NodeId(2), Signature([7; 64]))].into() };
+        write_attestation(&seal, &mut bytes).unwrap();
         assert_eq!(Backup::<Store>::read(&bytes[..], model).unwrap().seal, Some(seal));
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();

@@ -5,11 +5,13 @@
 
 use bytes::Bytes;
 use consensusctl_core::machine::{Context, Observer};
-use consensusctl_core::{Committed, Encode, FaultModel, Outcome, Recall, RequestId, State, StateMachine};
+use consensusctl_core::{
+    Committed, Encode, FaultModel, Outcome, RequestId, RequestStatus, State, StateMachine,
+};
 
 /// The result of a request in the order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answered<R> {
+pub enum ApplyResult<R> {
     /// It was applied now.
     Now {
         /// What the state machine returned.
@@ -21,7 +23,7 @@ pub enum Answered<R> {
     Before(Outcome),
 }
 
-impl<R: Encode> Answered<R> {
+impl<R: Encode> ApplyResult<R> {
     /// Converts the result to the outcome that a replica reports.
     pub fn into_outcome(self) -> Outcome {
         match self {
@@ -38,7 +40,7 @@ pub fn apply_slot<M: StateMachine>(
     slot: &Committed,
     fault_model: FaultModel,
     observer: &mut dyn Observer<M>,
-) -> Vec<(RequestId, Answered<M::Reply>)> {
+) -> Vec<(RequestId, ApplyResult<M::Reply>)> {
     let State { applied, clients, machine } = state;
     assert_eq!(slot.index, applied.next(), "invariant 4: slots are applied in order, each once");
     *applied = slot.index;
@@ -49,15 +51,15 @@ pub fn apply_slot<M: StateMachine>(
     let mut context = Context { clients, reply_bytes: 0 };
     let mut results = Vec::with_capacity(slot.proposals.len());
     for proposal in &slot.proposals {
-        if let Recall::Executed(outcome) = context.clients.recall(proposal.id) {
-            results.push((proposal.id, Answered::Before(outcome)));
+        if let RequestStatus::Executed(outcome) = context.clients.request_status(proposal.id) {
+            results.push((proposal.id, ApplyResult::Before(outcome)));
             continue;
         }
         let reply = machine.apply(proposal, &mut context);
         let encoded = context.clients.record(proposal.id, || reply.to_bytes());
         context.reply_bytes += encoded.as_ref().map_or(0, Bytes::len);
         observer.on_applied(machine);
-        results.push((proposal.id, Answered::Now { reply, encoded }));
+        results.push((proposal.id, ApplyResult::Now { reply, encoded }));
     }
     // Only now, because the slot that replaces a key can still contain requests with the old one.
     if let Some(configuration) = &slot.configuration {

@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use consensusctl_core::machine::Observer;
 use consensusctl_core::{
-    Committed, Configuration, Digest, Epoch, FaultModel, Index, NodeId, Outcome, Proposal, ReadId, Recall,
-    RequestId, SnapshotMeta, State, StateMachine,
+    Committed, Configuration, Digest, Epoch, FaultModel, Index, NodeId, Outcome, Proposal, ReadId, RequestId,
+    RequestStatus, SnapshotMeta, State, StateMachine,
 };
 
 use crate::Ticket;
-use crate::dedup::{Answered, apply_slot};
-use crate::snapshot_store::{ArchiveWork, Kept};
+use crate::dedup::{ApplyResult, apply_slot};
+use crate::snapshot_store::{Kept, SnapshotWork};
 
 /// Work for the executor, in order.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub enum ExecutorWork<M: StateMachine> {
     /// Do the next step of [unfinished](Executed::unfinished) work.
     Continue,
     /// Look up what the store knows about these requests.
-    Recall(Vec<RequestId>),
+    RequestStatus(Vec<RequestId>),
     /// Replace the store with a received snapshot, which is durable and verified.
     Replace {
         /// Describes the snapshot.
@@ -63,12 +63,12 @@ pub struct Executed<M: StateMachine> {
     /// The outcome of each proposal, in order, if clients count votes.
     pub outcomes: Vec<(RequestId, Outcome)>,
     /// What the store knows about the requests that were looked up, if any.
-    pub recalled: Vec<(RequestId, Recall)>,
-    /// The index and digest of a checkpoint. Pass `archive` to the archive before telling the protocol, which may ask
+    pub request_statuses: Vec<(RequestId, RequestStatus)>,
+    /// The index and digest of a checkpoint. Pass `snapshot_store` to the archive before telling the protocol, which may ask
     /// to save the state next.
     pub checkpointed: Option<(Index, Digest)>,
     /// Work for the archive: states to keep or to discard.
-    pub archive: Vec<ArchiveWork>,
+    pub snapshot_store: Vec<SnapshotWork>,
     /// A received snapshot that was handled. The store is now at its index or beyond.
     pub installed: Option<Installed>,
     /// Whether the caller must queue an [`ExecutorWork::Continue`]. At most one is queued at a time.
@@ -77,7 +77,7 @@ pub struct Executed<M: StateMachine> {
 
 impl<M: StateMachine> Default for Executed<M> {
     fn default() -> Self {
-        let (answers, queries, unanswered, outcomes, recalled, archive) = Default::default();
+        let (answers, queries, unanswered, outcomes, request_statuses, snapshot_store) = Default::default();
         let (applied, checkpointed, installed, unfinished) = Default::default();
         Self {
             answers,
@@ -85,9 +85,9 @@ impl<M: StateMachine> Default for Executed<M> {
             unanswered,
             applied,
             outcomes,
-            recalled,
+            request_statuses,
             checkpointed,
-            archive,
+            snapshot_store,
             installed,
             unfinished,
         }
@@ -185,8 +185,9 @@ impl<M: StateMachine> Executor<M> {
             }
             ExecutorWork::Checkpoint(index) => self.checkpoint(index, done),
             ExecutorWork::Continue => self.step(done),
-            ExecutorWork::Recall(ids) => {
-                done.recalled.extend(ids.into_iter().map(|id| (id, self.state.clients.recall(id))));
+            ExecutorWork::RequestStatus(ids) => {
+                done.request_statuses
+                    .extend(ids.into_iter().map(|id| (id, self.state.clients.request_status(id))));
             }
             ExecutorWork::Replace { meta, state, repair } => {
                 self.replace(Installed { meta, repair }, *state, observer, done);
@@ -227,20 +228,20 @@ impl<M: StateMachine> Executor<M> {
     }
 
     /// What the store knows about a proposal in a slot that a snapshot already covers.
-    fn answered(&self, proposal: &Proposal) -> Answered<M::Reply> {
-        match self.state.clients.recall(proposal.id) {
-            Recall::Executed(outcome) => Answered::Before(outcome),
-            Recall::NotExecuted => Answered::Before(Outcome::Forgotten),
+    fn answered(&self, proposal: &Proposal) -> ApplyResult<M::Reply> {
+        match self.state.clients.request_status(proposal.id) {
+            RequestStatus::Executed(outcome) => ApplyResult::Before(outcome),
+            RequestStatus::NotExecuted => ApplyResult::Before(Outcome::Forgotten),
         }
     }
 
     /// Answers this node's own commands in a slot, or reports the outcome of every command to the protocol.
-    fn answer(&self, answered: Vec<(RequestId, Answered<M::Reply>)>, done: &mut Executed<M>) {
+    fn answer(&self, answered: Vec<(RequestId, ApplyResult<M::Reply>)>, done: &mut Executed<M>) {
         for (id, answered) in answered {
             match (self.fault_model, answered) {
                 (FaultModel::Byzantine, answered) => done.outcomes.push((id, answered.into_outcome())),
                 (FaultModel::Crash, _) if (id.origin, id.incarnation) != self.origin => {}
-                (FaultModel::Crash, Answered::Now { reply, .. }) => {
+                (FaultModel::Crash, ApplyResult::Now { reply, .. }) => {
                     done.answers.push((Ticket::Command(id), reply));
                 }
                 (FaultModel::Crash, _) => done.unanswered.push(Ticket::Command(id)),
@@ -296,7 +297,7 @@ impl<M: StateMachine> Executor<M> {
         let Checkpoint { mut state, epoch, configuration } = checkpoint;
         let frozen = M::snapshot(&mut state, self.piece_bytes);
         done.checkpointed = Some((frozen.index(), frozen.digest()));
-        done.archive.push(ArchiveWork::Keep(Kept { epoch, configuration, frozen }));
+        done.snapshot_store.push(SnapshotWork::Keep(Kept { epoch, configuration, frozen }));
     }
 
     /// Invariant 4: a snapshot never takes the store back, unless the store is known to be wrong.
@@ -310,7 +311,7 @@ impl<M: StateMachine> Executor<M> {
         let Installed { meta, repair } = &installed;
         if *repair {
             self.repaired |= meta.index < self.state.applied;
-            done.archive.push(ArchiveWork::Discard);
+            done.snapshot_store.push(SnapshotWork::Discard);
         }
         if *repair || meta.index > self.state.applied {
             self.checkpoint = None; // The snapshot has overtaken it, or its state was wrong.

@@ -32,7 +32,7 @@
 //!   the read does not block other work. Where clients count votes
 //!   ([`FaultModel::Byzantine`](consensusctl_core::FaultModel::Byzantine)), it answers no commands itself: it reports every outcome
 //!   to the protocol, and the sequencer returns the answer once enough nodes agree on it.
-//! * [`Archive`] owns the snapshots: the states kept in memory from checkpoint to release, the states saved to disk,
+//! * [`SnapshotStore`] owns the snapshots: the states kept in memory from checkpoint to release, the states saved to disk,
 //!   and the snapshots being received.
 //!
 //! The engine is generic over the [`Protocol`](consensusctl_core::Protocol) and the
@@ -61,16 +61,16 @@ mod sequencer;
 mod snapshot_store;
 pub mod telemetry;
 
-pub use attestation::Seal;
-pub use backup::{Backup, BackupError, BackupOrigin, backup_parts, write_backup, write_seal};
+pub use attestation::Attestation;
+pub use backup::{Backup, BackupError, BackupOrigin, backup_parts, write_attestation, write_backup};
 use consensusctl_core::{ReadId, RequestId};
-pub use dedup::{Answered, apply_slot};
+pub use dedup::{ApplyResult, apply_slot};
 pub use executor::{Executed, Executor, ExecutorWork, Installed, Query};
 pub use logger::{LogWork, Logged, Logger};
 pub use recovery::{EngineConfig, OpenError, Opened, Recovery, open};
 pub use salvage::{Salvage, SalvageReport, Survivor, salvage};
 pub use sequencer::{Effects, Event, Sequencer};
-pub use snapshot_store::{Archive, ArchiveWork, Archived, Kept};
+pub use snapshot_store::{Kept, SnapshotResult, SnapshotStore, SnapshotWork};
 
 /// Identifies a client request that is waiting for an answer at this node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

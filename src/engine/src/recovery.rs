@@ -7,16 +7,16 @@ use std::time::Duration;
 use consensusctl_core::machine::{Restore, RestoreError};
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{
-    CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel, Index, Keys, Lsn,
-    Misbehaviour, NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, State,
-    StateMachine, Time, WallTime,
+    Attack, CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel, Index, Keys, Lsn,
+    NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, State, StateMachine, Time,
+    WallTime,
 };
 use consensusctl_wal::{
-    Anchor, DataDir, Disk, Identity, Run, SnapshotReader, TornTail, WalError, WalOptions, is_partly_restored,
-    is_spent, mark_spent,
+    DataDir, Disk, Identity, RollbackMarker, Run, SnapshotReader, TornTail, WalError, WalOptions,
+    is_partly_restored, is_spent, mark_spent,
 };
 
-use crate::{Archive, Executor, Logger, Sequencer};
+use crate::{Executor, Logger, Sequencer, SnapshotStore};
 
 /// The settings for opening a replica.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub struct EngineConfig<P: Protocol> {
     pub create: Option<DataId>,
     /// How far the node was, as known outside the directory, and the id that the directory gets if it turns out to be an
     /// older copy.
-    pub known: Option<(Anchor, DataId)>,
+    pub known: Option<(RollbackMarker, DataId)>,
     /// The id of a directory whose log must be set aside.
     pub set_aside: Option<DataId>,
     /// What an earlier run knew to be committed.
@@ -56,7 +56,7 @@ pub struct EngineConfig<P: Protocol> {
     /// The protocol's settings.
     pub options: P::Options,
     /// How the replica misbehaves, in test clusters.
-    pub misbehaviour: Option<Misbehaviour>,
+    pub misbehaviour: Option<Attack>,
 }
 
 /// A replica that is ready to run.
@@ -69,7 +69,7 @@ pub struct Opened<P: Protocol, M: StateMachine> {
     /// The stage that owns the store.
     pub executor: Executor<M>,
     /// The stage that owns the snapshots.
-    pub archive: Archive<M>,
+    pub snapshot_store: SnapshotStore<M>,
     /// Checks peers' messages.
     pub checker: P::Checker,
     /// Holds the lock on the directory for as long as the node runs.
@@ -128,7 +128,7 @@ pub enum OpenError {
     },
     /// The protocol does not support this misbehaviour.
     #[error("{0}")]
-    Misbehaviour(String),
+    Attack(String),
     /// The log contradicts itself or its snapshot.
     #[error("{}: {source}; see `consensusctl wal inspect {}`", path.display(), shell_path(path))]
     Recover {
@@ -172,7 +172,7 @@ pub fn open<P: Protocol, M: StateMachine>(
     let incarnation = data_dir.incarnation();
     // A node that joined later learns the members from the others. Where these may lie, it checks what they say with what it
     // knows about the founding members.
-    let founding = data_dir.data_id() == DataId::FOUNDING || P::FAULT_MODEL == FaultModel::Byzantine;
+    let founding = data_dir.data_id() == DataId::BOOTSTRAP || P::FAULT_MODEL == FaultModel::Byzantine;
     let configuration = if founding { config.configuration } else { Configuration::default() };
     let (snapshot, state) =
         load_state(snapshots.reader()?, empty.clone(), (&configuration, P::FAULT_MODEL), &path)?;
@@ -208,7 +208,7 @@ pub fn open<P: Protocol, M: StateMachine>(
         Executor::new(state, P::FAULT_MODEL, origin, Arc::new(configuration), epoch, config.piece_bytes);
     let recovered = Recovered { snapshot, records, next_lsn: log.next_lsn };
     let mut protocol = P::recover(setup, recovered).map_err(|source| OpenError::Recover { path, source })?;
-    protocol.misbehave(config.misbehaviour).map_err(OpenError::Misbehaviour)?;
+    protocol.set_attack(config.misbehaviour).map_err(OpenError::Attack)?;
     if let Some(committed) = config.committed.filter(|_| newer.is_none()) {
         protocol.remember(committed);
     }
@@ -217,7 +217,7 @@ pub fn open<P: Protocol, M: StateMachine>(
         sequencer: Sequencer::new(protocol, config.now, recovery.last_lsn, applied),
         logger: Logger::new(wal),
         executor,
-        archive: Archive::new(snapshots, empty, P::FAULT_MODEL),
+        snapshot_store: SnapshotStore::new(snapshots, empty, P::FAULT_MODEL),
         checker,
         data_dir,
         recovery,

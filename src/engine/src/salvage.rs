@@ -10,7 +10,9 @@ use consensusctl_core::{
     Configuration, Digest, Epoch, FaultModel, Incomplete, Index, NodeId, Protocol, PublicKey, Remains,
     Salvaged, State, StateMachine, TrustedCluster,
 };
-use consensusctl_wal::{Anchor, Disk, Run, SnapshotReader, WalError, is_spent, read_as_far_as_possible};
+use consensusctl_wal::{
+    Disk, RollbackMarker, Run, SnapshotReader, WalError, is_spent, read_as_far_as_possible,
+};
 
 use crate::backup::BackupOrigin;
 use crate::executor::{Executed, Executor, ExecutorWork};
@@ -23,7 +25,7 @@ pub struct Survivor {
     pub id: NodeId,
     /// Its data directory.
     pub dir: PathBuf,
-    /// The file with its [`Anchor`], which need not exist.
+    /// The file with its [`RollbackMarker`], which need not exist.
     pub anchor: PathBuf,
     /// Its current key, if the protocol signs.
     pub key: Option<PublicKey>,
@@ -123,9 +125,9 @@ fn read<'a, P: Protocol>(
 }
 
 /// Whether the node would find at its next start that it once got further than its directory.
-fn is_old_copy(disk: &dyn Disk, anchor: &Path, found: Anchor) -> bool {
+fn is_old_copy(disk: &dyn Disk, anchor: &Path, found: RollbackMarker) -> bool {
     let run = Run { found, ..Run::default() };
-    Anchor::read(disk, anchor).ok().flatten().is_some_and(|anchor| run.lacks(&anchor))
+    RollbackMarker::read(disk, anchor).ok().flatten().is_some_and(|anchor| run.lacks(&anchor))
 }
 
 fn execute<P: Protocol, M: StateMachine>(

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_core::{
-    Decode, Encode, Index, Input, InstallProgress, Lsn, Misbehaviour, NodeId, Output, Pressure, Protocol,
-    ReadId, Receiving, RejectReason, Rejection, SnapshotPiece, StateMachine, Status, Time,
+    Attack, Decode, Encode, Index, Input, InstallProgress, Lsn, NodeId, Output, Pressure, Protocol, ReadId,
+    Receiving, RejectReason, Rejection, SnapshotPiece, StateMachine, Status, Time,
 };
 
 use crate::Ticket;
 use crate::executor::{ExecutorWork, Installed};
 use crate::logger::LogWork;
-use crate::snapshot_store::ArchiveWork;
+use crate::snapshot_store::SnapshotWork;
 
 /// How many bytes of records may wait to become durable before proposals are refused: a few of the largest batches. So
 /// a slow disk causes errors for clients, and does not fill the memory.
@@ -45,7 +45,7 @@ pub struct Effects<P: Protocol, M: StateMachine> {
     /// Work for the executor.
     pub execute: Vec<ExecutorWork<M>>,
     /// Work for the archive.
-    pub archive: Vec<ArchiveWork>,
+    pub snapshot_store: Vec<SnapshotWork>,
     /// Answers that enough nodes agree on, if clients count votes.
     pub answered: Vec<(Ticket, M::Reply)>,
     /// Requests that get no answer.
@@ -60,7 +60,7 @@ impl<P: Protocol, M: StateMachine> Default for Effects<P, M> {
             log: LogWork::default(),
             send: Vec::new(),
             execute: Vec::new(),
-            archive: Vec::new(),
+            snapshot_store: Vec::new(),
             answered: Vec::new(),
             rejected: Vec::new(),
             trace: Vec::new(),
@@ -132,8 +132,8 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
 
     /// Makes the replica lie from its next event on, or makes it honest again. If the protocol refuses, nothing
     /// changes.
-    pub fn misbehave(&mut self, misbehaviour: Option<Misbehaviour>) -> Result<(), String> {
-        self.protocol.misbehave(misbehaviour)
+    pub fn set_attack(&mut self, misbehaviour: Option<Attack>) -> Result<(), String> {
+        self.protocol.set_attack(misbehaviour)
     }
 
     /// The protocol, for invariants and tests.
@@ -265,8 +265,8 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
 
     /// Comes after the slots of the same output, so that the answer takes them into account.
     fn take_recalls(&mut self, effects: &mut Effects<P, M>) {
-        if !self.out.recall.is_empty() {
-            effects.execute.push(ExecutorWork::Recall(std::mem::take(&mut self.out.recall)));
+        if !self.out.request_status.is_empty() {
+            effects.execute.push(ExecutorWork::RequestStatus(std::mem::take(&mut self.out.request_status)));
         }
     }
 
@@ -285,12 +285,12 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
             assert_eq!(index, self.committed, "a checkpoint is taken at the last committed slot");
             effects.execute.push(ExecutorWork::Checkpoint(index));
         }
-        effects.archive.extend(self.out.save.take().map(ArchiveWork::Save));
-        effects.archive.extend(self.out.release.take().map(ArchiveWork::Release));
-        effects.archive.extend(self.out.pieces.drain(..).map(ArchiveWork::Read));
+        effects.snapshot_store.extend(self.out.save.take().map(SnapshotWork::Save));
+        effects.snapshot_store.extend(self.out.release.take().map(SnapshotWork::Release));
+        effects.snapshot_store.extend(self.out.pieces.drain(..).map(SnapshotWork::Read));
         for install in self.out.install.drain(..) {
             count_piece(&mut self.receiving, &install.piece);
-            effects.archive.push(ArchiveWork::Receive(install));
+            effects.snapshot_store.push(SnapshotWork::Receive(install));
         }
     }
 

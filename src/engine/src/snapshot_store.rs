@@ -5,7 +5,7 @@
 //! shares unchanged data with the store, and holds the data that the store has overwritten since. The protocol limits
 //! the number of kept states by releasing them.
 //!
-//! Snapshots are written to disk one piece per [`step`](Archive::step), so that a peer that requests a piece of the
+//! Snapshots are written to disk one piece per [`step`](SnapshotStore::step), so that a peer that requests a piece of the
 //! previous snapshot never waits for a large one to be saved. The manifest of a received snapshot is checked against
 //! the digest in its description, and each piece against the manifest. So a wrong piece is refused on its own, and only
 //! matching data reaches the store.
@@ -23,7 +23,7 @@ use consensusctl_wal::{SnapshotReader, SnapshotWriter, Snapshots, WalError};
 
 /// Work for the archive.
 #[derive(Debug)]
-pub enum ArchiveWork {
+pub enum SnapshotWork {
     /// Keep this state of the replica in memory until it is released.
     Keep(Kept),
     /// Save the kept state at this index to disk. If it is not kept, a peer's snapshot has overtaken it, and nothing is
@@ -65,9 +65,9 @@ impl Kept {
     }
 }
 
-/// The result of a [`step`](Archive::step).
+/// The result of a [`step`](SnapshotStore::step).
 #[derive(Debug)]
-pub enum Archived<M> {
+pub enum SnapshotResult<M> {
     /// A snapshot of this replica's state is durable.
     Saved(SnapshotMeta),
     /// A requested piece.
@@ -83,18 +83,18 @@ pub enum Archived<M> {
         /// Whether it replaces the store even if the store has executed more slots.
         repair: bool,
     },
-    /// The disk is full. Saving the snapshot was abandoned until the next [`Archive::retry`].
+    /// The disk is full. Saving the snapshot was abandoned until the next [`SnapshotStore::retry`].
     Full,
 }
 
 /// Writes, reads and receives snapshots.
 #[derive(Debug)]
-pub struct Archive<M: StateMachine> {
+pub struct SnapshotStore<M: StateMachine> {
     snapshots: Snapshots,
     /// The state machine before its first command, from which received ones take their settings.
     empty: M,
     fault_model: FaultModel,
-    waiting: VecDeque<ArchiveWork>,
+    waiting: VecDeque<SnapshotWork>,
     /// The states in memory. The protocol limits their number.
     kept: BTreeMap<Index, Kept>,
     /// The state to save after the current one. A newer one replaces it.
@@ -134,7 +134,7 @@ struct Receiving<M: StateMachine> {
     next: u32,
 }
 
-impl<M: StateMachine> Archive<M> {
+impl<M: StateMachine> SnapshotStore<M> {
     pub(crate) fn new(snapshots: Snapshots, empty: M, fault_model: FaultModel) -> Self {
         Self {
             snapshots,
@@ -152,7 +152,7 @@ impl<M: StateMachine> Archive<M> {
     }
 
     /// Queues work. The callers limit it: they request few states at a time, and a window of pieces for each peer.
-    pub fn push(&mut self, work: ArchiveWork) {
+    pub fn push(&mut self, work: SnapshotWork) {
         self.waiting.push_back(work);
     }
 
@@ -173,7 +173,7 @@ impl<M: StateMachine> Archive<M> {
 
     /// Whether the next [`step`](Self::step) neither reads nor writes a piece, and so takes no time worth mentioning.
     pub fn is_next_quick(&self) -> bool {
-        !matches!(self.waiting.front(), None | Some(ArchiveWork::Read(_) | ArchiveWork::Receive(_)))
+        !matches!(self.waiting.front(), None | Some(SnapshotWork::Read(_) | SnapshotWork::Receive(_)))
     }
 
     /// Tries again to save a snapshot that failed because the disk was full, unless a newer one is waiting.
@@ -189,40 +189,40 @@ impl<M: StateMachine> Archive<M> {
 
     /// Does one unit of work. Queued work comes first, then the next piece of this replica's own snapshot. Reads for
     /// peers take turns with it: otherwise, the log would fill up during a long transfer, and writes would be refused.
-    pub fn step(&mut self) -> Result<Option<Archived<M>>, WalError> {
+    pub fn step(&mut self) -> Result<Option<SnapshotResult<M>>, WalError> {
         let is_saving = self.saving.is_some() || self.to_save.is_some();
-        if is_saving && self.has_read && matches!(self.waiting.front(), Some(ArchiveWork::Read(_))) {
+        if is_saving && self.has_read && matches!(self.waiting.front(), Some(SnapshotWork::Read(_))) {
             return self.save();
         }
         match self.waiting.pop_front() {
-            Some(ArchiveWork::Keep(kept)) => {
+            Some(SnapshotWork::Keep(kept)) => {
                 self.kept.insert(kept.frozen.index(), kept);
                 Ok(None)
             }
-            Some(ArchiveWork::Save(index)) => {
+            Some(SnapshotWork::Save(index)) => {
                 self.to_save = self.kept.get(&index).cloned().or(self.to_save.take());
                 Ok(None)
             }
-            Some(ArchiveWork::Release(release)) => {
+            Some(SnapshotWork::Release(release)) => {
                 self.kept.retain(|index, _| release.keeps(*index));
                 Ok(None)
             }
-            Some(ArchiveWork::Discard) => {
+            Some(SnapshotWork::Discard) => {
                 self.kept.clear();
                 Ok(None)
             }
-            Some(ArchiveWork::Read(request)) => {
+            Some(SnapshotWork::Read(request)) => {
                 self.has_read = true;
                 self.read(request).map(Some)
             }
-            Some(ArchiveWork::Receive(install)) => self.receive(install),
+            Some(SnapshotWork::Receive(install)) => self.receive(install),
             None => self.save(),
         }
     }
 
     /// Writes the next piece of the current snapshot, or starts the next snapshot. A snapshot is always finished before
     /// the next one starts. Otherwise, a slow disk that gets one request after another would never finish any.
-    fn save(&mut self) -> Result<Option<Archived<M>>, WalError> {
+    fn save(&mut self) -> Result<Option<SnapshotResult<M>>, WalError> {
         self.has_read = false;
         match (self.saving.take(), self.to_save.take()) {
             (Some(saving), waiting) => {
@@ -234,7 +234,7 @@ impl<M: StateMachine> Archive<M> {
         }
     }
 
-    fn begin_saving(&mut self, kept: Kept) -> Result<Option<Archived<M>>, WalError> {
+    fn begin_saving(&mut self, kept: Kept) -> Result<Option<SnapshotResult<M>>, WalError> {
         self.given_up = None;
         let meta = kept.meta();
         match self.snapshots.begin(meta.clone()) {
@@ -246,7 +246,7 @@ impl<M: StateMachine> Archive<M> {
         }
     }
 
-    fn save_piece(&mut self, mut saving: Saving) -> Result<Option<Archived<M>>, WalError> {
+    fn save_piece(&mut self, mut saving: Saving) -> Result<Option<SnapshotResult<M>>, WalError> {
         if saving.next < saving.meta.pieces {
             let piece = saving.kept.frozen.piece(saving.next).expect("a frozen state has all its pieces");
             if let Err(error) = saving.writer.put(saving.next, &piece) {
@@ -261,14 +261,14 @@ impl<M: StateMachine> Archive<M> {
                 // A peer that has read nothing since the previous snapshot was saved has stopped reading: its file can
                 // go.
                 self.reading.retain(|_, reading| std::mem::take(&mut reading.recently_used));
-                Ok(Some(Archived::Saved(meta)))
+                Ok(Some(SnapshotResult::Saved(meta)))
             }
             Err(error) => self.give_up(saving.kept, error),
         }
     }
 
     /// A full disk is not a failure: everything durable stays, and saving the snapshot is retried when there is space.
-    fn give_up(&mut self, kept: Kept, error: WalError) -> Result<Option<Archived<M>>, WalError> {
+    fn give_up(&mut self, kept: Kept, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
         if matches!(error, WalError::StaleSnapshot { .. }) {
             return Ok(None); // A snapshot from a peer has overtaken it.
         }
@@ -276,11 +276,11 @@ impl<M: StateMachine> Archive<M> {
             return Err(error);
         }
         self.given_up = Some(kept);
-        Ok(Some(Archived::Full))
+        Ok(Some(SnapshotResult::Full))
     }
 
     /// Reads a piece of a kept state, or of the newest snapshot on disk if the state is not kept.
-    fn read(&mut self, request: PieceRequest) -> Result<Archived<M>, WalError> {
+    fn read(&mut self, request: PieceRequest) -> Result<SnapshotResult<M>, WalError> {
         let (meta, data) = match self.kept.get(&request.index) {
             Some(kept) => (kept.meta(), kept.frozen.piece(request.number)),
             None => match self.read_from_disk(request) {
@@ -289,7 +289,7 @@ impl<M: StateMachine> Archive<M> {
                 read => read?,
             },
         };
-        Ok(Archived::Piece(SnapshotPiece { peer: request.to, meta, number: request.number, data }))
+        Ok(SnapshotResult::Piece(SnapshotPiece { peer: request.to, meta, number: request.number, data }))
     }
 
     fn read_from_disk(&mut self, request: PieceRequest) -> Result<(SnapshotMeta, Option<Bytes>), WalError> {
@@ -313,7 +313,7 @@ impl<M: StateMachine> Archive<M> {
         Ok((meta, data))
     }
 
-    fn receive(&mut self, install: Install) -> Result<Option<Archived<M>>, WalError> {
+    fn receive(&mut self, install: Install) -> Result<Option<SnapshotResult<M>>, WalError> {
         let Install { piece, repair } = install;
         let Some(data) = piece.data else { return Ok(None) };
         // The first piece starts over: a leader that sends it again does not know which pieces arrived before.
@@ -343,13 +343,13 @@ impl<M: StateMachine> Archive<M> {
     }
 
     /// Stores the piece if it is the next one, and reports which one is needed next.
-    fn store_piece(&mut self, number: u32, data: &Bytes) -> Result<Option<Archived<M>>, WalError> {
+    fn store_piece(&mut self, number: u32, data: &Bytes) -> Result<Option<SnapshotResult<M>>, WalError> {
         let Some(mut receiving) = self.receiving.take() else { return Ok(None) };
         let index = receiving.meta.index;
         if number == receiving.next {
             if let Err(error) = receiving.restore.add(number, data.clone()) {
                 let why = format!("{error} (sent by node {})", receiving.from);
-                return Ok(Some(Archived::Progress(InstallProgress::Failed { index, why })));
+                return Ok(Some(SnapshotResult::Progress(InstallProgress::Failed { index, why })));
             }
             if let Err(error) = receiving.writer.put(number, data) {
                 return failed(index, error);
@@ -364,30 +364,33 @@ impl<M: StateMachine> Archive<M> {
         Ok(Some(stored(index, next)))
     }
 
-    fn finish_receiving(receiving: Receiving<M>) -> Result<Option<Archived<M>>, WalError> {
+    fn finish_receiving(receiving: Receiving<M>) -> Result<Option<SnapshotResult<M>>, WalError> {
         let Receiving { meta, from, writer, restore, repair, .. } = receiving;
         let state = match restore.finish() {
             Ok(state) => state,
             Err(error) => {
                 let why = format!("{error} (sent by node {from})");
-                return Ok(Some(Archived::Progress(InstallProgress::Failed { index: meta.index, why })));
+                return Ok(Some(SnapshotResult::Progress(InstallProgress::Failed {
+                    index: meta.index,
+                    why,
+                })));
             }
         };
         match writer.finish() {
-            Ok(meta) => Ok(Some(Archived::Received { meta, state: Box::new(state), repair })),
+            Ok(meta) => Ok(Some(SnapshotResult::Received { meta, state: Box::new(state), repair })),
             Err(error) => failed(meta.index, error),
         }
     }
 }
 
-fn stored<M>(index: Index, next: u32) -> Archived<M> {
-    Archived::Progress(InstallProgress::Stored { index, next })
+fn stored<M>(index: Index, next: u32) -> SnapshotResult<M> {
+    SnapshotResult::Progress(InstallProgress::Stored { index, next })
 }
 
 /// If the disk is full or there is a newer snapshot, only the receiving ends. Any other error stops the node.
-fn failed<M>(index: Index, error: WalError) -> Result<Option<Archived<M>>, WalError> {
+fn failed<M>(index: Index, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
     if error.shortage().is_some() || matches!(error, WalError::StaleSnapshot { .. }) {
-        Ok(Some(Archived::Progress(InstallProgress::Failed { index, why: error.to_string() })))
+        Ok(Some(SnapshotResult::Progress(InstallProgress::Failed { index, why: error.to_string() })))
     } else {
         Err(error)
     }

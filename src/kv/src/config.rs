@@ -1,4 +1,4 @@
-//! [`Rules`]: the settings that all stores of a cluster share.
+//! [`StoreConfig`]: the settings that all stores of a cluster share.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ pub const COMPACTION_STEP: usize = 10_000;
 
 /// The settings that must be the same for all stores of a cluster, because the state depends on them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rules {
+pub struct StoreConfig {
     /// The replicas, in ascending order: at most 64. Only they can ask for [maintenance](crate::Maintenance).
     pub members: Arc<[NodeId]>,
     /// How many of them must have reported that a lease has expired before it ends. This is one more than the number of replicas
@@ -26,7 +26,7 @@ pub struct Rules {
     pub compaction_step: usize,
 }
 
-impl Rules {
+impl StoreConfig {
     /// How many members must agree on a [vote](crate::Maintenance): one more than may be faulty.
     pub fn votes(&self) -> usize {
         if self.trusts_nodes { self.members.len().div_ceil(2) } else { self.findings }
@@ -45,7 +45,7 @@ impl Rules {
     }
 }
 
-impl Default for Rules {
+impl Default for StoreConfig {
     /// The rules of a single store.
     fn default() -> Self {
         Self {

@@ -41,7 +41,7 @@
 //! # Leases
 //!
 //! Time is not part of the state. The replicas measure it, and use commands to [report](Maintenance::ExpireLeases) expired
-//! leases. A lease ends when [enough](Rules::findings) of them agree; see [`Leases`].
+//! leases. A lease ends when [enough](StoreConfig::findings) of them agree; see [`Leases`].
 //!
 //! # Who may do what
 //!
@@ -99,10 +99,10 @@ pub use auth::request::{
 };
 pub use auth::token::{Delegation, TOKEN_LIFETIME, Token};
 pub use codec::MAX_TXN_DEPTH;
-pub use config::{COMPACTION_STEP, Rules};
+pub use config::{COMPACTION_STEP, StoreConfig};
 pub use maintenance::auto_compaction::HistoryLimits;
 pub use maintenance::expiry::Expiry;
-pub use maintenance::voter::Upkeep;
+pub use maintenance::voter::MaintenanceVoter;
 pub use maintenance::votes::Vote;
 pub use model::Model;
 pub use mvcc::lease::{Leases, MAX_LEASE_TTL, MIN_LEASE_TTL, Renewal};
@@ -115,10 +115,10 @@ pub use types::payload::{Credential, Maintenance, Payload, Read};
 pub use types::request::*;
 pub use types::response::*;
 pub use types::validate::{Limits, validate};
-pub use watch::event_buffer::{Recent, Update};
+pub use watch::event_buffer::{EventBuffer, Update};
 pub use watch::feed::ChangeFeed;
-pub use watch::response::{Lacking, Notice, NoticeKind, WatchError, WatchRequest};
-pub use watch::stream::{NOTICE_BYTES, Watches};
+pub use watch::response::{Lacking, WatchError, WatchRequest, WatchResponse, WatchResponseKind};
+pub use watch::stream::{WATCH_RESPONSE_BYTES, Watches};
 
 #[cfg(test)]
 mod tests;

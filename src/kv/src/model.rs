@@ -13,13 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_core::NodeId;
 
-use crate::config::Rules;
+use crate::config::StoreConfig;
 use crate::mvcc::lease::{MAX_LEASE_TTL, MIN_LEASE_TTL};
 use crate::types::changes::Change;
 use crate::types::error::KvError;
 use crate::types::request::{
-    Alarm, AlarmKind, AlarmOp, Compare, CompareResult, CompareTarget, DeleteRangeRequest, Finding, LeaseOp,
-    Op, PutRequest, RangeRequest, SortOrder, SortTarget, TxnOp, TxnRequest,
+    Alarm, AlarmKind, AlarmOp, Compare, CompareResult, CompareTarget, DeleteRangeRequest, ExpiryVote,
+    LeaseOp, Op, PutRequest, RangeRequest, SortOrder, SortTarget, TxnOp, TxnRequest,
 };
 use crate::types::response::{
     AlarmResponse, CompactionResponse, DeleteRangeResponse, KeyValue, LeaseInfo, LeaseResponse, LeaseResult,
@@ -38,7 +38,7 @@ pub struct Model {
     states: BTreeMap<i64, State>,
     compacted: i64,
     sessions: u64,
-    rules: Rules,
+    rules: StoreConfig,
     leases: BTreeMap<i64, ModelLease>,
     /// The number of the latest renewal of any lease.
     renewals: u64,
@@ -99,7 +99,7 @@ impl Default for Model {
             states,
             compacted: -1,
             sessions: 0,
-            rules: Rules::default(),
+            rules: StoreConfig::default(),
             leases: BTreeMap::new(),
             renewals: 0,
             alarms: BTreeSet::new(),
@@ -118,7 +118,7 @@ impl Model {
     }
 
     /// A model of the store in a cluster with these rules.
-    pub fn under(rules: Rules) -> Self {
+    pub fn under(rules: StoreConfig) -> Self {
         Self { rules, ..Self::default() }
     }
 
@@ -207,7 +207,7 @@ impl Model {
             }
             Op::Lease(op) => self.lease(work, op),
             // The model knows no users and no digests.
-            Op::Auth(_) | Op::Freeze => Err(KvError::Malformed),
+            Op::Auth(_) | Op::PinSnapshot => Err(KvError::Malformed),
             Op::Alarm(op) => {
                 let revision = self.revision();
                 let alarms = match *op {
@@ -237,13 +237,13 @@ impl Model {
     }
 
     /// Executes a member's report that leases have expired.
-    pub fn expire(&mut self, by: NodeId, findings: &[Finding]) -> Reply {
+    pub fn expire(&mut self, by: NodeId, findings: &[ExpiryVote]) -> Reply {
         self.last_changes.clear();
         if !self.rules.members.contains(&by) {
             return Err(KvError::PermissionDenied);
         }
         let mut expired = Vec::new();
-        for Finding { lease: id, renewal } in findings {
+        for ExpiryVote { lease: id, renewal } in findings {
             let Some(lease) = self.leases.get_mut(id).filter(|lease| lease.renewal == *renewal) else {
                 continue;
             };

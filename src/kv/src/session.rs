@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
-use consensusctl_core::machine::{Lookup, Replies, ReplyLimits};
+use consensusctl_core::machine::{Lookup, ReplyCache, ReplyLimits};
 use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader};
 use imbl::OrdMap;
 
@@ -15,7 +15,7 @@ use crate::types::error::KvError;
 use crate::types::request::SessionTag;
 use crate::types::response::Reply;
 
-/// How many sessions are usually [kept](crate::Rules::max_sessions).
+/// How many sessions are usually [kept](crate::StoreConfig::max_sessions).
 pub const MAX_SESSIONS: usize = 10_000;
 
 /// How far a sequence number may lag behind its session's newest executed one and still be executed, or answered again.
@@ -56,7 +56,7 @@ pub(crate) struct Sessions {
 struct Session {
     owner: Owner,
     last_use: u64,
-    replies: Replies,
+    replies: ReplyCache,
     /// `None` if it must be recomputed.
     digest: Option<Digest>,
 }
@@ -81,7 +81,7 @@ impl Sessions {
         }
         self.opened = 1 + if self.opened == 0 { seed >> 2 } else { self.opened };
         self.uses += 1;
-        let session = Session { owner, last_use: self.uses, replies: Replies::default(), digest: None };
+        let session = Session { owner, last_use: self.uses, replies: ReplyCache::default(), digest: None };
         self.table.insert(self.opened, session);
         self.by_use.entry(owner).or_default().insert(self.uses, self.opened);
         self.opened
@@ -234,6 +234,6 @@ impl Encode for Session {
 
 impl Decode for Session {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { owner: None, last_use: reader.u64()?, replies: Replies::decode(reader)?, digest: None })
+        Ok(Self { owner: None, last_use: reader.u64()?, replies: ReplyCache::decode(reader)?, digest: None })
     }
 }

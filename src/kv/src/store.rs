@@ -12,7 +12,7 @@ use crate::auth::Auth;
 use crate::auth::authorize::authorize;
 use crate::auth::request::{AuthOp, AuthResult, AuthStatus, Validity};
 use crate::auth::token::Verifier;
-use crate::config::Rules;
+use crate::config::StoreConfig;
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::votes::{Vote, Votes};
 use crate::mvcc::hash::{Domain, Hasher, digest_of_sections};
@@ -20,15 +20,15 @@ use crate::mvcc::history::Size;
 use crate::mvcc::lease::Leases;
 use crate::mvcc::{Mvcc, Sweep};
 use crate::session::{Admission, Sessions};
-use crate::snapshot::Frozen;
+use crate::snapshot::StoreSnapshot;
 use crate::types::changes::{Changes, Compacted};
 use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeyRange};
 use crate::types::payload::{Credential, Maintenance, Payload, Read};
 use crate::types::request::{Alarm, AlarmKind, AlarmOp, Command, Op, RangeRequest};
 use crate::types::response::{
-    AlarmResponse, AuthResponse, Budget, ChangeResponse, FreezeResponse, KeyValue, MAX_RESULT_BYTES,
-    OpenSessionResponse, RangeResponse, Reply, Response,
+    AlarmResponse, AuthResponse, Budget, KeyValue, MAX_RESULT_BYTES, MembershipResponse, OpenSessionResponse,
+    PinSnapshotResponse, RangeResponse, Reply, Response,
 };
 use crate::types::validate::check;
 
@@ -51,9 +51,9 @@ pub struct Store {
     pub(crate) auth: Arc<Auth>,
     pub(crate) validity: Validity,
     pub(crate) votes: Votes,
-    pub(crate) rules: Rules,
+    pub(crate) rules: StoreConfig,
     pub(crate) verifier: Verifier,
-    /// The state that the last [`Op::Freeze`] kept. Not part of the state itself.
+    /// The state that the last [`Op::PinSnapshot`] kept. Not part of the state itself.
     pub(crate) frozen: Option<Arc<dyn Snapshot>>,
 }
 
@@ -66,11 +66,11 @@ impl Default for Store {
 impl Store {
     /// An empty store at revision 1 with the default rules.
     pub fn new() -> Self {
-        Self::under(Rules::default())
+        Self::under(StoreConfig::default())
     }
 
     /// An empty store at revision 1 of a cluster with these rules.
-    pub fn under(rules: Rules) -> Self {
+    pub fn under(rules: StoreConfig) -> Self {
         Self {
             applied: Index::ZERO,
             mvcc: Mvcc::new(),
@@ -86,7 +86,7 @@ impl Store {
     }
 
     /// Its settings and members.
-    pub fn rules(&self) -> &Rules {
+    pub fn rules(&self) -> &StoreConfig {
         &self.rules
     }
 
@@ -169,10 +169,10 @@ impl Store {
             }
             Payload::Maintenance(maintenance) => self.maintain(proposal.id.origin, &maintenance),
             // The protocol decides about the change. Under BFT, it accepts only what the operator has signed.
-            Payload::Change(change) if self.rules.trusts_nodes || change.signature.is_some() => {
-                Ok(Response::Change(ChangeResponse { revision: self.mvcc.revision }))
+            Payload::MembershipChange(change) if self.rules.trusts_nodes || change.signature.is_some() => {
+                Ok(Response::MembershipChange(MembershipResponse { revision: self.mvcc.revision }))
             }
-            Payload::Change(_) => Err(KvError::Malformed),
+            Payload::MembershipChange(_) => Err(KvError::Malformed),
         }
     }
 
@@ -385,18 +385,18 @@ impl Store {
                 }
                 Ok(Response::Auth(AuthResponse { revision: self.mvcc.revision, result }))
             }
-            Op::Freeze => {
+            Op::PinSnapshot => {
                 // Otherwise, each state would keep the one before it.
                 self.frozen = None;
                 let frozen = self.freeze(clients, PIECE_BYTES);
-                let response = FreezeResponse { revision: self.mvcc.revision, digest: frozen.digest() };
+                let response = PinSnapshotResponse { revision: self.mvcc.revision, digest: frozen.digest() };
                 self.frozen = Some(Arc::new(frozen));
-                Ok(Response::Freeze(response))
+                Ok(Response::PinSnapshot(response))
             }
         }
     }
 
-    /// The state with this digest, if an [`Op::Freeze`] has kept it.
+    /// The state with this digest, if an [`Op::PinSnapshot`] has kept it.
     pub fn frozen(&self, digest: &Digest) -> Option<Arc<dyn Snapshot>> {
         self.frozen.clone().filter(|frozen| frozen.digest() == *digest)
     }
@@ -468,9 +468,9 @@ impl Store {
     }
 
     /// The current state, to be written to disk or sent while this store continues. Takes the time of a digest and a clone.
-    pub(crate) fn freeze(&mut self, clients: &mut ClientTable, piece_bytes: usize) -> Frozen {
+    pub(crate) fn freeze(&mut self, clients: &mut ClientTable, piece_bytes: usize) -> StoreSnapshot {
         let digest = self.digest_with(clients);
-        Frozen::new(
+        StoreSnapshot::new(
             State { applied: self.applied, clients: clients.clone(), machine: self.clone() },
             digest,
             piece_bytes,

@@ -14,7 +14,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::yield_now;
 
 use crate::messages::{Call, Request, ToStore};
-use crate::reply::{Answer, NodeError, Reply};
+use crate::reply::{NodeError, NodeReply, Reply};
 use crate::runtime::CLIENT_THREADS;
 
 /// The largest batch. This limits how long the receiver's other work waits for it.
@@ -84,7 +84,7 @@ pub(crate) fn answer_all<R: Send + 'static>(
     waiting: &mut BTreeMap<Ticket, Reply<R>>,
     epoch: u64,
 ) {
-    let with_caller = |(ticket, reply)| Some((waiting.remove(&ticket)?, Answer { reply, epoch }));
+    let with_caller = |(ticket, reply)| Some((waiting.remove(&ticket)?, NodeReply { reply, epoch }));
     let answers: Vec<_> = answers.drain(..).filter_map(with_caller).collect();
     let are_several = answers.len() > 1;
     let send = move || answers.into_iter().for_each(|(reply, answer)| reply.send(Ok(answer)));

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{
-    Configuration, DataId, FaultModel, Keys, Misbehaviour, NodeId, Protocol, Scheme, SecretKey, StateMachine,
+    Attack, Configuration, DataId, FaultModel, Keys, NodeId, Protocol, Scheme, SecretKey, StateMachine,
     TrustedCheckpoint,
 };
 use consensusctl_engine::telemetry::{Version, WireVersions};
-use consensusctl_net::tls::{Authority, ClientPolicy, Credentials};
+use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, Credentials};
 use consensusctl_net::transport::Rule;
 use consensusctl_wal::{DiskFault, WalOptions};
 
@@ -52,7 +52,7 @@ pub struct NodeConfig {
     pub keys: Keys,
     /// The node's data directory.
     pub data_dir: PathBuf,
-    /// The id of the data directory if it is empty and may be initialised: [`DataId::FOUNDING`] for a new cluster, a random
+    /// The id of the data directory if it is empty and may be initialised: [`DataId::BOOTSTRAP`] for a new cluster, a random
     /// one for a node that joins, or that has lost its data.
     pub create: Option<DataId>,
     /// A file outside the data directory in which the node writes down how far it is, so that it notices if the directory is
@@ -75,7 +75,7 @@ pub struct NodeConfig {
     /// The disk fault that applies from the start.
     pub disk_fault: DiskFault,
     /// The replica's misbehaviour, if any.
-    pub misbehaviour: Option<Misbehaviour>,
+    pub misbehaviour: Option<Attack>,
 }
 
 impl NodeConfig {
@@ -85,8 +85,10 @@ impl NodeConfig {
     pub fn bootstrap<P: Protocol>(addresses: &[String], dir: &Path) -> io::Result<Vec<Self>> {
         let member = |(id, address): (u64, &String)| Member { id: NodeId(id), address: address.clone() };
         let members: Vec<_> = (1..).zip(addresses).map(member).collect();
-        let (cluster_id, ca) =
-            (rand::random_range(1..=u64::MAX >> 1), Authority::generate().map_err(io::Error::other)?);
+        let (cluster_id, ca) = (
+            rand::random_range(1..=u64::MAX >> 1),
+            CertificateAuthority::generate().map_err(io::Error::other)?,
+        );
         let new_key = |member: &Member| (member.id, SecretKey::from_seed(Scheme::Ed25519, rand::random()));
         let secrets: BTreeMap<_, _> =
             members.iter().filter(|_| P::FAULT_MODEL == FaultModel::Byzantine).map(new_key).collect();
@@ -111,7 +113,7 @@ impl NodeConfig {
                 clients: ClientPolicy::default(),
                 keys: secrets.get(id).map(keys).unwrap_or_default(),
                 data_dir: dir.join(format!("node-{id}")),
-                create: Some(DataId::FOUNDING),
+                create: Some(DataId::BOOTSTRAP),
                 anchor: None,
                 laboratory: false,
                 record_events: true,

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
-    Committed, Configuration, Epoch, FaultModel, Index, Input, LostCommit, Message as _, Misbehaviour,
-    NodeId, Pressure, Protocol, RequestId, Role, Shortage, StateMachine, TraceEvent,
+    Attack, Committed, Configuration, Epoch, FaultModel, Index, Input, LostCommit, Message as _, NodeId,
+    Pressure, Protocol, RequestId, Role, Shortage, StateMachine, TraceEvent,
 };
-use consensusctl_engine::telemetry::{EventKind, Happening, MessageId, MessageRecord, NodeStatus, Recorder};
+use consensusctl_engine::telemetry::{EventKind, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
 use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer, Ticket, telemetry};
 use consensusctl_net::transport::{BadAddress, Gate, Inbox, InboxSender, Links, Received};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::batches::answer_all;
 use crate::failure::NodeFailure;
-use crate::messages::{Call, QuietProgress, Request, ToArchive, ToLog, ToStore};
+use crate::messages::{Call, QuietProgress, Request, ToLog, ToSnapshotStore, ToStore};
 use crate::reply::Reply;
 use crate::runtime::clock::Clock;
 use crate::runtime::counters::Counters;
@@ -51,7 +51,7 @@ pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
 pub(crate) struct Work<M: StateMachine> {
     pub(crate) log: std::sync::mpsc::Sender<ToLog>,
     pub(crate) store: std::sync::mpsc::Sender<ToStore<M>>,
-    pub(crate) archive: std::sync::mpsc::Sender<ToArchive>,
+    pub(crate) snapshot_store: std::sync::mpsc::Sender<ToSnapshotStore>,
 }
 
 /// The core task's state.
@@ -81,7 +81,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) waiting: BTreeMap<Ticket, Reply<M::Reply>>,
     pub(crate) effects: Effects<P, M>,
     /// The replica's current misbehaviour, if any.
-    pub(crate) misbehaviour: Option<Misbehaviour>,
+    pub(crate) misbehaviour: Option<Attack>,
 }
 
 /// The inputs of one pass.
@@ -167,7 +167,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
         for Received { from, id, message } in batch.messages.drain(..) {
             tracing::debug!(target: crate::MESSAGES, "{} from {from}", message.get().kind());
-            self.recorder.record(|| Happening::Received(MessageRecord::of(from, id, message.get())));
+            self.recorder.record(|| RawEvent::Received(MessageRecord::of(from, id, message.get())));
             self.handle_caused(Input::Message { from, message }.into(), Some((from, id)));
         }
         self.process_requests(batch);
@@ -201,7 +201,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 Request::LossReported => self.commits.lock().lost = None,
                 Request::TransferLeadership(to) => self.handle(Input::TransferLeadership(to)),
                 Request::Misbehave(how, reply) => {
-                    let _ = reply.send(self.misbehave(how));
+                    let _ = reply.send(self.set_attack(how));
                 }
             }
         }
@@ -227,7 +227,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 Call::Read(id, read, mut reply) => {
                     if recorded < MAX_RECORDED {
                         recorded += 1;
-                        self.recorder.record(|| Happening::Read(id, M::describe_query(&read).into()));
+                        self.recorder.record(|| RawEvent::Read(id, M::describe_query(&read).into()));
                         reply.record(&self.recorder, telemetry::Request::Read(id));
                     }
                     self.waiting.insert(Ticket::Read(id), reply);
@@ -247,11 +247,11 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
 
     /// Changes the misbehaviour. This happens between two inputs, so the effects of earlier inputs are not changed. If
     /// `how` is already in force, the misbehaviour does not start again.
-    fn misbehave(&mut self, how: Option<Misbehaviour>) -> Result<(), String> {
+    fn set_attack(&mut self, how: Option<Attack>) -> Result<(), String> {
         if how == self.misbehaviour {
             return Ok(());
         }
-        self.sequencer.misbehave(how.clone())?;
+        self.sequencer.set_attack(how.clone())?;
         let (kind, text) = if let Some(how) = &how {
             tracing::warn!("starts lying to the other nodes: {how}");
             (EventKind::Fault, format!("starts lying to the other nodes: {how}"))
@@ -259,7 +259,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             tracing::info!("stops lying to the other nodes");
             (EventKind::Heal, "stops lying to the other nodes".to_owned())
         };
-        self.recorder.record(|| Happening::Noted(kind, text));
+        self.recorder.record(|| RawEvent::Noted(kind, text));
         self.misbehaviour = how;
         Ok(())
     }
@@ -273,7 +273,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         let before = self.effects.trace.len();
         self.sequencer.handle(self.clock.now(), event, &mut self.effects);
         for event in &self.effects.trace[before..] {
-            self.recorder.record(|| Happening::Decided { event: event.clone(), cause });
+            self.recorder.record(|| RawEvent::Decided { event: event.clone(), cause });
         }
     }
 
@@ -291,8 +291,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             self.links.send(to, message);
         }
         self.dispatch_to_store()?;
-        for work in self.effects.archive.drain(..) {
-            self.work.archive.send(ToArchive::Work(work)).map_err(|_| Disconnected)?;
+        for work in self.effects.snapshot_store.drain(..) {
+            self.work.snapshot_store.send(ToSnapshotStore::Work(work)).map_err(|_| Disconnected)?;
         }
         let epoch = self.epoch.load(Ordering::Relaxed);
         answer_all(&mut self.effects.answered, &mut self.waiting, epoch);
@@ -351,7 +351,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Reply<M::Reply>)> {
         if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
             let (first, last) = (first.index, last.index);
-            self.recorder.record(|| Happening::Committed { first, last });
+            self.recorder.record(|| RawEvent::Committed { first, last });
         }
         let (mut replies, origin) = (Vec::new(), self.origin);
         for Committed { index, proposals, .. } in slots {
@@ -369,7 +369,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         let reply = self.waiting.get(&ticket)?;
         reply.committed();
         if reply.is_recorded() {
-            self.recorder.record(|| Happening::Ordered { id, index });
+            self.recorder.record(|| RawEvent::Ordered { id, index });
         }
         if P::FAULT_MODEL == FaultModel::Byzantine {
             return None;

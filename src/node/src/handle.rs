@@ -8,13 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core as consensus;
 use consensusctl_core::{
-    Configuration, Digest, FaultModel, Index, Keys, Misbehaviour, NodeId, Proofs, Proposal, ReadId,
-    RejectReason, Rejection, RequestId, State, StateMachine, Time,
+    Attack, Configuration, Digest, FaultModel, Index, Keys, NodeId, Proofs, Proposal, ReadId, RejectReason,
+    Rejection, RequestId, State, StateMachine, Time,
 };
 use consensusctl_engine::telemetry::{
-    EventKind, Happening, Histogram, NodeStatus, Position, Recorded, Recorder,
+    EventKind, Histogram, NodeStatus, Position, RawEvent, Recorded, Recorder,
 };
-use consensusctl_engine::{ExecutorWork, Seal};
+use consensusctl_engine::{Attestation, ExecutorWork};
 use consensusctl_net::tls::Credentials;
 use consensusctl_net::transport::{LinkFaults, Rule};
 use consensusctl_wal::{DiskFault, DiskFaults, bytes_on_disk};
@@ -23,7 +23,7 @@ use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 use crate::batches::Batcher;
 use crate::config::{Member, NodeConfig, version};
 use crate::messages::{Call, Progress, Request, ToStore};
-use crate::reply::{Answer, Held, NodeError, Reply, ReplyReceiver};
+use crate::reply::{Held, NodeError, NodeReply, Reply, ReplyReceiver};
 use crate::runtime::clock::{Clock, wall_time};
 use crate::runtime::counters::{Counters, Timings};
 
@@ -67,7 +67,7 @@ pub(crate) struct About {
     pub(crate) incarnation: u64,
     pub(crate) laboratory: bool,
     pub(crate) request_timeout: Duration,
-    pub(crate) members_change: bool,
+    pub(crate) reconfigurable: bool,
     pub(crate) data_dir: PathBuf,
     pub(crate) credentials: Credentials,
     pub(crate) keys: Keys,
@@ -147,8 +147,8 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// Whether the protocol can change the members.
-    pub fn members_change(&self) -> bool {
-        self.shared.about.members_change
+    pub fn reconfigurable(&self) -> bool {
+        self.shared.about.reconfigurable
     }
 
     /// The time by the node's own clock.
@@ -172,11 +172,11 @@ impl<M: StateMachine> Handle<M> {
     ///
     /// Any node takes commands, and retries them across a change of the leader; each is applied at most once. After an error, the
     /// command may still be applied, unless [`Rejection::never_executed`] says otherwise. Calling this again makes a new command.
-    pub async fn execute(&self, command: &M::Command) -> Result<Answer<M::Reply>, NodeError> {
+    pub async fn execute(&self, command: &M::Command) -> Result<NodeReply<M::Reply>, NodeError> {
         self.propose(M::encode_command(command)).await
     }
 
-    pub(crate) async fn propose(&self, command: Bytes) -> Result<Answer<M::Reply>, NodeError> {
+    pub(crate) async fn propose(&self, command: Bytes) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
         let counter = self.shared.next_command.fetch_add(1, Ordering::Relaxed) + 1;
         let id =
@@ -205,7 +205,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// Reads linearizably: the read sees every write that any node acknowledged before the call.
     /// Where clients count votes, the read is ordered like a command, but changes nothing.
-    pub async fn read(&self, read: M::Query) -> Result<Answer<M::Reply>, NodeError> {
+    pub async fn read(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
         if self.shared.about.fault_model == FaultModel::Byzantine {
             return self.propose(M::encode_query(read)).await;
         }
@@ -221,7 +221,7 @@ impl<M: StateMachine> Handle<M> {
     }
 
     /// Reads this node's current store, which may be behind.
-    pub async fn read_serializable(&self, read: M::Query) -> Result<Answer<M::Reply>, NodeError> {
+    pub async fn read_serializable(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
         let work = ExecutorWork::Read { id: self.next_read(), read, at: Index::ZERO };
         self.shared.local_reads.send((work, reply), self.pending() == 1)?;
@@ -359,8 +359,8 @@ impl<M: StateMachine> Handle<M> {
     /// Records that a fault was injected, or if there is no text for it, that it was removed.
     fn note_fault(&self, fault: Option<String>, healed: &str) {
         self.shared.parts.recorder.record(|| match fault {
-            Some(text) => Happening::Noted(EventKind::Fault, text),
-            None => Happening::Noted(EventKind::Heal, healed.to_owned()),
+            Some(text) => RawEvent::Noted(EventKind::Fault, text),
+            None => RawEvent::Noted(EventKind::Heal, healed.to_owned()),
         });
     }
 
@@ -376,13 +376,13 @@ impl<M: StateMachine> Handle<M> {
         &self,
         state: Digest,
         has_had: impl FnOnce(&State<M>) -> bool + Send + 'static,
-    ) -> Result<Option<Seal>, NodeError> {
+    ) -> Result<Option<Attestation>, NodeError> {
         // Anybody may ask, so this counts as a request.
         let _permit =
             self.shared.permits.try_acquire().map_err(|_| rejected(RejectReason::TooManyRequests))?;
-        let sign = || self.shared.about.keys.sign(&Seal::statement(self.cluster_id(), &state));
+        let sign = || self.shared.about.keys.sign(&Attestation::statement(self.cluster_id(), &state));
         let Some(signature) = self.inspect(has_had).await?.then(sign).flatten() else { return Ok(None) };
-        Ok(Some(Seal {
+        Ok(Some(Attestation {
             members: self.evidence().await?.members,
             signatures: [(self.id(), signature)].into(),
         }))
@@ -397,7 +397,7 @@ impl<M: StateMachine> Handle<M> {
     /// Replaces the replica's misbehaviour; `None` makes it honest again. Returns once the change is in effect. If the
     /// protocol refuses it, nothing changes, and the inner error says why. The caller must check that the node runs in
     /// laboratory mode.
-    pub async fn misbehave(&self, how: Option<Misbehaviour>) -> Result<Result<(), String>, NodeError> {
+    pub async fn set_attack(&self, how: Option<Attack>) -> Result<Result<(), String>, NodeError> {
         let (reply, done) = oneshot::channel();
         self.ask(Request::Misbehave(how, reply))?;
         done.await.map_err(|_| NodeError::Stopped)

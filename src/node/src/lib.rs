@@ -53,12 +53,12 @@ const STORAGE: &str = "consensusctl::storage";
 pub use config::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig, new_data_id, version};
 pub use failure::NodeFailure;
 pub use handle::Handle;
-pub use reply::{Answer, NodeError};
+pub use reply::{NodeError, NodeReply};
 pub use runtime::clock::{Clock, unix_micros, wall_time};
 pub use runtime::counters::Timings;
 pub use runtime::{CLIENT_THREADS, worker_threads};
 pub use shell::{Node, StartError};
-pub use tasks::membership::MemberChangeError;
+pub use tasks::membership::MembershipRequestError;
 
 #[cfg(test)]
 mod tests;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use consensusctl_core::{
-    Configuration, Digest, Index, Misbehaviour, NodeId, Proofs, Proposal, ReadId, State, StateMachine,
+    Attack, Configuration, Digest, Index, NodeId, Proofs, Proposal, ReadId, State, StateMachine,
 };
 use consensusctl_engine::telemetry::{Histogram, NodeStatus};
-use consensusctl_engine::{ArchiveWork, Executor, ExecutorWork, LogWork, Query, Ticket};
+use consensusctl_engine::{Executor, ExecutorWork, LogWork, Query, SnapshotWork, Ticket};
 use consensusctl_wal::{Preparation, Prepared};
 use tokio::sync::oneshot;
 
@@ -31,7 +31,7 @@ pub(crate) enum Request<M: StateMachine> {
     /// The alarm for lost writes is committed.
     LossReported,
     TransferLeadership(Option<NodeId>),
-    Misbehave(Option<Misbehaviour>, oneshot::Sender<Result<(), String>>),
+    Misbehave(Option<Attack>, oneshot::Sender<Result<(), String>>),
 }
 
 impl<M: StateMachine> Request<M> {
@@ -109,8 +109,8 @@ pub(crate) enum ToQueries<M: StateMachine> {
 
 /// Messages to the archive thread.
 #[derive(Debug)]
-pub(crate) enum ToArchive {
-    Work(ArchiveWork),
+pub(crate) enum ToSnapshotStore {
+    Work(SnapshotWork),
     Prepare(Preparation),
     /// The last message.
     Stop,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use consensusctl_core::Rejection;
-use consensusctl_engine::telemetry::{Happening, Recorder, Request};
+use consensusctl_engine::telemetry::{RawEvent, Recorder, Request};
 use consensusctl_net::spans::Phases;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
@@ -13,7 +13,7 @@ use crate::runtime::counters::Counters;
 
 /// The store's answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer<R> {
+pub struct NodeReply<R> {
     /// The store's reply; an error is a definite answer too.
     pub reply: R,
     /// The replica's epoch at that time.
@@ -35,7 +35,7 @@ pub enum NodeError {
 /// up makes no room for another request while its own is still in progress.
 #[derive(Debug)]
 pub(crate) struct Reply<R> {
-    channel: oneshot::Sender<Result<Answer<R>, NodeError>>,
+    channel: oneshot::Sender<Result<NodeReply<R>, NodeError>>,
     /// Records the answer, if the request is among those that are recorded.
     record: Option<(Recorder, Request)>,
     /// When the request was accepted.
@@ -51,7 +51,7 @@ pub(crate) struct Reply<R> {
 pub(crate) type Held = Arc<dyn std::fmt::Debug + Send + Sync>;
 
 /// The receiving end for the answer.
-pub(crate) type ReplyReceiver<R> = oneshot::Receiver<Result<Answer<R>, NodeError>>;
+pub(crate) type ReplyReceiver<R> = oneshot::Receiver<Result<NodeReply<R>, NodeError>>;
 
 impl<R> Reply<R> {
     /// Takes a permit for a new request. Returns `None` if the limit of requests in progress is reached.
@@ -94,9 +94,9 @@ impl<R> Reply<R> {
         self.record.is_some()
     }
 
-    pub(crate) fn send(self, answer: Result<Answer<R>, NodeError>) {
+    pub(crate) fn send(self, answer: Result<NodeReply<R>, NodeError>) {
         if let Some((recorder, request)) = self.record {
-            recorder.record(|| Happening::Answered { request, accepted: answer.is_ok() });
+            recorder.record(|| RawEvent::Answered { request, accepted: answer.is_ok() });
         }
         if let (Some(phases), Ok(_)) = (&self.phases, &answer) {
             phases.end("execute");
@@ -110,7 +110,7 @@ impl<R> Reply<R> {
     }
 
     /// Sends the result of `work`, which is not started if the caller has given up.
-    pub(crate) fn send_with(self, work: impl FnOnce() -> Answer<R>) {
+    pub(crate) fn send_with(self, work: impl FnOnce() -> NodeReply<R>) {
         if !self.is_abandoned() {
             self.send(Ok(work()));
         }
@@ -122,8 +122,8 @@ mod tests {
 
     use super::*;
 
-    fn answer() -> Answer<()> {
-        Answer { reply: (), epoch: 1 }
+    fn answer() -> NodeReply<()> {
+        NodeReply { reply: (), epoch: 1 }
     }
 
     #[test]

@@ -10,11 +10,11 @@ use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{DataId, FaultModel, NodeId, StateMachine, WallTime};
 use consensusctl_engine as engine;
-use consensusctl_engine::telemetry::{EventKind, Happening, Recorder, Terms};
+use consensusctl_engine::telemetry::{EventKind, RawEvent, Recorder, Terms};
 use consensusctl_engine::{EngineConfig, OpenError, Opened};
 use consensusctl_net::transport;
 use consensusctl_net::transport::{
-    Acceptor, BadAddress, Gate, Greeter, InboxSender, LinkFaults, LinkSetup, Links,
+    Acceptor, BadAddress, Gate, Handshake, InboxSender, LinkFaults, LinkSetup, Links,
 };
 use consensusctl_wal::{DiskFault, DiskFaults, RealDisk, Run, WalOptions};
 use tokio::net::TcpListener;
@@ -25,7 +25,7 @@ use crate::config::{NodeConfig, new_data_id};
 use crate::core::{Core, Inputs, Work, follow};
 use crate::failure::NodeFailure;
 use crate::handle::{About, Handle, Parts};
-use crate::messages::{Progress, QuietProgress, ToArchive, ToLog, ToStore};
+use crate::messages::{Progress, QuietProgress, ToLog, ToSnapshotStore, ToStore};
 use crate::runtime::clock::{Clock, both_clocks, wall_time};
 use crate::runtime::counters::Counters;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
@@ -116,15 +116,15 @@ impl<M: StateMachine> Node<M> {
             recorder: recorder.clone(),
             runtime: tokio::runtime::Handle::current(),
         });
-        let Opened { sequencer, logger, executor, archive, checker, data_dir, recovery } = opened;
-        recorder.record(|| Happening::Noted(EventKind::Life, "starts".to_owned()));
+        let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
+        recorder.record(|| RawEvent::Noted(EventKind::Lifecycle, "starts".to_owned()));
 
         let faults = LinkFaults::new(rand::random());
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
         let run = Run::new(&data_dir, recovery.last_lsn);
         let survives_old_copy = sequencer.protocol().survives_old_copy();
         let (to_anchors, for_anchors) = mpsc::channel();
-        let greeter = anchors
+        let handshake = anchors
             .begin(
                 &config,
                 (run, recovery.key_is_spent),
@@ -133,7 +133,8 @@ impl<M: StateMachine> Node<M> {
                 to_anchors.clone(),
             )
             .map_err(OpenError::from)?;
-        let mut links = start_links(&config, (checker, greeter.clone()), &faults, (&gate, &recorder), &inbox);
+        let mut links =
+            start_links(&config, (checker, handshake.clone()), &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
         follow(&mut links, &configuration)?;
         let removals = removals(&config, sequencer.protocol(), &mut links);
@@ -143,13 +144,13 @@ impl<M: StateMachine> Node<M> {
         let (failed, failure) = watch::channel(None);
         observer.on_idle(executor.state());
         let (publish_progress, progress) = watch::channel(Progress::of(&executor));
-        let stages = Stages { logger, executor, observer, archive, data_dir };
+        let stages = Stages { logger, executor, observer, snapshot_store, data_dir };
         let (mut threads, work) =
             start_threads(config.id, &context, stages, &epoch, publish_progress, &failed)?;
         let commits = anchors.commits(sequencer.protocol().commit_point());
         let lost = commits.lock().lost;
         let shared = commits.clone();
-        let write_anchors = move || anchors.run(&greeter, run.incarnation, &shared, &for_anchors);
+        let write_anchors = move || anchors.run(&handshake, run.incarnation, &shared, &for_anchors);
         threads.push(spawn(format!("anchors-{}", config.id), failed.clone(), write_anchors)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
@@ -189,7 +190,7 @@ impl<M: StateMachine> Node<M> {
         };
         let handle = Handle::new(about::<P>(config, recovery.incarnation), parts);
         tokio::spawn(watch_incarnation(handle.clone(), to_anchors.clone()));
-        if let Some(address) = address.filter(|_| handle.members_change()) {
+        if let Some(address) = address.filter(|_| handle.reconfigurable()) {
             tokio::spawn(handle.clone().publish_address(address));
         }
         Ok(Self {
@@ -287,7 +288,7 @@ impl<M: StateMachine> Node<M> {
         let _ = self.anchors.send(ToAnchors::Stop);
         let _ = self.work.log.send(ToLog::Stop);
         let _ = self.work.store.send(ToStore::Stop);
-        let _ = self.work.archive.send(ToArchive::Stop);
+        let _ = self.work.snapshot_store.send(ToSnapshotStore::Stop);
     }
 }
 
@@ -319,7 +320,7 @@ fn about<P: Wire>(config: NodeConfig, incarnation: u64) -> About {
         laboratory: config.laboratory,
         request_timeout: config.request_timeout,
         // Where nodes may lie, only the operator changes the members.
-        members_change: P::MEMBERS_CHANGE && P::FAULT_MODEL == FaultModel::Crash,
+        reconfigurable: P::RECONFIGURABLE && P::FAULT_MODEL == FaultModel::Crash,
         data_dir: config.data_dir,
         credentials: config.credentials,
         keys: config.keys,
@@ -351,7 +352,7 @@ fn open<P: Wire, M: StateMachine>(
             cluster_id: config.cluster_id,
             configuration: config.founding.clone(),
             data_dir: config.data_dir.clone(),
-            create: config.create.map(|id| if id == DataId::FOUNDING { id } else { id.above(floor) }),
+            create: config.create.map(|id| if id == DataId::BOOTSTRAP { id } else { id.above(floor) }),
             known: anchors.known().map(|anchor| (anchor, new_data_id().above(floor))),
             set_aside: anchors.set_aside(),
             committed: anchors.committed(),
@@ -413,7 +414,7 @@ fn recorder<P: Wire, M: StateMachine>(config: &NodeConfig, clock: &Clock) -> Rec
 
 fn start_links<P: Wire>(
     config: &NodeConfig,
-    (checker, greeter): (P::Checker, Arc<Greeter>),
+    (checker, handshake): (P::Checker, Arc<Handshake>),
     faults: &LinkFaults,
     (gate, recorder): (&Gate, &Recorder),
     inbox: &InboxSender<P::Message>,
@@ -427,7 +428,7 @@ fn start_links<P: Wire>(
         credentials: config.credentials.clone(),
         keys: config.keys.clone(),
         clients: clients(config),
-        greeter,
+        handshake,
         checker,
         faults: faults.clone(),
         recorder: recorder.clone(),

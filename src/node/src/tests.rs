@@ -1,7 +1,7 @@
 //! A node with a protocol whose clients count votes.
 
 use consensusctl_core::testing::SingleNode;
-use consensusctl_core::{Misbehaviour, RejectReason, Rejection};
+use consensusctl_core::{Attack, RejectReason, Rejection};
 use consensusctl_engine::telemetry::{Event, EventKind, Position};
 use consensusctl_kv::{Command, Op, Payload, PutRequest, RangeRequest, Read, Response};
 use consensusctl_wal::WalOptions;
@@ -20,8 +20,8 @@ fn config(data: &TempDir, behaviour: Option<&str>) -> NodeConfig {
     }
 }
 
-fn misbehaviour(behaviour: &str) -> Misbehaviour {
-    Misbehaviour::new(behaviour, 1)
+fn misbehaviour(behaviour: &str) -> Attack {
+    Attack::new(behaviour, 1)
 }
 
 fn put() -> Payload {
@@ -71,13 +71,13 @@ async fn the_misbehaviour_of_a_running_node_can_be_changed() {
     let handle = node.handle();
     let lies = async || handle.status(false).await.unwrap().misbehaviour;
     assert!(handle.execute(&put()).await.is_ok());
-    handle.misbehave(Some(misbehaviour("babble"))).await.unwrap().unwrap();
+    handle.set_attack(Some(misbehaviour("babble"))).await.unwrap().unwrap();
     assert_eq!(lies().await, Some(misbehaviour("babble")));
     assert!(handle.execute(&put()).await.is_err());
-    let refused = handle.misbehave(Some(misbehaviour("moonwalk"))).await.unwrap();
+    let refused = handle.set_attack(Some(misbehaviour("moonwalk"))).await.unwrap();
     let unknown = "there is no behaviour `moonwalk`; available: babble".to_owned();
     assert_eq!((refused, lies().await), (Err(unknown), Some(misbehaviour("babble"))));
-    handle.misbehave(None).await.unwrap().unwrap();
+    handle.set_attack(None).await.unwrap().unwrap();
     assert!(handle.execute(&put()).await.is_ok());
     assert_eq!(lies().await, None);
     node.stop().await;

@@ -20,7 +20,7 @@
 //! let mut out = Output::default();
 //! pbft.handle(Time::ZERO, Input::Propose(vec![proposal]), &mut out);
 //! // It asks the store whether the request was executed before.
-//! let recalled = out.recall.drain(..).map(|id| (id, Recall::NotExecuted)).collect();
+//! let request_statuses = out.request_status.drain(..).map(|id| (id, RequestStatus::NotExecuted)).collect();
 //! pbft.handle(Time::ZERO, Input::Recalled(recalled), &mut out);
 //! // Its own votes count only once they are durable.
 //! while let Some((lsn, _)) = std::mem::take(&mut out.records).pop() {
@@ -184,7 +184,7 @@ pub use options::Options;
 pub use proof::{Checker, Generation, Generations, Quorum, Signer, Verifier};
 pub use protocol::Pbft;
 pub use replica::Replica;
-pub use simulated::PbftWatch;
+pub use simulated::PbftInvariants;
 pub use state::record::Record;
 pub use state::views::{Plan, validate};
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Behaviour, Configuration, Digest, Encode, FaultModel, Founder, Input, InvalidOption, Judgement,
-    Misbehaviour, NodeId, Output, Proofs, Protocol, ProvenMembers, RecoverError, Recovered, Refused, Remains,
+    Attack, AttackKind, BootstrapMember, Configuration, Digest, Encode, FaultModel, Input, InvalidOption,
+    Judgement, NodeId, Output, Proofs, Protocol, ProvenMembers, RecoverError, Recovered, Refused, Remains,
     Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster, Vocabulary,
 };
 
 use crate::adversary;
-use crate::adversary::{Adversary, BEHAVIOURS};
+use crate::adversary::{ATTACKS, Adversary};
 use crate::evidence::judge_bytes;
 use crate::message::{Checkpoint, Message, Stable, View, largest_record};
 use crate::options::Options;
@@ -64,15 +64,15 @@ impl Protocol for Pbft {
             ("waiting_requests", "waiting"),
         ],
     };
-    const MEMBERS_CHANGE: bool = true;
+    const RECONFIGURABLE: bool = true;
     const FAULT_MODEL: FaultModel = FaultModel::Byzantine;
-    const BEHAVIOURS: &'static [Behaviour] = BEHAVIOURS;
+    const ATTACKS: &'static [AttackKind] = ATTACKS;
 
     fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
         Ok(Self { replica: Replica::recover(&setup, recovered)?, adversary: None })
     }
 
-    fn founding_records(founder: &Founder, snapshot: &SnapshotMeta) -> Vec<Record> {
+    fn bootstrap_records(founder: &BootstrapMember, snapshot: &SnapshotMeta) -> Vec<Record> {
         let signer = Signer::new(founder.id, founder.cluster_id, &founder.keys);
         let checkpoint = Checkpoint {
             sequence: snapshot.index.into(),
@@ -189,13 +189,13 @@ impl Protocol for Pbft {
         judge_bytes(trusted, members, piece)
     }
 
-    fn check_misbehaviour(misbehaviour: &Misbehaviour) -> Result<(), String> {
+    fn check_attack(misbehaviour: &Attack) -> Result<(), String> {
         adversary::check(misbehaviour)
     }
 
-    fn misbehave(&mut self, misbehaviour: Option<Misbehaviour>) -> Result<(), String> {
+    fn set_attack(&mut self, misbehaviour: Option<Attack>) -> Result<(), String> {
         let Context { signer, quorum, options, generations, .. } = self.replica.context();
-        let adversary = |misbehaviour: Misbehaviour| {
+        let adversary = |misbehaviour: Attack| {
             Adversary::new(&misbehaviour, signer.clone(), quorum.clone(), options.clone())
                 .map(|adversary| adversary.knowing(generations.clone()))
         };

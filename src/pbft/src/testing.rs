@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Change, Configuration, Digest, Index, Keys, NodeId, PublicKey, Scheme, Seat, SecretKey, WallTime,
+    Configuration, Digest, Index, Keys, MemberSpec, MembershipChange, NodeId, PublicKey, Scheme, SecretKey,
+    WallTime,
 };
 
 use crate::message::Succession;
@@ -113,9 +114,9 @@ impl Signers {
     ) -> Succession {
         let seat = |id: u64| {
             let key = self.public.get(&NodeId(id)).copied();
-            (NodeId(id), Seat { address: format!("host:{id}"), votes: true, key })
+            (NodeId(id), MemberSpec { address: format!("host:{id}"), votes: true, key })
         };
-        let change = Change::new(Index::ZERO, next.iter().copied().map(seat).collect());
+        let change = MembershipChange::new(Index::ZERO, next.iter().copied().map(seat).collect());
         let configuration = previous.after(&change, Index(sequence.0));
         let checkpoint = |id| Checkpoint {
             sequence,

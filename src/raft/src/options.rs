@@ -58,7 +58,8 @@ pub struct Options {
 pub enum RollbackProtection {
     /// Only the server's anchor, if it has one: what is known about the directory outside of it.
     #[default]
-    Anchor,
+    #[serde(alias = "anchor")]
+    Marker,
     /// A server that restarts makes no promise until it has heard from so many others that all its promises are known. For
     /// this, more servers must run than for a quorum.
     Strict,
@@ -83,7 +84,7 @@ impl Default for Options {
             keep_log_bytes: 8 * MIB,
             max_log_bytes: 128 * MIB,
             max_inflight_pieces: 4,
-            rollback_protection: RollbackProtection::Anchor,
+            rollback_protection: RollbackProtection::Marker,
         }
     }
 }

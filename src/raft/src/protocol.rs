@@ -27,7 +27,7 @@ impl Protocol for Raft {
     const NAME: &'static str = "raft";
     const VOCABULARY: Vocabulary = Vocabulary { epoch: "term", ..Vocabulary::NEUTRAL };
     const CHOOSES_SUCCESSOR: bool = true;
-    const MEMBERS_CHANGE: bool = true;
+    const RECONFIGURABLE: bool = true;
     const FAULT_MODEL: FaultModel = FaultModel::Crash;
 
     const FIRST_EPOCH: Term = Term::ZERO.next();
@@ -88,7 +88,7 @@ impl Protocol for Raft {
                 (out.save, out.release) = (Some(index), Some(Release::below(index.next())));
             }
             Input::Saved(meta) => self.on_saved(meta, out),
-            Input::Recalled(_) => {}
+            Input::RequestStatuses(_) => {}
             Input::Piece(piece) => {
                 // Otherwise, this server has stepped down since it requested the piece.
                 if let Some(mut leading) = self.leading() {

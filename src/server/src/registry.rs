@@ -10,12 +10,12 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use consensusctl_client as client;
-use consensusctl_client::{Client, EquivocatingClient, VoterConfig};
+use consensusctl_client::{Client, EquivocatingClient, QuorumConfig};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
-    Behaviour, Configuration, Decode, FaultModel, Founder, InvalidOption, JudgeEvidence, Message,
-    MessageKind, Misbehaviour, Protocol, ProvenMembers, TrustedCluster, Vocabulary, VotingClient,
+    Attack, AttackKind, BootstrapMember, Configuration, Decode, FaultModel, InvalidOption, JudgeEvidence,
+    Message, MessageKind, Protocol, ProvenMembers, TrustedCluster, Vocabulary, VotingClient,
 };
 use consensusctl_engine as engine;
 use consensusctl_engine::telemetry::{Event, EventKind};
@@ -42,7 +42,7 @@ pub struct Entry {
     /// Whether its members and clients sign their messages, and so need keys.
     pub signs: bool,
     /// Whether nodes can join and leave a running cluster.
-    pub members_change: bool,
+    pub reconfigurable: bool,
     /// Whether a leader can hand over to a node of the operator's choice.
     pub chooses_successor: bool,
     /// How it writes an epoch.
@@ -51,9 +51,9 @@ pub struct Entry {
     pub message_kinds: &'static [MessageKind],
     /// The ways in which a node can be made to lie. The first is the default. Empty if the protocol tolerates only
     /// crashes.
-    pub behaviours: &'static [Behaviour],
+    pub attacks: &'static [AttackKind],
     /// Checks that a node can be made to lie in this way.
-    pub check_misbehaviour: fn(&Misbehaviour) -> Result<(), String>,
+    pub check_attack: fn(&Attack) -> Result<(), String>,
     /// Creates a client that signs its requests and counts votes. `None` if clients trust a single node.
     pub connect: Option<Connect>,
     /// Creates a client that sends two different requests with the same id, for scenarios. See [`EquivocatingClient`].
@@ -77,11 +77,11 @@ pub struct Entry {
 }
 
 /// Creates a client that counts votes. Must be called within a tokio runtime.
-pub type Connect = fn(&VoterConfig, client::Options) -> Result<Client, client::Error>;
+pub type Connect = fn(&QuorumConfig, client::Options) -> Result<Client, client::Error>;
 
 /// Writes the data directory of one of the founding members of a new cluster.
 pub type Found =
-    fn(&mut Backup<Store>, &Path, (&Founder, &Configuration), WalOptions) -> Result<(), WalError>;
+    fn(&mut Backup<Store>, &Path, (&BootstrapMember, &Configuration), WalOptions) -> Result<(), WalError>;
 
 /// The protocols of this process.
 static REGISTERED: OnceLock<Vec<&'static Entry>> = OnceLock::new();
@@ -109,12 +109,12 @@ impl Entry {
             default_port: 7001,
             words: P::VOCABULARY,
             signs: matches!(P::FAULT_MODEL, FaultModel::Byzantine),
-            members_change: P::MEMBERS_CHANGE,
+            reconfigurable: P::RECONFIGURABLE,
             chooses_successor: P::CHOOSES_SUCCESSOR,
             show_epoch: P::show_epoch,
             message_kinds: <P::Message as Message>::KINDS,
-            behaviours: P::BEHAVIOURS,
-            check_misbehaviour: P::check_misbehaviour,
+            attacks: P::ATTACKS,
+            check_attack: P::check_attack,
             connect: None,
             connect_equivocating: None,
             salvage: |nodes, trusted, report| engine::salvage::<P, Store>(&RealDisk, nodes, trusted, report),
@@ -153,8 +153,8 @@ impl Entry {
     }
 
     /// The behaviour of this name, or the default without a name.
-    pub fn behaviour(&self, name: Option<&str>) -> Option<&'static Behaviour> {
-        self.behaviours.iter().find(|behaviour| name.is_none_or(|name| behaviour.name == name))
+    pub fn behaviour(&self, name: Option<&str>) -> Option<&'static AttackKind> {
+        self.attacks.iter().find(|behaviour| name.is_none_or(|name| behaviour.name == name))
     }
 
     /// The size of the smallest cluster that tolerates this number of faults.
@@ -216,7 +216,7 @@ pub fn message_kinds_of(events: &[Event]) -> &'static [MessageKind] {
 
 /// The names of the protocols whose nodes can be made to lie.
 pub fn byzantine_protocols() -> Vec<&'static str> {
-    protocols().filter(|entry| !entry.behaviours.is_empty()).map(|entry| entry.name).collect()
+    protocols().filter(|entry| !entry.attacks.is_empty()).map(|entry| entry.name).collect()
 }
 
 /// Checks that a setting is a whole number that is not negative.

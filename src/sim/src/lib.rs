@@ -19,7 +19,7 @@
 //! | how long execution takes | `costs` |
 //! | the kinds of faults, a run's schedule, and their effects | `faults`, `schedule`, `chaos`, `network` |
 //! | the clients and their requests | `client`, `workload`, `watchers` |
-//! | the invariants of any protocol | `agreement`, `stages`, `answers`, `watchers`, `effort`; those of one protocol are in its own folder ([`Watch`]) |
+//! | the invariants of any protocol | `agreement`, `stages`, `answers`, `watchers`, `effort`; those of one protocol are in its own folder ([`InvariantChecker`]) |
 //! | single runs, sweeps, and reducing a failure | `run`, `sweep`, `shrink` |
 //! | which situations runs reach, and sweeps that look for new ones | `coverage`, `guided` |
 //!
@@ -84,4 +84,4 @@ pub use simulator::Simulator;
 pub use stats::Stats;
 pub use trace::Tracing;
 pub use workload::simple::SimulatedMachine;
-pub use world::participants::{Participants, parse_liar};
+pub use world::participants::{Participants, parse_adversary};

@@ -5,7 +5,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
 use consensusctl_check::History;
-use consensusctl_core::simulation::{Checked, Fingerprint, Simulated, Violation};
+use consensusctl_core::simulation::{CheckResult, Fingerprint, Simulated, Violation};
 use consensusctl_core::{NodeId, Scheme};
 use consensusctl_engine::telemetry::Event;
 
@@ -206,7 +206,7 @@ thread_local! {
 }
 
 /// Turns a failed assertion in the tested code into a violation. Prints nothing to standard error.
-fn catching(work: impl FnOnce() -> Checked) -> Checked {
+fn catching(work: impl FnOnce() -> CheckResult) -> CheckResult {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let before = panic::take_hook();

@@ -6,7 +6,7 @@ use consensusctl_core::simulation::Simulated;
 use crate::run::{Report, RunOptions, run};
 use crate::workload::kv::Kv;
 use crate::workload::simple::{Simple, SimulatedMachine};
-use crate::world::participants::check_liars;
+use crate::world::participants::check_adversaries;
 
 /// The lying nodes and their behaviours.
 type Liars = [(NodeId, String)];
@@ -15,18 +15,18 @@ type Liars = [(NodeId, String)];
 #[derive(Clone, Copy, Debug)]
 pub struct Simulator {
     run: fn(&RunOptions) -> Report,
-    check_liars: fn(&Liars, Option<usize>) -> Result<(), String>,
+    check_adversaries: fn(&Liars, Option<usize>) -> Result<(), String>,
 }
 
 impl Simulator {
     /// The simulator of `P` with the key-value store.
     pub const fn of<P: Simulated>() -> Self {
-        Self { run: run::<P, Kv>, check_liars: check_liars::<P> }
+        Self { run: run::<P, Kv>, check_adversaries: check_adversaries::<P> }
     }
 
     /// The simulator of `P` with another state machine.
     pub const fn with_machine<P: Simulated, M: SimulatedMachine>() -> Self {
-        Self { run: run::<P, Simple<M>>, check_liars: check_liars::<P> }
+        Self { run: run::<P, Simple<M>>, check_adversaries: check_adversaries::<P> }
     }
 
     /// Runs one seed.
@@ -35,7 +35,7 @@ impl Simulator {
     }
 
     /// Checks a choice of lying nodes and their behaviours. The number of nodes is given if it is known.
-    pub fn check_liars(self, liars: &Liars, nodes: Option<usize>) -> Result<(), String> {
-        (self.check_liars)(liars, nodes)
+    pub fn check_adversaries(self, liars: &Liars, nodes: Option<usize>) -> Result<(), String> {
+        (self.check_adversaries)(liars, nodes)
     }
 }

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use consensusctl_core::simulation::Dice;
+use consensusctl_core::simulation::Rng;
 use consensusctl_core::{Decode, Encode, NodeId, Scheme, SimpleStateMachine};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_pbft::Pbft;
@@ -262,11 +262,11 @@ impl SimpleStateMachine for Counter {
 }
 
 impl SimulatedMachine for Counter {
-    fn draw_command(dice: &mut Dice) -> u64 {
-        dice.below(100)
+    fn draw_command(rng: &mut Rng) -> u64 {
+        rng.below(100)
     }
 
-    fn draw_query(_: &mut Dice) {}
+    fn draw_query(_: &mut Rng) {}
 }
 
 #[test]

@@ -46,9 +46,9 @@ mod snapshot;
 mod tools;
 
 pub use directory::identity::Identity;
-pub use directory::peer_markers::{PeerAnchors, SignedAnchor};
+pub use directory::peer_markers::{PeerMarkers, SignedAnchor};
 pub use directory::restoring::{is_partly_restored, restore_into, restored_from};
-pub use directory::rollback_marker::{Anchor, Lineage, Run};
+pub use directory::rollback_marker::{Lineage, RollbackMarker, Run};
 pub use directory::small_file::{final_name, replace_file};
 pub use directory::spent_key::{is_spent, mark_spent};
 pub use directory::{DataDir, bytes_on_disk};

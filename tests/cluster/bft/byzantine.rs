@@ -31,12 +31,12 @@ fn the_list_names_every_behaviour_and_needs_no_cluster() {
     let table = lab.run(&["byzantine", "list"]).ok().stdout;
     let names: Vec<&str> =
         listed.as_array().unwrap().iter().map(|one| one["behaviour"].as_str().unwrap()).collect();
-    let known: Vec<&str> = lying().behaviours.iter().map(|behaviour| behaviour.name).collect();
+    let known: Vec<&str> = lying().attacks.iter().map(|behaviour| behaviour.name).collect();
     assert_eq!(names, known);
     assert!(known.iter().all(|name| table.contains(name)), "{table}");
     let proofs: Vec<&str> =
         listed.as_array().unwrap().iter().map(|one| one["proof"].as_str().unwrap()).collect();
-    let known = lying().behaviours.iter().map(|behaviour| behaviour.proof.name());
+    let known = lying().attacks.iter().map(|behaviour| behaviour.proof.name());
     assert_eq!(proofs, known.collect::<Vec<_>>());
     lab.run(&["byzantine", "list", "--protocol", "raft"]).fails(2, ONLY_CRASHES);
     lab.run(&["byzantine", "list", "--protocol", "paxos"])
@@ -47,7 +47,7 @@ fn the_list_names_every_behaviour_and_needs_no_cluster() {
 fn a_node_keeps_lying_through_restarts_until_it_is_cleared() {
     for mode in [Mode::Processes, Mode::InProcess] {
         let lab = lab(mode);
-        let first = lying().behaviours[0].name;
+        let first = lying().attacks[0].name;
         assert_eq!(lies(&lab), HONEST);
         let args = ["--probability", "0.5", "--from-view", "0", "--seed", "7"];
         let set = lab.run(&[&["byzantine", "set", "4", first], &args[..]].concat()).ok();
@@ -80,7 +80,7 @@ fn a_node_keeps_lying_through_restarts_until_it_is_cleared() {
 #[test]
 fn the_primary_can_be_made_to_lie_and_too_many_liars_cause_a_warning() {
     let lab = lab(Mode::InProcess);
-    let last = lying().behaviours.last().unwrap().name;
+    let last = lying().attacks.last().unwrap().name;
     let json = lab.run(&["byzantine", "set", "primary", last, "--output", "json"]).ok().json();
     assert_eq!((&json[0]["id"], &json[0]["malicious"]), (&1.into(), &last.into()));
     let more = lab.run(&["byzantine", "set", "3,4", last]).ok();
@@ -88,7 +88,7 @@ fn the_primary_can_be_made_to_lie_and_too_many_liars_cause_a_warning() {
     assert_eq!(more.stderr, format!("warning: {warning}\n"));
     assert_eq!(lab.status()["warnings"][0], warning);
     // A new behaviour replaces the previous one.
-    let first = lying().behaviours[0].name;
+    let first = lying().attacks[0].name;
     lab.run(&["byzantine", "set", "4"]).ok();
     assert_eq!(lies(&lab)[3]["behaviour"], first);
     lab.run(&["byzantine", "clear", "1,3"]).ok();
@@ -98,7 +98,7 @@ fn the_primary_can_be_made_to_lie_and_too_many_liars_cause_a_warning() {
 #[test]
 fn invalid_behaviours_and_targets_are_refused_and_nothing_is_changed() {
     let lab = lab(Mode::InProcess);
-    let name = lying().behaviours[0].name;
+    let name = lying().attacks[0].name;
     let set = |args: &[&str]| lab.run(&[&["byzantine", "set"], args].concat());
     set(&["4", "rude"]).fails(2, &unknown_behaviour("rude", lying()));
     set(&["9", name]).fails(

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_client::{Client, Consistency, Options};
 use consensusctl_cluster::{Connector, StateDir};
-use consensusctl_core::machine::REPLY_LIVES;
+use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_kv::{PutRequest, RangeRequest};
 
 use crate::support::{CommandOutput, Lab, Mode, TIMEOUT};
@@ -143,7 +143,7 @@ fn faketime() -> Option<String> {
 fn a_host_whose_clock_is_ahead_locks_no_other_out() {
     let Some(library) = faketime() else { return };
     let lab = four(&[]);
-    for time in 0..=REPLY_LIVES {
+    for time in 0..=MAX_INCARNATIONS {
         let mut ahead = lab.command(&["kv", "put", "ahead", &time.to_string()]);
         ahead.env("LD_PRELOAD", &library).env("FAKETIME", "+1y").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         CommandOutput::from(ahead.output().unwrap()).ok();
@@ -154,7 +154,7 @@ fn a_host_whose_clock_is_ahead_locks_no_other_out() {
     assert_eq!(lab.get("now"), "2");
     let all = lab.run(&["kv", "get", "--prefix", "", "--output", "json"]).ok().json();
     let versions: Vec<_> = all["kvs"].as_array().unwrap().iter().map(|kv| kv["version"].clone()).collect();
-    assert_eq!(versions, [REPLY_LIVES + 1, 3], "each write was executed once: {all:#}");
+    assert_eq!(versions, [MAX_INCARNATIONS + 1, 3], "each write was executed once: {all:#}");
 }
 
 /// Writes a key `times` times, with concurrent calls.
@@ -181,7 +181,7 @@ fn a_client_follows_the_members_in_a_new_incarnation_and_remembers_them() {
     let read = |client: &Client| runtime.block_on(client.revision()).unwrap();
     let client = connect();
     read(&client);
-    for _ in 0..REPLY_LIVES {
+    for _ in 0..MAX_INCARNATIONS {
         read(&connect());
     }
     read(&client);

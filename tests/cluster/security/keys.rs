@@ -230,7 +230,7 @@ fn a_node_without_a_supervisor_needs_its_own_private_key() {
     node(&["--key", &one]).fails(1, &wrong);
     node(&["--key", "/nowhere"])
         .fails(1, "error: key file /nowhere: cannot be read: No such file or directory (os error 2)");
-    let behaviour = signing().behaviours[0].name;
+    let behaviour = signing().attacks[0].name;
     node(&["--key", &two, "--malicious", behaviour])
         .fails(2, "error: --malicious requires --laboratory, which allows faults on a node");
     node(&["--key", &two, "--malicious", "rude", "--laboratory"])
@@ -241,7 +241,7 @@ fn a_node_without_a_supervisor_needs_its_own_private_key() {
 fn liars_are_shown_and_kept_until_they_are_changed() {
     for mode in [Mode::Processes, Mode::InProcess] {
         let lab = lab(4, mode);
-        let (first, other) = (signing().behaviours[0].name, signing().behaviours[1].name);
+        let (first, other) = (signing().attacks[0].name, signing().attacks[1].name);
         let lies = || -> Vec<Value> {
             let nodes = lab.status()["nodes"].as_array().unwrap().clone();
             nodes.into_iter().map(|node| node["malicious"].clone()).collect()

@@ -70,7 +70,7 @@ impl Footprint {
             | Op::Lease(_)
             | Op::Alarm(_)
             | Op::Auth(_)
-            | Op::Freeze => {}
+            | Op::PinSnapshot => {}
         }
         footprint
     }
@@ -149,8 +149,8 @@ pub(crate) fn wrote(response: &Response) -> bool {
         | Response::Lease(_)
         | Response::Alarm(_)
         | Response::Auth(_)
-        | Response::Freeze(_)
-        | Response::Change(_) => false,
+        | Response::PinSnapshot(_)
+        | Response::MembershipChange(_) => false,
     }
 }
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use consensusctl_client::{Download, Options};
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{Connector, check_seal, collect_seal, node_list, read_backup};
+use consensusctl_cluster::{Connector, check_attestation, collect_attestation, node_list, read_backup};
 use consensusctl_core::text::counted;
-use consensusctl_engine::{Backup, Seal, write_seal};
+use consensusctl_engine::{Attestation, Backup, write_attestation};
 use consensusctl_kv::{RangeRequest, Store};
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -83,7 +83,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: BackupArgs) -> CliResul
         BackupCommand::Verify { config, file } => {
             let config = config.as_deref().map(ClusterConfig::load).transpose()?;
             let backup = read_backup(&file, |input| context.out.reading(input))?;
-            let signers = config.map(|config| check_seal(&config, &backup)).transpose()?;
+            let signers = config.map(|config| check_attestation(&config, &backup)).transpose()?;
             if backup.seal.is_some() && signers.is_none() {
                 context
                     .out
@@ -158,7 +158,7 @@ async fn download(
     let client = connector.connect(Options { timeout, ..Options::default() }).await?;
     let mut sources = client.download().await?;
     let seal = match sources.agreed_digest() {
-        Some(state) => collect_seal(connector, state, timeout).await,
+        Some(state) => collect_attestation(connector, state, timeout).await,
         None => None,
     };
     let mut failure = CliError::unreachable("no node has the state").into();
@@ -185,7 +185,7 @@ async fn download(
 /// Downloads a state, and checks it.
 async fn fetch(
     mut download: Download,
-    seal: Option<&Seal>,
+    seal: Option<&Attestation>,
     part: &NamedTempFile,
     bar: &ProgressBar,
 ) -> Result<Backup<Store>, Failure> {
@@ -200,7 +200,7 @@ async fn fetch(
         bar.inc(bytes.len() as u64);
         bar.set_length(bar.position().saturating_add(left));
     }
-    seal.into_iter().try_for_each(|seal| write_seal(seal, &mut output)).map_err(cannot)?;
+    seal.into_iter().try_for_each(|seal| write_attestation(seal, &mut output)).map_err(cannot)?;
     output.sync_all().map_err(cannot)?;
     bar.reset();
     bar.set_message("checking");

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use consensusctl_cluster::{AnyCluster, ChangeProgress, PendingChange, WantedMembers};
+use consensusctl_cluster::{AnyCluster, ChangeProgress, DesiredMembers, PendingChange};
 use consensusctl_core::Index;
 use consensusctl_core::text::counted;
 use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
@@ -151,8 +151,8 @@ fn plan(
     command: MemberCommand,
     now: &ConfigurationReport,
     leftovers: &BTreeSet<u64>,
-) -> CliResult<WantedMembers> {
-    let mut wanted = WantedMembers::from(now);
+) -> CliResult<DesiredMembers> {
+    let mut wanted = DesiredMembers::from(now);
     match command {
         MemberCommand::List | MemberCommand::Recover { .. } => {}
         MemberCommand::Add { members, learner } => {
@@ -196,8 +196,8 @@ pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: Chan
     change(context, cluster, &format!("scale {nodes}"), options, |now, _| scaled(now, nodes)).await
 }
 
-fn scaled(now: &ConfigurationReport, nodes: usize) -> CliResult<WantedMembers> {
-    let mut wanted = WantedMembers::from(now);
+fn scaled(now: &ConfigurationReport, nodes: usize) -> CliResult<DesiredMembers> {
+    let mut wanted = DesiredMembers::from(now);
     wanted.scale(nodes, now)?;
     Ok(wanted)
 }
@@ -208,7 +208,7 @@ async fn change(
     mut cluster: AnyCluster,
     command: &str,
     ChangeOptions { force, if_config, timeout }: ChangeOptions,
-    plan: impl FnOnce(&ConfigurationReport, &BTreeSet<u64>) -> CliResult<WantedMembers>,
+    plan: impl FnOnce(&ConfigurationReport, &BTreeSet<u64>) -> CliResult<DesiredMembers>,
 ) -> CliResult {
     let (now, file) = (&cluster.members().await?, cluster.file());
     let wanted = &match file.as_ref().and_then(|file| PendingChange::resume(file, command, now)) {
@@ -228,7 +228,7 @@ async fn change(
     let status = cluster.status(false).await?;
     wanted.check(&status, now, force)?;
     let entry = status.entry();
-    if wanted.members == WantedMembers::from(now).members && now.is_settled() {
+    if wanted.members == DesiredMembers::from(now).members && now.is_settled() {
         context.out.note("the members are already as requested");
     } else {
         context.out.note(&quorums(entry, now, &wanted.voters()));
@@ -329,7 +329,7 @@ async fn list(context: &mut Context<'_>, cluster: &mut AnyCluster) -> CliResult 
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_core::Standing;
+    use consensusctl_core::MemberRole;
     use consensusctl_protocols::{pbft, raft};
 
     use super::*;
@@ -345,8 +345,11 @@ mod tests {
 
     #[test]
     fn the_quorums_are_explained() {
-        let member =
-            |id| MemberReport { id, standing: Standing::Voter.name().to_owned(), ..MemberReport::default() };
+        let member = |id| MemberReport {
+            id,
+            standing: MemberRole::Voter.name().to_owned(),
+            ..MemberReport::default()
+        };
         let members = [1, 2, 3].map(member).to_vec();
         let now = ConfigurationReport { index: 7, members, ..ConfigurationReport::default() };
         let five = BTreeSet::from([1, 2, 3, 4, 5]);

@@ -18,7 +18,7 @@ use clap::{Args, Subcommand};
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{
-    Boot, Cluster, ClusterDir, ClusterStatus, Info, LaunchOptions, Lock, MaliciousChoice, MaliciousNodes,
+    Adversaries, AdversaryChoice, Boot, Cluster, ClusterDir, ClusterStatus, Info, LaunchOptions, Lock,
     NodeState, ObservedNode, Request, Target, UpOutcome, remove,
 };
 use consensusctl_core::Role;
@@ -95,7 +95,7 @@ struct LaunchArgs {
     /// Make a node lie to the others, for example 4 or 4=equivocate (see `byzantine list`), until `byzantine clear` or
     /// --malicious none
     #[arg(long, value_name = "ID[=BEHAVIOUR]", value_delimiter = ',')]
-    malicious: Vec<MaliciousChoice>,
+    malicious: Vec<AdversaryChoice>,
     /// Run all nodes in a single process, instead of one process for each
     #[arg(long)]
     in_process: bool,
@@ -457,7 +457,7 @@ async fn describe(dir: ClusterDir) -> ClusterRow {
         protocol: config.as_ref().map_or_else(String::new, |config| config.protocol.to_owned()),
         tolerates: config.as_ref().map_or(0, |config| config.entry().max_faults(config.members.len() as u64)),
         nodes: config.map_or(0, |config| config.members.len()),
-        malicious: MaliciousNodes::load(&dir).unwrap_or_default().behaviours(),
+        malicious: Adversaries::load(&dir).unwrap_or_default().attacks(),
         supervisor: holder.map(|holder| holder.pid),
         directory: dir.path().to_owned(),
     }

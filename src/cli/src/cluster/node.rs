@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use consensusctl_cluster::config::{ClusterConfig, MAKE_KEYS};
 use consensusctl_cluster::{
-    DiskFault, Lie, NodeServer, NodeStart, RestoreTarget, certificate_file, is_loopback, node_config, restore,
+    AttackSpec, DiskFault, NodeServer, NodeStart, RestoreTarget, certificate_file, is_loopback, node_config,
+    restore,
 };
 use consensusctl_core::text::joined;
-use consensusctl_core::{DataId, Misbehaviour};
+use consensusctl_core::{Attack, DataId};
 use consensusctl_net::spans::SpanExport;
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_node::new_data_id;
@@ -127,7 +128,7 @@ fn data_id(args: &NodeArgs, config: &ClusterConfig, data_dir: &Path) -> CliResul
         .hint("start a new member, or one that has lost its data, with --join"));
     }
     let key = config.member(args.id).and_then(|member| member.public_key);
-    if args.join && key.is_some() && config.founding_keys().get(&args.id) == key.as_ref() {
+    if args.join && key.is_some() && config.bootstrap_keys().get(&args.id) == key.as_ref() {
         return Err(CliError::usage(format!(
             "node {} cannot join with its old key, because it has forgotten what it signed with it",
             args.id
@@ -138,7 +139,7 @@ fn data_id(args: &NodeArgs, config: &ClusterConfig, data_dir: &Path) -> CliResul
         )));
     }
     Ok(match (args.create, args.join) {
-        (true, _) => Some(DataId::FOUNDING),
+        (true, _) => Some(DataId::BOOTSTRAP),
         (_, true) => Some(new_data_id()),
         _ => None,
     })
@@ -211,10 +212,10 @@ fn key_file(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<PathBuf
 
 /// How the node should lie, if at all. Refuses unknown behaviours, and any behaviour on a node that does not allow
 /// faults.
-fn misbehaviour(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<Misbehaviour>> {
+fn misbehaviour(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<Attack>> {
     let Some(name) = &args.malicious else { return Ok(None) };
     let misbehaviour =
-        Lie::always(Some(name.clone())).for_node(config.entry(), config.cluster_id, args.id)?;
+        AttackSpec::always(Some(name.clone())).for_node(config.entry(), config.cluster_id, args.id)?;
     if args.laboratory {
         return Ok(Some(misbehaviour));
     }

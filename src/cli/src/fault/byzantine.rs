@@ -1,7 +1,7 @@
 //! `byzantine`: makes nodes lie on demand.
 
 use clap::{Args, Subcommand};
-use consensusctl_cluster::{Lie, ObservedNode, Target, per_mille};
+use consensusctl_cluster::{AttackSpec, ObservedNode, Target, per_mille};
 use consensusctl_core::Proof;
 use consensusctl_server::registry;
 use consensusctl_server::registry::{Entry, protocols};
@@ -98,7 +98,7 @@ fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
         None => protocols().collect(),
     };
     let rows_of = |entry: &'static Entry| {
-        entry.behaviours.iter().enumerate().map(|(position, behaviour)| BehaviourRow {
+        entry.attacks.iter().enumerate().map(|(position, behaviour)| BehaviourRow {
             protocol: entry.name,
             behaviour: behaviour.name,
             default: position == 0,
@@ -129,7 +129,7 @@ fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
 fn byzantine_protocol(name: &str) -> CliResult<&'static Entry> {
     let entry = registry::named(name).map_err(CliError::usage)?;
     // Called only for its error, which is the same as when a node is made to lie.
-    Lie::always(None).for_node(entry, 0, 0)?;
+    AttackSpec::always(None).for_node(entry, 0, 0)?;
     Ok(entry)
 }
 
@@ -138,12 +138,12 @@ async fn set(context: &mut Context<'_>, args: SetArgs) -> CliResult {
     let client = client.map(|id| format!("client={id}"));
     let key = key.map(|prefix| format!("key={prefix}"));
     let aim = aim.or(client).or(key);
-    let lie = Lie { behaviour, aim, per_mille: probability, from_epoch: from_view, seed };
+    let lie = AttackSpec { behaviour, aim, per_mille: probability, from_epoch: from_view, seed };
     apply(context, nodes, Some(lie)).await
 }
 
 /// Makes nodes lie, or honest again without `lie`, and prints their new state.
-async fn apply(context: &mut Context<'_>, targets: Vec<Target>, lie: Option<Lie>) -> CliResult {
+async fn apply(context: &mut Context<'_>, targets: Vec<Target>, lie: Option<AttackSpec>) -> CliResult {
     let mut cluster = context.cluster().await?;
     let ids = cluster.resolve(&targets).await?;
     cluster.lie(ids.clone(), lie).await?;

@@ -9,7 +9,7 @@ use consensusctl_cluster::{
     AnyCluster, HeldEvidence, MAX_EVIDENCE_BYTES, SuspectedNode, VerifiedEvidence, collect_evidence,
 };
 use consensusctl_core::text::{counted, joined};
-use consensusctl_core::{FieldValue, Misbehaviour};
+use consensusctl_core::{Attack, FieldValue};
 use serde::Serialize;
 
 use crate::security::tls::TlsArgs;
@@ -112,7 +112,7 @@ struct List<'a> {
 #[derive(Serialize)]
 struct UndetectedLiar<'a> {
     id: u64,
-    misbehaviour: &'a Misbehaviour,
+    misbehaviour: &'a Attack,
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, command: EvidenceCommand) -> CliResult {

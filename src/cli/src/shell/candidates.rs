@@ -32,7 +32,7 @@ pub(crate) fn target() -> ArgValueCompleter {
 /// Completes a way to lie.
 pub(crate) fn behaviour() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
-        let all = protocols().flat_map(|entry| entry.behaviours);
+        let all = protocols().flat_map(|entry| entry.attacks);
         matching(current, all.map(|one| (one.name.to_owned(), Some(one.summary.to_owned()))))
     })
 }

@@ -107,7 +107,9 @@ impl AnyNode {
             Op::Alarm(op) => self.alarm(op, tag).await.map(Response::Alarm),
             op @ Op::Auth(_) => self.raw(op, tag).await,
             // Nodes do this by themselves, or return a copy without it.
-            Op::ContinueCompaction | Op::Freeze => Err(Error::refused("this client", KvError::Malformed)),
+            Op::ContinueCompaction | Op::PinSnapshot => {
+                Err(Error::refused("this client", KvError::Malformed))
+            }
         };
         match answer {
             Ok(response) => Ok(Ok(response)),

@@ -1,6 +1,6 @@
 //! Conversions of a node's status, misbehaviour and events to and from the messages of `ControlService`.
 
-use consensusctl_core::{Misbehaviour, NodeId};
+use consensusctl_core::{Attack, NodeId};
 use consensusctl_engine::telemetry::{ConfigurationReport, Event, MemberReport, MessageId, NodeStatus};
 
 use super::pb::control as pb;
@@ -33,19 +33,19 @@ impl From<pb::Configuration> for ConfigurationReport {
     }
 }
 
-impl From<Misbehaviour> for pb::Misbehaviour {
-    fn from(misbehaviour: Misbehaviour) -> Self {
-        let Misbehaviour { behaviour, aim, per_mille, from_epoch, seed } = misbehaviour;
+impl From<Attack> for pb::Attack {
+    fn from(misbehaviour: Attack) -> Self {
+        let Attack { behaviour, aim, per_mille, from_epoch, seed } = misbehaviour;
         let per_mille = Some(per_mille.into());
         Self { behaviour, aim: aim.unwrap_or_default(), per_mille, from_epoch, seed }
     }
 }
 
-impl TryFrom<pb::Misbehaviour> for Misbehaviour {
+impl TryFrom<pb::Attack> for Attack {
     type Error = String;
 
-    fn try_from(misbehaviour: pb::Misbehaviour) -> Result<Self, String> {
-        let pb::Misbehaviour { behaviour, aim, per_mille, from_epoch, seed } = misbehaviour;
+    fn try_from(misbehaviour: pb::Attack) -> Result<Self, String> {
+        let pb::Attack { behaviour, aim, per_mille, from_epoch, seed } = misbehaviour;
         let always = u32::from(Self::ALWAYS);
         let per_mille = u16::try_from(per_mille.unwrap_or(always))
             .map_err(|_| format!("per_mille must be at most {always}"))?;
@@ -116,20 +116,20 @@ mod tests {
             ..Event::new(5, "n3", EventKind::Receive, "text")
         };
         assert_eq!(event_of(NodeId(3), event.clone().into()), Some(event));
-        let bare = Event { node: Some(3), ..Event::new(5, "n3", EventKind::Life, "starts") };
+        let bare = Event { node: Some(3), ..Event::new(5, "n3", EventKind::Lifecycle, "starts") };
         assert_eq!(event_of(NodeId(3), bare.clone().into()), Some(bare));
         assert_eq!(event_of(NodeId(3), pb::Event { kind: "new".to_owned(), ..Default::default() }), None);
     }
 
     #[test]
     fn a_misbehaviour_survives_conversion() {
-        let misbehaviour = Misbehaviour { per_mille: 5, from_epoch: 3, ..Misbehaviour::new("lie", u64::MAX) };
+        let misbehaviour = Attack { per_mille: 5, from_epoch: 3, ..Attack::new("lie", u64::MAX) };
         let misbehaviour = misbehaviour.aimed_at("client=7");
-        assert_eq!(pb::Misbehaviour::from(misbehaviour.clone()).try_into(), Ok(misbehaviour.clone()));
-        let bare = pb::Misbehaviour { behaviour: "lie".to_owned(), ..Default::default() };
-        let taken = Misbehaviour::try_from(bare.clone()).unwrap();
+        assert_eq!(pb::Attack::from(misbehaviour.clone()).try_into(), Ok(misbehaviour.clone()));
+        let bare = pb::Attack { behaviour: "lie".to_owned(), ..Default::default() };
+        let taken = Attack::try_from(bare.clone()).unwrap();
         assert_eq!((taken.per_mille, taken.aim), (1000, None), "the default is to lie to everyone, always");
-        let often = pb::Misbehaviour { per_mille: Some(1 << 16), ..bare };
-        assert!(Misbehaviour::try_from(often).unwrap_err().contains("1000"));
+        let often = pb::Attack { per_mille: Some(1 << 16), ..bare };
+        assert!(Attack::try_from(often).unwrap_err().contains("1000"));
     }
 }

@@ -1,6 +1,6 @@
 //! [`Reason`]: why a call was refused, for programs.
 
-use consensusctl_core::{ChangeError, RejectReason};
+use consensusctl_core::{MembershipError, RejectReason};
 use consensusctl_kv::KvError;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
@@ -30,13 +30,19 @@ impl Reason {
             Self::Rejected(RejectReason::StorageSlow) => "storage-slow",
             Self::Rejected(RejectReason::StorageFull) => "storage-full",
             Self::Rejected(RejectReason::Stopping) => "stopping",
-            Self::Rejected(RejectReason::Change(ChangeError::Outdated)) => "members-outdated",
-            Self::Rejected(RejectReason::Change(ChangeError::InProgress)) => "members-in-progress",
-            Self::Rejected(RejectReason::Change(ChangeError::NoVoters)) => "members-no-voters",
-            Self::Rejected(RejectReason::Change(ChangeError::NoQuorum)) => "members-no-quorum",
-            Self::Rejected(RejectReason::Change(ChangeError::NewLeader)) => "members-new-leader",
-            Self::Rejected(RejectReason::Change(ChangeError::Demotion)) => "members-demotion",
-            Self::Rejected(RejectReason::Change(ChangeError::RemovedId)) => "members-removed-id",
+            Self::Rejected(RejectReason::MembershipChange(MembershipError::Outdated)) => "members-outdated",
+            Self::Rejected(RejectReason::MembershipChange(MembershipError::InProgress)) => {
+                "members-in-progress"
+            }
+            Self::Rejected(RejectReason::MembershipChange(MembershipError::NoVoters)) => "members-no-voters",
+            Self::Rejected(RejectReason::MembershipChange(MembershipError::NoQuorum)) => "members-no-quorum",
+            Self::Rejected(RejectReason::MembershipChange(MembershipError::NewLeader)) => {
+                "members-new-leader"
+            }
+            Self::Rejected(RejectReason::MembershipChange(MembershipError::Demotion)) => "members-demotion",
+            Self::Rejected(RejectReason::MembershipChange(MembershipError::RemovedId)) => {
+                "members-removed-id"
+            }
             Self::Store(KvError::EmptyKey) => "empty-key",
             Self::Store(KvError::KeyNotFound) => "key-not-found",
             Self::Store(KvError::ValueProvided) => "value-provided",

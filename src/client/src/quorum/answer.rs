@@ -1,8 +1,8 @@
 //! [`Answer`]: extracts the answer to a call from the store's reply.
 
 use consensusctl_kv::{
-    AlarmResponse, AuthResponse, ChangeResponse, CompactionResponse, DeleteRangeResponse, FreezeResponse,
-    LeaseResponse, PutResponse, RangeResponse, Response, TxnResponse,
+    AlarmResponse, AuthResponse, CompactionResponse, DeleteRangeResponse, LeaseResponse, MembershipResponse,
+    PinSnapshotResponse, PutResponse, RangeResponse, Response, TxnResponse,
 };
 
 /// The answer to one kind of call.
@@ -33,6 +33,6 @@ answers! {
     Lease => LeaseResponse,
     Alarm => AlarmResponse,
     Auth => AuthResponse,
-    Freeze => FreezeResponse,
-    Change => ChangeResponse,
+    PinSnapshot => PinSnapshotResponse,
+    MembershipChange => MembershipResponse,
 }

@@ -1,4 +1,4 @@
-//! [`Voters`]: a client that signs its requests, and trusts only answers on which enough replicas agree.
+//! [`QuorumClient`]: a client that signs its requests, and trusts only answers on which enough replicas agree.
 //!
 //! ```text
 //!   call ─▶ queue ─▶ driver ─▶ sans-I/O client ─▶ links ─▶ replicas
@@ -75,7 +75,7 @@ pub const DEFAULT_RETRY: Duration = Duration::from_millis(300);
 
 /// The cluster and the identity of a client that compares the replicas' answers.
 #[derive(Clone, Debug)]
-pub struct VoterConfig {
+pub struct QuorumConfig {
     /// The id of the cluster.
     pub cluster_id: u64,
     /// Its members and their addresses (`host:port`), in ascending order of ids.
@@ -95,7 +95,7 @@ pub struct VoterConfig {
     pub retry: Duration,
 }
 
-impl VoterConfig {
+impl QuorumConfig {
     /// Creates the protocol's client, without any calls yet.
     fn calls<C: VotingClient>(&self, options: &Options) -> Calls<C> {
         let setup = ClientSetup {
@@ -136,7 +136,7 @@ type Replies<P> = Inbox<<P as Protocol>::Message>;
 
 /// A client of replicas that vote on each answer.
 #[derive(Debug)]
-pub(crate) struct Voters {
+pub(crate) struct QuorumClient {
     queue: mpsc::Sender<QueuedCall>,
     /// `None` if the driver belongs to another client.
     driver: Option<JoinHandle<()>>,
@@ -148,9 +148,9 @@ pub(crate) struct Voters {
     pub(crate) login: Login,
 }
 
-impl Voters {
+impl QuorumClient {
     /// Starts connecting to the replicas. Must be called within a tokio runtime.
-    pub(crate) fn open<C>(config: &VoterConfig, options: Options) -> Result<Self, Error>
+    pub(crate) fn open<C>(config: &QuorumConfig, options: Options) -> Result<Self, Error>
     where
         C: VotingClient<Protocol: Wire>,
     {
@@ -172,7 +172,7 @@ impl Voters {
 
     /// Starts the driver of a client of `replicas`, whose messages arrive through `replies`.
     fn start<C: VotingClient>(
-        config: &VoterConfig,
+        config: &QuorumConfig,
         options: Options,
         calls: Calls<C>,
         replicas: impl Replicas<C::Protocol>,

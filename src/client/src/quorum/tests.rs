@@ -19,9 +19,9 @@ use super::*;
 
 const ME: NodeId = NodeId(1001);
 
-fn config() -> VoterConfig {
+fn config() -> QuorumConfig {
     let key = |id: u64| SecretKey::from_seed(Scheme::Tag, [id as u8; 32]);
-    VoterConfig {
+    QuorumConfig {
         cluster_id: 7,
         members: (1..=4).map(|id| (NodeId(id), "127.0.0.1:1".to_owned())).collect(),
         founding: Configuration::without_addresses((1..=4).map(NodeId)),
@@ -222,7 +222,7 @@ fn the_outcome_of_a_write_is_unknown_if_its_life_is_dropped_but_the_next_write_s
 
 /// A client with a running driver, and the test's control over its replicas.
 struct Harness {
-    voters: std::sync::Arc<Voters>,
+    voters: std::sync::Arc<QuorumClient>,
     connected: watch::Sender<usize>,
     sent: mpsc::UnboundedReceiver<(NodeId, ToyMessage)>,
     replies: InboxSender<ToyMessage>,
@@ -235,9 +235,14 @@ fn harness(timeout: Duration) -> Harness {
     let options = Options { timeout, ..Options::default() };
     let config = config();
     let replicas = TestReplicas { connected: watched, sent: sending };
-    let voters =
-        Voters::start(&config, options.clone(), config.calls::<ScriptedClient>(&options), replicas, inbox)
-            .unwrap();
+    let voters = QuorumClient::start(
+        &config,
+        options.clone(),
+        config.calls::<ScriptedClient>(&options),
+        replicas,
+        inbox,
+    )
+    .unwrap();
     Harness { voters: std::sync::Arc::new(voters), connected, sent, replies }
 }
 

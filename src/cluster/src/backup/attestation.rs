@@ -7,7 +7,7 @@ use bytes::Bytes;
 use consensusctl_client::ControlClient;
 use consensusctl_core::text::counted;
 use consensusctl_core::{Digest, NodeId, ProvenMembers, PublicKey, TrustedCheckpoint, TrustedCluster};
-use consensusctl_engine::{Backup, Seal};
+use consensusctl_engine::{Attestation, Backup};
 use consensusctl_kv::Store;
 use consensusctl_server::registry::Entry;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -21,7 +21,11 @@ const RETRY: Duration = Duration::from_millis(100);
 
 /// Asks all replicas to sign a state that they have frozen, until enough have. `None` if they have not within `limit`, or if the
 /// protocol does not sign.
-pub async fn collect_seal(connector: &Connector, state: Digest, limit: Duration) -> Option<Seal> {
+pub async fn collect_attestation(
+    connector: &Connector,
+    state: Digest,
+    limit: Duration,
+) -> Option<Attestation> {
     let (entry, trusted) = connector.trusted()?;
     let tls = connector.access().store.as_ref();
     let clients = connector.addresses().iter().filter_map(|address| ControlClient::new(address, tls).ok());
@@ -47,7 +51,7 @@ pub async fn collect_seal(connector: &Connector, state: Digest, limit: Duration)
 }
 
 /// Checks that enough members of the cluster in `config` have signed a backup, and returns their ids.
-pub fn check_seal(config: &ClusterConfig, backup: &Backup<Store>) -> Result<BTreeSet<u64>> {
+pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Result<BTreeSet<u64>> {
     if backup.origin.cluster_id != config.cluster_id {
         let (found, expected) = (backup.origin.cluster_id, config.cluster_id);
         return Err(Error::failed(format!(
@@ -64,7 +68,8 @@ pub fn check_seal(config: &ClusterConfig, backup: &Backup<Store>) -> Result<BTre
         .as_ref()
         .filter(|_| backup.origin.protocol == config.protocol)
         .ok_or_else(|| Error::failed("the backup is not signed"))?;
-    let (trusted, statement) = (trusted_cluster(config), Seal::statement(config.cluster_id, &backup.digest));
+    let (trusted, statement) =
+        (trusted_cluster(config), Attestation::statement(config.cluster_id, &backup.digest));
     let ids = |signers: BTreeSet<NodeId>| signers.into_iter().map(|id| id.0).collect();
     // The file vouches for the keys of its own members, whatever the cluster was like when they signed.
     let liars = config.entry().liars(config.members.len()).max(config.trusted().min_faults);
@@ -99,13 +104,18 @@ pub fn check_seal(config: &ClusterConfig, backup: &Backup<Store>) -> Result<BTre
 
 /// Makes a valid seal from the answers of single replicas, of which some may be lies. Only the newest members count that any of
 /// them can prove, and that the trusted checkpoint admits.
-fn combine(entry: &Entry, trusted: &TrustedCluster, state: &Digest, answers: &[Seal]) -> Option<Seal> {
+fn combine(
+    entry: &Entry,
+    trusted: &TrustedCluster,
+    state: &Digest,
+    answers: &[Attestation],
+) -> Option<Attestation> {
     let chains = answers.iter().map(|seal| seal.members.clone()).chain([Bytes::new()]);
     let proven = chains.filter_map(|chain| Some(((entry.proven_members)(trusted, &chain).ok()?, chain)));
     let admitted = proven.filter(|(proven, _)| trusted.keys.checkpoint().admits(&proven.checkpoint).is_ok());
     let (proven, members) = admitted.max_by_key(|(proven, _)| proven.checkpoint.index)?;
-    let (mut seal, voters) = (Seal { members, ..Seal::default() }, voters(trusted, &proven));
-    let statement = Seal::statement(trusted.cluster_id, state);
+    let (mut seal, voters) = (Attestation { members, ..Attestation::default() }, voters(trusted, &proven));
+    let statement = Attestation::statement(trusted.cluster_id, state);
     for answer in answers {
         let signers = answer.signers(&statement, &voters);
         seal.signatures.extend(signers.into_iter().map(|id| (id, answer.signatures[&id])));
@@ -132,11 +142,11 @@ mod tests {
         let keys = Keys::public_only((1..=5).map(|id| (NodeId(id), key(id).public())).collect());
         let trusted = TrustedCluster { cluster_id: 7, members: (1..=4).map(NodeId).collect(), keys };
         let state = Digest([1; 32]);
-        let answer = |id, signer, state| Seal {
+        let answer = |id, signer, state| Attestation {
             members: "no proof".into(),
-            signatures: [(NodeId(id), key(signer).sign(&Seal::statement(7, &state)))].into(),
+            signatures: [(NodeId(id), key(signer).sign(&Attestation::statement(7, &state)))].into(),
         };
-        let signers = |answers: &[Seal]| {
+        let signers = |answers: &[Attestation]| {
             let seal = combine(pbft(), &trusted, &state, answers)?;
             Some(seal.signatures.into_keys().map(|id| id.0).collect::<Vec<_>>())
         };

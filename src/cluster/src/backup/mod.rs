@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use consensusctl_core::{Founder, Index, Keys, NodeId};
+use consensusctl_core::{BootstrapMember, Index, Keys, NodeId};
 use consensusctl_engine::{Backup, BackupError, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
 use consensusctl_server::registry;
@@ -65,7 +65,7 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
     for RestoreTarget { id, data_dir, key_file } in targets {
         let keys =
             key_file.as_ref().map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, *id, file))?;
-        let founder = Founder { id: NodeId(*id), cluster_id: config.cluster_id, keys };
+        let founder = BootstrapMember { id: NodeId(*id), cluster_id: config.cluster_id, keys };
         let options = WalOptions::with_segment_bytes(config.segment_bytes);
         restore_into(&RealDisk, data_dir, backup.digest, || {
             (entry.found)(&mut backup, data_dir, (&founder, &founding), options)

@@ -182,7 +182,7 @@ impl ClusterConfig {
     }
 
     /// The keys that the cluster started with. They prove all later ones.
-    pub fn founding_keys(&self) -> BTreeMap<u64, PublicKey> {
+    pub fn bootstrap_keys(&self) -> BTreeMap<u64, PublicKey> {
         let founders = if self.founders.is_empty() { &self.members } else { &self.founders };
         let founders = founders.iter().filter_map(|member| Some((member.id, member.public_key?)));
         let unchanged = self.other_keys().filter(|_| self.first_keys.is_empty());

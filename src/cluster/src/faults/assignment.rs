@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::{fmt, fs};
 
-use consensusctl_core::Misbehaviour;
+use consensusctl_core::Attack;
 use consensusctl_core::text::counted;
 use consensusctl_server::registry::Entry;
 use serde::{Deserialize, Serialize};
@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use super::no_such_node;
 use crate::config::ClusterConfig;
 use crate::os::files::{remove_if_there, replace};
-use crate::{ClusterDir, Error, Lie, Result};
+use crate::{AttackSpec, ClusterDir, Error, Result};
 
 /// A value of `--malicious`: a node that should lie, as in `4` or `4=equivocate`, or `none`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MaliciousChoice {
+pub enum AdversaryChoice {
     /// No node lies.
     None,
     /// This node lies.
@@ -31,7 +31,7 @@ pub enum MaliciousChoice {
     },
 }
 
-impl MaliciousChoice {
+impl AdversaryChoice {
     fn node(&self) -> Option<(u64, Option<&str>)> {
         match self {
             Self::None => None,
@@ -40,7 +40,7 @@ impl MaliciousChoice {
     }
 }
 
-impl FromStr for MaliciousChoice {
+impl FromStr for AdversaryChoice {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Self, String> {
@@ -56,7 +56,7 @@ impl FromStr for MaliciousChoice {
     }
 }
 
-impl fmt::Display for MaliciousChoice {
+impl fmt::Display for AdversaryChoice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::None => f.write_str("none"),
@@ -69,12 +69,12 @@ impl fmt::Display for MaliciousChoice {
 /// The nodes that lie, and how each of them does.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct MaliciousNodes(BTreeMap<u64, Misbehaviour>);
+pub struct Adversaries(BTreeMap<u64, Attack>);
 
-impl MaliciousNodes {
+impl Adversaries {
     /// The nodes chosen by the user. Fails if a node does not exist, or if the protocol does not support a behaviour.
-    pub fn choose(wanted: &[MaliciousChoice], entry: &Entry, config: &ClusterConfig) -> Result<Self> {
-        let nodes: Vec<_> = wanted.iter().filter_map(MaliciousChoice::node).collect();
+    pub fn choose(wanted: &[AdversaryChoice], entry: &Entry, config: &ClusterConfig) -> Result<Self> {
+        let nodes: Vec<_> = wanted.iter().filter_map(AdversaryChoice::node).collect();
         if nodes.is_empty() {
             return Ok(Self::default());
         }
@@ -83,7 +83,7 @@ impl MaliciousNodes {
         }
         let mut liars = BTreeMap::new();
         for (id, behaviour) in nodes {
-            let lie = Lie::always(behaviour.map(str::to_owned));
+            let lie = AttackSpec::always(behaviour.map(str::to_owned));
             let misbehaviour = lie.for_node(entry, config.cluster_id, id)?;
             if config.member(id).is_none() {
                 return Err(no_such_node(id, config.members.iter().map(|member| member.id)));
@@ -115,12 +115,12 @@ impl MaliciousNodes {
     }
 
     /// How a node lies, if it does.
-    pub fn misbehaviour(&self, id: u64) -> Option<&Misbehaviour> {
+    pub fn misbehaviour(&self, id: u64) -> Option<&Attack> {
         self.0.get(&id)
     }
 
     /// Makes a node lie, or honest if `misbehaviour` is `None`.
-    pub(crate) fn set(&mut self, id: u64, misbehaviour: Option<Misbehaviour>) {
+    pub(crate) fn set(&mut self, id: u64, misbehaviour: Option<Attack>) {
         match misbehaviour {
             Some(misbehaviour) => self.0.insert(id, misbehaviour),
             None => self.0.remove(&id),
@@ -128,7 +128,7 @@ impl MaliciousNodes {
     }
 
     /// The name of each node's behaviour.
-    pub fn behaviours(&self) -> BTreeMap<u64, String> {
+    pub fn attacks(&self) -> BTreeMap<u64, String> {
         self.0.iter().map(|(id, how)| (*id, how.behaviour.clone())).collect()
     }
 
@@ -152,23 +152,23 @@ pub fn outside_fault_model(entry: &Entry, nodes: usize, liars: usize) -> Option<
 mod tests {
     use super::*;
 
-    fn choose(words: &str) -> Result<MaliciousNodes> {
-        let wanted: Vec<MaliciousChoice> = words.split(',').map(|word| word.parse().unwrap()).collect();
+    fn choose(words: &str) -> Result<Adversaries> {
+        let wanted: Vec<AdversaryChoice> = words.split(',').map(|word| word.parse().unwrap()).collect();
         let mut config = ClusterConfig::defaults(consensusctl_protocols::pbft());
         config.set_local_members(6001, 4);
-        MaliciousNodes::choose(&wanted, consensusctl_protocols::pbft(), &config)
+        Adversaries::choose(&wanted, consensusctl_protocols::pbft(), &config)
     }
 
     #[test]
     fn liars_are_named_with_or_without_a_behaviour() {
         let liars = choose("4,1=silent").unwrap();
-        let first = consensusctl_protocols::pbft().behaviours[0].name;
-        assert_eq!(liars.behaviours(), [(1, "silent".to_owned()), (4, first.to_owned())].into());
+        let first = consensusctl_protocols::pbft().attacks[0].name;
+        assert_eq!(liars.attacks(), [(1, "silent".to_owned()), (4, first.to_owned())].into());
         let behaviour = |id| liars.misbehaviour(id).map(|how| how.behaviour.as_str());
         assert_eq!((behaviour(1), behaviour(2)), (Some("silent"), None));
         assert_eq!(choose("none").unwrap().count(), 0);
         for text in ["4", "4=silent", "none"] {
-            assert_eq!(text.parse::<MaliciousChoice>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<AdversaryChoice>().unwrap().to_string(), text);
         }
     }
 
@@ -179,10 +179,10 @@ mod tests {
         assert!(behaviour.hint.unwrap().contains("silent: "));
         assert!(choose("4=silent,4").unwrap_err().message.contains("one behaviour at a time"));
         assert!(choose("none,4").unwrap_err().message.contains("cannot be combined"));
-        assert!("x=silent".parse::<MaliciousChoice>().unwrap_err().contains("ID=BEHAVIOUR"));
+        assert!("x=silent".parse::<AdversaryChoice>().unwrap_err().contains("ID=BEHAVIOUR"));
         let raft = consensusctl_protocols::raft();
-        let error = MaliciousNodes::choose(&["4".parse().unwrap()], raft, &ClusterConfig::defaults(raft))
-            .unwrap_err();
+        let error =
+            Adversaries::choose(&["4".parse().unwrap()], raft, &ClusterConfig::defaults(raft)).unwrap_err();
         assert!(error.message.contains("raft tolerates crashes only"), "{error}");
     }
 
@@ -191,11 +191,11 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = crate::StateDir::new(Some(temp.path().to_owned())).unwrap().cluster("lab").unwrap();
         dir.create().unwrap();
-        assert_eq!(MaliciousNodes::load(&dir).unwrap().count(), 0);
+        assert_eq!(Adversaries::load(&dir).unwrap().count(), 0);
         let liars = choose("4").unwrap();
         liars.save(&dir).unwrap();
-        assert_eq!(MaliciousNodes::load(&dir).unwrap(), liars);
-        MaliciousNodes::default().save(&dir).unwrap();
+        assert_eq!(Adversaries::load(&dir).unwrap(), liars);
+        Adversaries::default().save(&dir).unwrap();
         assert!(!dir.malicious().exists());
     }
 

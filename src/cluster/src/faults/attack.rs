@@ -1,6 +1,6 @@
-//! [`Lie`]: how nodes should lie, as requested by the user.
+//! [`AttackSpec`]: how nodes should lie, as requested by the user.
 
-use consensusctl_core::Misbehaviour;
+use consensusctl_core::Attack;
 use consensusctl_server::registry::{Entry, byzantine_protocols};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -9,7 +9,7 @@ use crate::{Error, Result};
 
 /// How nodes should lie to the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lie {
+pub struct AttackSpec {
     /// The name of the behaviour, or `None` for the protocol's default.
     pub behaviour: Option<String>,
     /// The target of the lies, for behaviours that have one.
@@ -22,20 +22,20 @@ pub struct Lie {
     pub seed: Option<u64>,
 }
 
-impl Lie {
+impl AttackSpec {
     /// Lies at every opportunity, from the first epoch on, without a particular target.
     pub const fn always(behaviour: Option<String>) -> Self {
-        Self { behaviour, aim: None, per_mille: Misbehaviour::ALWAYS, from_epoch: 0, seed: None }
+        Self { behaviour, aim: None, per_mille: Attack::ALWAYS, from_epoch: 0, seed: None }
     }
 
     /// The complete settings for one node. Fails if the protocol does not support them. Without a seed, a node makes
     /// the same choices in every run of the cluster, but different ones from other nodes.
-    pub fn for_node(&self, entry: &Entry, cluster_id: u64, id: u64) -> Result<Misbehaviour> {
+    pub fn for_node(&self, entry: &Entry, cluster_id: u64, id: u64) -> Result<Attack> {
         let Self { behaviour, aim, per_mille, from_epoch, seed } = self.clone();
-        let default = entry.behaviours.first().ok_or_else(|| only_crashes(entry))?.name;
+        let default = entry.attacks.first().ok_or_else(|| only_crashes(entry))?.name;
         let behaviour = behaviour.unwrap_or_else(|| default.to_owned());
         let seed = seed.unwrap_or_else(|| seed_of(cluster_id, id));
-        let misbehaviour = Misbehaviour { behaviour, aim, per_mille, from_epoch, seed };
+        let misbehaviour = Attack { behaviour, aim, per_mille, from_epoch, seed };
         check(&misbehaviour, entry)?;
         Ok(misbehaviour)
     }
@@ -49,20 +49,20 @@ fn seed_of(cluster_id: u64, id: u64) -> u64 {
 }
 
 /// Checks that nodes of the protocol support this behaviour and its settings.
-pub(crate) fn check(misbehaviour: &Misbehaviour, entry: &Entry) -> Result<()> {
-    if entry.behaviours.is_empty() {
+pub(crate) fn check(misbehaviour: &Attack, entry: &Entry) -> Result<()> {
+    if entry.attacks.is_empty() {
         return Err(only_crashes(entry));
     }
-    (entry.check_misbehaviour)(misbehaviour).map_err(|why| Error::usage(why).hint(known(entry)))
+    (entry.check_attack)(misbehaviour).map_err(|why| Error::usage(why).hint(known(entry)))
 }
 
 /// Lists the behaviours of a protocol, for hints.
 fn known(entry: &Entry) -> String {
-    let line = |known: &consensusctl_core::Behaviour| {
+    let line = |known: &consensusctl_core::AttackKind| {
         let aim = known.aim.map(|aim| format!(" (target: {aim})")).unwrap_or_default();
         format!("\n  {}: {}{aim}", known.name, known.summary)
     };
-    format!("behaviours of {}:{}", entry.name, entry.behaviours.iter().map(line).collect::<String>())
+    format!("behaviours of {}:{}", entry.name, entry.attacks.iter().map(line).collect::<String>())
 }
 
 /// The error for a protocol whose nodes do not lie.
@@ -78,7 +78,7 @@ pub(crate) fn only_crashes(entry: &Entry) -> Error {
 pub fn per_mille(text: &str) -> std::result::Result<u16, String> {
     let invalid = || "must be between 0.001 and 1".to_owned();
     let probability: f64 = text.parse().map_err(|_| invalid())?;
-    let scaled = (probability * f64::from(Misbehaviour::ALWAYS)).round() as u16;
+    let scaled = (probability * f64::from(Attack::ALWAYS)).round() as u16;
     if (0.0..=1.0).contains(&probability) && scaled > 0 { Ok(scaled) } else { Err(invalid()) }
 }
 
@@ -89,11 +89,11 @@ mod tests {
     #[test]
     fn each_node_has_its_own_seed_which_never_changes() {
         let seed = |cluster, id| {
-            Lie::always(None).for_node(consensusctl_protocols::pbft(), cluster, id).unwrap().seed
+            AttackSpec::always(None).for_node(consensusctl_protocols::pbft(), cluster, id).unwrap().seed
         };
         assert_eq!(seed(7, 4), seed(7, 4));
         assert!(seed(7, 4) != seed(7, 3) && seed(7, 4) != seed(8, 4));
-        let lie = Lie { seed: Some(5), ..Lie::always(None) };
+        let lie = AttackSpec { seed: Some(5), ..AttackSpec::always(None) };
         assert_eq!(lie.for_node(consensusctl_protocols::pbft(), 7, 4).unwrap().seed, 5);
     }
 
@@ -107,10 +107,11 @@ mod tests {
 
     #[test]
     fn an_unsupported_behaviour_is_refused_with_a_list_of_alternatives() {
-        let rude =
-            Lie::always(Some("rude".to_owned())).for_node(consensusctl_protocols::pbft(), 1, 1).unwrap_err();
-        assert!(rude.hint.unwrap().contains(consensusctl_protocols::pbft().behaviours[1].summary));
-        let raft = Lie::always(None).for_node(consensusctl_protocols::raft(), 1, 1).unwrap_err();
+        let rude = AttackSpec::always(Some("rude".to_owned()))
+            .for_node(consensusctl_protocols::pbft(), 1, 1)
+            .unwrap_err();
+        assert!(rude.hint.unwrap().contains(consensusctl_protocols::pbft().attacks[1].summary));
+        let raft = AttackSpec::always(None).for_node(consensusctl_protocols::raft(), 1, 1).unwrap_err();
         assert!(raft.message.contains("tolerates crashes only"), "{raft}");
         assert!(raft.hint.unwrap().contains(consensusctl_protocols::pbft().name));
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_client::{Client, DEFAULT_RETRY, Error as ClientError, Options, User, VoterConfig};
+use consensusctl_client::{Client, DEFAULT_RETRY, Error as ClientError, Options, QuorumConfig, User};
 use consensusctl_core::{Keys, NodeId, SecretKey, TrustedCluster};
 use consensusctl_node::Member;
 use consensusctl_server::registry::{Connect, Entry};
@@ -25,7 +25,7 @@ pub struct Connector {
     /// Its id and members, if its configuration is known.
     known: Option<Membership>,
     /// For protocols whose clients compare replies.
-    voters: Option<(Connect, VoterConfig)>,
+    voters: Option<(Connect, QuorumConfig)>,
     /// For the same protocols: what it takes to check signatures.
     trusted: Option<(&'static Entry, TrustedCluster)>,
     /// For the same protocols: where the client's trusted checkpoint is.
@@ -84,7 +84,7 @@ impl Connector {
         let (entry, any_node) = (config.entry(), Self { known, ..Self::to_any_node(addresses, access) });
         let Some(connect) = entry.connect else { return Ok(any_node) };
         let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
-        let voters = VoterConfig {
+        let voters = QuorumConfig {
             cluster_id: config.cluster_id,
             members: members.collect(),
             founding: config.founding(),
@@ -130,7 +130,7 @@ impl Connector {
     /// clients do not sign.
     #[must_use]
     pub fn impersonating(mut self, id: u64, secret: SecretKey) -> Self {
-        if let Some((_, VoterConfig { id: name, keys, .. })) = &mut self.voters {
+        if let Some((_, QuorumConfig { id: name, keys, .. })) = &mut self.voters {
             let public = keys.ids().filter_map(|id| Some((id, *keys.public(id)?))).collect();
             (*name, *keys) = (NodeId(id), Keys::new(secret, public));
         }

@@ -61,8 +61,8 @@ impl ClusterDir {
                 };
                 format!("disk {} {fault}", list(ids))
             }
-            Request::Lie { ids, lie: None } => format!("byzantine clear {}", list(ids)),
-            Request::Lie { ids, lie: Some(lie) } => {
+            Request::SetAttack { ids, lie: None } => format!("byzantine clear {}", list(ids)),
+            Request::SetAttack { ids, lie: Some(lie) } => {
                 let behaviour =
                     lie.behaviour.as_ref().map_or_else(String::new, |name| format!(" {}", shell_word(name)));
                 format!("byzantine set {}{behaviour}", list(ids))

@@ -13,8 +13,8 @@ use crate::config::ClusterConfig;
 use crate::observe::status::until;
 use crate::supervisor::rpc::{Call, VERSION};
 use crate::{
-    Access, ClusterDir, ClusterStatus, Condition, DiskFault, Error, Info, KillSignal, Lie, LinkFault, Lock,
-    Partition, ProcessId, Reply, Request, Result, StateDir, StatusCollector, Target, reap, resolve,
+    Access, AttackSpec, ClusterDir, ClusterStatus, Condition, DiskFault, Error, Info, KillSignal, LinkFault,
+    Lock, Partition, ProcessId, Reply, Request, Result, StateDir, StatusCollector, Target, reap, resolve,
 };
 
 /// How long a supervisor may take to answer a request for information.
@@ -206,8 +206,8 @@ impl Cluster {
 
     /// Makes running nodes lie to the others, or makes nodes honest if `lie` is `None`. This also applies after
     /// restarts.
-    pub async fn lie(&self, ids: BTreeSet<u64>, lie: Option<Lie>) -> Result<Info> {
-        self.call(Request::Lie { ids, lie }, |_| {}).await
+    pub async fn lie(&self, ids: BTreeSet<u64>, lie: Option<AttackSpec>) -> Result<Info> {
+        self.call(Request::SetAttack { ids, lie }, |_| {}).await
     }
 
     /// Takes the cluster down, but keeps its data. Returns when its processes, socket and lock are gone.

@@ -1,10 +1,10 @@
-//! [`WantedMembers`]: the members as an operator wants them.
+//! [`DesiredMembers`]: the members as an operator wants them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::text::joined;
-use consensusctl_core::{Index, MemberChange, NodeId, Standing, WantedMember};
+use consensusctl_core::{DesiredMember, Index, MemberRole, MembershipRequest, NodeId};
 use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
 use serde::{Deserialize, Serialize};
 
@@ -14,18 +14,18 @@ use crate::{ClusterStatus, Error, Result};
 
 /// The members as they should be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WantedMembers {
+pub struct DesiredMembers {
     /// The address of each, if it is new or changes, and whether it should vote.
     pub members: BTreeMap<u64, (Option<String>, bool)>,
     /// The nodes that an interrupted command has removed, but whose files are still there.
     pub removed: BTreeSet<u64>,
 }
 
-impl WantedMembers {
+impl DesiredMembers {
     /// The members as they are, or will be once the present change is complete.
     pub fn from(now: &ConfigurationReport) -> Self {
-        let stays = now.members.iter().filter(|member| member.standing != Standing::Leaving.name());
-        let votes = |member: &MemberReport| member.standing != Standing::Learner.name();
+        let stays = now.members.iter().filter(|member| member.standing != MemberRole::Leaving.name());
+        let votes = |member: &MemberReport| member.standing != MemberRole::Learner.name();
         Self {
             members: stays.map(|member| (member.id, (None, votes(member)))).collect(),
             removed: BTreeSet::new(),
@@ -126,15 +126,15 @@ impl WantedMembers {
     }
 
     /// What has to change.
-    pub(crate) fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MemberChange {
+    pub(crate) fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MembershipRequest {
         let before = Self::from(now).members;
         let differs = |(id, wanted): &(&u64, &(Option<String>, bool))| before.get(id) != Some(wanted);
-        let wanted = |(id, (address, votes)): (&u64, &(Option<String>, bool))| WantedMember {
+        let wanted = |(id, (address, votes)): (&u64, &(Option<String>, bool))| DesiredMember {
             id: NodeId(*id),
             address: address.clone(),
             votes: *votes,
         };
-        MemberChange {
+        MembershipRequest {
             set: self.members.iter().filter(differs).map(wanted).collect(),
             remove: before.keys().filter(|id| !self.members.contains_key(id)).copied().map(NodeId).collect(),
             if_index,
@@ -148,7 +148,7 @@ impl WantedMembers {
 pub struct PendingChange {
     command: String,
     /// Only what differs from the members at that time.
-    difference: WantedMembers,
+    difference: DesiredMembers,
 }
 
 impl PendingChange {
@@ -161,23 +161,23 @@ impl PendingChange {
         config: &Path,
         command: &str,
         now: &ConfigurationReport,
-        wanted: &WantedMembers,
+        wanted: &DesiredMembers,
     ) -> Result<()> {
-        let MemberChange { set, remove, .. } = wanted.change(now, None);
+        let MembershipRequest { set, remove, .. } = wanted.change(now, None);
         let members = set.into_iter().map(|member| (member.id.0, (member.address, member.votes))).collect();
         let removed = remove.iter().map(|id| id.0).chain(wanted.removed.iter().copied()).collect();
-        let pending = Self { command: command.to_owned(), difference: WantedMembers { members, removed } };
+        let pending = Self { command: command.to_owned(), difference: DesiredMembers { members, removed } };
         replace(&Self::file(config), &serde_json::to_string(&pending).unwrap_or_default())
     }
 
     /// The members that this command wanted, if it was the last one and was interrupted.
-    pub fn resume(config: &Path, command: &str, now: &ConfigurationReport) -> Option<WantedMembers> {
+    pub fn resume(config: &Path, command: &str, now: &ConfigurationReport) -> Option<DesiredMembers> {
         let pending: Self = serde_json::from_slice(&std::fs::read(Self::file(config)).ok()?).ok()?;
-        let (WantedMembers { members, removed }, mut all) =
-            (pending.difference, WantedMembers::from(now).members);
+        let (DesiredMembers { members, removed }, mut all) =
+            (pending.difference, DesiredMembers::from(now).members);
         all.retain(|id, _| !removed.contains(id));
         all.extend(members);
-        let wanted = WantedMembers { members: all, removed };
+        let wanted = DesiredMembers { members: all, removed };
         (pending.command == command && wanted.reused_id(now).is_none()).then_some(wanted)
     }
 
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn a_change_names_only_what_differs() {
         let now = members(&[(1, "voter"), (2, "leaving"), (3, "voter"), (5, "learner")]);
-        let mut wanted = WantedMembers::from(&now);
+        let mut wanted = DesiredMembers::from(&now);
         assert_eq!(wanted.voters(), BTreeSet::from([1, 3]));
         assert_eq!(wanted.add(None, None, true, &now).unwrap(), 6);
         wanted.remove(3).unwrap();
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn a_liar_cannot_prevent_its_removal_by_accusing_the_others() {
         let now = members(&[1, 2, 3, 4].map(|id| (id, "voter")));
-        let mut wanted = WantedMembers::from(&now);
+        let mut wanted = DesiredMembers::from(&now);
         wanted.remove(4).unwrap();
         let is_allowed = |witnesses: &[usize]| {
             let mut nodes: Vec<_> = (1..=4).map(|id| status::node(id, Some(1))).collect();
@@ -244,7 +244,7 @@ mod tests {
     fn an_interrupted_command_adds_the_same_node_again() {
         let temp = tempfile::tempdir().unwrap();
         let (config, before) = (temp.path().join("cluster.toml"), members(&[(1, "voter"), (2, "voter")]));
-        let mut wanted = WantedMembers::from(&before);
+        let mut wanted = DesiredMembers::from(&before);
         wanted.remove(2).unwrap();
         wanted.add(None, None, true, &before).unwrap();
         PendingChange::begin(&config, "replace 2", &before, &wanted).unwrap();

@@ -9,7 +9,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::text::shell_path;
-use consensusctl_core::{MemberChange, UnsuitableChange, WantedMember};
+use consensusctl_core::{DesiredMember, InvalidMembershipRequest, MembershipRequest};
 
 use crate::config::{ClusterConfig, MemberConfig};
 use crate::os::files::{create_private, remove_if_there};
@@ -55,15 +55,15 @@ pub(crate) fn how_to_join(config: &Path, id: u64) -> String {
 
 impl AnyCluster {
     /// Adds the new members of a change to the configuration file, and creates their certificates and keys.
-    pub(crate) fn prepare_hosts(&mut self, change: &MemberChange) -> Result<()> {
+    pub(crate) fn prepare_hosts(&mut self, change: &MembershipRequest) -> Result<()> {
         let (mut config, dir) = self.config()?;
         let before = config.members.clone();
         config.keep_founders();
-        for WantedMember { id, address, .. } in &change.set {
+        for DesiredMember { id, address, .. } in &change.set {
             let known = config.member(id.0).cloned();
             let address = address.clone().or_else(|| known.as_ref().map(|known| known.address.clone()));
             let address = address.ok_or_else(|| {
-                Error::usage(UnsuitableChange::NoAddress(*id).to_string())
+                Error::usage(InvalidMembershipRequest::NoAddress(*id).to_string())
                     .hint(format!("write it as {id}=HOST:PORT"))
             })?;
             if let Some(other) =

@@ -15,9 +15,9 @@ use std::time::Duration;
 use catch_up::CatchUp;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::Reason;
-use consensusctl_core::{Index, MemberChange};
+use consensusctl_core::{Index, MembershipRequest};
 use consensusctl_engine::telemetry::ConfigurationReport;
-use desired::WantedMembers;
+use desired::DesiredMembers;
 use hosts::{how_to_join, link_host_folders};
 use tokio::time::Instant;
 
@@ -64,7 +64,7 @@ impl AnyCluster {
     /// configuration file.
     pub async fn members(&mut self) -> Result<ConfigurationReport> {
         let entry = entry_of(&self.roster().await?.protocol);
-        if !entry.members_change {
+        if !entry.reconfigurable {
             return Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)));
         }
         if entry.signs && self.file().is_some() {
@@ -87,7 +87,7 @@ impl AnyCluster {
     pub async fn change_members(
         &mut self,
         now: &ConfigurationReport,
-        wanted: &WantedMembers,
+        wanted: &DesiredMembers,
         if_index: Option<Index>,
         progress: OnProgress<'_>,
     ) -> Result<()> {
@@ -124,7 +124,7 @@ impl AnyCluster {
     async fn prepare_new(
         &mut self,
         now: &ConfigurationReport,
-        wanted: &WantedMembers,
+        wanted: &DesiredMembers,
         progress: OnProgress<'_>,
     ) -> Result<()> {
         let change = &wanted.change(now, None);
@@ -169,7 +169,7 @@ impl AnyCluster {
 
     /// Begins a change, and returns the index of the configuration with which it begins. If it remains unclear whether it
     /// has begun, for example because the leader has died, looks at the members again.
-    async fn begin(&mut self, mut change: MemberChange, wanted: &WantedMembers) -> Result<u64> {
+    async fn begin(&mut self, mut change: MembershipRequest, wanted: &DesiredMembers) -> Result<u64> {
         let limit = Instant::now() + BEGIN;
         loop {
             let refused = match self.request(change.clone()).await {
@@ -196,7 +196,7 @@ impl AnyCluster {
     /// Asks the leader for a change. New nodes of this machine have got their addresses by now.
     async fn request(
         &mut self,
-        mut change: MemberChange,
+        mut change: MembershipRequest,
     ) -> std::result::Result<ConfigurationReport, ClientError> {
         let unreachable = |error: Error| ClientError::Unreachable { message: error.to_string() };
         let roster = self.roster().await.map_err(unreachable)?;
@@ -236,7 +236,7 @@ impl AnyCluster {
 async fn start_new(
     cluster: &Cluster,
     now: &ConfigurationReport,
-    change: &MemberChange,
+    change: &MembershipRequest,
     progress: OnProgress<'_>,
 ) -> Result<()> {
     let nodes = cluster.info().await?.nodes;
@@ -278,7 +278,7 @@ impl AnyCluster {
     }
 
     async fn recover_host(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
-        WantedMembers::from(&self.members().await?).remove(id)?;
+        DesiredMembers::from(&self.members().await?).remove(id)?;
         let (status, file) = (self.status(false).await?, self.required_file()?);
         if !status.has_quorum_without(id) {
             let why = format!("node {id} cannot be recovered: the others are no quorum without it");

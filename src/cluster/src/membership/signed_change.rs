@@ -19,13 +19,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use consensusctl_client::{Consistency, Error as ClientError, Options};
-use consensusctl_core::{Change, Index, NodeId, PublicKey, Seat, SecretKey, Standing, TrustedCheckpoint};
+use consensusctl_core::{
+    Index, MemberRole, MemberSpec, MembershipChange, NodeId, PublicKey, SecretKey, TrustedCheckpoint,
+};
 use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
 use consensusctl_kv::{RangeRequest, RangeResponse};
 use tokio::time::Instant;
 
 use super::catch_up::CatchUp;
-use super::desired::WantedMembers;
+use super::desired::DesiredMembers;
 use super::proven::{Proven, proven_members};
 use super::{ChangeProgress, OnProgress};
 use crate::config::{ClusterConfig, write_checkpoint};
@@ -92,7 +94,7 @@ impl AnyCluster {
     /// Changes the members to the wanted ones, and waits until this is complete. All new nodes run already.
     pub(crate) async fn change_signed(
         &mut self,
-        wanted: &WantedMembers,
+        wanted: &DesiredMembers,
         if_index: Option<Index>,
         progress: OnProgress<'_>,
     ) -> Result<()> {
@@ -158,7 +160,7 @@ impl AnyCluster {
             if now.keys.get(&id) == Some(&key.map(|key| key.to_string())) {
                 return Ok(());
             }
-            let mut change = change_to(&self.config()?.0, now, &standings(now), &WantedMembers::from(now))?;
+            let mut change = change_to(&self.config()?.0, now, &standings(now), &DesiredMembers::from(now))?;
             match change.members.get_mut(&NodeId(id)) {
                 Some(seat) => seat.key = key,
                 None => change.keys.extend([(NodeId(id), key)]),
@@ -188,7 +190,7 @@ impl AnyCluster {
     }
 
     /// Signs a change, has the cluster execute it, and waits until there is a later configuration.
-    async fn order(&mut self, change: Change) -> Result<()> {
+    async fn order(&mut self, change: MembershipChange) -> Result<()> {
         let (config, secret) = (self.config()?.0, self.operator()?.1);
         let min_faults = config.entry().liars(change.members.values().filter(|seat| seat.votes).count());
         if min_faults < config.trusted().min_faults {
@@ -238,8 +240,8 @@ fn change_to(
     config: &ClusterConfig,
     now: &ConfigurationReport,
     members: &BTreeMap<u64, bool>,
-    wanted: &WantedMembers,
-) -> Result<Change> {
+    wanted: &DesiredMembers,
+) -> Result<MembershipChange> {
     let seat = |(id, votes): (&u64, &bool)| {
         let known = config.member(*id).ok_or_else(|| {
             Error::failed(format!("node {id} is a member, but not in the configuration file"))
@@ -251,14 +253,14 @@ fn change_to(
             moved.or(now.members.iter().find(|member| member.id == *id).map(|member| &member.address));
         Ok((
             NodeId(*id),
-            Seat {
+            MemberSpec {
                 address: address.unwrap_or(&known.address).clone(),
                 votes: *votes,
                 key: present.or(known.public_key),
             },
         ))
     };
-    Ok(Change::new(Index(now.index), members.iter().map(seat).collect::<Result<_>>()?))
+    Ok(MembershipChange::new(Index(now.index), members.iter().map(seat).collect::<Result<_>>()?))
 }
 
 /// The members, and whether each votes.
@@ -267,7 +269,7 @@ fn standings(now: &ConfigurationReport) -> BTreeMap<u64, bool> {
 }
 
 fn votes(member: &MemberReport) -> bool {
-    member.standing == Standing::Voter.name()
+    member.standing == MemberRole::Voter.name()
 }
 
 /// Whether a node has all data, as far as it matters for its vote: its own progress is compared with what f + 1 voters report.
@@ -342,13 +344,13 @@ mod tests {
     use crate::observe::status::samples as status;
 
     fn report(voters: &[u64], learners: &[u64]) -> ConfigurationReport {
-        let member = |id: &u64, standing: Standing| MemberReport {
+        let member = |id: &u64, standing: MemberRole| MemberReport {
             id: *id,
             standing: standing.name().to_owned(),
             ..MemberReport::default()
         };
-        let voters = voters.iter().map(|id| member(id, Standing::Voter));
-        let members = voters.chain(learners.iter().map(|id| member(id, Standing::Learner)));
+        let voters = voters.iter().map(|id| member(id, MemberRole::Voter));
+        let members = voters.chain(learners.iter().map(|id| member(id, MemberRole::Learner)));
         let mut members: Vec<MemberReport> = members.collect();
         members.sort_by_key(|member| member.id);
         ConfigurationReport { index: 7, members, ..ConfigurationReport::default() }

@@ -118,5 +118,5 @@ fn change_of(before: NodeState, node: &NodeInfo) -> Option<Event> {
             (format!("is down: {}", node.why.as_deref().unwrap_or("it was stopped")), Some("down".into()))
         }
     };
-    Some(Event { node: Some(node.id), role, ..Event::new(node.since_us?, place, EventKind::Life, text) })
+    Some(Event { node: Some(node.id), role, ..Event::new(node.since_us?, place, EventKind::Lifecycle, text) })
 }

@@ -118,7 +118,7 @@ impl VerifiedEvidence {
 
 /// The part of a configuration that a verifier trusts.
 pub(crate) fn trusted_cluster(config: &ClusterConfig) -> TrustedCluster {
-    let keys = config.founding_keys().into_iter().map(|(id, key)| (NodeId(id), key)).collect();
+    let keys = config.bootstrap_keys().into_iter().map(|(id, key)| (NodeId(id), key)).collect();
     TrustedCluster {
         cluster_id: config.cluster_id,
         members: config.founding().ids().collect(),

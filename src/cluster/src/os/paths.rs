@@ -160,7 +160,7 @@ impl ClusterDir {
         self.path.join(format!("node-{id}"))
     }
 
-    /// The file in which a node writes down how far it is; see [`Anchor`](consensusctl_wal::Anchor).
+    /// The file in which a node writes down how far it is; see [`RollbackMarker`](consensusctl_wal::RollbackMarker).
     pub fn node_anchor(&self, id: u64) -> PathBuf {
         self.path.join(format!("node-{id}.anchor"))
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::Subject;
-use consensusctl_net::tls::{Authority, Credentials, Issued, VALIDITY};
+use consensusctl_net::tls::{CertificateAuthority, Credentials, Issued, VALIDITY};
 use consensusctl_wal::final_name;
 
 use crate::config::key_file::read_private;
@@ -139,12 +139,12 @@ pub fn certify_client(dir: &Path, name: &str, terms: &CertificateTerms) -> Resul
 }
 
 fn generate_authority(key_file: &Path) -> Result<()> {
-    let authority = Authority::generate().map_err(|error| cannot_issue(&error))?;
+    let authority = CertificateAuthority::generate().map_err(|error| cannot_issue(&error))?;
     replace(key_file, &authority.to_pem())
 }
 
 /// The authority of the cluster in `dir`. While it is being replaced, it also trusts the other one.
-fn authority_of(dir: &Path, terms: &CertificateTerms) -> Result<Authority> {
+fn authority_of(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority> {
     let keys = dir.join(KEYS);
     let (key_file, next, previous) = (keys.join(AUTHORITY_KEY), keys.join(NEXT_KEY), keys.join(PREVIOUS));
     if !key_file.exists() {
@@ -162,8 +162,8 @@ fn authority_of(dir: &Path, terms: &CertificateTerms) -> Result<Authority> {
     Ok(authority)
 }
 
-fn open_authority(key_file: &Path) -> Result<Authority> {
-    Authority::from_pem(&read_private(key_file)?).map_err(|error| {
+fn open_authority(key_file: &Path) -> Result<CertificateAuthority> {
+    CertificateAuthority::from_pem(&read_private(key_file)?).map_err(|error| {
         let hint = "without it, all nodes need new certificates: move it away and repeat the command";
         Error::failed(format!("{} is not the key of an authority: {error}", key_file.display())).hint(hint)
     })

@@ -20,7 +20,7 @@ use crate::pki::certificates::{CertificateTerms, certify};
 use crate::pki::keys;
 use crate::pki::renewal::keep_valid;
 use crate::{
-    Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, MaliciousNodes, Result, ServePage, Supervisor,
+    Adversaries, Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, Result, ServePage, Supervisor,
     SupervisorSetup, check_free, is_loopback, reap, wipe,
 };
 
@@ -104,7 +104,7 @@ pub async fn run(
 /// What to run, decided before anything is changed.
 struct Plan {
     config: ClusterConfig,
-    liars: MaliciousNodes,
+    liars: Adversaries,
     /// A warning for the user.
     warning: Option<String>,
 }

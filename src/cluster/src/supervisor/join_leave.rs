@@ -146,7 +146,7 @@ impl Supervisor {
 
     fn require_changing_members(&self) -> Result<()> {
         let entry = self.setup.config.entry();
-        if entry.members_change {
+        if entry.reconfigurable {
             return Ok(());
         }
         Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)))

@@ -31,7 +31,7 @@ use crate::os::files::replace;
 use crate::pki::certificates::certificate_file;
 use crate::pki::keys;
 use crate::{
-    Access, ClusterDir, DiskFault, Error, Info, LinkFault, MaliciousNodes, NodeInfo, NodeState, Partition,
+    Access, Adversaries, ClusterDir, DiskFault, Error, Info, LinkFault, NodeInfo, NodeState, Partition,
     Phase, ProcessId, Result, StatusCollector, node_config,
 };
 
@@ -41,7 +41,7 @@ pub struct SupervisorSetup {
     /// The configuration of the cluster.
     pub config: ClusterConfig,
     /// The nodes that lie when the cluster comes up.
-    pub liars: MaliciousNodes,
+    pub liars: Adversaries,
     /// The cluster's directory.
     pub dir: ClusterDir,
     /// Whether nodes run as tasks in the supervisor instead of as processes.
@@ -77,7 +77,7 @@ struct State {
     slots: BTreeMap<u64, Slot>,
     partition: Partition,
     links: Vec<LinkFault>,
-    liars: MaliciousNodes,
+    liars: Adversaries,
 }
 
 /// The place of a member, whether or not it is running.
@@ -262,7 +262,7 @@ impl Supervisor {
             return Err(Error::failed("the cluster is being taken down"));
         }
         let (config, dir) = (self.config()?, &self.setup.dir);
-        let founding = (!dir.served().exists()).then_some(DataId::FOUNDING.0);
+        let founding = (!dir.served().exists()).then_some(DataId::BOOTSTRAP.0);
         let program = state.programs.of(id).to_owned();
         let (blocked, malicious) = (state.partition.blocked(id), state.liars.misbehaviour(id).cloned());
         let links = state.links.clone();
@@ -391,12 +391,12 @@ impl Supervisor {
     }
 
     /// The nodes that lie.
-    pub(crate) fn liars(&self) -> MaliciousNodes {
+    pub(crate) fn liars(&self) -> Adversaries {
         self.state().liars.clone()
     }
 
     /// Replaces the set of nodes that lie, and saves it for the next `up`.
-    pub(crate) fn set_liars(&self, liars: MaliciousNodes) -> Result<()> {
+    pub(crate) fn set_liars(&self, liars: Adversaries) -> Result<()> {
         liars.save(&self.setup.dir)?;
         self.state().liars = liars;
         Ok(())

@@ -14,8 +14,8 @@ use crate::faults::attack::only_crashes;
 use crate::faults::links::rules_of;
 use crate::faults::node_list;
 use crate::{
-    Access, DiskFault, Error, KillSignal, Lie, LinkFault, NodeInfo, NodeState, Partition, Request, Result,
-    Supervisor,
+    Access, AttackSpec, DiskFault, Error, KillSignal, LinkFault, NodeInfo, NodeState, Partition, Request,
+    Result, Supervisor,
 };
 
 /// How long a node may take to exit, including the time for a clean shutdown.
@@ -48,7 +48,7 @@ impl Supervisor {
                 Request::Link(fault) => self.link(fault).await,
                 Request::HealLinks => self.links_healed().await,
                 Request::Disk { ids, fault } => self.disk(&ids, fault).await,
-                Request::Lie { ids, lie } => self.lie(&ids, lie).await,
+                Request::SetAttack { ids, lie } => self.lie(&ids, lie).await,
                 Request::AddNodes { nodes } => self.add_nodes(nodes.into_iter().collect(), progress).await,
                 Request::RemoveNodes { ids } => self.remove_nodes(&ids).await,
                 Request::Recover { id } => self.recover_node(id, progress).await,
@@ -235,9 +235,9 @@ impl Supervisor {
     }
 
     /// Makes running nodes lie, or makes any nodes honest. If a node refuses, the change is undone for all of them.
-    async fn lie(&self, ids: &BTreeSet<u64>, lie: Option<Lie>) -> Result<()> {
+    async fn lie(&self, ids: &BTreeSet<u64>, lie: Option<AttackSpec>) -> Result<()> {
         let (entry, cluster_id) = (self.setup.config.entry(), self.setup.config.cluster_id);
-        if entry.behaviours.is_empty() {
+        if entry.attacks.is_empty() {
             return Err(only_crashes(entry));
         }
         let before = self.liars();

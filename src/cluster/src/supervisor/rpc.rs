@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use consensusctl_core::Misbehaviour;
+use consensusctl_core::Attack;
 use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
 use serde::{Deserialize, Serialize};
 
-use crate::{DiskFault, Error, Lie, LinkFault, Partition};
+use crate::{AttackSpec, DiskFault, Error, LinkFault, Partition};
 
 /// The version of this protocol. A supervisor may outlive an update of the program, so it refuses clients of other
 /// versions.
@@ -84,11 +84,12 @@ pub enum Request {
         fault: DiskFault,
     },
     /// Make these nodes lie to the others, or make them honest.
-    Lie {
+    #[serde(rename = "lie")]
+    SetAttack {
         /// Their ids.
         ids: BTreeSet<u64>,
         /// How to lie; `None` makes them honest.
-        lie: Option<Lie>,
+        lie: Option<AttackSpec>,
     },
     /// Start new nodes, which wait until the cluster adds them.
     AddNodes {
@@ -202,7 +203,7 @@ impl Info {
                 (|ids| Request::Disk { ids, fault: DiskFault::Ok }) as fn(_) -> _,
             ),
             (with(&|node| node.state == NodeState::Paused), |ids| Request::Resume { ids }),
-            (with(&|node| node.malicious.is_some()), |ids| Request::Lie { ids, lie: None }),
+            (with(&|node| node.malicious.is_some()), |ids| Request::SetAttack { ids, lie: None }),
             (with(&down), |ids| Request::Restart { ids, rolling: false }),
         ];
         let mut requests = Vec::new();
@@ -286,5 +287,5 @@ pub struct NodeInfo {
     /// The name of its behaviour, if it was made to lie.
     pub malicious: Option<String>,
     /// All settings of that behaviour.
-    pub misbehaviour: Option<Misbehaviour>,
+    pub misbehaviour: Option<Attack>,
 }

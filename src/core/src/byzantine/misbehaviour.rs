@@ -32,7 +32,7 @@ impl Proof {
 
 /// A way to lie that a protocol supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Behaviour {
+pub struct AttackKind {
     /// Its name on the command line, such as `equivocate`.
     pub name: &'static str,
     /// Whether it leaves proof of itself.
@@ -43,7 +43,7 @@ pub struct Behaviour {
     pub aim: Option<&'static str>,
 }
 
-impl Behaviour {
+impl AttackKind {
     /// A lie to the operator, which any protocol can list. The node tells it, because the replica knows only a part of the status.
     pub const FALSE_STATUS: Self = Self::new(
         "false-status",
@@ -65,10 +65,10 @@ impl Behaviour {
 
 /// How a replica lies.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Misbehaviour {
-    /// The name of the [`Behaviour`].
+pub struct Attack {
+    /// The name of the [`AttackKind`].
     pub behaviour: String,
-    /// What the behaviour is aimed at, if anything: see [`Behaviour::aim`].
+    /// What the behaviour is aimed at, if anything: see [`AttackKind::aim`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub aim: Option<String>,
     /// On how many of a thousand occasions the replica lies; on the others it behaves honestly.
@@ -81,12 +81,12 @@ pub struct Misbehaviour {
     pub seed: u64,
 }
 
-/// The default of [`Misbehaviour::per_mille`].
+/// The default of [`Attack::per_mille`].
 const fn always() -> u16 {
-    Misbehaviour::ALWAYS
+    Attack::ALWAYS
 }
 
-impl Misbehaviour {
+impl Attack {
     /// The replica lies on every occasion.
     pub const ALWAYS: u16 = 1000;
 
@@ -106,7 +106,7 @@ impl Misbehaviour {
     /// # Errors
     ///
     /// An unknown name, an aim for a behaviour that cannot be aimed, or `per_mille` out of range.
-    pub fn check(&self, known: &[Behaviour]) -> Result<(), String> {
+    pub fn check(&self, known: &[AttackKind]) -> Result<(), String> {
         let Self { behaviour: name, aim, per_mille, .. } = self;
         let Some(behaviour) = known.iter().find(|behaviour| behaviour.name == name) else {
             let names: Vec<_> = known.iter().map(|behaviour| behaviour.name).collect();
@@ -125,7 +125,7 @@ impl Misbehaviour {
 
 /// For example `censor client=1001, 50 % of the time, from view 3`. Says "view" for an epoch, as protocols whose nodes
 /// may lie do.
-impl fmt::Display for Misbehaviour {
+impl fmt::Display for Attack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.behaviour)?;
         if let Some(aim) = &self.aim {
@@ -145,38 +145,36 @@ impl fmt::Display for Misbehaviour {
 mod tests {
     use super::*;
 
-    const KNOWN: [Behaviour; 2] = [
-        Behaviour::new("silent", Proof::Never, "says nothing"),
-        Behaviour::new("censor", Proof::Never, "ignores").aimed_at("client=ID"),
+    const KNOWN: [AttackKind; 2] = [
+        AttackKind::new("silent", Proof::Never, "says nothing"),
+        AttackKind::new("censor", Proof::Never, "ignores").aimed_at("client=ID"),
     ];
 
     #[test]
     fn only_unusual_settings_are_displayed() {
-        assert_eq!(Misbehaviour::new("silent", 7).to_string(), "silent");
-        let sometimes = Misbehaviour { per_mille: 500, from_epoch: 3, ..Misbehaviour::new("censor", 7) };
+        assert_eq!(Attack::new("silent", 7).to_string(), "silent");
+        let sometimes = Attack { per_mille: 500, from_epoch: 3, ..Attack::new("censor", 7) };
         let sometimes = sometimes.aimed_at("client=1001");
         assert_eq!(sometimes.to_string(), "censor client=1001, 50 % of the time, from view 3");
-        let rarely = Misbehaviour { per_mille: 5, ..Misbehaviour::new("silent", 7) };
+        let rarely = Attack { per_mille: 5, ..Attack::new("silent", 7) };
         assert_eq!(rarely.to_string(), "silent, 0.5 % of the time");
     }
 
     #[test]
     fn a_misbehaviour_that_does_not_fit_its_behaviour_is_refused() {
-        let refused = |misbehaviour: Misbehaviour| misbehaviour.check(&KNOWN).unwrap_err();
-        assert_eq!(Misbehaviour::new("censor", 1).aimed_at("client=1").check(&KNOWN), Ok(()));
-        assert!(
-            refused(Misbehaviour::new("rude", 1)).contains("no behaviour `rude`; available: silent, censor")
-        );
-        assert!(refused(Misbehaviour::new("silent", 1).aimed_at("x")).contains("cannot be aimed"));
+        let refused = |misbehaviour: Attack| misbehaviour.check(&KNOWN).unwrap_err();
+        assert_eq!(Attack::new("censor", 1).aimed_at("client=1").check(&KNOWN), Ok(()));
+        assert!(refused(Attack::new("rude", 1)).contains("no behaviour `rude`; available: silent, censor"));
+        assert!(refused(Attack::new("silent", 1).aimed_at("x")).contains("cannot be aimed"));
         for per_mille in [0, 1001] {
-            let misbehaviour = Misbehaviour { per_mille, ..Misbehaviour::new("silent", 1) };
+            let misbehaviour = Attack { per_mille, ..Attack::new("silent", 1) };
             assert!(refused(misbehaviour).contains("between 1 and 1000"));
         }
     }
 
     #[test]
     fn missing_fields_mean_always() {
-        let kept: Misbehaviour = serde_json::from_str(r#"{"behaviour":"silent","seed":7}"#).unwrap();
-        assert_eq!(kept, Misbehaviour::new("silent", 7));
+        let kept: Attack = serde_json::from_str(r#"{"behaviour":"silent","seed":7}"#).unwrap();
+        assert_eq!(kept, Attack::new("silent", 7));
     }
 }

@@ -10,13 +10,13 @@ pub(super) enum Domain {
     /// The window of request ids of an origin.
     Requests = 9,
     /// The requests executed for one life of an origin.
-    Life = 11,
+    Incarnation = 11,
     /// All lives of an origin.
     Origin = 12,
     /// Some consecutive numbers of a reply cache, with their replies.
     ReplyBlock = 14,
     /// All such blocks.
-    Replies = 15,
+    ReplyCache = 15,
     /// Piece 0 of a simple state machine's snapshot.
     Manifest = 254,
     /// One of its other pieces.

@@ -24,11 +24,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 pub use clients::{
-    ClientTable, LIFE_REPLY_BYTES, REPLY_LIVES, REPLY_WINDOW, REQUEST_WINDOW, TablePart, TablePartId,
-    TablePlace,
+    ClientTable, INCARNATION_REPLY_BYTES, MAX_INCARNATIONS, REPLY_WINDOW, REQUEST_WINDOW, TablePart,
+    TablePartId, TablePlace,
 };
 pub use hasher::Hasher;
-pub use reply_cache::{Lookup, Replies, ReplyLimits};
+pub use reply_cache::{Lookup, ReplyCache, ReplyLimits};
 pub use simple::SimpleStateMachine;
 pub use snapshot::{MAX_PIECE_BYTES, PIECE_BYTES, Restore, RestoreError, Snapshot};
 
@@ -52,7 +52,7 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     const SNAPSHOT_FORMAT: u32;
 
     /// The bytes that [`apply`](Self::apply) gets for a command. They must not begin with
-    /// [`Change::COMMAND`](crate::Change::COMMAND), which marks a membership change.
+    /// [`MembershipChange::COMMAND`](crate::MembershipChange::COMMAND), which marks a membership change.
     fn encode_command(command: &Self::Command) -> Bytes;
 
     /// The bytes that [`apply`](Self::apply) gets for a query that is ordered like a command, as linearizable ones are under

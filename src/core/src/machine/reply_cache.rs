@@ -1,4 +1,4 @@
-//! [`Replies`]: the numbers of a counter that were executed last, with the replies.
+//! [`ReplyCache`]: the numbers of a counter that were executed last, with the replies.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub struct ReplyLimits {
 
 /// The executed numbers within the window, with their encoded replies; `None` if a reply is not kept.
 #[derive(Clone, Debug, Default)]
-pub struct Replies {
+pub struct ReplyCache {
     kept: OrdMap<u64, Option<Bytes>>,
     bytes: usize,
     /// The digests of the blocks that have not changed since they were hashed.
@@ -46,7 +46,7 @@ pub enum Lookup {
     TooOld,
 }
 
-impl Replies {
+impl ReplyCache {
     /// What is known about a number.
     pub fn find(&self, number: u64, limits: ReplyLimits) -> Lookup {
         match self.kept.get(&number) {
@@ -90,7 +90,7 @@ impl Replies {
 
     /// The digest of the numbers and replies. Hashes only the blocks that have changed since the last call.
     pub fn digest(&mut self) -> Digest {
-        let mut hasher = Hasher::new(Domain::Replies);
+        let mut hasher = Hasher::new(Domain::ReplyCache);
         let mut next = self.kept.get_min().map(|(number, _)| number / BLOCK);
         while let Some(block) = next {
             let numbers = block * BLOCK..=block * BLOCK + (BLOCK - 1);
@@ -122,7 +122,7 @@ fn encode_reply(number: u64, reply: Option<&Bytes>, buf: &mut BytesMut) {
     }
 }
 
-impl Encode for Replies {
+impl Encode for ReplyCache {
     fn encode(&self, buf: &mut BytesMut) {
         buf.put_u32_le(self.kept.len() as u32);
         for (number, reply) in &self.kept {
@@ -131,7 +131,7 @@ impl Encode for Replies {
     }
 }
 
-impl Decode for Replies {
+impl Decode for ReplyCache {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let mut replies = Self::default();
         for _ in 0..reader.u32()? {
@@ -157,7 +157,7 @@ mod tests {
         /// A replica that executed the requests and one that got the state in a snapshot compute the same digest.
         #[test]
         fn the_digest_depends_only_on_the_content(steps in prop::collection::vec((0_u64..400, 0_usize..80, any::<bool>()), 1..80)) {
-            let mut replies = Replies::default();
+            let mut replies = ReplyCache::default();
             for (number, length, hash) in steps {
                 if matches!(replies.find(number, SMALL), Lookup::New) {
                     replies.executed(number, vec![number as u8; length].into(), SMALL);
@@ -166,7 +166,7 @@ mod tests {
                     replies.digest();
                 }
             }
-            let mut decoded = Replies::from_bytes(replies.to_bytes()).unwrap();
+            let mut decoded = ReplyCache::from_bytes(replies.to_bytes()).unwrap();
             prop_assert_eq!(replies.digest(), decoded.digest());
             let blocks = replies.kept.keys().map(|number| number / BLOCK).collect::<std::collections::BTreeSet<_>>();
             prop_assert_eq!(replies.hashed.len(), blocks.len(), "digests of blocks that are gone are dropped");
@@ -177,7 +177,7 @@ mod tests {
                 None => Some(Bytes::new()),
             };
             decoded.kept.insert(number, changed);
-            let mut decoded = Replies::from_bytes(decoded.to_bytes()).unwrap();
+            let mut decoded = ReplyCache::from_bytes(decoded.to_bytes()).unwrap();
             prop_assert_ne!(replies.digest(), decoded.digest());
         }
     }
@@ -196,10 +196,10 @@ mod tests {
             }
             buf.freeze()
         };
-        assert_eq!(Replies::from_bytes(encoded(&[3, 5])).unwrap().bytes, 10);
+        assert_eq!(ReplyCache::from_bytes(encoded(&[3, 5])).unwrap().bytes, 10);
         for wrong in [[5, 5], [5, 3]] {
             assert_eq!(
-                Replies::from_bytes(encoded(&wrong)).unwrap_err(),
+                ReplyCache::from_bytes(encoded(&wrong)).unwrap_err(),
                 DecodeError::Invalid { what: "the number of a reply", value: wrong[1] }
             );
         }

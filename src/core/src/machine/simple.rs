@@ -268,15 +268,18 @@ mod tests {
             assert!(restore.add(4, snapshot.piece(3).unwrap()).is_err(), "no peer can send pieces forever");
             let mut restored = restore.finish().unwrap();
             assert_eq!((restored.digest(), &restored.machine), (snapshot.digest(), &state.machine));
-            assert_eq!(ids.map(|id| restored.clients.recall(id)), ids.map(|id| state.clients.recall(id)));
+            assert_eq!(
+                ids.map(|id| restored.clients.request_status(id)),
+                ids.map(|id| state.clients.request_status(id))
+            );
         }
     }
 
     #[test]
     fn no_command_is_taken_for_a_membership_change_and_other_bytes_change_nothing() {
-        let value = Bytes::from(vec![0; crate::Change::COMMAND.into()]);
-        assert_eq!(value.to_bytes()[0], crate::Change::COMMAND);
-        assert_ne!(Register::encode_command(&value)[0], crate::Change::COMMAND);
+        let value = Bytes::from(vec![0; crate::MembershipChange::COMMAND.into()]);
+        assert_eq!(value.to_bytes()[0], crate::MembershipChange::COMMAND);
+        assert_ne!(Register::encode_command(&value)[0], crate::MembershipChange::COMMAND);
         let mut state = empty(FaultModel::Crash);
         for bytes in [&b""[..], b"\0", b"\x0b\x01\0\0\0x", b"\x01x"] {
             let id = RequestId { origin: NodeId(1), incarnation: 1, counter: 1 };

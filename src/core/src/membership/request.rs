@@ -1,18 +1,18 @@
-//! [`MemberChange`]: what an operator wants to change about the members.
+//! [`MembershipRequest`]: what an operator wants to change about the members.
 //!
-//! An operator names only what should change, and a [`Change`] names all members. The conversion needs the current
+//! An operator names only what should change, and a [`MembershipChange`] names all members. The conversion needs the current
 //! configuration.
 
 use std::collections::BTreeMap;
 
-use super::configuration::{Change, Configuration, Goal, Member, Seat};
+use super::configuration::{Configuration, Goal, Member, MemberSpec, MembershipChange};
 use crate::types::{Index, NodeId};
 
 /// What an operator wants to change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MemberChange {
+pub struct MembershipRequest {
     /// Members to add, or to change.
-    pub set: Vec<WantedMember>,
+    pub set: Vec<DesiredMember>,
     /// Members to remove.
     pub remove: Vec<NodeId>,
     /// If given, the change is refused unless the configuration has this index.
@@ -21,7 +21,7 @@ pub struct MemberChange {
 
 /// A member as it should be.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WantedMember {
+pub struct DesiredMember {
     /// Its id.
     pub id: NodeId,
     /// Its address as `host:port`; `None` to keep the one that it has.
@@ -32,7 +32,7 @@ pub struct WantedMember {
 
 /// Why a change does not go with the current members.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UnsuitableChange {
+pub enum InvalidMembershipRequest {
     /// There is no such member.
     #[error("node {0} is not a member of the cluster")]
     NotAMember(NodeId),
@@ -47,30 +47,30 @@ pub enum UnsuitableChange {
     Outdated(Index),
 }
 
-impl MemberChange {
+impl MembershipRequest {
     /// The change that leads from these members to the wanted ones.
-    pub fn from(&self, now: &Configuration) -> Result<Change, UnsuitableChange> {
+    pub fn from(&self, now: &Configuration) -> Result<MembershipChange, InvalidMembershipRequest> {
         if self.if_index.is_some_and(|expected| expected != now.index) {
-            return Err(UnsuitableChange::Outdated(now.index));
+            return Err(InvalidMembershipRequest::Outdated(now.index));
         }
         let stays = |(_, member): &(NodeId, &Member)| member.goal != Goal::Gone;
         let as_is = |(id, member): (NodeId, &Member)| {
-            (id, Seat::new(member.address.clone(), member.goal == Goal::Voter))
+            (id, MemberSpec::new(member.address.clone(), member.goal == Goal::Voter))
         };
         let mut members: BTreeMap<_, _> = now.members().filter(stays).map(as_is).collect();
         for id in &self.remove {
-            members.remove(id).ok_or(UnsuitableChange::NotAMember(*id))?;
+            members.remove(id).ok_or(InvalidMembershipRequest::NotAMember(*id))?;
         }
-        for WantedMember { id, address, votes } in &self.set {
+        for DesiredMember { id, address, votes } in &self.set {
             let known = members.get(id).map(|seat| seat.address.clone());
-            let address = address.clone().or(known).ok_or(UnsuitableChange::NoAddress(*id))?;
-            let same = |(other, seat): &(&NodeId, &Seat)| *other != id && seat.address == address;
+            let address = address.clone().or(known).ok_or(InvalidMembershipRequest::NoAddress(*id))?;
+            let same = |(other, seat): &(&NodeId, &MemberSpec)| *other != id && seat.address == address;
             if let Some((other, _)) = members.iter().find(same) {
-                return Err(UnsuitableChange::AddressInUse(*other, address));
+                return Err(InvalidMembershipRequest::AddressInUse(*other, address));
             }
-            members.insert(*id, Seat::new(address, *votes));
+            members.insert(*id, MemberSpec::new(address, *votes));
         }
-        Ok(Change::new(now.index, members))
+        Ok(MembershipChange::new(now.index, members))
     }
 }
 
@@ -78,8 +78,8 @@ impl MemberChange {
 mod tests {
     use super::*;
 
-    fn set(id: u64, address: &str) -> WantedMember {
-        WantedMember {
+    fn set(id: u64, address: &str) -> DesiredMember {
+        DesiredMember {
             id: NodeId(id),
             address: Some(address.to_owned()).filter(|it| !it.is_empty()),
             votes: true,
@@ -91,10 +91,10 @@ mod tests {
         let now = Configuration::founding([(NodeId(1), "a:1".to_owned()), (NodeId(2), "b:1".to_owned())]);
         let change = |set, remove: &[u64], if_index| {
             let remove = remove.iter().copied().map(NodeId).collect();
-            MemberChange { set, remove, if_index }.from(&now).map(|change| change.members)
+            MembershipRequest { set, remove, if_index }.from(&now).map(|change| change.members)
         };
         let members = change(vec![set(3, "c:1"), set(1, "")], &[2], Some(Index(0))).unwrap();
-        assert_eq!(members[&NodeId(1)], Seat::new("a:1".to_owned(), true));
+        assert_eq!(members[&NodeId(1)], MemberSpec::new("a:1".to_owned(), true));
         assert_eq!(members.keys().map(|id| id.0).collect::<Vec<_>>(), [1, 3]);
         let refused = |set, remove, if_index| change(set, remove, if_index).unwrap_err().to_string();
         assert_eq!(refused(vec![], &[7], None), "node 7 is not a member of the cluster");

@@ -25,12 +25,12 @@ use status::{Status, TraceEvent};
 use vocabulary::Vocabulary;
 
 use crate::byzantine::evidence::{Judgement, Proofs, ProvenMembers, TrustedCluster};
-use crate::byzantine::misbehaviour::{Behaviour, Misbehaviour};
+use crate::byzantine::misbehaviour::{Attack, AttackKind};
 use crate::codec::{Decode, Encode};
 use crate::keys::Keys;
 #[cfg(doc)]
-use crate::membership::configuration::Change;
-use crate::membership::configuration::{ChangeError, Configuration};
+use crate::membership::configuration::MembershipChange;
+use crate::membership::configuration::{Configuration, MembershipError};
 use crate::types::{
     CommitPoint, DataId, Digest, Epoch, Index, Lsn, NodeId, ReadId, RequestId, Time, WallTime,
 };
@@ -126,7 +126,7 @@ pub trait Protocol: Sized + Send + 'static {
     // Optional: membership changes and leadership transfer.
 
     /// Whether nodes can join and leave a running cluster.
-    const MEMBERS_CHANGE: bool = false;
+    const RECONFIGURABLE: bool = false;
 
     /// The newest configuration that is decided, as far as this replica knows. Unlike one that is only in its log, it is never
     /// taken back.
@@ -143,7 +143,7 @@ pub trait Protocol: Sized + Send + 'static {
     const FIRST_EPOCH: Epoch = Epoch::ZERO;
 
     /// The records with which the log of a founding member begins, if all of them start with this snapshot.
-    fn founding_records(_founder: &Founder, _snapshot: &SnapshotMeta) -> Vec<Self::Record> {
+    fn bootstrap_records(_founder: &BootstrapMember, _snapshot: &SnapshotMeta) -> Vec<Self::Record> {
         Vec::new()
     }
 
@@ -185,16 +185,16 @@ pub trait Protocol: Sized + Send + 'static {
     const FAULT_MODEL: FaultModel = FaultModel::Crash;
 
     /// The ways in which a replica can be made to lie. Empty if the protocol does not tolerate lies.
-    const BEHAVIOURS: &'static [Behaviour] = &[];
+    const ATTACKS: &'static [AttackKind] = &[];
 
     /// Refuses a misbehaviour that no replica supports: an unknown behaviour, or an invalid target.
-    fn check_misbehaviour(misbehaviour: &Misbehaviour) -> Result<(), String> {
-        misbehaviour.check(Self::BEHAVIOURS)
+    fn check_attack(misbehaviour: &Attack) -> Result<(), String> {
+        misbehaviour.check(Self::ATTACKS)
     }
 
     /// Makes the replica lie from now on; `None` makes it honest again. Refuses whatever
-    /// [`check_misbehaviour`](Self::check_misbehaviour) refuses. For test clusters only; the caller must ensure that.
-    fn misbehave(&mut self, misbehaviour: Option<Misbehaviour>) -> Result<(), String> {
+    /// [`check_attack`](Self::check_attack) refuses. For test clusters only; the caller must ensure that.
+    fn set_attack(&mut self, misbehaviour: Option<Attack>) -> Result<(), String> {
         match misbehaviour {
             None => Ok(()),
             Some(_) => {
@@ -267,7 +267,7 @@ impl<O> Setup<O> {
             cluster_id: 1,
             keys: Keys::default(),
             configuration: Configuration::without_addresses(members),
-            data: DataId::FOUNDING,
+            data: DataId::BOOTSTRAP,
             incarnation: 1,
             restarted: false,
             key_is_spent: false,
@@ -286,7 +286,7 @@ impl<O> Setup<O> {
 
 /// A founding member of a new cluster.
 #[derive(Clone, Debug)]
-pub struct Founder {
+pub struct BootstrapMember {
     /// The member.
     pub id: NodeId,
     /// The cluster.
@@ -335,7 +335,7 @@ pub struct RecoverError {
     pub why: String,
 }
 
-/// A command on its way to the store. The protocol does not interpret it, unless it is a [`Change`] of the members.
+/// A command on its way to the store. The protocol does not interpret it, unless it is a [`MembershipChange`] of the members.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Proposal {
     /// Its unique id.
@@ -399,8 +399,8 @@ pub enum Input<M> {
         /// Its answer to each proposal executed since the last report, in order. Only with [`FaultModel::Byzantine`].
         outcomes: Vec<(RequestId, Outcome)>,
     },
-    /// What the store knows about the requests in [`Output::recall`].
-    Recalled(Vec<(RequestId, Recall)>),
+    /// What the store knows about the requests in [`Output::request_status`].
+    RequestStatuses(Vec<(RequestId, RequestStatus)>),
     /// The digest of a requested checkpoint is ready, and its state is kept in memory.
     Checkpointed {
         /// The index of the checkpoint.
@@ -442,7 +442,7 @@ pub struct Output<M, R> {
     /// Proposals of this node with the answer that enough nodes agree on. Only with [`FaultModel::Byzantine`].
     pub answers: Vec<(RequestId, Bytes)>,
     /// Requests whose state in the store the protocol needs to know. Only with [`FaultModel::Byzantine`].
-    pub recall: Vec<RequestId>,
+    pub request_status: Vec<RequestId>,
     /// Compute a digest of the state at this index, the last one in `committed` so far. Keep the state in memory until
     /// it is released, so that pieces of it can be read and it can be saved. Keeping it takes memory in proportion to
     /// the writes that follow.
@@ -470,7 +470,7 @@ impl<M, R> Default for Output<M, R> {
             reads: Vec::new(),
             rejected: Vec::new(),
             answers: Vec::new(),
-            recall: Vec::new(),
+            request_status: Vec::new(),
             checkpoint: None,
             save: None,
             release: None,
@@ -524,7 +524,7 @@ pub enum Outcome {
     /// The store has dropped the life of the client that sent the request, or its number is below that of a dropped one.
     /// The store executes nothing more from that life, and cannot tell whether it executed this request earlier.
     #[codec(tag = 2)]
-    LifeEnded {
+    IncarnationEnded {
         /// The highest dropped life of that client. A new life needs a higher number.
         newest: u64,
     },
@@ -535,14 +535,14 @@ impl Outcome {
     pub const fn answer(&self) -> Option<&Bytes> {
         match self {
             Self::Answered(answer) => Some(answer),
-            Self::Forgotten | Self::LifeEnded { .. } => None,
+            Self::Forgotten | Self::IncarnationEnded { .. } => None,
         }
     }
 }
 
 /// What the store knows about a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Recall {
+pub enum RequestStatus {
     /// It has not executed the request yet.
     NotExecuted,
     /// It has executed the request, or may have.
@@ -612,7 +612,7 @@ pub enum RejectReason {
     Stopping,
     /// The members cannot be changed like this, or not now.
     #[error("{0}")]
-    Change(ChangeError),
+    MembershipChange(MembershipError),
 }
 
 impl RejectReason {
@@ -625,12 +625,12 @@ impl RejectReason {
         Self::StorageSlow,
         Self::StorageFull,
         Self::Stopping,
-        Self::Change(ChangeError::Outdated),
-        Self::Change(ChangeError::InProgress),
-        Self::Change(ChangeError::NoVoters),
-        Self::Change(ChangeError::NoQuorum),
-        Self::Change(ChangeError::NewLeader),
-        Self::Change(ChangeError::Demotion),
-        Self::Change(ChangeError::RemovedId),
+        Self::MembershipChange(MembershipError::Outdated),
+        Self::MembershipChange(MembershipError::InProgress),
+        Self::MembershipChange(MembershipError::NoVoters),
+        Self::MembershipChange(MembershipError::NoQuorum),
+        Self::MembershipChange(MembershipError::NewLeader),
+        Self::MembershipChange(MembershipError::Demotion),
+        Self::MembershipChange(MembershipError::RemovedId),
     ];
 }

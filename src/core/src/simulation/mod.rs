@@ -5,5 +5,5 @@ mod rng;
 mod simulated;
 
 pub use fingerprint::Fingerprint;
-pub use rng::Dice;
-pub use simulated::{Checked, Simulated, Violation, Watch};
+pub use rng::Rng;
+pub use simulated::{CheckResult, InvariantChecker, Simulated, Violation};

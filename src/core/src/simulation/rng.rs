@@ -6,9 +6,9 @@ use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 /// A stream of random numbers. Each part of a run has its own, so that an additional draw in one part does not change
 /// the others.
 #[derive(Clone, Debug)]
-pub struct Dice(ChaCha8Rng);
+pub struct Rng(ChaCha8Rng);
 
-impl Dice {
+impl Rng {
     /// Stream number `stream` of a seed.
     pub fn new(seed: u64, stream: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn streams_of_one_seed_differ_and_repeat() {
-        let (mut one, mut two, mut again) = (Dice::new(7, 1), Dice::new(7, 2), Dice::new(7, 1));
+        let (mut one, mut two, mut again) = (Rng::new(7, 1), Rng::new(7, 2), Rng::new(7, 1));
         let first: Vec<_> = (0..4).map(|_| one.any()).collect();
         assert_ne!(first, (0..4).map(|_| two.any()).collect::<Vec<_>>());
         assert_eq!(first, (0..4).map(|_| again.any()).collect::<Vec<_>>());
@@ -78,10 +78,8 @@ mod tests {
 
     #[test]
     fn weights_of_zero_are_never_drawn() {
-        let mut dice = Dice::new(1, 0);
-        assert!(
-            (0..1000).all(|_| dice.weighted(&[0, 3, 0, 1]).is_some_and(|drawn| drawn == 1 || drawn == 3))
-        );
-        assert_eq!(dice.weighted(&[0, 0]), None);
+        let mut rng = Rng::new(1, 0);
+        assert!((0..1000).all(|_| rng.weighted(&[0, 3, 0, 1]).is_some_and(|drawn| drawn == 1 || drawn == 3)));
+        assert_eq!(rng.weighted(&[0, 0]), None);
     }
 }

@@ -1,6 +1,6 @@
 //! The interface between a protocol and the simulator.
 
-use super::rng::Dice;
+use super::rng::Rng;
 use crate::{
     Committed, DataId, FaultModel, Lsn, NodeId, Outcome, Proposal, Protocol, RequestId, Role, SnapshotMeta,
 };
@@ -22,15 +22,15 @@ impl Violation {
 }
 
 /// The result of a step.
-pub type Checked<T = ()> = Result<T, Violation>;
+pub type CheckResult<T = ()> = Result<T, Violation>;
 
 /// A protocol that can be simulated: its settings, its descriptions for traces, and its invariants. Only
-/// [`Watch`](Self::Watch) is required.
+/// [`InvariantChecker`](Self::InvariantChecker) is required.
 pub trait Simulated: Protocol {
     // Required.
 
     /// Checks the protocol's invariants over all nodes of a run. With `()`, only those that hold for every protocol are checked.
-    type Watch: Watch<Self>;
+    type InvariantChecker: InvariantChecker<Self>;
 
     // Optional: the clusters and their load.
 
@@ -41,7 +41,7 @@ pub trait Simulated: Protocol {
     };
 
     /// Settings with small limits, so that runs often take snapshots, refuse requests and fill windows.
-    fn small_options(_dice: &mut Dice) -> Self::Options {
+    fn small_options(_dice: &mut Rng) -> Self::Options {
         Self::Options::default()
     }
 
@@ -141,8 +141,8 @@ pub trait Simulated: Protocol {
 
     // Optional: Byzantine faults.
 
-    /// The [behaviours](Protocol::BEHAVIOURS) of adversaries: those that the protocol tolerates.
-    const LIES: &'static [&'static str] = &[];
+    /// The [behaviours](Protocol::ATTACKS) of adversaries: those that the protocol tolerates.
+    const TOLERATED_ATTACKS: &'static [&'static str] = &[];
 
     /// How long a faulty node can keep all others waiting if it is the next leader, in microseconds.
     fn longest_view_change(_options: &Self::Options) -> u64 {
@@ -157,18 +157,18 @@ pub trait Simulated: Protocol {
 
 /// Checks the protocol's invariants. It is informed of every effect of every node and keeps what it needs, so that the
 /// cost of a check depends only on what the step changed. Only [`new`](Self::new) is required.
-pub trait Watch<P: Protocol>: Send {
+pub trait InvariantChecker<P: Protocol>: Send {
     /// Starts with all nodes empty. The cluster starts with the first `founding` of them. Most events of `liars` are
     /// not reported, because no invariant applies to them.
     fn new(nodes: &[NodeId], founding: usize, liars: &[NodeId]) -> Self;
 
     /// The node's protocol wrote a record, which is not durable yet.
-    fn wrote(&mut self, _node: NodeId, _lsn: Lsn, _record: P::Record) -> Checked {
+    fn wrote(&mut self, _node: NodeId, _lsn: Lsn, _record: P::Record) -> CheckResult {
         Ok(())
     }
 
     /// The node was informed that its log is durable up to this record.
-    fn durable(&mut self, _node: NodeId, _up_to: Lsn) -> Checked {
+    fn durable(&mut self, _node: NodeId, _up_to: Lsn) -> CheckResult {
         Ok(())
     }
 
@@ -185,7 +185,7 @@ pub trait Watch<P: Protocol>: Send {
     fn snapshot(&mut self, _node: NodeId, _meta: &SnapshotMeta) {}
 
     /// A message leaves the node.
-    fn sent(&mut self, _node: NodeId, _to: NodeId, _message: &P::Message) -> Checked {
+    fn sent(&mut self, _node: NodeId, _to: NodeId, _message: &P::Message) -> CheckResult {
         Ok(())
     }
 
@@ -193,7 +193,7 @@ pub trait Watch<P: Protocol>: Send {
     fn arrived(&mut self, _node: NodeId, _from: NodeId, _message: &P::Message) {}
 
     /// The node hands a slot to its store.
-    fn committed(&mut self, _node: NodeId, _slot: &Committed) -> Checked {
+    fn committed(&mut self, _node: NodeId, _slot: &Committed) -> CheckResult {
         Ok(())
     }
 
@@ -201,7 +201,7 @@ pub trait Watch<P: Protocol>: Send {
     fn proposed(&mut self, _node: NodeId, _proposals: &[Proposal]) {}
 
     /// The node's store has executed these requests with these outcomes. Only for protocols whose clients count votes.
-    fn executed(&mut self, _node: NodeId, _outcomes: &[(RequestId, Outcome)]) -> Checked {
+    fn executed(&mut self, _node: NodeId, _outcomes: &[(RequestId, Outcome)]) -> CheckResult {
         Ok(())
     }
 
@@ -209,18 +209,18 @@ pub trait Watch<P: Protocol>: Send {
     fn memory_error(&mut self, _node: NodeId) {}
 
     /// The node's protocol has handled an input. `replica` is its state after that.
-    fn stepped(&mut self, _node: NodeId, _replica: &P) -> Checked {
+    fn stepped(&mut self, _node: NodeId, _replica: &P) -> CheckResult {
         Ok(())
     }
 
     /// A restarting node finds all records up to this one on its disk, possibly more than it was informed of. The
     /// others are lost.
-    fn found(&mut self, _node: NodeId, _up_to: Lsn) -> Checked {
+    fn found(&mut self, _node: NodeId, _up_to: Lsn) -> CheckResult {
         Ok(())
     }
 
     /// The node has restarted from its disk.
-    fn restarted(&mut self, _node: NodeId, _replica: &P, _snapshot: Option<&SnapshotMeta>) -> Checked {
+    fn restarted(&mut self, _node: NodeId, _replica: &P, _snapshot: Option<&SnapshotMeta>) -> CheckResult {
         Ok(())
     }
 
@@ -231,6 +231,6 @@ pub trait Watch<P: Protocol>: Send {
 }
 
 /// Checks nothing.
-impl<P: Protocol> Watch<P> for () {
+impl<P: Protocol> InvariantChecker<P> for () {
     fn new(_nodes: &[NodeId], _founding: usize, _liars: &[NodeId]) -> Self {}
 }

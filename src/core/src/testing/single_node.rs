@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::no_members;
 use crate::transport::CanonicalWire;
 use crate::{
-    Behaviour, Committed, Configuration, Epoch, FaultModel, Index, Input, InstallProgress, Message,
-    MessageKind, MessagePhase, Misbehaviour, NoOptions, Outcome, Output, Proof, Protocol, Recall,
-    RecoverError, Recovered, RejectReason, Rejection, RequestId, Setup, Status, Time,
+    Attack, AttackKind, Committed, Configuration, Epoch, FaultModel, Index, Input, InstallProgress, Message,
+    MessageKind, MessagePhase, NoOptions, Outcome, Output, Proof, Protocol, RecoverError, Recovered,
+    RejectReason, Rejection, RequestId, RequestStatus, Setup, Status, Time,
 };
 
 /// The protocol.
@@ -16,7 +16,7 @@ pub struct SingleNode {
     /// The last slot that it committed.
     committed: Index,
     /// The store's answers about earlier requests.
-    pub recalled: Vec<(RequestId, Recall)>,
+    pub request_statuses: Vec<(RequestId, RequestStatus)>,
     /// Whether it answers with bytes that are not a valid reply.
     babbles: bool,
 }
@@ -40,11 +40,11 @@ impl Protocol for SingleNode {
 
     const NAME: &'static str = "single-node";
     const FAULT_MODEL: FaultModel = FaultModel::Byzantine;
-    const BEHAVIOURS: &'static [Behaviour] =
-        &[Behaviour::new("babble", Proof::Never, "answers with bytes that are not a valid reply")];
+    const ATTACKS: &'static [AttackKind] =
+        &[AttackKind::new("babble", Proof::Never, "answers with bytes that are not a valid reply")];
 
     fn recover(_setup: Setup<NoOptions>, _recovered: Recovered<u64>) -> Result<Self, RecoverError> {
-        Ok(Self { committed: Index::ZERO, recalled: Vec::new(), babbles: false })
+        Ok(Self { committed: Index::ZERO, request_statuses: Vec::new(), babbles: false })
     }
 
     fn checker(&self) -> Self::Checker {}
@@ -52,19 +52,19 @@ impl Protocol for SingleNode {
     fn handle(&mut self, _now: Time, input: Input<u64>, out: &mut Output<u64, u64>) {
         match input {
             Input::Propose(proposals) => {
-                out.recall.extend(proposals.iter().map(|proposal| proposal.id));
+                out.request_status.extend(proposals.iter().map(|proposal| proposal.id));
                 self.committed = self.committed.next();
                 out.committed.push(Committed::new(self.committed, Epoch(1), proposals));
             }
             Input::Applied { outcomes, .. } => outcomes.into_iter().for_each(|(id, outcome)| match outcome {
                 Outcome::Answered(_) if self.babbles => out.answers.push((id, vec![0xff].into())),
                 Outcome::Answered(bytes) => out.answers.push((id, bytes)),
-                Outcome::Forgotten | Outcome::LifeEnded { .. } => {
+                Outcome::Forgotten | Outcome::IncarnationEnded { .. } => {
                     let (reason, leader) = (RejectReason::TimedOut, None);
                     out.rejected.push((id, Rejection { reason, never_executed: false, leader }));
                 }
             }),
-            Input::Recalled(requests) => self.recalled.extend(requests),
+            Input::RequestStatuses(requests) => self.request_statuses.extend(requests),
             Input::Install(InstallProgress::Done(meta)) => self.committed = meta.index,
             Input::Read(_) => panic!("reads are ordered as commands if clients count votes"),
             _ => {}
@@ -83,9 +83,9 @@ impl Protocol for SingleNode {
         Status::default()
     }
 
-    fn misbehave(&mut self, misbehaviour: Option<Misbehaviour>) -> Result<(), String> {
+    fn set_attack(&mut self, misbehaviour: Option<Attack>) -> Result<(), String> {
         if let Some(misbehaviour) = &misbehaviour {
-            Self::check_misbehaviour(misbehaviour)?;
+            Self::check_attack(misbehaviour)?;
         }
         self.babbles = misbehaviour.is_some();
         Ok(())

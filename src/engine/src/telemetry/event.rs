@@ -83,9 +83,8 @@ macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal,)+) => {
         /// What an event is about.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-        #[serde(rename_all = "kebab-case")]
         pub enum EventKind {
-            $($(#[$doc])* $kind,)+
+            $($(#[$doc])* #[serde(rename = $name)] $kind,)+
         }
 
         impl EventKind {
@@ -120,7 +119,7 @@ kinds! {
     /// Checkpoints and snapshots.
     Snapshot = "snapshot",
     /// A node starts or stops.
-    Life = "life",
+    Lifecycle = "life",
     /// A fault begins.
     Fault = "fault",
     /// A fault ends.

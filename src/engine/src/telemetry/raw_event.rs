@@ -1,4 +1,4 @@
-//! [`Happening`]: what a node records, and how it becomes an [`Event`].
+//! [`RawEvent`]: what a node records, and how it becomes an [`Event`].
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::event::{Event, EventKind, MessageId};
 
 /// Something that happened at a node, as it is recorded: mostly numbers.
 #[derive(Clone, Debug)]
-pub enum Happening {
+pub enum RawEvent {
     /// A message was passed to the connection.
     Sent(MessageRecord),
     /// The protocol handles a message.
@@ -117,7 +117,7 @@ pub struct Terms {
 
 impl Terms {
     /// Describes what happened at `node`. The time is in microseconds since the Unix epoch.
-    pub(super) fn event(&self, node: NodeId, at_us: u64, happening: Happening) -> Event {
+    pub(super) fn event(&self, node: NodeId, at_us: u64, happening: RawEvent) -> Event {
         let event = |kind, text: String| Event {
             node: Some(node.0),
             ..Event::new(at_us, Event::place_of(node), kind, text)
@@ -140,9 +140,9 @@ impl Terms {
             if first == last { format!("{word} {first}") } else { format!("{word} {first}–{last}") }
         };
         match happening {
-            Happening::Sent(record) => message(EventKind::Send, "→", record),
-            Happening::Received(record) => message(EventKind::Receive, "←", record),
-            Happening::Lost { message: record, arrived } => {
+            RawEvent::Sent(record) => message(EventKind::Send, "→", record),
+            RawEvent::Received(record) => message(EventKind::Receive, "←", record),
+            RawEvent::Lost { message: record, arrived } => {
                 let kind = if arrived { EventKind::Receive } else { EventKind::Send };
                 let arrow = if arrived { "←" } else { "→" };
                 let event = message(kind, arrow, record);
@@ -153,7 +153,7 @@ impl Terms {
                     ..event
                 }
             }
-            Happening::Decided { event: decided, cause } => Event {
+            RawEvent::Decided { event: decided, cause } => Event {
                 message: match &decided {
                     TraceEvent::Ignored { kind, .. } => Some((*kind).into()),
                     _ => None,
@@ -163,35 +163,35 @@ impl Terms {
                 peer: cause.map(|(from, _)| Event::place_of(from)),
                 ..event(EventKind::Protocol, (self.describe)(&decided))
             },
-            Happening::Proposed { id, command } => {
+            RawEvent::Proposed { id, command } => {
                 let text = match (self.describe_command)(command) {
                     Some(command) => format!("accepts command {id}: {command}"),
                     None => format!("accepts command {id}, which is long"),
                 };
                 Event { commands: vec![id.to_string()], ..event(EventKind::Request, text) }
             }
-            Happening::Read(id, what) => Event {
+            RawEvent::Read(id, what) => Event {
                 commands: vec![read_name(node, id)],
                 ..event(EventKind::Request, format!("accepts {}: {what}", read_name(node, id)))
             },
-            Happening::Durable { up_to, took } => event(
+            RawEvent::Durable { up_to, took } => event(
                 EventKind::Disk,
                 format!("record {up_to} is durable; the sync took {:.2} ms", took.as_secs_f64() * 1e3),
             ),
-            Happening::Committed { first, last } => Event {
+            RawEvent::Committed { first, last } => Event {
                 slots: Some((first.0, last.0)),
                 ..event(EventKind::Store, format!("{} committed", index(first, last)))
             },
-            Happening::Ordered { id, index: at } => Event {
+            RawEvent::Ordered { id, index: at } => Event {
                 slots: Some((at.0, at.0)),
                 commands: vec![id.to_string()],
                 ..event(EventKind::Store, format!("command {id} has {}", index(at, at)))
             },
-            Happening::Executed(up_to) => Event {
+            RawEvent::Executed(up_to) => Event {
                 slots: Some((0, up_to.0)),
                 ..event(EventKind::Store, format!("executed up to {}", index(up_to, up_to)))
             },
-            Happening::Answered { request, accepted } => {
+            RawEvent::Answered { request, accepted } => {
                 let verb = if accepted { "answers" } else { "rejects" };
                 let (name, text) = match request {
                     Request::Command(id) => (id.to_string(), format!("{verb} command {id}")),
@@ -199,7 +199,7 @@ impl Terms {
                 };
                 Event { commands: vec![name], ..event(EventKind::Client, text) }
             }
-            Happening::Noted(kind, text) => event(kind, text),
+            RawEvent::Noted(kind, text) => event(kind, text),
         }
     }
 
@@ -263,7 +263,7 @@ pub(super) mod tests {
             outline(Outline::new("").about(Scope::Slots(5, 5)).with(&digest)),
             MessageRecord::of(NodeId(1001), MessageId(8), &ToyMessage::ask(1)),
         ]
-        .map(|record| terms().event(NodeId(1), 0, Happening::Sent(record)).text)
+        .map(|record| terms().event(NodeId(1), 0, RawEvent::Sent(record)).text)
         .into();
         assert_eq!(
             texts,

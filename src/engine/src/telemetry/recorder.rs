@@ -11,7 +11,7 @@ use consensusctl_core::{NodeId, RequestId};
 use crossbeam_queue::ArrayQueue;
 
 use super::event::Event;
-use super::raw_event::{Happening, Terms};
+use super::raw_event::{RawEvent, Terms};
 
 /// How many events a node keeps: the last seconds under load, and minutes without. This takes about 2 MiB.
 const EVENTS: usize = 8192;
@@ -36,7 +36,7 @@ struct Ring {
 }
 
 /// An event and when it happened, in microseconds since the Unix epoch.
-type Entry = (u64, Happening);
+type Entry = (u64, RawEvent);
 
 /// The events that were taken out of the ring, for further readers.
 #[derive(Default)]
@@ -87,7 +87,7 @@ impl Recorder {
     }
 
     /// Records what happens now. Never waits.
-    pub fn record(&self, happening: impl FnOnce() -> Happening) {
+    pub fn record(&self, happening: impl FnOnce() -> RawEvent) {
         if let Some(ring) = &self.0 {
             let at = ring.started.1 + ring.started.0.elapsed().as_micros() as u64;
             if ring.new.force_push((at, happening())).is_some() {
@@ -100,7 +100,7 @@ impl Recorder {
     pub fn proposed(&self, id: RequestId, command: &Bytes) {
         let short =
             |command: &Bytes| if command.len() <= MAX_COMMAND_BYTES { command.clone() } else { Bytes::new() };
-        self.record(|| Happening::Proposed { id, command: short(command) });
+        self.record(|| RawEvent::Proposed { id, command: short(command) });
     }
 
     /// The events from this position on, but only the last `limit` of them. A reader of an earlier run gets this one from its
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn the_newest_events_replace_the_oldest() {
         let recorder = recorder();
-        let note = |number: usize| recorder.record(|| Happening::Executed(Index(number as u64)));
+        let note = |number: usize| recorder.record(|| RawEvent::Executed(Index(number as u64)));
         (0..EVENTS + 10).for_each(note);
         let start = Position::default();
         let all = recorder.read(start, usize::MAX);
@@ -179,7 +179,7 @@ mod tests {
             let writers: Vec<_> = (0..WRITERS)
                 .map(|writer| {
                     let recorder = recorder.clone();
-                    let write = move |n| recorder.record(|| Happening::Executed(Index(writer * EACH + n)));
+                    let write = move |n| recorder.record(|| RawEvent::Executed(Index(writer * EACH + n)));
                     scope.spawn(move || (0..EACH).for_each(write))
                 })
                 .collect();

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{
-    Behaviour, Configuration, Conviction, Member, Misbehaviour, NodeId, Role, Standing, Status,
+    Attack, AttackKind, Configuration, Conviction, Member, MemberRole, NodeId, Role, Status,
 };
 use serde::{Deserialize, Serialize};
 
@@ -63,16 +63,16 @@ pub struct NodeStatus {
     /// The peers that a partition cuts it off from.
     pub blocked: Vec<u64>,
     /// How it was told to lie; `None` if it is honest.
-    pub misbehaviour: Option<Misbehaviour>,
+    pub misbehaviour: Option<Attack>,
 }
 
 impl NodeStatus {
-    /// The status that the node reports: this one, unless it was told to [falsify](Behaviour::FALSE_STATUS) it.
+    /// The status that the node reports: this one, unless it was told to [falsify](AttackKind::FALSE_STATUS) it.
     #[must_use]
     pub fn reported(mut self) -> Self {
         const FAR: u64 = 1_000_000_000;
-        let lies = |how: &Misbehaviour| {
-            how.behaviour == Behaviour::FALSE_STATUS.name && how.from_epoch <= self.replica.epoch
+        let lies = |how: &Attack| {
+            how.behaviour == AttackKind::FALSE_STATUS.name && how.from_epoch <= self.replica.epoch
         };
         if !self.misbehaviour.as_ref().is_some_and(lies) {
             return self;
@@ -182,24 +182,24 @@ pub struct MemberReport {
     pub id: u64,
     /// Where it listens.
     pub address: String,
-    /// `voter`, or another name of a [`Standing`].
+    /// `voter`, or another name of a [`MemberRole`].
     pub standing: String,
 }
 
 impl ConfigurationReport {
     /// The members with this standing.
-    pub fn with(&self, standing: Standing) -> impl Iterator<Item = u64> {
+    pub fn with(&self, standing: MemberRole) -> impl Iterator<Item = u64> {
         self.members.iter().filter(move |member| member.standing == standing.name()).map(|member| member.id)
     }
 
     /// The members that vote now.
     pub fn voters(&self) -> impl Iterator<Item = u64> {
-        [Standing::Voter, Standing::Leaving].into_iter().flat_map(|standing| self.with(standing))
+        [MemberRole::Voter, MemberRole::Leaving].into_iter().flat_map(|standing| self.with(standing))
     }
 
     /// Whether no change is in progress.
     pub fn is_settled(&self) -> bool {
-        let settled = [Standing::Voter, Standing::Learner].map(Standing::name);
+        let settled = [MemberRole::Voter, MemberRole::Learner].map(MemberRole::name);
         !self.joint && self.members.iter().all(|member| settled.contains(&&*member.standing))
     }
 

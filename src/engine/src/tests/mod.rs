@@ -38,7 +38,7 @@ impl Replica {
                 cluster_id: 7,
                 configuration: Configuration::without_addresses([NodeId(1)]),
                 data_dir: PathBuf::from("/node"),
-                create: Some(DataId::FOUNDING),
+                create: Some(DataId::BOOTSTRAP),
                 known: None,
                 set_aside: None,
                 committed: None,
@@ -107,7 +107,7 @@ impl Replica {
         }
         self.answers.append(&mut done.answers);
         self.answers.extend(done.queries.drain(..).map(|query| (Ticket::Read(query.id), query.answer())));
-        self.effects.archive.append(&mut done.archive);
+        self.effects.snapshot_store.append(&mut done.snapshot_store);
         if let Some(index) = done.applied {
             self.give(Input::Applied { index, outcomes: done.outcomes });
         }
@@ -116,12 +116,12 @@ impl Replica {
         }
     }
 
-    fn archive(&mut self) {
-        for work in std::mem::take(&mut self.effects.archive) {
-            self.stages.archive.push(work);
+    fn snapshot_store(&mut self) {
+        for work in std::mem::take(&mut self.effects.snapshot_store) {
+            self.stages.snapshot_store.push(work);
         }
-        while !self.stages.archive.is_idle() {
-            if let Some(Archived::Saved(meta)) = self.stages.archive.step().unwrap() {
+        while !self.stages.snapshot_store.is_idle() {
+            if let Some(SnapshotResult::Saved(meta)) = self.stages.snapshot_store.step().unwrap() {
                 self.give(Input::Saved(meta));
             }
         }
@@ -132,11 +132,11 @@ impl Replica {
         loop {
             if self.write() {
                 self.sync();
-            } else if self.effects.execute.is_empty() && self.effects.archive.is_empty() {
+            } else if self.effects.execute.is_empty() && self.effects.snapshot_store.is_empty() {
                 return;
             }
             self.execute();
-            self.archive();
+            self.snapshot_store();
         }
     }
 

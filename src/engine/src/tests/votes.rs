@@ -9,8 +9,8 @@ use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::testing::SingleNode;
 use consensusctl_core::{
     Committed, Configuration, DataId, Encode, Epoch, Index, Input, Install, InstallProgress, Keys, NoOptions,
-    NodeId, Outcome, PieceRequest, Proposal, ReadId, Recall, Release, RequestId, SnapshotMeta, SnapshotPiece,
-    Time, WallTime,
+    NodeId, Outcome, PieceRequest, Proposal, ReadId, Release, RequestId, RequestStatus, SnapshotMeta,
+    SnapshotPiece, Time, WallTime,
 };
 use consensusctl_kv::{Command, Op, PutRequest, RangeRequest, Reply, Response, Store};
 use consensusctl_wal::{FaultyDisk, WalOptions};
@@ -34,7 +34,7 @@ impl Replica {
             cluster_id: 7,
             configuration: Configuration::without_addresses([NodeId(1)]),
             data_dir: PathBuf::from("/node"),
-            create: Some(DataId::FOUNDING),
+            create: Some(DataId::BOOTSTRAP),
             known: None,
             set_aside: None,
             committed: None,
@@ -50,7 +50,7 @@ impl Replica {
         let stages = open::<SingleNode, _>(
             Arc::new(disk.clone()),
             config,
-            Store::under(consensusctl_kv::Rules { compaction_step, ..Default::default() }),
+            Store::under(consensusctl_kv::StoreConfig { compaction_step, ..Default::default() }),
         )
         .unwrap();
         Self { stages, effects: Effects::default() }
@@ -69,29 +69,29 @@ impl Replica {
     /// Takes a checkpoint and passes the state to the archive.
     fn keep(&mut self, index: u64) -> consensusctl_core::Digest {
         let done = self.do_work(ExecutorWork::Checkpoint(Index(index)));
-        done.archive.into_iter().for_each(|work| self.stages.archive.push(work));
+        done.snapshot_store.into_iter().for_each(|work| self.stages.snapshot_store.push(work));
         let (at, digest) = done.checkpointed.unwrap();
         assert_eq!(at, Index(index));
         digest
     }
 
-    fn archive(&mut self, work: ArchiveWork) -> Vec<Archived<Store>> {
-        self.stages.archive.push(work);
+    fn snapshot_store(&mut self, work: SnapshotWork) -> Vec<SnapshotResult<Store>> {
+        self.stages.snapshot_store.push(work);
         self.settle()
     }
 
-    fn settle(&mut self) -> Vec<Archived<Store>> {
+    fn settle(&mut self) -> Vec<SnapshotResult<Store>> {
         let mut archived = Vec::new();
-        while !self.stages.archive.is_idle() {
-            archived.extend(self.stages.archive.step().unwrap());
+        while !self.stages.snapshot_store.is_idle() {
+            archived.extend(self.stages.snapshot_store.step().unwrap());
         }
         archived
     }
 
     fn read(&mut self, index: u64, number: u32) -> SnapshotPiece {
         let request = PieceRequest { to: NodeId(2), index: Index(index), number };
-        match self.archive(ArchiveWork::Read(request)).pop() {
-            Some(Archived::Piece(piece)) => piece,
+        match self.snapshot_store(SnapshotWork::Read(request)).pop() {
+            Some(SnapshotResult::Piece(piece)) => piece,
             other => panic!("{other:?}"),
         }
     }
@@ -104,9 +104,9 @@ impl Replica {
 
     /// Receives a peer's snapshot and lets it replace the store.
     fn install(&mut self, pieces: Vec<SnapshotPiece>, repair: bool) -> Executed<Store> {
-        let receive = |piece| self.archive(ArchiveWork::Receive(Install { piece, repair })).pop();
+        let receive = |piece| self.snapshot_store(SnapshotWork::Receive(Install { piece, repair })).pop();
         match pieces.into_iter().filter_map(receive).last() {
-            Some(Archived::Received { meta, state, repair }) => {
+            Some(SnapshotResult::Received { meta, state, repair }) => {
                 self.do_work(ExecutorWork::Replace { meta, state, repair })
             }
             other => panic!("{other:?}"),
@@ -133,9 +133,9 @@ fn slot(index: u64, value: &str) -> Committed {
     Committed::new(Index(index), Epoch(1), vec![proposal(index, value)])
 }
 
-fn saved(archived: &[Archived<Store>]) -> Vec<u64> {
-    let index = |archived: &Archived<Store>| match archived {
-        Archived::Saved(meta) => Some(meta.index.0),
+fn saved(archived: &[SnapshotResult<Store>]) -> Vec<u64> {
+    let index = |archived: &SnapshotResult<Store>| match archived {
+        SnapshotResult::Saved(meta) => Some(meta.index.0),
         _ => None,
     };
     archived.iter().filter_map(index).collect()
@@ -151,12 +151,12 @@ fn a_kept_state_is_read_and_saved_as_it_was_until_it_is_released() {
     replica.keep(6);
     let before = replica.pieces(3);
     assert_eq!((before[0].meta.digest, before[0].meta.epoch), (digest, Epoch(1)));
-    assert_eq!(replica.stages.archive.newest(), None, "a snapshot is on disk");
+    assert_eq!(replica.stages.snapshot_store.newest(), None, "a snapshot is on disk");
 
-    assert_eq!(saved(&replica.archive(ArchiveWork::Save(Index(3)))), [3]);
-    replica.archive(ArchiveWork::Release(Release::below(Index(6))));
+    assert_eq!(saved(&replica.snapshot_store(SnapshotWork::Save(Index(3)))), [3]);
+    replica.snapshot_store(SnapshotWork::Release(Release::below(Index(6))));
     assert_eq!(replica.pieces(3), before, "the pieces on disk differ");
-    assert_eq!(saved(&replica.archive(ArchiveWork::Save(Index(6)))), [6]);
+    assert_eq!(saved(&replica.snapshot_store(SnapshotWork::Save(Index(6)))), [6]);
     drop(replica);
     assert_eq!(Replica::open(&disk).applied(), 6);
 }
@@ -166,9 +166,9 @@ fn a_state_that_is_not_kept_is_not_saved() {
     let mut replica = Replica::open(&FaultyDisk::new());
     replica.commit(1..=3, "a");
     replica.keep(3);
-    assert!(saved(&replica.archive(ArchiveWork::Save(Index(2)))).is_empty());
-    replica.archive(ArchiveWork::Release(Release::below(Index(4))));
-    assert!(saved(&replica.archive(ArchiveWork::Save(Index(3)))).is_empty());
+    assert!(saved(&replica.snapshot_store(SnapshotWork::Save(Index(2)))).is_empty());
+    replica.snapshot_store(SnapshotWork::Release(Release::below(Index(4))));
+    assert!(saved(&replica.snapshot_store(SnapshotWork::Save(Index(3)))).is_empty());
 }
 
 #[test]
@@ -179,14 +179,14 @@ fn a_snapshot_is_finished_before_the_newest_waiting_one_is_saved() {
         replica.keep(index);
     }
     replica.settle();
-    replica.stages.archive.push(ArchiveWork::Save(Index(1)));
+    replica.stages.snapshot_store.push(SnapshotWork::Save(Index(1)));
     for _ in 0..2 {
-        assert!(replica.stages.archive.step().unwrap().is_none(), "already finished");
+        assert!(replica.stages.snapshot_store.step().unwrap().is_none(), "already finished");
     }
     for index in [2, 3] {
-        replica.stages.archive.push(ArchiveWork::Save(Index(index)));
+        replica.stages.snapshot_store.push(SnapshotWork::Save(Index(index)));
     }
-    replica.stages.archive.push(ArchiveWork::Release(Release::below(Index(4))));
+    replica.stages.snapshot_store.push(SnapshotWork::Release(Release::below(Index(4))));
     assert_eq!(saved(&replica.settle()), [1, 3]);
 }
 
@@ -197,12 +197,12 @@ fn a_snapshot_that_failed_on_a_full_disk_is_retried_even_after_its_state_was_rel
     replica.commit(1..=3, "a");
     replica.keep(3);
     disk.set_capacity(Some(disk.used()));
-    let archived = replica.archive(ArchiveWork::Save(Index(3)));
-    assert!(matches!(archived[..], [Archived::Full]), "{archived:?}");
-    replica.archive(ArchiveWork::Release(Release::below(Index(4))));
+    let archived = replica.snapshot_store(SnapshotWork::Save(Index(3)));
+    assert!(matches!(archived[..], [SnapshotResult::Full]), "{archived:?}");
+    replica.snapshot_store(SnapshotWork::Release(Release::below(Index(4))));
     disk.set_capacity(None);
-    assert!(replica.stages.archive.wants_retry());
-    replica.stages.archive.retry();
+    assert!(replica.stages.snapshot_store.wants_retry());
+    replica.stages.snapshot_store.retry();
     assert_eq!(saved(&replica.settle()), [3]);
 }
 
@@ -222,7 +222,7 @@ fn a_repair_resets_the_store_and_the_slots_after_it_are_executed_again() {
     let done = replica.install(right(), true);
     assert_eq!(done.applied, Some(Index(3)));
     assert!(done.installed.is_some_and(|installed| installed.repair));
-    done.archive.into_iter().for_each(|work| replica.stages.archive.push(work));
+    done.snapshot_store.into_iter().for_each(|work| replica.stages.snapshot_store.push(work));
     assert_eq!(replica.read(5, 0).data, None, "the wrong state is still kept");
 
     // Slots that were committed before the repair are skipped. The missing slots come first.
@@ -316,9 +316,9 @@ fn every_outcome_is_reported_and_a_repeated_request_has_the_same_one() {
     assert_eq!(replica.commit(1..=1, "v").outcomes, first.outcomes, "a slot that a snapshot already covers");
 
     let unknown = proposal(9, "v").id;
-    let recalled = replica.do_work(ExecutorWork::Recall(vec![*id, unknown])).recalled;
-    let known = Recall::Executed(Outcome::Answered(bytes.clone()));
-    assert_eq!(recalled, [(*id, known), (unknown, Recall::NotExecuted)]);
+    let request_statuses = replica.do_work(ExecutorWork::RequestStatus(vec![*id, unknown])).request_statuses;
+    let known = RequestStatus::Executed(Outcome::Answered(bytes.clone()));
+    assert_eq!(request_statuses, [(*id, known), (unknown, RequestStatus::NotExecuted)]);
 }
 
 #[test]
@@ -326,7 +326,7 @@ fn the_protocols_answers_reach_the_clients_and_an_invalid_reply_means_an_unknown
     let mut replica = Replica::open(&FaultyDisk::new());
     let id = proposal(1, "v").id;
     replica.give(Input::Propose(vec![proposal(1, "v")]));
-    assert!(matches!(&replica.effects.execute[1], ExecutorWork::Recall(ids) if *ids == [id]));
+    assert!(matches!(&replica.effects.execute[1], ExecutorWork::RequestStatus(ids) if *ids == [id]));
     let reply: Reply = Err(consensusctl_kv::KvError::KeyNotFound);
     for bytes in [reply.to_bytes(), Bytes::from_static(&[0xff])] {
         let outcomes = vec![(id, Outcome::Answered(bytes))];
@@ -335,8 +335,8 @@ fn the_protocols_answers_reach_the_clients_and_an_invalid_reply_means_an_unknown
     assert_eq!(replica.effects.answered, [(Ticket::Command(id), reply)]);
     let [(ticket, rejection)] = &replica.effects.rejected[..] else { panic!("not rejected") };
     assert_eq!((*ticket, rejection.never_executed), (Ticket::Command(id), false));
-    replica.give(Input::Recalled(vec![(id, Recall::NotExecuted)]));
-    assert_eq!(replica.stages.sequencer.protocol().recalled, [(id, Recall::NotExecuted)]);
+    replica.give(Input::RequestStatuses(vec![(id, RequestStatus::NotExecuted)]));
+    assert_eq!(replica.stages.sequencer.protocol().request_statuses, [(id, RequestStatus::NotExecuted)]);
 }
 
 /// A read of the keys from `a` to `range_end` at read point `at`. An empty `range_end` reads one key.

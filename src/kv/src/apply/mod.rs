@@ -7,12 +7,12 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 use crate::codec::own;
-use crate::config::Rules;
+use crate::config::StoreConfig;
 use crate::mvcc::{Mvcc, Writer};
 use crate::types::error::KvError;
 use crate::types::interval::Interval;
 use crate::types::request::{
-    CompareResult, DeleteRangeRequest, Finding, LeaseOp, PutRequest, RangeRequest, SortOrder, SortTarget,
+    CompareResult, DeleteRangeRequest, ExpiryVote, LeaseOp, PutRequest, RangeRequest, SortOrder, SortTarget,
 };
 use crate::types::response::{
     Budget, CompactionResponse, DeleteRangeResponse, KeyValue, LeaseInfo, LeaseResponse, LeaseResult,
@@ -157,7 +157,12 @@ pub(crate) fn lease(mvcc: &mut Mvcc, op: &LeaseOp) -> Result<Response, KvError> 
 }
 
 /// Records the findings of the member at this position, and ends the leases that enough members have found expired.
-pub(crate) fn expire(mvcc: &mut Mvcc, rules: &Rules, place: usize, findings: &[Finding]) -> Response {
+pub(crate) fn expire(
+    mvcc: &mut Mvcc,
+    rules: &StoreConfig,
+    place: usize,
+    findings: &[ExpiryVote],
+) -> Response {
     let mut expired = Vec::new();
     for finding in findings {
         // As in etcd, each lease ends at a revision of its own.
@@ -170,7 +175,7 @@ pub(crate) fn expire(mvcc: &mut Mvcc, rules: &Rules, place: usize, findings: &[F
     Response::Lease(LeaseResponse { revision: mvcc.revision, result: LeaseResult::Expired(expired) })
 }
 
-pub(crate) fn continue_compaction(mvcc: &mut Mvcc, rules: &Rules) -> Response {
+pub(crate) fn continue_compaction(mvcc: &mut Mvcc, rules: &StoreConfig) -> Response {
     mvcc.continue_compaction(rules.compaction_step);
     Response::Compact(CompactionResponse { revision: mvcc.revision, pending: mvcc.sweep.left > 0 })
 }

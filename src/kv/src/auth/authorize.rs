@@ -58,7 +58,7 @@ pub(crate) fn authorize(auth: &Auth, leases: &Leases, user: Option<&str>, op: &O
         // Only the role `root`.
         Op::Compact(_)
         | Op::ContinueCompaction
-        | Op::Freeze
+        | Op::PinSnapshot
         | Op::Alarm(AlarmOp::Raise(_) | AlarmOp::Disarm(_))
         | Op::Auth(
             AuthOp::Enable

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use consensusctl_core::NodeId;
 
-use crate::config::Rules;
+use crate::config::StoreConfig;
 use crate::types::error::KvError;
 use crate::types::request::{Alarm, AlarmKind, AlarmOp, LeaseOp, Op};
 
@@ -17,7 +17,7 @@ pub(crate) struct Alarms(pub(crate) BTreeSet<Alarm>);
 
 impl Alarms {
     /// Executes an operation, and returns the alarms that it concerned.
-    pub(crate) fn execute(&mut self, rules: &Rules, op: AlarmOp) -> Result<Vec<Alarm>, KvError> {
+    pub(crate) fn execute(&mut self, rules: &StoreConfig, op: AlarmOp) -> Result<Vec<Alarm>, KvError> {
         match op {
             AlarmOp::Raise(alarm) => {
                 let is_known = alarm.member == NodeId::ZERO || rules.members.contains(&alarm.member);
@@ -68,7 +68,7 @@ fn changes_data(op: &Op) -> bool {
         | Op::Lease(_)
         | Op::Alarm(_)
         | Op::Auth(_)
-        | Op::Freeze => false,
+        | Op::PinSnapshot => false,
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use consensusctl_core::Time;
 
-use crate::{Finding, Leases, Renewal};
+use crate::{ExpiryVote, Leases, Renewal};
 
 /// How long to wait before a finding is returned again, if its lease still exists: other replicas may not agree yet, or
 /// the report may be lost.
@@ -36,7 +36,7 @@ impl Expiry {
     }
 
     /// Takes new renewals into account, and returns the leases that have expired.
-    pub fn check(&mut self, now: Time, leases: &Leases) -> Vec<Finding> {
+    pub fn check(&mut self, now: Time, leases: &Leases) -> Vec<ExpiryVote> {
         if leases.latest_renewal() < self.seen {
             self.restart(); // The state was wrong and was replaced by an older one.
         }
@@ -51,7 +51,7 @@ impl Expiry {
         {
             self.due.remove(&(at, lease));
             let Some((renewal, due)) = self.timers.get_mut(&lease) else { continue };
-            let finding = Finding { lease, renewal: *renewal };
+            let finding = ExpiryVote { lease, renewal: *renewal };
             if !leases.is_current(finding) {
                 self.reconcile(now, leases);
                 continue;
@@ -85,7 +85,7 @@ impl Expiry {
     fn reconcile(&mut self, now: Time, leases: &Leases) {
         let due = &mut self.due;
         self.timers.retain(|lease, (renewal, at)| {
-            let is_current = leases.is_current(Finding { lease: *lease, renewal: *renewal });
+            let is_current = leases.is_current(ExpiryVote { lease: *lease, renewal: *renewal });
             if !is_current {
                 due.remove(&(*at, *lease));
             }

@@ -1,4 +1,4 @@
-//! [`Upkeep`]: decides which [`Maintenance`] a member asks for, apart from the expiry of leases.
+//! [`MaintenanceVoter`]: decides which [`Maintenance`] a member asks for, apart from the expiry of leases.
 
 use consensusctl_core::{NodeId, Time, WallTime};
 
@@ -10,14 +10,14 @@ const TIME_STEP: u64 = 10 * 60;
 
 /// A member's settings for the store. What it has voted for is in the store, so a vote that was lost is repeated.
 #[derive(Clone, Debug)]
-pub struct Upkeep {
+pub struct MaintenanceVoter {
     member: NodeId,
     compaction: AutoCompaction,
     /// In bytes.
     quota: u64,
 }
 
-impl Upkeep {
+impl MaintenanceVoter {
     /// The upkeep of a member that keeps this much history, and allows the store `quota` bytes.
     pub fn new(member: NodeId, history: HistoryLimits, quota: u64) -> Self {
         Self { member, compaction: AutoCompaction::new(history), quota }
@@ -54,17 +54,18 @@ impl Upkeep {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Op, PutRequest, Rules, Vote};
+    use crate::{Op, PutRequest, StoreConfig, Vote};
 
     /// A store at revision 21 after members with these numbers of revisions to keep and these quotas have done their upkeep.
     fn after_upkeep(trusts_nodes: bool, settings: &[(Option<u64>, u64)]) -> Store {
         let members = (1..=settings.len() as u64).map(NodeId).collect();
-        let mut store = Store::under(Rules { members, trusts_nodes, findings: 2, ..Rules::default() });
+        let mut store =
+            Store::under(StoreConfig { members, trusts_nodes, findings: 2, ..StoreConfig::default() });
         for _ in 0..20 {
             store.execute(&Op::Put(PutRequest { key: "k".into(), ..PutRequest::default() })).unwrap();
         }
         for (member, (revisions, quota)) in (1..).map(NodeId).zip(settings.iter().copied()) {
-            let mut upkeep = Upkeep::new(member, HistoryLimits { revisions, time: None }, quota);
+            let mut upkeep = MaintenanceVoter::new(member, HistoryLimits { revisions, time: None }, quota);
             while let Some(maintenance) = upkeep.next(&store, Time::ZERO, WallTime(0), true) {
                 store.maintain(member, &maintenance).unwrap();
             }
@@ -77,7 +78,7 @@ mod tests {
         for odd in [(Some(1), u64::MAX), (None, 0)] {
             let mut store = after_upkeep(true, &[odd, (None, u64::MAX), (None, u64::MAX)]);
             assert_ne!(store.vote_of(NodeId(1)), Vote::default());
-            let mut corrected = Upkeep::new(NodeId(1), HistoryLimits::default(), u64::MAX);
+            let mut corrected = MaintenanceVoter::new(NodeId(1), HistoryLimits::default(), u64::MAX);
             let next = corrected.next(&store, Time::ZERO, WallTime(0), true).unwrap();
             store.maintain(NodeId(1), &next).unwrap();
             assert_eq!(store.vote_of(NodeId(1)), Vote::default());

@@ -1,8 +1,8 @@
 //! [`Leases`]: when a lease ends, the keys that are attached to it are deleted.
 //!
 //! The store has no clock. Each grant and each keep-alive is a *renewal* and gets the next number. Each replica
-//! measures the time since it executed a renewal, and reports the leases that have expired as [`Finding`]s, in
-//! commands. A lease ends once [enough](crate::Rules::findings) replicas have found that its latest renewal has
+//! measures the time since it executed a renewal, and reports the leases that have expired as [`ExpiryVote`]s, in
+//! commands. A lease ends once [enough](crate::StoreConfig::findings) replicas have found that its latest renewal has
 //! expired. So if replicas may lie, no lying replica or fast clock can end a lease alone. A finding that is ordered
 //! after a keep-alive has no effect.
 
@@ -19,7 +19,7 @@ use crate::codec::i64;
 use crate::types::error::KvError;
 use crate::types::interval::Bounds;
 use crate::types::key::Key;
-use crate::types::request::{Finding, MAX_LEASES};
+use crate::types::request::{ExpiryVote, MAX_LEASES};
 
 /// The shortest time to live, in seconds. A lease with a shorter one gets this one: it must outlast an election. The
 /// same as in etcd with its default settings.
@@ -90,7 +90,7 @@ impl Leases {
     }
 
     /// Whether this renewal is still the latest of its lease.
-    pub fn is_current(&self, finding: Finding) -> bool {
+    pub fn is_current(&self, finding: ExpiryVote) -> bool {
         self.by_renewal.get(&finding.renewal) == Some(&finding.lease)
     }
 
@@ -157,7 +157,7 @@ impl Leases {
 
     /// Records that the replica at a position among the members has found a lease expired. Returns how many replicas
     /// have found this; 0 if the lease was renewed since.
-    pub(crate) fn found(&mut self, finding: Finding, place: usize) -> usize {
+    pub(crate) fn found(&mut self, finding: ExpiryVote, place: usize) -> usize {
         if !self.is_current(finding) {
             return 0;
         }

@@ -26,7 +26,7 @@ use crate::types::changes::{Changes, Compacted};
 use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeyRange};
 use crate::types::key::Key;
-use crate::types::request::Finding;
+use crate::types::request::ExpiryVote;
 use crate::types::response::KeyValue;
 
 /// How many writes are examined before a partial result is returned, if few of them are selected.
@@ -52,7 +52,7 @@ pub(crate) struct Mvcc {
 }
 
 /// How far a compaction has come. It takes effect at once, but drops old versions bucket by bucket, a
-/// [step](crate::Rules::compaction_step) at a time, so that it never delays other commands for long. This is part
+/// [step](crate::StoreConfig::compaction_step) at a time, so that it never delays other commands for long. This is part
 /// of the state, because replicas must drop the same versions at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sweep {
@@ -308,7 +308,7 @@ impl Writer<'_> {
     }
 
     /// Records a finding of the replica at this position; see [`Leases::found`].
-    pub(crate) fn found(&mut self, finding: Finding, place: usize) -> usize {
+    pub(crate) fn found(&mut self, finding: ExpiryVote, place: usize) -> usize {
         self.mvcc.leases.found(finding, place)
     }
 

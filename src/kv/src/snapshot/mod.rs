@@ -1,4 +1,4 @@
-//! [`Frozen`]: a state split into pieces, and the format of the pieces.
+//! [`StoreSnapshot`]: a state split into pieces, and the format of the pieces.
 //!
 //! The state consists of *sections*: the requests of each origin, sessions in groups of 64 ids, leases in 64 groups,
 //! and each nonempty bucket of keys. Piece 0 is the manifest. It lists the digest of each section, and the state digest
@@ -61,7 +61,7 @@ pub(crate) const PREVIOUS_FORMAT: u32 = 7;
 
 /// A state that no longer changes.
 #[derive(Debug)]
-pub(crate) struct Frozen {
+pub(crate) struct StoreSnapshot {
     store: State<Store>,
     digest: Digest,
     piece_bytes: usize,
@@ -69,7 +69,7 @@ pub(crate) struct Frozen {
     layout: OnceLock<Layout>,
 }
 
-impl Frozen {
+impl StoreSnapshot {
     /// Wraps a store whose digests are up to date.
     pub(crate) fn new(store: State<Store>, digest: Digest, piece_bytes: usize) -> Self {
         Self { store, digest, piece_bytes, layout: OnceLock::new() }
@@ -93,7 +93,7 @@ impl Frozen {
     }
 }
 
-impl Snapshot for Frozen {
+impl Snapshot for StoreSnapshot {
     fn index(&self) -> Index {
         self.store.applied
     }

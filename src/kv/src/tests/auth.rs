@@ -5,7 +5,7 @@ use consensusctl_core::{
     Committed, Decode, Encode, Epoch, FaultModel, Index, NodeId, Proposal, RequestId, Scheme, SecretKey,
     StateMachine as _, WallTime,
 };
-use consensusctl_engine::Answered;
+use consensusctl_engine::ApplyResult;
 
 use super::Store;
 use crate::*;
@@ -39,8 +39,8 @@ fn propose(store: &mut Store, origin: u64, payload: &Payload) -> Reply {
     let id = RequestId { origin: NodeId(origin), incarnation: 1, counter: index.0 };
     let proposal = Proposal { id, time: WallTime::default(), command: payload.to_bytes() };
     match super::apply(store, &Committed::new(index, Epoch(1), vec![proposal])).remove(0).1 {
-        Answered::Now { reply, .. } => reply,
-        before @ Answered::Before(_) => panic!("{before:?}"),
+        ApplyResult::Now { reply, .. } => reply,
+        before @ ApplyResult::Before(_) => panic!("{before:?}"),
     }
 }
 
@@ -54,8 +54,13 @@ fn by(store: &mut Store, credential: &Credential, op: Op) -> Result<(), KvError>
 }
 
 /// The rules of four replicas, of which one may lie.
-fn bft() -> Rules {
-    Rules { members: [1, 2, 3, 4].map(NodeId).into(), trusts_nodes: false, findings: 2, ..Rules::default() }
+fn bft() -> StoreConfig {
+    StoreConfig {
+        members: [1, 2, 3, 4].map(NodeId).into(),
+        trusts_nodes: false,
+        findings: 2,
+        ..StoreConfig::default()
+    }
 }
 
 fn add_user(name: &str, of: u8) -> Op {
@@ -80,7 +85,7 @@ fn role(user: &str, role: &str) -> Op {
 }
 
 /// A store in which `root` has the password 0, and `alice` has the password 1 and the role `shop`.
-fn protected(rules: Rules) -> Store {
+fn protected(rules: StoreConfig) -> Store {
     let mut store = Store::from(crate::Store::under(rules));
     assert_eq!(store.execute(&Op::Auth(AuthOp::Enable)), Err(KvError::RootUserMissing));
     store.execute(&add_user(ROOT, 0)).unwrap();
@@ -102,7 +107,7 @@ fn protected(rules: Rules) -> Store {
 
 #[test]
 fn permissions_of_a_role_are_combined() {
-    let mut store = protected(Rules::default());
+    let mut store = protected(StoreConfig::default());
     let (alice, root) = (login(&store, "alice", 1), login(&store, ROOT, 0));
     let mut as_alice = |op| by(&mut store, &alice, op);
     for allowed in [read("a", "e"), read("a", ""), read("b", "c"), write("d"), write("x")] {
@@ -134,7 +139,7 @@ fn permissions_of_a_role_are_combined() {
 
 #[test]
 fn a_token_ends_with_the_password_the_user_or_the_role() {
-    let store = &mut protected(Rules::default());
+    let store = &mut protected(StoreConfig::default());
     let (alice, renewed, root) = (login(store, "alice", 1), login(store, "alice", 2), login(store, ROOT, 0));
     assert_eq!(by(store, &alice, write("b")), Ok(()));
     assert_eq!(by(store, &renewed, write("b")), Err(KvError::InvalidAuthToken));
@@ -156,7 +161,7 @@ fn a_token_ends_with_the_password_the_user_or_the_role() {
 
 #[test]
 fn a_token_ends_when_auth_is_disabled_and_does_not_reach_a_restored_cluster() {
-    let store = &mut protected(Rules::default());
+    let store = &mut protected(StoreConfig::default());
     let root = login(store, ROOT, 0);
     let restored = &mut Store::from(store.clone().machine.for_new_cluster(7, Index(1)));
     assert_eq!(by(restored, &root, write("b")), Err(KvError::InvalidAuthToken));
@@ -202,7 +207,7 @@ fn a_replica_cannot_use_what_it_finds_in_its_log_or_is_sent_for_reads() {
     for stolen in [at(1002, &alice), edited, read_only, Credential::Certificate("alice".to_owned())] {
         assert_eq!(from(store, 3, &stolen, write("b")), Err(KvError::InvalidAuthToken), "{stolen:?}");
     }
-    let trusting = &mut protected(Rules { trusts_nodes: true, ..bft() });
+    let trusting = &mut protected(StoreConfig { trusts_nodes: true, ..bft() });
     let certificate = Credential::Certificate("alice".to_owned());
     assert_eq!(from(trusting, 3, &certificate, write("b")), Ok(()));
     assert_eq!(from(trusting, 1002, &certificate, write("b")), Err(KvError::InvalidAuthToken), "not a node");
@@ -216,7 +221,7 @@ fn one_replica_changes_nothing_by_maintenance_and_clients_may_ask_for_none() {
         by(store, &root, op).unwrap();
     }
     for maintenance in [
-        Maintenance::ExpireLeases(vec![Finding { lease: 7, renewal: 1 }]),
+        Maintenance::ExpireLeases(vec![ExpiryVote { lease: 7, renewal: 1 }]),
         Maintenance::Compact(i64::MAX),
         Maintenance::NoSpace,
         Maintenance::Raise(Alarm { kind: AlarmKind::Corrupt, member: NodeId::ZERO }),
@@ -247,7 +252,7 @@ fn open(store: &mut Store, credential: &Credential) -> Result<u64, KvError> {
 
 #[test]
 fn a_session_belongs_to_the_user_who_opened_it() {
-    let store = &mut protected(Rules { max_sessions: 4, ..Rules::default() });
+    let store = &mut protected(StoreConfig { max_sessions: 4, ..StoreConfig::default() });
     let (alice, root) = (login(store, "alice", 1), login(store, ROOT, 0));
     let session = open(store, &root).unwrap();
     let call = |store: &mut Store, credential: &Credential, sequence, op| {
@@ -270,7 +275,7 @@ fn a_session_belongs_to_the_user_who_opened_it() {
 
 #[test]
 fn users_votes_and_the_owners_of_sessions_are_part_of_snapshots() {
-    let mut store = protected(Rules::default());
+    let mut store = protected(StoreConfig::default());
     let alice = login(&store, "alice", 1);
     open(&mut store, &alice).unwrap();
     let digest = store.digest();
@@ -403,8 +408,8 @@ fn under_bft_the_commands_of_a_slot_share_the_limit_for_results() {
         let reads = (1..).zip(["large", "large", "large", "small"]).map(read).collect();
         let answers = super::apply(&mut store, &Committed::new(Index(index), Epoch(1), reads));
         let errors = answers.into_iter().map(|(_, answered)| match answered {
-            Answered::Now { reply, .. } => reply.err(),
-            Answered::Before(_) => panic!("not executed"),
+            ApplyResult::Now { reply, .. } => reply.err(),
+            ApplyResult::Before(_) => panic!("not executed"),
         });
         assert_eq!(errors.collect::<Vec<_>>(), [None, None, Some(KvError::SlotResultsTooLarge), None]);
     }

@@ -1,9 +1,9 @@
 //! The encodings of commands and replies.
 
 use bytes::Bytes;
-use consensusctl_core::machine::*;
 use consensusctl_core::{
-    Change, Committed, Decode, Encode, Epoch, Index, NodeId, Proposal, RequestId, Seat, WallTime,
+    Committed, Decode, Encode, Epoch, Index, MemberSpec, MembershipChange, NodeId, Proposal, RequestId,
+    WallTime,
 };
 use proptest::prelude::*;
 
@@ -62,11 +62,14 @@ proptest! {
 
 #[test]
 fn protocols_recognise_a_change_of_the_members_and_nothing_else() {
-    let members = [(NodeId(4), Seat::new("localhost:4000".to_owned(), true))].into();
-    let change = Change::new(Index(7), members);
+    let members = [(NodeId(4), MemberSpec::new("localhost:4000".to_owned(), true))].into();
+    let change = MembershipChange::new(Index(7), members);
     let command = |op| Command { session: None, op }.to_bytes();
-    assert_eq!(Change::in_command(&Payload::Change(change.clone()).to_bytes()), Some(change));
-    assert_eq!(Change::in_command(&command(Op::Put(put("a", "1")))), None);
+    assert_eq!(
+        MembershipChange::in_command(&Payload::MembershipChange(change.clone()).to_bytes()),
+        Some(change)
+    );
+    assert_eq!(MembershipChange::in_command(&command(Op::Put(put("a", "1")))), None);
 }
 
 fn slot(command: Bytes) -> Committed {

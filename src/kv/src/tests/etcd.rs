@@ -1,8 +1,5 @@
 //! etcd's behaviour, case by case. The expected results were observed on etcd 3.4.23 through its JSON gateway.
 
-use consensusctl_core::StateMachine as _;
-use consensusctl_core::machine::*;
-
 use super::{Store, bytes, delete, get, put, store_with};
 use crate::*;
 

@@ -81,8 +81,8 @@ fn lease_op() -> impl Strategy<Value = LeaseOp> {
 }
 
 /// The findings of a replica, which may be no member.
-pub(super) fn report() -> impl Strategy<Value = (NodeId, Vec<Finding>)> {
-    let finding = (-1..3_i64, 0..12_u64).prop_map(|(lease, renewal)| Finding { lease, renewal });
+pub(super) fn report() -> impl Strategy<Value = (NodeId, Vec<ExpiryVote>)> {
+    let finding = (-1..3_i64, 0..12_u64).prop_map(|(lease, renewal)| ExpiryVote { lease, renewal });
     ((1..6_u64).prop_map(NodeId), vec(finding, 0..9))
 }
 
@@ -99,9 +99,13 @@ fn alarm_op() -> impl Strategy<Value = AlarmOp> {
 }
 
 /// The rules of clusters in which one or two replicas must find a lease expired.
-pub(super) fn rules() -> impl Strategy<Value = Rules> {
+pub(super) fn rules() -> impl Strategy<Value = StoreConfig> {
     let members = || [1, 2, 3, 4].map(NodeId).into();
-    (1..3_usize).prop_map(move |findings| Rules { members: members(), findings, ..Rules::default() })
+    (1..3_usize).prop_map(move |findings| StoreConfig {
+        members: members(),
+        findings,
+        ..StoreConfig::default()
+    })
 }
 
 fn put_request() -> impl Strategy<Value = PutRequest> {

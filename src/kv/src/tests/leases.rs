@@ -21,7 +21,7 @@ fn renewal(store: &mut Store, id: i64) -> u64 {
 }
 
 fn expire(store: &mut Store, by: u64, lease: i64, renewal: u64) -> Result<LeaseResult, KvError> {
-    match store.maintain(NodeId(by), &Maintenance::ExpireLeases(vec![Finding { lease, renewal }]))? {
+    match store.maintain(NodeId(by), &Maintenance::ExpireLeases(vec![ExpiryVote { lease, renewal }]))? {
         Response::Lease(lease) => Ok(lease.result),
         other => panic!("an unexpected answer: {other:?}"),
     }
@@ -30,7 +30,8 @@ fn expire(store: &mut Store, by: u64, lease: i64, renewal: u64) -> Result<LeaseR
 /// A store of four replicas, of which one may lie.
 fn store() -> Store {
     let members = [1, 2, 3, 4].map(NodeId).into();
-    let mut store = Store::from(crate::Store::under(Rules { members, findings: 2, ..Rules::default() }));
+    let mut store =
+        Store::from(crate::Store::under(StoreConfig { members, findings: 2, ..StoreConfig::default() }));
     execute(&mut store, LeaseOp::Grant { id: 7, ttl: 10 }).unwrap();
     store.execute(&Op::Put(PutRequest { lease: 7, ..put("a", "x") })).unwrap();
     store

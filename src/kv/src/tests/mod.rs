@@ -17,20 +17,20 @@ mod snapshots;
 use bytes::Bytes;
 use consensusctl_core::machine::{ClientTable, Restore as _, Snapshot};
 use consensusctl_core::{Committed, FaultModel, RequestId, State, StateMachine};
-use consensusctl_engine::{Answered, apply_slot};
+use consensusctl_engine::{ApplyResult, apply_slot};
 
-use super::{DeleteRangeRequest, Op, PutRequest, RangeRequest, Reply, Rules};
+use super::{DeleteRangeRequest, Op, PutRequest, RangeRequest, Reply, StoreConfig};
 
 /// A store with its client table, as a replica has it.
 type Store = State<crate::Store>;
 
 /// An empty store with these rules, and the client table for this fault model.
-fn store_under(rules: Rules, fault_model: FaultModel) -> Store {
+fn store_under(rules: StoreConfig, fault_model: FaultModel) -> Store {
     Store { clients: ClientTable::new(fault_model), ..crate::Store::under(rules).into() }
 }
 
 /// Applies a slot as the engine does.
-fn apply(store: &mut Store, slot: &Committed) -> Vec<(RequestId, Answered<Reply>)> {
+fn apply(store: &mut Store, slot: &Committed) -> Vec<(RequestId, ApplyResult<Reply>)> {
     let fault_model = if store.rules.trusts_nodes { FaultModel::Crash } else { FaultModel::Byzantine };
     apply_slot(store, slot, fault_model, &mut ())
 }

@@ -1,8 +1,6 @@
 //! Compares the store with the [`Model`].
 
 use bytes::Bytes;
-use consensusctl_core::StateMachine as _;
-use consensusctl_core::machine::*;
 use proptest::prelude::*;
 
 use super::{Store, generate};
@@ -82,7 +80,7 @@ proptest! {
 
     #[test]
     fn a_compaction_in_steps_changes_no_answer(ops in generate::ops(40), step in 1..5000_usize) {
-        let slow = Rules { compaction_step: step, ..Rules::default() };
+        let slow = StoreConfig { compaction_step: step, ..StoreConfig::default() };
         let (mut store, mut model) = (Store::from(crate::Store::under(slow)), Model::default());
         for op in &ops {
             let mut reply = store.execute(op);

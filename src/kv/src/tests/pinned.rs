@@ -112,23 +112,23 @@ fn ops() -> Vec<Op> {
         Op::Alarm(AlarmOp::Raise(ALARM)),
         Op::Alarm(AlarmOp::Disarm(Alarm { kind: AlarmKind::NoSpace, ..ALARM })),
         Op::Alarm(AlarmOp::List),
-        Op::Freeze,
+        Op::PinSnapshot,
     ];
     ops.extend(auth_ops().into_iter().map(Op::Auth));
     ops
 }
 
 fn payloads(token: &Token) -> Vec<Payload> {
-    let command = |session| Command { session, op: Op::Freeze };
+    let command = |session| Command { session, op: Op::PinSnapshot };
     let mut payloads = vec![
         command(None).into(),
         command(Some(SessionTag { session: 1, sequence: 2 })).into(),
         Payload::Client(Credential::Delegation(token.delegate_to(NodeId(3)).into()), command(None)),
         Payload::Client(Credential::Certificate("u".to_owned()), command(None)),
-        Payload::Change(consensusctl_core::Change::new(Index(4), [].into())),
+        Payload::MembershipChange(consensusctl_core::MembershipChange::new(Index(4), [].into())),
     ];
     let maintenance = [
-        Maintenance::ExpireLeases(vec![Finding { lease: 5, renewal: 6 }]),
+        Maintenance::ExpireLeases(vec![ExpiryVote { lease: 5, renewal: 6 }]),
         Maintenance::Compact(7),
         Maintenance::ContinueCompaction,
         Maintenance::NoSpace,
@@ -175,8 +175,8 @@ fn replies() -> Vec<Reply> {
             [Access::Read, Access::Write, Access::ReadWrite].map(permission).into(),
         )),
         auth(AuthResult::Challenge(Challenge { salt: [1; 16], validity: VALIDITY })),
-        Response::Freeze(FreezeResponse { revision, digest: Digest([1; 32]) }),
-        Response::Change(ChangeResponse { revision }),
+        Response::PinSnapshot(PinSnapshotResponse { revision, digest: Digest([1; 32]) }),
+        Response::MembershipChange(MembershipResponse { revision }),
     ];
     responses.map(Ok).into_iter().chain(KvError::ALL.map(Err)).collect()
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use consensusctl_core::machine::*;
 use consensusctl_core::{
-    Committed, Encode, Epoch, FaultModel, NodeId, Outcome, Proposal, Recall, RequestId, StateMachine as _,
-    WallTime,
+    Committed, Encode, Epoch, FaultModel, NodeId, Outcome, Proposal, RequestId, RequestStatus,
+    StateMachine as _, WallTime,
 };
-use consensusctl_engine::Answered;
+use consensusctl_engine::ApplyResult;
 use proptest::prelude::*;
 
 use super::{Store, get, put};
@@ -21,11 +21,11 @@ fn id(incarnation: u64, counter: u64) -> RequestId {
 }
 
 fn store() -> Store {
-    super::store_under(Rules::default(), FaultModel::Byzantine)
+    super::store_under(StoreConfig::default(), FaultModel::Byzantine)
 }
 
 /// Applies a slot with one command.
-fn apply(store: &mut Store, id: RequestId, op: Op) -> Answered<Reply> {
+fn apply(store: &mut Store, id: RequestId, op: Op) -> ApplyResult<Reply> {
     let proposal = Proposal { id, time: WallTime(0), command: Command { session: None, op }.to_bytes() };
     let index = store.applied().next();
     let mut answered = super::apply(store, &Committed::new(index, Epoch(1), vec![proposal]));
@@ -36,7 +36,7 @@ fn apply(store: &mut Store, id: RequestId, op: Op) -> Answered<Reply> {
 /// Executes a put that was not executed before, and returns the encoded reply.
 fn execute(store: &mut Store, id: RequestId) -> Bytes {
     match apply(store, id, Op::Put(put("k", &id.to_string()))) {
-        Answered::Now { reply, encoded: Some(encoded) } => {
+        ApplyResult::Now { reply, encoded: Some(encoded) } => {
             assert_eq!(encoded, reply.to_bytes());
             encoded
         }
@@ -44,7 +44,7 @@ fn execute(store: &mut Store, id: RequestId) -> Bytes {
     }
 }
 
-fn again(store: &mut Store, id: RequestId) -> Answered<Reply> {
+fn again(store: &mut Store, id: RequestId) -> ApplyResult<Reply> {
     apply(store, id, Op::Put(put("k", "again")))
 }
 
@@ -59,10 +59,13 @@ fn a_repeated_request_gets_the_same_bytes_even_after_a_snapshot() {
     execute(&mut original, id(1, 2));
     let mut restored = restored(&mut original);
     for store in [&mut original, &mut restored] {
-        assert_eq!(store.clients.recall(id(1, 1)), Recall::Executed(Outcome::Answered(reply.clone())));
-        assert_eq!(again(store, id(1, 1)), Answered::Before(Outcome::Answered(reply.clone())));
+        assert_eq!(
+            store.clients.request_status(id(1, 1)),
+            RequestStatus::Executed(Outcome::Answered(reply.clone()))
+        );
+        assert_eq!(again(store, id(1, 1)), ApplyResult::Before(Outcome::Answered(reply.clone())));
         assert_eq!(store.revision(), 3);
-        assert_eq!(store.clients.recall(id(1, 3)), Recall::NotExecuted);
+        assert_eq!(store.clients.request_status(id(1, 3)), RequestStatus::NotExecuted);
     }
     assert_eq!(original.digest(), restored.digest());
 }
@@ -81,15 +84,15 @@ fn two_lives_of_a_client_do_not_affect_each_other() {
     assert_ne!(newer, older);
     execute(&mut store, id(9, 2));
     execute(&mut store, id(4, 2));
-    assert_eq!(again(&mut store, id(4, 1)), Answered::Before(Outcome::Answered(older)));
-    assert_eq!(again(&mut store, id(9, 1)), Answered::Before(Outcome::Answered(newer)));
+    assert_eq!(again(&mut store, id(4, 1)), ApplyResult::Before(Outcome::Answered(older)));
+    assert_eq!(again(&mut store, id(9, 1)), ApplyResult::Before(Outcome::Answered(newer)));
     assert_eq!(store.revision(), 5);
 }
 
 #[test]
 fn one_life_too_many_permanently_ends_the_one_that_was_idle_for_longest() {
     let mut store = store();
-    for life in 1..=REPLY_LIVES as u64 {
+    for life in 1..=MAX_INCARNATIONS as u64 {
         execute(&mut store, id(10 * life, 1));
     }
     let first = execute(&mut store, id(10, 2));
@@ -97,18 +100,22 @@ fn one_life_too_many_permanently_ends_the_one_that_was_idle_for_longest() {
     // Life 20 was idle the longest. The store does not know what it executed, nor what other lives up to 20 executed
     // that are not kept.
     for forgotten in [id(20, 1), id(20, 2), id(20, 9), id(15, 1), id(1, 1)] {
-        let ended = Outcome::LifeEnded { newest: 20 };
-        assert_eq!(store.clients.recall(forgotten), Recall::Executed(ended.clone()), "{forgotten}");
-        assert_eq!(again(&mut store, forgotten), Answered::Before(ended));
+        let ended = Outcome::IncarnationEnded { newest: 20 };
+        assert_eq!(
+            store.clients.request_status(forgotten),
+            RequestStatus::Executed(ended.clone()),
+            "{forgotten}"
+        );
+        assert_eq!(again(&mut store, forgotten), ApplyResult::Before(ended));
     }
     assert_eq!(
         again(&mut store, id(10, 2)),
-        Answered::Before(Outcome::Answered(first)),
+        ApplyResult::Before(Outcome::Answered(first)),
         "an older life that is kept is accepted"
     );
     execute(&mut store, id(5, 2));
     execute(&mut store, id(25, 1));
-    let ended = Answered::Before(Outcome::LifeEnded { newest: 30 });
+    let ended = ApplyResult::Before(Outcome::IncarnationEnded { newest: 30 });
     assert_eq!(again(&mut store, id(30, 1)), ended);
     let mut restored = restored(&mut store);
     assert_eq!(again(&mut restored, id(30, 2)), ended, "a snapshot contains the highest dropped life");
@@ -119,10 +126,10 @@ fn a_counter_behind_the_window_is_not_executed() {
     let mut store = store();
     execute(&mut store, id(1, 0));
     execute(&mut store, id(1, REPLY_WINDOW));
-    assert_eq!(again(&mut store, id(1, 0)), Answered::Before(Outcome::Forgotten));
+    assert_eq!(again(&mut store, id(1, 0)), ApplyResult::Before(Outcome::Forgotten));
     execute(&mut store, id(1, 1));
     execute(&mut store, id(1, u64::MAX));
-    assert_eq!(again(&mut store, id(1, 2)), Answered::Before(Outcome::Forgotten));
+    assert_eq!(again(&mut store, id(1, 2)), ApplyResult::Before(Outcome::Forgotten));
     execute(&mut store, id(2, 2));
 }
 
@@ -130,13 +137,13 @@ fn a_counter_behind_the_window_is_not_executed() {
 fn a_reply_that_is_too_large_to_keep_is_returned_only_once() {
     let mut store = store();
     apply(&mut store, id(1, 1), Op::Put(put("k", &"v".repeat(SESSION_REPLY_BYTES))));
-    let Answered::Now { encoded: Some(encoded), .. } = apply(&mut store, id(1, 2), Op::Range(get("k")))
+    let ApplyResult::Now { encoded: Some(encoded), .. } = apply(&mut store, id(1, 2), Op::Range(get("k")))
     else {
         panic!("not executed");
     };
     assert!(encoded.len() > SESSION_REPLY_BYTES);
-    assert_eq!(apply(&mut store, id(1, 2), Op::Range(get("k"))), Answered::Before(Outcome::Forgotten));
-    assert_eq!(store.clients.recall(id(1, 2)), Recall::Executed(Outcome::Forgotten));
+    assert_eq!(apply(&mut store, id(1, 2), Op::Range(get("k"))), ApplyResult::Before(Outcome::Forgotten));
+    assert_eq!(store.clients.request_status(id(1, 2)), RequestStatus::Executed(Outcome::Forgotten));
 }
 
 #[test]
@@ -144,12 +151,15 @@ fn the_oldest_replies_of_a_life_are_dropped_when_all_exceed_the_limit() {
     let mut store = store();
     let value = "v".repeat(SESSION_REPLY_BYTES / 2);
     apply(&mut store, id(1, 1), Op::Put(put("k", &value)));
-    let fit = (LIFE_REPLY_BYTES / (SESSION_REPLY_BYTES / 2)) as u64;
+    let fit = (INCARNATION_REPLY_BYTES / (SESSION_REPLY_BYTES / 2)) as u64;
     for counter in 2..2 + fit {
         apply(&mut store, id(1, counter), Op::Range(get("k")));
     }
-    assert_eq!(store.clients.recall(id(1, 2)), Recall::Executed(Outcome::Forgotten));
-    assert!(matches!(store.clients.recall(id(1, 1 + fit)), Recall::Executed(Outcome::Answered(_))));
+    assert_eq!(store.clients.request_status(id(1, 2)), RequestStatus::Executed(Outcome::Forgotten));
+    assert!(matches!(
+        store.clients.request_status(id(1, 1 + fit)),
+        RequestStatus::Executed(Outcome::Answered(_))
+    ));
 }
 
 #[test]
@@ -172,17 +182,17 @@ struct Model {
 }
 
 impl Model {
-    fn expects(&self, id: RequestId) -> Recall {
+    fn expects(&self, id: RequestId) -> RequestStatus {
         let Some((_, replies)) = self.lives.get(&id.incarnation) else {
-            let ended = Recall::Executed(Outcome::LifeEnded { newest: self.floor });
-            return if id.incarnation > self.floor { Recall::NotExecuted } else { ended };
+            let ended = RequestStatus::Executed(Outcome::IncarnationEnded { newest: self.floor });
+            return if id.incarnation > self.floor { RequestStatus::NotExecuted } else { ended };
         };
         let newest = *replies.last_key_value().unwrap().0;
         if id.counter + REPLY_WINDOW <= newest {
-            return Recall::Executed(Outcome::Forgotten);
+            return RequestStatus::Executed(Outcome::Forgotten);
         }
-        let answered = |reply: &Bytes| Recall::Executed(Outcome::Answered(reply.clone()));
-        replies.get(&id.counter).map_or(Recall::NotExecuted, answered)
+        let answered = |reply: &Bytes| RequestStatus::Executed(Outcome::Answered(reply.clone()));
+        replies.get(&id.counter).map_or(RequestStatus::NotExecuted, answered)
     }
 
     fn executed(&mut self, id: RequestId, reply: Bytes) {
@@ -190,7 +200,7 @@ impl Model {
         let life = self.lives.entry(id.incarnation).or_default();
         life.0 = self.uses;
         life.1.insert(id.counter, reply);
-        if self.lives.len() > REPLY_LIVES {
+        if self.lives.len() > MAX_INCARNATIONS {
             let (&oldest, _) = self.lives.iter().min_by_key(|(_, life)| life.0).unwrap();
             self.lives.remove(&oldest);
             self.floor = self.floor.max(oldest);
@@ -213,10 +223,10 @@ proptest! {
             }
             let id = id(life, counter);
             let expected = model.expects(id);
-            prop_assert_eq!(store.clients.recall(id), expected.clone());
+            prop_assert_eq!(store.clients.request_status(id), expected.clone());
             match expected {
-                Recall::NotExecuted => model.executed(id, execute(&mut store, id)),
-                Recall::Executed(outcome) => {
+                RequestStatus::NotExecuted => model.executed(id, execute(&mut store, id)),
+                RequestStatus::Executed(outcome) => {
                     let answered = again(&mut store, id);
                     prop_assert_eq!(answered.into_outcome(), outcome);
                 }
@@ -237,12 +247,16 @@ fn an_origin_starts_over_after_the_slot_that_replaces_its_key() {
         super::apply(store, &Committed { configuration: Some(configuration.into()), ..slot });
     };
     let mut store = store();
-    let stolen: Vec<_> = (0..=REPLY_LIVES as u64).map(|number| id(u64::MAX - number, 1)).collect();
+    let stolen: Vec<_> = (0..=MAX_INCARNATIONS as u64).map(|number| id(u64::MAX - number, 1)).collect();
     change(&mut store, 1, &stolen);
     execute(&mut store, id(5, 1));
     change(&mut store, 1, &stolen);
-    let ended = Recall::Executed(Outcome::LifeEnded { newest: u64::MAX });
-    assert_eq!(store.clients.recall(id(6, 1)), ended, "another change leaves the key's requests alone");
+    let ended = RequestStatus::Executed(Outcome::IncarnationEnded { newest: u64::MAX });
+    assert_eq!(
+        store.clients.request_status(id(6, 1)),
+        ended,
+        "another change leaves the key's requests alone"
+    );
     change(&mut store, 2, &stolen);
     execute(&mut store, id(6, 1));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use consensusctl_core::machine::*;
 use consensusctl_core::{Committed, Encode, Epoch, NodeId, Proposal, RequestId, StateMachine as _, WallTime};
-use consensusctl_engine::Answered;
+use consensusctl_engine::ApplyResult;
 use proptest::prelude::*;
 
 use super::{Store, get, put, store_with};
@@ -21,8 +21,8 @@ fn apply(store: &mut Store, id: RequestId, session: Option<(u64, u64)>, op: Op) 
     let index = store.applied().next();
     let mut answered = super::apply(store, &Committed::new(index, Epoch(1), vec![proposal]));
     match answered.pop().filter(|(answered, _)| *answered == id) {
-        Some((_, Answered::Now { reply, encoded: None })) => Some(reply),
-        Some((_, Answered::Before(_))) => None,
+        Some((_, ApplyResult::Now { reply, encoded: None })) => Some(reply),
+        Some((_, ApplyResult::Before(_))) => None,
         other => panic!("{other:?}"),
     }
 }

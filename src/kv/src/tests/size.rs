@@ -30,7 +30,7 @@ fn the_size_follows_puts_deletes_and_compactions() {
     let restored = {
         let frozen = store.snapshot();
         let mut restore = crate::Store::restore(
-            super::store_under(Rules::default(), FaultModel::Crash),
+            super::store_under(StoreConfig::default(), FaultModel::Crash),
             frozen.index(),
             frozen.digest(),
         );

@@ -15,7 +15,7 @@ use crate::*;
 
 /// With these rules, compactions take a few slots.
 fn slow(fault_model: FaultModel) -> Store {
-    super::store_under(Rules { compaction_step: 1000, ..Rules::default() }, fault_model)
+    super::store_under(StoreConfig { compaction_step: 1000, ..StoreConfig::default() }, fault_model)
 }
 
 /// A store with some of everything: keys, histories, sessions with replies, request windows with gaps.
@@ -185,8 +185,8 @@ fn the_requests_and_sessions_of_a_client_at_its_limits_are_split() {
         let id = |incarnation, counter| RequestId { origin: NodeId(9), incarnation, counter };
         let first = Command { session: None, op: Op::Put(put("k", &"v".repeat(SESSION_REPLY_BYTES - 200))) };
         commit(&mut store, id(1, 1), &first);
-        for incarnation in 1..=REPLY_LIVES as u64 {
-            for counter in 2..LIFE_REPLY_BYTES as u64 / SESSION_REPLY_BYTES as u64 + 3 {
+        for incarnation in 1..=MAX_INCARNATIONS as u64 {
+            for counter in 2..INCARNATION_REPLY_BYTES as u64 / SESSION_REPLY_BYTES as u64 + 3 {
                 commit(&mut store, id(incarnation, counter), &Command { session: None, op: read.clone() });
             }
         }
@@ -249,7 +249,7 @@ fn pieces_are_accepted_only_in_order_and_only_once() {
     }
     let frozen = store.snapshot();
     let mut restore = crate::Store::restore(
-        super::store_under(Rules::default(), FaultModel::Crash),
+        super::store_under(StoreConfig::default(), FaultModel::Crash),
         frozen.index(),
         frozen.digest(),
     );
@@ -275,7 +275,7 @@ fn missing_pieces_and_pieces_of_another_state_are_refused() {
     let frozen = store_with(&[("a", "1")]).snapshot();
     let other = store_with(&[("a", "2")]).snapshot();
     let mut restore = crate::Store::restore(
-        super::store_under(Rules::default(), FaultModel::Crash),
+        super::store_under(StoreConfig::default(), FaultModel::Crash),
         frozen.index(),
         frozen.digest(),
     );
@@ -285,13 +285,13 @@ fn missing_pieces_and_pieces_of_another_state_are_refused() {
     assert_eq!(restore.finish().unwrap_err(), RestoreError::Incomplete { parts: 1 });
 
     let mut at_another_index = crate::Store::restore(
-        super::store_under(Rules::default(), FaultModel::Crash),
+        super::store_under(StoreConfig::default(), FaultModel::Crash),
         Index(5),
         frozen.digest(),
     );
     at_another_index.add(0, frozen.piece(0).unwrap()).unwrap_err();
     crate::Store::restore(
-        super::store_under(Rules::default(), FaultModel::Crash),
+        super::store_under(StoreConfig::default(), FaultModel::Crash),
         Index(0),
         Digest::default(),
     )

@@ -28,7 +28,7 @@ impl fmt::Display for Op {
             Self::Lease(op) => write!(f, "{op:?}")?,
             Self::Alarm(op) => write!(f, "{op:?}")?,
             Self::Auth(_) => f.write_str("a request about users or roles")?,
-            Self::Freeze => f.write_str("keep this state for a download")?,
+            Self::PinSnapshot => f.write_str("keep this state for a download")?,
         }
         match self {
             Self::Range(range) if range.revision > 0 => write!(f, " at revision {}", range.revision),

@@ -15,9 +15,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use consensusctl_core::{Change, Decode, DecodeError, Encode, Reader};
+use consensusctl_core::{Decode, DecodeError, Encode, MembershipChange, Reader};
 
-use super::request::{Alarm, Command, Finding, Op, SessionTag};
+use super::request::{Alarm, Command, ExpiryVote, Op, SessionTag};
 use crate::auth::token::Delegation;
 use crate::codec::invalid;
 
@@ -29,7 +29,7 @@ pub enum Payload {
     /// A request of the member that proposes it.
     Maintenance(Maintenance),
     /// A membership change. The protocol carries it out, and the store only answers.
-    Change(Change),
+    MembershipChange(MembershipChange),
 }
 
 /// The proof of who makes a request.
@@ -41,7 +41,7 @@ pub enum Credential {
     /// A user who has logged in with a password.
     Delegation(Arc<Delegation>),
     /// The name in a client's TLS certificate, for which the proposing member vouches. Valid only where
-    /// [nodes are trusted](crate::Rules::trusts_nodes).
+    /// [nodes are trusted](crate::StoreConfig::trusts_nodes).
     Certificate(String),
 }
 
@@ -55,18 +55,18 @@ pub struct Read {
 }
 
 /// All that a member may ask of the store. No member decides alone what its own settings or its own clock suggest: most
-/// of these are votes, which take effect once [enough members](crate::Rules::votes) agree.
+/// of these are votes, which take effect once [enough members](crate::StoreConfig::votes) agree.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Maintenance {
-    /// Reports that leases have expired. If [enough members](crate::Rules::findings) agree, they end like revoked ones.
-    ExpireLeases(Vec<Finding>),
+    /// Reports that leases have expired. If [enough members](crate::StoreConfig::findings) agree, they end like revoked ones.
+    ExpireLeases(Vec<ExpiryVote>),
     /// Votes that the history before this revision may be compacted.
     Compact(i64),
     /// Continues a compaction that has already taken effect.
     ContinueCompaction,
     /// Votes that the store has reached its quota.
     NoSpace,
-    /// Raises an alarm at once. Only where [nodes are trusted](crate::Rules::trusts_nodes).
+    /// Raises an alarm at once. Only where [nodes are trusted](crate::StoreConfig::trusts_nodes).
     Raise(Alarm),
     /// Votes that it is at least this late, in seconds since 1970. Tokens expire by the resulting clock.
     Time(u64),
@@ -92,7 +92,7 @@ impl fmt::Display for Payload {
         match self {
             Self::Client(_, command) => command.op.fmt(f),
             Self::Maintenance(maintenance) => write!(f, "{maintenance:?}"),
-            Self::Change(_) => f.write_str("change the members"),
+            Self::MembershipChange(_) => f.write_str("change the members"),
         }
     }
 }
@@ -109,7 +109,7 @@ impl Encode for Payload {
                 command.encode(buf);
             }
             Self::Maintenance(maintenance) => put_tagged(buf, 4, maintenance),
-            Self::Change(change) => put_tagged(buf, Change::COMMAND, change),
+            Self::MembershipChange(change) => put_tagged(buf, MembershipChange::COMMAND, change),
         }
     }
 }
@@ -129,7 +129,7 @@ impl Decode for Payload {
             2 => Credential::Delegation(Arc::new(Delegation::decode(reader)?)),
             3 => Credential::Certificate(String::decode(reader)?),
             4 => return Maintenance::decode(reader).map(Self::Maintenance),
-            Change::COMMAND => return Change::decode(reader).map(Self::Change),
+            MembershipChange::COMMAND => return MembershipChange::decode(reader).map(Self::MembershipChange),
             other => return Err(invalid("the kind of a payload", other)),
         };
         Ok(Self::Client(credential, Command::decode(reader)?))

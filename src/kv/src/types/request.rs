@@ -69,7 +69,8 @@ pub enum Op {
     /// digest. This is how clients who do not trust a single replica get a whole state.
     #[codec(tag = 12)]
     #[serde(skip)]
-    Freeze,
+    #[serde(rename = "freeze")]
+    PinSnapshot,
 }
 
 impl Op {
@@ -85,7 +86,7 @@ impl Op {
             | Self::DeleteRange(_)
             | Self::Compact(_)
             | Self::ContinueCompaction
-            | Self::Freeze
+            | Self::PinSnapshot
             | Self::OpenSession => false,
         }
     }
@@ -185,7 +186,7 @@ impl LeaseOp {
 
 /// A replica's finding that a lease has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub struct Finding {
+pub struct ExpiryVote {
     /// The lease.
     pub lease: i64,
     /// The number of its latest renewal. Once it is renewed again, the finding has no effect.

@@ -42,14 +42,16 @@ pub enum Response {
     /// The answer to [`Op::Auth`](crate::Op::Auth).
     #[serde(skip)]
     Auth(AuthResponse),
-    /// The answer to [`Op::Freeze`](crate::Op::Freeze).
+    /// The answer to [`Op::PinSnapshot`](crate::Op::PinSnapshot).
     #[codec(tag = 10)]
     #[serde(skip)]
-    Freeze(FreezeResponse),
-    /// The answer to [`Payload::Change`](crate::Payload::Change).
+    #[serde(rename = "freeze")]
+    PinSnapshot(PinSnapshotResponse),
+    /// The answer to [`Payload::MembershipChange`](crate::Payload::MembershipChange).
     #[codec(tag = 9)]
     #[serde(skip)]
-    Change(ChangeResponse),
+    #[serde(rename = "change")]
+    MembershipChange(MembershipResponse),
 }
 
 impl Response {
@@ -65,8 +67,8 @@ impl Response {
             Self::Lease(response) => response.revision,
             Self::Alarm(response) => response.revision,
             Self::Auth(response) => response.revision,
-            Self::Freeze(response) => response.revision,
-            Self::Change(response) => response.revision,
+            Self::PinSnapshot(response) => response.revision,
+            Self::MembershipChange(response) => response.revision,
         }
     }
 }
@@ -82,7 +84,9 @@ impl Response {
             Self::Lease(lease) => lease.result.bytes(),
             Self::Alarm(alarm) => FIXED_BYTES + 16 * alarm.alarms.len(),
             Self::Auth(auth) => FIXED_BYTES + auth.result.bytes(),
-            Self::Compact(_) | Self::OpenSession(_) | Self::Freeze(_) | Self::Change(_) => FIXED_BYTES,
+            Self::Compact(_) | Self::OpenSession(_) | Self::PinSnapshot(_) | Self::MembershipChange(_) => {
+                FIXED_BYTES
+            }
         }
     }
 }
@@ -267,7 +271,7 @@ pub struct CompactionResponse {
 
 /// The answer to a request to keep the present state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
-pub struct FreezeResponse {
+pub struct PinSnapshotResponse {
     /// The store's revision.
     pub revision: i64,
     /// The digest of the state.
@@ -276,7 +280,7 @@ pub struct FreezeResponse {
 
 /// The answer to a change of the members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
-pub struct ChangeResponse {
+pub struct MembershipResponse {
     /// The store's revision.
     pub revision: i64,
 }

@@ -58,7 +58,7 @@ fn check_within(op: &Op, ops: usize, depth: usize) -> Result<(), KvError> {
         | Op::Lease(_)
         | Op::Alarm(_)
         | Op::Auth(_)
-        | Op::Freeze => Ok(()),
+        | Op::PinSnapshot => Ok(()),
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`Recent`]: the latest changes of a store, which all its watches share.
+//! [`EventBuffer`]: the latest changes of a store, which all its watches share.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub enum Update {
 
 /// The latest changes of a store. Clones share them, and a clone costs next to nothing.
 #[derive(Clone, Debug)]
-pub struct Recent {
+pub struct EventBuffer {
     /// All changes after this revision, up to `through`, are here.
     after: i64,
     through: i64,
@@ -36,13 +36,13 @@ pub struct Recent {
     permissions: u64,
 }
 
-impl Default for Recent {
+impl Default for EventBuffer {
     fn default() -> Self {
         Self::new(MAX_BYTES)
     }
 }
 
-impl Recent {
+impl EventBuffer {
     /// Keeps about `max_bytes` of changes.
     pub fn new(max_bytes: usize) -> Self {
         Self { after: 0, through: 0, changes: Arc::default(), bytes: 0, max_bytes, permissions: 0 }
@@ -126,13 +126,13 @@ mod tests {
         Update::Changes(Changes { through, changes: revisions.iter().map(change).collect() })
     }
 
-    fn revisions(recent: &Recent, from: i64) -> Vec<i64> {
+    fn revisions(recent: &EventBuffer, from: i64) -> Vec<i64> {
         recent.from(from).map(|change| change.revision()).collect()
     }
 
     #[test]
     fn changes_can_be_read_from_any_revision_that_is_kept() {
-        let mut recent = Recent::default();
+        let mut recent = EventBuffer::default();
         recent.push(Update::Jump(4));
         recent.push(update(&[5, 5, 6], &Bytes::new()));
         recent.push(update(&[7], &Bytes::new()));
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn after_a_jump_only_new_changes_are_here() {
-        let mut recent = Recent::default();
+        let mut recent = EventBuffer::default();
         recent.push(update(&[2, 3], &Bytes::new()));
         for revision in [9, 9, 2] {
             recent.push(Update::Jump(revision));
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn the_oldest_revisions_are_dropped_as_a_whole() {
-        let mut recent = Recent::default();
+        let mut recent = EventBuffer::default();
         let value = Bytes::from(vec![0; MAX_BYTES / 4]);
         recent.push(update(&[2, 2, 3], &value));
         recent.push(update(&[4, 5], &value));

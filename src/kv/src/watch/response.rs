@@ -31,18 +31,18 @@ pub struct WatchRequest {
 
 /// A message to a client about a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notice {
+pub struct WatchResponse {
     /// The watch.
     pub id: i64,
     /// All changes up to this revision have been sent.
     pub revision: i64,
     /// What the notice says.
-    pub what: NoticeKind,
+    pub what: WatchResponseKind,
 }
 
 /// The kinds of notices.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NoticeKind {
+pub enum WatchResponseKind {
     /// The watch exists now.
     Created,
     /// The watch was not created.

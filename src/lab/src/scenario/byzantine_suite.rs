@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_core::{Behaviour, Proof};
+use consensusctl_core::{AttackKind, Proof};
 use consensusctl_server::registry::protocols;
 
 use super::scripts::byzantine;
@@ -17,11 +17,11 @@ const SUITE: &str = "byzantine";
 pub(super) fn scenarios() -> Vec<Scenario> {
     // These behaviours need an occasion, so they have scenarios of their own.
     let mut seen = BTreeSet::from(WITH_OCCASION.map(|scenario| scenario.name));
-    let behaviours = protocols().flat_map(|entry| entry.behaviours);
+    let attacks = protocols().flat_map(|entry| entry.attacks);
     let mut scenarios: Vec<Scenario> =
-        behaviours.clone().filter(|behaviour| seen.insert(behaviour.name)).map(for_behaviour).collect();
+        attacks.clone().filter(|behaviour| seen.insert(behaviour.name)).map(for_behaviour).collect();
     // This scenario needs a behaviour that can be aimed at the writes of one client.
-    if behaviours.clone().any(byzantine::can_target_keys) {
+    if attacks.clone().any(byzantine::can_target_keys) {
         scenarios.push(NEGLECTED_CLIENT);
     }
     scenarios.extend(WITH_OCCASION);
@@ -31,7 +31,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 
 /// The scenario for one behaviour, first of the first primary and then of a backup. It leaks its texts, which is fine
 /// because it is created only once.
-fn for_behaviour(behaviour: &Behaviour) -> Scenario {
+fn for_behaviour(behaviour: &AttackKind) -> Scenario {
     let result = match behaviour.proof {
         Proof::Due => "tolerated and convicted",
         Proof::Possible => "tolerated",
@@ -64,7 +64,7 @@ const WITH_OCCASION: [Scenario; 4] = [
     },
     Scenario {
         suite: SUITE,
-        name: Behaviour::FALSE_STATUS.name,
+        name: AttackKind::FALSE_STATUS.name,
         shows: "a primary that lies about its status cannot prevent its own replacement",
         cluster: BFT,
         script: |cluster| Box::pin(byzantine::false_status(cluster)),

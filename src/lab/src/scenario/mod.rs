@@ -119,7 +119,7 @@ impl Scenario {
         let known = (protocol.default_options)();
         let can_lie = |name: &str| protocol.behaviour(Some(name)).is_some();
         let has_behaviours = self.cluster.liars.is_none_or(|liars| {
-            !protocol.behaviours.is_empty() && liars.iter().all(|(_, behaviour)| can_lie(behaviour))
+            !protocol.attacks.is_empty() && liars.iter().all(|(_, behaviour)| can_lie(behaviour))
         });
         has_behaviours && self.cluster.settings.iter().all(|(name, _)| known.contains_key(*name))
     }

@@ -10,7 +10,7 @@ use consensusctl_check::{Header, History, Limits, Verdict, check};
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::{ClusterConfig, MIN_SEGMENT_BYTES};
 use consensusctl_cluster::{
-    ClusterDir, Error, EventCollector, EventLimits, MaliciousChoice, TemporaryCluster,
+    AdversaryChoice, ClusterDir, Error, EventCollector, EventLimits, TemporaryCluster,
 };
 use consensusctl_server::registry::Entry;
 use tokio::sync::watch;
@@ -196,7 +196,7 @@ async fn judge(history: History) -> (History, Verdict) {
 /// The temporary directory and the ports of a scenario's cluster.
 struct Environment {
     temporary: TemporaryCluster,
-    liars: Vec<MaliciousChoice>,
+    liars: Vec<AdversaryChoice>,
 }
 
 impl Environment {
@@ -210,7 +210,7 @@ impl Environment {
         let temporary = TemporaryCluster::new("consensusctl-test-", config, scenario.nodes(protocol))?;
         let liars = scenario.cluster.liars.unwrap_or_default().iter();
         let liars = liars
-            .map(|(id, behaviour)| MaliciousChoice::Node {
+            .map(|(id, behaviour)| AdversaryChoice::Node {
                 id: *id,
                 behaviour: Some((*behaviour).to_owned()),
             })

@@ -71,7 +71,7 @@ const fn is_allowed(request: &Request) -> bool {
             | Request::Link(_)
             | Request::HealLinks
             | Request::Disk { .. }
-            | Request::Lie { .. }
+            | Request::SetAttack { .. }
     )
 }
 

@@ -23,7 +23,7 @@ pub(super) fn sample(events: &[Event]) -> Vec<&Event> {
         others += 1;
         others <= KEPT
             || event.role.is_some()
-            || matches!(event.kind, EventKind::Life | EventKind::Fault | EventKind::Heal)
+            || matches!(event.kind, EventKind::Lifecycle | EventKind::Fault | EventKind::Heal)
     };
     let mut kept: Vec<_> = events.iter().rev().filter(is_kept).collect();
     kept.reverse();

@@ -77,7 +77,7 @@ struct ProtocolRow {
     chooses_successor: bool,
     messages: &'static [MessageKind],
     /// Names and summaries.
-    behaviours: Vec<(&'static str, &'static str)>,
+    attacks: Vec<(&'static str, &'static str)>,
 }
 
 impl From<&'static Entry> for ProtocolRow {
@@ -87,7 +87,7 @@ impl From<&'static Entry> for ProtocolRow {
             words: entry.words,
             chooses_successor: entry.chooses_successor,
             messages: entry.message_kinds,
-            behaviours: entry.behaviours.iter().map(|one| (one.name, one.summary)).collect(),
+            attacks: entry.attacks.iter().map(|one| (one.name, one.summary)).collect(),
         }
     }
 }

@@ -27,14 +27,14 @@ const HANDSHAKE: u8 = 22;
 #[derive(Debug)]
 pub struct ServerStream {
     stream: Either<TcpStream, Box<tokio_rustls::server::TlsStream<TcpStream>>>,
-    caller: Caller,
+    caller: PeerIdentity,
     /// The caller's certificate, if it has one.
     trusted: Option<(CertificateDer<'static>, Distrust)>,
 }
 
 /// Who opened a connection: an extension of each request on it.
 #[derive(Clone, Debug)]
-pub struct Caller {
+pub struct PeerIdentity {
     /// The addresses of both ends.
     pub addresses: TcpConnectInfo,
     /// Whether the connection uses TLS.
@@ -52,7 +52,7 @@ struct Certified {
     name: Option<String>,
 }
 
-impl Caller {
+impl PeerIdentity {
     /// Whether the caller has a certificate that the cluster's authority has issued, to whomever.
     pub fn has_certificate(&self) -> bool {
         self.certificate.is_some()
@@ -98,13 +98,13 @@ pub async fn accept(stream: TcpStream, tls: &ServerTls) -> io::Result<ServerStre
     let certificate = connection.peer_certificates().and_then(<[_]>::first);
     let trusted = certificate.map(|certificate| (certificate.clone(), distrust));
     let certificate = certificate.map(|certificate| Arc::new(Certified::new(certificate)));
-    let caller = Caller { addresses, is_encrypted: true, certificate };
+    let caller = PeerIdentity { addresses, is_encrypted: true, certificate };
     Ok(ServerStream { stream: Either::Right(Box::new(stream)), caller, trusted })
 }
 
 impl ServerStream {
     /// Who opened the connection.
-    pub fn caller(&self) -> &Caller {
+    pub fn caller(&self) -> &PeerIdentity {
         &self.caller
     }
 
@@ -145,15 +145,16 @@ impl ServerStream {
 impl From<TcpStream> for ServerStream {
     /// A connection without TLS.
     fn from(stream: TcpStream) -> Self {
-        let caller = Caller { addresses: stream.connect_info(), is_encrypted: false, certificate: None };
+        let caller =
+            PeerIdentity { addresses: stream.connect_info(), is_encrypted: false, certificate: None };
         Self { stream: Either::Left(stream), caller, trusted: None }
     }
 }
 
 impl Connected for ServerStream {
-    type ConnectInfo = Caller;
+    type ConnectInfo = PeerIdentity;
 
-    fn connect_info(&self) -> Caller {
+    fn connect_info(&self) -> PeerIdentity {
         self.caller.clone()
     }
 }

@@ -1,4 +1,4 @@
-//! [`Authority`]: issues the certificates of one cluster.
+//! [`CertificateAuthority`]: issues the certificates of one cluster.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ fn new_key() -> Result<KeyPair, Error> {
 }
 
 /// A cluster's certificate authority. Only its private key is stored; its certificate is derived from it.
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
     /// The certificates of all authorities that whoever gets a certificate should trust, with this one first.
@@ -33,7 +33,7 @@ pub struct Authority {
     validity: Duration,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Generates a new one.
     pub fn generate() -> Result<Self, Error> {
         Self::new(new_key()?)

@@ -7,7 +7,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
-use super::Caller;
+use super::PeerIdentity;
 use super::credentials::{HANDSHAKE_TIMEOUT, InvalidCredentials, split};
 
 /// The authority whose nodes a client accepts, and the client's own certificate if it has one.
@@ -41,7 +41,7 @@ impl ClientTls {
         Ok(Self(config.identity(Identity::from_pem(own, own))))
     }
 
-    /// Reads a file that an [`Authority`](super::Authority) has issued. It also contains the authority's certificate.
+    /// Reads a file that an [`CertificateAuthority`](super::CertificateAuthority) has issued. It also contains the authority's certificate.
     pub fn issued(text: &str) -> Result<Self, InvalidCredentials> {
         let (own, authority) = split(text)?;
         Self::new(authority, Some(own))
@@ -79,7 +79,7 @@ impl ClientPolicy {
     }
 
     /// Checks a caller. The error says what it needs.
-    pub fn check(self, caller: &Caller) -> Result<(), &'static str> {
+    pub fn check(self, caller: &PeerIdentity) -> Result<(), &'static str> {
         match self {
             Self::Required | Self::Certificate if !caller.is_encrypted => Err(
                 "this port accepts only clients that use TLS: connect to https://, and check the node with the \

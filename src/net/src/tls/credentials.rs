@@ -129,7 +129,7 @@ impl fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Reads a file that an [`Authority`](super::Authority) has issued to this subject.
+    /// Reads a file that an [`CertificateAuthority`](super::CertificateAuthority) has issued to this subject.
     pub fn of(subject: Subject, text: &str) -> Result<Self, InvalidCredentials> {
         let (server, client) = Self::parse(subject, text)?;
         Ok(Self {

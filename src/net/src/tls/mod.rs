@@ -25,8 +25,8 @@ mod credentials;
 mod issued;
 mod problem;
 
-pub use accept::{Caller, ServerStream, accept};
-pub use ca::{Authority, VALIDITY};
+pub use accept::{PeerIdentity, ServerStream, accept};
+pub use ca::{CertificateAuthority, VALIDITY};
 pub use client::{ClientPolicy, ClientTls};
 pub use credentials::{Credentials, InvalidCredentials, ServerTls};
 pub use issued::Issued;

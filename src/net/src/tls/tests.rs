@@ -7,7 +7,7 @@ use tonic::transport::{ClientTlsConfig, Endpoint};
 
 use super::*;
 
-fn credentials(authority: &Authority, id: u64) -> Credentials {
+fn credentials(authority: &CertificateAuthority, id: u64) -> Credentials {
     Credentials::of(Subject::Node(NodeId(id)), &authority.issue_to_node(NodeId(id), ["127.0.0.1"]).unwrap())
         .unwrap()
 }
@@ -16,7 +16,7 @@ fn credentials(authority: &Authority, id: u64) -> Credentials {
 async fn connect(
     server: &Credentials,
     client: ClientTlsConfig,
-) -> (Result<Caller, String>, Result<(), String>) {
+) -> (Result<PeerIdentity, String>, Result<(), String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("https://{}", listener.local_addr().unwrap());
     let endpoint = Endpoint::from_shared(address).unwrap().tls_config(client).unwrap();
@@ -33,9 +33,9 @@ async fn connect(
 
 #[tokio::test]
 async fn nodes_of_one_authority_recognize_each_other() {
-    let authority = Authority::generate().unwrap();
+    let authority = CertificateAuthority::generate().unwrap();
     // As after a restart.
-    let authority = Authority::from_pem(&authority.to_pem()).unwrap();
+    let authority = CertificateAuthority::from_pem(&authority.to_pem()).unwrap();
     let (one, two) = (credentials(&authority, 1), credentials(&authority, 12));
     let (caller, connected) = connect(&one, two.to_node(NodeId(1))).await;
     assert_eq!(connected, Ok(()));
@@ -51,7 +51,7 @@ async fn nodes_of_one_authority_recognize_each_other() {
 /// A host can have any name, even that of another node or of the operator.
 #[tokio::test]
 async fn the_name_of_a_host_gives_its_node_no_rights() {
-    let authority = Authority::generate().unwrap();
+    let authority = CertificateAuthority::generate().unwrap();
     let one = credentials(&authority, 1);
     for host in [
         "node-3",
@@ -70,7 +70,7 @@ async fn the_name_of_a_host_gives_its_node_no_rights() {
 
 #[tokio::test]
 async fn another_authority_is_refused_by_both_ends() {
-    let [ours, theirs] = [(); 2].map(|()| Authority::generate().unwrap());
+    let [ours, theirs] = [(); 2].map(|()| CertificateAuthority::generate().unwrap());
     let (one, two) = (credentials(&ours, 1), credentials(&theirs, 2));
     let (caller, connected) = connect(&one, two.to_node(NodeId(1))).await;
     assert_eq!(caller.unwrap_err(), "it does not accept this node's certificate");
@@ -97,7 +97,8 @@ async fn a_connection_without_tls_is_accepted_unchanged() {
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     client.write_all(b"GET").await.unwrap();
     let (stream, _) = listener.accept().await.unwrap();
-    let mut stream = accept(stream, &credentials(&Authority::generate().unwrap(), 1).server()).await.unwrap();
+    let mut stream =
+        accept(stream, &credentials(&CertificateAuthority::generate().unwrap(), 1).server()).await.unwrap();
     let mut read = [0; 3];
     stream.read_exact(&mut read).await.unwrap();
     assert_eq!(&read, b"GET");
@@ -106,7 +107,7 @@ async fn a_connection_without_tls_is_accepted_unchanged() {
 
 #[test]
 fn incomplete_credentials_are_refused() {
-    let authority = Authority::generate().unwrap();
+    let authority = CertificateAuthority::generate().unwrap();
     let (one, two) = (
         authority.issue_to_node(NodeId(1), ["host-1"]).unwrap(),
         authority.issue_to_node(NodeId(2), ["[::1]"]).unwrap(),

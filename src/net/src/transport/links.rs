@@ -15,7 +15,7 @@ use super::connection::server::{PeerServer, Shared};
 use super::counters::Counters;
 use super::faults::LinkFaults;
 use super::faults::gate::Gate;
-use super::handshake::Greeter;
+use super::handshake::Handshake;
 use super::handshake::probe::ProbeService;
 use super::streams::clients::Clients;
 use super::streams::inbox::InboxSender;
@@ -38,7 +38,7 @@ pub struct LinkSetup<P: Wire> {
     /// The clients that have a key. Like peers, they may open [`Wire::CLIENT_LANES`].
     pub clients: BTreeSet<NodeId>,
     /// Greets the peers.
-    pub greeter: Arc<Greeter>,
+    pub handshake: Arc<Handshake>,
     /// Checks incoming messages.
     pub checker: P::Checker,
     /// The faults to inject on these links.
@@ -73,7 +73,7 @@ impl<P: Wire> Links<P> {
             credentials,
             keys,
             clients,
-            greeter,
+            handshake,
             checker,
             faults,
             recorder,
@@ -88,7 +88,7 @@ impl<P: Wire> Links<P> {
             identity: identity.clone(),
             peers: Peers::new(run_state, faults, (counters, recorder), checker, inbox),
             clients,
-            greeter,
+            handshake,
         });
         let (server, acceptor) = (PeerServer::new(Arc::clone(&shared)), Acceptor::new(credentials.server()));
         Self { shared, server, acceptor, identity, credentials, hints, dialers: BTreeMap::new() }
@@ -142,7 +142,7 @@ impl<P: Wire> Links<P> {
         let addresses: Vec<&str> = std::iter::once(address).chain(hint.map(String::as_str)).collect();
         let tls = Some(self.credentials.to_node(id));
         let dialer = dialer(&self.shared.peers.add(id), self.identity.clone(), &addresses, tls.as_ref())?;
-        Ok(dialer.of_replica(Arc::clone(&self.shared.greeter), self.credentials.clone()).start())
+        Ok(dialer.of_replica(Arc::clone(&self.shared.handshake), self.credentials.clone()).start())
     }
 
     /// Makes sure that a request can reach a node that has called this replica without being among its peers, such as a member that

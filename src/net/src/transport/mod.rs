@@ -44,7 +44,7 @@
 //! 6. Each sender has its own queue of arrived messages, bounded in messages and bytes. The queues are emptied in turn,
 //!    and only one message per sender is checked at a time. A sender that floods the replica delays only itself.
 //! 7. While the [`Gate`] is paused, nothing is read or sent, and connections stay open.
-//! 8. A replica opens streams to a peer only after each has accepted the other's greeting ([`Greeter`]), and closes them when
+//! 8. A replica opens streams to a peer only after each has accepted the other's greeting ([`Handshake`]), and closes them when
 //!    this is no longer so.
 //! 9. When [`Links`] is dropped, its tasks end and its streams break, in both directions.
 //!
@@ -70,13 +70,13 @@ pub(crate) mod streams;
 
 pub use client_links::{ClientLinkSetup, ClientLinks};
 pub use connection::acceptor::{Acceptor, serve_peers};
-pub use connection::coalescing::{Connector, Gathered};
+pub use connection::coalescing::{CoalescingWriter, Connector};
 pub use connection::dial::BadAddress;
 pub use connection::endpoint::{MAX_MESSAGE_BYTES, is_valid_address};
 pub use connection::server::PeerServer;
 pub use faults::gate::Gate;
 pub use faults::{Direction, Effect, LinkFaults, Rule};
-pub use handshake::{Greeter, GreeterSetup};
+pub use handshake::{Handshake, HandshakeSetup};
 pub use links::{LinkSetup, Links};
 pub use streams::inbox::{Closed, Inbox, InboxSender, Received, inbox};
 /// The log target for connections and links.

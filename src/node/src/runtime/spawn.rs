@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 
 use consensusctl_core::machine::Observer;
 use consensusctl_core::{NodeId, Protocol, StateMachine};
-use consensusctl_engine::{Archive, Executor, Logger};
+use consensusctl_engine::{Executor, Logger, SnapshotStore};
 use consensusctl_wal::DataDir;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -21,7 +21,7 @@ pub(crate) struct Stages<M: StateMachine> {
     pub(crate) logger: Logger,
     pub(crate) executor: Executor<M>,
     pub(crate) observer: Box<dyn Observer<M> + Send>,
-    pub(crate) archive: Archive<M>,
+    pub(crate) snapshot_store: SnapshotStore<M>,
     pub(crate) data_dir: DataDir,
 }
 
@@ -34,18 +34,18 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     progress: watch::Sender<Progress>,
     failed: &watch::Sender<Option<NodeFailure>>,
 ) -> std::io::Result<(Vec<JoinHandle<()>>, Work<M>)> {
-    let Stages { logger, executor, mut observer, archive, data_dir } = stages;
+    let Stages { logger, executor, mut observer, snapshot_store, data_dir } = stages;
     let (to_log, for_log) = mpsc::channel();
     let (to_store, for_store) = mpsc::channel();
     let (to_queries, for_queries) = mpsc::channel();
     let (to_archive, for_archive) = mpsc::channel();
-    let work = Work { log: to_log, store: to_store, archive: to_archive };
+    let work = Work { log: to_log, store: to_store, snapshot_store: to_archive };
     let log_thread = spawn(format!("log-{id}"), failed.clone(), {
         let (context, work) = (context.clone(), work.clone());
         move || {
             // Holds the directory's lock for as long as the log may be written.
             let _lock = data_dir;
-            threads::run_log(&context, logger, &for_log, &work.archive).map_err(NodeFailure::Broken)
+            threads::run_log(&context, logger, &for_log, &work.snapshot_store).map_err(NodeFailure::Broken)
         }
     })?;
     let store_thread = spawn(format!("store-{id}"), failed.clone(), {
@@ -53,7 +53,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
         let outputs = StoreOutputs {
             store: work.store.clone(),
             queries: to_queries,
-            archive: work.archive.clone(),
+            snapshot_store: work.snapshot_store.clone(),
             progress,
         };
         move || {
@@ -71,7 +71,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     let archive_thread = spawn(format!("archive-{id}"), failed.clone(), {
         let (context, work) = (context.clone(), work.clone());
         move || {
-            threads::run_archive(&context, archive, &for_archive, &work.log, &work.store)
+            threads::run_archive(&context, snapshot_store, &for_archive, &work.log, &work.store)
                 .map_err(NodeFailure::Broken)
         }
     })?;

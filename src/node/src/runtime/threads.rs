@@ -15,8 +15,10 @@ use consensusctl_core::text::counted;
 use consensusctl_core::{
     FaultModel, Input, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, StateMachine, Time,
 };
-use consensusctl_engine::telemetry::{Happening, Recorder};
-use consensusctl_engine::{Archive, Archived, Event, Executed, Executor, ExecutorWork, Logger, Ticket};
+use consensusctl_engine::telemetry::{RawEvent, Recorder};
+use consensusctl_engine::{
+    Event, Executed, Executor, ExecutorWork, Logger, SnapshotResult, SnapshotStore, Ticket,
+};
 use consensusctl_net::transport::Gate;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
@@ -24,8 +26,8 @@ use tokio::sync::watch;
 use super::clock::Clock;
 use super::counters::Counters;
 use crate::batches::answer_all;
-use crate::messages::{Progress, QuietProgress, ToArchive, ToLog, ToQueries, ToStore};
-use crate::reply::{Answer, Reply};
+use crate::messages::{Progress, QuietProgress, ToLog, ToQueries, ToSnapshotStore, ToStore};
+use crate::reply::{NodeReply, Reply};
 
 /// How long to wait before trying a full disk again. Only the background work waits for this, not the writes of
 /// clients.
@@ -65,7 +67,7 @@ pub(crate) fn run_log<P: Protocol>(
     context: &ThreadContext<P>,
     mut logger: Logger,
     work: &Receiver<ToLog>,
-    archive: &Sender<ToArchive>,
+    snapshot_store: &Sender<ToSnapshotStore>,
 ) -> Result<(), String> {
     let mut pressure = Pressure::Ok;
     // The first segment must be prepared before the first write.
@@ -95,7 +97,7 @@ pub(crate) fn run_log<P: Protocol>(
                 return Ok(());
             }
             context.counters.durable.store(synced.durable.0, Ordering::Relaxed);
-            context.recorder.record(|| Happening::Durable { up_to: synced.durable, took });
+            context.recorder.record(|| RawEvent::Durable { up_to: synced.durable, took });
             context.report(Input::Durable(synced.durable));
             pressure = report_pressure(context, pressure, synced.pressure);
         }
@@ -104,7 +106,7 @@ pub(crate) fn run_log<P: Protocol>(
         }
         if let Some(preparation) = logger.preparation() {
             // If the archive thread has ended, it has logged why.
-            let _ = archive.send(ToArchive::Prepare(preparation));
+            let _ = snapshot_store.send(ToSnapshotStore::Prepare(preparation));
         }
     }
     Ok(())
@@ -130,7 +132,7 @@ pub(crate) struct StoreOutputs<M: StateMachine> {
     /// Its own queue, for work that is done in steps.
     pub(crate) store: Sender<ToStore<M>>,
     pub(crate) queries: Sender<ToQueries<M>>,
-    pub(crate) archive: Sender<ToArchive>,
+    pub(crate) snapshot_store: Sender<ToSnapshotStore>,
     pub(crate) progress: watch::Sender<Progress>,
 }
 
@@ -201,7 +203,13 @@ pub(crate) fn run_store<P: Protocol, M: StateMachine>(
         observer.on_idle(executor.state());
         outputs.progress.send_replace(Progress::of(&executor));
         dispatch_queries(&mut done, &mut waiting, &outputs.queries);
-        dispatch_results(context, &mut done, &mut waiting, &outputs.archive, epoch.load(Ordering::Relaxed));
+        dispatch_results(
+            context,
+            &mut done,
+            &mut waiting,
+            &outputs.snapshot_store,
+            epoch.load(Ordering::Relaxed),
+        );
     }
 }
 
@@ -217,7 +225,7 @@ pub(crate) fn run_queries<P: Protocol, M: StateMachine>(
         }
         match item {
             ToQueries::Read(query, reply) => {
-                reply.send_with(|| Answer { reply: query.answer(), epoch: epoch.load(Ordering::Relaxed) });
+                reply.send_with(|| NodeReply { reply: query.answer(), epoch: epoch.load(Ordering::Relaxed) });
             }
             ToQueries::Scan(scan, state) => scan(&state),
         }
@@ -248,11 +256,11 @@ fn dispatch_results<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
     done: &mut Executed<M>,
     waiting: &mut BTreeMap<Ticket, Reply<M::Reply>>,
-    archive: &Sender<ToArchive>,
+    snapshot_store: &Sender<ToSnapshotStore>,
     epoch: u64,
 ) {
     if let Some(index) = done.applied {
-        context.recorder.record(|| Happening::Executed(index));
+        context.recorder.record(|| RawEvent::Executed(index));
     }
     if let Some(index) = done.applied.take_if(|_| P::FAULT_MODEL == FaultModel::Crash) {
         context.applied.set(index);
@@ -264,9 +272,9 @@ fn dispatch_results<P: Protocol, M: StateMachine>(
             channel.send(Err(Rejection { reason, never_executed: false, leader }.into()));
         }
     }
-    for work in done.archive.drain(..) {
+    for work in done.snapshot_store.drain(..) {
         // If the archive thread has ended, it has logged why.
-        let _ = archive.send(ToArchive::Work(work));
+        let _ = snapshot_store.send(ToSnapshotStore::Work(work));
     }
     if let Some(installed) = done.installed.take() {
         context.report(Event::Installed(installed));
@@ -274,8 +282,8 @@ fn dispatch_results<P: Protocol, M: StateMachine>(
     if let Some(index) = done.applied.take() {
         context.report(Input::Applied { index, outcomes: std::mem::take(&mut done.outcomes) });
     }
-    if !done.recalled.is_empty() {
-        context.report(Input::Recalled(std::mem::take(&mut done.recalled)));
+    if !done.request_statuses.is_empty() {
+        context.report(Input::RequestStatuses(std::mem::take(&mut done.request_statuses)));
     }
     // By now the archive has the state.
     if let Some((index, digest)) = done.checkpointed.take() {
@@ -287,8 +295,8 @@ fn dispatch_results<P: Protocol, M: StateMachine>(
 /// the disk failed.
 pub(crate) fn run_archive<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
-    mut archive: Archive<M>,
-    work: &Receiver<ToArchive>,
+    mut snapshot_store: SnapshotStore<M>,
+    work: &Receiver<ToSnapshotStore>,
     log: &Sender<ToLog>,
     store: &Sender<ToStore<M>>,
 ) -> Result<(), String> {
@@ -297,11 +305,11 @@ pub(crate) fn run_archive<P: Protocol, M: StateMachine>(
     loop {
         let now = context.clock.now();
         if retry_at.take_if(|at| *at <= now).is_some() {
-            archive.retry();
+            snapshot_store.retry();
             // If the log thread has ended, it has logged why.
             let _ = log.send(ToLog::Retry);
         }
-        let item = if !archive.is_idle() {
+        let item = if !snapshot_store.is_idle() {
             work.try_recv().ok()
         } else if let Some(at) = retry_at {
             match work.recv_timeout(at.since(now)) {
@@ -319,8 +327,8 @@ pub(crate) fn run_archive<P: Protocol, M: StateMachine>(
             return Ok(());
         }
         match item {
-            Some(ToArchive::Work(work)) => archive.push(work),
-            Some(ToArchive::Prepare(preparation)) => {
+            Some(ToSnapshotStore::Work(work)) => snapshot_store.push(work),
+            Some(ToSnapshotStore::Prepare(preparation)) => {
                 let prepared = preparation.run();
                 if prepared.failure().is_some_and(|error| error.shortage().is_some()) {
                     retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY);
@@ -328,13 +336,13 @@ pub(crate) fn run_archive<P: Protocol, M: StateMachine>(
                 // If the log thread has ended, it has logged why.
                 let _ = log.send(ToLog::Prepared(prepared));
             }
-            Some(ToArchive::Stop) => return Ok(()),
+            Some(ToSnapshotStore::Stop) => return Ok(()),
             None => {}
         }
-        if let Some(archived) = archive.step().map_err(|error| error.to_string())? {
+        if let Some(archived) = snapshot_store.step().map_err(|error| error.to_string())? {
             report_archived(context, archived, store);
         }
-        if archive.wants_retry() {
+        if snapshot_store.wants_retry() {
             retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY);
         }
     }
@@ -342,24 +350,24 @@ pub(crate) fn run_archive<P: Protocol, M: StateMachine>(
 
 fn report_archived<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
-    archived: Archived<M>,
+    archived: SnapshotResult<M>,
     store: &Sender<ToStore<M>>,
 ) {
     match archived {
-        Archived::Saved(meta) => {
+        SnapshotResult::Saved(meta) => {
             context.counters.snapshot_lacks_space.store(false, Ordering::Relaxed);
             tracing::info!(target: crate::STORAGE, "snapshot of index {} is durable: {}", meta.index, pieces(&meta));
             context.report(Input::Saved(meta));
         }
-        Archived::Piece(piece) => context.report(Input::Piece(piece)),
-        Archived::Progress(progress) => context.report(Input::Install(progress)),
-        Archived::Received { meta, state, repair } => {
+        SnapshotResult::Piece(piece) => context.report(Input::Piece(piece)),
+        SnapshotResult::Progress(progress) => context.report(Input::Install(progress)),
+        SnapshotResult::Received { meta, state, repair } => {
             tracing::info!(target: crate::STORAGE, "received the snapshot of index {}: {}", meta.index, pieces(&meta));
             let work = ExecutorWork::Replace { meta, state, repair };
             // If the store thread has ended, there is no store to replace.
             let _ = store.send(ToStore::Work { work, replies: Vec::new() });
         }
-        Archived::Full => {
+        SnapshotResult::Full => {
             context.counters.snapshot_lacks_space.store(true, Ordering::Relaxed);
             tracing::warn!(target: crate::STORAGE, "there is no space for the snapshot: it will be retried");
         }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::{
-    ChangeError, Configuration, Goal, MemberChange, RejectReason, Rejection, StateMachine, UnsuitableChange,
-    WantedMember,
+    Configuration, DesiredMember, Goal, InvalidMembershipRequest, MembershipError, MembershipRequest,
+    RejectReason, Rejection, StateMachine,
 };
 use tokio::time::Instant;
 
@@ -20,10 +20,10 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why the members were not changed.
 #[derive(Debug, thiserror::Error)]
-pub enum MemberChangeError {
+pub enum MembershipRequestError {
     /// It does not go with the current members.
     #[error(transparent)]
-    Unsuitable(#[from] UnsuitableChange),
+    Unsuitable(#[from] InvalidMembershipRequest),
     /// The nodes are not trusted to do this.
     #[error(
         "changes of the members of a {0} cluster need the operator's signature: use `consensusctl member`"
@@ -39,10 +39,10 @@ impl<M: StateMachine> Handle<M> {
     /// by itself, which [`configuration`](Self::configuration) shows.
     pub async fn change_members(
         &self,
-        wanted: &MemberChange,
-    ) -> Result<Arc<Configuration>, MemberChangeError> {
-        if !self.members_change() {
-            return Err(MemberChangeError::NeedsSignature(self.protocol()));
+        wanted: &MembershipRequest,
+    ) -> Result<Arc<Configuration>, MembershipRequestError> {
+        if !self.reconfigurable() {
+            return Err(MembershipRequestError::NeedsSignature(self.protocol()));
         }
         let limit = Instant::now() + self.request_timeout();
         loop {
@@ -73,8 +73,9 @@ impl<M: StateMachine> Handle<M> {
             return true;
         }
         let votes = member.goal == Goal::Voter;
-        let set = vec![WantedMember { id: self.id(), address: Some(address.to_owned()), votes }];
-        let change = MemberChange { set, if_index: Some(configuration.index), ..MemberChange::default() };
+        let set = vec![DesiredMember { id: self.id(), address: Some(address.to_owned()), votes }];
+        let change =
+            MembershipRequest { set, if_index: Some(configuration.index), ..MembershipRequest::default() };
         match self.change_members(&change).await {
             Ok(_) => tracing::info!("told the other members the new address {address}"),
             Err(error) => tracing::debug!("cannot tell the other members the new address {address}: {error}"),
@@ -86,6 +87,6 @@ impl<M: StateMachine> Handle<M> {
 /// Whether the same change may succeed soon.
 fn is_temporary(error: &NodeError) -> bool {
     let NodeError::Rejected(Rejection { reason, never_executed: true, .. }) = error else { return false };
-    let temporary = [ChangeError::Outdated, ChangeError::InProgress, ChangeError::NewLeader];
-    temporary.into_iter().any(|why| *reason == RejectReason::Change(why))
+    let temporary = [MembershipError::Outdated, MembershipError::InProgress, MembershipError::NewLeader];
+    temporary.into_iter().any(|why| *reason == RejectReason::MembershipChange(why))
 }

@@ -68,7 +68,7 @@ impl Removals {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_core::{Change, Index, Seat};
+    use consensusctl_core::{Index, MemberSpec, MembershipChange};
 
     use super::*;
 
@@ -76,9 +76,9 @@ mod tests {
 
     /// Nodes 1 to 4 vote, node 5 is a learner, and node 6 was removed.
     fn members() -> Configuration {
-        let seats = (1..=5).map(|id| (NodeId(id), Seat::new(String::new(), id < 5))).collect();
+        let seats = (1..=5).map(|id| (NodeId(id), MemberSpec::new(String::new(), id < 5))).collect();
         Configuration::without_addresses((1..=6).map(NodeId))
-            .after(&Change::new(Index::ZERO, seats), Index(7))
+            .after(&MembershipChange::new(Index::ZERO, seats), Index(7))
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Keeps the anchors up to date: the node's own [`Anchor`], and those that it keeps for its peers.
+//! Keeps the anchors up to date: the node's own [`RollbackMarker`], and those that it keeps for its peers.
 //!
 //! # Incarnations do not depend on the clock alone
 //!
@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use consensusctl_core::{CommitPoint, Configuration, DataId, Index, Lsn, NodeId, StateMachine};
-use consensusctl_net::transport::{Greeter, GreeterSetup};
-use consensusctl_wal::{Anchor, PeerAnchors, RealDisk, Run, WalError, restored_from};
+use consensusctl_net::transport::{Handshake, HandshakeSetup};
+use consensusctl_wal::{PeerMarkers, RealDisk, RollbackMarker, Run, WalError, restored_from};
 
 use crate::config::NodeConfig;
 use crate::failure::NodeFailure;
@@ -42,17 +42,17 @@ pub(crate) struct Commits {
     /// Whether the node has taken part in a decision in this run, and whether it was the only voter in one.
     pub(crate) has_decided: bool,
     pub(crate) was_alone: bool,
-    /// As in [`PeerAnchors::answered`].
+    /// As in [`PeerMarkers::answered`].
     pub(crate) answered: Option<(u64, Index)>,
-    /// As in [`PeerAnchors::lost`].
+    /// As in [`PeerMarkers::lost`].
     pub(crate) lost: Option<Index>,
 }
 
 impl Commits {
     /// The file `peers`, given what the greeter of the run `incarnation` knows.
-    fn add_to(self, known: PeerAnchors, incarnation: u64) -> PeerAnchors {
+    fn add_to(self, known: PeerMarkers, incarnation: u64) -> PeerMarkers {
         let anchors =
-            PeerAnchors { committed: self.point, answered: self.answered, lost: self.lost, ..known };
+            PeerMarkers { committed: self.point, answered: self.answered, lost: self.lost, ..known };
         if anchors.old_copy.is_none() {
             return anchors;
         }
@@ -60,7 +60,7 @@ impl Commits {
         // of an original that a younger process has displaced. Only a wrong clock gives a copy such a number.
         let ran_on_copy = |run: u64| Some(run) > anchors.floor || (run == incarnation && self.was_alone);
         let lost = self.answered.filter(|(run, _)| ran_on_copy(*run)).map(|(_, index)| index);
-        PeerAnchors {
+        PeerMarkers {
             set_aside: self.has_decided || lost.is_some(),
             answered: None,
             lost: lost.or(self.lost),
@@ -101,24 +101,25 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, anchors:
 pub(crate) struct Anchors {
     own_file: Option<PathBuf>,
     data_dir: PathBuf,
-    own: Option<Anchor>,
-    of_peers: PeerAnchors,
+    own: Option<RollbackMarker>,
+    of_peers: PeerMarkers,
 }
 
 impl Anchors {
     pub(crate) fn read(config: &NodeConfig) -> Result<Self, WalError> {
-        let own = config.anchor.as_ref().map(|path| Anchor::read(&RealDisk, path)).transpose()?.flatten();
+        let own =
+            config.anchor.as_ref().map(|path| RollbackMarker::read(&RealDisk, path)).transpose()?.flatten();
         // The peers will say it again, and any problem with the directory shows when it is opened.
-        let of_peers = PeerAnchors::read(&RealDisk, &config.data_dir).unwrap_or_else(|error| {
+        let of_peers = PeerMarkers::read(&RealDisk, &config.data_dir).unwrap_or_else(|error| {
             tracing::warn!("cannot read how far the other nodes were: {error}");
-            PeerAnchors::default()
+            PeerMarkers::default()
         });
         Ok(Self { own_file: config.anchor.clone(), data_dir: config.data_dir.clone(), own, of_peers })
     }
 
     /// How far the node was, if this is known from elsewhere than its log.
-    pub(crate) fn known(&self) -> Option<Anchor> {
-        self.of_peers.old_copy.map(Anchor::beyond).or(self.own)
+    pub(crate) fn known(&self) -> Option<RollbackMarker> {
+        self.of_peers.old_copy.map(RollbackMarker::beyond).or(self.own)
     }
 
     /// The highest incarnation of the node that is known from elsewhere than its count of starts.
@@ -139,7 +140,7 @@ impl Anchors {
 
     /// What a run starts with.
     pub(crate) fn commits(&self, point: Option<CommitPoint>) -> SharedCommits {
-        let PeerAnchors { answered, lost, .. } = self.of_peers;
+        let PeerMarkers { answered, lost, .. } = self.of_peers;
         SharedCommits(Arc::new(Mutex::new(Commits { point, answered, lost, ..Commits::default() })))
     }
 
@@ -152,15 +153,15 @@ impl Anchors {
         counters: Arc<Counters>,
         survives_old_copy: bool,
         alarm: Sender<ToAnchors>,
-    ) -> Result<Arc<Greeter>, WalError> {
+    ) -> Result<Arc<Handshake>, WalError> {
         self.of_peers.runs.begin(&run);
         self.of_peers.write(&RealDisk, &self.data_dir)?;
-        let is_founder = run.found.data_id == DataId::FOUNDING;
+        let is_founder = run.found.data_id == DataId::BOOTSTRAP;
         let on_outdated = move |witness| {
             // An error means that the node is stopping already.
             let _ = alarm.send(ToAnchors::Outdated(witness));
         };
-        let setup = GreeterSetup {
+        let setup = HandshakeSetup {
             cluster_id: config.cluster_id,
             key: config.keys.secret().cloned(),
             run,
@@ -171,7 +172,7 @@ impl Anchors {
             survives_old_copy,
             on_outdated: Box::new(on_outdated),
         };
-        Ok(Arc::new(Greeter::new(setup, self.of_peers.clone())))
+        Ok(Arc::new(Handshake::new(setup, self.of_peers.clone())))
     }
 
     /// Writes the anchors until the node ends.
@@ -179,18 +180,18 @@ impl Anchors {
     /// The node waits for this thread. Otherwise, a late write could replace the anchor of its next run.
     pub(crate) fn run(
         mut self,
-        greeter: &Greeter,
+        handshake: &Handshake,
         incarnation: u64,
         commits: &SharedCommits,
         end: &Receiver<ToAnchors>,
     ) -> Result<(), NodeFailure> {
         let now = || {
-            let known = greeter.remembered();
+            let known = handshake.remembered();
             commits.lock().add_to(known, incarnation)
         };
         let mut has_failed = false;
         let (failure, last) = loop {
-            let written = self.write_own(greeter.anchor()).and(self.write_peers(now()));
+            let written = self.write_own(handshake.anchor()).and(self.write_peers(now()));
             if let (Err(error), false) = (&written, has_failed) {
                 tracing::warn!("cannot write down how far the nodes are: {error}");
             }
@@ -199,7 +200,7 @@ impl Anchors {
                 Err(RecvTimeoutError::Timeout) => {}
                 Ok(ToAnchors::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
                 Ok(ToAnchors::Superseded(floor)) => {
-                    break (NodeFailure::Superseded, PeerAnchors { floor: Some(floor), ..now() });
+                    break (NodeFailure::Superseded, PeerMarkers { floor: Some(floor), ..now() });
                 }
                 Ok(ToAnchors::Outdated(witness)) => match now() {
                     last if last.old_copy.is_none() => break (NodeFailure::Superseded, last),
@@ -211,7 +212,7 @@ impl Anchors {
         Err(failure)
     }
 
-    fn write_own(&mut self, anchor: Option<Anchor>) -> Result<(), WalError> {
+    fn write_own(&mut self, anchor: Option<RollbackMarker>) -> Result<(), WalError> {
         if let Some((path, anchor)) = self.own_file.as_ref().zip(anchor).filter(|_| self.own != anchor) {
             anchor.write(&RealDisk, path)?;
             self.own = Some(anchor);
@@ -219,7 +220,7 @@ impl Anchors {
         Ok(())
     }
 
-    fn write_peers(&mut self, anchors: PeerAnchors) -> Result<(), WalError> {
+    fn write_peers(&mut self, anchors: PeerMarkers) -> Result<(), WalError> {
         if anchors != self.of_peers {
             anchors.write(&RealDisk, &self.data_dir)?;
             self.of_peers = anchors;
@@ -235,7 +236,7 @@ mod tests {
     /// What run 9 writes when a peer that remembers run 5 has exposed it.
     fn exposed(commits: Commits) -> (bool, Option<Index>) {
         let known =
-            PeerAnchors { old_copy: Some(DataId::FOUNDING), floor: Some(5), ..PeerAnchors::default() };
+            PeerMarkers { old_copy: Some(DataId::BOOTSTRAP), floor: Some(5), ..PeerMarkers::default() };
         let written = commits.add_to(known, 9);
         (written.set_aside, written.lost)
     }
@@ -255,9 +256,9 @@ mod tests {
     #[test]
     fn the_next_run_keeps_what_is_not_reported_yet() {
         let of_peers =
-            PeerAnchors { answered: Some((8, Index(4))), lost: Some(Index(3)), ..PeerAnchors::default() };
+            PeerMarkers { answered: Some((8, Index(4))), lost: Some(Index(3)), ..PeerMarkers::default() };
         let anchors = Anchors { own_file: None, data_dir: PathBuf::new(), own: None, of_peers };
         let commits = *anchors.commits(None).lock();
-        assert_eq!(commits.add_to(PeerAnchors::default(), 9), anchors.of_peers);
+        assert_eq!(commits.add_to(PeerMarkers::default(), 9), anchors.of_peers);
     }
 }

@@ -1,8 +1,8 @@
 //! A replica that switches between the tolerated behaviours.
 
-use consensusctl_core::{Misbehaviour, NodeId, Outgoing, Time};
+use consensusctl_core::{Attack, NodeId, Outgoing, Time};
 
-use super::attack::{Attack, FaultyReplica};
+use super::attack::{AttackContext, FaultyReplica};
 use crate::message::Message;
 
 /// The duration of each behaviour, in request timers: short enough to show all of them within minutes, and long enough
@@ -13,7 +13,7 @@ const TIMERS: u32 = 8;
 const BEHAVIOUR: u64 = 1;
 
 /// Creates the attack for a misbehaviour.
-type Create = fn(&Misbehaviour) -> Result<Box<dyn Attack>, String>;
+type Create = fn(&Attack) -> Result<Box<dyn AttackContext>, String>;
 
 /// Divides time into periods of equal length, and draws a behaviour for each. Everything that a behaviour remembered or
 /// held back is lost when its period ends.
@@ -23,10 +23,10 @@ pub(super) struct Any {
     names: &'static [&'static str],
     create: Create,
     /// The number of the current period, and its behaviour.
-    current: Option<(u64, Box<dyn Attack>)>,
+    current: Option<(u64, Box<dyn AttackContext>)>,
 }
 
-impl Attack for Any {
+impl AttackContext for Any {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         match self.current(me) {
             Some(attack) => attack.tamper(me, outgoing, out),
@@ -67,13 +67,13 @@ impl Any {
     }
 
     /// The behaviour of the current period. Creates it if the period has just begun.
-    fn current(&mut self, me: &FaultyReplica) -> Option<&mut Box<dyn Attack>> {
+    fn current(&mut self, me: &FaultyReplica) -> Option<&mut Box<dyn AttackContext>> {
         let length = me.options().request_timer() * TIMERS;
         let period = me.now.since_origin().as_micros() / length.as_micros().max(1);
         let period = u64::try_from(period).unwrap_or(u64::MAX);
         if self.current.as_ref().is_none_or(|(current, _)| *current != period) {
             let name = self.names[me.choose(self.names.len() as u64, &[BEHAVIOUR, period]) as usize];
-            let attack = (self.create)(&Misbehaviour::new(name, 0));
+            let attack = (self.create)(&Attack::new(name, 0));
             self.current = attack.ok().map(|attack| (period, attack));
         }
         self.current.as_mut().map(|(_, attack)| attack)

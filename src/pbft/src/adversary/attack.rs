@@ -1,4 +1,4 @@
-//! [`Attack`], the interface of all behaviours, and [`FaultyReplica`], what they have in common.
+//! [`AttackContext`], the interface of all behaviours, and [`FaultyReplica`], what they have in common.
 
 use std::fmt::Debug;
 
@@ -12,7 +12,7 @@ use crate::options::Options;
 use crate::proof::{Generations, Quorum, Signer};
 
 /// A way to misbehave. It stands between an honest replica and the network, and never affects the replica's own state.
-pub(super) trait Attack: Debug + Send {
+pub(super) trait AttackContext: Debug + Send {
     /// The replica wants to send `outgoing`. Adds what is sent instead to `out`.
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>);
 

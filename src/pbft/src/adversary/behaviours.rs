@@ -1,10 +1,10 @@
 //! The behaviours by name.
 
-use consensusctl_core::{Behaviour, Misbehaviour, Proof};
+use consensusctl_core::{Attack, AttackKind, Proof};
 
 use super::accomplice::Accomplice;
 use super::any::Any;
-use super::attack::Attack;
+use super::attack::AttackContext;
 use super::forgery::corrupt_signature::CorruptSignature;
 use super::forgery::false_members::FalseMembers;
 use super::forgery::false_status::FalseStatus;
@@ -23,8 +23,8 @@ use super::timing::flood::Flood;
 use super::timing::replay::Replay;
 use super::timing::silent::Silent;
 
-/// The constructors, in the order of [`BEHAVIOURS`].
-const CONSTRUCTORS: [Constructor; BEHAVIOURS.len()] = [
+/// The constructors, in the order of [`ATTACKS`].
+const CONSTRUCTORS: [Constructor; ATTACKS.len()] = [
     |_| Ok(Box::new(Any::new(TOLERATED, create_attack))),
     |_| Ok(Box::new(WrongDigest)),
     |_| Ok(Box::new(Equivocate::default())),
@@ -49,7 +49,7 @@ const CONSTRUCTORS: [Constructor; BEHAVIOURS.len()] = [
 ];
 
 /// Creates a behaviour from its aim, which is `None` if it has none. Refuses an invalid aim.
-type Constructor = fn(Option<&str>) -> Result<Box<dyn Attack>, String>;
+type Constructor = fn(Option<&str>) -> Result<Box<dyn AttackContext>, String>;
 
 /// The supported behaviours, and whether each leaves proof. `docs/pbft.md` has the same summaries.
 ///
@@ -70,91 +70,91 @@ type Constructor = fn(Option<&str>) -> Result<Box<dyn Attack>, String>;
 /// - `recombine`, when it leaves the certificate for one of its latest COMMITs out of a VIEW-CHANGE.
 /// - `flood`, when its made-up votes are for numbers that are in use.
 /// - `accomplice`, when it has voted for a batch that its replica never prepared.
-pub(crate) const BEHAVIOURS: &[Behaviour] = &[
-    Behaviour::new(
+pub(crate) const ATTACKS: &[AttackKind] = &[
+    AttackKind::new(
         "any",
         Proof::Possible,
         "switches between the tolerated behaviours, each for eight request timers, in an order that depends on its \
          seed",
     ),
-    Behaviour::new(
+    AttackKind::new(
         "wrong-digest",
         Proof::Due,
         "votes for digests that match no batch, and proposes batches with wrong digests",
     ),
-    Behaviour::new(
+    AttackKind::new(
         "equivocate",
         Proof::Due,
         "as primary, proposes different batches to different backups; sends different votes to different replicas",
     ),
-    Behaviour::new("silent", Proof::Never, "receives everything and sends nothing"),
-    Behaviour::new(
+    AttackKind::new("silent", Proof::Never, "receives everything and sends nothing"),
+    AttackKind::new(
         "corrupt-signature",
         Proof::Never,
         "sends invalid signatures, on all messages or on some kinds",
     ),
-    Behaviour::new("replay", Proof::Never, "resends old messages of any replica, unchanged"),
-    Behaviour::new(
+    AttackKind::new("replay", Proof::Never, "resends old messages of any replica, unchanged"),
+    AttackKind::new(
         "bad-view-change",
         Proof::Due,
         "sends VIEW-CHANGEs with forged, weak, stale or no certificates, and for higher and higher views; sends \
          NEW-VIEWs without enough VIEW-CHANGEs, or with requests that do not follow from these",
     ),
-    Behaviour::new(
+    AttackKind::new(
         "bad-new-view",
         Proof::Possible,
         "as primary, starts its views with the invalid NEW-VIEWs of `bad-view-change`; otherwise it is honest",
     ),
-    Behaviour::new("skip-ahead", Proof::Possible, "as primary, skips sequence numbers"),
-    Behaviour::new(
+    AttackKind::new("skip-ahead", Proof::Possible, "as primary, skips sequence numbers"),
+    AttackKind::new(
         "lying-state",
         Proof::Never,
         "sends a wrong, endless or late state, or none, to replicas that fetch it",
     ),
-    Behaviour::new("wrong-reply", Proof::Never, "gives clients wrong results"),
-    Behaviour::new(
+    AttackKind::new("wrong-reply", Proof::Never, "gives clients wrong results"),
+    AttackKind::new(
         "mutate",
         Proof::Due,
         "sends almost correct messages, with a different view, number, digest or replica id",
     ),
-    Behaviour::new(
+    AttackKind::new(
         "recombine",
         Proof::Possible,
         "uses the signatures of other replicas for votes, certificates and states that it has changed",
     ),
-    Behaviour::new(
+    AttackKind::new(
         "delay",
         Proof::Never,
         "as primary, proposes just before the backups' timers expire; as backup, votes equally late",
     ),
-    Behaviour::new(
+    AttackKind::new(
         "censor",
         Proof::Never,
         "ignores the requests of one client, or those for one key, and does not answer them",
     )
     .aimed_at("client=ID or key=TEXT; by default the first client that sends a request"),
-    Behaviour::new(
+    AttackKind::new(
         "flood",
         Proof::Possible,
         "sends all replicas requests, votes, queries and garbage without end",
     ),
-    Behaviour::new(
+    AttackKind::new(
         "forge-members",
         Proof::Never,
         "shows clients, new replicas and the operator made-up members of which it is the only voter, and answers alone",
     ),
-    Behaviour::new(
+    AttackKind::new(
         "stale-members",
         Proof::Never,
         "shows the true members only up to the time when there were the fewest, and answers as one of those",
     ),
-    Behaviour::FALSE_STATUS,
-    Behaviour::new(
+    AttackKind::FALSE_STATUS,
+    AttackKind::new(
         "usurp",
         Proof::Never,
         "claims to be the user root and disables auth; asks to compact the history, raise alarms and expire all tokens",
     ),
-    Behaviour::new(
+    AttackKind::new(
         "accomplice",
         Proof::Possible,
         "agrees with every replica, even if they contradict each other; harmless on its own, but together with an \
@@ -184,9 +184,9 @@ pub(crate) const TOLERATED: &[&str] = &[
 ];
 
 /// Creates the attack for a misbehaviour. Refuses one that is not supported.
-pub(super) fn create_attack(misbehaviour: &Misbehaviour) -> Result<Box<dyn Attack>, String> {
-    misbehaviour.check(BEHAVIOURS)?;
-    let mut constructors = BEHAVIOURS.iter().zip(CONSTRUCTORS);
+pub(super) fn create_attack(misbehaviour: &Attack) -> Result<Box<dyn AttackContext>, String> {
+    misbehaviour.check(ATTACKS)?;
+    let mut constructors = ATTACKS.iter().zip(CONSTRUCTORS);
     let found = constructors.find(|(behaviour, _)| behaviour.name == misbehaviour.behaviour);
     let (_, create) = found.ok_or("the protocol does not support this behaviour")?;
     create(misbehaviour.aim.as_deref())

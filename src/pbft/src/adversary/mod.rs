@@ -13,10 +13,10 @@
 //!
 //! # Behaviours
 //!
-//! Each behaviour is a small type in its own file that implements [`Attack`], and an entry in [`BEHAVIOURS`], which
+//! Each behaviour is a small type in its own file that implements [`AttackContext`], and an entry in [`ATTACKS`], which
 //! gives it its name. Random choices depend only on the seed of the misbehaviour and on what is chosen, so they are the
-//! same after a restart. The [`Adversary`] decides on which occasions ([`Misbehaviour::per_mille`]) and from which view
-//! on ([`Misbehaviour::from_epoch`]) it applies the behaviour.
+//! same after a restart. The [`Adversary`] decides on which occasions ([`Attack::per_mille`]) and from which view
+//! on ([`Attack::from_epoch`]) it applies the behaviour.
 //!
 //! A cluster tolerates f replicas with any of these behaviours. `accomplice` shows what happens with more than f.
 
@@ -31,9 +31,9 @@ mod ordering;
 mod tests;
 mod timing;
 
-use attack::{Attack, FaultyReplica};
-pub(crate) use behaviours::{BEHAVIOURS, TOLERATED};
-use consensusctl_core::{Input, Misbehaviour, NodeId, Outgoing, Time};
+use attack::{AttackContext, FaultyReplica};
+pub(crate) use behaviours::{ATTACKS, TOLERATED};
+use consensusctl_core::{Attack, Input, NodeId, Outgoing, Time};
 
 use crate::message::{Message, Succession, View};
 use crate::options::Options;
@@ -43,22 +43,22 @@ use crate::proof::{Generations, Quorum, Signer};
 #[derive(Debug)]
 pub(crate) struct Adversary {
     me: FaultyReplica,
-    attack: Box<dyn Attack>,
-    /// See [`Misbehaviour::per_mille`].
+    attack: Box<dyn AttackContext>,
+    /// See [`Attack::per_mille`].
     per_mille: u16,
-    /// See [`Misbehaviour::from_epoch`].
+    /// See [`Attack::from_epoch`].
     from_view: View,
 }
 
 /// Refuses a misbehaviour that is not supported.
-pub(crate) fn check(misbehaviour: &Misbehaviour) -> Result<(), String> {
+pub(crate) fn check(misbehaviour: &Attack) -> Result<(), String> {
     behaviours::create_attack(misbehaviour).map(|_| ())
 }
 
 impl Adversary {
     /// An adversary that signs with the replica's key. Refuses what [`check`] refuses.
     pub(crate) fn new(
-        misbehaviour: &Misbehaviour,
+        misbehaviour: &Attack,
         signer: Signer,
         quorum: Quorum,
         options: Options,
@@ -136,7 +136,7 @@ impl Adversary {
     /// Whether a message is an occasion to lie. The answer is the same for all messages about one slot, and after a
     /// restart.
     fn lies_about(&self, message: &Message) -> bool {
-        let always = self.per_mille == Misbehaviour::ALWAYS;
+        let always = self.per_mille == Attack::ALWAYS;
         let drawn = || occasion::draw(&self.me, message) < self.per_mille;
         self.me.view >= self.from_view && (always || drawn())
     }

@@ -1,6 +1,6 @@
 //! Occasions to lie: messages about the same subject form one occasion.
 
-use consensusctl_core::Misbehaviour;
+use consensusctl_core::Attack;
 
 use super::attack::FaultyReplica;
 use crate::message::{Message, Signed};
@@ -18,12 +18,12 @@ const STATE: u64 = 6;
 const EVIDENCE: u64 = 7;
 const MEMBERS: u64 = 8;
 
-/// Draws a number below [`Misbehaviour::ALWAYS`], which is the same for all messages about one subject. All messages
+/// Draws a number below [`Attack::ALWAYS`], which is the same for all messages about one subject. All messages
 /// about one slot in one view are one occasion, because half of an equivocation would not be one.
 pub(super) fn draw(me: &FaultyReplica, message: &Message) -> u16 {
     let [kind, one, two, three] = subject(message);
-    let drawn = me.choose(Misbehaviour::ALWAYS.into(), &[OCCASION, kind, one, two, three]);
-    u16::try_from(drawn).unwrap_or(Misbehaviour::ALWAYS)
+    let drawn = me.choose(Attack::ALWAYS.into(), &[OCCASION, kind, one, two, three]);
+    u16::try_from(drawn).unwrap_or(Attack::ALWAYS)
 }
 
 fn subject(message: &Message) -> [u64; 4] {

@@ -21,7 +21,7 @@ pub(super) struct Votes(BTreeMap<NodeId, Vote>);
 enum Answer {
     Known(Digest),
     Forgotten,
-    LifeEnded(u64),
+    IncarnationEnded(u64),
 }
 
 impl From<&Outcome> for Answer {
@@ -29,7 +29,7 @@ impl From<&Outcome> for Answer {
         match outcome {
             Outcome::Answered(answer) => Self::Known(result_digest(answer)),
             Outcome::Forgotten => Self::Forgotten,
-            Outcome::LifeEnded { newest } => Self::LifeEnded(*newest),
+            Outcome::IncarnationEnded { newest } => Self::IncarnationEnded(*newest),
         }
     }
 }

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Change, Configuration, Digest, Index, NodeId, Outcome, Scheme, Seat, SecretKey, Signature, WallTime,
+    Configuration, Digest, Index, MemberSpec, MembershipChange, NodeId, Outcome, Scheme, SecretKey,
+    Signature, WallTime,
 };
 use proptest::collection::{btree_map, vec};
 use proptest::option;
@@ -111,7 +112,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
     prop_oneof![
         Just(Outcome::Forgotten),
         bytes().prop_map(Outcome::Answered),
-        any::<u64>().prop_map(|newest| Outcome::LifeEnded { newest }),
+        any::<u64>().prop_map(|newest| Outcome::IncarnationEnded { newest }),
     ]
 }
 
@@ -167,13 +168,13 @@ fn evidence() -> impl Strategy<Value = Evidence> {
 }
 
 fn succession() -> impl Strategy<Value = Succession> {
-    let seat = (any::<bool>(), any::<[u8; 32]>()).prop_map(|(votes, seed)| Seat {
+    let seat = (any::<bool>(), any::<[u8; 32]>()).prop_map(|(votes, seed)| MemberSpec {
         address: "localhost:7".to_owned(),
         votes,
         key: Some(SecretKey::from_seed(Scheme::Tag, seed).public()),
     });
     (any::<u64>(), btree_map(node(), seat, 0..4), stable()).prop_map(|(index, members, stable)| {
-        let change = Change::new(Index(0), members);
+        let change = MembershipChange::new(Index(0), members);
         Succession { configuration: Configuration::default().after(&change, Index(index)), stable }
     })
 }

@@ -73,7 +73,7 @@ impl Replica {
             }
             let doubtful = self.pool.doubt_oldest();
             if !doubtful.is_empty() {
-                out.recall.extend(doubtful);
+                out.request_status.extend(doubtful);
                 return;
             }
             let others = self.pool.oldest().is_some_and(|since| self.pace.decided_since(since));
@@ -121,7 +121,7 @@ impl Replica {
         if asked.is_empty() {
             return Err("it is this replica's own, it has no answers, or too many disputes are open");
         }
-        out.recall.extend(asked);
+        out.request_status.extend(asked);
         Ok(())
     }
 

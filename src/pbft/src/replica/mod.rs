@@ -70,7 +70,7 @@ impl Replica {
                 }
             }
             Input::Applied { index, outcomes } => self.on_applied(index, outcomes, out),
-            Input::Recalled(recalled) => self.on_recalled(recalled, out),
+            Input::RequestStatuses(request_statuses) => self.on_recalled(request_statuses, out),
             Input::Checkpointed { index, digest } => self.on_checkpointed(index.into(), digest, out),
             Input::Saved(meta) => self.on_saved(meta, out),
             Input::Piece(piece) => self.on_piece(piece, out),

@@ -1,7 +1,7 @@
 //! Clients' requests: accepting, timing and answering them (TOCS §4.2).
 //!
 //! If a request may have been executed before, the replica first looks it up in the store
-//! ([`Output::recall`](consensusctl_core::Output::recall)) and repeats the earlier answer, which may have been lost. The
+//! ([`Output::request_status`](consensusctl_core::Output::request_status)) and repeats the earlier answer, which may have been lost. The
 //! other requests wait here until they are executed. A backup relays each request to the primary and gives it a timer
 //! *of its own*: a primary that ignores one request cannot make up for it by ordering others (Aardvark, NSDI'09).
 //!
@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    ClientOutput, Index, Lsn, NodeId, Outcome, Pressure, Proposal, ReadId, Recall, RejectReason, Rejection,
-    RequestId, Signature, TraceEvent,
+    ClientOutput, Index, Lsn, NodeId, Outcome, Pressure, Proposal, ReadId, RejectReason, Rejection,
+    RequestId, RequestStatus, Signature, TraceEvent,
 };
 
 use super::Replica;
@@ -118,7 +118,7 @@ impl Replica {
         let name = request.signature;
         match self.pool.admit(request, self.ctx.now, &self.ctx.options) {
             Admission::Waits => self.relay(&name, out),
-            Admission::Ask(ids) => out.recall.extend(ids),
+            Admission::Ask(ids) => out.request_status.extend(ids),
             Admission::Refused(why) if from == client => return Err(why),
             // The client has sent too much, not the replica that relayed its request.
             Admission::Refused(why) => {
@@ -130,11 +130,11 @@ impl Replica {
 
     /// Handles the store's report about requests: repeats the answers of those that were executed, and keeps the
     /// others.
-    pub(super) fn on_recalled(&mut self, recalled: Vec<(RequestId, Recall)>, out: &mut Out) {
-        for (id, recall) in recalled {
-            let executed = match recall {
-                Recall::NotExecuted => None,
-                Recall::Executed(outcome) => Some(outcome),
+    pub(super) fn on_recalled(&mut self, request_statuses: Vec<(RequestId, RequestStatus)>, out: &mut Out) {
+        for (id, request_status) in request_statuses {
+            let executed = match request_status {
+                RequestStatus::NotExecuted => None,
+                RequestStatus::Executed(outcome) => Some(outcome),
             };
             self.settle_disputes(id, executed.as_ref().and_then(Outcome::answer));
             for settled in self.pool.on_recalled(id, executed.as_ref(), self.ctx.now) {

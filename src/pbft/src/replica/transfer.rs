@@ -88,7 +88,7 @@ impl Replica {
         }
         self.ordering.on_installed(sequence);
         self.checkpoints.installed(meta);
-        out.recall.extend(self.pool.on_installed(sequence));
+        out.request_status.extend(self.pool.on_installed(sequence));
         self.forget_slots();
         self.retain_needed(out);
         self.consider_transfer(out);

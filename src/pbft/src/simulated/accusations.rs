@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Digest, Lsn, NodeId};
 
 use crate::message::{Message, Sequence, View};
@@ -92,7 +92,7 @@ impl Accusations {
     }
 
     /// After a step, no honest replica is accused, and every replica that was seen to contradict itself is.
-    pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> Checked {
+    pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         if let Some(accused) = replica.accused().find(|accused| !self.liars.contains(accused)) {
             let detail = format!("node {node} holds evidence against node {accused}, which is honest");
             return Err(Violation::new("no-honest-accused", detail));
@@ -136,7 +136,7 @@ impl Accusations {
     }
 
     /// After a restart, the replica has forgotten the votes, but not the evidence on its disk.
-    pub(super) fn restarted(&mut self, node: NodeId, replica: &Replica) -> Checked {
+    pub(super) fn restarted(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let state = self.nodes.entry(node).or_default();
         *state = NodeState { durable: std::mem::take(&mut state.durable), ..NodeState::default() };
         let held: BTreeSet<NodeId> = replica.accused().collect();

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Configuration, Digest, NodeId};
 
 use super::electorates::Electorates;
@@ -52,7 +52,7 @@ impl Certificates {
         node: NodeId,
         certificate: &Prepared,
         promises: &Promises,
-    ) -> Checked {
+    ) -> CheckResult {
         let pre_prepare = certificate.pre_prepare.body;
         let (view, sequence, digest) = (pre_prepare.view, pre_prepare.sequence, pre_prepare.digest);
         let first = *self.prepared.entry((view, sequence)).or_insert(digest);
@@ -106,7 +106,7 @@ impl Certificates {
     }
 
     /// A replica that restarts knows all changes of the members up to its last one, so that it can prove them to others.
-    pub(super) fn restarted(&self, node: NodeId, changes: &[Sequence]) -> Checked {
+    pub(super) fn restarted(&self, node: NodeId, changes: &[Sequence]) -> CheckResult {
         let mut earlier = changes.iter().map(|change| self.electorates.ordering(*change));
         let Some(lost) = earlier.find(|change| *change > Sequence::ZERO && !changes.contains(change)) else {
             return Ok(());
@@ -124,7 +124,7 @@ impl Certificates {
         view: View,
         sequence: Sequence,
         digest: Digest,
-    ) -> Checked {
+    ) -> CheckResult {
         let holders = self.holders.entry((sequence, digest)).or_default().entry(view).or_default();
         holders.insert(node);
         let is_void = self.electorates.ordering(sequence) != view.generation();
@@ -147,7 +147,7 @@ impl Certificates {
 
     /// A slot is decided only when the honest replicas that have its certificate on disk form a quorum together with
     /// the liars.
-    pub(super) fn committed(&self, node: NodeId, sequence: Sequence, digest: Digest) -> Checked {
+    pub(super) fn committed(&self, node: NodeId, sequence: Sequence, digest: Digest) -> CheckResult {
         let ordering = self.electorates.ordering(sequence);
         let views = self.holders.get(&(sequence, digest)).into_iter().flatten();
         let (valid, void): (Vec<_>, Vec<_>) = views.partition(|(view, _)| view.generation() == ordering);
@@ -175,7 +175,7 @@ impl Certificates {
     }
 
     /// A stable checkpoint has the CHECKPOINTs of a quorum, and the honest replicas among them did send these.
-    pub(super) fn stable(&self, node: NodeId, stable: &Stable, promises: &Promises) -> Checked {
+    pub(super) fn stable(&self, node: NodeId, stable: &Stable, promises: &Promises) -> CheckResult {
         let Some(digest) = stable.digest() else { return Ok(()) };
         let fact = Fact::Checkpoint(stable.sequence(), digest);
         let voters: BTreeSet<NodeId> = stable
@@ -207,7 +207,7 @@ impl Certificates {
         node: NodeId,
         view_change: &ViewChange,
         promises: &Promises,
-    ) -> Checked {
+    ) -> CheckResult {
         let stable = view_change.stable.sequence();
         let included: BTreeMap<Sequence, View> =
             view_change.prepared.iter().map(|prepared| (prepared.sequence(), prepared.view())).collect();
@@ -229,7 +229,7 @@ impl Certificates {
 
     /// An honest replica enters a view. For each slot, the view keeps the batch with the newest certificate, and so
     /// every batch that may have been committed before.
-    pub(super) fn new_view(&mut self, node: NodeId, new_view: &NewView, promises: &Promises) -> Checked {
+    pub(super) fn new_view(&mut self, node: NodeId, new_view: &NewView, promises: &Promises) -> CheckResult {
         let kept: BTreeMap<Sequence, Digest> =
             new_view.pre_prepares.iter().map(|signed| (signed.body.sequence, signed.body.digest)).collect();
         let stable = new_view.view_changes.iter().map(|signed| signed.body.stable.sequence()).max();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{NodeId, Time};
 
 use crate::message::{Batch, Sequence, View};
@@ -51,7 +51,7 @@ struct Wait {
 impl Defences {
     /// After a step, the queues are within their limits. No replica stays with a primary that it knows to be slow or
     /// convicts, or that ignores a request until its timer expires, whatever else the primary orders in the meantime.
-    pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> Checked {
+    pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         if replica.is_overfull() {
             return Err(Violation::new("queues-bounded", format!("node {node} keeps too many requests")));
         }
@@ -74,7 +74,7 @@ impl Defences {
 
     /// Once a view has served requests in time for a while, the next view change must not take long because of those
     /// before it.
-    fn timers_reset(&mut self, node: NodeId, replica: &Replica) -> Checked {
+    fn timers_reset(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         if !replica.serves_in_time() {
             self.services.remove(&node);
             return Ok(());
@@ -105,7 +105,7 @@ impl Defences {
         Err(Violation::new("timers-are-reset", detail))
     }
 
-    fn time(&mut self, node: NodeId, replica: &Replica) -> Checked {
+    fn time(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let Some((ticket, patience)) = replica.timed_request() else {
             self.waits.remove(&node);
             return Ok(());
@@ -135,7 +135,7 @@ impl Defences {
 }
 
 /// A replica that signs many votes, for checkpoints or views far ahead, must not fill the memory of others.
-fn votes_bounded(node: NodeId, replica: &Replica) -> Checked {
+fn votes_bounded(node: NodeId, replica: &Replica) -> CheckResult {
     let options = &replica.context().options;
     let in_window = options.window.div_ceil(options.checkpoint_interval) as usize;
     let (checkpoints, view_changes) = replica.votes_kept();

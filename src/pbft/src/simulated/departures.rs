@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Committed, Configuration, Digest, NodeId, RequestId, Time};
 
 use super::electorates::Electorates;
@@ -156,7 +156,7 @@ impl Departures {
     }
 
     /// After a step, its time is known, and the reasons for it.
-    pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> Checked {
+    pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let now = replica.context().now;
         let mut state = std::mem::take(self.node(node));
         for id in std::mem::take(&mut state.arrived) {

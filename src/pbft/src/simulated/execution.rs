@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
-use consensusctl_core::simulation::{Checked, Fingerprint, Violation};
+use consensusctl_core::simulation::{CheckResult, Fingerprint, Violation};
 use consensusctl_core::{Committed, Index, NodeId, Outcome, Proposal, RequestId};
 
 /// The clients' requests, and their execution.
@@ -24,7 +24,7 @@ impl Execution {
     }
 
     /// No two honest replicas commit different batches at a sequence number.
-    pub(super) fn agreement(&mut self, node: NodeId, slot: &Committed) -> Checked {
+    pub(super) fn agreement(&mut self, node: NodeId, slot: &Committed) -> CheckResult {
         let mut found = Fingerprint::default();
         slot.proposals.iter().for_each(|proposal| found.mix(fingerprint(proposal)));
         let (first, known) = *self.committed.entry(slot.index).or_insert((node, found.value()));
@@ -42,7 +42,7 @@ impl Execution {
         node: NodeId,
         slot: &Committed,
         honest: impl Fn(NodeId) -> bool,
-    ) -> Checked {
+    ) -> CheckResult {
         let made_up = |proposal: &&Proposal| {
             honest(proposal.id.origin) && self.sent.get(&proposal.id) != Some(&fingerprint(proposal))
         };
@@ -54,7 +54,7 @@ impl Execution {
     }
 
     /// A request is executed once, so all answers to it are the same.
-    pub(super) fn answered(&mut self, node: NodeId, outcomes: &[(RequestId, Outcome)]) -> Checked {
+    pub(super) fn answered(&mut self, node: NodeId, outcomes: &[(RequestId, Outcome)]) -> CheckResult {
         for (id, outcome) in outcomes {
             let Outcome::Answered(answer) = outcome else { continue };
             match self.answered.entry(*id) {

@@ -47,8 +47,8 @@ mod resends;
 mod watch;
 
 use consensusctl_core::NodeId;
-use consensusctl_core::simulation::{Dice, Simulated};
-pub use watch::PbftWatch;
+use consensusctl_core::simulation::{Rng, Simulated};
+pub use watch::PbftInvariants;
 
 use crate::Pbft;
 use crate::adversary::TOLERATED;
@@ -60,13 +60,13 @@ use crate::state::peers::SLOTS_AT_ONCE;
 use crate::state::record::Record;
 
 impl Simulated for Pbft {
-    type Watch = PbftWatch;
+    type InvariantChecker = PbftInvariants;
 
     // Small clusters are more frequent, because the cost of a slot grows with the square of the number of replicas.
     const SIZES: &'static [usize] =
         &[4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 5, 5, 5, 6, 6, 7, 7, 7, 7, 8, 9, 10, 11, 12, 13];
 
-    const LIES: &'static [&'static str] = TOLERATED;
+    const TOLERATED_ATTACKS: &'static [&'static str] = TOLERATED;
 
     const ONLY_LEADER_HELPS: bool = false;
 
@@ -141,21 +141,21 @@ impl Simulated for Pbft {
     // The backups replace such a primary.
     const RESIGNS_WITHOUT_QUORUM: bool = false;
 
-    fn small_options(dice: &mut Dice) -> Options {
+    fn small_options(rng: &mut Rng) -> Options {
         const KIB: usize = 1024;
-        let checkpoint_interval = *dice.pick(&[2, 4, 8]);
-        let window = checkpoint_interval * dice.between(2, 3);
+        let checkpoint_interval = *rng.pick(&[2, 4, 8]);
+        let window = checkpoint_interval * rng.between(2, 3);
         Options {
             checkpoint_interval,
             window,
-            max_batch_requests: *dice.pick(&[1, 4, 64]),
-            max_batch_bytes: *dice.pick(&[KIB, 8 * KIB]),
-            max_in_flight: *dice.pick(&[1, 2, 8]).min(&window),
+            max_batch_requests: *rng.pick(&[1, 4, 64]),
+            max_batch_bytes: *rng.pick(&[KIB, 8 * KIB]),
+            max_in_flight: *rng.pick(&[1, 2, 8]).min(&window),
             max_request_bytes: 4 * KIB,
-            max_pending_requests: *dice.pick(&[16, 1000]),
+            max_pending_requests: *rng.pick(&[16, 1000]),
             max_pending_bytes: 64 * KIB,
-            max_client_requests: *dice.pick(&[4, 100]),
-            snapshot_bytes: *dice.pick(&[2, 8, 32, 128]) * KIB,
+            max_client_requests: *rng.pick(&[4, 100]),
+            snapshot_bytes: *rng.pick(&[2, 8, 32, 128]) * KIB,
             // Well below the time within which all clients must be served. With longer timers, a crashed primary, a
             // liar, and two honest replicas whose timers differ would look like a failure, although they are only slow.
             max_timer_ms: 5_000,

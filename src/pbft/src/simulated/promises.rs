@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use consensusctl_core::simulation::{Checked, Fingerprint, Violation};
+use consensusctl_core::simulation::{CheckResult, Fingerprint, Violation};
 use consensusctl_core::{Digest, Encode as _, Index, Lsn, NodeId};
 
 use crate::message::{Message, PrePrepare, Sequence, Statement, View};
@@ -153,7 +153,7 @@ impl Promises {
     }
 
     /// A record is written. Returns whether its fact is new.
-    pub(super) fn wrote(&mut self, node: NodeId, lsn: Lsn, fact: Fact) -> Checked<bool> {
+    pub(super) fn wrote(&mut self, node: NodeId, lsn: Lsn, fact: Fact) -> CheckResult<bool> {
         let had_memory_error = self.had_memory_error(node);
         let state = self.nodes.entry(node).or_default();
         state.pending.push_back((lsn, fact));
@@ -171,7 +171,7 @@ impl Promises {
     }
 
     /// A slot is handed to the store. The replica must not know that the store's state is wrong.
-    pub(super) fn executes(&self, node: NodeId, index: Index) -> Checked {
+    pub(super) fn executes(&self, node: NodeId, index: Index) -> CheckResult {
         match self.nodes.get(&node).and_then(|state| state.damaged) {
             None => Ok(()),
             Some(at) => Err(Violation::new(
@@ -240,7 +240,7 @@ impl Promises {
     }
 
     /// A message is sent. It must not contradict an earlier one, and its fact must be durable.
-    pub(super) fn sent(&mut self, node: NodeId, message: &Message) -> Checked {
+    pub(super) fn sent(&mut self, node: NodeId, message: &Message) -> CheckResult {
         let Some(fact) = promise(message, node) else { return Ok(()) };
         let had_memory_error = self.had_memory_error(node);
         let state = self.nodes.entry(node).or_default();
@@ -269,7 +269,7 @@ impl Promises {
 impl NodeState {
     /// A replica that has left a view accepts and prepares nothing more in it, because its VIEW-CHANGE was complete.
     /// Views never go back.
-    fn check_view(&mut self, node: NodeId, fact: Fact) -> Checked {
+    fn check_view(&mut self, node: NodeId, fact: Fact) -> CheckResult {
         match fact {
             Fact::Accepted(view, ..) | Fact::Prepared(view, ..) if view < self.view => {
                 Err(broken(node, &format!("writes {fact:?}, but is in view {}", self.view)))
@@ -303,7 +303,7 @@ impl NodeState {
 
     /// A replica that sends a CHECKPOINT must be able to rebuild the state from its disk: from the log, or from a
     /// snapshot.
-    fn check_checkpoint(&self, node: NodeId, sequence: Sequence) -> Checked {
+    fn check_checkpoint(&self, node: NodeId, sequence: Sequence) -> CheckResult {
         let first = Fact::Committed(sequence, Digest([0; 32]));
         let next = self.durable.range(first..).next();
         let logged = matches!(next, Some(Fact::Committed(at, _)) if *at == sequence);

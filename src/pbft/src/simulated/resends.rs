@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Configuration, NodeId};
 
 use super::electorates::Electorates;
@@ -61,7 +61,7 @@ impl Resends {
     }
 
     /// A replica sends a message.
-    pub(super) fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> Checked {
+    pub(super) fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         if let Message::ViewChange(view_change) = message {
             return self.sent_view_change(node, to, &view_change.body);
         }
@@ -85,7 +85,7 @@ impl Resends {
         Err(Violation::new("repeats-are-rare", detail))
     }
 
-    fn sent_view_change(&mut self, node: NodeId, to: NodeId, sent: &ViewChange) -> Checked {
+    fn sent_view_change(&mut self, node: NodeId, to: NodeId, sent: &ViewChange) -> CheckResult {
         let link = self.links.entry((node, to)).or_default();
         let received =
             link.status.filter(|status| status.view == sent.view).map_or(0, |status| status.view_changes);

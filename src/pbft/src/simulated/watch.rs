@@ -1,8 +1,8 @@
-//! [`PbftWatch`]: passes each event to the checks.
+//! [`PbftInvariants`]: passes each event to the checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_core::simulation::{Checked, Violation, Watch};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker, Violation};
 use consensusctl_core::{Committed, DataId, Lsn, NodeId, Outcome, Proposal, RequestId, SnapshotMeta};
 
 use super::accusations::Accusations;
@@ -20,7 +20,7 @@ use crate::state::record::Record;
 
 /// Checks PBFT's invariants over all honest replicas.
 #[derive(Debug)]
-pub struct PbftWatch {
+pub struct PbftInvariants {
     liars: BTreeSet<NodeId>,
     /// Whether there are more liars than are tolerated. Then most invariants are not checked.
     too_many_liars: bool,
@@ -39,8 +39,8 @@ pub struct PbftWatch {
     generation: Sequence,
 }
 
-impl PbftWatch {
-    fn check_record(&mut self, node: NodeId, record: &Record) -> Checked {
+impl PbftInvariants {
+    fn check_record(&mut self, node: NodeId, record: &Record) -> CheckResult {
         match record {
             Record::Prepared(prepared) => self.certificates.certificate(node, prepared, &self.promises),
             Record::Committed { sequence, digest, .. } => {
@@ -63,7 +63,7 @@ impl PbftWatch {
     }
 }
 
-impl Watch<Pbft> for PbftWatch {
+impl InvariantChecker<Pbft> for PbftInvariants {
     fn new(nodes: &[NodeId], founding: usize, liars: &[NodeId]) -> Self {
         let members = &nodes[..founding];
         Self {
@@ -82,7 +82,7 @@ impl Watch<Pbft> for PbftWatch {
         }
     }
 
-    fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> Checked {
+    fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> CheckResult {
         if self.too_many_liars {
             return Ok(());
         }
@@ -103,7 +103,7 @@ impl Watch<Pbft> for PbftWatch {
         if is_new { self.check_record(node, &record) } else { Ok(()) }
     }
 
-    fn durable(&mut self, node: NodeId, up_to: Lsn) -> Checked {
+    fn durable(&mut self, node: NodeId, up_to: Lsn) -> CheckResult {
         self.accusations.durable(node, up_to);
         for fact in self.promises.durable(node, up_to) {
             if let Fact::Prepared(view, sequence, digest) = fact {
@@ -135,12 +135,12 @@ impl Watch<Pbft> for PbftWatch {
         self.promises.snapshot(node, meta.index.into());
     }
 
-    fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> Checked {
+    fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         self.resends.sent(node, to, message)?;
         if self.too_many_liars { Ok(()) } else { self.promises.sent(node, message) }
     }
 
-    fn committed(&mut self, node: NodeId, slot: &Committed) -> Checked {
+    fn committed(&mut self, node: NodeId, slot: &Committed) -> CheckResult {
         if let Some(configuration) = &slot.configuration {
             self.generation = self.generation.max(configuration.index.into());
             self.certificates.begin_generation(configuration);
@@ -166,7 +166,7 @@ impl Watch<Pbft> for PbftWatch {
         self.departures.requested(node, proposals.iter().map(|proposal| proposal.id));
     }
 
-    fn executed(&mut self, node: NodeId, outcomes: &[(RequestId, Outcome)]) -> Checked {
+    fn executed(&mut self, node: NodeId, outcomes: &[(RequestId, Outcome)]) -> CheckResult {
         if self.too_many_liars { Ok(()) } else { self.execution.answered(node, outcomes) }
     }
 
@@ -174,7 +174,7 @@ impl Watch<Pbft> for PbftWatch {
         self.promises.memory_error(node);
     }
 
-    fn stepped(&mut self, node: NodeId, replica: &Pbft) -> Checked {
+    fn stepped(&mut self, node: NodeId, replica: &Pbft) -> CheckResult {
         if !self.too_many_liars {
             self.accusations.stepped(node, replica.replica())?;
             self.departures.stepped(node, replica.replica())?;
@@ -188,12 +188,12 @@ impl Watch<Pbft> for PbftWatch {
         Err(Violation::new("views-monotonic", format!("node {node} goes from view {before} back to {view}")))
     }
 
-    fn found(&mut self, node: NodeId, up_to: Lsn) -> Checked {
+    fn found(&mut self, node: NodeId, up_to: Lsn) -> CheckResult {
         self.durable(node, up_to)
     }
 
     /// After a restart, a replica must be in a view that is at least as high as those on its disk.
-    fn restarted(&mut self, node: NodeId, replica: &Pbft, snapshot: Option<&SnapshotMeta>) -> Checked {
+    fn restarted(&mut self, node: NodeId, replica: &Pbft, snapshot: Option<&SnapshotMeta>) -> CheckResult {
         if let Some(meta) = snapshot {
             self.snapshot(node, meta);
         }
@@ -230,7 +230,7 @@ impl Watch<Pbft> for PbftWatch {
 
 /// The log still has a replica's votes for slots that a change of the members has made void. After a restart, it must not stand
 /// by any of them. Such a vote decides a slot only in the rarest schedules, so this does not wait for one.
-fn void_votes_are_forgotten(node: NodeId, replica: &Replica) -> Checked {
+fn void_votes_are_forgotten(node: NodeId, replica: &Replica) -> CheckResult {
     let changes = replica.changes_of_members();
     for (sequence, slot) in replica.slots() {
         let accepted = slot.accepted.map(|accepted| accepted.pre_prepare.body.view);

@@ -6,9 +6,9 @@ use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
 use super::cluster::Cluster;
 
-struct Dice(ChaCha8Rng);
+struct Rng(ChaCha8Rng);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0.next_u64() % bound
     }
@@ -20,45 +20,45 @@ impl Dice {
 
 /// Messages are lost, reordered and duplicated, and at most f replicas are down at a time.
 fn run(size: u64, seed: u64) {
-    let mut dice = Dice(ChaCha8Rng::seed_from_u64(seed));
+    let mut rng = Rng(ChaCha8Rng::seed_from_u64(seed));
     let mut cluster = Cluster::new(size);
     let (mut counter, mut down) = (0, None);
     for _ in 0..400 {
-        if dice.one_in(4) && counter < 40 {
+        if rng.one_in(4) && counter < 40 {
             counter += 1;
             let request = cluster.sign(counter, &format!("c{counter}"));
-            let to = 1 + dice.below(size);
+            let to = 1 + rng.below(size);
             cluster.send(to, &request);
         }
-        for _ in 0..dice.below(40) {
+        for _ in 0..rng.below(40) {
             let in_flight = cluster.network.len() as u64;
             if in_flight == 0 {
                 break;
             }
-            let at = if dice.one_in(3) { dice.below(in_flight) } else { 0 };
+            let at = if rng.one_in(3) { rng.below(in_flight) } else { 0 };
             let Some(envelope) = cluster.network.remove(at as usize) else { break };
-            if dice.one_in(50) {
+            if rng.one_in(50) {
                 let (from, to, message) = (envelope.from, envelope.to, envelope.message.clone());
                 cluster.inject(from, to, message);
             }
-            if !dice.one_in(12) {
+            if !rng.one_in(12) {
                 cluster.deliver(envelope);
             }
         }
         match down {
-            None if size >= 4 && dice.one_in(25) => {
-                let victim = 1 + dice.below(size);
+            None if size >= 4 && rng.one_in(25) => {
+                let victim = 1 + rng.below(size);
                 cluster.crash(victim);
                 down = Some(victim);
             }
-            Some(victim) if dice.one_in(12) => {
+            Some(victim) if rng.one_in(12) => {
                 cluster.restart(victim);
                 down = None;
             }
             _ => {}
         }
-        if dice.one_in(3) {
-            cluster.tick(dice.below(60));
+        if rng.one_in(3) {
+            cluster.tick(rng.below(60));
         }
     }
     if let Some(victim) = down {
@@ -93,12 +93,12 @@ fn network_faults_and_crashes_cause_delays_but_no_contradictions() {
 #[test]
 fn equal_seeds_give_equal_runs() {
     let trace = |seed| {
-        let mut dice = Dice(ChaCha8Rng::seed_from_u64(seed));
+        let mut rng = Rng(ChaCha8Rng::seed_from_u64(seed));
         let mut cluster = Cluster::new(4);
         for counter in 1..=20 {
             let request = cluster.sign(counter, "x");
-            cluster.send(1 + dice.below(4), &request);
-            cluster.advance(dice.below(100));
+            cluster.send(1 + rng.below(4), &request);
+            cluster.advance(rng.below(100));
         }
         (1..=4).map(|id| (cluster.status(id), cluster.node(id).store.digest())).collect::<Vec<_>>()
     };

@@ -183,7 +183,7 @@ impl Cluster {
                 keys: cluster.signers.keys(id),
                 id: NodeId(id),
                 configuration: Configuration::without_addresses((1..=size).map(NodeId)),
-                data: DataId::FOUNDING,
+                data: DataId::BOOTSTRAP,
                 incarnation: 0,
                 restarted: false,
                 key_is_spent: false,
@@ -293,10 +293,14 @@ impl Cluster {
         if let Some(index) = out.save {
             self.save(id, index);
         }
-        if !out.recall.is_empty() {
+        if !out.request_status.is_empty() {
             let store = &self.node(id).store;
-            let known = out.recall.into_iter().map(|request| (request, store.recall(request))).collect();
-            self.report(id, Input::Recalled(known));
+            let known = out
+                .request_status
+                .into_iter()
+                .map(|request| (request, store.request_status(request)))
+                .collect();
+            self.report(id, Input::RequestStatuses(known));
         }
         out.pieces.into_iter().for_each(|request| self.read_piece(id, request));
         out.install.into_iter().for_each(|install| self.store_piece(id, install));

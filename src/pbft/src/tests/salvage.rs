@@ -30,7 +30,7 @@ fn decided(slot: u64, batch: Batch) -> Vec<Record> {
 fn log(id: u64, records: &[Vec<Record>]) -> Remains<Record> {
     Remains {
         id: NodeId(id),
-        intact: Some(DataId::FOUNDING),
+        intact: Some(DataId::BOOTSTRAP),
         key: Signers::new(4).public.get(&NodeId(id)).copied(),
         snapshot: None,
         records: (1..).map(Lsn).zip(records.concat()).collect(),

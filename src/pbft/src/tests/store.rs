@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consensusctl_core::{Committed, Digest, Outcome, Recall, RequestId};
+use consensusctl_core::{Committed, Digest, Outcome, RequestId, RequestStatus};
 use sha2::{Digest as _, Sha256};
 
 #[derive(Clone, Debug, Default)]
@@ -33,10 +33,10 @@ impl Store {
         outcomes
     }
 
-    pub(super) fn recall(&self, id: RequestId) -> Recall {
+    pub(super) fn request_status(&self, id: RequestId) -> RequestStatus {
         match self.answers.get(&id) {
-            Some(answer) => Recall::Executed(Outcome::Answered(answer.clone())),
-            None => Recall::NotExecuted,
+            Some(answer) => RequestStatus::Executed(Outcome::Answered(answer.clone())),
+            None => RequestStatus::NotExecuted,
         }
     }
 

@@ -8,7 +8,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use consensusctl_core::{Change, ChangeError, Configuration, Index, Lsn, NodeId, Observed, Proposal};
+use consensusctl_core::{
+    Configuration, Index, Lsn, MembershipChange, MembershipError, NodeId, Observed, Proposal,
+};
 
 use super::leader::Leading;
 use super::progress::Progress;
@@ -120,18 +122,18 @@ impl Server {
 
 impl Leading<'_> {
     /// Checks an operator's request, and returns the configuration with which the change begins.
-    pub(crate) fn plan_change(&self, change: &Change) -> Result<Configuration, ChangeError> {
+    pub(crate) fn plan_change(&self, change: &MembershipChange) -> Result<Configuration, MembershipError> {
         if self.server.commit_index < self.leader.term_start {
-            return Err(ChangeError::NewLeader);
+            return Err(MembershipError::NewLeader);
         }
         let now = self.server.configuration();
         if now.index > self.server.commit_index {
-            return Err(ChangeError::InProgress);
+            return Err(MembershipError::InProgress);
         }
         let planned = now.towards(change)?;
         // New members are waited for, but those who vote already are needed at once.
         if !planned.will_have_quorum(|id| !now.is_voter(id) || self.responds(id)) {
-            return Err(ChangeError::NoQuorum);
+            return Err(MembershipError::NoQuorum);
         }
         Ok(planned.next(|id| self.observe(id)).unwrap_or(planned))
     }

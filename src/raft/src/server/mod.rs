@@ -34,7 +34,7 @@ use proposals::Proposals;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::Rng as _;
 use reads::Reads;
-use rollback::Recollection;
+use rollback::RecoveryState;
 use snapshot::Receiving;
 
 use crate::message::crash_vector::CrashVector;
@@ -83,7 +83,7 @@ pub(crate) struct Server {
     pub(crate) commit_point: Option<CommitPoint>,
     pub(crate) lost: Option<LostCommit>,
 
-    pub(crate) recollection: Recollection,
+    pub(crate) recollection: RecoveryState,
     pub(crate) election: Election,
     pub(crate) clients: Clients,
     pub(crate) snapshots: Snapshots,

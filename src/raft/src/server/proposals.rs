@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_core::{
-    Change, Committed, Lsn, NodeId, Pressure, Proposal, RejectReason, Rejection, RequestId, Time,
+    Committed, Lsn, MembershipChange, NodeId, Pressure, Proposal, RejectReason, Rejection, RequestId, Time,
 };
 
 use super::leader::Leading;
@@ -115,8 +115,8 @@ impl Leading<'_> {
         if self.leader.tail.contains(&id) {
             return Ok(());
         }
-        if let Some(change) = Change::in_command(&proposal.command) {
-            let next = self.plan_change(&change).map_err(RejectReason::Change)?;
+        if let Some(change) = MembershipChange::in_command(&proposal.command) {
+            let next = self.plan_change(&change).map_err(RejectReason::MembershipChange)?;
             self.append_configuration(next, Some(proposal), out);
         } else {
             self.append_entry(Payload::Command(proposal), out);

@@ -31,7 +31,7 @@ use crate::storage::record::Term;
 
 /// What a server knows about runs of servers, and about promises that it may have forgotten.
 #[derive(Debug)]
-pub(crate) struct Recollection {
+pub(crate) struct RecoveryState {
     /// The newest run of each server that this one has heard of.
     pub(crate) runs: CrashVector,
     /// This run.
@@ -55,7 +55,7 @@ struct Answer {
     is_committed: bool,
 }
 
-impl Recollection {
+impl RecoveryState {
     /// At the start of a run. `runs` are those on disk.
     pub(crate) fn new(setup: &Setup<Options>, mut runs: CrashVector) -> Self {
         let is_strict = setup.options.rollback_protection == RollbackProtection::Strict;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use consensusctl_core::text::counted;
-use consensusctl_core::{DataId, Index, NodeId, PeerStatus, Pressure, Standing, Status};
+use consensusctl_core::{DataId, Index, MemberRole, NodeId, PeerStatus, Pressure, Status};
 
 use super::election::Campaign;
 use super::leader::Leader;
@@ -101,7 +101,9 @@ impl Server {
             None => "was removed from the cluster",
             Some(_) if self.election.removed.is_some() => "was removed from the cluster",
             Some(_) if !self.is_trusted() => "has lost its data, and does not vote until it has caught up",
-            Some(member) if member.standing() == Standing::Joining => "does not vote until it has caught up",
+            Some(member) if member.standing() == MemberRole::Joining => {
+                "does not vote until it has caught up"
+            }
             Some(_) => return None,
         };
         Some(what.to_owned())

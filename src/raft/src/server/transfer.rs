@@ -1,6 +1,6 @@
 //! Leadership transfer: Diss. §3.10.
 
-use consensusctl_core::{Lsn, Member, NodeId, Standing, Time};
+use consensusctl_core::{Lsn, Member, MemberRole, NodeId, Time};
 
 use super::leader::{Leading, StepDown};
 use super::{Out, Raft, ignore_kind};
@@ -49,7 +49,7 @@ impl Leading<'_> {
 
     /// Whether a server is a voter, and stays one.
     fn may_succeed(&self, id: NodeId) -> bool {
-        let stays = |member: &Member| member.standing() == Standing::Voter;
+        let stays = |member: &Member| member.standing() == MemberRole::Voter;
         let trusted = |peer| self.server.counts(id, peer);
         self.server.configuration().get(id).is_some_and(stays)
             && self.leader.peers.get(&id).is_some_and(trusted)

@@ -1,6 +1,6 @@
 //! Descriptions of Raft's messages and records, for traces.
 
-use consensusctl_core::{Configuration, Member, Message as _, NodeId, Standing};
+use consensusctl_core::{Configuration, Member, MemberRole, Message as _, NodeId};
 
 use crate::message::{AppendOutcome, Attempt, Body, InstallOutcome, Message};
 use crate::storage::record::{Entry, Payload, Record};
@@ -84,7 +84,7 @@ pub(crate) fn installed(outcome: InstallOutcome) -> String {
 /// The members, with their standing unless they simply vote.
 pub(crate) fn members(configuration: &Configuration) -> String {
     let member = |(id, member): (NodeId, &Member)| match member.standing() {
-        Standing::Voter => id.to_string(),
+        MemberRole::Voter => id.to_string(),
         standing => format!("{id} ({})", standing.name()),
     };
     let members: Vec<String> = configuration.members().map(member).collect();

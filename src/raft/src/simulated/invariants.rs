@@ -1,9 +1,9 @@
-//! [`RaftWatch`] and the invariants that it checks (§5, Figure 3).
+//! [`RaftInvariants`] and the invariants that it checks (§5, Figure 3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use consensusctl_core::simulation::{Checked, Fingerprint, Simulated as _, Violation};
+use consensusctl_core::simulation::{CheckResult, Fingerprint, Simulated as _, Violation};
 use consensusctl_core::{Configuration, DataId, Encode as _, Index, NodeId, Protocol as _};
 
 use super::disk::{Change, View};
@@ -23,7 +23,7 @@ pub(super) struct Known {
 
 /// Checks Raft's invariants.
 #[derive(Debug)]
-pub struct RaftWatch {
+pub struct RaftInvariants {
     pub(super) views: Vec<View>,
     /// What was in the data directories that were lost.
     pub(super) lost: BTreeMap<(NodeId, Option<DataId>), Vec<View>>,
@@ -44,7 +44,7 @@ pub struct RaftWatch {
     pub(super) configuration: Option<Arc<Configuration>>,
 }
 
-impl RaftWatch {
+impl RaftInvariants {
     pub(super) fn view(&mut self, node: NodeId) -> &mut View {
         &mut self.views[node.prev().0 as usize]
     }
@@ -52,7 +52,7 @@ impl RaftWatch {
     /// A response has the term of its request. It must not confirm a round of read confirmation that the leader of that
     /// term has not started (Diss. §6.4), and must not grant or refuse a vote that was not requested in that term
     /// (§5.2).
-    pub(super) fn answers_its_request(&mut self, node: NodeId, to: NodeId, message: &Message) -> Checked {
+    pub(super) fn answers_its_request(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         let term = message.term;
         let newest = match &message.body {
             Body::AppendEntries(append) => {
@@ -105,7 +105,12 @@ impl RaftWatch {
 
     /// Log matching: if two logs have an entry with the same index and term, it is the same entry and has the same
     /// predecessor. By induction, all entries before it are the same, too.
-    pub(super) fn log_matching(&mut self, node: NodeId, entry: &Entry, prev_term: Option<Term>) -> Checked {
+    pub(super) fn log_matching(
+        &mut self,
+        node: NodeId,
+        entry: &Entry,
+        prev_term: Option<Term>,
+    ) -> CheckResult {
         let mut print = Fingerprint::default();
         entry.proposal().iter().for_each(|proposal| print.proposal(proposal));
         entry.configuration().iter().for_each(|configuration| print.bytes(&configuration.to_bytes()));
@@ -136,7 +141,7 @@ impl RaftWatch {
     /// A leader whose entries take more memory than allowed adds no commands until it can remove some. Its last
     /// proposals may exceed the limit. All servers remove the entries that a snapshot covers, except for a tail that is
     /// far below the limit.
-    pub(super) fn full_log_stays(&mut self, node: NodeId, replica: &Raft, led: bool) -> Checked {
+    pub(super) fn full_log_stays(&mut self, node: NodeId, replica: &Raft, led: bool) -> CheckResult {
         let most = replica.server.options.max_log_bytes;
         let log = &replica.server.log;
         let (last, bytes) = (replica.last_index(), log.bytes());
@@ -161,7 +166,7 @@ impl RaftWatch {
     }
 
     /// Leader append-only: a leader never replaces or removes an entry of its log.
-    pub(super) fn leader_append_only(&self, node: NodeId, change: Change) -> Checked {
+    pub(super) fn leader_append_only(&self, node: NodeId, change: Change) -> CheckResult {
         let view = &self.views[node.prev().0 as usize];
         let broken = match change {
             Change::Entry(index, term) => {
@@ -187,7 +192,7 @@ impl RaftWatch {
 
     /// Election safety: a term has at most one leader. Leader completeness: the leader has every entry that was
     /// committed in an earlier term (§5.4.3).
-    pub(super) fn new_leader(&mut self, node: NodeId, replica: &Raft) -> Checked {
+    pub(super) fn new_leader(&mut self, node: NodeId, replica: &Raft) -> CheckResult {
         let term = replica.term();
         let first = *self.leaders.entry(term).or_insert(node);
         if first != node {
@@ -213,7 +218,7 @@ impl RaftWatch {
 
     /// A leader has a quorum of durable votes, because votes must not count before they are durable. Only the votes in
     /// the directories that the configuration names count.
-    fn elected(&self, node: NodeId, replica: &Raft) -> Checked {
+    fn elected(&self, node: NodeId, replica: &Raft) -> CheckResult {
         let (term, configuration) = (replica.term(), replica.configuration());
         let votes = configuration.tally(|id| {
             let data = configuration.get(id).and_then(|member| member.data);
@@ -231,7 +236,7 @@ impl RaftWatch {
     }
 
     /// Configurations that are committed one after another have quorums that meet, and there is one for each index.
-    pub(super) fn neighbours_overlap(&mut self, next: &Arc<Configuration>) -> Checked {
+    pub(super) fn neighbours_overlap(&mut self, next: &Arc<Configuration>) -> CheckResult {
         let newest = self.configuration.as_ref().filter(|newest| newest.index >= next.index);
         if newest.is_some() {
             return Ok(());
@@ -246,7 +251,7 @@ impl RaftWatch {
     }
 
     /// A leader commits only entries of its own term by counting (§5.4.2), and only if a quorum has them on disk.
-    pub(super) fn leader_commit(&self, node: NodeId, replica: &Raft) -> Checked {
+    pub(super) fn leader_commit(&self, node: NodeId, replica: &Raft) -> CheckResult {
         let commit = replica.commit_index();
         let Some(term) = replica.term_at(commit) else { return Ok(()) };
         if term != replica.term() {
@@ -282,7 +287,7 @@ impl RaftWatch {
     /// A leader's match index for a follower covers only entries on the follower's disk (Figure 2: matchIndex starts at
     /// zero). A follower that knows a later term may have replaced them since. The leader never sends these entries
     /// again.
-    pub(super) fn matched_is_held(&self, node: NodeId, replica: &Raft) -> Checked {
+    pub(super) fn matched_is_held(&self, node: NodeId, replica: &Raft) -> CheckResult {
         for (peer, data, index, next) in replica.progress() {
             if data.is_some_and(|data| data != self.views[peer.prev().0 as usize].data) {
                 continue; // The leader does not know yet that this server has lost its data.

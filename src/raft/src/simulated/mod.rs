@@ -11,8 +11,8 @@ mod waste;
 mod watch;
 
 use consensusctl_core::Role;
-use consensusctl_core::simulation::{Dice, Simulated};
-use invariants::RaftWatch;
+use consensusctl_core::simulation::{Rng, Simulated};
+use invariants::RaftInvariants;
 
 use crate::message::Message;
 use crate::options::{Options, RollbackProtection};
@@ -20,7 +20,7 @@ use crate::server::Raft;
 use crate::storage::record::Record;
 
 impl Simulated for Raft {
-    type Watch = RaftWatch;
+    type InvariantChecker = RaftInvariants;
 
     // Small clusters are more frequent. Even sizes tolerate no more faults than the next smaller odd size.
     const SIZES: &'static [usize] = &[1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 5, 6, 7, 8, 9];
@@ -68,24 +68,24 @@ impl Simulated for Raft {
     // Check-quorum (Diss. §6.2).
     const RESIGNS_WITHOUT_QUORUM: bool = true;
 
-    fn small_options(dice: &mut Dice) -> Options {
-        use RollbackProtection::{Anchor, Strict};
+    fn small_options(rng: &mut Rng) -> Options {
+        use RollbackProtection::{Marker, Strict};
         const KIB: usize = 1024;
-        let snapshot_log_bytes = *dice.pick(&[2, 8, 32, 128]) * KIB;
-        let keep_log_bytes = *dice.pick(&[0, 1, 4, 16]) * KIB;
+        let snapshot_log_bytes = *rng.pick(&[2, 8, 32, 128]) * KIB;
+        let keep_log_bytes = *rng.pick(&[0, 1, 4, 16]) * KIB;
         Options {
-            max_append_entries: *dice.pick(&[1, 4, 64]),
-            max_append_bytes: *dice.pick(&[KIB, 8 * KIB]),
-            max_inflight_messages: *dice.pick(&[1, 4, 64]),
-            max_inflight_bytes: *dice.pick(&[2 * KIB, 64 * KIB]),
+            max_append_entries: *rng.pick(&[1, 4, 64]),
+            max_append_bytes: *rng.pick(&[KIB, 8 * KIB]),
+            max_inflight_messages: *rng.pick(&[1, 4, 64]),
+            max_inflight_bytes: *rng.pick(&[2 * KIB, 64 * KIB]),
             max_request_bytes: 4 * KIB,
-            max_pending_requests: *dice.pick(&[4, 1000]),
+            max_pending_requests: *rng.pick(&[4, 1000]),
             max_pending_bytes: 64 * KIB,
             snapshot_log_bytes,
             keep_log_bytes,
-            max_log_bytes: 2 * (snapshot_log_bytes + keep_log_bytes) + *dice.pick(&[8, 64]) * KIB,
-            max_inflight_pieces: *dice.pick(&[1, 2, 4]),
-            rollback_protection: *dice.pick(&[Anchor, Anchor, Anchor, Strict]),
+            max_log_bytes: 2 * (snapshot_log_bytes + keep_log_bytes) + *rng.pick(&[8, 64]) * KIB,
+            max_inflight_pieces: *rng.pick(&[1, 2, 4]),
+            rollback_protection: *rng.pick(&[Marker, Marker, Marker, Strict]),
             ..Options::default()
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{DataId, Index, NodeId};
 
 use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, InstallSnapshotResponse, Message};
@@ -71,7 +71,7 @@ impl Waste {
     }
 
     /// A node sends a message.
-    pub(super) fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> Checked {
+    pub(super) fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         let wrong = match &message.body {
             Body::AppendEntries(append) => {
                 let step = self.leader_steps;
@@ -126,7 +126,7 @@ impl Waste {
     }
 
     /// Counts a step of a leader. After it, the unanswered messages to each follower are within its window.
-    pub(super) fn windows(&mut self, node: NodeId, options: &Options) -> Checked {
+    pub(super) fn windows(&mut self, node: NodeId, options: &Options) -> CheckResult {
         self.leader_steps += 1;
         for ((_, to), link) in self.links.range((node, NodeId::ZERO)..(node.next(), NodeId::ZERO)) {
             let count = link.unanswered.len();

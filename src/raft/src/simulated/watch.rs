@@ -2,17 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_core::simulation::{Checked, Simulated as _, Violation, Watch};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker, Simulated as _, Violation};
 use consensusctl_core::{Committed, DataId, Index, Lsn, NodeId, SnapshotMeta};
 
 use super::disk::{Change, Disk, View, matches};
-use super::invariants::RaftWatch;
+use super::invariants::RaftInvariants;
 use super::waste::Waste;
 use crate::message::{AppendOutcome, Body, InstallOutcome, Message};
 use crate::server::Raft;
 use crate::storage::record::{Record, Term};
 
-impl Watch<Raft> for RaftWatch {
+impl InvariantChecker<Raft> for RaftInvariants {
     fn new(nodes: &[NodeId], _founding: usize, _liars: &[NodeId]) -> Self {
         Self {
             views: nodes.iter().map(|_| View::default()).collect(),
@@ -28,7 +28,7 @@ impl Watch<Raft> for RaftWatch {
         }
     }
 
-    fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> Checked {
+    fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> CheckResult {
         let change = match &record {
             Record::HardState { term, voted_for, .. } => Change::HardState(*term, *voted_for),
             Record::Entry(entry) => Change::Entry(entry.index, entry.term),
@@ -45,7 +45,7 @@ impl Watch<Raft> for RaftWatch {
         Ok(())
     }
 
-    fn durable(&mut self, node: NodeId, up_to: Lsn) -> Checked {
+    fn durable(&mut self, node: NodeId, up_to: Lsn) -> CheckResult {
         let view = &mut self.views[node.prev().0 as usize];
         while let Some((_, change)) = view.pending.pop_front_if(|(lsn, _)| *lsn <= up_to) {
             let before = (view.durable.term, view.durable.voted_for);
@@ -89,7 +89,7 @@ impl Watch<Raft> for RaftWatch {
     }
 
     /// Terms, votes and acknowledgements must be durable before they leave a node.
-    fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> Checked {
+    fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         let view = &self.views[node.prev().0 as usize];
         let term = message.term;
         if view.durable.term.max(view.snapshot.1) < term {
@@ -126,7 +126,7 @@ impl Watch<Raft> for RaftWatch {
     }
 
     /// State machine safety, in Raft's terms: all entries committed at an index have the same term.
-    fn committed(&mut self, node: NodeId, slot: &Committed) -> Checked {
+    fn committed(&mut self, node: NodeId, slot: &Committed) -> CheckResult {
         if let Some(configuration) = &slot.configuration {
             self.neighbours_overlap(configuration)?;
         }
@@ -151,7 +151,7 @@ impl Watch<Raft> for RaftWatch {
     }
 
     /// Term and commit index never go back. A leader is checked when it is elected, and when it commits.
-    fn stepped(&mut self, node: NodeId, replica: &Raft) -> Checked {
+    fn stepped(&mut self, node: NodeId, replica: &Raft) -> CheckResult {
         replica.assert_log_invariants();
         self.release_forgotten_votes(node, replica);
         let view = &self.views[node.prev().0 as usize];
@@ -190,7 +190,7 @@ impl Watch<Raft> for RaftWatch {
 
     /// Everything that was durable is still there after a restart. The disk may also have a prefix of the pending
     /// writes.
-    fn restarted(&mut self, node: NodeId, replica: &Raft, snapshot: Option<&SnapshotMeta>) -> Checked {
+    fn restarted(&mut self, node: NodeId, replica: &Raft, snapshot: Option<&SnapshotMeta>) -> CheckResult {
         let view = self.view(node);
         let newest = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
         let pending = std::mem::take(&mut view.pending);

@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::text::counted;
 use consensusctl_core::{
-    Change, Checked, Committed, Configuration, DataId, Digest, Encode as _, Index, Input, InstallProgress,
-    Keys, Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal, Protocol, ReadId,
-    Recovered, Rejection, RequestId, Role, Seat, Setup, SnapshotMeta, SnapshotPiece, Status, Time,
-    TraceEvent, WallTime,
+    Checked, Committed, Configuration, DataId, Digest, Encode as _, Index, Input, InstallProgress, Keys, Lsn,
+    MemberSpec, MembershipChange, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal,
+    Protocol, ReadId, Recovered, Rejection, RequestId, Role, Setup, SnapshotMeta, SnapshotPiece, Status,
+    Time, TraceEvent, WallTime,
 };
 
 use crate::simulated::describe::{appended, installed};
@@ -132,7 +132,7 @@ impl Cluster {
                 keys: Keys::default(),
                 id: NodeId(id),
                 configuration: Configuration::without_addresses(members.clone()),
-                data: DataId::FOUNDING,
+                data: DataId::BOOTSTRAP,
                 incarnation: 0,
                 restarted: false,
                 key_is_spent: false,
@@ -350,9 +350,10 @@ impl Cluster {
     pub(super) fn change_voters(&mut self, id: u64, voters: &[u64]) {
         let raft = self.raft(id);
         let base = raft.configuration_at(raft.commit_index()).index;
-        let members = voters.iter().map(|id| (NodeId(*id), Seat::new(format!("n{id}"), true))).collect();
-        let mut command = BytesMut::from([Change::COMMAND].as_slice());
-        Change::new(base, members).encode(&mut command);
+        let members =
+            voters.iter().map(|id| (NodeId(*id), MemberSpec::new(format!("n{id}"), true))).collect();
+        let mut command = BytesMut::from([MembershipChange::COMMAND].as_slice());
+        MembershipChange::new(base, members).encode(&mut command);
         let proposal = Proposal { command: command.freeze(), ..self.proposal(id, "") };
         self.handle(id, Input::Propose(vec![proposal]));
     }

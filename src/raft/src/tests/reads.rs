@@ -75,8 +75,11 @@ fn answers_to_an_earlier_round_confirm_nothing() {
     assert!(cluster.deliver_if(|e| e.to == 1));
     assert_eq!(points(&cluster, 1), [(1, 1)]);
     // A duplicate response to the first round.
-    let old =
-        AppendEntriesResponse { round: 1, data: DataId::FOUNDING, outcome: AppendOutcome::Matched(Index(1)) };
+    let old = AppendEntriesResponse {
+        round: 1,
+        data: DataId::BOOTSTRAP,
+        outcome: AppendOutcome::Matched(Index(1)),
+    };
     cluster.inject(3, 1, 1, Body::AppendEntriesResponse(old));
     assert_eq!(points(&cluster, 1).len(), 1);
     cluster.settle();
@@ -168,8 +171,11 @@ fn a_late_response_to_a_request_from_an_earlier_term_confirms_no_round() {
     cluster.network.clear();
     cluster.heal();
     cluster.deliver(answer);
-    let old =
-        AppendEntriesResponse { round: 3, data: DataId::FOUNDING, outcome: AppendOutcome::Matched(Index(1)) };
+    let old = AppendEntriesResponse {
+        round: 3,
+        data: DataId::BOOTSTRAP,
+        outcome: AppendOutcome::Matched(Index(1)),
+    };
     cluster.inject(2, 1, 2, Body::AppendEntriesResponse(old));
     assert_eq!(points(&cluster, 1).len(), 7, "the read would return an old value");
 }

@@ -80,7 +80,7 @@ fn an_entry_of_an_old_term_is_not_committed_by_counting() {
     for follower in [2, 3] {
         let matched = AppendEntriesResponse {
             round: 0,
-            data: DataId::FOUNDING,
+            data: DataId::BOOTSTRAP,
             outcome: AppendOutcome::Matched(Index(2)),
         };
         cluster.inject(follower, 1, term, Body::AppendEntriesResponse(matched));
@@ -240,13 +240,13 @@ fn a_leader_forgets_what_it_knew_about_followers_in_earlier_terms() {
 fn invalid_responses_do_no_harm() {
     let mut cluster = Cluster::led(3);
     let answer = |outcome| {
-        Body::AppendEntriesResponse(AppendEntriesResponse { round: 0, data: DataId::FOUNDING, outcome })
+        Body::AppendEntriesResponse(AppendEntriesResponse { round: 0, data: DataId::BOOTSTRAP, outcome })
     };
     cluster.inject(2, 1, 1, answer(AppendOutcome::Matched(Index(u64::MAX))));
     assert_eq!(cluster.commit(1), 1);
     let late = AppendEntriesResponse {
         round: 99,
-        data: DataId::FOUNDING,
+        data: DataId::BOOTSTRAP,
         outcome: AppendOutcome::Matched(Index(1)),
     };
     cluster.inject(2, 1, 1, Body::AppendEntriesResponse(late));

@@ -11,10 +11,10 @@ use consensusctl_client::proto::pb::control::set_disk_fault_request::Fault;
 use consensusctl_core::text::joined;
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{
-    Decode as _, Digest, Encode as _, Index, MemberChange, NodeId, Proofs, WantedMember,
+    Decode as _, DesiredMember, Digest, Encode as _, Index, MembershipRequest, NodeId, Proofs,
 };
 use consensusctl_engine::telemetry::{ConfigurationReport, Position, Recorded};
-use consensusctl_net::tls::{Caller, Credentials};
+use consensusctl_net::tls::{Credentials, PeerIdentity};
 use consensusctl_net::transport::{Direction, Effect, Rule};
 use consensusctl_wal::{DiskFault, RealDisk, replace_file};
 use tonic::{Request, Response, Status};
@@ -230,7 +230,7 @@ impl ControlService for Control {
         self.admit_fault(&request)?;
         let misbehaviour = request.into_inner().misbehaviour.map(TryInto::try_into);
         let misbehaviour = misbehaviour.transpose().map_err(Status::invalid_argument)?;
-        self.node.misbehave(misbehaviour).await.map_err(node_error)?.map_err(Status::invalid_argument)?;
+        self.node.set_attack(misbehaviour).await.map_err(node_error)?.map_err(Status::invalid_argument)?;
         Ok(Response::new(pb::SetMisbehaviourResponse {}))
     }
 
@@ -240,12 +240,12 @@ impl ControlService for Control {
     ) -> Result<Response<pb::ChangeMembersResponse>, Status> {
         admit_operator(&request)?;
         let pb::ChangeMembersRequest { set, remove, if_configuration } = request.into_inner();
-        let wanted = |member: pb::WantedMember| WantedMember {
+        let wanted = |member: pb::DesiredMember| DesiredMember {
             id: NodeId(member.id),
             address: Some(member.address).filter(|address| !address.is_empty()),
             votes: !member.learner,
         };
-        let change = MemberChange {
+        let change = MembershipRequest {
             set: set.into_iter().map(wanted).collect(),
             remove: remove.into_iter().map(NodeId).collect(),
             if_index: if_configuration.map(Index),
@@ -273,7 +273,7 @@ impl ControlService for Control {
 
 /// Refuses everyone but the operator of the cluster.
 fn admit_operator<T>(request: &Request<T>) -> Result<(), Status> {
-    if request.extensions().get::<Caller>().is_some_and(|caller| caller.is(Subject::Operator)) {
+    if request.extensions().get::<PeerIdentity>().is_some_and(|caller| caller.is(Subject::Operator)) {
         return Ok(());
     }
     Err(Status::permission_denied(

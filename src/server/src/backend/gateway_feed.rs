@@ -9,7 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use consensusctl_client::{Client, WatchEnd};
-use consensusctl_kv::{AuthOp, AuthResult, Change, Changes, KeyRange, NOTICE_BYTES, Recent, Update};
+use consensusctl_kv::{
+    AuthOp, AuthResult, Change, Changes, EventBuffer, KeyRange, Update, WATCH_RESPONSE_BYTES,
+};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -35,7 +37,7 @@ pub(crate) type PastChanges = Pin<Box<dyn Future<Output = Result<Result<Changes,
 #[derive(Clone, Debug)]
 pub(crate) struct Feed {
     client: Client,
-    publisher: Arc<watch::Sender<Recent>>,
+    publisher: Arc<watch::Sender<EventBuffer>>,
     past_reads: Arc<Semaphore>,
     /// Whether a task is publishing changes.
     is_running: Arc<Mutex<bool>>,
@@ -45,7 +47,7 @@ pub(crate) struct Feed {
 pub(crate) struct GatewayFollower {
     client: Client,
     past_reads: Arc<Semaphore>,
-    recent: watch::Receiver<Recent>,
+    recent: watch::Receiver<EventBuffer>,
 }
 
 impl Feed {
@@ -132,7 +134,7 @@ impl Feed {
 
 impl GatewayFollower {
     /// The latest changes.
-    pub(crate) fn recent(&mut self) -> Recent {
+    pub(crate) fn recent(&mut self) -> EventBuffer {
         self.recent.borrow_and_update().clone()
     }
 
@@ -171,7 +173,7 @@ async fn read_past(client: &Client, keys: &KeyRange, from: i64, until: i64) -> R
     let mut watch = client.watch(keys, from);
     let mut past = Changes { through: from - 1, changes: Vec::new() };
     let mut bytes = 0;
-    while past.through < until && bytes < NOTICE_BYTES {
+    while past.through < until && bytes < WATCH_RESPONSE_BYTES {
         match watch.next().await {
             Ok(Changes { through, changes }) => {
                 bytes += changes.iter().map(Change::bytes).sum::<usize>();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use consensusctl_client::Client;
 use consensusctl_client::proto::{ANONYMOUS, TOKEN};
 use consensusctl_kv::Credential;
-use consensusctl_net::tls::Caller;
+use consensusctl_net::tls::PeerIdentity;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 /// Where callers of etcd's API over plain HTTP put their token.
@@ -27,14 +27,14 @@ pub(crate) enum Claim {
 impl Claim {
     /// The claim of a call: its token, or else the certificate of its connection. `vouches` is whether the cluster accepts
     /// this server's word for what a certificate says. Those of members and of the operator are no user's.
-    pub(crate) fn of(metadata: &MetadataMap, caller: Option<&Caller>, vouches: bool) -> Self {
+    pub(crate) fn of(metadata: &MetadataMap, caller: Option<&PeerIdentity>, vouches: bool) -> Self {
         match metadata.get(TOKEN).or_else(|| metadata.get(AUTHORIZATION)) {
             Some(token) if token == ANONYMOUS => Self::Anonymous,
             Some(token) => Self::Token(token.clone()),
             None => {
                 let client = caller.filter(|caller| vouches && caller.subject().is_none());
                 client
-                    .and_then(Caller::name)
+                    .and_then(PeerIdentity::name)
                     .map_or(Self::Anonymous, |name| Self::Certificate(name.to_owned()))
             }
         }

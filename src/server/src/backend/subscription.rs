@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 
-use consensusctl_kv::{KeyRange, Recent};
+use consensusctl_kv::{EventBuffer, KeyRange};
 use tonic::Status;
 
 use super::Backend;
@@ -30,7 +30,7 @@ impl Follower {
     }
 
     /// The latest changes.
-    pub(crate) fn recent(&mut self) -> Recent {
+    pub(crate) fn recent(&mut self) -> EventBuffer {
         match self {
             Self::Node(node) => node.recent(),
             Self::Gateway(gateway) => gateway.recent(),

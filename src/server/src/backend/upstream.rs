@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use consensusctl_client::proto::{Bearer, Header};
 use consensusctl_kv::{Command, Credential, Op, Payload, Read};
-use consensusctl_node::{Answer, NodeError};
+use consensusctl_node::{NodeError, NodeReply};
 
 use super::gateway::Gateway;
 use super::identity::Identity;
@@ -77,8 +77,8 @@ impl Server {
     }
 }
 
-fn response(node: &Handle, answer: Result<Answer<consensusctl_kv::Reply>, NodeError>) -> ExecuteResult {
-    let Answer { reply, epoch } = answer.map_err(node_error)?;
+fn response(node: &Handle, answer: Result<NodeReply<consensusctl_kv::Reply>, NodeError>) -> ExecuteResult {
+    let NodeReply { reply, epoch } = answer.map_err(node_error)?;
     let header = Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch };
     Ok((reply.map_err(store_error)?, header))
 }

@@ -4,7 +4,7 @@ use consensusctl_client as client;
 use consensusctl_client::proto::{
     Execution, Header, Malformed, Reason, reason_of, set_leader, set_outcome, set_reason,
 };
-use consensusctl_core::{ChangeError, RejectReason, Rejection};
+use consensusctl_core::{MembershipError, RejectReason, Rejection};
 use consensusctl_kv::{ErrorClass, KvError, Response};
 use consensusctl_node::NodeError;
 use tonic::{Code, Status};
@@ -56,8 +56,8 @@ pub(crate) fn mismatch(other: &Response) -> Status {
         Response::Lease(_) => "an operation on leases",
         Response::Alarm(_) => "an operation on alarms",
         Response::Auth(_) => "an operation on users",
-        Response::Freeze(_) => "a copy of the state",
-        Response::Change(_) => "a membership change",
+        Response::PinSnapshot(_) => "a copy of the state",
+        Response::MembershipChange(_) => "a membership change",
     };
     Status::failed_precondition(format!(
         "this sequence number of the session was already used for {kind}: each command needs its own number"
@@ -178,21 +178,21 @@ const fn etcd_error(reason: RejectReason) -> (Code, &'static str) {
         RejectReason::StorageFull => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
         RejectReason::Stopping => (Code::Unavailable, "etcdserver: server stopped"),
         // Nodes repeat changes that are refused for one of the first three reasons.
-        RejectReason::Change(ChangeError::Outdated | ChangeError::InProgress | ChangeError::NewLeader) => {
-            (Code::Unavailable, "etcdserver: the members are being changed: try again")
-        }
-        RejectReason::Change(ChangeError::NoVoters) => (
+        RejectReason::MembershipChange(
+            MembershipError::Outdated | MembershipError::InProgress | MembershipError::NewLeader,
+        ) => (Code::Unavailable, "etcdserver: the members are being changed: try again"),
+        RejectReason::MembershipChange(MembershipError::NoVoters) => (
             Code::FailedPrecondition,
             "etcdserver: re-configuration failed due to not enough started members",
         ),
-        RejectReason::Change(ChangeError::NoQuorum) => (
+        RejectReason::MembershipChange(MembershipError::NoQuorum) => (
             Code::Unavailable,
             "etcdserver: unhealthy cluster: too many of the members that would vote do not respond",
         ),
-        RejectReason::Change(ChangeError::Demotion) => {
+        RejectReason::MembershipChange(MembershipError::Demotion) => {
             (Code::FailedPrecondition, "etcdserver: a voter cannot become a learner")
         }
-        RejectReason::Change(ChangeError::RemovedId) => {
+        RejectReason::MembershipChange(MembershipError::RemovedId) => {
             (Code::FailedPrecondition, "etcdserver: the id of a removed member cannot be used again")
         }
     }

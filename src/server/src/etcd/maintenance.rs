@@ -10,7 +10,7 @@ use consensusctl_client::proto::state_of;
 use consensusctl_core::{Digest, NodeId, Role};
 use consensusctl_kv as kv;
 use consensusctl_kv::{Action, Alarm, AlarmKind, AlarmOp, AlarmResponse, KvError, Op, Store};
-use consensusctl_net::tls::Caller;
+use consensusctl_net::tls::PeerIdentity;
 use consensusctl_node::NodeError;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -227,7 +227,7 @@ impl Cluster for MaintenanceService {
         self.backend.on_behalf_of(&request).check_own(Action::Inspect).await?;
         let mut response = self.backend.members(request.local_addr()).await?;
         // A client that uses TLS should use it for the other members, too.
-        if request.extensions().get::<Caller>().is_some_and(|caller| caller.is_encrypted) {
+        if request.extensions().get::<PeerIdentity>().is_some_and(|caller| caller.is_encrypted) {
             for url in response.members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
                 *url = url.replacen("http://", "https://", 1);
             }

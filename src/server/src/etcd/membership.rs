@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_core as consensus;
-use consensusctl_core::{Configuration, MemberChange, NodeId, Standing, UnsuitableChange, WantedMember};
+use consensusctl_core::{
+    Configuration, DesiredMember, InvalidMembershipRequest, MemberRole, MembershipRequest, NodeId,
+};
 use consensusctl_net::transport::is_valid_address;
-use consensusctl_node::{Member, MemberChangeError};
+use consensusctl_node::{Member, MembershipRequestError};
 use tonic::{Code, Status};
 
 use super::errors::node_error;
@@ -15,7 +17,7 @@ use crate::Handle;
 /// Begins a change of the members. Returns the configuration with which it begins.
 pub(crate) async fn change_members(
     node: &Handle,
-    change: &MemberChange,
+    change: &MembershipRequest,
 ) -> Result<Arc<Configuration>, Status> {
     let addresses = change.set.iter().filter_map(|member| member.address.as_ref());
     if let Some(invalid) = addresses.into_iter().find(|address| !is_valid_address(address)) {
@@ -23,12 +25,18 @@ pub(crate) async fn change_members(
     }
     node.change_members(change).await.map_err(|error| {
         let code = match error {
-            MemberChangeError::Node(error) => return node_error(error),
-            MemberChangeError::Unsuitable(UnsuitableChange::NotAMember(_)) => Code::NotFound,
-            MemberChangeError::Unsuitable(UnsuitableChange::NoAddress(_)) => Code::InvalidArgument,
-            MemberChangeError::Unsuitable(UnsuitableChange::AddressInUse(..)) => Code::AlreadyExists,
-            MemberChangeError::Unsuitable(UnsuitableChange::Outdated(_)) => Code::FailedPrecondition,
-            MemberChangeError::NeedsSignature(_) => Code::PermissionDenied,
+            MembershipRequestError::Node(error) => return node_error(error),
+            MembershipRequestError::Unsuitable(InvalidMembershipRequest::NotAMember(_)) => Code::NotFound,
+            MembershipRequestError::Unsuitable(InvalidMembershipRequest::NoAddress(_)) => {
+                Code::InvalidArgument
+            }
+            MembershipRequestError::Unsuitable(InvalidMembershipRequest::AddressInUse(..)) => {
+                Code::AlreadyExists
+            }
+            MembershipRequestError::Unsuitable(InvalidMembershipRequest::Outdated(_)) => {
+                Code::FailedPrecondition
+            }
+            MembershipRequestError::NeedsSignature(_) => Code::PermissionDenied,
         };
         Status::new(code, error.to_string())
     })
@@ -43,14 +51,14 @@ pub(crate) async fn add(node: &Handle, urls: &[String], learner: bool) -> Result
         return Err(Status::failed_precondition("etcdserver: Peer URLs already exists"));
     }
     let id = configuration.next_id();
-    set(node, WantedMember { id, address: Some(address), votes: !learner }).await?;
+    set(node, DesiredMember { id, address: Some(address), votes: !learner }).await?;
     Ok(id)
 }
 
 /// etcd's `MemberRemove`.
 pub(crate) async fn remove(node: &Handle, id: NodeId) -> Result<(), Status> {
     find(node, id)?;
-    let change = MemberChange { remove: vec![id], ..MemberChange::default() };
+    let change = MembershipRequest { remove: vec![id], ..MembershipRequest::default() };
     change_members(node, &change).await.map(drop)
 }
 
@@ -58,25 +66,25 @@ pub(crate) async fn remove(node: &Handle, id: NodeId) -> Result<(), Status> {
 pub(crate) async fn update(node: &Handle, id: NodeId, urls: &[String]) -> Result<(), Status> {
     let address = Some(address_of(urls)?);
     find(node, id)?;
-    let votes = standing(node, id) != Some(Standing::Learner);
-    set(node, WantedMember { id, address, votes }).await
+    let votes = standing(node, id) != Some(MemberRole::Learner);
+    set(node, DesiredMember { id, address, votes }).await
 }
 
 /// etcd's `MemberPromote`. The member votes as soon as it has caught up.
 pub(crate) async fn promote(node: &Handle, id: NodeId) -> Result<(), Status> {
     find(node, id)?;
-    if standing(node, id) != Some(Standing::Learner) {
+    if standing(node, id) != Some(MemberRole::Learner) {
         return Err(Status::failed_precondition("etcdserver: can only promote a learner member"));
     }
-    set(node, WantedMember { id, address: None, votes: true }).await
+    set(node, DesiredMember { id, address: None, votes: true }).await
 }
 
-async fn set(node: &Handle, member: WantedMember) -> Result<(), Status> {
-    let change = MemberChange { set: vec![member], ..MemberChange::default() };
+async fn set(node: &Handle, member: DesiredMember) -> Result<(), Status> {
+    let change = MembershipRequest { set: vec![member], ..MembershipRequest::default() };
     change_members(node, &change).await.map(drop)
 }
 
-fn standing(node: &Handle, id: NodeId) -> Option<Standing> {
+fn standing(node: &Handle, id: NodeId) -> Option<MemberRole> {
     node.configuration().get(id).map(consensus::Member::standing)
 }
 

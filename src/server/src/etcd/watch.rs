@@ -16,7 +16,8 @@ use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use consensusctl_client::proto::{Header, REQUIRE_LEADER};
 use consensusctl_client::{WatchEnd, unix_seconds};
 use consensusctl_kv::{
-    Action, KeyRange, KvError, Notice, NoticeKind, TOKEN_LIFETIME, WatchError, WatchRequest, Watches,
+    Action, KeyRange, KvError, TOKEN_LIFETIME, WatchError, WatchRequest, WatchResponse, WatchResponseKind,
+    Watches,
 };
 use consensusctl_node::NodeError;
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
@@ -158,11 +159,14 @@ async fn refuse(
     why: KvError,
 ) -> Result<pb::WatchResponse, Status> {
     drop(timeout(REFUSAL_TIMEOUT, requests.message()).await);
-    Ok(response(header, Notice { id: -1, revision: 0, what: NoticeKind::Refused(WatchError::Denied(why)) }))
+    Ok(response(
+        header,
+        WatchResponse { id: -1, revision: 0, what: WatchResponseKind::Refused(WatchError::Denied(why)) },
+    ))
 }
 
 /// Completes when a watch can be created, or with the reason why the client may not read its keys. A success has the
-/// [count of changes to permissions](consensusctl_kv::Recent::permissions) from before the check.
+/// [count of changes to permissions](consensusctl_kv::EventBuffer::permissions) from before the check.
 type Admission = Pin<Box<dyn Future<Output = Result<Result<u64, KvError>, Status>> + Send>>;
 
 /// A stream of watches. It ends when it is dropped, because the client is gone.
@@ -196,8 +200,8 @@ impl Session {
     /// done for it.
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
-            if let Some(notice) = self.watches.next_notice() {
-                if let NoticeKind::Compacted(_) | NoticeKind::Failed(_) = &notice.what {
+            if let Some(notice) = self.watches.next_response() {
+                if let WatchResponseKind::Compacted(_) | WatchResponseKind::Failed(_) = &notice.what {
                     self.permits.remove(&notice.id);
                 }
                 return Ok(response(self.header, notice));
@@ -370,28 +374,30 @@ fn watch_request(create: &pb::WatchCreateRequest) -> WatchRequest {
     }
 }
 
-fn response(header: Header, notice: Notice) -> pb::WatchResponse {
-    let Notice { id, revision, what } = notice;
+fn response(header: Header, notice: WatchResponse) -> pb::WatchResponse {
+    let WatchResponse { id, revision, what } = notice;
     let response =
         pb::WatchResponse { header: Some(header.at(revision)), watch_id: id, ..pb::WatchResponse::default() };
     match what {
-        NoticeKind::Created => pb::WatchResponse { created: true, ..response },
-        NoticeKind::Refused(error) => {
+        WatchResponseKind::Created => pb::WatchResponse { created: true, ..response },
+        WatchResponseKind::Refused(error) => {
             pb::WatchResponse { created: true, canceled: true, cancel_reason: error.to_string(), ..response }
         }
-        NoticeKind::Cancelled => pb::WatchResponse { canceled: true, ..response },
-        NoticeKind::Failed(reason) => pb::WatchResponse { canceled: true, cancel_reason: reason, ..response },
-        NoticeKind::Compacted(compacted) => pb::WatchResponse {
+        WatchResponseKind::Cancelled => pb::WatchResponse { canceled: true, ..response },
+        WatchResponseKind::Failed(reason) => {
+            pb::WatchResponse { canceled: true, cancel_reason: reason, ..response }
+        }
+        WatchResponseKind::Compacted(compacted) => pb::WatchResponse {
             canceled: true,
             compact_revision: compacted.revision,
             cancel_reason: KvError::Compacted.to_string(),
             ..response
         },
-        NoticeKind::Changes { changes, prev_kv, more } => {
+        WatchResponseKind::Changes { changes, prev_kv, more } => {
             let events =
                 changes.iter().map(|change| consensusctl_client::proto::to_event(change, prev_kv)).collect();
             pb::WatchResponse { events, fragment: more, ..response }
         }
-        NoticeKind::Progress => response,
+        WatchResponseKind::Progress => response,
     }
 }

@@ -7,8 +7,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use consensusctl_core::transport::Subject;
-use consensusctl_net::tls::{Caller, ServerStream};
-use consensusctl_net::transport::{Gate, Gathered};
+use consensusctl_net::tls::{PeerIdentity, ServerStream};
+use consensusctl_net::transport::{CoalescingWriter, Gate};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
@@ -36,7 +36,7 @@ const HTTP1_BUFFER: usize = 408 << 10;
 ///
 /// While the node is paused, nothing is read or written, so that clients find it as silent as a process after SIGSTOP.
 pub(crate) struct Connection {
-    stream: Gathered<ServerStream>,
+    stream: CoalescingWriter<ServerStream>,
     gate: Gate,
     /// Completes when the gate opens; `None` while it is open.
     paused: Option<Signal>,
@@ -82,7 +82,7 @@ impl Connection {
         let idle_timer = Some(Box::pin(tokio::time::sleep(IDLE_TIMEOUT)));
         let (kept_open, rewriter) = (Arc::default(), AuthorityRewriter::new());
         let cut: Option<Signal> = Some(Box::pin(cut));
-        let (stream, buffered) = (Gathered::new(stream), HeldMemory::new(slot.memory()));
+        let (stream, buffered) = (CoalescingWriter::new(stream), HeldMemory::new(slot.memory()));
         let (paused, delay) = (None, None);
         Self {
             stream,
@@ -280,7 +280,7 @@ impl Connected for Connection {
 /// What the services know about the connection of a call: an extension of its request.
 #[derive(Clone)]
 pub(crate) struct ConnectionInfo {
-    pub(crate) caller: Caller,
+    pub(crate) caller: PeerIdentity,
     pub(crate) memory: ConnectionMemory,
     pub(crate) flow: Flow,
     pub(crate) throttle: Arc<Throttle>,

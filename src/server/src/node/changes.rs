@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use consensusctl_kv::{Changes, Compacted, KeyRange, NOTICE_BYTES, Recent, Store, Update};
+use consensusctl_kv::{Changes, Compacted, EventBuffer, KeyRange, Store, Update, WATCH_RESPONSE_BYTES};
 use consensusctl_node::{Handle, NodeError};
 use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 
@@ -28,7 +28,7 @@ const MAX_PAST_READS: usize = 2;
 /// What all followers of a node share.
 #[derive(Clone, Debug)]
 pub(crate) struct Publisher {
-    groups: Arc<[watch::Sender<Recent>; GROUPS]>,
+    groups: Arc<[watch::Sender<EventBuffer>; GROUPS]>,
     past_reads: Arc<Semaphore>,
     /// Weak, so that the hub ends with the store thread.
     hub: async_mpsc::WeakUnboundedSender<ToHub>,
@@ -49,12 +49,12 @@ impl Publisher {
     }
 
     /// Adds a follower.
-    fn subscribe(&self) -> watch::Receiver<Recent> {
+    fn subscribe(&self) -> watch::Receiver<EventBuffer> {
         self.groups[self.followers() / GROUP_SIZE % GROUPS].subscribe()
     }
 
     /// Wakes one group after the other.
-    async fn publish(&self, recent: &Recent) {
+    async fn publish(&self, recent: &EventBuffer) {
         for group in self.groups.iter() {
             group.send_replace(recent.clone());
             if !group.is_closed() {
@@ -74,7 +74,7 @@ pub(crate) enum ToHub {
 
 /// Publishes the store's changes until the store thread has ended.
 pub(crate) async fn run_hub(mut messages: async_mpsc::UnboundedReceiver<ToHub>, publisher: Publisher) {
-    let (mut batch, mut recent) = (Vec::new(), Recent::default());
+    let (mut batch, mut recent) = (Vec::new(), EventBuffer::default());
     while messages.recv_many(&mut batch, MAX_BATCH).await > 0 {
         let (mut is_new, mut waiting) = (false, Vec::new());
         for message in batch.drain(..) {
@@ -99,7 +99,7 @@ pub(crate) async fn run_hub(mut messages: async_mpsc::UnboundedReceiver<ToHub>, 
 /// Follows the changes of a node's store.
 #[derive(Debug)]
 pub(crate) struct Follower {
-    recent: watch::Receiver<Recent>,
+    recent: watch::Receiver<EventBuffer>,
     publisher: Publisher,
     node: Handle<Store>,
 }
@@ -113,7 +113,7 @@ impl Follower {
     }
 
     /// The latest changes.
-    pub(crate) fn recent(&mut self) -> Recent {
+    pub(crate) fn recent(&mut self) -> EventBuffer {
         self.recent.borrow_and_update().clone()
     }
 
@@ -140,7 +140,7 @@ impl Follower {
         let (node, past_reads) = (self.node.clone(), Arc::clone(&self.publisher.past_reads));
         async move {
             let _permit = past_reads.acquire().await.map_err(|_| NodeError::Stopped)?;
-            node.scan(move |store| store.changes(&keys, from, NOTICE_BYTES)).await
+            node.scan(move |store| store.changes(&keys, from, WATCH_RESPONSE_BYTES)).await
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use consensusctl_core::FaultModel;
-use consensusctl_kv::{Expiry, Finding, Maintenance, Renewal};
+use consensusctl_kv::{Expiry, ExpiryVote, Maintenance, Renewal};
 use consensusctl_node::NodeError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -109,7 +109,7 @@ enum Reported {
 }
 
 /// Proposes the findings.
-async fn report(node: Handle, findings: Vec<Finding>) -> Reported {
+async fn report(node: Handle, findings: Vec<ExpiryVote>) -> Reported {
     match node.maintain(Maintenance::ExpireLeases(findings)).await {
         Ok(_) => Reported::Ordered,
         Err(error) => {

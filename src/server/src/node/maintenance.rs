@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use consensusctl_core::FaultModel;
-use consensusctl_kv::{AlarmResponse, CompactionResponse, Maintenance, Response, Upkeep};
+use consensusctl_kv::{AlarmResponse, CompactionResponse, Maintenance, MaintenanceVoter, Response};
 use consensusctl_node::{NodeError, wall_time};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -16,7 +16,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Does the regular work until the node has stopped.
 pub(crate) async fn run_upkeep(node: Handle, limits: StoreLimits) {
-    let mut upkeep = Upkeep::new(node.id(), limits.history, limits.quota);
+    let mut upkeep = MaintenanceVoter::new(node.id(), limits.history, limits.quota);
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -32,7 +32,7 @@ pub(crate) async fn run_upkeep(node: Handle, limits: StoreLimits) {
     }
 }
 
-async fn check(node: &Handle, upkeep: &mut Upkeep) -> Result<(), NodeError> {
+async fn check(node: &Handle, upkeep: &mut MaintenanceVoter) -> Result<(), NodeError> {
     let leads = node.status(false).await?.replica.leader == Some(node.id().0);
     // A primary that lies might not continue a compaction.
     let continues = leads || node.fault_model() == FaultModel::Byzantine;

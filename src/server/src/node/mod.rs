@@ -16,10 +16,10 @@ use changes::{Publisher, ToHub};
 use consensusctl_core::machine::Observer;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{Digest, State};
-use consensusctl_engine::Seal;
+use consensusctl_engine::Attestation;
 use consensusctl_engine::telemetry::{ALARM, NodeStatus, Version};
 use consensusctl_kv::{ChangeFeed, HistoryLimits, KvError, Maintenance, Payload, Renewal, Reply, Store};
-use consensusctl_node::{self as node, Answer, CLIENT_THREADS, NodeConfig, NodeError, StartError};
+use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
 use leases::RemainingTime;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -147,7 +147,7 @@ impl Handle {
     }
 
     /// Asks for maintenance in the name of this node.
-    pub(crate) async fn maintain(&self, maintenance: Maintenance) -> Result<Answer<Reply>, NodeError> {
+    pub(crate) async fn maintain(&self, maintenance: Maintenance) -> Result<NodeReply<Reply>, NodeError> {
         self.execute(&Payload::Maintenance(maintenance)).await
     }
 
@@ -183,7 +183,7 @@ impl Handle {
     }
 
     /// Signs that this node has a state. `None` unless it is the last one that was frozen, and the node has a key.
-    pub(crate) async fn sign_state(&self, state: &Digest) -> Result<Option<Seal>, NodeError> {
+    pub(crate) async fn sign_state(&self, state: &Digest) -> Result<Option<Attestation>, NodeError> {
         let digest = *state;
         self.attest(digest, move |store| store.frozen(&digest).is_some()).await
     }

@@ -5,7 +5,7 @@ use consensusctl_client::proto::pb::control::{
     SetDiskFaultRequest, SetMisbehaviourRequest, SetPartitionRequest,
 };
 use consensusctl_client::{ControlClient, Error};
-use consensusctl_core::{Misbehaviour, NodeId};
+use consensusctl_core::{Attack, NodeId};
 use consensusctl_wal::DiskFault;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -110,7 +110,7 @@ async fn faults_are_refused_outside_laboratory_mode() {
 async fn an_unsupported_misbehaviour_is_refused_and_clearing_it_is_not() {
     let node = start(true).await;
     let client = operator(&node);
-    let refused = client.set_misbehaviour(Some(&Misbehaviour::new("silent", 1))).await.unwrap_err();
+    let refused = client.set_misbehaviour(Some(&Attack::new("silent", 1))).await.unwrap_err();
     assert!(refused.to_string().contains("tolerates crashes only"), "{refused}");
     client.set_misbehaviour(None).await.unwrap();
     assert_eq!(client.status(true).await.unwrap().misbehaviour, None);

@@ -7,7 +7,7 @@ use consensusctl_client::{Client, Options};
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{Configuration, DataId, Keys, NodeId};
 use consensusctl_kv::{PutRequest, RangeRequest};
-use consensusctl_net::tls::{Authority, ClientPolicy, ClientTls, Credentials};
+use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, ClientTls, Credentials};
 use consensusctl_node::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig};
 use consensusctl_raft::Raft;
 use consensusctl_wal::{DiskFault, WalOptions};
@@ -28,7 +28,7 @@ pub(crate) struct Served {
     pub(super) stop: oneshot::Sender<()>,
     pub(super) server: JoinHandle<Result<(), ServeError>>,
     pub(super) node: Node,
-    authority: Authority,
+    authority: CertificateAuthority,
     _data: tempfile::TempDir,
 }
 
@@ -74,7 +74,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
     let data = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let authority = Authority::generate().unwrap();
+    let authority = CertificateAuthority::generate().unwrap();
     let issued = authority.issue_to_node(NodeId(1), ["127.0.0.1"]).unwrap();
     let members = std::iter::once((1, &*address)).chain(others.iter().copied());
     let config = NodeConfig {
@@ -93,7 +93,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         clients,
         keys: Keys::default(),
         data_dir: data.path().join("node"),
-        create: Some(DataId::FOUNDING),
+        create: Some(DataId::BOOTSTRAP),
         anchor: None,
         laboratory,
         record_events: true,

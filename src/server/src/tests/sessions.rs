@@ -4,7 +4,7 @@ use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::session::session_service_client::SessionServiceClient;
 use consensusctl_client::proto::pb::session::{BatchRequest, ExecuteRequest, OpenRequest};
 use consensusctl_client::proto::{MAX_BATCH_COMMANDS, OUTCOME, SESSION};
-use consensusctl_core::{Change, Decode as _, Encode as _, Index, NodeId, Seat};
+use consensusctl_core::{Decode as _, Encode as _, Index, MemberSpec, MembershipChange, NodeId};
 use consensusctl_kv::{Command, KvError, Maintenance, Op, Payload, PutRequest, Reply, Response, SessionTag};
 use tonic::{Code, Request};
 
@@ -57,8 +57,8 @@ async fn a_number_used_for_two_commands_is_an_error() {
 async fn clients_cannot_change_the_members() {
     let node = start(true).await;
     let mut sessions = SessionServiceClient::connect(format!("http://{}", node.address)).await.unwrap();
-    let members = [(NodeId(9), Seat::new("localhost:9".to_owned(), true))].into();
-    let command = Payload::Change(Change::new(Index::ZERO, members)).to_bytes();
+    let members = [(NodeId(9), MemberSpec::new("localhost:9".to_owned(), true))].into();
+    let command = Payload::MembershipChange(MembershipChange::new(Index::ZERO, members)).to_bytes();
     let refused = sessions.execute(ExecuteRequest { command }).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
 }
@@ -75,7 +75,7 @@ async fn each_command_of_a_batch_is_checked_and_answered_by_itself() {
         "nonsense".into(),
         without_session(Op::Put(put("", "1"))),
         Payload::Maintenance(Maintenance::ExpireLeases(Vec::new())).to_bytes(),
-        Payload::Change(Change::new(Index::ZERO, [].into())).to_bytes(),
+        Payload::MembershipChange(MembershipChange::new(Index::ZERO, [].into())).to_bytes(),
         write.to_bytes(),
     ];
     let results = sessions.batch(BatchRequest { commands }).await.unwrap().into_inner().results;

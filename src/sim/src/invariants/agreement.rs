@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use consensusctl_core::simulation::{Checked, Fingerprint, Violation};
+use consensusctl_core::simulation::{CheckResult, Fingerprint, Violation};
 use consensusctl_core::{Committed, Digest, Encode as _, Epoch, Index, NodeId};
 
 /// What all nodes have agreed on so far, as reported by the first node.
@@ -18,7 +18,7 @@ pub(crate) struct Agreement {
 
 impl Agreement {
     /// State machine safety: no two nodes execute different slots at the same index.
-    pub(crate) fn slot(&mut self, node: NodeId, slot: &Committed) -> Checked {
+    pub(crate) fn slot(&mut self, node: NodeId, slot: &Committed) -> CheckResult {
         let mut print = Fingerprint::of(&slot.proposals);
         slot.configuration.iter().for_each(|configuration| print.bytes(&configuration.to_bytes()));
         let found = (slot.epoch, print.value());
@@ -61,7 +61,7 @@ impl Agreement {
 
     /// A linearizable read sees everything that was committed when it was requested, so its read point must not be
     /// lower.
-    pub(crate) fn read_point(node: NodeId, at: Index, committed: Index) -> Checked {
+    pub(crate) fn read_point(node: NodeId, at: Index, committed: Index) -> CheckResult {
         if at >= committed {
             return Ok(());
         }
@@ -74,7 +74,7 @@ impl Agreement {
     }
 
     /// Compares states at the same index by their digest.
-    pub(crate) fn digest(&mut self, node: NodeId, index: Index, digest: Digest) -> Checked {
+    pub(crate) fn digest(&mut self, node: NodeId, index: Index, digest: Digest) -> CheckResult {
         let (known, first) = *self.digests.entry(index).or_insert((digest, node));
         self.compared += u64::from(first != node);
         if known == digest {

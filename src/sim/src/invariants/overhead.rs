@@ -3,7 +3,7 @@
 //! The limits are about twice the highest values that were measured; `docs/simulator.md` lists these.
 
 use consensusctl_core::Receiving;
-use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 
 use crate::workload::Workload;
 use crate::world::World;
@@ -58,7 +58,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let honest = self.observed.traffic.iter().filter(|((from, ..), _)| !self.nodes[*from].lies);
         Effort {
             at: self.now,
-            elections: self.observed.watch.elections(),
+            elections: self.observed.invariants.elections(),
             calls: self.observed.stats.operations + self.observed.stats.retries,
             slots: self.observed.agreement.last().0,
             messages: honest.map(|(_, count)| count).sum(),
@@ -68,7 +68,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// At the end of a run: since the faults ended, the nodes have done no more than the calls needed.
-    pub(crate) fn no_wasted_effort(&self) -> Checked {
+    pub(crate) fn no_wasted_effort(&self) -> CheckResult {
         let Some(before) =
             self.progress.effort_until_calm.filter(|_| !self.plan.participants.outside_the_fault_model)
         else {

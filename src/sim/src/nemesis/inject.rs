@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use consensusctl_core::simulation::{Checked, Dice, Simulated, Watch as _};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated};
 use consensusctl_core::{Index, Input, NodeId};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_wal as wal;
@@ -18,14 +18,14 @@ use crate::world::{DATA_DIR, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Starts a fault. If it has no effect, such as the crash of a node that is down, it is skipped and not counted.
-    pub(crate) fn inject(&mut self, position: usize) -> Checked {
+    pub(crate) fn inject(&mut self, position: usize) -> CheckResult {
         let injection = self.plan.schedule[position].clone();
         let n = match injection.target {
             Target::Leader => self.leader().unwrap_or(0),
             Target::Node(n) => n,
         };
-        let mut dice = Dice::new(injection.seed, 1);
-        if !self.begin(n, &injection, &mut dice)? {
+        let mut rng = Rng::new(injection.seed, 1);
+        if !self.begin(n, &injection, &mut rng)? {
             return Ok(());
         }
         *self.observed.stats.injected.entry(injection.fault.name()).or_default() += 1;
@@ -36,7 +36,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    fn begin(&mut self, n: usize, injection: &Injection, dice: &mut Dice) -> Checked<bool> {
+    fn begin(&mut self, n: usize, injection: &Injection, rng: &mut Rng) -> CheckResult<bool> {
         let up = self.nodes[n].replica.is_some();
         let away = injection.lasts;
         match injection.fault {
@@ -49,8 +49,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 Ok(true)
             }
             Fault::Kill | Fault::PowerLoss | Fault::TornWrites if up => {
-                let crash = crash_by(injection.fault, away, dice);
-                let effects = dice.below(*dice.clone().pick(&[1, 8, 40]));
+                let crash = crash_by(injection.fault, away, rng);
+                let effects = rng.below(*rng.clone().pick(&[1, 8, 40]));
                 self.nodes[n].pending_crash = Some(PendingCrash { effects, after: None, copy: None, crash });
                 Ok(true)
             }
@@ -59,8 +59,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 Ok(false)
             }
             Fault::MidWrite if up => {
-                self.nodes[n].disk.power_off_after(dice.below(12));
-                self.nodes[n].storage.armed = Some(crash_by(Fault::TornWrites, away, dice));
+                self.nodes[n].disk.power_off_after(rng.below(12));
+                self.nodes[n].storage.armed = Some(crash_by(Fault::TornWrites, away, rng));
                 Ok(true)
             }
             Fault::FailSync | Fault::FailWrite if up => {
@@ -69,15 +69,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 } else {
                     self.nodes[n].disk.fail_next_write();
                 }
-                let kind = *dice.pick(&[Fault::Kill, Fault::PowerLoss, Fault::TornWrites]);
-                self.nodes[n].storage.armed = Some(crash_by(kind, away, dice));
+                let kind = *rng.pick(&[Fault::Kill, Fault::PowerLoss, Fault::TornWrites]);
+                self.nodes[n].storage.armed = Some(crash_by(kind, away, rng));
                 Ok(true)
             }
             Fault::Blackout => {
                 for n in 0..self.nodes.len() {
                     if self.nodes[n].replica.is_some() {
-                        let away = away / 4 + dice.below(away);
-                        let crash = crash_by(Fault::TornWrites, away, dice);
+                        let away = away / 4 + rng.below(away);
+                        let crash = crash_by(Fault::TornWrites, away, rng);
                         self.crash(n, &crash);
                     }
                 }
@@ -88,12 +88,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 Ok(true)
             }
             Fault::ClockRate | Fault::ClockJump => {
-                self.turn_clock(n, injection.fault, dice);
+                self.turn_clock(n, injection.fault, rng);
                 Ok(true)
             }
             Fault::SlowSync => {
                 self.nodes[n].storage.slow_sync =
-                    dice.between(5_000, *dice.clone().pick(&[20_000, 100_000, 800_000]));
+                    rng.between(5_000, *rng.clone().pick(&[20_000, 100_000, 800_000]));
                 Ok(true)
             }
             Fault::StallSync => {
@@ -103,33 +103,33 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Fault::FullDisk => {
                 let disk = &self.nodes[n].disk;
                 // A new file needs disk space and a file descriptor.
-                if dice.below(4) == 0 {
+                if rng.below(4) == 0 {
                     disk.refuse_opens(true);
                 } else {
-                    disk.set_capacity(Some(disk.used() + dice.below(64 << 10)));
+                    disk.set_capacity(Some(disk.used() + rng.below(64 << 10)));
                 }
                 self.nodes[n].storage.full = true;
                 Ok(true)
             }
-            Fault::Rot => Ok(self.begin_rot(n, away, dice)),
+            Fault::Rot => Ok(self.begin_rot(n, away, rng)),
             Fault::WrongState => Ok(self.begin_wrong_state(n)),
-            Fault::Transfer => self.transfer(dice),
-            Fault::Members => Ok(self.request_members(n, Some(dice))),
-            Fault::Wipe => Ok(self.wipe(n, away, dice)),
-            Fault::OldCopy => Ok(self.restore_old_copy(n, away, dice)),
+            Fault::Transfer => self.transfer(rng),
+            Fault::Members => Ok(self.request_members(n, Some(rng))),
+            Fault::Wipe => Ok(self.wipe(n, away, rng)),
+            Fault::OldCopy => Ok(self.restore_old_copy(n, away, rng)),
             // Crashes of nodes that are down.
             _ => Ok(false),
         }
     }
 
-    fn turn_clock(&mut self, n: usize, fault: Fault, dice: &mut Dice) {
+    fn turn_clock(&mut self, n: usize, fault: Fault, rng: &mut Rng) {
         let rate = self.nodes[n].clock.rate();
         if fault == Fault::ClockRate {
-            let rate = *dice.pick(&[300, 700, 950, 1050, 1500, 3000]);
+            let rate = *rng.pick(&[300, 700, 950, 1050, 1500, 3000]);
             self.nodes[n].clock.set(self.now, rate, 0);
         } else {
-            let jump = *dice.pick(&[10_000, 300_000, 2_000_000, 60_000_000]);
-            self.nodes[n].clock.set(self.now, rate, dice.between(1, jump));
+            let jump = *rng.pick(&[10_000, 300_000, 2_000_000, 60_000_000]);
+            self.nodes[n].clock.set(self.now, rate, rng.between(1, jump));
         }
         self.reset_timer(n);
     }
@@ -142,20 +142,20 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    fn transfer(&mut self, dice: &mut Dice) -> Checked<bool> {
+    fn transfer(&mut self, rng: &mut Rng) -> CheckResult<bool> {
         let Some(leader) = self.leader().filter(|leader| self.nodes[*leader].pause.faults == 0) else {
             return Ok(false);
         };
-        let to = NodeId(dice.between(0, self.plan.participants.nodes as u64));
+        let to = NodeId(rng.between(0, self.plan.participants.nodes as u64));
         let to = Some(to).filter(|to| *to != NodeId::ZERO);
-        self.observed.watch.dismissed(self.nodes[leader].id);
+        self.observed.invariants.dismissed(self.nodes[leader].id);
         self.core(leader, Input::TransferLeadership(to))?;
         Ok(true)
     }
 
     /// A node's disk is replaced by an older copy, unless too many nodes are faulty already. The first time, only the
     /// copy is made.
-    fn restore_old_copy(&mut self, n: usize, away: u64, dice: &mut Dice) -> bool {
+    fn restore_old_copy(&mut self, n: usize, away: u64, rng: &mut Rng) -> bool {
         if self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
             return false;
         }
@@ -166,22 +166,22 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let Some(copy) = self.nodes[n].storage.copy.replace(now).filter(|_| self.may_get_old_copy()) else {
             return false;
         };
-        let crash = crash_by(Fault::PowerLoss, away, dice);
-        if self.restarts_in_doubt() && dice.chance(500) {
+        let crash = crash_by(Fault::PowerLoss, away, rng);
+        if self.restarts_in_doubt() && rng.chance(500) {
             // The node forgets what it promises in the next election, and is back before it ends.
-            let crash = NodeCrash { away: dice.between(1_000, 200_000), ..crash };
+            let crash = NodeCrash { away: rng.between(1_000, 200_000), ..crash };
             let after = self.nodes[n].replica.as_ref().map(|replica| replica.sequencer.status().epoch);
-            let (effects, copy) = (dice.below(12), Some(copy));
+            let (effects, copy) = (rng.below(12), Some(copy));
             self.nodes[n].pending_crash = Some(PendingCrash { effects, after, copy, crash });
         } else {
             self.crash_with_copy(n, &crash, copy);
             if self.restarts_in_doubt()
                 && let Some(leader) = self.leader()
-                && dice.chance(500)
+                && rng.chance(500)
             {
                 // It may be the only other node that has what was forgotten, and is back a little earlier or later.
-                let away = dice.between(away / 2, away + 1_000_000);
-                self.crash(leader, &crash_by(Fault::Kill, away, dice));
+                let away = rng.between(away / 2, away + 1_000_000);
+                self.crash(leader, &crash_by(Fault::Kill, away, rng));
             }
         }
         true
@@ -202,12 +202,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Damages the disk, unless too many nodes are faulty already.
-    fn begin_rot(&mut self, n: usize, away: u64, dice: &mut Dice) -> bool {
+    fn begin_rot(&mut self, n: usize, away: u64, rng: &mut Rng) -> bool {
         if self.spare() == 0 || self.nodes[n].replica.is_none() || self.nodes[n].lies {
             return false;
         }
-        self.nodes[n].storage.rot = Some(dice.any());
-        let crash = crash_by(Fault::TornWrites, away, dice);
+        self.nodes[n].storage.rot = Some(rng.any());
+        let crash = crash_by(Fault::TornWrites, away, rng);
         self.crash(n, &crash);
         true
     }
@@ -215,20 +215,20 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Damages the state in memory, unless too many nodes are faulty already. The protocol must tolerate lies, so that
     /// the other nodes can tell.
     fn begin_wrong_state(&mut self, n: usize) -> bool {
-        if P::LIES.is_empty() || self.spare() == 0 || self.nodes[n].is_faulty() {
+        if P::TOLERATED_ATTACKS.is_empty() || self.spare() == 0 || self.nodes[n].is_faulty() {
             return false;
         }
         self.nodes[n].wrong_state = WrongState::Due;
-        self.observed.watch.memory_error(self.nodes[n].id);
+        self.observed.invariants.memory_error(self.nodes[n].id);
         true
     }
 
     /// A node loses its data, unless too many nodes are faulty already.
-    fn wipe(&mut self, n: usize, away: u64, dice: &mut Dice) -> bool {
+    fn wipe(&mut self, n: usize, away: u64, rng: &mut Rng) -> bool {
         if !self.may_lose_data() || self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
             return false;
         }
-        let crash = crash_by(Fault::PowerLoss, away, dice);
+        let crash = crash_by(Fault::PowerLoss, away, rng);
         self.crash(n, &crash);
         self.empty_disk(n);
         self.spend_key(n);
@@ -239,7 +239,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// last batch. Damage in the last batch looks like a torn write, which is outside the fault model.
     pub(crate) fn damage(&mut self, n: usize) {
         let Some(seed) = self.nodes[n].storage.rot.take() else { return };
-        let mut dice = Dice::new(seed, 2);
+        let mut rng = Rng::new(seed, 2);
         let mut places = Vec::new();
         let mut segments = Vec::new();
         let disk = self.disk(n);
@@ -258,9 +258,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if inspected.is_err() || places.is_empty() {
             return;
         }
-        let (file, offset, bytes) = dice.pick(&places).clone();
-        let at = offset + dice.below(bytes);
-        disk.rot(&file, at, 1 << dice.below(8));
+        let (file, offset, bytes) = rng.pick(&places).clone();
+        let at = offset + rng.below(bytes);
+        disk.rot(&file, at, 1 << rng.below(8));
         self.nodes[n].storage.rotten = true;
         self.trace_at(n, EventKind::Fault, || format!("✗ byte {at} of {} changes", file.display()));
     }
@@ -331,7 +331,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Ends all faults, except that a minority of the nodes may stay down or cut off.
-    pub(crate) fn calm_down(&mut self, mut dice: Dice) {
+    pub(crate) fn calm_down(&mut self, mut rng: Rng) {
         self.network.heal();
         for n in 0..self.nodes.len() {
             self.nodes[n].disk.set_capacity(None);
@@ -349,15 +349,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.crash(n, &pending_crash.crash);
             }
             if self.nodes[n].storage.armed.is_some() {
-                let crash = crash_by(Fault::PowerLoss, 0, &mut dice);
+                let crash = crash_by(Fault::PowerLoss, 0, &mut rng);
                 self.crash(n, &crash);
             }
-            let away = dice.below(500_000);
+            let away = rng.below(500_000);
             let life = self.nodes[n].life;
             self.queue.at(self.now + away, SimEvent::Restart { node: n, life });
         }
-        self.leave_some_away(&mut dice);
-        self.leave_some_faults(&mut dice);
+        self.leave_some_away(&mut rng);
+        self.leave_some_faults(&mut rng);
         if self.trace.is_on() {
             self.trace_elsewhere("world".to_owned(), EventKind::Heal, "the faults end".to_owned());
         }
@@ -365,21 +365,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// In some runs, some of the remaining healthy nodes stay down or cut off: at most as many as the protocol
     /// tolerates in total.
-    fn leave_some_away(&mut self, dice: &mut Dice) {
+    fn leave_some_away(&mut self, rng: &mut Rng) {
         let spare = self.spare();
         let needs_all = self.restarts_in_doubt();
-        if spare == 0 || needs_all || self.plan.options.faults.is_none() || !dice.chance(500) {
+        if spare == 0 || needs_all || self.plan.options.faults.is_none() || !rng.chance(500) {
             return;
         }
         let mut order: Vec<usize> =
             self.plan.gateways.iter().copied().filter(|n| !self.nodes[*n].is_faulty()).collect();
-        dice.shuffle(&mut order);
-        for n in order.into_iter().take(dice.between(1, spare as u64) as usize) {
-            if dice.chance(500) {
+        rng.shuffle(&mut order);
+        for n in order.into_iter().take(rng.between(1, spare as u64) as usize) {
+            if rng.chance(500) {
                 self.network.isolate(n);
                 self.trace_at(n, EventKind::Fault, || "✗ stays cut off".to_owned());
             } else {
-                let crash = crash_by(Fault::PowerLoss, 0, dice);
+                let crash = crash_by(Fault::PowerLoss, 0, rng);
                 self.crash(n, &crash);
                 self.nodes[n].availability = Availability::Retired;
             }
@@ -396,17 +396,17 @@ const STAYS: usize = usize::MAX;
 impl<P: Simulated, W: Workload> World<P, W> {
     /// In some runs, a partial partition, a slow disk and different clocks stay to the end. A quorum is still connected,
     /// so it must work.
-    fn leave_some_faults(&mut self, dice: &mut Dice) {
-        if !dice.chance(400) {
+    fn leave_some_faults(&mut self, rng: &mut Rng) {
+        if !rng.chance(400) {
             return;
         }
         let faults = self.plan.options.faults.clone();
-        let n = dice.below(self.plan.participants.nodes as u64) as usize;
+        let n = rng.below(self.plan.participants.nodes as u64) as usize;
         let partitions: Vec<Fault> = PARTIAL.into_iter().filter(|fault| faults.has(*fault)).collect();
         if !partitions.is_empty() && !self.restarts_in_doubt() {
-            let (fault, target) = (*dice.pick(&partitions), Target::Node(n));
+            let (fault, target) = (*rng.pick(&partitions), Target::Node(n));
             let lasts = u64::MAX - self.now;
-            let injection = Injection { number: STAYS, at: self.now, lasts, fault, target, seed: dice.any() };
+            let injection = Injection { number: STAYS, at: self.now, lasts, fault, target, seed: rng.any() };
             self.network.begin(&injection, n);
             if self.will_suffice(&self.connected_nodes()) {
                 self.trace_at(n, EventKind::Fault, || format!("✗ {} stays", fault.name()));
@@ -414,14 +414,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.network.end(STAYS);
             }
         }
-        if faults.has(Fault::SlowSync) && dice.chance(500) {
+        if faults.has(Fault::SlowSync) && rng.chance(500) {
             self.nodes[n].storage.slow_sync =
-                dice.between(5_000, 40_000).min(P::slowest_sync(&self.plan.settings));
+                rng.between(5_000, 40_000).min(P::slowest_sync(&self.plan.settings));
             self.trace_at(n, EventKind::Fault, || "✗ its disk stays slow".to_owned());
         }
-        if faults.has(Fault::ClockRate) && dice.chance(500) {
+        if faults.has(Fault::ClockRate) && rng.chance(500) {
             for n in 0..self.nodes.len() {
-                self.nodes[n].clock.set(self.now, dice.between(800, 1250), 0);
+                self.nodes[n].clock.set(self.now, rng.between(800, 1250), 0);
                 self.reset_timer(n);
             }
         }
@@ -449,11 +449,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
 }
 
 /// What a crash does to the disk.
-fn crash_by(fault: Fault, away: u64, dice: &mut Dice) -> NodeCrash {
+fn crash_by(fault: Fault, away: u64, rng: &mut Rng) -> NodeCrash {
     let (disk, why) = match fault {
         Fault::Kill => (None, "the process is killed"),
         Fault::PowerLoss => (Some(Crash::Lose), "the power fails, and unsynced data is lost"),
-        _ => (Some(Crash::Random(dice.any())), "the power fails, and unsynced data is torn"),
+        _ => (Some(Crash::Random(rng.any())), "the power fails, and unsynced data is torn"),
     };
     NodeCrash { disk, away, why }
 }

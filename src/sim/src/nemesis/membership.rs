@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation, Watch as _};
-use consensusctl_core::{Change, Configuration, DataId, FaultModel, Index, NodeId, Scheme, Seat, SecretKey};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
+use consensusctl_core::{
+    Configuration, DataId, FaultModel, Index, MemberSpec, MembershipChange, NodeId, Scheme, SecretKey,
+};
 use consensusctl_wal::FaultyDisk;
 
 use crate::workload::Workload;
@@ -50,7 +52,7 @@ impl Members {
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// A node has committed this configuration.
-    pub(crate) fn note_configuration(&mut self, configuration: &Configuration) -> Checked {
+    pub(crate) fn note_configuration(&mut self, configuration: &Configuration) -> CheckResult {
         if configuration.keys.contains_key(&THIEF) {
             let detail = format!(
                 "configuration {} was not signed with the operator's present key",
@@ -162,19 +164,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
         })
     }
 
-    /// An operator requests other voters, or without `dice` the same ones with their present keys.
+    /// An operator requests other voters, or without `rng` the same ones with their present keys.
     /// Enough of them must work. Until it is known what became of a request, only the
     /// same one is repeated.
-    pub(crate) fn request_members(&mut self, n: usize, dice: Option<&mut Dice>) -> bool {
-        if !P::MEMBERS_CHANGE || self.nodes[n].replica.is_none() {
+    pub(crate) fn request_members(&mut self, n: usize, rng: Option<&mut Rng>) -> bool {
+        if !P::RECONFIGURABLE || self.nodes[n].replica.is_none() {
             return false;
         }
         let members = &self.observed.members;
         let base = members.committed.index;
         let repeated = members.requested.as_ref().filter(|(before, _)| *before == base);
-        let voters = match (repeated, dice) {
+        let voters = match (repeated, rng) {
             (Some((_, voters)), _) => voters.clone(),
-            (None, Some(dice)) => self.draw_voters(dice),
+            (None, Some(rng)) => self.draw_voters(rng),
             (None, None) => members.committed.voters().swap_remove(0),
         };
         let faulty = voters.iter().filter(|id| self.nodes[id.prev().0 as usize].is_faulty()).count();
@@ -182,22 +184,23 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return false;
         }
         let seat = |(id, votes): (NodeId, bool)| {
-            (id, Seat { key: self.key_of(id), ..Seat::new(String::new(), votes) })
+            (id, MemberSpec { key: self.key_of(id), ..MemberSpec::new(String::new(), votes) })
         };
         let members = voters.iter().map(|id| (*id, true)).chain(self.leaving(&voters));
-        let mut change = Change::new(base, members.map(seat).collect());
+        let mut change = MembershipChange::new(base, members.map(seat).collect());
         self.observed.members.requested = Some((base, voters));
         let [present, void] = self.operator_keys();
         if let Some(former) = self.observed.members.committed.removed().first() {
             // This must be refused.
             let mut reusing = change.clone();
-            reusing
-                .members
-                .insert(*former, Seat { key: self.key_of(*former), ..Seat::new(String::new(), false) });
+            reusing.members.insert(
+                *former,
+                MemberSpec { key: self.key_of(*former), ..MemberSpec::new(String::new(), false) },
+            );
             self.request_change(n, reusing, &present);
         }
         if P::FAULT_MODEL == FaultModel::Byzantine {
-            let forged = Change { keys: [(THIEF, Some(void.public()))].into(), ..change.clone() };
+            let forged = MembershipChange { keys: [(THIEF, Some(void.public()))].into(), ..change.clone() };
             self.request_change(n, forged, &void);
             change.keys.insert(NodeId::OPERATOR, Some(void.public()));
         }
@@ -205,7 +208,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         true
     }
 
-    fn request_change(&mut self, n: usize, change: Change, key: &SecretKey) {
+    fn request_change(&mut self, n: usize, change: MembershipChange, key: &SecretKey) {
         let command = change.sign(CLUSTER_ID, key).to_command();
         self.request(n, Caller::Nobody, ClientRequest::Command(command));
     }
@@ -234,19 +237,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Half of the time, one node more or less. Otherwise, any others. Nodes that were removed keep running, but never return.
-    fn draw_voters(&self, dice: &mut Dice) -> BTreeSet<NodeId> {
+    fn draw_voters(&self, rng: &mut Rng) -> BTreeSet<NodeId> {
         let all = self.plan.participants.nodes as u64;
         let mut voters: BTreeSet<NodeId> = self.observed.members.committed.voters().swap_remove(0);
         let is_free = |id: &NodeId| !self.observed.members.committed.removed().contains(id);
-        if dice.chance(500) {
-            let one = NodeId(dice.between(1, all));
+        if rng.chance(500) {
+            let one = NodeId(rng.between(1, all));
             if !voters.remove(&one) && is_free(&one) {
                 voters.insert(one);
             }
             return voters;
         }
-        let odds = dice.between(300, 1000);
-        (1..=all).map(NodeId).filter(|id| dice.chance(odds) && is_free(id)).collect()
+        let odds = rng.between(300, 1000);
+        (1..=all).map(NodeId).filter(|id| rng.chance(odds) && is_free(id)).collect()
     }
 
     /// The id of a data directory that a node creates now.
@@ -262,7 +265,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let stalled = node.storage.stalled;
         node.storage = Storage { data, stalled, ..Storage::default() };
         let id = node.id;
-        self.observed.watch.emptied(id, data);
+        self.observed.invariants.emptied(id, data);
     }
 }
 

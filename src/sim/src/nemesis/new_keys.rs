@@ -1,6 +1,6 @@
 //! The operator gives a new key to each node that has forgotten what it signed.
 
-use consensusctl_core::simulation::{Dice, Simulated};
+use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_core::{Configuration, FaultModel, Keys, NodeId, PublicKey, SecretKey};
 
 use crate::workload::Workload;
@@ -36,20 +36,20 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Takes the next step to bring a node back: restarts it with a new key, or asks the members to accept that key.
     pub(crate) fn recover_member(&mut self, n: usize) {
-        let (node, mut dice) = (&self.nodes[n], self.operator_dice(n));
+        let (node, mut rng) = (&self.nodes[n], self.operator_dice(n));
         match node.key {
             KeyState::Valid => return,
-            KeyState::Spent if node.replica.is_some() && dice.chance(500) => {
+            KeyState::Spent if node.replica.is_some() && rng.chance(500) => {
                 self.crash(n, &NodeCrash { disk: None, away: 1_000, why: "the operator gives it a new key" });
                 self.replace_key(n);
             }
             KeyState::New if self.observed.members.committed.get(node.id).is_some() => {
-                let through = *dice.pick(&self.gateways());
+                let through = *rng.pick(&self.gateways());
                 self.request_members(through, None);
             }
             KeyState::Spent | KeyState::New => {}
         }
-        self.queue.at(self.now + dice.between(1, PAUSE_US), SimEvent::Recover(n));
+        self.queue.at(self.now + rng.between(1, PAUSE_US), SimEvent::Recover(n));
     }
 
     /// Notes which new keys a committed configuration accepts.
@@ -73,7 +73,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.members.rekeyed.insert(id);
     }
 
-    fn operator_dice(&self, n: usize) -> Dice {
-        Dice::new(self.plan.options.seed ^ self.now << 20, Stream::Operator as u64 + n as u64)
+    fn operator_dice(&self, n: usize) -> Rng {
+        Rng::new(self.plan.options.seed ^ self.now << 20, Stream::Operator as u64 + n as u64)
     }
 }

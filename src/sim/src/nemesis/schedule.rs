@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use consensusctl_core::simulation::Dice;
+use consensusctl_core::simulation::Rng;
 
 use super::faults::Fault;
 
@@ -51,32 +51,32 @@ impl fmt::Display for Target {
 
 /// Draws the faults for a cluster of `nodes` nodes until `end`, in microseconds. Some runs have few faults and others
 /// many, because both find bugs.
-pub(crate) fn draw(dice: &mut Dice, faults: &[(Fault, u32)], nodes: usize, end: u64) -> Vec<Injection> {
-    let gap_ms = *dice.pick(&[200, 500, 500, 1000, 1000, 2000]);
+pub(crate) fn draw(rng: &mut Rng, faults: &[(Fault, u32)], nodes: usize, end: u64) -> Vec<Injection> {
+    let gap_ms = *rng.pick(&[200, 500, 500, 1000, 1000, 2000]);
     // Some runs have only a few kinds of faults, and so more combinations of these.
-    let narrow = dice.chance(400);
+    let narrow = rng.chance(400);
     let all: Vec<u32> = faults.iter().map(|(_, weight)| *weight).collect();
     let some: Vec<u32> =
-        all.iter().map(|weight| if narrow && dice.chance(600) { 0 } else { *weight }).collect();
+        all.iter().map(|weight| if narrow && rng.chance(600) { 0 } else { *weight }).collect();
     let weights = if some.iter().all(|weight| *weight == 0) { all } else { some };
     let mut injections = Vec::new();
     let mut at = 500_000;
     while at < end {
-        at += dice.between(1, 2 * gap_ms * 1000);
-        let Some(drawn) = dice.weighted(&weights) else { break };
+        at += rng.between(1, 2 * gap_ms * 1000);
+        let Some(drawn) = rng.weighted(&weights) else { break };
         let (fault, _) = faults[drawn];
         let target =
-            if dice.chance(450) { Target::Leader } else { Target::Node(dice.below(nodes as u64) as usize) };
-        let lasts = duration(dice, fault);
-        injections.push(Injection { number: injections.len(), at, lasts, fault, target, seed: dice.any() });
+            if rng.chance(450) { Target::Leader } else { Target::Node(rng.below(nodes as u64) as usize) };
+        let lasts = duration(rng, fault);
+        injections.push(Injection { number: injections.len(), at, lasts, fault, target, seed: rng.any() });
     }
     injections.retain(|injection| injection.at < end);
     injections
 }
 
 /// Short and long durations: close to an election timeout, and far above it.
-fn duration(dice: &mut Dice, fault: Fault) -> u64 {
-    let long = dice.chance(250);
+fn duration(rng: &mut Rng, fault: Fault) -> u64 {
+    let long = rng.chance(250);
     let (low, high) = match fault {
         Fault::Kill
         | Fault::PowerLoss
@@ -101,7 +101,7 @@ fn duration(dice: &mut Dice, fault: Fault) -> u64 {
         _ if long => (1500, 6000),
         _ => (100, 1500),
     };
-    dice.between(low * 1000, high * 1000)
+    rng.between(low * 1000, high * 1000)
 }
 
 #[cfg(test)]
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn a_seed_has_one_schedule_and_only_wanted_faults() {
         let mix = FaultMix::parse("crashes").unwrap();
-        let draw = |seed| draw(&mut Dice::new(seed, 0), &mix.of_interest(false, false), 5, 30_000_000);
+        let draw = |seed| draw(&mut Rng::new(seed, 0), &mix.of_interest(false, false), 5, 30_000_000);
         assert_eq!(draw(3), draw(3));
         assert_ne!(draw(3), draw(4));
         assert!(draw(3).iter().all(|injection| mix.has(injection.fault) && injection.at < 30_000_000));

@@ -5,7 +5,7 @@
 //! one. No node may accept a link from any of them, so no message of theirs can have an effect. Nodes decide this with
 //! the same code as in production.
 
-use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation};
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::transport::{Identity, Introduction, Subject};
 use consensusctl_core::{Keys, NodeId};
 
@@ -34,12 +34,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// What identifies a node, as in production: only protocols that tolerate lies have keys.
     fn identity(&self, n: usize) -> Identity {
         let node = &self.nodes[n];
-        let keys = if P::LIES.is_empty() { Keys::default() } else { self.plan.keys[&node.id].clone() };
+        let keys =
+            if P::TOLERATED_ATTACKS.is_empty() { Keys::default() } else { self.plan.keys[&node.id].clone() };
         Identity { cluster_id: CLUSTER_ID, me: node.id, protocol: P::NAME, instance: node.life.into(), keys }
     }
 
     /// A node that has started can open links to all others.
-    pub(crate) fn open_links(&self, n: usize) -> Checked {
+    pub(crate) fn open_links(&self, n: usize) -> CheckResult {
         let starting = self.identity(n);
         let (me, proved) = (starting.me, Some(Subject::Node(starting.me)));
         for other in (0..self.nodes.len()).filter(|other| self.nodes[*other].id != me) {
@@ -53,14 +54,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// A stranger tries to open a link.
-    pub(crate) fn on_stranger(&mut self) -> Checked {
-        let dice = &mut self.strangers;
+    pub(crate) fn on_stranger(&mut self) -> CheckResult {
+        let rng = &mut self.strangers;
         let nodes = self.plan.participants.nodes as u64;
         if nodes < 2 {
             return Ok(());
         }
-        let callee = dice.below(nodes) as usize;
-        let claimed = (callee + dice.between(1, nodes - 1) as usize) % nodes as usize;
+        let callee = rng.below(nodes) as usize;
+        let claimed = (callee + rng.between(1, nodes - 1) as usize) % nodes as usize;
         let mut flaws = vec![
             Flaw::NoCertificate,
             Flaw::CertificateOfOperator,
@@ -70,11 +71,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Flaw::OtherCallee,
         ];
         // Everyone knows the keys of the founding members, so these can stand for clients.
-        if !P::LIES.is_empty() && claimed < self.plan.participants.founding().len() {
+        if !P::TOLERATED_ATTACKS.is_empty() && claimed < self.plan.participants.founding().len() {
             flaws.push(Flaw::WrongSignature);
         }
-        let flaw = *dice.pick(&flaws);
-        let next = self.now + dice.between(1, PAUSE_US);
+        let flaw = *rng.pick(&flaws);
+        let next = self.now + rng.between(1, PAUSE_US);
         self.queue.at(next, SimEvent::Stranger);
         let (callee, claimed) = (self.identity(callee), self.identity(claimed));
         let (said, proved) = attempt(flaw, &claimed, callee.me, &mut self.strangers);
@@ -92,25 +93,20 @@ impl<P: Simulated, W: Workload> World<P, W> {
 }
 
 /// What a stranger says and proves. Everything is as the real member would do it, except for the flaw.
-fn attempt(
-    flaw: Flaw,
-    claimed: &Identity,
-    callee: NodeId,
-    dice: &mut Dice,
-) -> (Introduction, Option<Subject>) {
+fn attempt(flaw: Flaw, claimed: &Identity, callee: NodeId, rng: &mut Rng) -> (Introduction, Option<Subject>) {
     let mut said = claimed.introduce(callee);
     let mut proved = Some(Subject::Node(claimed.me));
-    let other = NodeId(claimed.me.0 + dice.between(1, 9));
+    let other = NodeId(claimed.me.0 + rng.between(1, 9));
     match flaw {
         Flaw::NoCertificate => proved = None,
         Flaw::CertificateOfOperator => proved = Some(Subject::Operator),
         Flaw::CertificateOfAnotherMember => proved = Some(Subject::Node(other)),
-        Flaw::OtherCluster => said = Identity { cluster_id: dice.any(), ..claimed.clone() }.introduce(callee),
+        Flaw::OtherCluster => said = Identity { cluster_id: rng.any(), ..claimed.clone() }.introduce(callee),
         Flaw::OtherProtocol => said.protocol.push('2'),
-        Flaw::OtherCallee => said = claimed.introduce(NodeId(callee.0 + dice.between(1, 9))),
-        Flaw::WrongSignature if dice.chance(500) => said.signature = None,
+        Flaw::OtherCallee => said = claimed.introduce(NodeId(callee.0 + rng.between(1, 9))),
+        Flaw::WrongSignature if rng.chance(500) => said.signature = None,
         Flaw::WrongSignature => {
-            said.signature = claimed.introduce(NodeId(callee.0 + dice.between(1, 9))).signature;
+            said.signature = claimed.introduce(NodeId(callee.0 + rng.between(1, 9))).signature;
         }
     }
     (said, proved)

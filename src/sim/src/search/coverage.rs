@@ -71,7 +71,7 @@ pub(crate) fn cause(event: &Event<impl Message>) -> &'static str {
         Input::Durable(_) => "durable",
         Input::Storage(_) => "storage",
         Input::Applied { .. } => "applied",
-        Input::Recalled(_) => "recalled",
+        Input::RequestStatuses(_) => "recalled",
         Input::Checkpointed { .. } => "checkpointed",
         Input::Saved(_) => "saved",
         Input::Piece(_) => "piece",

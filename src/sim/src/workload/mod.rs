@@ -5,7 +5,7 @@ pub(crate) mod simple;
 
 use consensusctl_check::History;
 use consensusctl_core::machine::Observer;
-use consensusctl_core::simulation::{Checked, Simulated, Violation};
+use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{Proposal, StateMachine};
 
 use crate::run::{Report, RunOptions};
@@ -52,7 +52,7 @@ pub(crate) trait Workload: Sized {
         caller: Caller,
         node: usize,
         answer: Answer<ReplyOf<Self>>,
-    ) -> Checked;
+    ) -> CheckResult;
 
     /// How long an answer to this caller takes, in microseconds.
     fn delay(&mut self, caller: Caller) -> u64;
@@ -61,7 +61,7 @@ pub(crate) trait Workload: Sized {
     fn is_served(&self, client: usize) -> bool;
 
     /// Judges a run in which no invariant was violated. Sets [`Report::unknown`] if there is no verdict.
-    fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> Checked;
+    fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> CheckResult;
 
     /// The clients' history, if the checker can judge it.
     fn take_history(&mut self) -> History {
@@ -71,7 +71,7 @@ pub(crate) trait Workload: Sized {
     /// A node has started.
     fn on_start<P: Simulated>(_world: &mut World<P, Self>, _node: usize) {}
 
-    fn on_task<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _task: Self::Task) -> Checked {
+    fn on_task<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _task: Self::Task) -> CheckResult {
         Ok(())
     }
 
@@ -80,7 +80,7 @@ pub(crate) trait Workload: Sized {
     }
 
     /// A node's store thread has done a piece of work. `compares` is whether it is an honest node that has applied slots.
-    fn on_executed<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _compares: bool) -> Checked {
+    fn on_executed<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _compares: bool) -> CheckResult {
         Ok(())
     }
 

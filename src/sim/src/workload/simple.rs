@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation};
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{
     Configuration, Encode as _, FaultModel, Index, SimpleStateMachine, State, StateMachine,
 };
-use consensusctl_engine::{Answered, apply_slot};
+use consensusctl_engine::{ApplyResult, apply_slot};
 
 use super::{Setup, Workload};
 use crate::run::Report;
@@ -24,10 +24,10 @@ const LONGEST_CALL: u64 = 6_000_000;
 /// incomplete; if it panics; or if a reply is not one that a single copy could have given during the call.
 pub trait SimulatedMachine: SimpleStateMachine {
     /// A random command.
-    fn draw_command(dice: &mut Dice) -> Self::Command;
+    fn draw_command(rng: &mut Rng) -> Self::Command;
 
     /// A random query.
-    fn draw_query(dice: &mut Dice) -> Self::Query;
+    fn draw_query(rng: &mut Rng) -> Self::Query;
 }
 
 pub(crate) struct Simple<M: SimulatedMachine> {
@@ -38,7 +38,7 @@ pub(crate) struct Simple<M: SimulatedMachine> {
 }
 
 struct Client<M: SimulatedMachine> {
-    dice: Dice,
+    rng: Rng,
     attempt: u64,
     call: Option<Call<M>>,
     served: bool,
@@ -62,8 +62,8 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
 
     fn new(setup: &Setup<'_>) -> Self {
         let client = |number| {
-            let dice = Dice::new(setup.options.variant_seed(), Stream::Clients as u64 + number as u64);
-            Client { dice, attempt: 0, call: None, served: false }
+            let rng = Rng::new(setup.options.variant_seed(), Stream::Clients as u64 + number as u64);
+            Client { rng, attempt: 0, call: None, served: false }
         };
         Self {
             clients: (0..setup.options.clients).map(client).collect(),
@@ -78,22 +78,22 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
             return;
         }
         let (gateways, after, now) = (world.gateways(), world.observed.agreement.last(), world.now);
-        let Client { dice, attempt, call, .. } = &mut world.workload.clients[client];
+        let Client { rng, attempt, call, .. } = &mut world.workload.clients[client];
         let ordered = |bytes: Bytes| (Request::Ordered(bytes.clone()), ClientRequest::Command(bytes));
-        let (noted, request) = match (dice.chance(700), P::FAULT_MODEL) {
-            (true, _) => ordered(M::encode_command(&M::draw_command(dice))),
-            (false, FaultModel::Byzantine) => ordered(M::encode_query(M::draw_query(dice))),
+        let (noted, request) = match (rng.chance(700), P::FAULT_MODEL) {
+            (true, _) => ordered(M::encode_command(&M::draw_command(rng))),
+            (false, FaultModel::Byzantine) => ordered(M::encode_query(M::draw_query(rng))),
             (false, FaultModel::Crash) => (
-                Request::Read(M::draw_query(&mut dice.clone())),
-                ClientRequest::Linearizable(M::draw_query(dice)),
+                Request::Read(M::draw_query(&mut rng.clone())),
+                ClientRequest::Linearizable(M::draw_query(rng)),
             ),
         };
         *call = Some(Call { request: noted, after, began: now });
-        let (node, caller) = (*dice.pick(&gateways), Caller::Client { client, attempt: *attempt });
-        world.queue.at(now + dice.between(50, 400), SimEvent::Request { node, caller, request });
+        let (node, caller) = (*rng.pick(&gateways), Caller::Client { client, attempt: *attempt });
+        world.queue.at(now + rng.between(50, 400), SimEvent::Request { node, caller, request });
         world
             .queue
-            .at(now + dice.between(150_000, LONGEST_CALL), SimEvent::GiveUp { client, attempt: *attempt });
+            .at(now + rng.between(150_000, LONGEST_CALL), SimEvent::GiveUp { client, attempt: *attempt });
         world.observed.stats.operations += 1;
     }
 
@@ -106,7 +106,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         caller: Caller,
         _: usize,
         answer: Answer<M::Reply>,
-    ) -> Checked {
+    ) -> CheckResult {
         if let Caller::Client { client, attempt } = caller {
             world.end_call(
                 client,
@@ -118,11 +118,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
     }
 
     fn delay(&mut self, caller: Caller) -> u64 {
-        if let Caller::Client { client, .. } = caller {
-            self.clients[client].dice.between(50, 400)
-        } else {
-            0
-        }
+        if let Caller::Client { client, .. } = caller { self.clients[client].rng.between(50, 400) } else { 0 }
     }
 
     fn is_served(&self, client: usize) -> bool {
@@ -131,14 +127,14 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
 
     /// Applies the agreed slots to a single copy. Each reply must be that of its command in a slot that was committed during the
     /// call, or that of its query in a state of that time. No execution explains two calls.
-    fn judge<P: Simulated>(world: &World<P, Self>, _: &mut Report) -> Checked {
+    fn judge<P: Simulated>(world: &World<P, Self>, _: &mut Report) -> CheckResult {
         let mut state = State::new(M::default(), &Configuration::default(), P::FAULT_MODEL);
         let (mut states, mut executions) = (vec![M::default()], BTreeMap::<_, Vec<Index>>::new());
         for slot in world.observed.agreement.order() {
             for (proposal, (_, result)) in
                 slot.proposals.iter().zip(apply_slot(&mut state, slot, P::FAULT_MODEL, &mut ()))
             {
-                if let Answered::Now { reply, .. } = result {
+                if let ApplyResult::Now { reply, .. } = result {
                     executions
                         .entry((proposal.command.clone(), reply.to_bytes()))
                         .or_default()
@@ -181,8 +177,7 @@ impl<P: Simulated, M: SimulatedMachine> World<P, Simple<M>> {
         let client = &mut self.workload.clients[number];
         let Some(call) = client.call.take_if(|_| client.attempt == attempt) else { return };
         client.attempt += 1;
-        self.queue
-            .at(self.now + client.dice.below(2 * self.workload.pause + 1) + 1, SimEvent::Client(number));
+        self.queue.at(self.now + client.rng.below(2 * self.workload.pause + 1) + 1, SimEvent::Client(number));
         let Some(reply) = reply else {
             self.observed.stats.unknown += 1;
             return;

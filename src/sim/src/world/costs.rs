@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use consensusctl_core::simulation::Dice;
+use consensusctl_core::simulation::Rng;
 use consensusctl_core::{Committed, Index, State};
 
 use crate::workload::Workload;
@@ -40,7 +40,7 @@ const SIGNATURES: [u64; 4] = [0, 0, 50, 200];
 /// How long the work of all stores and the checks of signatures take.
 #[derive(Debug)]
 pub(crate) struct Costs {
-    dice: Dice,
+    rng: Rng,
     prices: Prices,
     /// How long it takes to verify a signature.
     signature: u64,
@@ -51,14 +51,14 @@ pub(crate) struct Costs {
 
 impl Costs {
     /// Continues with other random choices.
-    pub(crate) fn fork(&mut self, dice: Dice) {
-        self.dice = dice;
+    pub(crate) fn fork(&mut self, rng: Rng) {
+        self.rng = rng;
     }
 
-    pub(crate) fn new(mut dice: Dice) -> Self {
-        let prices = *dice.pick(&PRICES);
-        let signature = *dice.pick(&SIGNATURES);
-        Self { dice, prices, signature, slots: BTreeMap::new(), light: 0 }
+    pub(crate) fn new(mut rng: Rng) -> Self {
+        let prices = *rng.pick(&PRICES);
+        let signature = *rng.pick(&SIGNATURES);
+        Self { rng, prices, signature, slots: BTreeMap::new(), light: 0 }
     }
 
     /// How long it takes to verify this number of signatures.
@@ -95,8 +95,8 @@ impl Costs {
         self.light += 1;
         let mut cost = command + keys * key;
         // Several in a row would keep the store busy for longer than clients can wait.
-        if self.dice.chance(heavy_per_mille) && self.light > apart {
-            cost += self.dice.between(low, high);
+        if self.rng.chance(heavy_per_mille) && self.light > apart {
+            cost += self.rng.between(low, high);
             self.light = 0;
         }
         cost

@@ -90,7 +90,7 @@ pub(crate) enum Step<P: Simulated, W: Workload> {
     /// The query thread has finished a read.
     Reply(Ticket, ReplyOf<W>),
     /// The archive does one piece of work.
-    Archive,
+    SnapshotStore,
     /// A task of the workload continues.
     Task(W::Task),
 }

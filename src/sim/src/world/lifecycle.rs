@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use consensusctl_core::Configuration;
-use consensusctl_core::simulation::{Checked, Fingerprint, Simulated, Violation, Watch as _};
+use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::text::counted;
 use consensusctl_engine as engine;
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{EngineConfig, OpenError, Opened};
-use consensusctl_wal::{Anchor, Crash, Disk as _, WalError, WalOptions};
+use consensusctl_wal::{Crash, Disk as _, RollbackMarker, WalError, WalOptions};
 
 use super::event::{Answer, SimEvent, Step};
 use super::node::{Availability, Caller, NodeCrash, Replica};
@@ -19,7 +19,7 @@ use crate::workload::Workload;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Opens a node's data directory and starts the node.
-    pub(crate) fn start(&mut self, n: usize) -> Checked {
+    pub(crate) fn start(&mut self, n: usize) -> CheckResult {
         self.damage(n);
         let node = &self.nodes[n];
         if node.availability != Availability::InService {
@@ -57,7 +57,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    fn started(&mut self, n: usize, opened: Opened<P, W::Machine>) -> Checked {
+    fn started(&mut self, n: usize, opened: Opened<P, W::Machine>) -> CheckResult {
         let in_doubt = self.restarts_in_doubt();
         let node = &mut self.nodes[n];
         self.observed.stats.restarts += u64::from(node.life > 0);
@@ -65,13 +65,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         node.storage.data = opened.data_dir.data_id();
         let first = !std::mem::replace(&mut node.storage.initialised, true);
         node.storage.rotten = false;
-        let (recovery, snapshot) = (opened.recovery.clone(), opened.archive.newest());
+        let (recovery, snapshot) = (opened.recovery.clone(), opened.snapshot_store.newest());
         let last_lsn = recovery.last_lsn;
         // A node that has lost records by its own fault takes its disk for an older copy, too. That is no excuse.
         if std::mem::take(&mut node.storage.rolled_back) && (recovery.is_old_copy || in_doubt) {
             self.observed.stats.old_copies += 1;
             let protocol = opened.sequencer.protocol();
-            self.observed.watch.replaced(node.id, node.storage.data, protocol, snapshot.as_ref());
+            self.observed.invariants.replaced(node.id, node.storage.data, protocol, snapshot.as_ref());
         } else if first {
             assert_eq!(recovery.records, 0, "an empty disk holds no records");
         } else {
@@ -85,13 +85,17 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 ));
             }
             if !node.lies {
-                self.observed.watch.found(node.id, last_lsn)?;
-                self.observed.watch.restarted(node.id, opened.sequencer.protocol(), snapshot.as_ref())?;
+                self.observed.invariants.found(node.id, last_lsn)?;
+                self.observed.invariants.restarted(
+                    node.id,
+                    opened.sequencer.protocol(),
+                    snapshot.as_ref(),
+                )?;
             }
         }
         node.storage.highest_lsn = last_lsn;
         let (data_id, incarnation) = (node.storage.data, recovery.incarnation);
-        node.storage.anchor = Some(Anchor { data_id, incarnation, last_lsn });
+        node.storage.anchor = Some(RollbackMarker { data_id, incarnation, last_lsn });
         let old_segments = node.disk.list(&Path::new(DATA_DIR).join("wal")).map_or(0, |files| files.len());
         node.replica = Some(Box::new(Replica::new(opened, old_segments)));
         let (life, index) = (node.life, recovery.snapshot.unwrap_or_default());
@@ -110,12 +114,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// A node must refuse to start if its disk is damaged. It also cannot start if the disk is full or fails.
-    fn did_not_start(&mut self, n: usize, error: &OpenError) -> Checked {
+    fn did_not_start(&mut self, n: usize, error: &OpenError) -> CheckResult {
         let node = &mut self.nodes[n];
         if std::mem::take(&mut node.storage.rotten) {
             node.availability = Availability::Damaged;
             self.observed.stats.rot_detected += 1;
-            self.trace_at(n, EventKind::Life, || format!("does not start: {error}"));
+            self.trace_at(n, EventKind::Lifecycle, || format!("does not start: {error}"));
             return Ok(());
         }
         let full = matches!(error, OpenError::Wal(error) if error.shortage().is_some());
@@ -132,10 +136,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// A stage got an error from the disk. The node stops, as in production.
-    pub(crate) fn disk_failed(&mut self, n: usize, error: &WalError) -> Checked {
+    pub(crate) fn disk_failed(&mut self, n: usize, error: &WalError) -> CheckResult {
         match self.nodes[n].storage.armed.take() {
             Some(crash) => {
-                self.trace_at(n, EventKind::Life, || format!("stops: {error}"));
+                self.trace_at(n, EventKind::Lifecycle, || format!("stops: {error}"));
                 self.crash(n, &crash);
                 Ok(())
             }

@@ -12,7 +12,9 @@ pub(crate) mod stages;
 use std::collections::BTreeMap;
 
 use consensusctl_core::machine::PIECE_BYTES;
-use consensusctl_core::simulation::{Checked, Dice, Fingerprint, Simulated, Violation, Watch as _};
+use consensusctl_core::simulation::{
+    CheckResult, Fingerprint, InvariantChecker as _, Rng, Simulated, Violation,
+};
 use consensusctl_core::{Keys, Message as _, NodeId, WallTime};
 use consensusctl_engine::telemetry::MessageId;
 use consensusctl_wal::{FaultyDisk, WalOptions};
@@ -76,8 +78,8 @@ pub(crate) struct World<P: Simulated, W: Workload> {
     pub(crate) nodes: Vec<Node<P, W>>,
     pub(crate) workload: W,
     pub(crate) trace: Trace,
-    pub(crate) handover: Dice,
-    pub(crate) strangers: Dice,
+    pub(crate) handover: Rng,
+    pub(crate) strangers: Rng,
     pub(crate) costs: Costs,
 }
 
@@ -113,7 +115,7 @@ pub(crate) struct Progress {
 
 /// What was observed so far, for the invariants and the report.
 pub(crate) struct Observed<P: Simulated> {
-    pub(crate) watch: P::Watch,
+    pub(crate) invariants: P::InvariantChecker,
     pub(crate) agreement: Agreement,
     pub(crate) members: Members,
     pub(crate) digest: Fingerprint,
@@ -134,8 +136,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn new(options: RunOptions, trace: Trace) -> Self {
         let seed = options.seed;
         let variant = options.variant_seed();
-        let stream = |stream: Stream| Dice::new(seed, stream as u64);
-        let varied = |stream: Stream| Dice::new(variant, stream as u64);
+        let stream = |stream: Stream| Rng::new(seed, stream as u64);
+        let varied = |stream: Stream| Rng::new(variant, stream as u64);
         let participants = Participants::draw::<P>(&options);
         let (members, liars) = (participants.members(), participants.liars());
         let gateways: Vec<usize> =
@@ -156,7 +158,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             pause,
         });
         let mut schedule = {
-            let faults = options.faults.of_interest(!P::LIES.is_empty(), P::MEMBERS_CHANGE);
+            let faults = options.faults.of_interest(!P::TOLERATED_ATTACKS.is_empty(), P::RECONFIGURABLE);
             schedule::draw(&mut stream(Stream::Faults), &faults, participants.nodes, options.calm_at())
         };
         if let Some(keep) = &options.keep {
@@ -172,7 +174,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             schedule.retain(|injection| options.faults.has(injection.fault));
         }
         let observed = Observed {
-            watch: P::Watch::new(&members, participants.founding().len(), &liars),
+            invariants: P::InvariantChecker::new(&members, participants.founding().len(), &liars),
             agreement: Agreement::default(),
             members: Members::new(participants.founding()),
             digest: Fingerprint::default(),
@@ -223,7 +225,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Runs until the end, or until an invariant is violated.
-    pub(crate) fn run(&mut self) -> Checked {
+    pub(crate) fn run(&mut self) -> CheckResult {
         // These join later, if at all.
         for n in self.plan.participants.founding().len()..self.plan.participants.nodes {
             self.empty_disk(n);
@@ -264,13 +266,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Continues with other random times.
     fn fork(&mut self, number: u64) {
         let seed = self.plan.options.variant_seed() ^ number.rotate_right(8);
-        let stream = |stream: Stream| Dice::new(seed, stream as u64);
+        let stream = |stream: Stream| Rng::new(seed, stream as u64);
         self.network.fork(stream(Stream::Network));
         self.handover = stream(Stream::Handover);
         self.costs.fork(stream(Stream::Execution));
     }
 
-    fn dispatch(&mut self, what: SimEvent<P, W>) -> Checked {
+    fn dispatch(&mut self, what: SimEvent<P, W>) -> CheckResult {
         match what {
             SimEvent::Node { node, life, step } => {
                 if !self.nodes[node].runs(life) {
@@ -370,7 +372,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let Some(twin) = twin else { return vec![to] };
         let period = self.now / TWINS_PERIOD_US;
         let seed = self.plan.options.seed ^ period << 32 ^ (from as u64) << 8 ^ to as u64;
-        match Dice::new(seed, Stream::Twins as u64).below(5) {
+        match Rng::new(seed, Stream::Twins as u64).below(5) {
             0 | 1 => vec![to],
             2 | 3 => vec![twin],
             _ => vec![to, twin],
@@ -390,7 +392,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn stats(&self) -> Stats {
         Stats {
             simulated_us: self.now,
-            elections: self.observed.watch.elections(),
+            elections: self.observed.invariants.elections(),
             messages_delayed: self.network.delayed,
             messages_reordered: self.network.reordered,
             digests_compared: self.observed.agreement.compared,

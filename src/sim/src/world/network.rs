@@ -1,6 +1,6 @@
 //! The network between the nodes: partitions, and links that lose, delay, duplicate and reorder messages.
 
-use consensusctl_core::simulation::Dice;
+use consensusctl_core::simulation::Rng;
 
 use crate::nemesis::faults::Fault;
 use crate::nemesis::schedule::Injection;
@@ -20,7 +20,7 @@ pub(crate) enum Fate {
 #[derive(Debug)]
 pub(crate) struct Network {
     nodes: usize,
-    dice: Dice,
+    rng: Rng,
     /// The shortest and the longest delay on a healthy link, in microseconds.
     delay: (u64, u64),
     /// The number of partitions that cut each link, with one row for each sender.
@@ -49,12 +49,12 @@ struct LinkFault {
 }
 
 impl Network {
-    pub(crate) fn new(nodes: usize, mut dice: Dice) -> Self {
-        let low = *dice.pick(&[50, 100, 200, 1000]);
-        let high = low * dice.between(2, 6);
+    pub(crate) fn new(nodes: usize, mut rng: Rng) -> Self {
+        let low = *rng.pick(&[50, 100, 200, 1000]);
+        let high = low * rng.between(2, 6);
         Self {
             nodes,
-            dice,
+            rng,
             delay: (low, high),
             cut: vec![0; nodes * nodes],
             last: vec![0; nodes * nodes],
@@ -66,8 +66,8 @@ impl Network {
     }
 
     /// Continues with other random delays.
-    pub(crate) fn fork(&mut self, dice: Dice) {
-        self.dice = dice;
+    pub(crate) fn fork(&mut self, rng: Rng) {
+        self.rng = rng;
     }
 
     /// Whether messages from one node can reach another.
@@ -81,7 +81,7 @@ impl Network {
         if self.cut[link] > 0 {
             return Fate::Lost(Fault::Isolate);
         }
-        let mut at = now + self.dice.between(self.delay.0, self.delay.1);
+        let mut at = now + self.rng.between(self.delay.0, self.delay.1);
         let (mut keeps_order, mut again) = (true, None);
         for link_fault in &self.link_faults {
             if !link_fault.links[link] {
@@ -92,14 +92,14 @@ impl Network {
                 self.delayed += 1;
                 continue;
             }
-            if !self.dice.chance(link_fault.per_mille) {
+            if !self.rng.chance(link_fault.per_mille) {
                 continue;
             }
             match link_fault.fault {
                 Fault::Loss => return Fate::Lost(Fault::Loss),
-                Fault::Duplicate => again = Some(self.dice.between(link_fault.delay.0, link_fault.delay.1)),
+                Fault::Duplicate => again = Some(self.rng.between(link_fault.delay.0, link_fault.delay.1)),
                 _ => {
-                    at += self.dice.between(link_fault.delay.0, link_fault.delay.1);
+                    at += self.rng.between(link_fault.delay.0, link_fault.delay.1);
                     keeps_order = false;
                     self.delayed += 1;
                 }
@@ -116,18 +116,18 @@ impl Network {
 
     /// Starts a fault.
     pub(crate) fn begin(&mut self, injection: &Injection, node: usize) {
-        let mut dice = Dice::new(injection.seed, 0);
-        let links = self.links_of(injection.fault, node, &mut dice);
+        let mut rng = Rng::new(injection.seed, 0);
+        let links = self.links_of(injection.fault, node, &mut rng);
         let (mut per_mille, most_ms) = match injection.fault {
-            Fault::Loss => (*dice.pick(&[20, 100, 300, 700]), 1),
-            Fault::Duplicate => (*dice.pick(&[50, 200, 500]), *dice.pick(&[5, 100, 2000])),
-            Fault::Reorder => (*dice.pick(&[200, 600]), *dice.pick(&[5, 20, 60])),
-            _ => (*dice.pick(&[20, 100, 400]), *dice.pick(&[50, 400, 1000, 3000])),
+            Fault::Loss => (*rng.pick(&[20, 100, 300, 700]), 1),
+            Fault::Duplicate => (*rng.pick(&[50, 200, 500]), *rng.pick(&[5, 100, 2000])),
+            Fault::Reorder => (*rng.pick(&[200, 600]), *rng.pick(&[5, 20, 60])),
+            _ => (*rng.pick(&[20, 100, 400]), *rng.pick(&[50, 400, 1000, 3000])),
         };
         let mut delay = (1, most_ms * 1000);
-        if injection.fault == Fault::Duplicate && dice.chance(300) {
+        if injection.fault == Fault::Duplicate && rng.chance(300) {
             // Everything arrives again in the same order, such as all pieces of a snapshot.
-            let later = dice.between(100_000, 4_000_000);
+            let later = rng.between(100_000, 4_000_000);
             (per_mille, delay) = (1000, (later, later));
         }
         if is_partition(injection.fault) {
@@ -170,13 +170,13 @@ impl Network {
     }
 
     /// The links that a fault affects.
-    fn links_of(&self, fault: Fault, node: usize, dice: &mut Dice) -> Vec<bool> {
+    fn links_of(&self, fault: Fault, node: usize, rng: &mut Rng) -> Vec<bool> {
         let mut order: Vec<usize> = (0..self.nodes).collect();
-        dice.shuffle(&mut order);
+        rng.shuffle(&mut order);
         let mut place = vec![0; self.nodes];
         order.iter().enumerate().for_each(|(position, node)| place[*node] = position);
-        let half = dice.between(1, (self.nodes as u64 - 1).max(1)) as usize;
-        let towards = dice.chance(500);
+        let half = rng.between(1, (self.nodes as u64 - 1).max(1)) as usize;
+        let towards = rng.chance(500);
         let is_affected = |from: usize, to: usize| match fault {
             Fault::Halves => (place[from] < half) != (place[to] < half),
             Fault::Isolate => from == node || to == node,
@@ -211,7 +211,7 @@ mod tests {
     use crate::nemesis::schedule::Target;
 
     fn network(fault: Fault, node: usize) -> Network {
-        let mut network = Network::new(5, Dice::new(1, 1));
+        let mut network = Network::new(5, Rng::new(1, 1));
         let injection =
             Injection { number: 0, at: 0, lasts: 1_000_000, fault, target: Target::Node(node), seed: 9 };
         network.begin(&injection, node);
@@ -247,12 +247,12 @@ mod tests {
 
     #[test]
     fn a_healthy_link_keeps_the_order_and_a_clogged_one_holds_back() {
-        let mut healthy = Network::new(2, Dice::new(1, 1));
+        let mut healthy = Network::new(2, Rng::new(1, 1));
         let times: Vec<_> = (0..100).map(|now| healthy.route(now, 0, 1)).collect();
         let at =
             |fate: &Fate| if let Fate::At(at) = fate { *at } else { panic!("lost or duplicated: {fate:?}") };
         assert!(times.windows(2).all(|pair| at(&pair[0]) <= at(&pair[1])));
-        let mut clogged = Network::new(2, Dice::new(1, 1));
+        let mut clogged = Network::new(2, Rng::new(1, 1));
         let fault = Fault::Clog;
         let lasts = 500_000;
         clogged.begin(&Injection { number: 0, at: 0, lasts, fault, target: Target::Node(0), seed: 0 }, 0);

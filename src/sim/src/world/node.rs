@@ -9,9 +9,9 @@ use consensusctl_core::{
     CommitPoint, DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, StateMachine, Time,
 };
 use consensusctl_engine::{
-    Archive, Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, Ticket,
+    Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, SnapshotStore, Ticket,
 };
-use consensusctl_wal::{Anchor, DataDir, FaultyDisk, Prepared};
+use consensusctl_wal::{DataDir, FaultyDisk, Prepared, RollbackMarker};
 
 use super::event::SimEvent;
 use crate::workload::Workload;
@@ -168,7 +168,7 @@ pub(crate) struct Storage {
     /// notices it.
     pub(crate) data: DataId,
     /// How far the node was in its last life.
-    pub(crate) anchor: Option<Anchor>,
+    pub(crate) anchor: Option<RollbackMarker>,
     /// What it knew to be committed in earlier lives.
     pub(crate) committed: Option<CommitPoint>,
     /// An older copy of its disk.
@@ -196,8 +196,8 @@ pub(crate) struct Storage {
 
 impl Storage {
     /// How far the node was, as it is known outside its disk.
-    pub(crate) fn known(&self) -> Option<Anchor> {
-        self.anchor.map(|anchor| Anchor { last_lsn: self.highest_lsn, ..anchor })
+    pub(crate) fn known(&self) -> Option<RollbackMarker> {
+        self.anchor.map(|anchor| RollbackMarker { last_lsn: self.highest_lsn, ..anchor })
     }
 }
 
@@ -260,7 +260,7 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) sequencer: Sequencer<P, W::Machine>,
     pub(crate) logger: Logger,
     pub(crate) executor: Executor<W::Machine>,
-    pub(crate) archive: Archive<W::Machine>,
+    pub(crate) snapshot_store: SnapshotStore<W::Machine>,
     pub(crate) checker: P::Checker,
     pub(crate) core: CoreThread<P, W>,
     pub(crate) log: LogThread,
@@ -272,12 +272,12 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
 impl<P: Simulated, W: Workload> Replica<P, W> {
     /// A node that has just started. Its log has this many segments.
     pub(crate) fn new(opened: Opened<P, W::Machine>, segments: usize) -> Self {
-        let Opened { sequencer, logger, executor, archive, checker, data_dir, recovery } = opened;
+        let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
         Self {
             sequencer,
             logger,
             executor,
-            archive,
+            snapshot_store,
             checker,
             core: CoreThread::new(recovery.incarnation),
             log: LogThread::new(recovery.last_lsn, segments),

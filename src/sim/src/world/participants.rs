@@ -10,9 +10,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use consensusctl_core::simulation::{Dice, Simulated};
+use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_core::text::counted;
-use consensusctl_core::{Behaviour, Keys, Misbehaviour, NodeId, Scheme, SecretKey};
+use consensusctl_core::{Attack, AttackKind, Keys, NodeId, Scheme, SecretKey};
 
 use crate::nemesis::faults::Fault;
 use crate::run::RunOptions;
@@ -54,25 +54,25 @@ pub struct Participants {
 impl Participants {
     /// Chooses what the options leave open: the size, and at most as many adversaries as the protocol tolerates.
     pub(crate) fn draw<P: Simulated>(options: &RunOptions) -> Self {
-        let rotation = Rotation::of(options.seed, P::SIZES.len(), P::LIES.len() + 1);
+        let rotation = Rotation::of(options.seed, P::SIZES.len(), P::TOLERATED_ATTACKS.len() + 1);
         let nodes = options.nodes.unwrap_or_else(|| {
-            let mut dice = Dice::new(options.seed, Stream::Nodes as u64);
-            if P::LIES.is_empty() { *dice.pick(P::SIZES) } else { P::SIZES[rotation.size] }
+            let mut rng = Rng::new(options.seed, Stream::Nodes as u64);
+            if P::TOLERATED_ATTACKS.is_empty() { *rng.pick(P::SIZES) } else { P::SIZES[rotation.size] }
         });
         let mut malicious =
             options.malicious.clone().unwrap_or_else(|| adversaries::<P>(options.seed, nodes, &rotation));
         malicious.sort();
         let outside_the_fault_model = malicious.len() > P::FAULT_MODEL.max_faulty(nodes);
-        let late = if P::MEMBERS_CHANGE && options.faults.has(Fault::Members) {
-            let mut dice = Dice::new(options.seed, Stream::Late as u64);
+        let late = if P::RECONFIGURABLE && options.faults.has(Fault::Members) {
+            let mut rng = Rng::new(options.seed, Stream::Late as u64);
             let most =
                 (0..nodes).rev().find(|late| P::FAULT_MODEL.max_faulty(nodes - late) >= malicious.len());
-            let late = dice.below(nodes as u64) as usize;
-            if dice.chance(400) { late.min(most.unwrap_or(0)) } else { 0 }
+            let late = rng.below(nodes as u64) as usize;
+            if rng.chance(400) { late.min(most.unwrap_or(0)) } else { 0 }
         } else {
             0
         };
-        Self { nodes, malicious, late, may_lie: !P::LIES.is_empty(), outside_the_fault_model }
+        Self { nodes, malicious, late, may_lie: !P::TOLERATED_ATTACKS.is_empty(), outside_the_fault_model }
     }
 
     /// The ids of the members that the cluster starts with.
@@ -96,10 +96,10 @@ impl Participants {
     }
 
     /// The node's misbehaviour. Twins have none.
-    pub(crate) fn misbehaviour(&self, id: NodeId, seed: u64) -> Option<Misbehaviour> {
+    pub(crate) fn misbehaviour(&self, id: NodeId, seed: u64) -> Option<Attack> {
         let mut liars = self.malicious.iter().filter(|(_, behaviour)| behaviour != TWIN);
         let (_, behaviour) = liars.find(|(liar, _)| *liar == id)?;
-        Some(Misbehaviour::new(behaviour, seed ^ id.0.rotate_left(32)))
+        Some(Attack::new(behaviour, seed ^ id.0.rotate_left(32)))
     }
 
     /// The lying nodes in the form that `--malicious` takes; `none` if there are none.
@@ -145,7 +145,7 @@ struct Rotation {
 impl Rotation {
     /// Behaviours change with each seed, and places once all behaviours have had their turn. The sizes advance by a step
     /// that has no divisor in common with their number, and by one more when all combinations have had their turn.
-    fn of(seed: u64, sizes: usize, behaviours: usize) -> Self {
+    fn of(seed: u64, sizes: usize, attacks: usize) -> Self {
         const SIZE_STEP: usize = 7;
         let (ten, rest) = (seed / 10, seed % 10);
         // The number of this seed among those with an adversary, or among those without.
@@ -154,38 +154,40 @@ impl Rotation {
         } else {
             ten * (10 - WITH_ADVERSARY) + rest - WITH_ADVERSARY
         } as usize;
-        let place = [Place::Primary, Place::Next, Place::Backup][number / behaviours % 3];
-        let size = (number % sizes * SIZE_STEP + number / behaviours / 3) % sizes;
-        Self { size, adversary: (rest < WITH_ADVERSARY).then_some((number % behaviours, place)) }
+        let place = [Place::Primary, Place::Next, Place::Backup][number / attacks % 3];
+        let size = (number % sizes * SIZE_STEP + number / attacks / 3) % sizes;
+        Self { size, adversary: (rest < WITH_ADVERSARY).then_some((number % attacks, place)) }
     }
 }
 
 fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &Rotation) -> Vec<(NodeId, String)> {
-    let mut dice = Dice::new(seed, Stream::Liars as u64);
+    let mut rng = Rng::new(seed, Stream::Liars as u64);
     let tolerated = P::FAULT_MODEL.max_faulty(nodes) as u64;
-    let Some((behaviour, place)) = rotation.adversary.filter(|_| !P::LIES.is_empty() && tolerated > 0) else {
+    let Some((behaviour, place)) =
+        rotation.adversary.filter(|_| !P::TOLERATED_ATTACKS.is_empty() && tolerated > 0)
+    else {
         return Vec::new();
     };
     let mut others: Vec<u64> = (1..=nodes as u64).collect();
     let first = match place {
         Place::Primary => others.remove(0),
         Place::Next => others.remove(1),
-        Place::Backup => others.remove(dice.between(2, nodes as u64 - 1) as usize),
+        Place::Backup => others.remove(rng.between(2, nodes as u64 - 1) as usize),
     };
-    dice.shuffle(&mut others);
-    let several = tolerated > 1 && dice.chance(SEVERAL_PER_MILLE);
-    let more = if several { dice.between(1, tolerated - 1) } else { 0 };
-    let lie = |id, number| (NodeId(id), P::LIES.get(number).copied().unwrap_or(TWIN).to_owned());
+    rng.shuffle(&mut others);
+    let several = tolerated > 1 && rng.chance(SEVERAL_PER_MILLE);
+    let more = if several { rng.between(1, tolerated - 1) } else { 0 };
+    let lie = |id, number| (NodeId(id), P::TOLERATED_ATTACKS.get(number).copied().unwrap_or(TWIN).to_owned());
     let mut liars = vec![lie(first, behaviour)];
     liars.extend(others.into_iter().take(more as usize).map(|id| {
-        let number = dice.below(P::LIES.len() as u64 + 1) as usize;
+        let number = rng.below(P::TOLERATED_ATTACKS.len() as u64 + 1) as usize;
         lie(id, number)
     }));
     liars
 }
 
-/// Parses an adversary as given on the command line: `ID=BEHAVIOUR`. [`check_liars`] checks both.
-pub fn parse_liar(text: &str) -> Result<(NodeId, String), String> {
+/// Parses an adversary as given on the command line: `ID=BEHAVIOUR`. [`check_adversaries`] checks both.
+pub fn parse_adversary(text: &str) -> Result<(NodeId, String), String> {
     let (id, behaviour) = text.split_once('=').ok_or("expected ID=BEHAVIOUR, such as 1=equivocate")?;
     let id = id.parse().ok().filter(|id| *id > 0).ok_or("the id must be a number from 1 on")?;
     Ok((NodeId(id), behaviour.to_owned()))
@@ -193,17 +195,17 @@ pub fn parse_liar(text: &str) -> Result<(NodeId, String), String> {
 
 /// Refuses liars that are not nodes of the cluster, are named twice, or have an unknown behaviour. At least one node
 /// must be honest. If the number of nodes is open, this checks against the smallest possible cluster.
-pub(crate) fn check_liars<P: Simulated>(
+pub(crate) fn check_adversaries<P: Simulated>(
     liars: &[(NodeId, String)],
     nodes: Option<usize>,
 ) -> Result<(), String> {
-    check(liars, nodes.unwrap_or_else(|| P::SIZES.iter().copied().min().unwrap_or(1)), P::BEHAVIOURS)
+    check(liars, nodes.unwrap_or_else(|| P::SIZES.iter().copied().min().unwrap_or(1)), P::ATTACKS)
 }
 
-fn check(liars: &[(NodeId, String)], nodes: usize, behaviours: &[Behaviour]) -> Result<(), String> {
+fn check(liars: &[(NodeId, String)], nodes: usize, attacks: &[AttackKind]) -> Result<(), String> {
     for (position, (id, behaviour)) in liars.iter().enumerate() {
-        if behaviour != TWIN || behaviours.is_empty() {
-            Misbehaviour::new(behaviour, 0).check(behaviours)?;
+        if behaviour != TWIN || attacks.is_empty() {
+            Attack::new(behaviour, 0).check(attacks)?;
         }
         if id.0 > nodes as u64 {
             return Err(format!("there is no node {id}: set the number of nodes with --nodes"));
@@ -218,11 +220,11 @@ fn check(liars: &[(NodeId, String)], nodes: usize, behaviours: &[Behaviour]) -> 
 /// The keys of all nodes and of the operator, each with its own secret key. Everyone knows the public ones of the founding
 /// members and the operator.
 pub(crate) fn keys(seed: u64, scheme: Scheme, all: &[NodeId], founding: usize) -> BTreeMap<NodeId, Keys> {
-    let mut dice = Dice::new(seed, Stream::Keys as u64);
+    let mut rng = Rng::new(seed, Stream::Keys as u64);
     let secrets: BTreeMap<NodeId, SecretKey> = all
         .iter()
         .chain([&NodeId::OPERATOR])
-        .map(|id| (*id, SecretKey::from_seed(scheme, secret(&mut dice))))
+        .map(|id| (*id, SecretKey::from_seed(scheme, secret(&mut rng))))
         .collect();
     let known = all.iter().take(founding).chain([&NodeId::OPERATOR]);
     let public: BTreeMap<_, _> = known.map(|id| (*id, secrets[id].public())).collect();
@@ -230,9 +232,9 @@ pub(crate) fn keys(seed: u64, scheme: Scheme, all: &[NodeId], founding: usize) -
 }
 
 /// The seed of a secret key.
-pub(crate) fn secret(dice: &mut Dice) -> [u8; 32] {
+pub(crate) fn secret(rng: &mut Rng) -> [u8; 32] {
     let mut bytes = [0; 32];
-    bytes.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&dice.any().to_le_bytes()));
+    bytes.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&rng.any().to_le_bytes()));
     bytes
 }
 
@@ -242,9 +244,9 @@ mod tests {
 
     #[test]
     fn liars_are_read_and_checked() {
-        assert_eq!(parse_liar("2=silent"), Ok((NodeId(2), "silent".to_owned())));
-        assert!(parse_liar("silent").is_err() && parse_liar("0=silent").is_err());
-        let silent = Behaviour::new("silent", consensusctl_core::Proof::Never, "");
+        assert_eq!(parse_adversary("2=silent"), Ok((NodeId(2), "silent".to_owned())));
+        assert!(parse_adversary("silent").is_err() && parse_adversary("0=silent").is_err());
+        let silent = AttackKind::new("silent", consensusctl_core::Proof::Never, "");
         let liar = |id| (NodeId(id), "silent".to_owned());
         assert_eq!(check(&[liar(1), liar(2)], 4, &[silent]), Ok(()));
         let twin = (NodeId(1), TWIN.to_owned());
@@ -257,15 +259,15 @@ mod tests {
 
     #[test]
     fn a_few_hundred_seeds_contain_each_behaviour_at_each_place_in_many_clusters() {
-        let (sizes, behaviours) = (25, 16);
+        let (sizes, attacks) = (25, 16);
         let mut seen: BTreeMap<(usize, Place), std::collections::BTreeSet<usize>> = BTreeMap::new();
         for seed in 1..=600 {
-            let Rotation { size, adversary } = Rotation::of(seed, sizes, behaviours);
+            let Rotation { size, adversary } = Rotation::of(seed, sizes, attacks);
             if let Some(adversary) = adversary {
                 seen.entry(adversary).or_default().insert(size);
             }
         }
-        assert_eq!(seen.len(), 3 * behaviours);
+        assert_eq!(seen.len(), 3 * attacks);
         assert!(seen.values().all(|sizes| sizes.len() >= 8), "{seen:?}");
     }
 

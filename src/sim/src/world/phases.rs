@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation};
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_wal::Disk as _;
 
 use super::event::{Phase, SimEvent};
@@ -33,13 +33,13 @@ const MOST_SNAPSHOTS: usize = 3;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// The run enters its next phase.
-    pub(crate) fn enter(&mut self, phase: Phase) -> Checked {
+    pub(crate) fn enter(&mut self, phase: Phase) -> CheckResult {
         match phase {
             Phase::Calm => {
                 self.progress.calm = Some(self.now);
                 self.progress.effort_until_calm = Some(self.effort());
-                let dice = Dice::new(self.plan.options.seed, Stream::Calm as u64);
-                self.calm_down(dice);
+                let rng = Rng::new(self.plan.options.seed, Stream::Calm as u64);
+                self.calm_down(rng);
                 Ok(())
             }
             Phase::Served if self.now < self.served_by() => {
@@ -61,7 +61,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Progress: every client has been served since the faults ended.
-    fn all_served(&self) -> Checked {
+    fn all_served(&self) -> CheckResult {
         let unserved = self.unserved();
         if unserved.is_empty() {
             return Ok(());
@@ -89,7 +89,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// How long it may take to read or write all pieces of the largest snapshot, in microseconds.
     fn snapshot_time(&self) -> u64 {
         let pieces =
-            self.nodes.iter().filter_map(|node| Some(node.replica.as_ref()?.archive.newest()?.pieces));
+            self.nodes.iter().filter_map(|node| Some(node.replica.as_ref()?.snapshot_store.newest()?.pieces));
         u64::from(pieces.max().unwrap_or_default()) * self.plan.piece_delay
     }
 
@@ -104,7 +104,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Convergence: all connected replicas have executed the same, with the same result, and none of them was left behind
     /// in an earlier epoch.
-    fn converge(&mut self) -> Checked {
+    fn converge(&mut self) -> CheckResult {
         let able = self.able_to_converge();
         let mut states = Vec::new();
         for n in &able {
@@ -170,7 +170,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// The logs contain only what the last snapshot lacks, and have no more segments than these records need. Snapshots
     /// replace each other. A log may be longer on nodes that are cut off, or whose disk is still writing.
-    fn logs_are_short(&self, connected: &[usize]) -> Checked {
+    fn logs_are_short(&self, connected: &[usize]) -> CheckResult {
         let most = P::most_logged(&self.plan.settings, self.plan.participants.nodes).unwrap_or(usize::MAX);
         for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.lies) {
             let Some(replica) = &node.replica else { continue };

@@ -1,4 +1,4 @@
-//! [`PeerAnchors`]: what a node remembers about how far the others were.
+//! [`PeerMarkers`]: what a node remembers about how far the others were.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use consensusctl_core::{CommitPoint, DataId, Epoch, Index, Lsn, NodeId, Signature};
 
 use super::PEERS;
-use super::rollback_marker::{Anchor, Lineage};
+use super::rollback_marker::{Lineage, RollbackMarker};
 use super::small_file::{ChecksummedFile, replace_checksummed};
 use crate::disk::Disk;
 use crate::error::WalError;
@@ -16,14 +16,14 @@ use crate::error::WalError;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SignedAnchor {
     /// What it said.
-    pub anchor: Anchor,
+    pub anchor: RollbackMarker,
     /// Its signature, if the protocol signs.
     pub signature: Option<Signature>,
 }
 
 /// The file `peers` in a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PeerAnchors {
+pub struct PeerMarkers {
     /// The last anchor of each peer.
     pub of: BTreeMap<NodeId, SignedAnchor>,
     /// The runs of this directory, against which the node checks what its peers remember.
@@ -43,7 +43,7 @@ pub struct PeerAnchors {
     pub lost: Option<Index>,
 }
 
-impl PeerAnchors {
+impl PeerMarkers {
     /// Reads the file in a data directory. Without one, nothing is known.
     pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
         let path = dir.join(PEERS);
@@ -65,7 +65,7 @@ impl PeerAnchors {
     /// Durably replaces the file in a data directory.
     pub fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
         let peers = self.of.iter().map(|(id, SignedAnchor { anchor, signature })| {
-            let Anchor { data_id, incarnation, last_lsn } = anchor;
+            let RollbackMarker { data_id, incarnation, last_lsn } = anchor;
             let signature = signature.map_or("-".to_owned(), |signature| BASE64_STANDARD.encode(signature.0));
             ("peer", format!("{id} {data_id} {incarnation} {last_lsn} {signature}"))
         });
@@ -95,7 +95,8 @@ fn parse(line: &str) -> Option<(NodeId, SignedAnchor)> {
     let mut words = line.split(' ');
     let mut number = || words.next()?.parse().ok();
     let id = NodeId(number()?);
-    let anchor = Anchor { data_id: DataId(number()?), incarnation: number()?, last_lsn: Lsn(number()?) };
+    let anchor =
+        RollbackMarker { data_id: DataId(number()?), incarnation: number()?, last_lsn: Lsn(number()?) };
     let signature = BASE64_STANDARD.decode(words.next()?).ok().and_then(|bytes| bytes.try_into().ok());
     Some((id, SignedAnchor { anchor, signature: signature.map(Signature) }))
 }

@@ -1,4 +1,4 @@
-//! [`Anchor`]: what is known about a data directory outside of it.
+//! [`RollbackMarker`]: what is known about a data directory outside of it.
 //!
 //! If a data directory is replaced by an older copy, everything in it is consistent, and nobody can tell from the directory
 //! alone that later promises are missing. So the node also writes down, in a file somewhere else, how far it was.
@@ -14,7 +14,7 @@ use crate::error::WalError;
 
 /// How far a node was at some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Anchor {
+pub struct RollbackMarker {
     /// The id of its data directory.
     pub data_id: DataId,
     /// The incarnation that used the directory.
@@ -23,7 +23,7 @@ pub struct Anchor {
     pub last_lsn: Lsn,
 }
 
-impl Anchor {
+impl RollbackMarker {
     /// Stands for a peer's report that the directory with this id is an older copy.
     pub const fn beyond(data_id: DataId) -> Self {
         Self { data_id, incarnation: u64::MAX, last_lsn: Lsn::ZERO }
@@ -67,7 +67,7 @@ impl Lineage {
     }
 
     /// Whether an earlier run of this directory got as far as `anchor`.
-    pub fn includes(&self, anchor: &Anchor) -> bool {
+    pub fn includes(&self, anchor: &RollbackMarker) -> bool {
         let next = self.0.partition_point(|(incarnation, _)| *incarnation <= anchor.incarnation);
         let is_known =
             self.0[..next].last().is_none_or(|(incarnation, _)| *incarnation == anchor.incarnation);
@@ -81,19 +81,23 @@ pub struct Run {
     /// The number of this run.
     pub incarnation: u64,
     /// How far the last run had got, according to the directory.
-    pub found: Anchor,
+    pub found: RollbackMarker,
 }
 
 impl Run {
     /// The run that has just opened a directory, whose log ends with `last_lsn`.
     pub fn new(dir: &DataDir, last_lsn: Lsn) -> Self {
-        let found = Anchor { data_id: dir.data_id(), incarnation: dir.last_incarnation(), last_lsn };
+        let found = RollbackMarker { data_id: dir.data_id(), incarnation: dir.last_incarnation(), last_lsn };
         Self { incarnation: dir.incarnation(), found }
     }
 
     /// How far the run is, if its log is durable up to `durable`.
-    pub fn anchor(&self, durable: Lsn) -> Anchor {
-        Anchor { incarnation: self.incarnation, last_lsn: durable.max(self.found.last_lsn), ..self.found }
+    pub fn anchor(&self, durable: Lsn) -> RollbackMarker {
+        RollbackMarker {
+            incarnation: self.incarnation,
+            last_lsn: durable.max(self.found.last_lsn),
+            ..self.found
+        }
     }
 
     /// Whether the directory was created for this run.
@@ -103,7 +107,7 @@ impl Run {
 
     /// Whether another run has got further than the directory says. Each directory of a node has a higher id than those
     /// before it.
-    pub fn lacks(&self, other: &Anchor) -> bool {
+    pub fn lacks(&self, other: &RollbackMarker) -> bool {
         match other.data_id.cmp(&self.found.data_id) {
             std::cmp::Ordering::Equal => {
                 other.incarnation > self.found.incarnation || other.last_lsn > self.found.last_lsn

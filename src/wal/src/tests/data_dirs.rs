@@ -225,12 +225,12 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
         (dir, opened.next_lsn)
     };
     let (dir, last_lsn) = opened(&disk);
-    let anchor = Anchor { data_id: dir.data_id(), incarnation: dir.incarnation(), last_lsn };
+    let anchor = RollbackMarker { data_id: dir.data_id(), incarnation: dir.incarnation(), last_lsn };
     drop(dir);
     let before_restart = disk.crash(&Crash::Keep);
     let (dir, last_lsn) = opened(&disk);
     assert!(!Run::new(&dir, last_lsn).lacks(&anchor), "this is the newest one");
-    let newer = Anchor { data_id: dir.data_id(), incarnation: dir.incarnation(), last_lsn };
+    let newer = RollbackMarker { data_id: dir.data_id(), incarnation: dir.incarnation(), last_lsn };
     drop(dir);
     let (mut dir, last_lsn) = opened(&before_restart);
     assert!(Run::new(&dir, last_lsn).lacks(&newer), "the copy does not know of the last start");
@@ -242,20 +242,20 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     assert_eq!((dir.data_id(), dir.incarnation()), (new_id, 92));
     let new = open_dir(&FaultyDisk::new(), true).unwrap();
     assert!(Run::new(&new, Lsn(0)).is_first(), "an operator has started over");
-    let of_old_directory = Anchor { last_lsn: Lsn(99), ..newer };
+    let of_old_directory = RollbackMarker { last_lsn: Lsn(99), ..newer };
     assert!(!Run::new(&dir, Lsn(1)).lacks(&of_old_directory), "the node has a new directory");
 
     let path = Path::new("/anchor");
-    assert_eq!(Anchor::read(&disk, path), Ok(None));
+    assert_eq!(RollbackMarker::read(&disk, path), Ok(None));
     newer.write(&disk, path).unwrap();
-    assert_eq!(Anchor::read(&disk, path), Ok(Some(newer)));
+    assert_eq!(RollbackMarker::read(&disk, path), Ok(Some(newer)));
 
     let signed = |signature| SignedAnchor { anchor: newer, signature };
     let of =
         [(NodeId(2), signed(None)), (NodeId(3), signed(Some(consensusctl_core::Signature([7; 64]))))].into();
     let committed =
         Some(consensusctl_core::CommitPoint { epoch: consensusctl_core::Epoch(2), index: Index(3) });
-    let peers = PeerAnchors {
+    let peers = PeerMarkers {
         of,
         runs: crate::Lineage(vec![(3, Lsn(0)), (9, Lsn(4))]),
         old_copy: Some(new_id),
@@ -266,7 +266,7 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
         lost: Some(Index(5)),
     };
     peers.write(&disk, Path::new(HOME)).unwrap();
-    assert_eq!(PeerAnchors::read(&disk, Path::new(HOME)), Ok(peers));
+    assert_eq!(PeerMarkers::read(&disk, Path::new(HOME)), Ok(peers));
 }
 
 #[test]

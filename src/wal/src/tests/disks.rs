@@ -153,7 +153,7 @@ fn only_the_owner_can_access_a_data_directory_even_one_that_was_open_to_all() {
             &home,
             identity(),
             WalOptions::default(),
-            Some(DataId::FOUNDING),
+            Some(DataId::BOOTSTRAP),
             WallTime(0),
         )
         .unwrap();

@@ -82,7 +82,7 @@ fn data_dir() -> FaultyDisk {
         Path::new("/d"),
         identity(),
         options(),
-        Some(DataId::FOUNDING),
+        Some(DataId::BOOTSTRAP),
         WallTime(0),
     )
     .unwrap();

@@ -11,7 +11,7 @@ use consensusctl_core::{DataId, Lsn};
 
 use super::clean::in_use;
 use crate::directory::identity::Identity;
-use crate::directory::rollback_marker::Anchor;
+use crate::directory::rollback_marker::RollbackMarker;
 use crate::directory::{LOG, SNAPSHOTS, lock, read_boots, read_identity, write_boots};
 use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
@@ -25,7 +25,7 @@ pub struct Readable {
     /// The directory's owner.
     pub identity: Identity,
     /// How far the directory has got, unless the file with its id is damaged.
-    pub reached: Option<Anchor>,
+    pub reached: Option<RollbackMarker>,
     /// The newest snapshot. Its pieces were not checked.
     pub snapshot: Option<SnapshotReader>,
     /// The records before the first damage, in order.
@@ -71,7 +71,7 @@ pub fn read_as_far_as_possible(disk: &dyn Disk, dir: &Path) -> Result<Readable, 
     let snapshot = newest.map(open).transpose()?;
     let (records, damage) = read_log(disk, &dir.join(LOG), &identity)?;
     let last_lsn = records.last().map_or(Lsn::ZERO, |(lsn, _)| *lsn);
-    let anchor = |(boots, data_id): (u64, DataId)| Anchor {
+    let anchor = |(boots, data_id): (u64, DataId)| RollbackMarker {
         data_id,
         incarnation: data_id.first_incarnation().saturating_add(boots),
         last_lsn,

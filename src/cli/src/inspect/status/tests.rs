@@ -2,7 +2,7 @@
 
 use consensusctl_cluster::Partition;
 use consensusctl_cluster::status::samples::{Known, assessed, in_state, node, report};
-use consensusctl_core::{Conviction, Misbehaviour, Role};
+use consensusctl_core::{Attack, Conviction, Role};
 use consensusctl_protocols::{pbft, raft};
 use consensusctl_server::registry::Entry;
 
@@ -89,7 +89,7 @@ fn golden_status() {
         let mut nodes = cluster(pbft());
         let info = &mut nodes[accused as usize - 1].0;
         info.malicious = Some("equivocate".to_owned());
-        info.misbehaviour = Some(Misbehaviour::new("equivocate", 7));
+        info.misbehaviour = Some(Attack::new("equivocate", 7));
         convict(&mut nodes, accused);
         case(&format!("{}: {who} is convicted", pbft().name), shown(pbft(), nodes));
     }

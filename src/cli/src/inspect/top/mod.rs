@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use clap::Args;
 use consensusctl_cluster::{
-    AnyCluster, Cluster, Error, EventCollector, EventLimits, KillSignal, Lie, NodeState, Partition, Request,
+    AnyCluster, AttackSpec, Cluster, Error, EventCollector, EventLimits, KillSignal, NodeState, Partition,
+    Request,
 };
 use ratatui::crossterm::event::{self, Event as Input, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use screen::Screen;
@@ -160,7 +161,7 @@ fn request_for(screen: &Screen, key: char) -> Option<Result<Option<Request>, Err
                 Partition::isolate(&members, &ids).map(|partition| Some(Request::Partition(partition))),
             );
         }
-        'l' => Request::Lie { ids, lie: node.is_honest().then(|| Lie::always(None)) },
+        'l' => Request::SetAttack { ids, lie: node.is_honest().then(|| AttackSpec::always(None)) },
         _ => return None,
     };
     Some(Ok(Some(request)))

@@ -25,7 +25,7 @@ const KEYS: &str = "↑↓ node  k kill  r restart  p pause  c cut off  l lie  h
 
 /// The events to show.
 const FILTERS: [(&str, &[EventKind]); 4] = [
-    ("decisions and faults", &[EventKind::Protocol, EventKind::Fault, EventKind::Heal, EventKind::Life]),
+    ("decisions and faults", &[EventKind::Protocol, EventKind::Fault, EventKind::Heal, EventKind::Lifecycle]),
     ("messages", &[EventKind::Send, EventKind::Receive]),
     ("requests and commits", &[EventKind::Request, EventKind::Store, EventKind::Client]),
     ("everything", EventKind::ALL),
@@ -221,7 +221,7 @@ fn colours() -> BTreeMap<EventKind, Color> {
     BTreeMap::from([
         (EventKind::Fault, Color::Red),
         (EventKind::Heal, Color::Green),
-        (EventKind::Life, Color::Yellow),
+        (EventKind::Lifecycle, Color::Yellow),
         (EventKind::Protocol, Color::Magenta),
         (EventKind::Store, Color::Green),
         (EventKind::Send, Color::Blue),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, ValueEnum};
 use consensusctl_cluster::config::MAX_NODES;
-use consensusctl_core::machine::REPLY_LIVES;
+use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
     Api, Fault, Load, MAX_CONCURRENCY, MAX_VALUE_BYTES, MIN_WATCHED_BYTES, Operation, System,
@@ -343,11 +343,11 @@ fn value_size(text: &str) -> Result<usize, String> {
 /// Replicas remember their replies to only a limited number of clients with the same key, so no more may be used at a
 /// time.
 pub(super) fn check_connections(api: Api, connections: usize, counts_votes: bool) -> CliResult {
-    if api == Api::Client && counts_votes && connections > REPLY_LIVES {
+    if api == Api::Client && counts_votes && connections > MAX_INCARNATIONS {
         let message =
-            format!("--connections {connections}: replicas remember {REPLY_LIVES} clients of one key");
+            format!("--connections {connections}: replicas remember {MAX_INCARNATIONS} clients of one key");
         return Err(CliError::usage(message).hint(format!(
-            "use at most {REPLY_LIVES} with --api client; callers share them without waiting for each other"
+            "use at most {MAX_INCARNATIONS} with --api client; callers share them without waiting for each other"
         )));
     }
     Ok(())

@@ -16,7 +16,7 @@ use consensusctl_engine::telemetry::Event;
 use consensusctl_server::registry;
 use consensusctl_sim::{
     Failure, FaultMix, Participants, Report, RunOptions, Shrunk, Simulator, Stats, Sweep, SweepReport,
-    Tracing, parse_liar,
+    Tracing, parse_adversary,
 };
 use serde::Serialize;
 
@@ -135,7 +135,7 @@ impl FromStr for Keep {
 type Liar = Option<(NodeId, String)>;
 
 fn parse_liars(text: &str) -> Result<Liar, String> {
-    if text == "none" { Ok(None) } else { parse_liar(text).map(Some) }
+    if text == "none" { Ok(None) } else { parse_adversary(text).map(Some) }
 }
 
 fn parse_scheme(text: &str) -> Result<Scheme, String> {
@@ -195,7 +195,7 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
     let options = options(args);
     let liars = options.malicious.as_deref().unwrap_or_default();
     simulator
-        .check_liars(liars, options.nodes)
+        .check_adversaries(liars, options.nodes)
         .map_err(|why| CliError::usage(format!("--malicious: {why}")))?;
     if args.when {
         return when::run(&options, simulator, out);

@@ -1,4 +1,4 @@
-use consensusctl_core::{Conviction, Misbehaviour, PeerStatus, Role, Suspicion};
+use consensusctl_core::{Attack, Conviction, PeerStatus, Role, Suspicion};
 use consensusctl_protocols::{pbft, raft};
 
 use super::samples::*;
@@ -275,7 +275,7 @@ fn too_many_liars_cause_a_warning_and_the_other_nodes_are_still_judged() {
 fn the_status_includes_what_a_node_reports_about_itself() {
     let says = |nodes: &mut [Known]| {
         let report = report(&mut nodes[1]);
-        report.misbehaviour = Some(Misbehaviour::new("equivocate", 7));
+        report.misbehaviour = Some(Attack::new("equivocate", 7));
         report.replica.details.insert("low_water_mark".into(), 128);
     };
     let status = with_liars(1, &[], says);

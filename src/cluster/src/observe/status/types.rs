@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use consensusctl_core::{Misbehaviour, Role, Standing, Status};
+use consensusctl_core::{Attack, MemberRole, Role, Status};
 use consensusctl_engine::telemetry::{ConfigurationReport, NodeStatus, is_alarm};
 use consensusctl_server::registry::Entry;
 use serde::ser::Error as _;
@@ -50,7 +50,7 @@ pub struct ObservedNode {
     pub id: u64,
     /// Where it listens.
     pub address: String,
-    /// What it is as a member: `voter`, or another name of a [`Standing`]; `none` if it is not a member. `None` if no node
+    /// What it is as a member: `voter`, or another name of a [`MemberRole`]; `none` if it is not a member. `None` if no node
     /// has said who the members are.
     pub standing: Option<String>,
     /// The pid of its process, if it has one.
@@ -69,7 +69,7 @@ pub struct ObservedNode {
     /// The name of its behaviour, if it was made to lie.
     pub malicious: Option<String>,
     /// All settings of that behaviour.
-    pub misbehaviour: Option<Misbehaviour>,
+    pub misbehaviour: Option<Attack>,
     /// The reasons why it is not healthy.
     pub why: Vec<String>,
     /// Its log file, if known.
@@ -238,7 +238,7 @@ impl ObservedNode {
 
     /// Whether it votes, as far as known.
     pub fn votes(&self) -> bool {
-        let voters = [Standing::Voter, Standing::Leaving].map(Standing::name);
+        let voters = [MemberRole::Voter, MemberRole::Leaving].map(MemberRole::name);
         self.standing.as_ref().is_none_or(|standing| voters.contains(&&**standing))
     }
 

@@ -67,7 +67,7 @@ pub fn file_of(config: &ClusterConfig, dir: &Path, id: u64) -> PathBuf {
 /// checkpoint.
 pub fn ring(config: &ClusterConfig, id: u64, file: &Path) -> Result<Keys> {
     let secret = secret_of(config, id, file)?;
-    let public = config.founding_keys().into_iter().map(|(id, key)| (NodeId(id), key)).collect();
+    let public = config.bootstrap_keys().into_iter().map(|(id, key)| (NodeId(id), key)).collect();
     Ok(Keys::new(secret, public).trusting(config.trusted()))
 }
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{ClientConfig, ClusterConfig, ConfigError, Draft, FIRST_CLIENT, MAX_NODES};
 use crate::os::files::remove_if_there;
 use crate::pki::keys;
-use crate::{Attempt, ClusterDir, Error, Lock, MaliciousChoice, MaliciousNodes, ProcessId, Result};
+use crate::{Adversaries, AdversaryChoice, Attempt, ClusterDir, Error, Lock, ProcessId, Result};
 
 /// How long a process may take to exit after SIGKILL.
 const REAP: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ pub struct LaunchOptions {
     /// A configuration file.
     pub config: Option<PathBuf>,
     /// The nodes that lie. Empty if the option was not given.
-    pub malicious: Vec<MaliciousChoice>,
+    pub malicious: Vec<AdversaryChoice>,
     /// The port on which the supervisor serves its metrics.
     pub metrics_port: Option<u16>,
 }
@@ -179,11 +179,11 @@ impl LaunchOptions {
     }
 
     /// The nodes that lie: those in the options, or else those saved in `dir`.
-    pub fn liars(&self, dir: &ClusterDir, config: &ClusterConfig, fresh: bool) -> Result<MaliciousNodes> {
+    pub fn liars(&self, dir: &ClusterDir, config: &ClusterConfig, fresh: bool) -> Result<Adversaries> {
         if self.malicious.is_empty() {
-            return if fresh { Ok(MaliciousNodes::default()) } else { MaliciousNodes::load(dir) };
+            return if fresh { Ok(Adversaries::default()) } else { Adversaries::load(dir) };
         }
-        MaliciousNodes::choose(&self.malicious, config.entry(), config)
+        Adversaries::choose(&self.malicious, config.entry(), config)
     }
 }
 

@@ -6,7 +6,7 @@
 //!   origin, which counters of its newest life were applied, within [`REQUEST_WINDOW`]. A request behind the window or from an
 //!   older life is not applied, because the table no longer knows whether it already was.
 //! - **Byzantine faults.** A client repeats a request until enough replicas have replied, so replies are kept (TOCS §4.1): for
-//!   each origin up to [`REPLY_LIVES`] lives, and for each life, the last [`REPLY_WINDOW`] counters. A copy of a request gets the
+//!   each origin up to [`MAX_INCARNATIONS`] lives, and for each life, the last [`REPLY_WINDOW`] counters. A copy of a request gets the
 //!   same reply, byte for byte, even after a restart or a snapshot. If there is one life too many, the table drops the one that
 //!   was idle the longest, and from then on accepts no new life with a number up to the dropped one. This limits an origin to
 //!   32 MiB of replies and 1 MiB of ids. There are only as many origins as client keys, because a protocol orders no other
@@ -23,16 +23,16 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use ids::Ids;
 pub use ids::REQUEST_WINDOW;
-pub use replies::{LIFE_REPLY_BYTES, REPLY_LIVES, REPLY_WINDOW};
-use replies::{Life, Lives, OriginHeader};
+pub use replies::{INCARNATION_REPLY_BYTES, MAX_INCARNATIONS, REPLY_WINDOW};
+use replies::{Incarnation, OriginHeader, ReplyTable};
 
 use crate::{
-    Decode, DecodeError, Digest, FaultModel, KeyChanges, NodeId, Outcome, Reader, Recall, RequestId,
+    Decode, DecodeError, Digest, FaultModel, KeyChanges, NodeId, Outcome, Reader, RequestId, RequestStatus,
 };
 
 /// The first byte of each kind of part.
 const ORIGIN: u8 = 0;
-const LIFE: u8 = 1;
+const INCARNATION: u8 = 1;
 
 /// The applied requests of every origin. A clone shares its data with the original.
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ pub struct ClientTable(Table);
 #[derive(Clone, Debug)]
 enum Table {
     Ids(Ids),
-    Replies(Lives),
+    Replies(ReplyTable),
 }
 
 impl Default for ClientTable {
@@ -55,24 +55,24 @@ impl ClientTable {
     pub fn new(fault_model: FaultModel) -> Self {
         Self(match fault_model {
             FaultModel::Crash => Table::Ids(Ids::default()),
-            FaultModel::Byzantine => Table::Replies(Lives::default()),
+            FaultModel::Byzantine => Table::Replies(ReplyTable::default()),
         })
     }
 
     /// Whether a request was applied, and its reply if that is kept.
-    pub fn recall(&self, id: RequestId) -> Recall {
+    pub fn request_status(&self, id: RequestId) -> RequestStatus {
         match &self.0 {
-            Table::Ids(ids) if ids.has(id) => Recall::Executed(Outcome::Forgotten),
-            Table::Ids(_) => Recall::NotExecuted,
-            Table::Replies(lives) => lives.recall(id),
+            Table::Ids(ids) if ids.has(id) => RequestStatus::Executed(Outcome::Forgotten),
+            Table::Ids(_) => RequestStatus::NotExecuted,
+            Table::Replies(lives) => lives.request_status(id),
         }
     }
 
     /// If no further request of this incarnation would be applied: the number that a new incarnation must exceed.
     pub fn superseding(&self, origin: NodeId, incarnation: u64) -> Option<u64> {
-        match (&self.0, self.recall(RequestId { origin, incarnation, counter: u64::MAX })) {
+        match (&self.0, self.request_status(RequestId { origin, incarnation, counter: u64::MAX })) {
             (Table::Ids(ids), _) => ids.newest_life(origin).filter(|newest| *newest > incarnation),
-            (_, Recall::Executed(Outcome::LifeEnded { newest })) => Some(newest),
+            (_, RequestStatus::Executed(Outcome::IncarnationEnded { newest })) => Some(newest),
             _ => None,
         }
     }
@@ -112,7 +112,7 @@ pub struct TablePart(Part);
 enum Part {
     Ids(Ids),
     Origin(OriginHeader),
-    Life(Life),
+    Incarnation(Incarnation),
 }
 
 /// Where a part of a snapshot belongs.
@@ -121,7 +121,7 @@ pub enum TablePlace {
     /// The next origin.
     Origin,
     /// The life of this origin with this incarnation.
-    Life(NodeId, u64),
+    Incarnation(NodeId, u64),
 }
 
 /// Snapshots.
@@ -152,7 +152,7 @@ impl ClientTable {
 
     /// Encodes a part, beginning with its kind, which is 0 or 1. The [digests](Self::digests) must be up to date.
     pub fn encode_part(&self, TablePartId(number, life): TablePartId, buf: &mut BytesMut) {
-        buf.put_u8(if life.is_some() { LIFE } else { ORIGIN });
+        buf.put_u8(if life.is_some() { INCARNATION } else { ORIGIN });
         match (&self.0, life) {
             (Table::Ids(ids), _) => ids.encode_section(number, buf),
             (Table::Replies(lives), None) => lives.encode_section(number, buf),
@@ -171,7 +171,8 @@ impl ClientTable {
                 let digest = header.digest();
                 (Part::Origin(header), digest)
             }
-            (LIFE, _) => Life::decode_with_digest(reader).map(|(life, digest)| (Part::Life(life), digest))?,
+            (INCARNATION, _) => Incarnation::decode_with_digest(reader)
+                .map(|(life, digest)| (Part::Incarnation(life), digest))?,
             _ => return Err(DecodeError::Invalid { what: "the kind of a part", value: kind.into() }),
         };
         Ok((TablePart(part), digest))
@@ -182,7 +183,11 @@ impl ClientTable {
         match (part.0, place, &mut self.0) {
             (Part::Ids(section), _, Table::Ids(ids)) => ids.restore_section(section),
             (Part::Origin(header), _, Table::Replies(lives)) => lives.restore_origin(&header),
-            (Part::Life(life), TablePlace::Life(origin, incarnation), Table::Replies(lives)) => {
+            (
+                Part::Incarnation(life),
+                TablePlace::Incarnation(origin, incarnation),
+                Table::Replies(lives),
+            ) => {
                 lives.restore_life(origin, incarnation, life);
             }
             _ => {}
@@ -213,14 +218,14 @@ impl ClientTable {
 impl TablePart {
     /// Whether it is the kind of part that belongs in this place.
     pub fn fits(&self, place: TablePlace) -> bool {
-        matches!(self.0, Part::Life(_)) == matches!(place, TablePlace::Life(..))
+        matches!(self.0, Part::Incarnation(_)) == matches!(place, TablePlace::Incarnation(..))
     }
 
     /// The parts that follow this one, with their digests.
     pub fn children(&self) -> impl DoubleEndedIterator<Item = (TablePlace, Digest)> {
         let header = if let Part::Origin(header) = &self.0 { Some(header) } else { None };
         header.into_iter().flat_map(|OriginHeader { id, lives, .. }| {
-            lives.iter().map(|(incarnation, digest)| (TablePlace::Life(*id, *incarnation), *digest))
+            lives.iter().map(|(incarnation, digest)| (TablePlace::Incarnation(*id, *incarnation), *digest))
         })
     }
 }

@@ -1,4 +1,4 @@
-//! [`Lives`]: the executed requests of every life of every origin, with their replies.
+//! [`ReplyTable`]: the executed requests of every life of every origin, with their replies.
 //!
 //! If clients sign their requests, an origin is a key, and several processes can share it. Each process is a separate
 //! life, identified by its incarnation. The table keeps the most recently used lives, and a new life does not end
@@ -15,8 +15,10 @@ use imbl::OrdMap;
 
 use crate::machine::hasher::{Domain, Hasher};
 use crate::machine::snapshot::ascending;
-use crate::machine::{Lookup, Replies, ReplyLimits};
-use crate::{Decode, DecodeError, Digest, Encode, KeyChanges, NodeId, Outcome, Reader, Recall, RequestId};
+use crate::machine::{Lookup, ReplyCache, ReplyLimits};
+use crate::{
+    Decode, DecodeError, Digest, Encode, KeyChanges, NodeId, Outcome, Reader, RequestId, RequestStatus,
+};
 
 /// How far a counter may lag behind its life's newest executed one and still be executed, or answered again. This
 /// limits the number of requests that a client may have in flight.
@@ -24,24 +26,24 @@ pub const REPLY_WINDOW: u64 = 1024;
 
 /// How many lives of an origin are kept: more than there are processes that share a key at a time. If there is one
 /// more, the life that was idle the longest is dropped.
-pub const REPLY_LIVES: usize = 32;
+pub const MAX_INCARNATIONS: usize = 32;
 
 /// How many bytes of encoded replies a life keeps; the oldest are dropped first. This is ten times what a window of
 /// plain writes needs. An origin can therefore use up to 32 MiB. Only the owner of a key can use the space of its
 /// origin, and there are only as many origins as keys.
-pub const LIFE_REPLY_BYTES: usize = 1024 * 1024;
+pub const INCARNATION_REPLY_BYTES: usize = 1024 * 1024;
 
 /// Larger replies are not kept; the table then remembers only that the request was applied.
 const MAX_REPLY_BYTES: usize = 16 * 1024;
 
 /// How much a life keeps.
 const LIMITS: ReplyLimits =
-    ReplyLimits { window: REPLY_WINDOW, reply_bytes: MAX_REPLY_BYTES, total_bytes: LIFE_REPLY_BYTES };
+    ReplyLimits { window: REPLY_WINDOW, reply_bytes: MAX_REPLY_BYTES, total_bytes: INCARNATION_REPLY_BYTES };
 
 /// The executed requests of every origin. There are only as many origins as client keys, because a protocol orders no
 /// other requests.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Lives {
+pub(super) struct ReplyTable {
     origins: OrdMap<NodeId, Origin>,
     /// The clients' keys in the present configuration. Not part of the state: a snapshot has its configuration.
     keys: Arc<KeyChanges>,
@@ -55,21 +57,21 @@ struct Origin {
     dropped: Option<u64>,
     /// The number of executions, used as a clock to find the life that was idle the longest.
     uses: u64,
-    lives: OrdMap<u64, Life>,
+    lives: OrdMap<u64, Incarnation>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Life {
+pub(super) struct Incarnation {
     last_use: u64,
-    replies: Replies,
+    replies: ReplyCache,
     /// `None` if it must be recomputed.
     digest: Option<Digest>,
 }
 
-impl Lives {
-    pub(super) fn recall(&self, id: RequestId) -> Recall {
+impl ReplyTable {
+    pub(super) fn request_status(&self, id: RequestId) -> RequestStatus {
         let origin = self.origins.get(&id.origin);
-        origin.map_or(Recall::NotExecuted, |origin| origin.recall(id.incarnation, id.counter))
+        origin.map_or(RequestStatus::NotExecuted, |origin| origin.request_status(id.incarnation, id.counter))
     }
 
     /// Marks a request as executed, with its reply.
@@ -134,7 +136,7 @@ impl Lives {
     }
 
     /// Adds a life of such an origin. Its digest was verified.
-    pub(super) fn restore_life(&mut self, id: NodeId, incarnation: u64, life: Life) {
+    pub(super) fn restore_life(&mut self, id: NodeId, incarnation: u64, life: Incarnation) {
         self.origins.entry(id).or_default().lives.insert(incarnation, life);
     }
 
@@ -158,7 +160,7 @@ pub(super) struct OriginHeader {
 }
 
 impl OriginHeader {
-    /// The origin's digest, as in [`Lives::section_digests`].
+    /// The origin's digest, as in [`ReplyTable::section_digests`].
     pub(super) fn digest(&self) -> Digest {
         let lives = self.lives.iter().map(|(incarnation, digest)| (*incarnation, digest));
         digest(self.id, self.dropped, self.uses, lives)
@@ -196,17 +198,19 @@ fn digest<'a>(
 }
 
 impl Origin {
-    fn recall(&self, incarnation: u64, counter: u64) -> Recall {
+    fn request_status(&self, incarnation: u64, counter: u64) -> RequestStatus {
         let Some(life) = self.lives.get(&incarnation) else {
             return match self.dropped {
-                Some(newest) if incarnation <= newest => Recall::Executed(Outcome::LifeEnded { newest }),
-                _ => Recall::NotExecuted,
+                Some(newest) if incarnation <= newest => {
+                    RequestStatus::Executed(Outcome::IncarnationEnded { newest })
+                }
+                _ => RequestStatus::NotExecuted,
             };
         };
         match life.replies.find(counter, LIMITS) {
-            Lookup::New => Recall::NotExecuted,
-            Lookup::Reply(reply) => Recall::Executed(Outcome::Answered(reply)),
-            Lookup::Lost | Lookup::TooOld => Recall::Executed(Outcome::Forgotten),
+            Lookup::New => RequestStatus::NotExecuted,
+            Lookup::Reply(reply) => RequestStatus::Executed(Outcome::Answered(reply)),
+            Lookup::Lost | Lookup::TooOld => RequestStatus::Executed(Outcome::Forgotten),
         }
     }
 
@@ -216,7 +220,7 @@ impl Origin {
         life.last_use = self.uses;
         life.digest = None;
         life.replies.executed(counter, reply, LIMITS);
-        if self.lives.len() > REPLY_LIVES {
+        if self.lives.len() > MAX_INCARNATIONS {
             self.drop_idlest_life();
         }
     }
@@ -250,9 +254,9 @@ impl Origin {
     }
 }
 
-impl Life {
+impl Incarnation {
     fn compute_digest(&mut self) -> Digest {
-        Hasher::new(Domain::Life).u64(self.last_use).digest(&self.replies.digest()).finish()
+        Hasher::new(Domain::Incarnation).u64(self.last_use).digest(&self.replies.digest()).finish()
     }
 
     /// Decodes a life from a snapshot, and returns it with its digest.
@@ -264,15 +268,15 @@ impl Life {
     }
 }
 
-impl Encode for Life {
+impl Encode for Incarnation {
     fn encode(&self, buf: &mut BytesMut) {
         buf.put_u64_le(self.last_use);
         self.replies.encode(buf);
     }
 }
 
-impl Decode for Life {
+impl Decode for Incarnation {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { last_use: reader.u64()?, replies: Replies::decode(reader)?, digest: None })
+        Ok(Self { last_use: reader.u64()?, replies: ReplyCache::decode(reader)?, digest: None })
     }
 }

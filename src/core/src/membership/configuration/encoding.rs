@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Change, Configuration};
+use super::{Configuration, MembershipChange};
 use crate::codec::{Decode, DecodeError, Encode, Reader};
 use crate::keys::KeyChanges;
 use crate::types::{Index, NodeId};
@@ -12,8 +12,8 @@ use crate::types::{Index, NodeId};
 /// Separates the operator's signatures of changes from all others.
 const SIGNED: &[u8] = b"consensusctl members 1";
 
-/// The bytes with which the store's encoding of a [`Change`] begins.
-pub(super) const CHANGE_COMMAND: [u8; 1] = [Change::COMMAND];
+/// The bytes with which the store's encoding of a [`MembershipChange`] begins.
+pub(super) const CHANGE_COMMAND: [u8; 1] = [MembershipChange::COMMAND];
 
 /// Set in the number of members if keys follow them.
 const WITH_KEYS: u32 = 1 << 31;
@@ -25,7 +25,7 @@ const REMOVED_FIRST: u32 = u32::MAX;
 /// Likewise, and before that, for the index of the previous configuration.
 const PREVIOUS_FIRST: u32 = u32::MAX - 1;
 
-impl Change {
+impl MembershipChange {
     /// The first byte of a command that is a membership change.
     pub const COMMAND: u8 = 11;
 
@@ -55,14 +55,14 @@ impl Change {
     }
 }
 
-impl Encode for Change {
+impl Encode for MembershipChange {
     fn encode(&self, buf: &mut BytesMut) {
         self.encode_unsigned(buf);
         self.signature.encode(buf);
     }
 }
 
-impl Decode for Change {
+impl Decode for MembershipChange {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let base = Index::decode(reader)?;
         let count = reader.u32()?;

@@ -9,7 +9,7 @@
 //! voters decide together: the *outgoing* one and the *incoming* one. A member may be in one of them or in both, and the
 //! configuration is joint as long as the groups differ.
 //!
-//! An operator only says what the members should be ([`Change`]). Each member keeps this [`Goal`], and [`next`] leads
+//! An operator only says what the members should be ([`MembershipChange`]). Each member keeps this [`Goal`], and [`next`] leads
 //! there step by step. Goals are part of the configuration, so whoever leads next continues the change.
 //!
 //! 1. A new member is a learner at first: it gets the log but has no vote (§4.2.1).
@@ -84,7 +84,7 @@ pub enum Goal {
 
 /// What a member currently is, in words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum MemberRole {
     /// It votes.
     Voter,
     /// It gets the log, but does not vote.
@@ -97,7 +97,7 @@ pub enum Standing {
     Recovering,
 }
 
-impl Standing {
+impl MemberRole {
     /// Its name, as `member list` prints it.
     pub const fn name(self) -> &'static str {
         match self {
@@ -139,13 +139,13 @@ impl Tally {
 
 impl Member {
     /// What the member currently is.
-    pub const fn standing(&self) -> Standing {
+    pub const fn standing(&self) -> MemberRole {
         match (self.outgoing, self.incoming, self.goal) {
-            (_, _, Goal::Gone) => Standing::Leaving,
-            (true, false, _) => Standing::Recovering,
-            (true, true, _) => Standing::Voter,
-            (false, _, Goal::Voter) => Standing::Joining,
-            (false, _, Goal::Learner) => Standing::Learner,
+            (_, _, Goal::Gone) => MemberRole::Leaving,
+            (true, false, _) => MemberRole::Recovering,
+            (true, true, _) => MemberRole::Voter,
+            (false, _, Goal::Voter) => MemberRole::Joining,
+            (false, _, Goal::Learner) => MemberRole::Learner,
         }
     }
 
@@ -160,7 +160,7 @@ impl Configuration {
     /// The configuration that a cluster starts with: all members vote.
     pub fn founding(members: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         let voter = |(id, address)| {
-            let data = Some(DataId::FOUNDING);
+            let data = Some(DataId::BOOTSTRAP);
             (id, Member { address, data, key: None, goal: Goal::Voter, outgoing: true, incoming: true })
         };
         Self { members: members.into_iter().map(voter).collect(), ..Self::default() }
@@ -209,7 +209,9 @@ impl Configuration {
 
     /// Whether no change is in progress.
     pub fn is_settled(&self) -> bool {
-        self.members.values().all(|member| matches!(member.standing(), Standing::Voter | Standing::Learner))
+        self.members
+            .values()
+            .all(|member| matches!(member.standing(), MemberRole::Voter | MemberRole::Learner))
     }
 
     /// Whether the member is in either group of voters.
@@ -314,7 +316,7 @@ fn unasked(id: NodeId, voters: &[NodeId]) -> usize {
 
 /// A member as an operator wants it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
-pub struct Seat {
+pub struct MemberSpec {
     /// Its address as `host:port`.
     pub address: String,
     /// Whether it should vote.
@@ -323,7 +325,7 @@ pub struct Seat {
     pub key: Option<PublicKey>,
 }
 
-impl Seat {
+impl MemberSpec {
     /// A member of a cluster whose protocol does not sign.
     pub const fn new(address: String, votes: bool) -> Self {
         Self { address, votes, key: None }
@@ -332,20 +334,20 @@ impl Seat {
 
 /// A change of the members that an operator requests.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Change {
+pub struct MembershipChange {
     /// The index of the configuration that the operator has seen. If there is a newer one, the change is refused.
     pub base: Index,
     /// All members as they should be.
-    pub members: BTreeMap<NodeId, Seat>,
+    pub members: BTreeMap<NodeId, MemberSpec>,
     /// New keys of clients and of the operator, if the protocol signs. Their other keys stay.
     pub keys: KeyChanges,
     /// The operator's signature. It is needed where nodes may lie, because any of them could request a change.
     pub signature: Option<Signature>,
 }
 
-impl Change {
+impl MembershipChange {
     /// A change without a signature.
-    pub const fn new(base: Index, members: BTreeMap<NodeId, Seat>) -> Self {
+    pub const fn new(base: Index, members: BTreeMap<NodeId, MemberSpec>) -> Self {
         Self { base, members, keys: KeyChanges::new(), signature: None }
     }
 
@@ -364,7 +366,7 @@ impl Change {
 
 /// Why a change of the members is refused. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeError {
+pub enum MembershipError {
     /// The operator has seen an older configuration.
     #[error("the members have changed in the meantime")]
     Outdated,
@@ -391,7 +393,7 @@ pub enum ChangeError {
 /// Changing.
 impl Configuration {
     /// Whether a change would give the id of a former member to a new one.
-    pub fn would_reuse_id(&self, change: &Change) -> bool {
+    pub fn would_reuse_id(&self, change: &MembershipChange) -> bool {
         change.members.keys().any(|id| self.removed.contains(id))
     }
 
@@ -403,25 +405,25 @@ impl Configuration {
     }
 
     /// The configuration after an operator's request, with the new goals. No vote changes yet.
-    pub fn towards(&self, change: &Change) -> Result<Self, ChangeError> {
+    pub fn towards(&self, change: &MembershipChange) -> Result<Self, MembershipError> {
         if change.base != self.index {
-            return Err(ChangeError::Outdated);
+            return Err(MembershipError::Outdated);
         }
         if self.is_joint() {
-            return Err(ChangeError::InProgress);
+            return Err(MembershipError::InProgress);
         }
         if !change.members.values().any(|seat| seat.votes) {
-            return Err(ChangeError::NoVoters);
+            return Err(MembershipError::NoVoters);
         }
         if self.would_reuse_id(change) {
-            return Err(ChangeError::RemovedId);
+            return Err(MembershipError::RemovedId);
         }
         let mut members = self.members.clone();
         members.retain(|id, member| member.votes() || change.members.contains_key(id));
         for member in members.values_mut() {
             member.goal = Goal::Gone;
         }
-        for (id, Seat { address, votes, key }) in &change.members {
+        for (id, MemberSpec { address, votes, key }) in &change.members {
             let newcomer = Member {
                 address: String::new(),
                 data: None,
@@ -432,7 +434,7 @@ impl Configuration {
             };
             let member = members.entry(*id).or_insert(newcomer);
             if member.votes() && !votes {
-                return Err(ChangeError::Demotion);
+                return Err(MembershipError::Demotion);
             }
             member.address.clone_from(address);
             member.goal = if *votes { Goal::Voter } else { Goal::Learner };
@@ -443,8 +445,8 @@ impl Configuration {
     /// The configuration after a change, for protocols in which all of it applies at once. Such
     /// protocols know a member by its key, and not by its data.
     #[must_use]
-    pub fn after(&self, change: &Change, index: Index) -> Self {
-        let member = |(id, Seat { address, votes, key }): (&NodeId, &Seat)| {
+    pub fn after(&self, change: &MembershipChange, index: Index) -> Self {
+        let member = |(id, MemberSpec { address, votes, key }): (&NodeId, &MemberSpec)| {
             let goal = if *votes { Goal::Voter } else { Goal::Learner };
             let (address, outgoing, incoming) = (address.clone(), *votes, *votes);
             (*id, Member { address, data: None, key: *key, goal, outgoing, incoming })

@@ -8,7 +8,7 @@ use crate::keys::Scheme;
 use crate::testing::encoding_digest;
 use crate::{Digest, Epoch, Outcome, SnapshotMeta};
 
-const OLD: DataId = DataId::FOUNDING;
+const OLD: DataId = DataId::BOOTSTRAP;
 const NEW: DataId = DataId(7);
 
 fn founding(ids: &[u64]) -> Configuration {
@@ -21,8 +21,8 @@ fn address(id: u64) -> String {
 
 /// Requests that exactly these members vote.
 fn voters(now: &Configuration, ids: &[u64]) -> Configuration {
-    let members = ids.iter().map(|id| (NodeId(*id), Seat::new(address(*id), true))).collect();
-    now.towards(&Change::new(now.index, members)).unwrap()
+    let members = ids.iter().map(|id| (NodeId(*id), MemberSpec::new(address(*id), true))).collect();
+    now.towards(&MembershipChange::new(now.index, members)).unwrap()
 }
 
 /// All members in words.
@@ -95,14 +95,14 @@ fn a_member_that_has_lost_its_data_leaves_the_voters_until_it_has_caught_up() {
 fn requests_that_cannot_be_met_are_refused() {
     let now = founding(&[1, 2, 3]);
     let change = |base, members: &[(u64, bool)]| {
-        let members = members.iter().map(|(id, votes)| (NodeId(*id), Seat::new(address(*id), *votes)));
-        Change::new(Index(base), members.collect())
+        let members = members.iter().map(|(id, votes)| (NodeId(*id), MemberSpec::new(address(*id), *votes)));
+        MembershipChange::new(Index(base), members.collect())
     };
-    assert_eq!(now.towards(&change(1, &[(1, true)])), Err(ChangeError::Outdated));
-    assert_eq!(now.towards(&change(0, &[(4, false)])), Err(ChangeError::NoVoters));
-    assert_eq!(now.towards(&change(0, &[(1, true), (2, false)])), Err(ChangeError::Demotion));
+    assert_eq!(now.towards(&change(1, &[(1, true)])), Err(MembershipError::Outdated));
+    assert_eq!(now.towards(&change(0, &[(4, false)])), Err(MembershipError::NoVoters));
+    assert_eq!(now.towards(&change(0, &[(1, true), (2, false)])), Err(MembershipError::Demotion));
     let joint = voters(&now, &[1, 2]).next(healthy).unwrap();
-    assert_eq!(joint.towards(&change(0, &[(1, true)])), Err(ChangeError::InProgress));
+    assert_eq!(joint.towards(&change(0, &[(1, true)])), Err(MembershipError::InProgress));
 }
 
 #[test]
@@ -128,27 +128,31 @@ fn configurations_and_changes_survive_encoding() {
     }
     let operator = SecretKey::from_seed(Scheme::Ed25519, [7; 32]);
     let key = Some(operator.public());
-    let members = [(4, Seat::new(address(4), false)), (5, Seat { address: address(5), votes: true, key })];
-    let change =
-        Change::new(Index(3), members.map(|(id, seat)| (NodeId(id), seat)).into()).sign(9, &operator);
+    let members =
+        [(4, MemberSpec::new(address(4), false)), (5, MemberSpec { address: address(5), votes: true, key })];
+    let change = MembershipChange::new(Index(3), members.map(|(id, seat)| (NodeId(id), seat)).into())
+        .sign(9, &operator);
     assert!(change.is_signed(9, &operator.public()) && !change.is_signed(8, &operator.public()));
-    let other = Change { base: Index(4), ..change.clone() };
+    let other = MembershipChange { base: Index(4), ..change.clone() };
     assert!(!other.is_signed(9, &operator.public()), "the signature is for another change");
     let keys = [(NodeId::FIRST_CLIENT, None), (NodeId::OPERATOR, key)].into();
-    let change = Change { keys, ..change };
+    let change = MembershipChange { keys, ..change };
     assert!(!change.is_signed(9, &operator.public()), "the signature covers the keys");
     let whole = Configuration::default().after(&change, Index(7));
     assert_eq!(Configuration::from_bytes(whole.to_bytes()), Ok(whole));
-    assert_eq!(Change::from_bytes(change.to_bytes()), Ok(change.clone()));
+    assert_eq!(MembershipChange::from_bytes(change.to_bytes()), Ok(change.clone()));
     let command = Bytes::from([&CHANGE_COMMAND[..], &change.to_bytes()].concat());
-    assert_eq!(Change::in_command(&command), Some(change));
-    assert_eq!(Change::in_command(&Bytes::from_static(&[0, 1])), None);
+    assert_eq!(MembershipChange::in_command(&command), Some(change));
+    assert_eq!(MembershipChange::in_command(&Bytes::from_static(&[0, 1])), None);
 }
 
 #[test]
 fn the_id_of_a_removed_member_is_never_used_again() {
     let change = |ids: &[u64]| {
-        Change::new(Index::ZERO, ids.iter().map(|id| (NodeId(*id), Seat::new(address(*id), true))).collect())
+        MembershipChange::new(
+            Index::ZERO,
+            ids.iter().map(|id| (NodeId(*id), MemberSpec::new(address(*id), true))).collect(),
+        )
     };
     let joint = voters(&founding(&[1, 2, 3]), &[1, 2]).next(healthy).unwrap();
     assert!(joint.removed().is_empty(), "node 3 still votes");
@@ -158,7 +162,7 @@ fn the_id_of_a_removed_member_is_never_used_again() {
     for now in [by_steps, at_once, never_voted] {
         let now = Configuration::from_bytes(now.to_bytes()).unwrap();
         assert_eq!(now.next_id(), NodeId(4));
-        assert_eq!(now.towards(&change(&[1, 2, 3])), Err(ChangeError::RemovedId));
+        assert_eq!(now.towards(&change(&[1, 2, 3])), Err(MembershipError::RemovedId));
         assert!(now.after(&change(&[1, 4]), Index(9)).removed().iter().eq(&[NodeId(2), NodeId(3)]));
     }
 }
@@ -168,18 +172,19 @@ fn the_id_of_a_removed_member_is_never_used_again() {
 fn the_encoding_is_pinned() {
     let [operator, tag] = [Scheme::Ed25519, Scheme::Tag].map(|scheme| SecretKey::from_seed(scheme, [7; 32]));
     let seats = [
-        (NodeId(4), Seat::new(address(4), false)),
-        (NodeId(5), Seat { address: address(5), votes: true, key: Some(tag.public()) }),
+        (NodeId(4), MemberSpec::new(address(4), false)),
+        (NodeId(5), MemberSpec { address: address(5), votes: true, key: Some(tag.public()) }),
     ];
-    let plain = Change::new(Index(3), seats.into());
+    let plain = MembershipChange::new(Index(3), seats.into());
     let keys = [(NodeId::FIRST_CLIENT, None), (NodeId::OPERATOR, Some(operator.public()))].into();
-    let signed = Change { keys, ..plain.clone() }.sign(9, &operator);
+    let signed = MembershipChange { keys, ..plain.clone() }.sign(9, &operator);
     let joint = voters(&founding(&[1, 2, 3]), &[1]).next(healthy).unwrap();
     let configuration = joint.after(&plain, Index(6)).after(&signed, Index(8));
     let configurations = [Configuration::default(), joint, configuration.clone()];
     let meta =
         SnapshotMeta { index: Index(1), epoch: Epoch(2), configuration, digest: Digest([3; 32]), pieces: 4 };
-    let outcomes = [Outcome::Answered("a".into()), Outcome::Forgotten, Outcome::LifeEnded { newest: 5 }];
+    let outcomes =
+        [Outcome::Answered("a".into()), Outcome::Forgotten, Outcome::IncarnationEnded { newest: 5 }];
     let digests = [
         encoding_digest(&[plain, signed]),
         encoding_digest(&configurations),

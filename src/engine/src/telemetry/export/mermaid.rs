@@ -26,7 +26,7 @@ pub fn mermaid(events: &[Event]) -> String {
     }
     for event in events {
         let is_decision = event.kind == EventKind::Protocol && event.message.is_none();
-        if is_decision || matches!(event.kind, EventKind::Life | EventKind::Fault | EventKind::Heal) {
+        if is_decision || matches!(event.kind, EventKind::Lifecycle | EventKind::Fault | EventKind::Heal) {
             lines.push((event.at_us, format!("Note over {}: {}", name(&event.place), plain(&event.text))));
         }
     }

@@ -82,7 +82,7 @@ pub fn svg(events: &[Event], kinds: &[MessageKind]) -> Result<String, String> {
         let (Some(y), x) = (lanes.get(&*event.place), x(event.at_us)) else { continue };
         let (size, colour) = match event.kind {
             EventKind::Fault => (5.0, LOST),
-            EventKind::Heal | EventKind::Life => (5.0, "#1a2330"),
+            EventKind::Heal | EventKind::Lifecycle => (5.0, "#1a2330"),
             EventKind::Protocol => (4.5, "#7e22ce"),
             EventKind::Store => (3.0, "#15803d"),
             EventKind::Request | EventKind::Client => (4.0, "#be185d"),

@@ -1,6 +1,6 @@
 //! [`Watches`]: the watches of one stream, as a state machine without I/O.
 //!
-//! A watch that keeps up gets its changes from [`Recent`], which all streams of a node share. A new watch that starts
+//! A watch that keeps up gets its changes from [`EventBuffer`], which all streams of a node share. A new watch that starts
 //! at an earlier revision, or one whose client was too slow, first reads the missing changes from the store. The caller
 //! passes on the recent changes, carries out the reads, and sends the notices. It asks for the next notice only when
 //! the last one has been sent, so a client that does not read takes up no more memory than one notice.
@@ -16,12 +16,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::event_buffer::Recent;
-use super::response::{Lacking, MAX_WATCHES_PER_STREAM, Notice, NoticeKind, WatchError, WatchRequest};
+use super::event_buffer::EventBuffer;
+use super::response::{
+    Lacking, MAX_WATCHES_PER_STREAM, WatchError, WatchRequest, WatchResponse, WatchResponseKind,
+};
 use crate::{Change, Changes, Compacted, KeyRange};
 
 /// The approximate size of a node's notices, in bytes. A notice is larger only if a single revision is.
-pub const NOTICE_BYTES: usize = 128 << 10;
+pub const WATCH_RESPONSE_BYTES: usize = 128 << 10;
 
 /// The size above which a notice is split, if the client accepts fragments, as in etcd.
 const FRAGMENT_BYTES: usize = 3 << 19;
@@ -51,7 +53,7 @@ pub struct Watches {
     is_reading: bool,
     reader: Option<i64>,
     next_id: i64,
-    notices: VecDeque<Notice>,
+    notices: VecDeque<WatchResponse>,
     progress_requested: bool,
     notice_bytes: usize,
 }
@@ -76,7 +78,7 @@ impl Watch {
 
 impl Default for Watches {
     fn default() -> Self {
-        Self::new(NOTICE_BYTES)
+        Self::new(WATCH_RESPONSE_BYTES)
     }
 }
 
@@ -100,13 +102,13 @@ impl Watches {
 
     /// Creates a watch, and returns its id unless it was refused. `recent` must include everything that the client may
     /// know about.
-    pub fn create(&mut self, request: WatchRequest, recent: &Recent) -> Option<i64> {
+    pub fn create(&mut self, request: WatchRequest, recent: &EventBuffer) -> Option<i64> {
         let revision = recent.through();
         if self.by_id.is_empty() {
             self.position = revision;
         }
         let id = self.admit(&request).map_err(|error| self.refuse(error, recent)).ok()?;
-        self.notices.push_back(Notice { id, revision, what: NoticeKind::Created });
+        self.notices.push_back(WatchResponse { id, revision, what: WatchResponseKind::Created });
         self.add(id, request, revision);
         Some(id)
     }
@@ -117,9 +119,9 @@ impl Watches {
     }
 
     /// Refuses to create a watch.
-    pub fn refuse(&mut self, error: WatchError, recent: &Recent) {
-        let what = NoticeKind::Refused(error);
-        self.notices.push_back(Notice { id: ALL_WATCHES, revision: recent.through(), what });
+    pub fn refuse(&mut self, error: WatchError, recent: &EventBuffer) {
+        let what = WatchResponseKind::Refused(error);
+        self.notices.push_back(WatchResponse { id: ALL_WATCHES, revision: recent.through(), what });
     }
 
     /// Checks a request, and returns the id of the watch.
@@ -159,7 +161,11 @@ impl Watches {
     /// Cancels a watch. An unknown id has no effect, as in etcd.
     pub fn cancel(&mut self, id: i64) {
         if self.remove(id) {
-            self.notices.push_back(Notice { id, revision: self.position, what: NoticeKind::Cancelled });
+            self.notices.push_back(WatchResponse {
+                id,
+                revision: self.position,
+                what: WatchResponseKind::Cancelled,
+            });
         }
     }
 
@@ -191,13 +197,13 @@ impl Watches {
             let has_begun = !watch.is_behind && watch.next <= self.position + 1;
             if watch.request.progress_notify && is_quiet && has_begun {
                 let (id, revision) = (*id, self.position);
-                self.notices.push_back(Notice { id, revision, what: NoticeKind::Progress });
+                self.notices.push_back(WatchResponse { id, revision, what: WatchResponseKind::Progress });
             }
         }
     }
 
     /// The next notice to send.
-    pub fn next_notice(&mut self) -> Option<Notice> {
+    pub fn next_response(&mut self) -> Option<WatchResponse> {
         self.notices.pop_front()
     }
 
@@ -214,12 +220,12 @@ impl Watches {
 
     /// Whether the store has gone back to a revision before changes that these watches were sent, because its state was
     /// wrong. If so, the watches must not continue.
-    pub fn are_ahead_of(&self, recent: &Recent) -> bool {
+    pub fn are_ahead_of(&self, recent: &EventBuffer) -> bool {
         self.position > recent.through()
     }
 
     /// Handles the next changes, up to about the size of a notice. Returns whether there are more.
-    pub fn advance(&mut self, recent: &Recent) -> bool {
+    pub fn advance(&mut self, recent: &EventBuffer) -> bool {
         if recent.through() > self.position {
             if recent.has_all_from(self.position + 1) {
                 self.pass_on(recent);
@@ -231,7 +237,7 @@ impl Watches {
         if is_done && self.progress_requested && self.is_caught_up() {
             self.progress_requested = false;
             let (id, revision) = (ALL_WATCHES, self.position);
-            self.notices.push_back(Notice { id, revision, what: NoticeKind::Progress });
+            self.notices.push_back(WatchResponse { id, revision, what: WatchResponseKind::Progress });
         }
         !is_done
     }
@@ -241,7 +247,7 @@ impl Watches {
     }
 
     /// Passes on the next changes to the watches that are not behind.
-    fn pass_on(&mut self, recent: &Recent) {
+    fn pass_on(&mut self, recent: &EventBuffer) {
         let mut selected: BTreeMap<i64, Vec<Arc<Change>>> = BTreeMap::new();
         let (mut bytes, mut compared, mut queued) = (0, 0, 0);
         let mut through = recent.through();
@@ -282,7 +288,7 @@ impl Watches {
     }
 
     /// Marks the watches as behind, because the stream was too slow: the missing changes are now only in the store.
-    fn fall_behind(&mut self, recent: &Recent) {
+    fn fall_behind(&mut self, recent: &EventBuffer) {
         for (id, watch) in self.by_id.iter_mut().filter(|(_, watch)| !watch.is_behind) {
             watch.next = watch.next.max(self.position + 1);
             if watch.next <= recent.through() {
@@ -294,12 +300,12 @@ impl Watches {
     }
 
     /// Handles the changes that were read from the store for a watch that is behind.
-    pub fn on_read(&mut self, result: Result<Changes, Compacted>, recent: &Recent) {
+    pub fn on_read(&mut self, result: Result<Changes, Compacted>, recent: &EventBuffer) {
         self.is_reading = false;
         let Some(id) = self.reader.take() else { return };
         let Changes { through, mut changes } = match result {
             Ok(changes) => changes,
-            Err(compacted) => return self.end(id, NoticeKind::Compacted(compacted)),
+            Err(compacted) => return self.end(id, WatchResponseKind::Compacted(compacted)),
         };
         let Some(watch) = self.by_id.get_mut(&id) else { return };
         // Changes after `position` are passed on to all watches together.
@@ -323,7 +329,11 @@ impl Watches {
             self.behind.push_back(id);
             if changes.is_empty() && self.progress_requested {
                 // Reading can take a long time, and the client should see progress.
-                self.notices.push_back(Notice { id, revision: through, what: NoticeKind::Progress });
+                self.notices.push_back(WatchResponse {
+                    id,
+                    revision: through,
+                    what: WatchResponseKind::Progress,
+                });
             }
         }
         self.send(id, through, changes);
@@ -333,13 +343,13 @@ impl Watches {
     pub fn on_failed_read(&mut self, reason: String) {
         self.is_reading = false;
         if let Some(id) = self.reader.take() {
-            self.end(id, NoticeKind::Failed(reason));
+            self.end(id, WatchResponseKind::Failed(reason));
         }
     }
 
-    fn end(&mut self, id: i64, why: NoticeKind) {
+    fn end(&mut self, id: i64, why: WatchResponseKind) {
         self.remove(id);
-        self.notices.push_back(Notice { id, revision: self.position, what: why });
+        self.notices.push_back(WatchResponse { id, revision: self.position, what: why });
     }
 
     /// Sends changes, as several notices if they are large and the client wants fragments.
@@ -348,8 +358,8 @@ impl Watches {
         watch.is_quiet = false;
         let WatchRequest { prev_kv, fragment, .. } = watch.request;
         if !fragment {
-            let what = NoticeKind::Changes { changes, prev_kv, more: false };
-            return self.notices.push_back(Notice { id, revision, what });
+            let what = WatchResponseKind::Changes { changes, prev_kv, more: false };
+            return self.notices.push_back(WatchResponse { id, revision, what });
         }
         let mut parts = vec![Vec::new()];
         let mut bytes = 0;
@@ -363,8 +373,8 @@ impl Watches {
         }
         let last = parts.len() - 1;
         for (number, changes) in parts.into_iter().enumerate() {
-            let what = NoticeKind::Changes { changes, prev_kv, more: number < last };
-            self.notices.push_back(Notice { id, revision, what });
+            let what = WatchResponseKind::Changes { changes, prev_kv, more: number < last };
+            self.notices.push_back(WatchResponse { id, revision, what });
         }
     }
 }

@@ -11,7 +11,7 @@ const ALL: usize = usize::MAX;
 #[derive(Default)]
 struct Node {
     store: Store,
-    recent: Recent,
+    recent: EventBuffer,
 }
 
 impl Node {
@@ -44,7 +44,7 @@ impl Node {
     }
 
     /// Runs a stream until it has nothing left to do, and returns its notices.
-    fn serve(&self, watches: &mut Watches) -> Vec<Notice> {
+    fn serve(&self, watches: &mut Watches) -> Vec<WatchResponse> {
         let mut notices = Vec::new();
         loop {
             let more = watches.advance(&self.recent);
@@ -52,7 +52,7 @@ impl Node {
             if let Some(Lacking { keys, from }) = &read {
                 watches.on_read(self.store.changes(keys, *from, 500), &self.recent);
             }
-            notices.extend(std::iter::from_fn(|| watches.next_notice()));
+            notices.extend(std::iter::from_fn(|| watches.next_response()));
             if !more && read.is_none() {
                 return notices;
             }
@@ -69,9 +69,9 @@ fn watch(keys: KeyRange, start_revision: i64) -> WatchRequest {
 }
 
 /// The changes in notices as text, such as `5 a=1` for a write and `6 a` for a deletion.
-fn changes(notices: &[Notice]) -> Vec<String> {
-    let texts = |notice: &Notice| match &notice.what {
-        NoticeKind::Changes { changes, .. } => {
+fn changes(notices: &[WatchResponse]) -> Vec<String> {
+    let texts = |notice: &WatchResponse| match &notice.what {
+        WatchResponseKind::Changes { changes, .. } => {
             assert!(changes.iter().all(|change| change.revision() <= notice.revision), "{notice:?}");
             changes.iter().map(|change| text(change)).collect()
         }
@@ -99,7 +99,7 @@ fn a_new_watch_is_sent_what_happens_after_it_was_created() {
     let of = |id| changes(&notices.iter().filter(|notice| notice.id == id).cloned().collect::<Vec<_>>());
     assert_eq!(of(0), ["3 a=2", "5 a"]);
     assert_eq!(of(1), ["3 a=2", "4 b=3", "5 a"]);
-    assert!(notices.iter().all(|notice| notice.what != NoticeKind::Created || notice.revision == 2));
+    assert!(notices.iter().all(|notice| notice.what != WatchResponseKind::Created || notice.revision == 2));
 }
 
 #[test]
@@ -125,8 +125,8 @@ fn a_watch_whose_start_was_compacted_ends_with_the_oldest_revision() {
         watches.create(watch(keys("a", ""), start_revision), &node.recent);
     }
     let notices = node.serve(&mut watches);
-    let compacted = NoticeKind::Compacted(Compacted { revision: 4 });
-    assert!(notices.contains(&Notice { id: 0, revision: 4, what: compacted }));
+    let compacted = WatchResponseKind::Compacted(Compacted { revision: 4 });
+    assert!(notices.contains(&WatchResponse { id: 0, revision: 4, what: compacted }));
     assert_eq!(changes(&notices), ["4 a"], "the changes of the compacted revision itself are kept");
 }
 
@@ -139,8 +139,8 @@ fn ids_are_assigned_unless_the_client_chooses_them() {
     watches.create(watch(keys("b", "a"), 0), &node.recent);
     let notices = node.serve(&mut watches);
     assert_eq!(notices.iter().map(|notice| notice.id).collect::<Vec<_>>(), [0, 2, 1, 3, -1, -1]);
-    assert_eq!(notices[4].what, NoticeKind::Refused(WatchError::DuplicateId));
-    assert_eq!(notices[5].what, NoticeKind::Refused(WatchError::EmptyRange));
+    assert_eq!(notices[4].what, WatchResponseKind::Refused(WatchError::DuplicateId));
+    assert_eq!(notices[5].what, WatchResponseKind::Refused(WatchError::EmptyRange));
 }
 
 #[test]
@@ -164,9 +164,10 @@ fn progress_is_reported_only_when_everything_was_sent() {
     watches.request_progress();
     watches.notify_progress();
     assert!(!watches.advance(&node.recent));
-    let kinds =
-        |notices: &[Notice]| notices.iter().map(|notice| (notice.id, notice.revision)).collect::<Vec<_>>();
-    let before: Vec<_> = std::iter::from_fn(|| watches.next_notice()).collect();
+    let kinds = |notices: &[WatchResponse]| {
+        notices.iter().map(|notice| (notice.id, notice.revision)).collect::<Vec<_>>()
+    };
+    let before: Vec<_> = std::iter::from_fn(|| watches.next_response()).collect();
     assert_eq!(before.len(), 1, "it was only created: {before:?}");
     let notices = node.serve(&mut watches);
     assert_eq!(kinds(&notices), [(0, 2), (-1, 2)], "first the change, then the progress");
@@ -190,7 +191,7 @@ fn a_large_revision_is_split_only_if_the_client_accepts_fragments() {
     node.execute(&Op::Txn(TxnRequest { success: (0..3).map(put).collect(), ..TxnRequest::default() }));
     let notices = node.serve(&mut watches);
     let parts = notices.iter().filter_map(|notice| match &notice.what {
-        NoticeKind::Changes { changes, more, .. } => Some((notice.id, changes.len(), *more)),
+        WatchResponseKind::Changes { changes, more, .. } => Some((notice.id, changes.len(), *more)),
         _ => None,
     });
     assert_eq!(parts.collect::<Vec<_>>(), [(0, 1, true), (0, 1, true), (0, 1, false), (1, 3, false)]);
@@ -202,19 +203,19 @@ fn a_huge_revision_for_many_watches_is_queued_for_only_some_of_them_at_a_time() 
     let (mut node, mut watches) = (Node::default(), Watches::default());
     let ids: Vec<i64> =
         (0..500).filter_map(|_| watches.create(watch(KeyRange::ALL, 0), &node.recent)).collect();
-    std::iter::from_fn(|| watches.next_notice()).for_each(drop);
+    std::iter::from_fn(|| watches.next_response()).for_each(drop);
     let put =
         |number: u32| TxnOp::Put(PutRequest { key: number.to_string().into(), ..PutRequest::default() });
     node.execute(&Op::Txn(TxnRequest { success: (0..1000).map(put).collect(), ..TxnRequest::default() }));
     watches.advance(&node.recent);
     let mut sent = BTreeMap::new();
-    let mut count = |notices: &[Notice]| {
+    let mut count = |notices: &[WatchResponse]| {
         for notice in notices {
             *sent.entry(notice.id).or_default() += changes(std::slice::from_ref(notice)).len();
         }
         notices.len()
     };
-    let at_once: Vec<Notice> = std::iter::from_fn(|| watches.next_notice()).collect();
+    let at_once: Vec<WatchResponse> = std::iter::from_fn(|| watches.next_response()).collect();
     assert!(count(&at_once) < 200, "{}", at_once.len());
     count(&node.serve(&mut watches));
     assert_eq!(sent, ids.into_iter().map(|id| (id, 1000)).collect());
@@ -259,9 +260,9 @@ proptest! {
     fn each_watch_is_sent_each_change_of_its_keys_once_and_in_order(steps in prop::collection::vec(step(), 1..120)) {
         let (mut node, mut watches) = (Node::default(), Watches::default());
         let (mut all, mut wanted, mut sent) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-        let mut collect = |notices: Vec<Notice>| {
+        let mut collect = |notices: Vec<WatchResponse>| {
             for notice in notices {
-                let sent: &mut Vec<Notice> = sent.entry(notice.id).or_default();
+                let sent: &mut Vec<WatchResponse> = sent.entry(notice.id).or_default();
                 sent.push(notice);
             }
         };
@@ -287,7 +288,7 @@ proptest! {
             let expected = all.iter().filter(|change| change.revision() >= start && keys.contains(&change.kv.key));
             let expected: Vec<String> = expected.map(text).collect();
             let changes = changes(notices);
-            if matches!(notices.last().unwrap().what, NoticeKind::Compacted(_)) {
+            if matches!(notices.last().unwrap().what, WatchResponseKind::Compacted(_)) {
                 prop_assert!(expected.starts_with(&changes), "{changes:?} of {expected:?}");
             } else {
                 prop_assert_eq!(changes, expected);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use consensusctl_cluster::{DiskFault, Lie};
-use consensusctl_core::{Behaviour, Role};
+use consensusctl_cluster::{AttackSpec, DiskFault};
+use consensusctl_core::{AttackKind, Role};
 
 use crate::scenario::test_cluster::write_times;
 use crate::scenario::{StepResult, TestCluster};
@@ -105,8 +105,8 @@ pub(crate) async fn gateway(cluster: &mut TestCluster) -> StepResult {
     const TIMES: u64 = 15;
     let gateway = cluster.start_gateway().await?;
     let liars = cluster.liars();
-    for name in cluster.protocol().behaviours.iter().map(|behaviour| behaviour.name) {
-        cluster.make_lie(&liars, Lie::always(Some(name.to_owned()))).await?;
+    for name in cluster.protocol().attacks.iter().map(|behaviour| behaviour.name) {
+        cluster.make_lie(&liars, AttackSpec::always(Some(name.to_owned()))).await?;
         let version = cluster.write_through(&gateway, CALLERS, (name, TIMES)).await?;
         let once = format!("each of the {} writes under {name} is executed once", CALLERS * TIMES);
         cluster.expect(
@@ -146,7 +146,7 @@ pub(crate) async fn one_behaviour(cluster: &mut TestCluster) -> StepResult {
 
     let primary = cluster.wait_for_leader().await?;
     let backup = cluster.others(&[primary, 1])[0];
-    cluster.make_lie(&[backup], Lie::always(Some(how.to_owned()))).await?;
+    cluster.make_lie(&[backup], AttackSpec::always(Some(how.to_owned()))).await?;
     cluster.wait_until_liars_are_shown().await?;
     cluster.wait_for_writes(60).await?;
     let honest = cluster.honest();
@@ -157,16 +157,16 @@ pub(crate) async fn one_behaviour(cluster: &mut TestCluster) -> StepResult {
 }
 
 /// Whether the behaviour can be aimed at certain keys.
-pub(crate) fn can_target_keys(behaviour: &Behaviour) -> bool {
+pub(crate) fn can_target_keys(behaviour: &AttackKind) -> bool {
     behaviour.aim.is_some_and(|aim| aim.contains("key="))
 }
 
 pub(crate) async fn neglected_client(cluster: &mut TestCluster) -> StepResult {
     const WRITES: u64 = 20;
     let names = ["neglected", "served"];
-    let neglect = cluster.protocol().behaviours.iter().find(|behaviour| can_target_keys(behaviour));
+    let neglect = cluster.protocol().attacks.iter().find(|behaviour| can_target_keys(behaviour));
     let neglect = neglect.map(|behaviour| behaviour.name.to_owned());
-    let lie = Lie { aim: Some(format!("key={}", names[0])), ..Lie::always(neglect) };
+    let lie = AttackSpec { aim: Some(format!("key={}", names[0])), ..AttackSpec::always(neglect) };
     let primary = cluster.wait_for_leader().await?;
     cluster.make_lie(&[primary], lie).await?;
     write_as_new_clients(cluster, &names, WRITES).await?;
@@ -179,7 +179,7 @@ pub(crate) async fn comes_and_goes(cluster: &mut TestCluster) -> StepResult {
     let primary = cluster.wait_for_leader().await?;
     let backup = cluster.others(&[primary])[0];
     for liar in [primary, backup, primary] {
-        cluster.make_lie(&[liar], Lie::always(None)).await?;
+        cluster.make_lie(&[liar], AttackSpec::always(None)).await?;
         cluster.wait_for_writes(40).await?;
         cluster.make_all_honest().await?;
         cluster.wait_until_caught_up(&[liar]).await?;
@@ -193,7 +193,7 @@ pub(crate) async fn false_members(cluster: &mut TestCluster, behaviour: &str) ->
     cluster.wait_for_writes(20).await?;
     cluster.scale(1).await?;
     cluster.scale(size).await?;
-    cluster.make_lie(&[1], Lie::always(Some(behaviour.to_owned()))).await?;
+    cluster.make_lie(&[1], AttackSpec::always(Some(behaviour.to_owned()))).await?;
     write_as_new_clients(cluster, &["first", "second", "third", "fourth"], 5).await?;
     let renewed = cluster.client_in_new_incarnation().await?;
     // The operator signs the keys of all members again, and the new replica has to find them.
@@ -221,7 +221,7 @@ async fn write_as_new_clients(cluster: &mut TestCluster, names: &[&'static str],
 pub(crate) async fn false_status(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(20).await?;
     let liar = cluster.wait_for_leader().await?;
-    cluster.make_lie(&[liar], Lie::always(Some(Behaviour::FALSE_STATUS.name.to_owned()))).await?;
+    cluster.make_lie(&[liar], AttackSpec::always(Some(AttackKind::FALSE_STATUS.name.to_owned()))).await?;
     cluster.replace(liar).await?;
     cluster.make_all_honest().await?;
     cluster.wait_for_writes(20).await?;

@@ -1,6 +1,6 @@
 //! The suites `lease` and `lock`: leases last while they are kept alive, and a lock has one holder.
 
-use consensusctl_cluster::Lie;
+use consensusctl_cluster::AttackSpec;
 
 use crate::scenario::{StepResult, TestCluster};
 
@@ -45,8 +45,8 @@ pub(crate) async fn liar(cluster: &mut TestCluster) -> StepResult {
     cluster.add_lock_users(2).await?;
     cluster.add_lease_holders(3).await?;
     let liars = cluster.liars();
-    for behaviour in cluster.protocol().behaviours {
-        cluster.make_lie(&liars, Lie::always(Some(behaviour.name.to_owned()))).await?;
+    for behaviour in cluster.protocol().attacks {
+        cluster.make_lie(&liars, AttackSpec::always(Some(behaviour.name.to_owned()))).await?;
         cluster.wait_for_locks(TURNS / 2).await?;
     }
     let honest = cluster.honest();

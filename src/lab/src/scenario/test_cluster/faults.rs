@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use consensusctl_client::Consistency;
-use consensusctl_cluster::{DiskFault, KillSignal, Lie, LinkEffect, LinkFault, Partition};
+use consensusctl_cluster::{AttackSpec, DiskFault, KillSignal, LinkEffect, LinkFault, Partition};
 use tokio::time::{Instant, sleep};
 
 use super::{Failure, NO_QUORUM_TIMEOUT, POLL, StepResult, TestCluster, everything, may_convict};
@@ -89,7 +89,7 @@ impl TestCluster {
     }
 
     /// Makes nodes lie.
-    pub async fn make_lie(&mut self, ids: &[u64], lie: Lie) -> StepResult {
+    pub async fn make_lie(&mut self, ids: &[u64], lie: AttackSpec) -> StepResult {
         let behaviour = lie.behaviour.as_deref().unwrap_or("the default");
         let what = self.record_action(&format!("make nodes {ids:?} lie: {behaviour}"));
         if may_convict(self.protocol, lie.behaviour.as_deref()) {

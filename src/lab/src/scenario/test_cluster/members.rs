@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use consensusctl_cluster::{AnyCluster, Cluster, ClusterDir, Connector, KillSignal, Result, WantedMembers};
+use consensusctl_cluster::{AnyCluster, Cluster, ClusterDir, Connector, DesiredMembers, KillSignal, Result};
 use consensusctl_engine::telemetry::ConfigurationReport;
 use tokio::time::{sleep, timeout};
 
@@ -116,7 +116,7 @@ async fn replace(dir: ClusterDir, old: u64) -> Result<()> {
 /// Changes the members, and waits until this is complete.
 async fn change(
     dir: ClusterDir,
-    edit: impl FnOnce(&mut WantedMembers, &ConfigurationReport) -> Result<()> + Send,
+    edit: impl FnOnce(&mut DesiredMembers, &ConfigurationReport) -> Result<()> + Send,
 ) -> Result<()> {
     let mut cluster = AnyCluster::Supervised(Cluster::open(dir).await?);
     let mut now = cluster.members().await?;
@@ -124,7 +124,7 @@ async fn change(
         sleep(POLL).await;
         now = cluster.members().await?;
     }
-    let mut wanted = WantedMembers::from(&now);
+    let mut wanted = DesiredMembers::from(&now);
     edit(&mut wanted, &now)?;
     cluster.change_members(&now, &wanted, None, &mut |_| {}).await
 }

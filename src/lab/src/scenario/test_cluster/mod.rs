@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use consensusctl_client::{Consistency, Error as ClientError};
 use consensusctl_cluster::{Cluster, ClusterStatus, Condition, Connector, NodeState, ObservedNode};
-use consensusctl_core::machine::REPLY_LIVES;
+use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_core::{Proof, Role};
 use consensusctl_kv::{PutRequest, RangeRequest};
 use consensusctl_server::registry::Entry;
@@ -302,7 +302,7 @@ impl TestCluster {
         };
         let idle = self.new_caller().await?;
         read(&idle).await?;
-        for _ in 0..REPLY_LIVES {
+        for _ in 0..MAX_INCARNATIONS {
             read(&self.new_caller().await?).await?;
         }
         read(&idle).await?;

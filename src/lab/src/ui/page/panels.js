@@ -80,8 +80,8 @@ function controls(status, node, known, protocol, act) {
     el("div", { class: "buttons" },
       choice("disk", disk, [["ok", "works"], ["slow", "slow (500 ms)"], ["stall", "stalls"], ["full", "full"], ["fail", "fails"]],
         (value) => act({ do: "disk", ids, fault: value === "slow" ? { slow: 500 } : value })),
-      protocol.behaviours.length === 0 ? null
-        : choice("lies", node.malicious ?? "", [["", "no"], ...protocol.behaviours.map(([name, summary]) => [name, `${name}: ${summary}`])],
+      protocol.attacks.length === 0 ? null
+        : choice("lies", node.malicious ?? "", [["", "no"], ...protocol.attacks.map(([name, summary]) => [name, `${name}: ${summary}`])],
           (value) => act({ do: "lie", ids, lie: value && { behaviour: value, aim: null, per_mille: 1000, from_epoch: 0, seed: null } || null }))),
   ];
 }

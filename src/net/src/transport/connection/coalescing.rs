@@ -1,4 +1,4 @@
-//! [`Gathered`]: a connection that sends what several tasks write to it together.
+//! [`CoalescingWriter`]: a connection that sends what several tasks write to it together.
 //!
 //! The HTTP/2 library flushes a connection as soon as one task has written to it. Other tasks often have more to send on
 //! the same connection: callers make calls at the same time, a change goes to many watches, and a batch of commands ends
@@ -23,7 +23,7 @@ const BUFFER_BYTES: usize = 32 << 10;
 /// A connection whose writes gather in a buffer. A flush waits until other tasks have had a turn, and no longer write
 /// anything.
 #[derive(Debug)]
-pub struct Gathered<S: AsyncWrite + Unpin> {
+pub struct CoalescingWriter<S: AsyncWrite + Unpin> {
     stream: BufWriter<S>,
     /// How much had gathered when other tasks last had a turn.
     before: usize,
@@ -31,7 +31,7 @@ pub struct Gathered<S: AsyncWrite + Unpin> {
     has_last_words: bool,
 }
 
-impl<S: AsyncWrite + Unpin> Gathered<S> {
+impl<S: AsyncWrite + Unpin> CoalescingWriter<S> {
     /// Gathers what is written to `stream`. What has not been flushed when this is dropped is lost.
     pub fn new(stream: S) -> Self {
         let stream = BufWriter::with_capacity(BUFFER_BYTES, stream);
@@ -57,7 +57,7 @@ impl<S: AsyncWrite + Unpin> Gathered<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> Drop for Gathered<S> {
+impl<S: AsyncWrite + Unpin> Drop for CoalescingWriter<S> {
     fn drop(&mut self) {
         if self.has_last_words {
             // Continues after what was already sent. An error means that the other end is gone.
@@ -66,7 +66,7 @@ impl<S: AsyncWrite + Unpin> Drop for Gathered<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Gathered<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CoalescingWriter<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -76,7 +76,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Gathered<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -130,7 +130,7 @@ impl Connector {
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Gathered<TcpStream>>;
+    type Response = TokioIo<CoalescingWriter<TcpStream>>;
     type Error = <HttpConnector as Service<Uri>>::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
 
@@ -140,7 +140,7 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let connecting = self.0.call(uri);
-        Box::pin(async move { Ok(TokioIo::new(Gathered::dialed(connecting.await?.into_inner()))) })
+        Box::pin(async move { Ok(TokioIo::new(CoalescingWriter::dialed(connecting.await?.into_inner()))) })
     }
 }
 
@@ -154,7 +154,7 @@ mod tests {
     #[tokio::test]
     async fn what_other_tasks_write_in_the_meantime_is_sent_together() {
         let (near, mut far) = duplex(BUFFER_BYTES);
-        let (_, mut near) = split(Gathered::new(near));
+        let (_, mut near) = split(CoalescingWriter::new(near));
         near.write_all(b"one").await.unwrap();
         assert!(near.flush().now_or_never().is_none(), "it is the turn of others");
         near.write_all(b", two").await.unwrap();
@@ -169,7 +169,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut far, _) = listener.accept().await.unwrap();
-        let mut near = Gathered::dialed(near);
+        let mut near = CoalescingWriter::dialed(near);
         let words = [&b"no, "[..], b"never"].map(IoSlice::new);
         assert_eq!(near.write_vectored(&words).await.unwrap(), 9);
         drop(near);
@@ -181,7 +181,7 @@ mod tests {
     #[tokio::test]
     async fn nothing_is_sent_twice_if_a_connection_is_dropped_during_a_flush() {
         let (near, mut far) = duplex(4);
-        let mut near = Gathered::dialed(near);
+        let mut near = CoalescingWriter::dialed(near);
         near.write_all(b"0123456789").await.unwrap();
         for _ in 0..2 {
             assert!(near.flush().now_or_never().is_none(), "other tasks have a turn, then there is no room");

@@ -22,7 +22,7 @@ use crate::tls::{self, Credentials};
 use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::metadata::{is_removal, write_stream_number};
 use crate::transport::handshake::probe::Prober;
-use crate::transport::handshake::{Greeter, introduce};
+use crate::transport::handshake::{Handshake, introduce};
 use crate::transport::streams::peer::Peer;
 
 /// The pause before the next attempt. Its limit is short, because a cluster that has just restarted has to wait for it,
@@ -57,7 +57,7 @@ pub(crate) struct Dialer<P: Wire> {
     failures: u32,
     rng: ChaCha8Rng,
     /// What only replicas have.
-    replica: Option<(Arc<Greeter>, Credentials)>,
+    replica: Option<(Arc<Handshake>, Credentials)>,
 }
 
 /// Creates the dialer for a peer at one of these addresses.
@@ -83,8 +83,8 @@ impl<P: Wire> Dialer<P> {
     }
 
     /// Connects as a replica: with its newest credentials, with a greeting, and with probes.
-    pub(crate) fn of_replica(self, greeter: Arc<Greeter>, credentials: Credentials) -> Self {
-        Self { replica: Some((greeter, credentials)), ..self }
+    pub(crate) fn of_replica(self, handshake: Arc<Handshake>, credentials: Credentials) -> Self {
+        Self { replica: Some((handshake, credentials)), ..self }
     }
 
     /// Runs it as a task. Must be called within a tokio runtime.
@@ -114,7 +114,7 @@ impl<P: Wire> Dialer<P> {
     /// that is only partly connected is harder to understand than one that is not connected.
     async fn connect(&self) -> Result<Status, Status> {
         let (peer, (address, endpoint)) = (self.peer.context().peer, &self.addresses[0]);
-        let Some((greeter, credentials)) = &self.replica else {
+        let Some((handshake, credentials)) = &self.replica else {
             return Ok(self.run_lanes(&self.open(endpoint).await?).await);
         };
         let distrusted = credentials.authority_dropped();
@@ -123,7 +123,7 @@ impl<P: Wire> Dialer<P> {
             .tls_config(credentials.to_node(peer))
             .map_err(|error| Status::internal(explain(&error)))?;
         let (channel, host) = (self.open(&endpoint).await?, endpoint.uri().host().unwrap_or(address));
-        let prober = Prober::greet(channel.clone(), host, self.identity.introduce(peer), greeter).await;
+        let prober = Prober::greet(channel.clone(), host, self.identity.introduce(peer), handshake).await;
         // With TLS 1.3, a caller learns only now that its certificate was refused.
         let prober = prober.map_err(|why| tls::problem(&why).map_or(why, Status::unauthenticated))?;
         // Otherwise, the lies of different peers at different times would add up.

@@ -19,7 +19,7 @@ use super::endpoint::MAX_MESSAGE_BYTES;
 use crate::tls;
 use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::metadata::{read_introduction, read_stream_number, refusal, removal};
-use crate::transport::handshake::{Greeter, UNVERSIONED, greets};
+use crate::transport::handshake::{Handshake, UNVERSIONED, greets};
 use crate::transport::streams::clients::{ClientProcess, Clients};
 use crate::transport::streams::peer::{Outgoing, Peer};
 use crate::transport::streams::peers::Peers;
@@ -29,7 +29,7 @@ pub(crate) struct Shared<P: Wire> {
     pub(crate) identity: Identity,
     pub(crate) peers: Peers<P>,
     pub(crate) clients: Arc<Clients<P>>,
-    pub(crate) greeter: Arc<Greeter>,
+    pub(crate) handshake: Arc<Handshake>,
 }
 
 impl<P: Wire> Shared<P> {
@@ -58,8 +58,8 @@ impl<P: Wire> Shared<P> {
             self.report_refusal(request, id, why);
             refusal(why)
         };
-        let proved = request.extensions().get::<tls::Caller>().and_then(tls::Caller::subject);
-        let is_new = P::MEMBERS_CHANGE && proved == Some(Subject::Node(id)) && id != me;
+        let proved = request.extensions().get::<tls::PeerIdentity>().and_then(tls::PeerIdentity::subject);
+        let is_new = P::RECONFIGURABLE && proved == Some(Subject::Node(id)) && id != me;
         let is_peer = is_new || self.peers.get(id).is_some();
         let identity =
             Identity { keys: self.identity.keys.with(&self.clients.key_changes()), ..self.identity };
@@ -88,7 +88,7 @@ impl<P: Wire> Shared<P> {
     /// without a certificate is a stranger and no misconfigured member: it must not be able to make this node report a
     /// problem.
     pub(crate) fn report_refusal<T>(&self, request: &Request<T>, claimed: NodeId, why: &str) {
-        if !request.extensions().get::<tls::Caller>().is_some_and(tls::Caller::has_certificate) {
+        if !request.extensions().get::<tls::PeerIdentity>().is_some_and(tls::PeerIdentity::has_certificate) {
             return;
         }
         let caller = format!("{}, which claims to be node {claimed}", host_of(request));
@@ -200,7 +200,7 @@ impl<P: Wire> PeerServer<P> {
 
 /// The host that a request came from.
 pub(crate) fn host_of<T>(request: &Request<T>) -> String {
-    let caller = request.extensions().get::<tls::Caller>();
+    let caller = request.extensions().get::<tls::PeerIdentity>();
     let address = caller.and_then(|caller| caller.addresses.remote_addr());
     address.map_or_else(|| "an unknown address".to_owned(), |address| address.ip().to_string())
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use consensusctl_core::{Message, NodeId};
-use consensusctl_engine::telemetry::{Happening, MessageId, MessageRecord, Recorder};
+use consensusctl_engine::telemetry::{MessageId, MessageRecord, RawEvent, Recorder};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{Instant, Sleep};
@@ -107,7 +107,7 @@ impl<S, M: Message> Filtered<S, M> {
             Direction::Out => {
                 self.context.counters.sent(message.size());
                 let (peer, id) = (self.context.peer, self.last);
-                self.context.recorder.record(|| Happening::Sent(MessageRecord::of(peer, id, &message)));
+                self.context.recorder.record(|| RawEvent::Sent(MessageRecord::of(peer, id, &message)));
             }
             Direction::In => self.context.counters.received(message.size()),
         }
@@ -117,7 +117,7 @@ impl<S, M: Message> Filtered<S, M> {
     /// A fault drops a message.
     fn drop_message(&self, message: &M, id: Option<MessageId>) {
         self.context.counters.dropped_by_fault();
-        self.context.recorder.record(|| Happening::Lost {
+        self.context.recorder.record(|| RawEvent::Lost {
             message: MessageRecord::of(self.context.peer, id.unwrap_or_default(), message),
             arrived: self.direction == Direction::In,
         });

@@ -1,4 +1,4 @@
-//! [`Greeter`]: decides whether two nodes can work together.
+//! [`Handshake`]: decides whether two nodes can work together.
 //!
 //! Nodes greet each other before they open streams, and again with each probe. Both ends judge the other's greeting by the
 //! same rules:
@@ -27,7 +27,7 @@ use std::time::Duration;
 use consensusctl_core::transport::Introduction;
 use consensusctl_core::{DataId, Lsn, NodeId, SecretKey, Signature};
 use consensusctl_engine::telemetry::WireVersions;
-use consensusctl_wal::{Anchor, PeerAnchors, Run, SignedAnchor};
+use consensusctl_wal::{PeerMarkers, RollbackMarker, Run, SignedAnchor};
 use metadata::write_introduction;
 use pb::Greeting;
 use tokio::time::Instant;
@@ -63,8 +63,8 @@ pub(super) fn greets(metadata: &MetadataMap) -> bool {
     metadata.contains_key(VERSION)
 }
 
-/// What a [`Greeter`] needs to know about its node.
-pub struct GreeterSetup {
+/// What a [`Handshake`] needs to know about its node.
+pub struct HandshakeSetup {
     /// The cluster's id.
     pub cluster_id: u64,
     /// The node's private key, if the protocol signs.
@@ -81,19 +81,19 @@ pub struct GreeterSetup {
     pub address: String,
     /// Whether the protocol deals with an older copy of this directory by itself.
     pub survives_old_copy: bool,
-    /// Called with the peer that has shown that the node must start again. [`Greeter::remembered`] says why.
+    /// Called with the peer that has shown that the node must start again. [`Handshake::remembered`] says why.
     pub on_outdated: Box<dyn Fn(NodeId) + Send + Sync>,
 }
 
 /// Makes a node's greetings, and judges those of its peers.
-pub struct Greeter {
-    setup: GreeterSetup,
+pub struct Handshake {
+    setup: HandshakeSetup,
     instance: u64,
     known: Mutex<Known>,
 }
 
 struct Known {
-    anchors: PeerAnchors,
+    anchors: PeerMarkers,
     /// The process that last greeted as each peer.
     processes: BTreeMap<NodeId, Process>,
 }
@@ -112,11 +112,11 @@ impl Known {
     }
 }
 
-impl Greeter {
+impl Handshake {
     /// Starts with what earlier runs have remembered about the peers, and with the lineage that ends with this run.
-    pub fn new(setup: GreeterSetup, PeerAnchors { of, runs, .. }: PeerAnchors) -> Self {
+    pub fn new(setup: HandshakeSetup, PeerMarkers { of, runs, .. }: PeerMarkers) -> Self {
         let known =
-            Known { anchors: PeerAnchors { of, runs, ..PeerAnchors::default() }, processes: BTreeMap::new() };
+            Known { anchors: PeerMarkers { of, runs, ..PeerMarkers::default() }, processes: BTreeMap::new() };
         Self { setup, instance: rand::random(), known: Mutex::new(known) }
     }
 
@@ -125,12 +125,12 @@ impl Greeter {
     }
 
     /// How far the node is. With a spent key it promises nothing, and leaves no trace: its newest data may yet be put back.
-    pub fn anchor(&self) -> Option<Anchor> {
+    pub fn anchor(&self) -> Option<RollbackMarker> {
         (!self.setup.key_is_spent).then(|| self.setup.run.anchor((self.setup.durable)()))
     }
 
     /// What the node should keep on disk.
-    pub fn remembered(&self) -> PeerAnchors {
+    pub fn remembered(&self) -> PeerMarkers {
         self.lock().anchors.clone()
     }
 
@@ -215,7 +215,7 @@ impl Greeter {
 
     /// Compares this node's data with what a peer remembers.
     fn judge_own_data(&self, peer: NodeId, greeting: &Greeting) -> Result<(), String> {
-        let GreeterSetup { key, run, on_outdated, .. } = &self.setup;
+        let HandshakeSetup { key, run, on_outdated, .. } = &self.setup;
         let is_credible = |SignedAnchor { anchor, signature }: &SignedAnchor| {
             key.as_ref().is_none_or(|key| {
                 signature.is_some_and(|signature| key.public().verify(&self.signed(anchor), &signature))
@@ -223,7 +223,7 @@ impl Greeter {
         };
         // With a clock that is behind, a copy repeats the incarnations of the original.
         let own = run.anchor((self.setup.durable)());
-        let is_of_this_run = |last: &Anchor| {
+        let is_of_this_run = |last: &RollbackMarker| {
             (last.data_id, last.incarnation) == (own.data_id, own.incarnation)
                 && last.last_lsn <= own.last_lsn
         };
@@ -246,15 +246,15 @@ impl Greeter {
             }
         }
         match self.lock().anchors {
-            PeerAnchors { old_copy: Some(_), .. } => Err(OLD_COPY.to_owned()),
-            PeerAnchors { floor: Some(_), .. } => Err(SUPERSEDED.to_owned()),
+            PeerMarkers { old_copy: Some(_), .. } => Err(OLD_COPY.to_owned()),
+            PeerMarkers { floor: Some(_), .. } => Err(SUPERSEDED.to_owned()),
             _ => Ok(()),
         }
     }
 
     /// Compares this run with an anchor of another run of the node.
-    fn outdated_by(&self, last: &Anchor) -> Option<Outdated> {
-        let GreeterSetup { key, run, survives_old_copy, .. } = &self.setup;
+    fn outdated_by(&self, last: &RollbackMarker) -> Option<Outdated> {
+        let HandshakeSetup { key, run, survives_old_copy, .. } = &self.setup;
         let is_old_copy = if last.data_id == run.found.data_id {
             !survives_old_copy && (run.lacks(last) || !self.lock().anchors.runs.includes(last))
         } else {
@@ -268,7 +268,7 @@ impl Greeter {
     }
 
     /// The bytes that a signature of an anchor covers.
-    fn signed(&self, anchor: &Anchor) -> Vec<u8> {
+    fn signed(&self, anchor: &RollbackMarker) -> Vec<u8> {
         let numbers = [self.setup.cluster_id, anchor.data_id.0, anchor.incarnation, anchor.last_lsn.0];
         DOMAIN.iter().copied().chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
     }
@@ -291,9 +291,9 @@ fn first_state(digest: &str) -> String {
     }
 }
 
-fn pack(SignedAnchor { anchor, signature }: &SignedAnchor) -> pb::Anchor {
+fn pack(SignedAnchor { anchor, signature }: &SignedAnchor) -> pb::RollbackMarker {
     let signature = signature.map(|signature| signature.0.to_vec().into()).unwrap_or_default();
-    pb::Anchor {
+    pb::RollbackMarker {
         data_id: anchor.data_id.0,
         incarnation: anchor.incarnation,
         record: anchor.last_lsn.0,
@@ -301,8 +301,8 @@ fn pack(SignedAnchor { anchor, signature }: &SignedAnchor) -> pb::Anchor {
     }
 }
 
-fn unpack(packed: &pb::Anchor) -> SignedAnchor {
-    let anchor = Anchor {
+fn unpack(packed: &pb::RollbackMarker) -> SignedAnchor {
+    let anchor = RollbackMarker {
         data_id: DataId(packed.data_id),
         incarnation: packed.incarnation,
         last_lsn: Lsn(packed.record),

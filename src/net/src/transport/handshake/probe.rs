@@ -20,7 +20,7 @@ use super::metadata::refusal;
 use super::pb::Greeting;
 use super::pb::link_service_client::LinkServiceClient;
 use super::pb::link_service_server::{LinkService, LinkServiceServer};
-use super::{Greeter, UNVERSIONED, introduce};
+use super::{Handshake, UNVERSIONED, introduce};
 use crate::transport::connection::server::{Shared, host_of};
 use crate::transport::faults::filter::LinkContext;
 use crate::transport::faults::{Direction, FaultState, MessageInfo};
@@ -38,7 +38,7 @@ const MAX_BYTES: usize = 1024;
 pub(crate) struct Prober<'a> {
     client: LinkServiceClient<Channel>,
     introduction: Introduction,
-    greeter: &'a Greeter,
+    handshake: &'a Handshake,
     /// The peer's host.
     host: &'a str,
 }
@@ -49,11 +49,11 @@ impl<'a> Prober<'a> {
         channel: Channel,
         host: &'a str,
         introduction: Introduction,
-        greeter: &'a Greeter,
+        handshake: &'a Handshake,
     ) -> Result<Self, Status> {
         let client = LinkServiceClient::new(channel).max_decoding_message_size(MAX_BYTES);
-        let mut prober = Self { client, introduction, greeter, host };
-        for greeting in [Greeter::first_greeting, Greeter::greeting] {
+        let mut prober = Self { client, introduction, handshake, host };
+        for greeting in [Handshake::first_greeting, Handshake::greeting] {
             let answer = match prober.client.greet(prober.request(greeting)).await {
                 Err(status) if status.code() == Code::Unimplemented => {
                     Err(Status::unauthenticated(UNVERSIONED))
@@ -73,7 +73,7 @@ impl<'a> Prober<'a> {
             let began = Instant::now();
             let probe = async {
                 apply_faults(link, Direction::Out).await?;
-                let answer = self.client.probe(self.request(Greeter::greeting)).await?;
+                let answer = self.client.probe(self.request(Handshake::greeting)).await?;
                 apply_faults(link, Direction::In).await.map(|()| answer)
             };
             let answer = match timeout(TIMEOUT, probe).await {
@@ -88,14 +88,14 @@ impl<'a> Prober<'a> {
         }
     }
 
-    fn request(&self, greeting: fn(&Greeter, NodeId, Instant) -> Greeting) -> Request<Greeting> {
-        let mut request = Request::new(greeting(self.greeter, self.introduction.callee, Instant::now()));
+    fn request(&self, greeting: fn(&Handshake, NodeId, Instant) -> Greeting) -> Request<Greeting> {
+        let mut request = Request::new(greeting(self.handshake, self.introduction.callee, Instant::now()));
         introduce(&self.introduction, request.metadata_mut());
         request
     }
 
     fn judge(&self, answer: Response<Greeting>) -> Result<(), Status> {
-        self.greeter
+        self.handshake
             .judge(self.introduction.callee, self.host, &answer.into_inner(), Instant::now())
             .map_err(Status::unauthenticated)
     }
@@ -125,10 +125,10 @@ impl<P: Wire> ProbeService<P> {
     }
 
     fn answer(&self, peer: NodeId, request: &Request<Greeting>) -> Result<Response<Greeting>, String> {
-        let (greeter, now) = (&self.0.greeter, Instant::now());
+        let (handshake, now) = (&self.0.handshake, Instant::now());
         // With what this node remembered before the call.
-        let answer = greeter.greeting(peer, now);
-        greeter.judge(peer, &host_of(request), request.get_ref(), now)?;
+        let answer = handshake.greeting(peer, now);
+        handshake.judge(peer, &host_of(request), request.get_ref(), now)?;
         self.0.peers.add(peer).replace_address(Some(request.get_ref().address.clone()));
         Ok(Response::new(answer))
     }

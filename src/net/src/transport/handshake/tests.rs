@@ -6,31 +6,34 @@ const NODE: NodeId = NodeId(1);
 const WITNESS: NodeId = NodeId(2);
 
 /// A run that found this incarnation and this last record in a directory, and has got to record 50.
-fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnation: u64) -> Greeter {
-    let setup = GreeterSetup {
+fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnation: u64) -> Handshake {
+    let setup = HandshakeSetup {
         key_is_spent: false,
         cluster_id: 7,
         first_state: None,
         key: key.map(|seed| SecretKey::from_seed(Scheme::Ed25519, [seed; 32])),
-        run: Run { incarnation, found: Anchor { data_id, incarnation: previous, last_lsn: Lsn(last) } },
+        run: Run {
+            incarnation,
+            found: RollbackMarker { data_id, incarnation: previous, last_lsn: Lsn(last) },
+        },
         durable: Box::new(|| Lsn(50)),
         address: String::new(),
         survives_old_copy: false,
         on_outdated: Box::new(drop),
     };
-    let mut known = PeerAnchors::default();
+    let mut known = PeerMarkers::default();
     known.runs.begin(&setup.run);
-    Greeter::new(setup, known)
+    Handshake::new(setup, known)
 }
 
 /// The node calls the witness, whose answer is lost.
-fn greet_in_vain(node: &Greeter, witness: &Greeter, now: Instant) {
+fn greet_in_vain(node: &Handshake, witness: &Handshake, now: Instant) {
     witness.judge(NODE, "a", &node.first_greeting(WITNESS, now), now).unwrap();
 }
 
 /// The node calls the witness.
-fn greet(node: &Greeter, witness: &Greeter, now: Instant) -> Result<(), String> {
-    [Greeter::first_greeting, Greeter::greeting].iter().try_for_each(|greeting| {
+fn greet(node: &Handshake, witness: &Handshake, now: Instant) -> Result<(), String> {
+    [Handshake::first_greeting, Handshake::greeting].iter().try_for_each(|greeting| {
         let answer = witness.greeting(NODE, now);
         witness.judge(NODE, "a", &greeting(node, WITNESS, now), now)?;
         node.judge(WITNESS, "b", &answer, now)
@@ -38,9 +41,9 @@ fn greet(node: &Greeter, witness: &Greeter, now: Instant) -> Result<(), String> 
 }
 
 /// A peer that has seen run 20 of the node.
-fn witness(key: Option<u8>, now: Instant) -> Greeter {
-    let witness = run(None, DataId::FOUNDING, (0, 0), 10);
-    greet(&run(key, DataId::FOUNDING, (10, 40), 20), &witness, now).unwrap();
+fn witness(key: Option<u8>, now: Instant) -> Handshake {
+    let witness = run(None, DataId::BOOTSTRAP, (0, 0), 10);
+    greet(&run(key, DataId::BOOTSTRAP, (10, 40), 20), &witness, now).unwrap();
     witness
 }
 
@@ -51,7 +54,7 @@ fn a_node_that_comes_back_with_less_finds_out() {
         for (found, is_old) in
             [((20, 50), false), ((25, 60), false), ((20, 49), true), ((10, 50), true), ((0, 0), true)]
         {
-            let (node, witness) = (run(key, DataId::FOUNDING, found, 30), witness(key, now));
+            let (node, witness) = (run(key, DataId::BOOTSTRAP, found, 30), witness(key, now));
             greet_in_vain(&node, &witness, now);
             assert_eq!(greet(&node, &witness, now).is_err(), is_old, "{found:?}");
             assert_eq!(node.remembered().old_copy.is_some(), is_old, "{found:?}");
@@ -69,13 +72,14 @@ fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts()
         ([(10, 0), (25, 40), (30, 80), (40, 90)], true),
         ([(10, 0), (20, 40), (30, 49), (40, 90)], true),
     ] {
-        let (mut known, setup) = (PeerAnchors::default(), run(None, DataId::FOUNDING, (30, 90), 40).setup);
+        let (mut known, setup) = (PeerMarkers::default(), run(None, DataId::BOOTSTRAP, (30, 90), 40).setup);
         for (incarnation, last) in runs {
-            known
-                .runs
-                .begin(&Run { incarnation, found: Anchor { last_lsn: Lsn(last), ..Anchor::default() } });
+            known.runs.begin(&Run {
+                incarnation,
+                found: RollbackMarker { last_lsn: Lsn(last), ..RollbackMarker::default() },
+            });
         }
-        let (node, witness) = (Greeter::new(setup, known), witness(None, now));
+        let (node, witness) = (Handshake::new(setup, known), witness(None, now));
         greet_in_vain(&node, &witness, now);
         assert_eq!(greet(&node, &witness, now).err().as_deref(), is_old.then_some(OLD_COPY), "{runs:?}");
     }
@@ -85,9 +89,9 @@ fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts()
 fn founding_members_need_the_same_first_state() {
     let greet = |ours: Option<&str>, theirs: Option<&str>| {
         let [node, witness] = [theirs, ours].map(|state| {
-            let mut greeter = run(None, DataId::FOUNDING, (0, 0), 10);
-            greeter.setup.first_state = state.map(str::to_owned);
-            greeter
+            let mut handshake = run(None, DataId::BOOTSTRAP, (0, 0), 10);
+            handshake.setup.first_state = state.map(str::to_owned);
+            handshake
         });
         greet(&node, &witness, Instant::now())
     };
@@ -113,7 +117,7 @@ fn a_new_directory_needs_a_new_key() {
 #[test]
 fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
     let later = Instant::now() + RECENT;
-    let told = |node: Greeter, witness: Greeter| {
+    let told = |node: Handshake, witness: Handshake| {
         greet_in_vain(&node, &witness, later);
         assert!(greet(&node, &witness, later).is_err());
         (node.remembered().floor, node.remembered().old_copy.is_some())
@@ -121,11 +125,11 @@ fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
     let witness = || witness(None, later - RECENT);
     assert_eq!(told(run(None, DataId::new(14, 1), (14, 0), 15), witness()), (Some(20), false), "it joins");
 
-    let mut copy = run(None, DataId::FOUNDING, (10, 40), 11);
+    let mut copy = run(None, DataId::BOOTSTRAP, (10, 40), 11);
     copy.setup.survives_old_copy = true;
     assert_eq!(told(copy, witness()), (Some(20), false), "an older copy");
 
-    let mut copy = run(None, DataId::FOUNDING, (19, 40), 20);
+    let mut copy = run(None, DataId::BOOTSTRAP, (19, 40), 20);
     copy.setup.durable = Box::new(|| Lsn(41));
     assert_eq!(told(copy, witness()), (Some(20), true), "a copy repeats the incarnation");
 
@@ -138,7 +142,7 @@ fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
 fn only_a_node_that_asks_others_may_have_an_older_copy() {
     let now = Instant::now();
     for survives_old_copy in [false, true] {
-        let (mut node, mut witness) = (run(None, DataId::FOUNDING, (0, 0), 30), witness(None, now));
+        let (mut node, mut witness) = (run(None, DataId::BOOTSTRAP, (0, 0), 30), witness(None, now));
         (node.setup.survives_old_copy, witness.setup.survives_old_copy) = (survives_old_copy, true);
         greet_in_vain(&node, &witness, now);
         assert_eq!(greet(&node, &witness, now).is_ok(), survives_old_copy);
@@ -147,7 +151,7 @@ fn only_a_node_that_asks_others_may_have_an_older_copy() {
 
 #[test]
 fn a_liar_cannot_stop_a_node() {
-    let (node, now) = (run(Some(1), DataId::FOUNDING, (20, 50), 30), Instant::now());
+    let (node, now) = (run(Some(1), DataId::BOOTSTRAP, (20, 50), 30), Instant::now());
     let mut greeting = witness(Some(1), now).greeting(NODE, now);
     greeting.remembered.as_mut().unwrap().record += 1;
     assert_eq!(node.judge(WITNESS, "b", &greeting, now), Ok(()));
@@ -156,7 +160,7 @@ fn a_liar_cannot_stop_a_node() {
 #[test]
 fn of_two_processes_the_younger_stays() {
     let now = Instant::now();
-    let (older, witness) = (run(None, DataId::FOUNDING, (5, 30), 10), witness(None, now));
+    let (older, witness) = (run(None, DataId::BOOTSTRAP, (5, 30), 10), witness(None, now));
     assert!(greet(&older, &witness, now).unwrap_err().starts_with("two processes are running as node 1"));
     assert!(older.judge(WITNESS, "b", &witness.greeting(NODE, now), now).is_err());
     assert_eq!(older.remembered().old_copy, None, "it would start again, and be the younger one");

@@ -12,15 +12,13 @@ use consensusctl_core::{Keys, Lsn, NodeId, Protocol, Scheme, SecretKey};
 use consensusctl_engine::telemetry::{Event, Position, Recorder, Terms};
 use consensusctl_wal::Run;
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::{Endpoint, Server};
+use tonic::transport::Endpoint;
 
-use crate::tls::{Authority, Credentials};
-use crate::transport::{Gate, Greeter, GreeterSetup, Inbox, LinkFaults, LinkSetup, Links, Received};
+use crate::tls::{CertificateAuthority, Credentials};
+use crate::transport::{Gate, Handshake, HandshakeSetup, Inbox, LinkFaults, LinkSetup, Links, Received};
 
 /// How long a condition may take to become true before a test fails. Tests never wait for the whole time.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,7 +28,7 @@ pub(super) struct TestCluster {
     pub(super) members: Vec<(NodeId, SocketAddr)>,
     /// Whether the members and the client have keys.
     signs: bool,
-    authority: Authority,
+    authority: CertificateAuthority,
     listeners: Vec<Option<std::net::TcpListener>>,
 }
 
@@ -41,7 +39,7 @@ impl TestCluster {
             (0..size).map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap()).collect();
         let addresses = listeners.iter().map(|listener| listener.local_addr().unwrap());
         let members = (1..=size).map(NodeId).zip(addresses).collect();
-        let authority = Authority::generate().unwrap();
+        let authority = CertificateAuthority::generate().unwrap();
         Self { members, signs: false, authority, listeners: listeners.into_iter().map(Some).collect() }
     }
 
@@ -168,7 +166,7 @@ impl Replica {
             credentials,
             keys,
             clients: BTreeSet::from([CLIENT]),
-            greeter: greeter_at(listener.local_addr().unwrap().to_string()),
+            handshake: greeter_at(listener.local_addr().unwrap().to_string()),
             checker: (),
             faults: faults.clone(),
             recorder: recorder.clone(),
@@ -212,14 +210,14 @@ impl Replica {
     }
 }
 
-fn issue(authority: &Authority, id: NodeId) -> Credentials {
+fn issue(authority: &CertificateAuthority, id: NodeId) -> Credentials {
     Credentials::of(Subject::Node(id), &authority.issue_to_node(id, ["127.0.0.1"]).unwrap()).unwrap()
 }
 
-fn greeter_at(address: String) -> Arc<Greeter> {
+fn greeter_at(address: String) -> Arc<Handshake> {
     static RUNS: AtomicU64 = AtomicU64::new(1);
     let run = Run { incarnation: RUNS.fetch_add(1, Ordering::Relaxed), ..Run::default() };
-    let setup = GreeterSetup {
+    let setup = HandshakeSetup {
         key_is_spent: false,
         cluster_id: 7,
         key: None,
@@ -230,7 +228,7 @@ fn greeter_at(address: String) -> Arc<Greeter> {
         survives_old_copy: true,
         on_outdated: Box::new(drop),
     };
-    Arc::new(Greeter::new(setup, consensusctl_wal::PeerAnchors::default()))
+    Arc::new(Handshake::new(setup, consensusctl_wal::PeerMarkers::default()))
 }
 
 /// Serves a replica's links on this port, until the task is aborted.

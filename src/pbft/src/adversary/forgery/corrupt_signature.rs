@@ -2,7 +2,7 @@
 
 use consensusctl_core::{NodeId, Outgoing, Signature};
 
-use crate::adversary::attack::{Attack, FaultyReplica};
+use crate::adversary::attack::{AttackContext, FaultyReplica};
 use crate::message::{Message, Signed, Statement};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -15,7 +15,7 @@ const BIT: u64 = 3;
 #[derive(Debug)]
 pub(crate) struct CorruptSignature;
 
-impl Attack for CorruptSignature {
+impl AttackContext for CorruptSignature {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         let Outgoing { to, mut message, after } = outgoing;
         if let Some((kind, signature)) = own_signature(me.id(), &mut message) {

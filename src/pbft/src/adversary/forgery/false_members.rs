@@ -1,9 +1,9 @@
 //! A replica that deceives others about the members, so that its word alone counts.
 
 use bytes::Bytes;
-use consensusctl_core::{Change, Digest, NodeId, Outcome, Outgoing, Seat};
+use consensusctl_core::{Digest, MemberSpec, MembershipChange, NodeId, Outcome, Outgoing};
 
-use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
 use crate::message::{Checkpoint, Message, Reply, Request, Sequence, Stable, Succession, View};
 use crate::proof::{Generations, digest_of, extend_history};
 
@@ -71,10 +71,10 @@ fn forged(me: &FaultyReplica) -> Vec<Succession> {
     let seats = present
         .configuration
         .members()
-        .map(|(id, member)| (id, Seat { address: member.address.clone(), votes: id == me.id(), key }));
+        .map(|(id, member)| (id, MemberSpec { address: member.address.clone(), votes: id == me.id(), key }));
     let mut configuration = present
         .configuration
-        .after(&Change::new(present.configuration.index, seats.collect()), sequence.into());
+        .after(&MembershipChange::new(present.configuration.index, seats.collect()), sequence.into());
     configuration.previous = after.into();
     let checkpoint = Checkpoint {
         sequence,
@@ -86,7 +86,7 @@ fn forged(me: &FaultyReplica) -> Vec<Succession> {
     history
 }
 
-impl Attack for FalseMembers {
+impl AttackContext for FalseMembers {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         match &outgoing.message {
             Message::Members(_) => {}

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::{NodeId, Outgoing, Time};
 
-use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
 use crate::message::{Batch, FetchState, Message, Sequence, State};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -63,7 +63,7 @@ impl Fault {
     }
 }
 
-impl Attack for LyingState {
+impl AttackContext for LyingState {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {

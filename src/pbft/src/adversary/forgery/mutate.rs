@@ -2,7 +2,7 @@
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use crate::adversary::attack::{Attack, FaultyReplica, Vote};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Vote};
 use crate::message::{
     Batch, Checkpoint, Commit, FetchBatch, FetchState, Message, NewView, PrePrepare, Prepare, Reply,
     Sequence, Signed, State, Statement, Status, Succession, View, ViewChange,
@@ -35,7 +35,7 @@ enum Change {
     Signer(NodeId),
 }
 
-impl Attack for Mutate {
+impl AttackContext for Mutate {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         let Outgoing { to, message, after } = outgoing;
         self.sent += 1;

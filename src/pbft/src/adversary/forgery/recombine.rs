@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
 use crate::message::{Message, Prepared, Sequence, Signed, State, View, ViewChange};
 
 /// The number of votes of other replicas that it remembers.
@@ -38,7 +38,7 @@ pub(crate) struct Recombine {
     seen: u64,
 }
 
-impl Attack for Recombine {
+impl AttackContext for Recombine {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use consensusctl_core::{Outgoing, Time, WallTime};
 
-use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
 use crate::message::{Message, Request};
 
 /// The incarnation in which it signs requests, different from those of its replica's own client and of `flood`.
@@ -25,7 +25,7 @@ pub(crate) struct Usurp {
     sent: u64,
 }
 
-impl Attack for Usurp {
+impl AttackContext for Usurp {
     fn tamper(&mut self, _: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         out.push(outgoing);
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use crate::adversary::attack::{Attack, FaultyReplica, Slot, Vote, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Slot, Vote, immediate};
 use crate::message::{Batch, Message, PrePrepare, Signed};
 
 /// The number of slots for which it remembers both sides: more than the widest window.
@@ -35,7 +35,7 @@ struct Equivocation {
     batch: Batch,
 }
 
-impl Attack for Equivocate {
+impl AttackContext for Equivocate {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {

@@ -2,7 +2,7 @@
 
 use consensusctl_core::Outgoing;
 
-use crate::adversary::attack::{Attack, FaultyReplica};
+use crate::adversary::attack::{AttackContext, FaultyReplica};
 use crate::message::{Message, Sequence};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -17,7 +17,7 @@ const SKIPS: [u64; 6] = [1, 4, 12, 40, 1000, 1 << 40];
 #[derive(Debug)]
 pub(crate) struct SkipAhead;
 
-impl Attack for SkipAhead {
+impl AttackContext for SkipAhead {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {

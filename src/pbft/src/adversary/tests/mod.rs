@@ -22,11 +22,11 @@ fn keys(of: u64, n: u64) -> Keys {
 
 /// Replica 1 of n, with this behaviour on every occasion.
 fn adversary(behaviour: &str, n: u64) -> Adversary {
-    with_misbehaviour(&Misbehaviour::new(behaviour, 7), n).unwrap()
+    with_misbehaviour(&Attack::new(behaviour, 7), n).unwrap()
 }
 
 /// Replica 1 of n, with this misbehaviour.
-fn with_misbehaviour(misbehaviour: &Misbehaviour, n: u64) -> Result<Adversary, String> {
+fn with_misbehaviour(misbehaviour: &Attack, n: u64) -> Result<Adversary, String> {
     let members: Vec<_> = (1..=n).map(NodeId).collect();
     let signer = Signer::new(NodeId(1), 1, &keys(1, n));
     Adversary::new(misbehaviour, signer, Quorum::new(&members), Options::default())
@@ -88,15 +88,15 @@ fn tampered(adversary: &mut Adversary, honest: Vec<Outgoing<Message>>) -> Vec<Ou
 
 #[test]
 fn an_unknown_behaviour_or_an_unexpected_aim_is_refused() {
-    let refused = with_misbehaviour(&Misbehaviour::new("honest", 1), 4).unwrap_err();
+    let refused = with_misbehaviour(&Attack::new("honest", 1), 4).unwrap_err();
     assert!(refused.contains("no behaviour `honest`") && refused.contains("wrong-digest"), "{refused}");
-    let aimed = with_misbehaviour(&Misbehaviour::new("silent", 1).aimed_at("client=1"), 4).unwrap_err();
+    let aimed = with_misbehaviour(&Attack::new("silent", 1).aimed_at("client=1"), 4).unwrap_err();
     assert!(aimed.contains("cannot be aimed"), "{aimed}");
 }
 
 #[test]
 fn it_lies_with_the_given_probability_and_decides_once_per_slot() {
-    let half = Misbehaviour { per_mille: 500, ..Misbehaviour::new("silent", 7) };
+    let half = Attack { per_mille: 500, ..Attack::new("silent", 7) };
     let honest: Vec<_> =
         (1..=200).map(|sequence| to(2, pre_prepare(sequence, &batch(&[sequence])))).collect();
     let left = tampered(&mut with_misbehaviour(&half, 4).unwrap(), honest.clone());
@@ -112,7 +112,7 @@ fn it_lies_with_the_given_probability_and_decides_once_per_slot() {
 
 #[test]
 fn it_is_honest_before_its_first_view() {
-    let later = Misbehaviour { from_epoch: 3, ..Misbehaviour::new("silent", 7) };
+    let later = Attack { from_epoch: 3, ..Attack::new("silent", 7) };
     let mut liar = with_misbehaviour(&later, 4).unwrap();
     for view in 0..5 {
         liar.update(Time::ZERO, View(view));
@@ -323,13 +323,13 @@ fn a_censored_client_is_neither_heard_nor_answered() {
     for (aim, victim) in
         [(None, true), (Some("client=4"), true), (Some("client=3"), false), (Some("key=pu"), true)]
     {
-        let misbehaviour = Misbehaviour { aim: aim.map(str::to_owned), ..Misbehaviour::new("censor", 7) };
+        let misbehaviour = Attack { aim: aim.map(str::to_owned), ..Attack::new("censor", 7) };
         let mut liar = with_misbehaviour(&misbehaviour, 4).unwrap();
         assert_eq!(!delivers(&mut liar, Message::Request(request(1))), victim, "{aim:?}");
         assert_eq!(tampered(&mut liar, vec![reply(1)]).is_empty(), victim, "{aim:?}");
     }
     for aim in ["", "client=me", "key=", "node=1"] {
-        assert!(with_misbehaviour(&Misbehaviour::new("censor", 1).aimed_at(aim), 4).is_err(), "{aim}");
+        assert!(with_misbehaviour(&Attack::new("censor", 1).aimed_at(aim), 4).is_err(), "{aim}");
     }
 }
 

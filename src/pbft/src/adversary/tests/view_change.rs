@@ -12,7 +12,7 @@ fn liar(signers: &Signers) -> Adversary {
 }
 
 fn with_behaviour(name: &str, signers: &Signers) -> Adversary {
-    let misbehaviour = Misbehaviour::new(name, 7);
+    let misbehaviour = Attack::new(name, 7);
     Adversary::new(&misbehaviour, signers.signer(1), signers.quorum.clone(), Options::default()).unwrap()
 }
 

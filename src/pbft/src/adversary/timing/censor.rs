@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use consensusctl_core::{NodeId, Outgoing, RequestId};
 
-use crate::adversary::attack::{Attack, FaultyReplica};
+use crate::adversary::attack::{AttackContext, FaultyReplica};
 use crate::message::{Message, Reply, Request, Signed};
 
 /// The number of censored commands that it remembers, to withhold their answers as well.
@@ -84,7 +84,7 @@ impl Censor {
     }
 }
 
-impl Attack for Censor {
+impl AttackContext for Censor {
     fn delivers(&mut self, me: &FaultyReplica, _: NodeId, message: &Message) -> bool {
         match message {
             Message::Request(request) => !self.is_censored(me, &request.body),

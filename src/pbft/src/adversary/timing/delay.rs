@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use consensusctl_core::{Outgoing, Time};
 
-use crate::adversary::attack::{Attack, FaultyReplica, Vote};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Vote};
 use crate::message::Message;
 
 /// How long it holds messages back, in tenths of the request timer. The rest is the time that a busy machine needs to
@@ -21,7 +21,7 @@ pub(crate) struct Delay {
     held: VecDeque<(Time, Outgoing<Message>)>,
 }
 
-impl Attack for Delay {
+impl AttackContext for Delay {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         if !is_held(me, &outgoing.message) {
             return out.push(outgoing);

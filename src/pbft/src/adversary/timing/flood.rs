@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use consensusctl_core::{Digest, NodeId, Outgoing, Signature, Time, WallTime};
 
-use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
 use crate::message::{Commit, FetchBatch, FetchState, Message, Prepare, Request, Sequence, Signed, Status};
 
 /// The number of bursts in a status interval.
@@ -26,7 +26,7 @@ pub(crate) struct Flood {
     sent: u64,
 }
 
-impl Attack for Flood {
+impl AttackContext for Flood {
     fn tamper(&mut self, _: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         out.push(outgoing);
     }

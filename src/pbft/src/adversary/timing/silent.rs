@@ -2,13 +2,13 @@
 
 use consensusctl_core::Outgoing;
 
-use crate::adversary::attack::{Attack, FaultyReplica};
+use crate::adversary::attack::{AttackContext, FaultyReplica};
 use crate::message::Message;
 
 /// Sends nothing.
 #[derive(Debug)]
 pub(crate) struct Silent;
 
-impl Attack for Silent {
+impl AttackContext for Silent {
     fn tamper(&mut self, _: &FaultyReplica, _: Outgoing<Message>, _: &mut Vec<Outgoing<Message>>) {}
 }

@@ -343,7 +343,7 @@ impl Client {
         match result {
             Outcome::Answered(answer) => out.answers.push((self.request_id(counter), answer)),
             Outcome::Forgotten => unreachable!("only the deadline ends a command whose answer is forgotten"),
-            Outcome::LifeEnded { newest } => {
+            Outcome::IncarnationEnded { newest } => {
                 out.ended = out.ended.max(Some(newest));
                 self.reject(counter, RejectReason::TimedOut, false, out);
             }

@@ -358,10 +358,10 @@ fn only_commands_that_were_never_sent_time_out_as_never_executed() {
 fn a_life_has_ended_when_f_plus_1_replicas_name_the_same_newest_one() {
     let mut harness = Harness::new(4);
     harness.propose([1]);
-    harness.outcomes(4, 0, vec![(1, Outcome::LifeEnded { newest: u64::MAX })]);
-    harness.outcomes(2, 0, vec![(1, Outcome::LifeEnded { newest: 7 })]);
+    harness.outcomes(4, 0, vec![(1, Outcome::IncarnationEnded { newest: u64::MAX })]);
+    harness.outcomes(2, 0, vec![(1, Outcome::IncarnationEnded { newest: 7 })]);
     assert_eq!((harness.ended, harness.rejected.len()), (None, 0), "a single replica is not trusted");
-    harness.outcomes(3, 0, vec![(1, Outcome::LifeEnded { newest: 7 })]);
+    harness.outcomes(3, 0, vec![(1, Outcome::IncarnationEnded { newest: 7 })]);
     assert_eq!(harness.ended, Some(7));
     assert_eq!(
         harness.rejected.iter().map(|(counter, why)| (*counter, why.never_executed)).collect::<Vec<_>>(),

@@ -74,7 +74,7 @@ pub(super) fn reply(signed: Signed<Reply>) -> pb::SignedReply {
         let outcome = match outcome {
             Outcome::Forgotten => None,
             Outcome::Answered(answer) => Some(pb::result::Outcome::Answer(answer)),
-            Outcome::LifeEnded { newest } => Some(pb::result::Outcome::EndedLife(newest)),
+            Outcome::IncarnationEnded { newest } => Some(pb::result::Outcome::EndedLife(newest)),
         };
         pb::Result { counter, outcome }
     };

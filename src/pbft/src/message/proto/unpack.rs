@@ -86,7 +86,7 @@ pub(super) fn reply(message: pb::SignedReply) -> Result<Signed<Reply>, Malformed
         let outcome = match result.outcome {
             None => Outcome::Forgotten,
             Some(pb::result::Outcome::Answer(answer)) => Outcome::Answered(answer),
-            Some(pb::result::Outcome::EndedLife(newest)) => Outcome::LifeEnded { newest },
+            Some(pb::result::Outcome::EndedLife(newest)) => Outcome::IncarnationEnded { newest },
         };
         (result.counter, outcome)
     };

@@ -13,7 +13,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::{
-    Change, Configuration, Decode as _, Digest, Distrust, Encode as _, Index, Keys, NodeId, Reader,
+    Configuration, Decode as _, Digest, Distrust, Encode as _, Index, Keys, MembershipChange, NodeId, Reader,
     TrustedCheckpoint, TrustedCluster,
 };
 use sha2::{Digest as _, Sha256};
@@ -278,13 +278,14 @@ impl Generations {
         let present = self.latest();
         let is_last = sequence > present.after();
         let mut commands = batch.0.iter().flat_map(|request| &request.body.commands).filter(|_| is_last);
-        let change = commands
-            .find_map(|(_, command)| Change::in_command(command).filter(|change| self.accepts(change)))?;
+        let change = commands.find_map(|(_, command)| {
+            MembershipChange::in_command(command).filter(|change| self.accepts(change))
+        })?;
         Some(Arc::new(present.configuration.after(&change, Index(sequence.0))))
     }
 
     /// Whether the present members are changed by this. Each replica comes to the same result.
-    fn accepts(&self, change: &Change) -> bool {
+    fn accepts(&self, change: &MembershipChange) -> bool {
         let present = self.latest();
         let operator = present.verifier.key(NodeId::OPERATOR);
         change.base == present.configuration.index

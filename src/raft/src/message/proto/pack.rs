@@ -1,7 +1,7 @@
 //! Converts the core's messages to those of the proto file.
 
 use bytes::{Bytes, BytesMut};
-use consensusctl_core::{ChangeError, Encode, Index, Proposal, RejectReason, RequestId};
+use consensusctl_core::{Encode, Index, MembershipError, Proposal, RejectReason, RequestId};
 
 use super::pb;
 use super::pb::append_entries_response::{Conflict, Outcome as PbAppendOutcome, Refusal};
@@ -152,13 +152,13 @@ pub(super) fn forward_rejected(term: u64, body: &ForwardRejected) -> pb::Forward
         RejectReason::StorageSlow => pb::RejectReason::StorageSlow,
         RejectReason::StorageFull => pb::RejectReason::StorageFull,
         RejectReason::Stopping => pb::RejectReason::Stopping,
-        RejectReason::Change(ChangeError::Outdated) => pb::RejectReason::MembersOutdated,
-        RejectReason::Change(ChangeError::InProgress) => pb::RejectReason::MembersInProgress,
-        RejectReason::Change(ChangeError::NoVoters) => pb::RejectReason::MembersNoVoters,
-        RejectReason::Change(ChangeError::NoQuorum) => pb::RejectReason::MembersNoQuorum,
-        RejectReason::Change(ChangeError::NewLeader) => pb::RejectReason::MembersNewLeader,
-        RejectReason::Change(ChangeError::Demotion) => pb::RejectReason::MembersDemotion,
-        RejectReason::Change(ChangeError::RemovedId) => pb::RejectReason::MembersRemovedId,
+        RejectReason::MembershipChange(MembershipError::Outdated) => pb::RejectReason::MembersOutdated,
+        RejectReason::MembershipChange(MembershipError::InProgress) => pb::RejectReason::MembersInProgress,
+        RejectReason::MembershipChange(MembershipError::NoVoters) => pb::RejectReason::MembersNoVoters,
+        RejectReason::MembershipChange(MembershipError::NoQuorum) => pb::RejectReason::MembersNoQuorum,
+        RejectReason::MembershipChange(MembershipError::NewLeader) => pb::RejectReason::MembersNewLeader,
+        RejectReason::MembershipChange(MembershipError::Demotion) => pb::RejectReason::MembersDemotion,
+        RejectReason::MembershipChange(MembershipError::RemovedId) => pb::RejectReason::MembersRemovedId,
     };
     let rejected = body.ids.iter().map(request_id).collect();
     pb::ForwardResponse { term, rejected, reason: reason.into() }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_core::transport::Malformed;
 use consensusctl_core::{
-    ChangeError, Configuration, DataId, Decode, Digest, Epoch, Index, NodeId, Proposal, RejectReason,
+    Configuration, DataId, Decode, Digest, Epoch, Index, MembershipError, NodeId, Proposal, RejectReason,
     RequestId, SnapshotMeta, WallTime,
 };
 
@@ -156,13 +156,15 @@ pub(super) fn forward_rejected(response: &pb::ForwardResponse) -> Result<Message
         Ok(pb::RejectReason::StorageSlow) => RejectReason::StorageSlow,
         Ok(pb::RejectReason::StorageFull) => RejectReason::StorageFull,
         Ok(pb::RejectReason::Stopping) => RejectReason::Stopping,
-        Ok(pb::RejectReason::MembersOutdated) => RejectReason::Change(ChangeError::Outdated),
-        Ok(pb::RejectReason::MembersInProgress) => RejectReason::Change(ChangeError::InProgress),
-        Ok(pb::RejectReason::MembersNoVoters) => RejectReason::Change(ChangeError::NoVoters),
-        Ok(pb::RejectReason::MembersNoQuorum) => RejectReason::Change(ChangeError::NoQuorum),
-        Ok(pb::RejectReason::MembersNewLeader) => RejectReason::Change(ChangeError::NewLeader),
-        Ok(pb::RejectReason::MembersDemotion) => RejectReason::Change(ChangeError::Demotion),
-        Ok(pb::RejectReason::MembersRemovedId) => RejectReason::Change(ChangeError::RemovedId),
+        Ok(pb::RejectReason::MembersOutdated) => RejectReason::MembershipChange(MembershipError::Outdated),
+        Ok(pb::RejectReason::MembersInProgress) => {
+            RejectReason::MembershipChange(MembershipError::InProgress)
+        }
+        Ok(pb::RejectReason::MembersNoVoters) => RejectReason::MembershipChange(MembershipError::NoVoters),
+        Ok(pb::RejectReason::MembersNoQuorum) => RejectReason::MembershipChange(MembershipError::NoQuorum),
+        Ok(pb::RejectReason::MembersNewLeader) => RejectReason::MembershipChange(MembershipError::NewLeader),
+        Ok(pb::RejectReason::MembersDemotion) => RejectReason::MembershipChange(MembershipError::Demotion),
+        Ok(pb::RejectReason::MembersRemovedId) => RejectReason::MembershipChange(MembershipError::RemovedId),
         Ok(pb::RejectReason::Unspecified) | Err(_) => return Err(value("reason", UNKNOWN)),
     };
     let ids = response.rejected.iter().map(request_id).collect();

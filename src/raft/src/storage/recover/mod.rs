@@ -27,7 +27,7 @@ use crate::options::Options;
 use crate::server::membership::Configurations;
 use crate::server::proposals::Proposals;
 use crate::server::reads::Reads;
-use crate::server::rollback::Recollection;
+use crate::server::rollback::RecoveryState;
 use crate::server::{Clients, Election, Server, Snapshots};
 
 /// Rebuilds a server. See [`consensusctl_core::Protocol::recover`].
@@ -47,7 +47,7 @@ pub(crate) fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Re
         Some((term, voted_for)) if term >= snapshot_term => (term, voted_for),
         _ => (snapshot_term, None),
     };
-    let recollection = Recollection::new(&setup, replay.runs);
+    let recollection = RecoveryState::new(&setup, replay.runs);
     let commit_index = recovered.snapshot.as_ref().map_or(Index::ZERO, |meta| meta.index);
     let first = recovered.snapshot.as_ref().map_or(setup.configuration, |meta| meta.configuration.clone());
     let mut configurations = Configurations::new(first);

@@ -39,7 +39,7 @@ fn run(snapshot: Option<(u64, u64)>, records: Vec<Record>) -> Result<Raft, Recov
         keys: Keys::default(),
         id: NodeId(1),
         configuration,
-        data: DataId::FOUNDING,
+        data: DataId::BOOTSTRAP,
         incarnation: 1,
         restarted: true,
         key_is_spent: false,

@@ -6,7 +6,7 @@
 
 use consensusctl_check::{Call, CallOutcome, Consistency, Ticket};
 use consensusctl_core::FaultModel;
-use consensusctl_core::simulation::{Dice, Simulated};
+use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_kv::{Command, KvError, Op, Reply, Response, SessionTag};
 
@@ -32,7 +32,7 @@ const LONGEST_CALL: u64 = 4_000_000;
 #[derive(Debug)]
 pub(crate) struct Client {
     number: usize,
-    dice: Dice,
+    rng: Rng,
     workload: Requests,
     /// Whether it uses a session.
     sessions: bool,
@@ -77,39 +77,39 @@ impl Current {
 
 impl Client {
     /// A client whose calls are `pause` microseconds apart on average.
-    pub(crate) fn new(number: usize, mut dice: Dice, pause: u64, gateways: &[usize]) -> Self {
+    pub(crate) fn new(number: usize, mut rng: Rng, pause: u64, gateways: &[usize]) -> Self {
         Self {
             number,
-            sessions: dice.chance(500),
+            sessions: rng.chance(500),
             session: None,
             sequence: 0,
             pause,
-            patience: (dice.between(SHORTEST_ATTEMPT, LONGEST_ATTEMPT), dice.between(500_000, LONGEST_CALL)),
-            node: *dice.pick(gateways),
+            patience: (rng.between(SHORTEST_ATTEMPT, LONGEST_ATTEMPT), rng.between(500_000, LONGEST_CALL)),
+            node: *rng.pick(gateways),
             attempt: 0,
             current: None,
             served: false,
-            workload: Requests::new(number, &mut dice),
-            dice,
+            workload: Requests::new(number, &mut rng),
+            rng,
         }
     }
 
     /// How long it waits for the next attempt. Once the faults have ended, every client waits up to `longest` at times.
     fn attempt_patience(&mut self, longest: Option<u64>) -> u64 {
-        longest.map_or(self.patience.0, |longest| self.dice.between(SHORTEST_ATTEMPT, longest))
+        longest.map_or(self.patience.0, |longest| self.rng.between(SHORTEST_ATTEMPT, longest))
     }
 
     /// Turns to another node, because the last one did not answer.
     fn turn_away(&mut self, gateways: &[usize]) {
         let others: Vec<usize> = gateways.iter().copied().filter(|node| *node != self.node).collect();
         if !others.is_empty() {
-            self.node = *self.dice.pick(&others);
+            self.node = *self.rng.pick(&others);
         }
     }
 
     /// How long a request or an answer takes.
     pub(crate) fn delay(&mut self) -> u64 {
-        self.dice.between(50, 400)
+        self.rng.between(50, 400)
     }
 }
 
@@ -125,7 +125,7 @@ impl<P: Simulated> World<P, Kv> {
             let (op, consistency) = if client.sessions && client.session.is_none() {
                 (Op::OpenSession, Consistency::Linearizable)
             } else {
-                client.workload.next(&mut client.dice)
+                client.workload.next(&mut client.rng)
             };
             let tag = client.session.filter(|_| !op.is_read_only()).map(|session| {
                 client.sequence += 1;
@@ -155,7 +155,7 @@ impl<P: Simulated> World<P, Kv> {
         let request = match (current.consistency, current.reads()) {
             (Consistency::Serializable, _) => ClientRequest::Serializable(current.op.clone().into()),
             // A few reads are sent as commands, as some clients do. If clients count votes, all reads are.
-            (_, true) if P::FAULT_MODEL == FaultModel::Crash && !client.dice.chance(50) => {
+            (_, true) if P::FAULT_MODEL == FaultModel::Crash && !client.rng.chance(50) => {
                 ClientRequest::Linearizable(current.op.clone().into())
             }
             _ => ClientRequest::Command(encoded(&Command { session: current.tag, op: current.op.clone() })),
@@ -257,10 +257,10 @@ impl<P: Simulated> World<P, Kv> {
         let repeats = current.repeatable() && now < current.until;
         client.attempt += 1;
         if repeats {
-            if client.dice.chance(700) {
+            if client.rng.chance(700) {
                 client.turn_away(gateways);
             }
-            let pause = client.dice.between(1000, 100_000);
+            let pause = client.rng.between(1000, 100_000);
             self.queue.at(now + pause, SimEvent::Client(c));
             return;
         }
@@ -293,7 +293,7 @@ impl<P: Simulated> World<P, Kv> {
             self.workload.recorder.complete(self.now, ticket, node.map(|node| node as u64 + 1), outcome);
         }
         client.attempt += 1;
-        let pause = client.dice.below(2 * client.pause) + 1;
+        let pause = client.rng.below(2 * client.pause) + 1;
         self.queue.at(self.now + pause, SimEvent::Client(c));
     }
 }

@@ -2,7 +2,7 @@
 
 use consensusctl_check::{Call, Consistency};
 use consensusctl_core::FaultModel;
-use consensusctl_core::simulation::{Checked, Simulated, Violation};
+use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_kv::{Command, Maintenance, Op, Payload, Reply};
 
 use super::leases::finding;
@@ -33,7 +33,7 @@ impl<P: Simulated> World<P, Kv> {
     }
 
     /// Does the same as the task in production. A lying node reports all leases at once.
-    pub(super) fn check_leases(&mut self, n: usize) -> Checked {
+    pub(super) fn check_leases(&mut self, n: usize) -> CheckResult {
         let (now, quiet) = (self.now, self.progress.quiet.is_some());
         let (node, programs) = (&mut self.nodes[n], &mut self.workload.programs[n]);
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
@@ -87,7 +87,7 @@ impl<P: Simulated> World<P, Kv> {
 
     /// A program that takes locks gets an answer. While it has the lock, no other program may have it, unless a clock was
     /// wrong and ended the other one's lease early.
-    pub(crate) fn on_lock_answer(&mut self, n: usize, number: u64, answer: &Answer<Reply>) -> Checked {
+    pub(crate) fn on_lock_answer(&mut self, n: usize, number: u64, answer: &Answer<Reply>) -> CheckResult {
         let Answer::Reply(reply) = answer else { return Ok(()) };
         let (now, recorder) = (self.now, &self.workload.recorder);
         let got_lock = self.workload.programs[n].locker.on_reply(now, number, reply, recorder);

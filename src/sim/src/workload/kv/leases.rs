@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_core::simulation::{Checked, Dice, Violation};
+use consensusctl_core::simulation::{CheckResult, Rng, Violation};
 use consensusctl_core::{NodeId, Time};
 use consensusctl_kv::{
-    Compare, CompareResult, CompareTarget, Expiry, Finding, LeaseOp, Leases, Op, PutRequest, Renewal, TxnOp,
-    TxnRequest,
+    Compare, CompareResult, CompareTarget, Expiry, ExpiryVote, LeaseOp, Leases, Op, PutRequest, Renewal,
+    TxnOp, TxnRequest,
 };
 
 /// The keys that the programs attach to their leases. No other client uses them.
@@ -18,7 +18,7 @@ const KEYS: [&str; 3] = ["zz0", "zz1", "zz2"];
 /// may attach keys to the lease, and take locks.
 #[derive(Debug)]
 pub(crate) struct Holder {
-    dice: Dice,
+    rng: Rng,
     node: NodeId,
     /// Whether it attaches keys to its leases.
     attaches: bool,
@@ -29,8 +29,8 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    pub(crate) fn new(node: NodeId, attaches: bool, dice: Dice) -> Self {
-        Self { dice, node, attaches, requested: 0, until: 0 }
+    pub(crate) fn new(node: NodeId, attaches: bool, rng: Rng) -> Self {
+        Self { rng, node, attaches, requested: 0, until: 0 }
     }
 
     fn lease(&self) -> i64 {
@@ -40,7 +40,7 @@ impl Holder {
     /// What it asks for next, if anything.
     pub(crate) fn next(&mut self, now: u64, leases: &Leases) -> Option<Op> {
         if now < self.until {
-            let uses = self.attaches && self.dice.chance(300);
+            let uses = self.attaches && self.rng.chance(300);
             return Some(if uses {
                 self.attach()
             } else {
@@ -48,18 +48,18 @@ impl Holder {
             });
         }
         if leases.renewed_after(0).any(|renewal| renewal.lease == self.lease()) {
-            return self.dice.chance(50).then(|| Op::Lease(LeaseOp::Revoke(self.lease())));
+            return self.rng.chance(50).then(|| Op::Lease(LeaseOp::Revoke(self.lease())));
         }
         self.requested += 1;
-        self.until = now + self.dice.below(6_000_000);
-        Some(Op::Lease(LeaseOp::Grant { id: self.lease(), ttl: self.dice.between(1, 4) as i64 }))
+        self.until = now + self.rng.below(6_000_000);
+        Some(Op::Lease(LeaseOp::Grant { id: self.lease(), ttl: self.rng.between(1, 4) as i64 }))
     }
 
     /// Writes a key that is deleted with the lease. Half of the time, only if nobody has it: then it is a lock.
     fn attach(&mut self) -> Op {
-        let (key, lease) = (Bytes::from_static(self.dice.pick(&KEYS).as_bytes()), self.lease());
+        let (key, lease) = (Bytes::from_static(self.rng.pick(&KEYS).as_bytes()), self.lease());
         let put = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
-        if self.dice.chance(500) {
+        if self.rng.chance(500) {
             return Op::Put(put);
         }
         let (target, range_end) = (CompareTarget::Create(0), Bytes::new());
@@ -78,7 +78,7 @@ pub(crate) struct LeaseTimes {
     noted: u64,
     /// When the node first executed each renewal, by its own clock. When its state is repaired, it executes the latest
     /// ones again.
-    executed: BTreeMap<Finding, Time>,
+    executed: BTreeMap<ExpiryVote, Time>,
 }
 
 impl LeaseTimes {
@@ -95,7 +95,7 @@ impl LeaseTimes {
 
     /// An honest node finds that the time of a lease is over only after this time has passed since it first executed the
     /// last renewal.
-    pub(crate) fn check(&self, now: Time, findings: &[Finding], leases: &Leases) -> Checked {
+    pub(crate) fn check(&self, now: Time, findings: &[ExpiryVote], leases: &Leases) -> CheckResult {
         for renewal in leases.renewed_after(0) {
             let finding = finding(renewal);
             let Some(executed) = self.executed.get(&finding) else { continue };
@@ -110,8 +110,8 @@ impl LeaseTimes {
 }
 
 /// That the time of this renewal is over.
-pub(crate) fn finding(renewal: Renewal) -> Finding {
-    Finding { lease: renewal.lease, renewal: renewal.number }
+pub(crate) fn finding(renewal: Renewal) -> ExpiryVote {
+    ExpiryVote { lease: renewal.lease, renewal: renewal.number }
 }
 
 /// What was reported about leases in the agreed order.
@@ -135,7 +135,7 @@ impl Findings {
     }
 
     /// Liars alone cannot end a lease.
-    pub(crate) fn reported(&mut self, by: NodeId, findings: &[Finding], expired: &[i64]) -> Checked {
+    pub(crate) fn reported(&mut self, by: NodeId, findings: &[ExpiryVote], expired: &[i64]) -> CheckResult {
         if !self.liars.contains(&by) {
             self.honest.extend(findings.iter().map(|finding| finding.lease));
         }

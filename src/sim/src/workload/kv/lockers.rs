@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use consensusctl_check::{Call, CallOutcome, Consistency, Recorder, Ticket};
 use consensusctl_core::NodeId;
-use consensusctl_core::simulation::Dice;
+use consensusctl_core::simulation::Rng;
 use consensusctl_kv::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseOp, LeaseResult, Op, PutRequest, Reply,
     Response, TxnOp, TxnRequest,
@@ -27,7 +27,7 @@ const PATIENCE: u64 = 2_000_000;
 /// A program at a node. If the node is down, it waits for the node.
 #[derive(Debug)]
 pub(crate) struct Locker {
-    dice: Dice,
+    rng: Rng,
     node: NodeId,
     /// The number of its last request.
     last: u64,
@@ -80,8 +80,8 @@ pub(crate) struct Held {
 }
 
 impl Locker {
-    pub(crate) fn new(node: NodeId, dice: Dice) -> Self {
-        Self { dice, node, last: 0, asked: BTreeMap::new(), leases: 0, lease: None, taken: 0 }
+    pub(crate) fn new(node: NodeId, rng: Rng) -> Self {
+        Self { rng, node, last: 0, asked: BTreeMap::new(), leases: 0, lease: None, taken: 0 }
     }
 
     /// The lock, if the program relies on it now.
@@ -101,10 +101,10 @@ impl Locker {
                 }
                 self.asked.clear(); // Late answers are about earlier leases.
                 self.leases += 1;
-                let (id, ttl) = (self.id(), self.dice.between(2, 4) as i64);
+                let (id, ttl) = (self.id(), self.rng.between(2, 4) as i64);
                 (Ask::Grant, Op::Lease(LeaseOp::Grant { id, ttl }))
             }
-            Some(lease) => match self.dice.below(10) {
+            Some(lease) => match self.rng.below(10) {
                 // It may also stop without a word. Then the lock is free when the lease ends.
                 0 => {
                     self.lease = None;
@@ -132,7 +132,7 @@ impl Locker {
 
     /// How long an answer takes to reach it, in microseconds.
     pub(crate) fn delay(&mut self) -> u64 {
-        self.dice.between(50, 400)
+        self.rng.between(50, 400)
     }
 
     fn id(&self) -> i64 {
@@ -215,7 +215,7 @@ mod tests {
     fn programs_take_turns_while_their_leases_last() {
         for ends_early in [false, true] {
             let mut store = Store::new();
-            let mut lockers = [1, 2].map(|id| Locker::new(NodeId(id), Dice::new(id, 1)));
+            let mut lockers = [1, 2].map(|id| Locker::new(NodeId(id), Rng::new(id, 1)));
             let mut both = false;
             for step in 0..2000 {
                 let now = step * 100_000;

@@ -13,13 +13,13 @@ mod work;
 use client::Client;
 use consensusctl_check::{Header, History, Limits, Recorder, Verdict, Witness};
 use consensusctl_core::machine::Observer;
-use consensusctl_core::simulation::{Checked, Dice, Simulated, Violation};
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::counted;
 use consensusctl_core::{Configuration, Decode as _, Index, NodeId, Proposal, State};
-use consensusctl_engine::{Answered, apply_slot};
+use consensusctl_engine::{ApplyResult, apply_slot};
 use consensusctl_kv::{
-    COMPACTION_STEP, ChangeFeed, Changes, Command, Compacted, MAX_SESSIONS, NOTICE_BYTES, Op, Payload, Reply,
-    Rules, Store,
+    COMPACTION_STEP, ChangeFeed, Changes, Command, Compacted, MAX_SESSIONS, Op, Payload, Reply, Store,
+    StoreConfig, WATCH_RESPONSE_BYTES,
 };
 use leases::{Holder, LeaseTimes};
 use lockers::Locker;
@@ -45,7 +45,7 @@ pub(crate) struct Kv {
     /// How many bytes of changes a node keeps for watches, and the approximate size of its notices.
     recent_bytes: usize,
     notice_bytes: usize,
-    rules: Rules,
+    rules: StoreConfig,
     /// Whether programs attach keys to leases, and take locks.
     leased_keys: bool,
 }
@@ -76,8 +76,8 @@ impl Workload for Kv {
     type Task = Task;
 
     fn new(&Setup { options, protocol, participants, gateways, pause }: &Setup<'_>) -> Self {
-        let varied = |stream: Stream, number: u64| Dice::new(options.variant_seed(), stream as u64 + number);
-        let leased_keys = Dice::new(options.seed, Stream::Holders as u64).chance(250);
+        let varied = |stream: Stream, number: u64| Rng::new(options.variant_seed(), stream as u64 + number);
+        let leased_keys = Rng::new(options.seed, Stream::Holders as u64).chance(250);
         let programs = |id: NodeId| Programs {
             watcher: Watcher::new(varied(Stream::Watchers, id.0)),
             holder: Holder::new(id, leased_keys, varied(Stream::Holders, id.0)),
@@ -90,7 +90,7 @@ impl Workload for Kv {
         let clients = counted(options.clients as u64, "client", "clients");
         let about = format!("{participants}, {clients}, faults {}", options.faults);
         let source = format!("sim --seed {}", options.seed);
-        let mut settings = Dice::new(options.seed, Stream::Watchers as u64);
+        let mut settings = Rng::new(options.seed, Stream::Watchers as u64);
         Self {
             clients: (0..options.clients).map(client).collect(),
             programs: participants.members().into_iter().chain(participants.twins()).map(programs).collect(),
@@ -102,12 +102,12 @@ impl Workload for Kv {
             }),
             revisions: Vec::new(),
             recent_bytes: *settings.pick(&[1 << 10, 16 << 10, 8 << 20]),
-            notice_bytes: *settings.pick(&[1 << 10, NOTICE_BYTES]),
-            rules: Rules {
+            notice_bytes: *settings.pick(&[1 << 10, WATCH_RESPONSE_BYTES]),
+            rules: StoreConfig {
                 max_sessions: *settings.pick(&[2, MAX_SESSIONS]),
                 // A compaction is complete at once, or takes hundreds of slots.
                 compaction_step: *settings.pick(&[4, 20, COMPACTION_STEP]),
-                ..Rules::default()
+                ..StoreConfig::default()
             },
             leased_keys,
         }
@@ -130,7 +130,7 @@ impl Workload for Kv {
         caller: Caller,
         node: usize,
         answer: Answer<Reply>,
-    ) -> Checked {
+    ) -> CheckResult {
         match caller {
             Caller::Client { client, attempt } => world.on_answer(client, attempt, node, answer),
             Caller::Program { node, number } => world.on_lock_answer(node, number, &answer)?,
@@ -152,7 +152,7 @@ impl Workload for Kv {
     }
 
     /// The order that the nodes agreed on only guides the checker's search.
-    fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> Checked {
+    fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> CheckResult {
         let programs = &world.workload.programs;
         report.stats.changes_watched = programs.iter().map(|programs| programs.watcher.changes()).sum();
         report.stats.locks_taken = programs.iter().map(|programs| programs.locker.taken).sum();
@@ -179,7 +179,7 @@ impl Workload for Kv {
         world.start_leases(node);
     }
 
-    fn on_task<P: Simulated>(world: &mut World<P, Self>, node: usize, task: Task) -> Checked {
+    fn on_task<P: Simulated>(world: &mut World<P, Self>, node: usize, task: Task) -> CheckResult {
         match task {
             Task::Leases => world.check_leases(node),
             Task::Watches => world.serve_watches(node),
@@ -194,7 +194,7 @@ impl Workload for Kv {
         Some(&mut self.programs[node].feed)
     }
 
-    fn on_executed<P: Simulated>(world: &mut World<P, Self>, node: usize, compares: bool) -> Checked {
+    fn on_executed<P: Simulated>(world: &mut World<P, Self>, node: usize, compares: bool) -> CheckResult {
         world.note_renewals(node);
         if !compares {
             return Ok(());
@@ -239,7 +239,7 @@ impl Workload for Kv {
 
 impl Kv {
     /// Compares states at the same index by their revision. This is cheap enough for every slot.
-    fn revision(&mut self, node: NodeId, applied: Index, revision: i64) -> Checked {
+    fn revision(&mut self, node: NodeId, applied: Index, revision: i64) -> CheckResult {
         let position = applied.0 as usize;
         if self.revisions.len() <= position {
             self.revisions.resize(position + 1, (0, NodeId::ZERO));
@@ -262,7 +262,7 @@ impl Kv {
 impl<P: Simulated> World<P, Kv> {
     /// Executes the agreed slots once more, to find the command behind each revision and all changes, and to judge the
     /// store's answers.
-    fn replay(&self, history: &History) -> Checked<(Witness, Expected)> {
+    fn replay(&self, history: &History) -> CheckResult<(Witness, Expected)> {
         let participants = &self.plan.participants;
         let founding = Configuration::without_addresses(participants.founding());
         let mut store = State::new(self.workload.machine(), &founding, P::FAULT_MODEL);
@@ -275,10 +275,13 @@ impl<P: Simulated> World<P, Kv> {
                 answers.change_members(store.rules().members.to_vec(), store.rules().findings);
             }
             for (proposal, (_, answered)) in slot.proposals.iter().zip(executed) {
-                let Answered::Now { reply, .. } = answered else { continue };
+                let ApplyResult::Now { reply, .. } = answered else { continue };
                 match Payload::from_bytes(proposal.command.clone()) {
                     // The model knows no users, and auth is never enabled.
-                    Ok(Payload::Client(_, Command { op: Op::Auth(_), .. }) | Payload::Change(_)) | Err(_) => {
+                    Ok(
+                        Payload::Client(_, Command { op: Op::Auth(_), .. }) | Payload::MembershipChange(_),
+                    )
+                    | Err(_) => {
                         continue;
                     }
                     Ok(Payload::Maintenance(maintenance)) => {

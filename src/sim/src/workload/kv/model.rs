@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_check::{CallOutcome, History};
 use consensusctl_core::NodeId;
-use consensusctl_core::simulation::{Checked, Violation};
+use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_kv::{
-    Command, KvError, LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Reply, Response, Rules,
-    SessionTag,
+    Command, KvError, LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Reply, Response,
+    SessionTag, StoreConfig,
 };
 
 use super::leases::Findings;
@@ -40,7 +40,7 @@ impl<'a> Answers<'a> {
         self.model.change_members(members, findings);
     }
 
-    pub(crate) fn new(rules: Rules, liars: BTreeSet<NodeId>, history: &'a History) -> Self {
+    pub(crate) fn new(rules: StoreConfig, liars: BTreeSet<NodeId>, history: &'a History) -> Self {
         let mut reads: BTreeMap<i64, Vec<_>> = BTreeMap::new();
         for operation in &history.operations {
             if let CallOutcome::Ok(response) = &operation.outcome
@@ -62,7 +62,7 @@ impl<'a> Answers<'a> {
     }
 
     /// The store has executed the next command of the order.
-    pub(crate) fn executed(&mut self, command: &Command, reply: &Reply) -> Checked {
+    pub(crate) fn executed(&mut self, command: &Command, reply: &Reply) -> CheckResult {
         let mut reply = reply.clone();
         if let Ok(Response::Compact(compaction)) = &mut reply {
             compaction.pending = false; // The model does not compact in steps.
@@ -113,7 +113,7 @@ impl<'a> Answers<'a> {
 
     /// The store has executed the next request of a member. Honest members only report leases and continue compactions,
     /// so the model ignores all votes: if those of liars had any effect, later answers would be wrong.
-    pub(crate) fn maintained(&mut self, by: NodeId, maintenance: &Maintenance, reply: &Reply) -> Checked {
+    pub(crate) fn maintained(&mut self, by: NodeId, maintenance: &Maintenance, reply: &Reply) -> CheckResult {
         self.judge_reads()?;
         let findings =
             if let Maintenance::ExpireLeases(findings) = maintenance { &findings[..] } else { &[] };
@@ -136,13 +136,13 @@ impl<'a> Answers<'a> {
     }
 
     /// Judges the last reads, and returns what the commands have changed.
-    pub(crate) fn finish(mut self) -> Checked<Expected> {
+    pub(crate) fn finish(mut self) -> CheckResult<Expected> {
         self.judge_reads()?;
         Ok(self.expected)
     }
 
     /// Judges the reads at the current revision.
-    fn judge_reads(&mut self) -> Checked {
+    fn judge_reads(&mut self) -> CheckResult {
         for (op, response) in self.reads.remove(&self.model.revision()).unwrap_or_default() {
             let (found, expected) = (Ok(response.clone()), self.model.execute(op));
             if expected != found {
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn a_wrong_count_is_found() {
         let (history, mut store) = (History::default(), Store::new());
-        let mut answers = Answers::new(Rules::default(), BTreeSet::new(), &history);
+        let mut answers = Answers::new(StoreConfig::default(), BTreeSet::new(), &history);
         for op in [put("a"), put("b"), Op::Compact(CompactionRequest { revision: 3 }), all(1)] {
             let reply = store.execute(&op);
             answers.executed(&Command { session: None, op }, &reply).unwrap();
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn a_retry_gets_the_first_reply_or_none() {
         let (history, mut store) = (History::default(), Store::new());
-        let mut answers = Answers::new(Rules::default(), BTreeSet::new(), &history);
+        let mut answers = Answers::new(StoreConfig::default(), BTreeSet::new(), &history);
         let open = Command { session: None, op: Op::OpenSession };
         answers.executed(&open, &store.execute(&Op::OpenSession)).unwrap();
         let (first, second) = (store.execute(&put("a")), store.execute(&put("a")));
@@ -208,7 +208,7 @@ mod tests {
     #[test]
     fn the_least_recently_used_session_expires_and_no_other_one() {
         let history = History::default();
-        let (mut store, rules) = (Store::new(), Rules { max_sessions: 1, ..Rules::default() });
+        let (mut store, rules) = (Store::new(), StoreConfig { max_sessions: 1, ..StoreConfig::default() });
         let mut answers = Answers::new(rules, BTreeSet::new(), &history);
         let open = Command { session: None, op: Op::OpenSession };
         answers.executed(&open, &store.execute(&Op::OpenSession)).unwrap();

@@ -1,8 +1,8 @@
 //! The task that serves a client's watches.
 
-use consensusctl_core::simulation::{Checked, Simulated, Violation};
+use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_engine::telemetry::EventKind;
-use consensusctl_kv::{Changes, Compacted, Notice, NoticeKind};
+use consensusctl_kv::{Changes, Compacted, WatchResponse, WatchResponseKind};
 
 use super::watchers::WatchStream;
 use super::{Kv, Task};
@@ -54,7 +54,7 @@ impl<P: Simulated> World<P, Kv> {
     }
 
     /// Does the same as the task in production each time that it wakes up.
-    pub(super) fn serve_watches(&mut self, n: usize) -> Checked {
+    pub(super) fn serve_watches(&mut self, n: usize) -> CheckResult {
         let (is_calm, notice_bytes) = (self.progress.calm.is_some(), self.workload.notice_bytes);
         let (node, programs) = (&mut self.nodes[n], &mut self.workload.programs[n]);
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
@@ -84,7 +84,7 @@ impl<P: Simulated> World<P, Kv> {
             let step = Step::Task(Task::PastRead(Box::new(result)));
             self.queue.at(at, SimEvent::Node { node: n, life: node.life, step });
         }
-        let notices: Vec<Notice> = std::iter::from_fn(|| stream.watches.next_notice()).collect();
+        let notices: Vec<WatchResponse> = std::iter::from_fn(|| stream.watches.next_response()).collect();
         if more || !notices.is_empty() {
             let delay = programs.watcher.delay(!is_calm);
             self.wake_stream(n, delay);
@@ -93,7 +93,7 @@ impl<P: Simulated> World<P, Kv> {
     }
 
     /// The client gets a notice.
-    fn tell(&mut self, n: usize, notice: Notice) -> Checked {
+    fn tell(&mut self, n: usize, notice: WatchResponse) -> CheckResult {
         self.trace_at(n, EventKind::Client, || describe(&notice));
         match self.workload.programs[n].watcher.on_notice(notice) {
             Ok(None) => Ok(()),
@@ -127,10 +127,10 @@ impl<P: Simulated> World<P, Kv> {
     }
 }
 
-fn describe(notice: &Notice) -> String {
-    let Notice { id, revision, what } = notice;
+fn describe(notice: &WatchResponse) -> String {
+    let WatchResponse { id, revision, what } = notice;
     let what = match what {
-        NoticeKind::Changes { changes, .. } => {
+        WatchResponseKind::Changes { changes, .. } => {
             format!(
                 "{} up to revision {revision}",
                 consensusctl_core::text::counted(changes.len() as u64, "change", "changes")

@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use consensusctl_core::simulation::{Checked, Dice, Violation};
+use consensusctl_core::simulation::{CheckResult, Rng, Violation};
 use consensusctl_kv::{
-    Change, Changes, Compacted, KeyRange, Notice, NoticeKind, Recent, WatchRequest, Watches,
+    Change, Changes, Compacted, EventBuffer, KeyRange, WatchRequest, WatchResponse, WatchResponseKind,
+    Watches,
 };
 
 /// The maximum number of revisions that a watch goes back when it is created again.
@@ -20,7 +21,7 @@ const GOES_FORWARD: u64 = 20;
 /// The node's side of a client's stream, until the node crashes.
 #[derive(Debug)]
 pub(crate) struct WatchStream {
-    pub(crate) recent: Recent,
+    pub(crate) recent: EventBuffer,
     pub(crate) watches: Watches,
     /// Changes that were read for a watch and not handled yet.
     pub(crate) past: Option<Result<Changes, Compacted>>,
@@ -30,7 +31,7 @@ pub(crate) struct WatchStream {
 
 impl WatchStream {
     pub(crate) fn new(recent_bytes: usize, notice_bytes: usize) -> Self {
-        let (recent, watches) = (Recent::new(recent_bytes), Watches::new(notice_bytes));
+        let (recent, watches) = (EventBuffer::new(recent_bytes), Watches::new(notice_bytes));
         Self { recent, watches, past: None, is_due: false }
     }
 }
@@ -47,7 +48,7 @@ pub(crate) struct Expected {
 /// A client that watches keys.
 #[derive(Debug)]
 pub(crate) struct Watcher {
-    dice: Dice,
+    rng: Rng,
     /// The id of a watch is its position plus one.
     watches: Vec<Watched>,
     /// The revisions that were compacted, according to the node.
@@ -85,21 +86,21 @@ impl Watched {
 }
 
 impl Watcher {
-    pub(crate) fn new(dice: Dice) -> Self {
+    pub(crate) fn new(rng: Rng) -> Self {
         let range = |key, end| KeyRange { key: Bytes::from_static(key), range_end: Bytes::from_static(end) };
         let watch = |keys| Watched { keys, is_created: false, parts: vec![Part::default()] };
         let watches = [KeyRange::ALL, range(b"k00", b""), range(b"k01", b"k09")].map(watch).into();
-        Self { dice, watches, compactions: Vec::new() }
+        Self { rng, watches, compactions: Vec::new() }
     }
 
     /// How long it takes, in microseconds, to receive what was sent. In the meantime, the node sends nothing else.
     pub(crate) fn delay(&mut self, may_be_slow: bool) -> u64 {
-        if may_be_slow && self.dice.chance(100) { self.dice.below(3_000_000) } else { self.dice.below(1000) }
+        if may_be_slow && self.rng.chance(100) { self.rng.below(3_000_000) } else { self.rng.below(1000) }
     }
 
     /// How long it takes to read changes for it, in microseconds.
     pub(crate) fn reading_time(&mut self) -> u64 {
-        self.dice.below(20_000)
+        self.rng.below(20_000)
     }
 
     /// The requests that continue all watches on a new stream.
@@ -121,27 +122,27 @@ impl Watcher {
 
     /// Whether it asks now up to which revision it has seen everything.
     pub(crate) fn asks_for_progress(&mut self) -> bool {
-        self.dice.chance(50)
+        self.rng.chance(50)
     }
 
     /// Sometimes cancels a watch and creates it again: returns the request, whose id is also that of the old watch.
     pub(crate) fn begin_again(&mut self) -> Option<WatchRequest> {
-        let position = self.dice.below(self.watches.len() as u64) as usize;
+        let position = self.rng.below(self.watches.len() as u64) as usize;
         let watch = &mut self.watches[position];
-        if !self.dice.chance(50) || !watch.is_created {
+        if !self.rng.chance(50) || !watch.is_created {
             return None;
         }
-        let shift = self.dice.below(GOES_BACK + GOES_FORWARD) as i64 - GOES_BACK as i64;
-        let from = if self.dice.chance(200) { 0 } else { (watch.current().next + shift).max(1) };
+        let shift = self.rng.below(GOES_BACK + GOES_FORWARD) as i64 - GOES_BACK as i64;
+        let from = if self.rng.chance(200) { 0 } else { (watch.current().next + shift).max(1) };
         watch.begin(from);
         Some(self.request(position))
     }
 
     /// Handles a notice. Returns a request if a watch has to be created again, because of a compaction. An error
     /// describes what is wrong.
-    pub(crate) fn on_notice(&mut self, notice: Notice) -> Result<Option<WatchRequest>, String> {
-        let Notice { id, revision, what } = notice;
-        if what == NoticeKind::Progress {
+    pub(crate) fn on_notice(&mut self, notice: WatchResponse) -> Result<Option<WatchRequest>, String> {
+        let WatchResponse { id, revision, what } = notice;
+        if what == WatchResponseKind::Progress {
             for (position, watch) in self.watches.iter_mut().enumerate() {
                 if watch.is_created && (id == -1 || id == position as i64 + 1) {
                     let part = watch.current();
@@ -154,7 +155,7 @@ impl Watcher {
         let position = position.ok_or_else(|| format!("there is no watch {id}, but it was sent {what:?}"))?;
         let watch = &mut self.watches[position];
         if !watch.is_created {
-            watch.is_created = what == NoticeKind::Created;
+            watch.is_created = what == WatchResponseKind::Created;
             if watch.is_created && watch.current().next == 0 {
                 *watch.current() = Part { from: revision + 1, next: revision + 1, changes: Vec::new() };
             }
@@ -162,7 +163,7 @@ impl Watcher {
         }
         let part = watch.current();
         match what {
-            NoticeKind::Changes { changes, .. } => {
+            WatchResponseKind::Changes { changes, .. } => {
                 let revisions: Vec<i64> = changes.iter().map(|change| change.revision()).collect();
                 if revisions.first() < Some(&part.next)
                     || revisions.last() > Some(&revision)
@@ -178,7 +179,7 @@ impl Watcher {
                 part.next = revision + 1;
                 Ok(None)
             }
-            NoticeKind::Compacted(compacted) if compacted.revision > part.next => {
+            WatchResponseKind::Compacted(compacted) if compacted.revision > part.next => {
                 self.compactions.push(compacted.revision);
                 watch.begin(compacted.revision);
                 Ok(Some(self.request(position)))
@@ -198,7 +199,7 @@ impl Watcher {
     }
 
     /// Each watch was sent the changes to its keys, once and in order, and compactions were not invented.
-    pub(crate) fn judge(&self, node: &str, expected: &Expected) -> Checked {
+    pub(crate) fn judge(&self, node: &str, expected: &Expected) -> CheckResult {
         let wrong = |detail| Err(Violation::new("watches-miss-nothing", format!("at {node}, {detail}")));
         if let Some(invented) = self.compactions.iter().find(|at| !expected.compactions.contains(at)) {
             return wrong(format!("a watch ended because revision {invented} was compacted, but it was not"));
@@ -249,20 +250,20 @@ mod tests {
         Change { is_deletion: false, kv: kv.clone(), prev_kv: Some(kv) }
     }
 
-    fn notice(revision: i64, what: NoticeKind) -> Notice {
-        Notice { id: 1, revision, what }
+    fn notice(revision: i64, what: WatchResponseKind) -> WatchResponse {
+        WatchResponse { id: 1, revision, what }
     }
 
-    fn changes(changes: &[Change]) -> NoticeKind {
+    fn changes(changes: &[Change]) -> WatchResponseKind {
         let changes = changes.iter().cloned().map(Arc::new).collect();
-        NoticeKind::Changes { changes, prev_kv: true, more: false }
+        WatchResponseKind::Changes { changes, prev_kv: true, more: false }
     }
 
     /// A watcher whose first watch, of all keys, begins at revision 4.
     fn watcher() -> Watcher {
-        let mut watcher = Watcher::new(Dice::new(1, 1));
+        let mut watcher = Watcher::new(Rng::new(1, 1));
         assert_eq!(watcher.reconnect().len(), 3);
-        assert_eq!(watcher.on_notice(notice(3, NoticeKind::Created)), Ok(None));
+        assert_eq!(watcher.on_notice(notice(3, WatchResponseKind::Created)), Ok(None));
         watcher
     }
 
@@ -287,7 +288,7 @@ mod tests {
         let mut watcher = watcher();
         watcher.on_notice(notice(5, changes(&[change(5, "a")]))).unwrap();
         watcher.on_notice(notice(6, changes(&[change(5, "a"), change(6, "a")]))).unwrap_err();
-        let compacted = |revision| NoticeKind::Compacted(Compacted { revision });
+        let compacted = |revision| WatchResponseKind::Compacted(Compacted { revision });
         watcher.on_notice(notice(6, compacted(6))).unwrap_err();
         let request = watcher.on_notice(notice(6, compacted(7))).unwrap().unwrap();
         assert_eq!((request.id, request.start_revision), (1, 7));

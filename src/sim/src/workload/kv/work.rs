@@ -9,7 +9,7 @@ use consensusctl_kv::{
 pub(super) fn of_command(proposal: &Proposal, store: &Store) -> u64 {
     match Payload::from_bytes(proposal.command.clone()) {
         Ok(Payload::Client(_, command)) => keys(&command.op, store),
-        Ok(Payload::Maintenance(_) | Payload::Change(_)) => 1,
+        Ok(Payload::Maintenance(_) | Payload::MembershipChange(_)) => 1,
         Err(_) => 0,
     }
 }
@@ -35,7 +35,7 @@ fn keys(op: &Op, store: &Store) -> u64 {
         | Op::Lease(_)
         | Op::Alarm(_)
         | Op::Auth(_)
-        | Op::Freeze => 1,
+        | Op::PinSnapshot => 1,
     }
 }
 

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core as consensus;
-use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
-    Checked as Valid, Decode as _, Input, Message as _, NodeId, Proposal, ReadId, RejectReason, RequestId,
-    WallTime,
+    Checked, Decode as _, Input, Message as _, NodeId, Proposal, ReadId, RejectReason, RequestId, WallTime,
 };
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{Effects, Event, ExecutorWork, Ticket};
@@ -22,7 +21,7 @@ use crate::world::node::{Caller, ClientRequest};
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Checks a message that has arrived, and passes it to the core once the time for its signatures has passed. The
     /// messages of one sender are checked one after another.
-    pub(crate) fn deliver(&mut self, to: usize, sent: Sent, message: P::Message) -> Checked {
+    pub(crate) fn deliver(&mut self, to: usize, sent: Sent, message: P::Message) -> CheckResult {
         let (from, client) = (sent.by, P::client_of(&message));
         // Liars stop with the other clients. Under load, a replica with a slow disk is always behind the others.
         if self.progress.quiet.is_some() && self.nodes[from].lies && client.is_some() {
@@ -30,7 +29,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let (sender, receiver) = (self.nodes[from].id, self.nodes[to].id);
         let verified = self.plan.keys[&receiver].uses().verifications;
-        let checked = Valid::new::<P>(&self.replica(to).checker, sender, message);
+        let checked = Checked::new::<P>(&self.replica(to).checker, sender, message);
         let cost = self.costs.of_signatures(self.plan.keys[&receiver].uses().verifications - verified);
         let now = self.now;
         let done = self.replica(to).core.contact.checked_at.entry(from).or_default();
@@ -62,12 +61,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
         n: usize,
         from: NodeId,
         sent: Sent,
-        message: Valid<P::Message>,
-    ) -> Checked {
+        message: Checked<P::Message>,
+    ) -> CheckResult {
         let now = self.nodes[n].clock.at(self.now);
         self.replica(n).core.contact.heard.insert(from, now);
         if !self.nodes[n].lies {
-            self.observed.watch.arrived(self.nodes[n].id, from, message.get());
+            self.observed.invariants.arrived(self.nodes[n].id, from, message.get());
         }
         self.trace.cause = self.trace.is_on().then(|| (sent.id, self.nodes[sent.by].name().to_owned()));
         let handled = self.core(n, Input::Message { from, message });
@@ -76,7 +75,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Check-quorum: a leader that does not hear from a quorum resigns after a few heartbeats.
-    fn leads_a_quorum(&mut self, n: usize) -> Checked {
+    fn leads_a_quorum(&mut self, n: usize) -> CheckResult {
         let (now, id) = (self.nodes[n].clock.at(self.now), self.nodes[n].id);
         let replica = self.replica(n);
         let heard = &replica.core.contact.heard;
@@ -117,7 +116,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    pub(super) fn wake(&mut self, n: usize) -> Checked {
+    pub(super) fn wake(&mut self, n: usize) -> CheckResult {
         let (id, now, committed) = (self.nodes[n].id, self.now, self.observed.agreement.last());
         let replica = self.replica(n);
         replica.core.waking = false;
@@ -155,7 +154,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let life = self.nodes[n].life;
         if !proposals.is_empty() {
-            self.observed.watch.proposed(id, &proposals);
+            self.observed.invariants.proposed(id, &proposals);
             self.core(n, Input::Propose(proposals))?;
         }
         if !reads.is_empty() && self.nodes[n].runs(life) {
@@ -167,7 +166,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// The timer that was set for `at` expires. An earlier timer is ignored: if it set another one, there would be more
     /// and more timers.
-    pub(super) fn on_timer(&mut self, n: usize, at: u64) -> Checked {
+    pub(super) fn on_timer(&mut self, n: usize, at: u64) -> CheckResult {
         let (clock, now) = (self.nodes[n].clock, self.now);
         let replica = self.replica(n);
         if replica.core.timer_at != Some(at) {
@@ -197,7 +196,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// The sequencer handles an event, and its effects are carried out.
-    pub(crate) fn core(&mut self, n: usize, event: impl Into<Event<P::Message>>) -> Checked {
+    pub(crate) fn core(&mut self, n: usize, event: impl Into<Event<P::Message>>) -> CheckResult {
         let event = event.into();
         if self.trace.is_on() {
             self.trace_event(n, &event);
@@ -213,7 +212,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.watch_records(n, &effects)?;
         let replica = self.nodes[n].replica.as_ref().expect("the node is running");
         if !self.nodes[n].lies {
-            self.observed.watch.stepped(id, replica.sequencer.protocol())?;
+            self.observed.invariants.stepped(id, replica.sequencer.protocol())?;
         }
         if self.plan.options.coverage && !self.nodes[n].lies {
             let before = self.observed.reported.entry(n).or_default();
@@ -231,7 +230,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Record numbers are never reused. The protocol's own invariants also see every record.
-    pub(super) fn watch_records(&mut self, n: usize, effects: &Effects<P, W::Machine>) -> Checked {
+    pub(super) fn watch_records(&mut self, n: usize, effects: &Effects<P, W::Machine>) -> CheckResult {
         if effects.log.is_empty() {
             return Ok(());
         }
@@ -260,7 +259,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 told.push(format!("writes {lsn}: {}", P::describe_record(&record)));
             }
             if !node.lies {
-                self.observed.watch.wrote(node.id, *lsn, record)?;
+                self.observed.invariants.wrote(node.id, *lsn, record)?;
             }
         }
         if let Some(retain_from) = effects.log.retain_from {
@@ -288,7 +287,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Carries out the effects one by one. The node may crash between any two of them.
-    pub(super) fn carry_out(&mut self, n: usize, effects: &mut Effects<P, W::Machine>) -> Checked {
+    pub(super) fn carry_out(&mut self, n: usize, effects: &mut Effects<P, W::Machine>) -> CheckResult {
         if !effects.log.is_empty() {
             let work = std::mem::take(&mut effects.log);
             if self.crash_if_due(n) {
@@ -302,7 +301,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 return Ok(());
             }
             if !self.nodes[n].lies {
-                self.observed.watch.sent(id, to, &message)?;
+                self.observed.invariants.sent(id, to, &message)?;
             }
             self.send(n, to, &message);
         }
@@ -314,7 +313,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.trace_commit(n, &work);
             self.give_store(n, work);
         }
-        for work in effects.archive.drain(..) {
+        for work in effects.snapshot_store.drain(..) {
             if self.crash_if_due(n) {
                 return Ok(());
             }
@@ -358,7 +357,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    pub(super) fn watch_work(&mut self, n: usize, work: &ExecutorWork<W::Machine>) -> Checked {
+    pub(super) fn watch_work(&mut self, n: usize, work: &ExecutorWork<W::Machine>) -> CheckResult {
         let (node, lies) = (self.nodes[n].id, self.nodes[n].lies);
         match work {
             ExecutorWork::Commit(_) if lies => Ok(()),
@@ -367,7 +366,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 for proposal in &slot.proposals {
                     self.no_longer_pending(n, Ticket::Command(proposal.id));
                 }
-                self.observed.watch.committed(node, slot)?;
+                self.observed.invariants.committed(node, slot)?;
                 slot.configuration
                     .iter()
                     .try_for_each(|configuration| self.note_configuration(configuration))?;
@@ -379,7 +378,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             ExecutorWork::Checkpoint(_)
             | ExecutorWork::Continue
-            | ExecutorWork::Recall(_)
+            | ExecutorWork::RequestStatus(_)
             | ExecutorWork::Replace { .. } => Ok(()),
         }
     }

@@ -1,6 +1,6 @@
 //! The log thread.
 
-use consensusctl_core::simulation::{Checked, Simulated, Watch as _};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated};
 use consensusctl_core::{Input, Pressure};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_wal::Preparation;
@@ -18,7 +18,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    pub(super) fn log_write(&mut self, n: usize) -> Checked {
+    pub(super) fn log_write(&mut self, n: usize) -> CheckResult {
         if self.crash_if_due(n) {
             return Ok(());
         }
@@ -50,7 +50,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// The sync returns. Only now is its data durable.
-    pub(super) fn log_synced(&mut self, n: usize) -> Checked {
+    pub(super) fn log_synced(&mut self, n: usize) -> CheckResult {
         if self.nodes[n].storage.stalled > 0 {
             self.replica(n).log.sync_waits = true;
             return Ok(());
@@ -72,7 +72,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             replica.log.undurable_bytes -= bytes;
         }
         if !self.nodes[n].lies {
-            self.observed.watch.durable(self.nodes[n].id, logged.durable)?;
+            self.observed.invariants.durable(self.nodes[n].id, logged.durable)?;
         }
         self.report(n, Input::Durable(logged.durable));
         self.report_pressure(n, logged.pressure);
@@ -116,7 +116,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn retry(&mut self, n: usize) {
         let replica = self.replica(n);
         replica.logger.retry();
-        replica.archive.retry();
+        replica.snapshot_store.retry();
         self.wake_archive(n);
         self.wake_log(n);
     }

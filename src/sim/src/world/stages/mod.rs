@@ -11,7 +11,7 @@ mod traces;
 
 pub(crate) use core::{RECORD_OVERHEAD, REQUEST_TIMEOUT, encoded};
 
-use consensusctl_core::simulation::{Checked, Simulated};
+use consensusctl_core::simulation::{CheckResult, Simulated};
 
 use super::World;
 use super::event::{SimEvent, Step};
@@ -23,7 +23,7 @@ const FULL_DISK_RETRY: u64 = 500_000;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Carries out a step of a running node.
-    pub(crate) fn step(&mut self, n: usize, step: Step<P, W>) -> Checked {
+    pub(crate) fn step(&mut self, n: usize, step: Step<P, W>) -> CheckResult {
         match step {
             Step::Message { from, sent, message } => self.arrived(n, from, sent, message),
             Step::Core(event) => self.core(n, event),
@@ -50,7 +50,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.reply(n, ticket, reply);
                 Ok(())
             }
-            Step::Archive => self.archive(n),
+            Step::SnapshotStore => self.snapshot_store(n),
             Step::Task(task) => W::on_task(self, n, task),
         }
     }

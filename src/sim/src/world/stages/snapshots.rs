@@ -1,9 +1,9 @@
 //! The archive thread.
 
 use consensusctl_core::Input;
-use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_engine::telemetry::EventKind;
-use consensusctl_engine::{ArchiveWork, Archived, ExecutorWork};
+use consensusctl_engine::{ExecutorWork, SnapshotResult, SnapshotWork};
 
 use super::FULL_DISK_RETRY;
 use crate::workload::Workload;
@@ -14,32 +14,32 @@ use crate::world::event::Step;
 const QUICK: u64 = 50;
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    pub(super) fn give_archive(&mut self, n: usize, work: ArchiveWork) {
-        self.replica(n).archive.push(work);
+    pub(super) fn give_archive(&mut self, n: usize, work: SnapshotWork) {
+        self.replica(n).snapshot_store.push(work);
         self.wake_archive(n);
     }
 
     pub(super) fn wake_archive(&mut self, n: usize) {
         let replica = self.replica(n);
         if !std::mem::replace(&mut replica.store.archiving, true) {
-            let longest = if replica.archive.is_next_quick() { QUICK } else { self.plan.piece_delay };
+            let longest = if replica.snapshot_store.is_next_quick() { QUICK } else { self.plan.piece_delay };
             let delay = self.handover.between(20, longest);
-            self.later(n, delay, Step::Archive);
+            self.later(n, delay, Step::SnapshotStore);
         }
     }
 
-    pub(super) fn archive(&mut self, n: usize) -> Checked {
+    pub(super) fn snapshot_store(&mut self, n: usize) -> CheckResult {
         if self.crash_if_due(n) {
             return Ok(());
         }
-        let archived = match self.replica(n).archive.step() {
+        let archived = match self.replica(n).snapshot_store.step() {
             Ok(archived) => archived,
             Err(error) => return self.disk_failed(n, &error),
         };
         self.states_are_released(n)?;
         let replica = self.replica(n);
         replica.store.archiving = false;
-        let idle = replica.archive.is_idle();
+        let idle = replica.snapshot_store.is_idle();
         if let Some(archived) = archived {
             self.archived(n, archived);
         }
@@ -49,9 +49,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    fn states_are_released(&mut self, n: usize) -> Checked {
+    fn states_are_released(&mut self, n: usize) -> CheckResult {
         let most = P::most_states(&self.plan.settings, self.plan.participants.nodes).unwrap_or(usize::MAX);
-        let states = self.replica(n).archive.kept();
+        let states = self.replica(n).snapshot_store.kept();
         if states <= most || self.nodes[n].lies {
             return Ok(());
         }
@@ -62,33 +62,33 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("states-are-released", detail))
     }
 
-    pub(super) fn archived(&mut self, n: usize, archived: Archived<W::Machine>) {
+    pub(super) fn archived(&mut self, n: usize, archived: SnapshotResult<W::Machine>) {
         let id = self.nodes[n].id;
         match archived {
-            Archived::Saved(meta) => {
+            SnapshotResult::Saved(meta) => {
                 self.observed.stats.snapshots += 1;
                 if !self.nodes[n].lies {
-                    self.observed.watch.snapshot(id, &meta);
+                    self.observed.invariants.snapshot(id, &meta);
                 }
                 self.trace_at(n, EventKind::Snapshot, || {
                     format!("snapshot of index {} is durable", meta.index)
                 });
                 self.report(n, Input::Saved(meta));
             }
-            Archived::Piece(piece) => self.report(n, Input::Piece(piece)),
-            Archived::Progress(progress) => self.report(n, Input::Install(progress)),
-            Archived::Received { meta, state, repair } => {
+            SnapshotResult::Piece(piece) => self.report(n, Input::Piece(piece)),
+            SnapshotResult::Progress(progress) => self.report(n, Input::Install(progress)),
+            SnapshotResult::Received { meta, state, repair } => {
                 let received = self.replica(n).sequencer.status().receiving;
                 self.observed.overload.received(received.unwrap_or_default());
                 if !self.nodes[n].lies {
-                    self.observed.watch.snapshot(id, &meta);
+                    self.observed.invariants.snapshot(id, &meta);
                 }
                 self.trace_at(n, EventKind::Snapshot, || {
                     format!("received the snapshot of index {}", meta.index)
                 });
                 self.give_store(n, ExecutorWork::Replace { meta, state, repair });
             }
-            Archived::Full => self.later(n, FULL_DISK_RETRY, Step::Retry),
+            SnapshotResult::Full => self.later(n, FULL_DISK_RETRY, Step::Retry),
         }
     }
 }

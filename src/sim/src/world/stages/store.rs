@@ -4,7 +4,7 @@
 //! and everything behind it waits. Reads that may take a long time are served by the query thread.
 
 use consensusctl_core as consensus;
-use consensusctl_core::simulation::{Checked, Simulated, Violation, Watch as _};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{Input, RejectReason, Rejection, StateMachine as _};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{Event, Executed, ExecutorWork, Query, Ticket};
@@ -40,7 +40,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// The store thread begins its next piece of work.
-    pub(super) fn execute(&mut self, n: usize) -> Checked {
+    pub(super) fn execute(&mut self, n: usize) -> CheckResult {
         if self.crash_if_due(n) {
             return Ok(());
         }
@@ -101,7 +101,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// After the same slot, all honest nodes have the same state.
-    fn compare_states(&mut self, n: usize, done: &Executed<W::Machine>) -> Checked {
+    fn compare_states(&mut self, n: usize, done: &Executed<W::Machine>) -> CheckResult {
         let Some(index) = done.applied.filter(|_| !self.nodes[n].lies) else { return Ok(()) };
         let id = self.nodes[n].id;
         if !index.0.is_multiple_of(DIGEST_EVERY) {
@@ -112,7 +112,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// The store thread is done with a piece of work: its results leave, and it begins the next one.
-    pub(super) fn executed(&mut self, n: usize) -> Checked {
+    pub(super) fn executed(&mut self, n: usize) -> CheckResult {
         let mut done = std::mem::take(&mut self.replica(n).store.done);
         for (ticket, reply) in done.answers.drain(..) {
             self.reply(n, ticket, reply);
@@ -127,7 +127,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.answer(n, caller, Answer::Rejected(unknown));
             }
         }
-        for work in done.archive.drain(..) {
+        for work in done.snapshot_store.drain(..) {
             self.give_archive(n, work);
         }
         if std::mem::take(&mut done.unfinished) {
@@ -140,7 +140,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Reports to the core in the same order as in production.
-    fn report_executed(&mut self, n: usize, done: &mut Executed<W::Machine>) -> Checked {
+    fn report_executed(&mut self, n: usize, done: &mut Executed<W::Machine>) -> CheckResult {
         let (id, lies) = (self.nodes[n].id, self.nodes[n].lies);
         if let Some(installed) = done.installed.take() {
             self.observed.stats.installs += 1;
@@ -149,12 +149,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if let Some(index) = done.applied.take() {
             let outcomes = std::mem::take(&mut done.outcomes);
             if !lies {
-                self.observed.watch.executed(id, &outcomes)?;
+                self.observed.invariants.executed(id, &outcomes)?;
             }
             self.report(n, Input::Applied { index, outcomes });
         }
-        if !done.recalled.is_empty() {
-            self.report(n, Input::Recalled(std::mem::take(&mut done.recalled)));
+        if !done.request_statuses.is_empty() {
+            self.report(n, Input::RequestStatuses(std::mem::take(&mut done.request_statuses)));
         }
         if let Some((index, digest)) = done.checkpointed.take() {
             if !lies {

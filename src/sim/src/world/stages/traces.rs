@@ -26,7 +26,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.trace.is_on() {
             let replica = self.nodes[n].replica.as_ref().filter(|_| runs);
             let role = replica.map_or("down", |replica| replica.sequencer.status().role.name());
-            let event = self.event_at(n, EventKind::Life, what());
+            let event = self.event_at(n, EventKind::Lifecycle, what());
             self.trace.push(telemetry::Event { role: Some(role.into()), ..event });
         }
     }
@@ -129,7 +129,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Input::Timeout => "timeout".to_owned(),
             Input::Durable(lsn) => format!("learns that record {lsn} is durable"),
             Input::Applied { index, .. } => format!("executed up to {index}"),
-            Input::Recalled(requests) => {
+            Input::RequestStatuses(requests) => {
                 let ids: Vec<_> = requests.iter().map(|(id, _)| id.to_string()).collect();
                 format!("learns what the store knows about commands {}", ids.join(", "))
             }
@@ -179,7 +179,7 @@ fn kind_of<M>(input: &Input<M>) -> EventKind {
         Input::Propose(_) | Input::Read(_) | Input::TransferLeadership(_) => EventKind::Request,
         Input::Timeout => EventKind::Timer,
         Input::Durable(_) | Input::Storage(_) => EventKind::Disk,
-        Input::Applied { .. } | Input::Recalled(_) => EventKind::Store,
+        Input::Applied { .. } | Input::RequestStatuses(_) => EventKind::Store,
         Input::Checkpointed { .. } | Input::Saved(_) | Input::Piece(_) | Input::Install(_) => {
             EventKind::Snapshot
         }

@@ -5,7 +5,7 @@ mod new_view;
 
 use consensusctl_core::{NodeId, Outgoing};
 
-use crate::adversary::attack::{Attack, FaultyReplica, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
 use crate::message::{Message, Signed, Stable, View, ViewChange};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -26,7 +26,7 @@ pub(crate) struct BadViewChange {
     asked: View,
 }
 
-impl Attack for BadViewChange {
+impl AttackContext for BadViewChange {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
@@ -52,7 +52,7 @@ impl Attack for BadViewChange {
 #[derive(Debug)]
 pub(crate) struct BadNewView;
 
-impl Attack for BadNewView {
+impl AttackContext for BadNewView {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
