@@ -75,7 +75,7 @@ pub use observe::evidence::{HeldEvidence, collect_evidence};
 pub use observe::evidence_file::{MAX_EVIDENCE_BYTES, VerifiedEvidence};
 pub use observe::status;
 pub use observe::status::{
-    ClusterStatus, Condition, ConvictedNode, ObservedNode, StatusCollector, SuspectedNode,
+    ClusterStatus, Condition, ObservedNode, StatusCollector, SuspectedNode,
 };
 pub use os::files::open_log;
 pub use os::lock::{Attempt, Lock};

@@ -191,33 +191,33 @@ impl Options {
     }
 
     /// [`request_timer_ms`](Self::request_timer_ms).
-    pub fn request_timer(&self) -> Duration {
+    pub(crate) fn request_timer(&self) -> Duration {
         Duration::from_millis(self.request_timer_ms)
     }
 
     /// [`slow_primary_ms`](Self::slow_primary_ms), but at most half of the request timer: a longer wait would expire
     /// that timer first.
-    pub fn slow_primary(&self) -> Duration {
+    pub(crate) fn slow_primary(&self) -> Duration {
         Duration::from_millis(self.slow_primary_ms).min(self.request_timer() / 2)
     }
 
     /// [`view_change_timer_ms`](Self::view_change_timer_ms).
-    pub fn view_change_timer(&self) -> Duration {
+    pub(crate) fn view_change_timer(&self) -> Duration {
         Duration::from_millis(self.view_change_timer_ms)
     }
 
     /// [`max_timer_ms`](Self::max_timer_ms).
-    pub fn max_timer(&self) -> Duration {
+    pub(crate) fn max_timer(&self) -> Duration {
         Duration::from_millis(self.max_timer_ms)
     }
 
     /// [`client_retry_ms`](Self::client_retry_ms).
-    pub fn client_retry(&self) -> Duration {
+    pub(crate) fn client_retry(&self) -> Duration {
         Duration::from_millis(self.client_retry_ms)
     }
 
     /// [`status_interval_ms`](Self::status_interval_ms).
-    pub fn status_interval(&self) -> Duration {
+    pub(crate) fn status_interval(&self) -> Duration {
         Duration::from_millis(self.status_interval_ms)
     }
 }

@@ -34,7 +34,7 @@ not reachable, 6 partly done: some nodes could not be started, 7 this node was r
 pub struct Cli {
     /// Options of all subcommands.
     #[command(flatten)]
-    pub global: Global,
+    pub(crate) global: Global,
     /// The subcommand.
     #[command(subcommand)]
     pub command: Command,

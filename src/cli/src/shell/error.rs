@@ -64,7 +64,7 @@ impl CliError {
     }
 
     /// Whether there is nothing to print.
-    pub fn is_silent(&self) -> bool {
+    pub(crate) fn is_silent(&self) -> bool {
         self.message.is_empty()
     }
 }

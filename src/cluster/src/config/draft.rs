@@ -45,7 +45,7 @@ impl Draft {
 
     /// The configuration of an existing cluster. Fails if the file has no id, as it could mean any cluster with the
     /// same members.
-    pub fn into_existing(self) -> Result<ClusterConfig, ConfigError> {
+    pub(crate) fn into_existing(self) -> Result<ClusterConfig, ConfigError> {
         if self.id.is_some() {
             return Ok(self.config);
         }

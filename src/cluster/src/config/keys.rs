@@ -159,14 +159,14 @@ impl ClusterConfig {
 
     /// Replaces the members with `count` local ones, on ports from `base_port` on. Members whose id remains keep their
     /// keys.
-    pub fn set_local_members(&mut self, base_port: u16, count: usize) {
+    pub(crate) fn set_local_members(&mut self, base_port: u16, count: usize) {
         let host = self.members.first().map_or("127.0.0.1", MemberConfig::host).to_owned();
         let before = std::mem::replace(&mut self.members, super::local_members(&host, base_port, count));
         self.take_member_keys(&before);
     }
 
     /// Copies missing member keys from the members with the same ids in `others`.
-    pub fn take_member_keys(&mut self, others: &[MemberConfig]) {
+    pub(crate) fn take_member_keys(&mut self, others: &[MemberConfig]) {
         for member in self.members.iter_mut().filter(|member| member.public_key.is_none()) {
             if let Some(other) = others.iter().find(|other| other.id == member.id) {
                 member.public_key = other.public_key;
@@ -190,7 +190,7 @@ impl ClusterConfig {
     }
 
     /// Gives a client or the operator another key. Without one, a client is removed.
-    pub fn set_key(&mut self, id: u64, key: Option<(PublicKey, PathBuf)>) {
+    pub(crate) fn set_key(&mut self, id: u64, key: Option<(PublicKey, PathBuf)>) {
         if self.first_keys.is_empty() {
             self.first_keys = self.other_keys().collect();
         }

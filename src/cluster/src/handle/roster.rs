@@ -39,7 +39,7 @@ impl From<&ClusterConfig> for Roster {
 
 impl Roster {
     /// Nodes without a supervisor, by id and address.
-    pub fn unsupervised(
+    pub(crate) fn unsupervised(
         name: String,
         protocol: String,
         cluster_id: u64,

@@ -186,7 +186,7 @@ impl Cluster {
     }
 
     /// Starts new nodes, which wait until the cluster adds them.
-    pub async fn add_nodes(
+    pub(crate) async fn add_nodes(
         &self,
         nodes: BTreeMap<u64, Option<String>>,
         progress: impl FnMut(&str),
@@ -195,7 +195,7 @@ impl Cluster {
     }
 
     /// Stops nodes that are no longer members, and deletes their data.
-    pub async fn remove_nodes(&self, ids: BTreeSet<u64>) -> Result<Info> {
+    pub(crate) async fn remove_nodes(&self, ids: BTreeSet<u64>) -> Result<Info> {
         self.call(Request::RemoveNodes { ids }, |_| {}).await
     }
 

@@ -72,7 +72,7 @@ impl ProcessId {
     }
 
     /// Waits until it has exited. Returns `false` if it still exists after `limit`.
-    pub async fn wait_gone(&self, limit: Duration) -> bool {
+    pub(crate) async fn wait_gone(&self, limit: Duration) -> bool {
         wait_until(limit, || !self.is_alive()).await
     }
 

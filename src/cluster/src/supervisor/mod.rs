@@ -163,7 +163,7 @@ impl Supervisor {
     }
 
     /// Waits until a shutdown of the cluster is requested.
-    pub async fn stopping(&self) {
+    pub(crate) async fn stopping(&self) {
         // The sender lives as long as `self`.
         let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Stopping).await;
     }

@@ -260,7 +260,7 @@ impl NodeState {
     }
 
     /// Whether the node may answer requests.
-    pub const fn may_answer(self) -> bool {
+    pub(crate) const fn may_answer(self) -> bool {
         matches!(self, Self::Running | Self::Unknown)
     }
 }
@@ -277,7 +277,7 @@ pub struct NodeInfo {
     /// Its state.
     pub state: NodeState,
     /// When it got into this state, in microseconds since the Unix epoch, if it is known.
-    pub since_us: Option<u64>,
+    pub(crate) since_us: Option<u64>,
     /// Why it is not running.
     pub why: Option<String>,
     /// Its log file, if known.

@@ -125,7 +125,7 @@ pub struct Step {
     pub fails: bool,
     /// Whether commands may fail.
     #[serde(default)]
-    pub may_fail: bool,
+    pub(crate) may_fail: bool,
     /// A question about what happened.
     pub question: Option<Question>,
 }

@@ -44,7 +44,7 @@ use std::time::Duration;
 pub use catalogue::{SCENARIOS, select, suites};
 use consensusctl_cluster::outside_fault_model;
 use consensusctl_server::registry::Entry;
-pub use diagnostics::Diagnostics;
+pub(crate) use diagnostics::Diagnostics;
 pub use report::{Failure, Report, TestResult};
 pub use run::{RunError, TestSetup, run};
 pub use test_cluster::TestCluster;

@@ -82,7 +82,7 @@ pub struct Report {
     /// The number of acknowledged writes.
     pub acknowledged: u64,
     /// What was found on the cluster when the script failed.
-    pub diagnostics: Option<Diagnostics>,
+    pub(crate) diagnostics: Option<Diagnostics>,
     /// The cluster's directory, if it was kept.
     pub directory: Option<PathBuf>,
     /// The file that the history was written to, if any.

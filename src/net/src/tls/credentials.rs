@@ -165,7 +165,7 @@ impl Credentials {
     }
 
     /// Completes when one of the authorities that are trusted now no longer is.
-    pub fn authority_dropped(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn authority_dropped(&self) -> impl Future<Output = ()> + use<> {
         let (client, before) = (self.client.clone(), self.client.borrow().authorities.clone());
         async move {
             // The sender is still there, so this cannot fail.

@@ -45,7 +45,7 @@ pub(super) struct Vote {
 
 impl Evidence {
     /// A statement that is invalid in itself.
-    pub fn single(statement: SignedStatement) -> Self {
+    pub(crate) fn single(statement: SignedStatement) -> Self {
         Self { statements: vec![statement] }
     }
 

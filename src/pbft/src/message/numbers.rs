@@ -18,7 +18,7 @@ const VIEWS: u64 = 1_000_000;
 
 impl View {
     /// The first view of the generation that begins after this slot.
-    pub const fn first_after(sequence: Sequence) -> Self {
+    pub(crate) const fn first_after(sequence: Sequence) -> Self {
         Self(sequence.0.saturating_mul(VIEWS))
     }
 

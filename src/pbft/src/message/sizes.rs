@@ -15,7 +15,7 @@ const COMMAND_BYTES: usize = 16;
 
 impl Request {
     /// The total size of its commands, in bytes.
-    pub fn command_bytes(&self) -> usize {
+    pub(crate) fn command_bytes(&self) -> usize {
         self.commands.iter().map(|(_, command)| command.len()).sum()
     }
 }

@@ -20,7 +20,7 @@ impl CrashVector {
     }
 
     /// The newest known run of a server: its incarnation, or zero if none is known.
-    pub fn run_of(&self, id: NodeId) -> u64 {
+    pub(crate) fn run_of(&self, id: NodeId) -> u64 {
         self.0.as_ref().and_then(|runs| runs.get(&id)).copied().unwrap_or_default()
     }
 

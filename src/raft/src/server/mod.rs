@@ -166,27 +166,27 @@ impl Raft {
     }
 
     /// The server that got this server's vote in the current term.
-    pub fn voted_for(&self) -> Option<NodeId> {
+    pub(crate) fn voted_for(&self) -> Option<NodeId> {
         self.server.election.voted_for
     }
 
     /// The highest index known to be committed.
-    pub fn commit_index(&self) -> Index {
+    pub(crate) fn commit_index(&self) -> Index {
         self.server.commit_index
     }
 
     /// The index of the first entry in memory; earlier entries are covered by the snapshot.
-    pub fn first_index(&self) -> Index {
+    pub(crate) fn first_index(&self) -> Index {
         self.server.log.first_index()
     }
 
     /// The index of the last entry.
-    pub fn last_index(&self) -> Index {
+    pub(crate) fn last_index(&self) -> Index {
         self.server.log.last_index()
     }
 
     /// The term of the entry at `index`; also known for the last entry before those in memory.
-    pub fn term_at(&self, index: Index) -> Option<Term> {
+    pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         self.server.log.term_at(index)
     }
 

@@ -103,7 +103,7 @@ impl Participants {
     }
 
     /// The lying nodes in the form that `--malicious` takes; `none` if there are none.
-    pub fn liars_in_words(&self) -> String {
+    pub(crate) fn liars_in_words(&self) -> String {
         let liars: Vec<_> = self.malicious.iter().map(|(id, lie)| format!("{id}={lie}")).collect();
         if liars.is_empty() { "none".to_owned() } else { liars.join(", ") }
     }

@@ -270,7 +270,7 @@ impl Wal {
     }
 
     /// The longest record that a segment can hold.
-    pub fn max_record_bytes(&self) -> u64 {
+    pub(crate) fn max_record_bytes(&self) -> u64 {
         self.max_batch_bytes() - BATCH_HEADER_BYTES - RECORD_HEADER_BYTES
     }
 

@@ -95,11 +95,11 @@ pub struct SimArgs {
     pub trace: bool,
     /// Trace only these nodes, by id
     #[arg(long, value_name = "IDS", requires = "trace", value_delimiter = ',')]
-    pub trace_nodes: Vec<u64>,
+    pub(crate) trace_nodes: Vec<u64>,
     /// Trace only these kinds of events: send, receive, request, timer, protocol, disk, store, snapshot, life, fault,
     /// client, or types of messages, such as `AppendEntries`
     #[arg(long, value_name = "KINDS", requires = "trace", value_delimiter = ',')]
-    pub trace_kinds: Vec<String>,
+    pub(crate) trace_kinds: Vec<String>,
     /// Inject only these faults in the run of `--seed`, by their numbers in the report of a failure; or `none`
     #[arg(long, value_name = "NUMBERS", requires = "seed")]
     pub keep: Option<Keep>,

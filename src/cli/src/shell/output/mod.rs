@@ -17,7 +17,9 @@ use std::time::Duration;
 use console::Term;
 use indicatif::{ProgressBar, ProgressBarIter, ProgressDrawTarget, ProgressState, ProgressStyle};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-pub use page::{Page, Span, Tone};
+pub use page::Page;
+pub use page::Span;
+pub(crate) use page::Tone;
 use serde::Serialize;
 
 use crate::{CliError, CliResult};
@@ -147,13 +149,13 @@ impl Output {
     }
 
     /// The columns and rows of the terminal that shows the results; `None` without a terminal.
-    pub fn screen(&self) -> Option<(usize, usize)> {
+    pub(crate) fn screen(&self) -> Option<(usize, usize)> {
         let (rows, columns) = Term::stdout().size_checked().filter(|_| self.terminal)?;
         Some((columns.into(), rows.into()))
     }
 
     /// Clears the terminal and shows as much of a page as fits. Without a terminal, prints an empty line and the page.
-    pub fn refresh(&mut self, page: Page) -> CliResult {
+    pub(crate) fn refresh(&mut self, page: Page) -> CliResult {
         let Some((columns, rows)) = self.screen().filter(|_| self.result_abilities.cursor) else {
             return self.put(&format!("\n{}\n", page.paint(false)));
         };
@@ -204,12 +206,12 @@ impl Output {
     }
 
     /// A spinner for work of unknown size, with the time so far. Shown only on a terminal, until it is finished or dropped.
-    pub fn spinner(&self, text: &str) -> ProgressBar {
+    pub(crate) fn spinner(&self, text: &str) -> ProgressBar {
         self.indicator(style("{spinner} {elapsed} {msg}"), None, text)
     }
 
     /// A spinner for something that ends after `limit` at the latest, with the time left.
-    pub fn countdown(&self, limit: Duration, text: &str) -> ProgressBar {
+    pub(crate) fn countdown(&self, limit: Duration, text: &str) -> ProgressBar {
         let left = move |state: &ProgressState, line: &mut dyn std::fmt::Write| {
             let left = limit.as_secs().saturating_sub(state.elapsed().as_secs());
             // Writing to a string cannot fail.
@@ -228,7 +230,7 @@ impl Output {
     }
 
     /// The same for steps that each take at least this many seconds, so that the time left is known during the first one.
-    pub fn planned_progress(&self, length: u64, step_seconds: f64, text: &str) -> ProgressBar {
+    pub(crate) fn planned_progress(&self, length: u64, step_seconds: f64, text: &str) -> ProgressBar {
         let style = style("[{bar:20}] {pos}/{len} {elapsed}{outlook} {wide_msg}").with_key(
             "outlook",
             move |state: &ProgressState, line: &mut dyn std::fmt::Write| {
@@ -245,7 +247,7 @@ impl Output {
     }
 
     /// The same for a number of bytes.
-    pub fn byte_progress(&self, bytes: u64, text: &str) -> ProgressBar {
+    pub(crate) fn byte_progress(&self, bytes: u64, text: &str) -> ProgressBar {
         let style = style("[{bar:20}] {bytes}/{total_bytes}, {bytes_per_sec}, {eta} left: {wide_msg}");
         self.indicator(style, Some(bytes), text)
     }

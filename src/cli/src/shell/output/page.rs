@@ -53,7 +53,7 @@ impl Span {
     }
 
     /// The number of columns it takes.
-    pub fn width(&self) -> usize {
+    pub(crate) fn width(&self) -> usize {
         self.text.width()
     }
 }
@@ -125,7 +125,7 @@ impl Page {
     }
 
     /// Adds paragraphs, wrapped between words at `columns`. A line break begins a new one.
-    pub fn prose(&mut self, text: &str, tone: Tone, columns: usize) {
+    pub(crate) fn prose(&mut self, text: &str, tone: Tone, columns: usize) {
         for line in text.lines().flat_map(|line| wrap(line, columns, "")) {
             self.line(Span::new(&line, tone));
         }
@@ -163,7 +163,7 @@ impl Page {
     }
 
     /// The text, with or without colour.
-    pub fn paint(&self, colour: bool) -> String {
+    pub(crate) fn paint(&self, colour: bool) -> String {
         self.0.iter().map(|line| line.paint(colour)).collect::<Vec<_>>().join("\n")
     }
 }

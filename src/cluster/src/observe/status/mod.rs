@@ -36,7 +36,10 @@ use consensusctl_core::text::counted;
 use consensusctl_engine::telemetry::{ConfigurationReport, NodeStatus};
 use consensusctl_server::registry::Entry;
 use types::NOT_A_MEMBER;
-pub use types::{ClusterStatus, ConvictedNode, ObservedNode, SuspectedNode};
+pub use types::ClusterStatus;
+pub(crate) use types::ConvictedNode;
+pub use types::ObservedNode;
+pub use types::SuspectedNode;
 
 use crate::faults::assignment::outside_fault_model;
 use crate::supervisor::rpc::entry_of;

@@ -65,7 +65,7 @@ pub struct ObservedNode {
     /// How many indices it is behind the highest one that an honest node has certainly applied.
     pub behind: Option<u64>,
     /// The peers from which a partition cuts it off.
-    pub cut_off_from: Vec<u64>,
+    pub(crate) cut_off_from: Vec<u64>,
     /// The name of its behaviour, if it was made to lie.
     pub malicious: Option<String>,
     /// All settings of that behaviour.

@@ -62,7 +62,7 @@ pub struct Caller {
 
 impl Caller {
     /// Creates a client of the whole cluster, which works like the protocol's own clients.
-    pub async fn for_cluster(id: u64, connector: &Connector, journal: &Arc<Journal>) -> Result<Self, Error> {
+    pub(crate) async fn for_cluster(id: u64, connector: &Connector, journal: &Arc<Journal>) -> Result<Self, Error> {
         let client = connector.connect(PATIENT).await?;
         Ok(Self { id, node: None, client, journal: Arc::clone(journal) })
     }
@@ -73,7 +73,7 @@ impl Caller {
     }
 
     /// Creates a client of one node with this retry policy.
-    pub async fn for_node_with(
+    pub(crate) async fn for_node_with(
         id: u64,
         node: &Address,
         journal: &Arc<Journal>,
@@ -89,7 +89,7 @@ impl Caller {
 
     /// Creates a client of a gateway. It makes a single long attempt, since there is no other address to try and the
     /// gateway itself retries.
-    pub async fn for_gateway(id: u64, address: &str, journal: &Arc<Journal>) -> Result<Self, Error> {
+    pub(crate) async fn for_gateway(id: u64, address: &str, journal: &Arc<Journal>) -> Result<Self, Error> {
         let options = Options { attempt_timeout: PATIENT.timeout, ..PATIENT };
         let client = Client::connect(&[address], options).await?;
         Ok(Self { id, node: None, client, journal: Arc::clone(journal) })

@@ -26,13 +26,13 @@ pub struct Observations {
     /// The rows of the ledger whose writes were acknowledged.
     pub rows: BTreeMap<Bytes, Bytes>,
     /// How many increments of the counter were acknowledged.
-    pub increments: i64,
+    pub(crate) increments: i64,
     /// How many increments of the counter have an unknown outcome.
-    pub unknown_increments: i64,
+    pub(crate) unknown_increments: i64,
     /// The increments that clients made while they had the lock.
-    pub guarded: Increments,
+    pub(crate) guarded: Increments,
     /// A lease that ended early, or did not end.
-    pub broken_lease: Option<String>,
+    pub(crate) broken_lease: Option<String>,
     /// The error of the last call that failed.
     pub last_error: Option<String>,
 }
@@ -41,7 +41,7 @@ pub struct Observations {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Increments {
     /// How many were acknowledged.
-    pub increments: i64,
+    pub(crate) increments: i64,
     /// How many have an unknown outcome.
     pub unknown: i64,
 }

@@ -26,14 +26,16 @@ mod watcher;
 
 use std::sync::Arc;
 
-pub use audit::audit;
-pub use caller::{Address, Caller, RetryPolicy};
+pub(crate) use audit::audit;
+pub use caller::Address;
+pub use caller::Caller;
+pub(crate) use caller::RetryPolicy;
 use clients::{
     Counter, LedgerWriter, LinearizableReader, LoadClient, SerializableReader, Writer, run_client,
 };
 use consensusctl_client::Error;
 use consensusctl_cluster::Connector;
-pub use journal::Journal;
+pub(crate) use journal::Journal;
 use leases::{LeaseHolder, LockUser};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -90,12 +92,12 @@ impl Load {
     }
 
     /// Adds a client that takes a lock again and again.
-    pub fn add_lock_user(&mut self, caller: Caller) {
+    pub(crate) fn add_lock_user(&mut self, caller: Caller) {
         self.spawn(LockUser { caller });
     }
 
     /// Adds a client that checks how long leases last.
-    pub fn add_lease_holder(&mut self, caller: Caller) {
+    pub(crate) fn add_lease_holder(&mut self, caller: Caller) {
         self.spawn(LeaseHolder { caller });
     }
 
@@ -121,7 +123,7 @@ impl Load {
     }
 
     /// The same, and ends the watches too.
-    pub async fn dismiss(&mut self) {
+    pub(crate) async fn dismiss(&mut self) {
         self.stop().await;
         self.watchers.clear();
     }

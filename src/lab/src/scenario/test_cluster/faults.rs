@@ -27,7 +27,7 @@ impl TestCluster {
     }
 
     /// Restarts all nodes one after the other. A leader hands over leadership first.
-    pub async fn rolling_restart(&mut self) -> StepResult {
+    pub(crate) async fn rolling_restart(&mut self) -> StepResult {
         let what = self.record_action("restart all nodes, one at a time");
         self::done(&what, self.cluster.restart(set(&self.nodes()), true, |_| {}).await)
     }
@@ -47,7 +47,7 @@ impl TestCluster {
 
     /// Resumes a paused node that has linearizable reads pending, so that it handles them first. They may fail. If they
     /// are answered, the checker sees whether they were stale.
-    pub async fn resume_with_pending_reads(&mut self, id: u64) -> StepResult {
+    pub(crate) async fn resume_with_pending_reads(&mut self, id: u64) -> StepResult {
         let mut pending = Vec::new();
         for _ in 0..PENDING_READS {
             let caller = self.caller_for(id, RetryPolicy::UpTo(NO_QUORUM_TIMEOUT)).await?;
@@ -64,7 +64,7 @@ impl TestCluster {
     }
 
     /// Cuts all links except those within these groups, which may overlap.
-    pub async fn connect_only(&mut self, groups: &[Vec<u64>]) -> StepResult {
+    pub(crate) async fn connect_only(&mut self, groups: &[Vec<u64>]) -> StepResult {
         let partition = Partition::overlapping(groups.iter().map(|group| set(group)).collect());
         let what = self.record_action(&format!("keep only the links within {partition}"));
         let done = retry(async || self.cluster.partition(partition.clone()).await).await;
@@ -89,7 +89,7 @@ impl TestCluster {
     }
 
     /// Makes nodes lie.
-    pub async fn make_lie(&mut self, ids: &[u64], lie: AttackSpec) -> StepResult {
+    pub(crate) async fn make_lie(&mut self, ids: &[u64], lie: AttackSpec) -> StepResult {
         let behaviour = lie.behaviour.as_deref().unwrap_or("the default");
         let what = self.record_action(&format!("make nodes {ids:?} lie: {behaviour}"));
         if may_convict(self.protocol, lie.behaviour.as_deref()) {
@@ -102,7 +102,7 @@ impl TestCluster {
     }
 
     /// Makes all nodes honest.
-    pub async fn make_all_honest(&mut self) -> StepResult {
+    pub(crate) async fn make_all_honest(&mut self) -> StepResult {
         let what = self.record_action("make all nodes honest");
         let ids = self.nodes();
         let done = retry(async || self.cluster.lie(set(&ids), None).await).await;

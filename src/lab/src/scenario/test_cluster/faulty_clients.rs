@@ -37,7 +37,7 @@ impl TestCluster {
     /// Runs a client that writes a key `times` times and equivocates each time: it sends two different requests with
     /// the same id, one to half of the nodes and the other to the rest. The history shows two calls each time. The one
     /// whose value is not read back was never executed. Returns how many times the key was written in the end.
-    pub async fn write_equivocating(&mut self, key: &'static str, times: i64) -> Result<i64, Failure> {
+    pub(crate) async fn write_equivocating(&mut self, key: &'static str, times: i64) -> Result<i64, Failure> {
         self.record_action(&format!("a client sends {times} pairs of different requests with the same id"));
         let expected = "one of two requests with the same id is answered";
         let failed = |why: String| Failure::new(expected, why);
@@ -106,7 +106,7 @@ impl TestCluster {
 
     /// Starts two clients: one claims the id of the load's clients but signs with another key, and the other has an id
     /// that the cluster does not know.
-    pub fn start_impostors(&self) -> Result<Impostors, Failure> {
+    pub(crate) fn start_impostors(&self) -> Result<Impostors, Failure> {
         self.record_action("impostors send writes");
         let known = self.connector.client();
         let no_ids = || Failure::new("clients have ids", "this protocol's clients do not sign");
@@ -121,7 +121,7 @@ impl TestCluster {
     }
 
     /// Waits until the impostors have given up, and checks that none of their writes was executed.
-    pub async fn expect_impostors_ignored(&mut self, mut impostors: Impostors) -> StepResult {
+    pub(crate) async fn expect_impostors_ignored(&mut self, mut impostors: Impostors) -> StepResult {
         self.progress("waiting until the impostors give up");
         while let Some(asked) = impostors.0.join_next().await {
             asked.map_err(|error| Failure::new("the impostors give up", error.to_string()))??;

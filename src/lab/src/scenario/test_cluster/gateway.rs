@@ -19,7 +19,7 @@ pub struct Gateway {
 
 impl TestCluster {
     /// Starts a gateway that has a key of its own.
-    pub async fn start_gateway(&self) -> Result<Gateway, Failure> {
+    pub(crate) async fn start_gateway(&self) -> Result<Gateway, Failure> {
         self.progress("starting a gateway");
         self.serve_gateway().await.map_err(|error| Failure::new("a gateway can start", error.to_string()))
     }
@@ -48,7 +48,7 @@ impl TestCluster {
 
     /// Runs several callers of a gateway at the same time, each of which writes the same key `times` times. Returns how
     /// often the key was written in the end.
-    pub async fn write_through(
+    pub(crate) async fn write_through(
         &mut self,
         gateway: &Gateway,
         callers: u64,

@@ -29,7 +29,7 @@ impl TestCluster {
     }
 
     /// Replaces a node by a new one, and kills `leader` as soon as the change has begun.
-    pub async fn replace_while_killing(&mut self, old: u64, leader: u64) -> StepResult {
+    pub(crate) async fn replace_while_killing(&mut self, old: u64, leader: u64) -> StepResult {
         let index = self.status().await?.configuration.map_or(0, |members| members.index);
         let what = self.record_action(&format!("replace node {old}, and kill node {leader} in the meantime"));
         let replaced = replace(self.cluster.dir().clone(), old);
@@ -53,7 +53,7 @@ impl TestCluster {
     }
 
     /// Kills a node, deletes all of its data, and brings it back.
-    pub async fn lose_data(&mut self, id: u64) -> StepResult {
+    pub(crate) async fn lose_data(&mut self, id: u64) -> StepResult {
         let what = self.record_action(&format!("delete the data of node {id}"));
         done(&what, self.cluster.kill([id].into(), KillSignal::Kill).await)?;
         let deleted = fs::remove_dir_all(self.cluster.dir().node_dir(id));
@@ -64,7 +64,7 @@ impl TestCluster {
     }
 
     /// Copies the data of a node that is down, and returns the copy.
-    pub fn copy_data(&mut self, id: u64) -> std::result::Result<PathBuf, Failure> {
+    pub(crate) fn copy_data(&mut self, id: u64) -> std::result::Result<PathBuf, Failure> {
         let what = self.record_action(&format!("copy the data of node {id}"));
         let data = self.cluster.dir().node_dir(id);
         let copy = data.with_file_name(format!("copy-{id}"));
@@ -72,7 +72,7 @@ impl TestCluster {
     }
 
     /// Replaces the data of a node that is down by a copy.
-    pub fn restore_data(&mut self, id: u64, copy: &Path) -> StepResult {
+    pub(crate) fn restore_data(&mut self, id: u64, copy: &Path) -> StepResult {
         let what = self.record_action(&format!("replace the data of node {id} by the copy"));
         let data = self.cluster.dir().node_dir(id);
         let restored = fs::remove_dir_all(&data).and_then(|()| fs::rename(copy, &data));

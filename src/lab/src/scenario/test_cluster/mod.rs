@@ -107,7 +107,7 @@ impl TestCluster {
     }
 
     /// The nodes that lie from the start, each with its behaviour.
-    pub fn initial_liars(&self) -> &'static [(u64, &'static str)] {
+    pub(crate) fn initial_liars(&self) -> &'static [(u64, &'static str)] {
         self.initial_liars
     }
 
@@ -127,7 +127,7 @@ impl TestCluster {
     }
 
     /// A group of `size` nodes that includes `member`.
-    pub fn group_with(&self, member: u64, size: usize) -> Vec<u64> {
+    pub(crate) fn group_with(&self, member: u64, size: usize) -> Vec<u64> {
         [member].into_iter().chain(self.others(&[member])).take(size).collect()
     }
 }
@@ -135,13 +135,13 @@ impl TestCluster {
 /// Waiting and checking.
 impl TestCluster {
     /// Waits for a leader that a majority follows.
-    pub async fn wait_for_leader(&mut self) -> Result<u64, Failure> {
+    pub(crate) async fn wait_for_leader(&mut self) -> Result<u64, Failure> {
         let status = self.wait_until("a node leads", |status| status.leader.is_some()).await?;
         Ok(status.leader.unwrap_or_default())
     }
 
     /// Waits until a node other than `former` leads.
-    pub async fn wait_for_other_leader(&mut self, former: u64) -> Result<u64, Failure> {
+    pub(crate) async fn wait_for_other_leader(&mut self, former: u64) -> Result<u64, Failure> {
         let what = format!("a node other than {former} leads");
         let status = self.wait_until(&what, |status| status.leader.is_some_and(|id| id != former)).await?;
         Ok(status.leader.unwrap_or_default())
@@ -162,7 +162,7 @@ impl TestCluster {
     }
 
     /// Gives the clients up to `limit` to have `more` further writes acknowledged. It is no failure if they are not.
-    pub async fn try_writes(&mut self, more: u64, limit: Duration) {
+    pub(crate) async fn try_writes(&mut self, more: u64, limit: Duration) {
         let before = self.journal.acknowledged();
         self.progress(&format!("trying {more} writes, which may fail"));
         let _ = timeout(limit, self.journal.wait_for_writes(before + more)).await;
@@ -170,7 +170,7 @@ impl TestCluster {
 
     /// Waits until each of these nodes has executed everything that the leader (or an honest node, if there is no
     /// leader) has executed by now.
-    pub async fn wait_until_caught_up(&mut self, ids: &[u64]) -> StepResult {
+    pub(crate) async fn wait_until_caught_up(&mut self, ids: &[u64]) -> StepResult {
         let applied = |status: &ClusterStatus| status.reference().and_then(ObservedNode::applied);
         let what = "a leader reports its applied index";
         let status = self.wait_until(what, |status| applied(status).is_some()).await?;
@@ -181,7 +181,7 @@ impl TestCluster {
     }
 
     /// Waits until a node has stopped because of an error.
-    pub async fn wait_until_failed(&mut self, id: u64) -> StepResult {
+    pub(crate) async fn wait_until_failed(&mut self, id: u64) -> StepResult {
         let failed = |node: &ObservedNode| node.id == id && node.state == NodeState::Failed;
         let what = format!("node {id} stops because its disk failed");
         self.wait_until(&what, |status| status.nodes.iter().any(failed)).await.map(drop)
@@ -196,7 +196,7 @@ impl TestCluster {
 
     /// Waits until the leader's log no longer reaches back to index `held`, so that a node whose log ends there needs a
     /// snapshot.
-    pub async fn wait_for_snapshot_beyond(&mut self, held: u64) -> StepResult {
+    pub(crate) async fn wait_for_snapshot_beyond(&mut self, held: u64) -> StepResult {
         let mut newest = 0;
         let compacted = async {
             loop {
@@ -216,7 +216,7 @@ impl TestCluster {
     }
 
     /// The last index in a node's log.
-    pub async fn last_index_of(&mut self, id: u64) -> Result<u64, Failure> {
+    pub(crate) async fn last_index_of(&mut self, id: u64) -> Result<u64, Failure> {
         let report = self.report_of(id).await;
         report.map(|report| report.replica.last).map_err(|error| {
             Failure::new(format!("node {id} reports the last index of its log"), error.to_string())
@@ -224,7 +224,7 @@ impl TestCluster {
     }
 
     /// Checks that none of these nodes acknowledges a write. Each is asked separately.
-    pub async fn expect_writes_refused(&mut self, ids: &[u64]) -> StepResult {
+    pub(crate) async fn expect_writes_refused(&mut self, ids: &[u64]) -> StepResult {
         self.progress(&format!("checking that nodes {ids:?} acknowledge no writes"));
         let mut tried = Vec::new();
         for id in ids {
@@ -253,7 +253,7 @@ impl TestCluster {
     }
 
     /// Waits until the status marks exactly the lying nodes as malicious.
-    pub async fn wait_until_liars_are_shown(&mut self) -> StepResult {
+    pub(crate) async fn wait_until_liars_are_shown(&mut self) -> StepResult {
         let liars = self.liars();
         let shown = move |status: &ClusterStatus| {
             status.nodes.iter().all(|node| node.malicious.is_some() == liars.contains(&node.id))
@@ -263,7 +263,7 @@ impl TestCluster {
 
     /// Waits until an honest node holds evidence against each of these nodes, whose behaviour was `how`. Does nothing
     /// if that behaviour need not leave proof.
-    pub async fn wait_until_convicted(&mut self, liars: &[u64], how: &str) -> StepResult {
+    pub(crate) async fn wait_until_convicted(&mut self, liars: &[u64], how: &str) -> StepResult {
         if self.protocol.behaviour(Some(how)).is_none_or(|how| how.proof != Proof::Due) {
             return Ok(());
         }
@@ -275,7 +275,7 @@ impl TestCluster {
 
     /// Runs one client for each name, all at the same time. Each writes the key of that name `times` times. Returns how
     /// often each key was written in the end.
-    pub async fn write_own_keys(&mut self, names: &[&'static str], times: u64) -> Result<Vec<i64>, Failure> {
+    pub(crate) async fn write_own_keys(&mut self, names: &[&'static str], times: u64) -> Result<Vec<i64>, Failure> {
         self.progress(&format!("{} clients write {times} times each", names.len()));
         let mut writing = Vec::new();
         for name in names {
@@ -293,7 +293,7 @@ impl TestCluster {
     }
 
     /// A client that had to begin a new incarnation, because so many others have used its key that the replicas dropped the first.
-    pub async fn client_in_new_incarnation(&mut self) -> Result<Caller, Failure> {
+    pub(crate) async fn client_in_new_incarnation(&mut self) -> Result<Caller, Failure> {
         self.record_action("so many clients come and go that an idle one must begin a new incarnation");
         let read = async |caller: &Caller| {
             let range = RangeRequest { key: "incarnation".into(), ..RangeRequest::default() };
@@ -310,13 +310,13 @@ impl TestCluster {
     }
 
     /// Ends the clients and watchers that have run since the start, before a step that they are not meant to outlast.
-    pub async fn dismiss_clients(&mut self) {
+    pub(crate) async fn dismiss_clients(&mut self) {
         self.progress("waiting for the last answers");
         self.load.dismiss().await;
     }
 
     /// Starts clients that each watch all keys from the first revision on. At the end, each must have got every change.
-    pub async fn add_watchers(&mut self, count: usize) -> StepResult {
+    pub(crate) async fn add_watchers(&mut self, count: usize) -> StepResult {
         self.progress(&format!("{count} more clients watch all keys"));
         for _ in 0..count {
             let watcher = self.new_caller().await?.watch();
@@ -326,7 +326,7 @@ impl TestCluster {
     }
 
     /// Starts clients that take a lock in turns. At the end, no two of them may have had it at the same time.
-    pub async fn add_lock_users(&mut self, count: usize) -> StepResult {
+    pub(crate) async fn add_lock_users(&mut self, count: usize) -> StepResult {
         self.progress(&format!("{count} more clients take a lock in turns"));
         for _ in 0..count {
             let caller = self.new_caller().await?;
@@ -336,7 +336,7 @@ impl TestCluster {
     }
 
     /// Starts clients that check how long leases last.
-    pub async fn add_lease_holders(&mut self, count: usize) -> StepResult {
+    pub(crate) async fn add_lease_holders(&mut self, count: usize) -> StepResult {
         self.progress(&format!("{count} more clients hold leases"));
         for _ in 0..count {
             let caller = self.new_caller().await?;
@@ -346,7 +346,7 @@ impl TestCluster {
     }
 
     /// Waits until clients have taken the lock and made `more` further writes.
-    pub async fn wait_for_locks(&mut self, more: i64) -> StepResult {
+    pub(crate) async fn wait_for_locks(&mut self, more: i64) -> StepResult {
         let taken = |journal: &Journal| journal.observations().guarded.increments;
         let before = taken(&self.journal);
         self.progress(&format!("waiting until the lock was taken {more} times"));

@@ -12,7 +12,7 @@ const SLOTS: u64 = 10;
 impl TestCluster {
     /// Stops the clients and enables auth. Expects that it stays enabled while a liar has commands ordered, and that no
     /// token expires, no alarm is raised, and no history is compacted. Disables auth again.
-    pub async fn expect_root_unchallenged(&mut self) -> StepResult {
+    pub(crate) async fn expect_root_unchallenged(&mut self) -> StepResult {
         let failed = |error: Error| Failure::new("root can use the cluster", error.to_string());
         self.dismiss_clients().await;
         self.progress("enabling auth");

@@ -65,7 +65,7 @@ impl Checker {
     }
 
     /// The members over time.
-    pub fn generations(&self) -> &Generations {
+    pub(crate) fn generations(&self) -> &Generations {
         &self.generations
     }
 

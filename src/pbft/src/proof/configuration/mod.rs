@@ -172,7 +172,7 @@ impl Generations {
     }
 
     /// The one with this view. `None` if it is not known yet, or does not exist.
-    pub fn of_view(&self, view: View) -> Option<Arc<Generation>> {
+    pub(crate) fn of_view(&self, view: View) -> Option<Arc<Generation>> {
         self.find(|generation| generation.after() == view.generation())
     }
 
@@ -182,7 +182,7 @@ impl Generations {
     }
 
     /// The one that begins after this slot.
-    pub fn beginning_after(&self, sequence: Sequence) -> Option<Arc<Generation>> {
+    pub(crate) fn beginning_after(&self, sequence: Sequence) -> Option<Arc<Generation>> {
         self.find(|generation| generation.after() == sequence)
     }
 
@@ -205,7 +205,7 @@ impl Generations {
     }
 
     /// The generations that begin after a later slot than this one, with their proofs.
-    pub fn later_than(&self, sequence: Sequence) -> Vec<Succession> {
+    pub(crate) fn later_than(&self, sequence: Sequence) -> Vec<Succession> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         let later = known.iter().filter(|generation| generation.after() > sequence);
         let succession = |generation: &Arc<Generation>| Succession {
@@ -222,7 +222,7 @@ impl Generations {
 
     /// Checks that each generation in the list is proved by the one before it, and that the list leads through the trusted
     /// checkpoint. Returns those that are not known yet, without adding them.
-    pub fn check_chain(&self, chain: &[Succession]) -> Result<Vec<Arc<Generation>>, &'static str> {
+    pub(crate) fn check_chain(&self, chain: &[Succession]) -> Result<Vec<Arc<Generation>>, &'static str> {
         let apart = self.detached();
         let known = apart.latest().configuration.index;
         let new = chain.iter().filter(|next| next.configuration.index > known);

@@ -143,7 +143,7 @@ impl Verifier {
 
     /// Like [`verify`](Self::verify), for statements that occur again as parts of others (requests, and the parts of
     /// certificates). Once a signature has been found valid, the next check costs only a hash. The result is the same.
-    pub fn verify_once<T: Statement>(&self, signed: &Signed<T>) -> bool {
+    pub(crate) fn verify_once<T: Statement>(&self, signed: &Signed<T>) -> bool {
         let id = signed.body.signer();
         let bytes = signed_bytes(self.cluster_id, &signed.body);
         let name = Sha256::new()

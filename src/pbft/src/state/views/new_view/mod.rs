@@ -89,7 +89,7 @@ impl ViewChange {
     }
 
     /// Whether all signatures in its proofs are valid.
-    pub fn verify_proofs(&self, members: &Generation) -> bool {
+    pub(crate) fn verify_proofs(&self, members: &Generation) -> bool {
         members.verify_stable(&self.stable)
             && self.prepared.iter().all(|prepared: &Prepared| prepared.verify(&members.verifier))
     }
@@ -128,7 +128,7 @@ impl NewView {
     }
 
     /// Whether all signatures in it are valid, not counting that of the NEW-VIEW itself.
-    pub fn verify_proofs(&self, members: &Generation) -> bool {
+    pub(crate) fn verify_proofs(&self, members: &Generation) -> bool {
         let verifier = &members.verifier;
         self.pre_prepares.iter().all(|pre_prepare| verifier.verify_once(pre_prepare))
             && self.view_changes.iter().all(|view_change| verifier.verify_once(view_change))
