@@ -106,7 +106,7 @@ static RIGGED: Scenario = Scenario {
     suite: "rigged",
     name: "to-fail",
     shows: "what a failure looks like",
-    cluster: ClusterSpec { faults: 1, spare_nodes: 0, settings: &[], liars: None },
+    cluster: ClusterSpec { faults: 1, spare_nodes: 0, settings: &[], adversaries: None },
     script: |cluster| {
         Box::pin(async move {
             cluster.wait_for_writes(20).await?;

@@ -155,8 +155,8 @@ fn the_signatures_of_a_backup_prove_it_to_whoever_knows_the_founding_members() {
     let lab = Lab::of("pbft", 4, Mode::InProcess);
     lab.start().ok();
     let path = |name: &str| lab.dir.path().join(name).display().to_string();
-    let (founding, first, second) = (path("founding.toml"), path("first"), path("second"));
-    fs::copy(lab.node_dir(1).with_file_name("cluster.toml"), &founding).unwrap();
+    let (bootstrap, first, second) = (path("founding.toml"), path("first"), path("second"));
+    fs::copy(lab.node_dir(1).with_file_name("cluster.toml"), &bootstrap).unwrap();
     lab.run(&["backup", "save", &first]).ok();
     lab.run(&["member", "recover", "2"]).ok();
     lab.put("a", "1");
@@ -166,7 +166,7 @@ fn the_signatures_of_a_backup_prove_it_to_whoever_knows_the_founding_members() {
     lab.run(&["backup", "verify", &first, "--config", &grown])
         .fails(1, "error: the backup is signed by 2 nodes, but 2 of the present members may lie\nhint: …");
     lab.run(&["cluster", "down"]).ok();
-    let verify = |file: &str| lab.run(&["backup", "verify", file, "--config", &founding]);
+    let verify = |file: &str| lab.run(&["backup", "verify", file, "--config", &bootstrap]);
     for file in [&first, &second] {
         assert!(verify(file).ok().stdout.contains(", signed by nodes "));
     }
@@ -174,9 +174,9 @@ fn the_signatures_of_a_backup_prove_it_to_whoever_knows_the_founding_members() {
 
     let read = |file: &str| read_backup(file.as_ref(), |input| input).unwrap();
     // Learners are in the file, but do not raise the number of signatures that it takes.
-    let mut learning = consensusctl_cluster::config::ClusterConfig::load(founding.as_ref()).unwrap();
+    let mut learning = consensusctl_cluster::config::ClusterConfig::load(bootstrap.as_ref()).unwrap();
     learning.checkpoint = Some(learning.trusted());
-    learning.keep_founders();
+    learning.keep_bootstrap_members();
     learning
         .members
         .extend((5..=7).map(|id| consensusctl_cluster::config::MemberConfig::new(id, "learner:1")));
@@ -185,7 +185,7 @@ fn the_signatures_of_a_backup_prove_it_to_whoever_knows_the_founding_members() {
     let (mut state, mut forged) = (read(&first), fs::File::create(path("forged")).unwrap());
     write_backup(&state.origin, &*state.state.snapshot(), &mut forged).unwrap();
     verify(&path("forged")).fails(1, "error: the backup is not signed");
-    write_attestation(&read(&second).seal.unwrap(), &mut forged).unwrap();
+    write_attestation(&read(&second).attestation.unwrap(), &mut forged).unwrap();
     verify(&path("forged"))
         .fails(1, "error: the backup has 0 valid signatures, but needs 2: it may be forged");
 }

@@ -268,8 +268,8 @@ fn a_backup_is_restored_to_several_hosts() {
         hosts.wait_until_healthy();
         let members = hosts.run(&["member", "list", "--output", "json"]).ok().json();
         // Raft's first leader writes the founding members into its log.
-        let founding = if protocol == "raft" { 2 } else { 0 };
-        assert_eq!(members["index"], founding, "{protocol}: the members have never changed");
+        let bootstrap = if protocol == "raft" { 2 } else { 0 };
+        assert_eq!(members["index"], bootstrap, "{protocol}: the members have never changed");
         hosts.nodes.remove(&1);
         assert_eq!(hosts.get(), "1", "{protocol}: the others have the data, too");
     }
@@ -309,11 +309,11 @@ fn a_raft_node_learns_from_a_peer_that_its_data_is_old() {
 fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
     let mut hosts = Hosts::new("raft", 3);
     // An anchor gives it the incarnation that it would get in the year 2100.
-    let (anchor, incarnation) = (hosts.path(3, "anchor"), 4_102_444_800_000);
+    let (marker, incarnation) = (hosts.path(3, "anchor"), 4_102_444_800_000);
     hosts.nodes.remove(&3);
     fs::remove_dir_all(hosts.path(3, "data")).unwrap();
-    RollbackMarker { incarnation, ..RollbackMarker::default() }.write(&RealDisk, &anchor).unwrap();
-    hosts.start(3, &["--join", "--anchor", anchor.to_str().unwrap()]);
+    RollbackMarker { incarnation, ..RollbackMarker::default() }.write(&RealDisk, &marker).unwrap();
+    hosts.start(3, &["--join", "--anchor", marker.to_str().unwrap()]);
     hosts.put_at(3, "ahead");
     for peers_remember in [true, false] {
         hosts.wait_until_healthy();

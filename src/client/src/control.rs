@@ -107,7 +107,7 @@ impl ControlClient {
     pub async fn sign_state(&self, state: Digest) -> Result<Attestation, Error> {
         let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
         let answer = self.call(client.sign_state(pb::SignStateRequest { digest: state.to_bytes() })).await?;
-        Attestation::from_bytes(answer.seal)
+        Attestation::from_bytes(answer.attestation)
             .map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
     }
 
@@ -183,8 +183,8 @@ impl ControlClient {
     }
 
     /// Makes the node lie to the others or, with `None`, makes it honest. Returns once the change is in effect.
-    pub async fn set_misbehaviour(&self, misbehaviour: Option<&Attack>) -> Result<(), Error> {
-        let request = pb::SetMisbehaviourRequest { misbehaviour: misbehaviour.cloned().map(Into::into) };
+    pub async fn set_misbehaviour(&self, attack: Option<&Attack>) -> Result<(), Error> {
+        let request = pb::SetMisbehaviourRequest { attack: attack.cloned().map(Into::into) };
         self.call(self.client().set_misbehaviour(request)).await.map(drop)
     }
 

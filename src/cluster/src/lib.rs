@@ -74,9 +74,7 @@ pub use observe::events::{EventCollector, EventLimits};
 pub use observe::evidence::{HeldEvidence, collect_evidence};
 pub use observe::evidence_file::{MAX_EVIDENCE_BYTES, VerifiedEvidence};
 pub use observe::status;
-pub use observe::status::{
-    ClusterStatus, Condition, ObservedNode, StatusCollector, SuspectedNode,
-};
+pub use observe::status::{ClusterStatus, Condition, ObservedNode, StatusCollector, SuspectedNode};
 pub use os::files::open_log;
 pub use os::lock::{Attempt, Lock};
 pub use os::paths::{ClusterDir, StateDir};

@@ -34,7 +34,8 @@ pub struct NodeStart {
     /// The id of the data directory if it is empty and may be initialised: zero in a new cluster.
     pub create: Option<u64>,
     /// The file outside the data directory in which it writes down how far it is.
-    pub anchor: Option<PathBuf>,
+    #[serde(rename = "anchor")]
+    pub marker: Option<PathBuf>,
     /// Whether faults can be injected.
     pub laboratory: bool,
     /// The peers from which it is cut off.
@@ -87,13 +88,13 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         cluster_name: config.name.clone(),
         cluster_id: config.cluster_id,
         members: config.members.iter().map(member).collect(),
-        founding: config.founding(),
+        bootstrap: config.bootstrap(),
         credentials: credentials(&start.certificate, NodeId(start.id))?,
         clients: config.client_tls,
         keys,
         data_dir: start.data_dir,
         create: start.create.map(DataId),
-        anchor: start.anchor,
+        marker: start.marker,
         laboratory: start.laboratory,
         record_events: config.record_events,
         request_timeout: config.request_timeout,
@@ -102,7 +103,7 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         blocked: start.blocked.into_iter().map(NodeId).collect(),
         link_rules: rules_of(&start.links, start.id),
         disk_fault: start.disk.into(),
-        misbehaviour: lie,
+        attack: lie,
     };
     let quota = config.quota_bytes.unwrap_or_else(default_quota);
     Ok(ServerConfig { node, store: StoreLimits { quota, history: config.history } })

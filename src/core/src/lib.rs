@@ -133,10 +133,10 @@ mod types;
 
 pub use backoff::Backoff;
 pub use bytes;
+pub use byzantine::attack::{Attack, AttackKind, Proof};
 pub use byzantine::evidence::{
     FieldValue, JudgeEvidence, Judgement, Proofs, ProvenMembers, Statement, TrustedCluster,
 };
-pub use byzantine::misbehaviour::{Attack, AttackKind, Proof};
 pub use codec::{Decode, DecodeError, Encode, Reader, Tagged, put_bytes};
 pub use keys::{BadKey, KeyChanges, KeyUses, Keys, PublicKey, Scheme, SecretKey, Signature, unhex};
 pub use machine::{SimpleStateMachine, State, StateMachine};

@@ -45,7 +45,7 @@ pub struct Backup<M> {
     /// The state.
     pub state: State<M>,
     /// The signatures of replicas, if there are any. They were not checked.
-    pub seal: Option<Attestation>,
+    pub attestation: Option<Attestation>,
 }
 
 /// Where a backup comes from.
@@ -122,8 +122,8 @@ pub fn write_backup(origin: &BackupOrigin, frozen: &dyn Snapshot, output: &mut d
 }
 
 /// Appends a seal to a complete backup.
-pub fn write_attestation(seal: &Attestation, output: &mut dyn Write) -> io::Result<()> {
-    let bytes = seal.to_bytes();
+pub fn write_attestation(attestation: &Attestation, output: &mut dyn Write) -> io::Result<()> {
+    let bytes = attestation.to_bytes();
     output.write_all(&bytes)?;
     output.write_all(&Sha256::digest(&bytes))
 }
@@ -173,17 +173,22 @@ impl<M: StateMachine> Backup<M> {
         for number in 0..pieces {
             restore.add(number, input.take_with_length()?)?;
         }
-        let seal = input.finish()?;
-        Ok(Self { origin: BackupOrigin { cluster_id, protocol }, digest, state: restore.finish()?, seal })
+        let attestation = input.finish()?;
+        Ok(Self {
+            origin: BackupOrigin { cluster_id, protocol },
+            digest,
+            state: restore.finish()?,
+            attestation,
+        })
     }
 
-    /// Writes the state to a new data directory. Its owner is one of the `founding` members of a new cluster, all of which
+    /// Writes the state to a new data directory. Its owner is one of the `bootstrap` members of a new cluster, all of which
     /// must start with the same state.
     pub fn found<P: Protocol>(
         &mut self,
         disk: Arc<dyn Disk>,
         dir: &Path,
-        (founder, founding): (&BootstrapMember, &Configuration),
+        (founder, bootstrap): (&BootstrapMember, &Configuration),
         options: WalOptions,
     ) -> Result<(), WalError> {
         let BootstrapMember { id, cluster_id, .. } = *founder;
@@ -193,7 +198,7 @@ impl<M: StateMachine> Backup<M> {
         let meta = SnapshotMeta {
             index: frozen.index(),
             epoch: P::FIRST_EPOCH,
-            configuration: founding.clone(),
+            configuration: bootstrap.clone(),
             digest: frozen.digest(),
             pieces: frozen.pieces(),
         };
@@ -253,9 +258,10 @@ impl<R: Read> Input<R> {
             return Ok(None);
         }
         let checksum = rest.split_off(rest.len().saturating_sub(expected.len()));
-        let intact = Some(rest).filter(|seal| Sha256::digest(seal)[..] == checksum[..]);
-        let seal = intact.and_then(|seal| Attestation::from_bytes(seal.into()).ok());
-        seal.map(Some)
+        let intact = Some(rest).filter(|attestation| Sha256::digest(attestation)[..] == checksum[..]);
+        let attestation = intact.and_then(|attestation| Attestation::from_bytes(attestation.into()).ok());
+        attestation
+            .map(Some)
             .ok_or_else(|| BackupError::Damaged("what follows its end is not a valid seal".to_owned()))
     }
 }
@@ -296,22 +302,22 @@ mod tests {
         let founder = BootstrapMember { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
         let owner = Identity { cluster_id: 8, node: NodeId(1), protocol: Raft::NAME.to_owned() };
         let (disk, dir, data) = (Arc::new(FaultyDisk::new()), Path::new("/node"), DataId::BOOTSTRAP);
-        let founding = Configuration::without_addresses([1, 2, 3].map(NodeId));
+        let bootstrap = Configuration::without_addresses([1, 2, 3].map(NodeId));
         let options = WalOptions::with_segment_bytes(64 << 10);
-        backup.found::<Raft>(disk.clone(), dir, (&founder, &founding), options).unwrap();
+        backup.found::<Raft>(disk.clone(), dir, (&founder, &bootstrap), options).unwrap();
         let opened = DataDir::open(disk, dir, owner, options, None, WallTime::default()).unwrap();
         let meta = opened.open_snapshots().unwrap().newest().unwrap();
         assert_eq!((meta.digest, opened.data_id()), (digest, data));
-        assert_eq!(meta.configuration, founding);
+        assert_eq!(meta.configuration, bootstrap);
     }
 
     #[test]
     fn damaged_and_foreign_files_are_refused() {
         let (_, mut bytes) = backup("known");
-        let seal =
+        let attestation =
             Attestation { members: "members".into(), signatures: [(NodeId(2), Signature([7; 64]))].into() };
-        write_attestation(&seal, &mut bytes).unwrap();
-        assert_eq!(Backup::<Store>::read(&bytes[..], model).unwrap().seal, Some(seal));
+        write_attestation(&attestation, &mut bytes).unwrap();
+        assert_eq!(Backup::<Store>::read(&bytes[..], model).unwrap().attestation, Some(attestation));
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;

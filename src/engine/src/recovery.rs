@@ -56,7 +56,7 @@ pub struct EngineConfig<P: Protocol> {
     /// The protocol's settings.
     pub options: P::Options,
     /// How the replica misbehaves, in test clusters.
-    pub misbehaviour: Option<Attack>,
+    pub attack: Option<Attack>,
 }
 
 /// A replica that is ready to run.
@@ -163,7 +163,7 @@ pub fn open<P: Protocol, M: StateMachine>(
     let last_lsn = log.next_lsn.prev();
     let run = Run::new(&data_dir, last_lsn);
     // A directory that was just created is no copy: an operator has started over.
-    let newer = config.known.filter(|(anchor, _)| !run.is_first() && run.lacks(anchor));
+    let newer = config.known.filter(|(marker, _)| !run.is_first() && run.lacks(marker));
     if let Some((_, new_id)) = newer {
         key.iter().try_for_each(|key| mark_spent(data_dir.disk(), &path, key))?;
         data_dir.renew(new_id)?;
@@ -172,8 +172,8 @@ pub fn open<P: Protocol, M: StateMachine>(
     let incarnation = data_dir.incarnation();
     // A node that joined later learns the members from the others. Where these may lie, it checks what they say with what it
     // knows about the founding members.
-    let founding = data_dir.data_id() == DataId::BOOTSTRAP || P::FAULT_MODEL == FaultModel::Byzantine;
-    let configuration = if founding { config.configuration } else { Configuration::default() };
+    let bootstrap = data_dir.data_id() == DataId::BOOTSTRAP || P::FAULT_MODEL == FaultModel::Byzantine;
+    let configuration = if bootstrap { config.configuration } else { Configuration::default() };
     let (snapshot, state) =
         load_state(snapshots.reader()?, empty.clone(), (&configuration, P::FAULT_MODEL), &path)?;
     let records = decode::<P>(log.records, &path)?;
@@ -208,7 +208,7 @@ pub fn open<P: Protocol, M: StateMachine>(
         Executor::new(state, P::FAULT_MODEL, origin, Arc::new(configuration), epoch, config.piece_bytes);
     let recovered = Recovered { snapshot, records, next_lsn: log.next_lsn };
     let mut protocol = P::recover(setup, recovered).map_err(|source| OpenError::Recover { path, source })?;
-    protocol.set_attack(config.misbehaviour).map_err(OpenError::Attack)?;
+    protocol.set_attack(config.attack).map_err(OpenError::Attack)?;
     if let Some(committed) = config.committed.filter(|_| newer.is_none()) {
         protocol.remember(committed);
     }
@@ -229,10 +229,10 @@ pub fn open<P: Protocol, M: StateMachine>(
 pub(crate) fn load_state<M: StateMachine>(
     reader: Option<SnapshotReader>,
     empty: M,
-    (founding, fault_model): (&Configuration, FaultModel),
+    (bootstrap, fault_model): (&Configuration, FaultModel),
     path: &Path,
 ) -> Result<(Option<SnapshotMeta>, State<M>), OpenError> {
-    let Some(reader) = reader else { return Ok((None, State::new(empty, founding, fault_model))) };
+    let Some(reader) = reader else { return Ok((None, State::new(empty, bootstrap, fault_model))) };
     let meta = reader.meta().clone();
     let damaged = |source| OpenError::Snapshot { index: meta.index, path: path.to_owned(), source };
     let empty = State::new(empty, &meta.configuration, fault_model);

@@ -26,7 +26,7 @@ pub struct Survivor {
     /// Its data directory.
     pub dir: PathBuf,
     /// The file with its [`RollbackMarker`], which need not exist.
-    pub anchor: PathBuf,
+    pub marker: PathBuf,
     /// Its current key, if the protocol signs.
     pub key: Option<PublicKey>,
 }
@@ -84,7 +84,7 @@ pub fn salvage<P: Protocol, M: StateMachine>(
             Err(error) => report(node.id, Err(error)),
         }
     }
-    let liars = (P::FAULT_MODEL == FaultModel::Byzantine).then(|| trusted.keys.checkpoint().min_faults);
+    let adversaries = (P::FAULT_MODEL == FaultModel::Byzantine).then(|| trusted.keys.checkpoint().min_faults);
     // One for each different state.
     let mut states: Vec<Salvage<M>> = Vec::new();
     for (base, salvaged) in bases.into_iter().zip(P::salvage(trusted, remains)) {
@@ -93,7 +93,7 @@ pub fn salvage<P: Protocol, M: StateMachine>(
         match salvaged.and_then(|salvaged| execute::<P, M>(base, salvaged, trusted)) {
             Ok(state) => {
                 report(*id, Ok(&state));
-                keep(&mut states, state, liars);
+                keep(&mut states, state, adversaries);
             }
             Err(error) => report(*id, Err(error)),
         }
@@ -114,7 +114,7 @@ fn read<'a, P: Protocol>(
         id: node.id,
         intact: found
             .reached
-            .filter(|reached| is_intact && !is_old_copy(disk, &node.anchor, *reached))
+            .filter(|reached| is_intact && !is_old_copy(disk, &node.marker, *reached))
             .map(|it| it.data_id),
         key: node.key,
         snapshot: found.snapshot.as_ref().map(|reader| reader.meta().clone()),
@@ -125,9 +125,9 @@ fn read<'a, P: Protocol>(
 }
 
 /// Whether the node would find at its next start that it once got further than its directory.
-fn is_old_copy(disk: &dyn Disk, anchor: &Path, found: RollbackMarker) -> bool {
+fn is_old_copy(disk: &dyn Disk, marker: &Path, found: RollbackMarker) -> bool {
     let run = Run { found, ..Run::default() };
-    RollbackMarker::read(disk, anchor).ok().flatten().is_some_and(|anchor| run.lacks(&anchor))
+    RollbackMarker::read(disk, marker).ok().flatten().is_some_and(|marker| run.lacks(&marker))
 }
 
 fn execute<P: Protocol, M: StateMachine>(
@@ -135,10 +135,11 @@ fn execute<P: Protocol, M: StateMachine>(
     Salvaged { slots, committed, incomplete }: Salvaged,
     trusted: &TrustedCluster,
 ) -> Result<Salvage<M>, OpenError> {
-    let founding = Configuration::without_addresses(trusted.members.iter().copied());
-    let (meta, state) = load_state(base.snapshot, M::default(), (&founding, P::FAULT_MODEL), &base.node.dir)?;
+    let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
+    let (meta, state) =
+        load_state(base.snapshot, M::default(), (&bootstrap, P::FAULT_MODEL), &base.node.dir)?;
     let (epoch, configuration) =
-        meta.map_or((Epoch::ZERO, founding), |meta| (meta.epoch, meta.configuration));
+        meta.map_or((Epoch::ZERO, bootstrap), |meta| (meta.epoch, meta.configuration));
     let last_epoch = slots.last().map_or(epoch, |slot| slot.epoch);
     // No client waits here, and no checkpoint is cut into pieces.
     let (origin, piece_bytes) = ((NodeId::ZERO, 0), usize::MAX);
@@ -161,16 +162,19 @@ fn execute<P: Protocol, M: StateMachine>(
     })
 }
 
-/// How far a state is trusted to which the data of `agree` nodes leads. `liars` is f, if nodes may lie. A liar can make its own
+/// How far a state is trusted to which the data of `agree` nodes leads. `adversaries` is f, if nodes may lie. A liar can make its own
 /// state look complete, so it counts most that an honest node has the state. Among complete ones, the number of nodes decides.
-fn support(agree: usize, is_complete: bool, liars: Option<usize>) -> (bool, Option<usize>) {
-    (liars.is_none_or(|liars| agree > liars), is_complete.then_some(liars.map_or(0, |_| agree)))
+fn support(agree: usize, is_complete: bool, adversaries: Option<usize>) -> (bool, Option<usize>) {
+    (
+        adversaries.is_none_or(|adversaries| agree > adversaries),
+        is_complete.then_some(adversaries.map_or(0, |_| agree)),
+    )
 }
 
 /// Adds a state to the others, and puts the best one first: that with the most [`support`], and then with the most slots.
-fn keep<M>(states: &mut Vec<Salvage<M>>, mut new: Salvage<M>, liars: Option<usize>) {
+fn keep<M>(states: &mut Vec<Salvage<M>>, mut new: Salvage<M>, adversaries: Option<usize>) {
     let rank = |state: &Salvage<M>| {
-        (support(state.agree, state.incomplete.is_none(), liars), state.last, state.committed)
+        (support(state.agree, state.incomplete.is_none(), adversaries), state.last, state.committed)
     };
     match states.iter_mut().find(|known| (known.digest, known.last) == (new.digest, new.last)) {
         Some(known) => {
@@ -183,7 +187,7 @@ fn keep<M>(states: &mut Vec<Salvage<M>>, mut new: Salvage<M>, liars: Option<usiz
         None => states.push(new),
     }
     states.sort_by_key(|state| std::cmp::Reverse(rank(state)));
-    if liars.is_none() {
+    if adversaries.is_none() {
         states.truncate(1); // The others cannot become the best, and may be large.
     }
 }

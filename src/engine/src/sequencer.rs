@@ -132,8 +132,8 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
 
     /// Makes the replica lie from its next event on, or makes it honest again. If the protocol refuses, nothing
     /// changes.
-    pub fn set_attack(&mut self, misbehaviour: Option<Attack>) -> Result<(), String> {
-        self.protocol.set_attack(misbehaviour)
+    pub fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
+        self.protocol.set_attack(attack)
     }
 
     /// The protocol, for invariants and tests.

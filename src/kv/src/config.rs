@@ -16,7 +16,7 @@ pub struct StoreConfig {
     pub members: Arc<[NodeId]>,
     /// How many of them must have reported that a lease has expired before it ends. This is one more than the number of replicas
     /// that may lie, so that at least one honest clock agrees.
-    pub findings: usize,
+    pub expiry_votes: usize,
     /// Whether replicas are trusted to say who makes a request.
     pub trusts_nodes: bool,
     /// How many sessions are kept. If there is one more, one of the user who has the most expires.
@@ -29,7 +29,7 @@ pub struct StoreConfig {
 impl StoreConfig {
     /// How many members must agree on a [vote](crate::Maintenance): one more than may be faulty.
     pub fn votes(&self) -> usize {
-        if self.trusts_nodes { self.members.len().div_ceil(2) } else { self.findings }
+        if self.trusts_nodes { self.members.len().div_ceil(2) } else { self.expiry_votes }
     }
 
     /// How much work a compaction does after each slot. This is a small part of a step, because a caller may wait behind
@@ -50,7 +50,7 @@ impl Default for StoreConfig {
     fn default() -> Self {
         Self {
             members: Arc::new([NodeId(1)]),
-            findings: 1,
+            expiry_votes: 1,
             trusts_nodes: true,
             max_sessions: MAX_SESSIONS,
             compaction_step: COMPACTION_STEP,

@@ -57,8 +57,8 @@ impl StateMachine for Store {
         self.rules.trusts_nodes = fault_model == FaultModel::Crash;
         let members = configuration.members().filter(|(_, member)| self.rules.trusts_nodes || member.votes());
         let members: Vec<_> = members.map(|(id, _)| id).collect();
-        let findings = fault_model.max_byzantine(members.len()) + 1;
-        self.change_members(members, findings);
+        let expiry_votes = fault_model.max_byzantine(members.len()) + 1;
+        self.change_members(members, expiry_votes);
     }
 
     fn begin_slot(&mut self, index: Index) {

@@ -110,11 +110,11 @@ impl Default for Model {
 
 impl Model {
     /// The members of the cluster have changed.
-    pub fn change_members(&mut self, members: Vec<NodeId>, findings: usize) {
+    pub fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
         for lease in self.leases.values_mut() {
             lease.found_by.retain(|finder| members.contains(finder));
         }
-        (self.rules.members, self.rules.findings) = (members.into(), findings);
+        (self.rules.members, self.rules.expiry_votes) = (members.into(), expiry_votes);
     }
 
     /// A model of the store in a cluster with these rules.
@@ -237,18 +237,18 @@ impl Model {
     }
 
     /// Executes a member's report that leases have expired.
-    pub fn expire(&mut self, by: NodeId, findings: &[ExpiryVote]) -> Reply {
+    pub fn expire(&mut self, by: NodeId, expiry_votes: &[ExpiryVote]) -> Reply {
         self.last_changes.clear();
         if !self.rules.members.contains(&by) {
             return Err(KvError::PermissionDenied);
         }
         let mut expired = Vec::new();
-        for ExpiryVote { lease: id, renewal } in findings {
+        for ExpiryVote { lease: id, renewal } in expiry_votes {
             let Some(lease) = self.leases.get_mut(id).filter(|lease| lease.renewal == *renewal) else {
                 continue;
             };
             lease.found_by.insert(by);
-            if lease.found_by.len() >= self.rules.findings {
+            if lease.found_by.len() >= self.rules.expiry_votes {
                 self.leases.remove(id);
                 let mut work = self.begin();
                 let keys = attached(&work, *id);

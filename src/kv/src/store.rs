@@ -237,9 +237,9 @@ impl Store {
         let place = self.rules.members.binary_search(&member).map_err(|_| KvError::PermissionDenied)?;
         let (needed, revision) = (self.rules.votes(), self.mvcc.revision);
         match *maintenance {
-            Maintenance::ExpireLeases(ref findings) => {
+            Maintenance::ExpireLeases(ref expiry_votes) => {
                 let was_settled = self.is_settled();
-                let response = apply::expire(&mut self.mvcc, &self.rules, place, findings);
+                let response = apply::expire(&mut self.mvcc, &self.rules, place, expiry_votes);
                 self.settle_own_deletions(was_settled);
                 Ok(response)
             }
@@ -286,12 +286,12 @@ impl Store {
         Ok(Response::Alarm(AlarmResponse { revision: self.mvcc.revision, alarms }))
     }
 
-    /// The members of the cluster change: these, in ascending order, can ask for maintenance, and `findings` of them must report
+    /// The members of the cluster change: these, in ascending order, can ask for maintenance, and `expiry_votes` of them must report
     /// that a lease has expired.
-    pub(crate) fn change_members(&mut self, members: Vec<NodeId>, findings: usize) {
+    pub(crate) fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
         self.mvcc.leases.change_members(&self.rules.members, &members);
         self.votes.0.retain(|member, _| members.contains(member));
-        (self.rules.members, self.rules.findings) = (members.into(), findings);
+        (self.rules.members, self.rules.expiry_votes) = (members.into(), expiry_votes);
     }
 
     /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does not

@@ -42,7 +42,7 @@ pub struct NodeConfig {
     /// All members, in ascending order of ids.
     pub members: Vec<Member>,
     /// The members that the cluster started with.
-    pub founding: Configuration,
+    pub bootstrap: Configuration,
     /// The node's credentials for TLS.
     pub credentials: Credentials,
     /// Which clients may connect.
@@ -57,7 +57,7 @@ pub struct NodeConfig {
     pub create: Option<DataId>,
     /// A file outside the data directory in which the node writes down how far it is, so that it notices if the directory is
     /// replaced by an older copy.
-    pub anchor: Option<PathBuf>,
+    pub marker: Option<PathBuf>,
     /// Whether faults may be injected into this node.
     pub laboratory: bool,
     /// Whether to record what happens, for those who want to see it.
@@ -75,7 +75,7 @@ pub struct NodeConfig {
     /// The disk fault that applies from the start.
     pub disk_fault: DiskFault,
     /// The replica's misbehaviour, if any.
-    pub misbehaviour: Option<Attack>,
+    pub attack: Option<Attack>,
 }
 
 impl NodeConfig {
@@ -106,7 +106,7 @@ impl NodeConfig {
                 cluster_name: P::NAME.to_owned(),
                 cluster_id,
                 members: members.clone(),
-                founding: Configuration::founding(
+                bootstrap: Configuration::bootstrap(
                     members.iter().map(|member| (member.id, member.address.clone())),
                 ),
                 credentials: Credentials::of(Subject::Node(*id), &certificate).map_err(io::Error::other)?,
@@ -114,7 +114,7 @@ impl NodeConfig {
                 keys: secrets.get(id).map(keys).unwrap_or_default(),
                 data_dir: dir.join(format!("node-{id}")),
                 create: Some(DataId::BOOTSTRAP),
-                anchor: None,
+                marker: None,
                 laboratory: false,
                 record_events: true,
                 request_timeout: DEFAULT_REQUEST_TIMEOUT,
@@ -123,7 +123,7 @@ impl NodeConfig {
                 blocked: Vec::new(),
                 link_rules: Vec::new(),
                 disk_fault: DiskFault::Ok,
-                misbehaviour: None,
+                attack: None,
             })
         };
         members.iter().map(config).collect()

@@ -81,7 +81,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) waiting: BTreeMap<Ticket, Reply<M::Reply>>,
     pub(crate) effects: Effects<P, M>,
     /// The replica's current misbehaviour, if any.
-    pub(crate) misbehaviour: Option<Attack>,
+    pub(crate) attack: Option<Attack>,
 }
 
 /// The inputs of one pass.
@@ -188,7 +188,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                         replica: status,
                         disk_full: self.sequencer.pressure() == Pressure::Full(Shortage::Disk),
                         counters: self.counters.totals(self.links.counters()),
-                        misbehaviour: self.misbehaviour.clone(),
+                        attack: self.attack.clone(),
                         ..NodeStatus::default()
                     });
                 }
@@ -248,7 +248,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     /// Changes the misbehaviour. This happens between two inputs, so the effects of earlier inputs are not changed. If
     /// `how` is already in force, the misbehaviour does not start again.
     fn set_attack(&mut self, how: Option<Attack>) -> Result<(), String> {
-        if how == self.misbehaviour {
+        if how == self.attack {
             return Ok(());
         }
         self.sequencer.set_attack(how.clone())?;
@@ -260,7 +260,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             (EventKind::Heal, "stops lying to the other nodes".to_owned())
         };
         self.recorder.record(|| RawEvent::Noted(kind, text));
-        self.misbehaviour = how;
+        self.attack = how;
         Ok(())
     }
 

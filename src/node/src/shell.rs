@@ -75,7 +75,7 @@ pub struct Node<M: StateMachine> {
     core: AbortHandle,
     work: Work<M>,
     threads: Vec<JoinHandle<()>>,
-    anchors: mpsc::Sender<ToAnchors>,
+    markers: mpsc::Sender<ToAnchors>,
     failure: watch::Receiver<Option<NodeFailure>>,
 }
 
@@ -98,9 +98,9 @@ impl<M: StateMachine> Node<M> {
         let clock = Clock::start();
         let disk = DiskFaults::new();
         disk.set(config.disk_fault);
-        let (options, mut anchors) =
+        let (options, mut markers) =
             (options::<P>(&config)?, Anchors::read(&config).map_err(OpenError::from)?);
-        let opened = open::<P, M>(&config, options, &anchors, &disk, &clock)?;
+        let opened = open::<P, M>(&config, options, &markers, &disk, &clock)?;
         let gate = Gate::new();
         let killed = Arc::new(AtomicBool::new(false));
         let counters = Arc::new(Counters::new(config.keys.clone()));
@@ -124,7 +124,7 @@ impl<M: StateMachine> Node<M> {
         let run = Run::new(&data_dir, recovery.last_lsn);
         let survives_old_copy = sequencer.protocol().survives_old_copy();
         let (to_anchors, for_anchors) = mpsc::channel();
-        let handshake = anchors
+        let handshake = markers
             .begin(
                 &config,
                 (run, recovery.key_is_spent),
@@ -147,10 +147,10 @@ impl<M: StateMachine> Node<M> {
         let stages = Stages { logger, executor, observer, snapshot_store, data_dir };
         let (mut threads, work) =
             start_threads(config.id, &context, stages, &epoch, publish_progress, &failed)?;
-        let commits = anchors.commits(sequencer.protocol().commit_point());
+        let commits = markers.commits(sequencer.protocol().commit_point());
         let lost = commits.lock().lost;
         let shared = commits.clone();
-        let write_anchors = move || anchors.run(&handshake, run.incarnation, &shared, &for_anchors);
+        let write_anchors = move || markers.run(&handshake, run.incarnation, &shared, &for_anchors);
         threads.push(spawn(format!("anchors-{}", config.id), failed.clone(), write_anchors)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
@@ -173,7 +173,7 @@ impl<M: StateMachine> Node<M> {
             leader: None,
             waiting: BTreeMap::new(),
             effects: engine::Effects::default(),
-            misbehaviour: config.misbehaviour.clone(),
+            attack: config.attack.clone(),
         };
         let inputs = Inputs { reports: from_threads, messages, _inbox: inbox, requests: from_handle };
         let core = spawn_core(core.run(inputs), failed);
@@ -204,7 +204,7 @@ impl<M: StateMachine> Node<M> {
             core,
             work,
             threads,
-            anchors: to_anchors,
+            markers: to_anchors,
             failure,
         })
     }
@@ -285,7 +285,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Each thread stops when it has finished the work queued so far. A thread that has already ended needs no message.
     fn stop_threads(&self) {
-        let _ = self.anchors.send(ToAnchors::Stop);
+        let _ = self.markers.send(ToAnchors::Stop);
         let _ = self.work.log.send(ToLog::Stop);
         let _ = self.work.store.send(ToStore::Stop);
         let _ = self.work.snapshot_store.send(ToSnapshotStore::Stop);
@@ -336,26 +336,26 @@ fn options<P: Wire>(config: &NodeConfig) -> Result<P::Options, StartError> {
 fn open<P: Wire, M: StateMachine>(
     config: &NodeConfig,
     options: P::Options,
-    anchors: &Anchors,
+    markers: &Anchors,
     disk: &DiskFaults,
     clock: &Clock,
 ) -> Result<Opened<P, M>, StartError> {
     config.member().ok_or(StartError::NotAMember(config.id))?;
     // The cluster may grow.
     let wal = config.wal.with_room_for(P::largest_record(&options, 2 * config.members.len()));
-    let floor = anchors.floor();
+    let floor = markers.floor();
     let opened = engine::open::<P, M>(
         disk.wrap(Arc::new(RealDisk)),
         EngineConfig {
             keys: config.keys.clone(),
             id: config.id,
             cluster_id: config.cluster_id,
-            configuration: config.founding.clone(),
+            configuration: config.bootstrap.clone(),
             data_dir: config.data_dir.clone(),
             create: config.create.map(|id| if id == DataId::BOOTSTRAP { id } else { id.above(floor) }),
-            known: anchors.known().map(|anchor| (anchor, new_data_id().above(floor))),
-            set_aside: anchors.set_aside(),
-            committed: anchors.committed(),
+            known: markers.known().map(|marker| (marker, new_data_id().above(floor))),
+            set_aside: markers.set_aside(),
+            committed: markers.committed(),
             started: wall_time().max(WallTime(floor + 1)),
             seed: rand::random(),
             now: clock.now(),
@@ -364,7 +364,7 @@ fn open<P: Wire, M: StateMachine>(
             wal: WalOptions { salt: rand::random(), ..wal },
             piece_bytes: PIECE_BYTES,
             options,
-            misbehaviour: config.misbehaviour.clone(),
+            attack: config.attack.clone(),
         },
         M::default(),
     )?;
@@ -439,7 +439,8 @@ fn start_links<P: Wire>(
 
 /// The clients: all ids that have a key, except those of members. The operator delivers changes as a client.
 fn clients(config: &NodeConfig) -> BTreeSet<NodeId> {
-    let is_member =
-        |id: NodeId| config.founding.get(id).is_some() || config.members.iter().any(|member| member.id == id);
+    let is_member = |id: NodeId| {
+        config.bootstrap.get(id).is_some() || config.members.iter().any(|member| member.id == id)
+    };
     config.keys.ids().filter(|id| !is_member(*id)).collect()
 }

@@ -9,19 +9,19 @@ use tempfile::TempDir;
 
 use super::*;
 
-fn config(data: &TempDir, behaviour: Option<&str>) -> NodeConfig {
+fn config(data: &TempDir, attack_kind: Option<&str>) -> NodeConfig {
     let config =
         NodeConfig::bootstrap::<SingleNode>(&["127.0.0.1:1".to_owned()], data.path()).unwrap().remove(0);
     NodeConfig {
         laboratory: true,
         wal: WalOptions::with_segment_bytes(64 << 10),
-        misbehaviour: behaviour.map(misbehaviour),
+        attack: attack_kind.map(attack),
         ..config
     }
 }
 
-fn misbehaviour(behaviour: &str) -> Attack {
-    Attack::new(behaviour, 1)
+fn attack(attack_kind: &str) -> Attack {
+    Attack::new(attack_kind, 1)
 }
 
 fn put() -> Payload {
@@ -42,7 +42,7 @@ async fn where_clients_count_votes_the_protocol_answers_and_reads_are_ordered() 
     let Ok(Response::Range(range)) = handle.read(get()).await.unwrap().reply else { panic!("no range") };
     assert_eq!(&range.kvs[0].value[..], b"v");
     let status = handle.status(false).await.unwrap();
-    assert_eq!((status.replica.applied, status.misbehaviour), (2, None), "the read took a slot");
+    assert_eq!((status.replica.applied, status.attack), (2, None), "the read took a slot");
     let serializable = handle.read_serializable(get()).await.unwrap().reply;
     assert_eq!(serializable, Ok(Response::Range(range)));
     assert_eq!(handle.status(false).await.unwrap().replica.applied, 2, "the serializable read took none");
@@ -60,7 +60,7 @@ async fn a_node_can_start_with_a_misbehaviour_and_an_unknown_one_is_refused() {
     // The nodes agree on bytes that are not a valid reply, so it is only known that the command was executed.
     let unknown = handle.execute(&put()).await.unwrap_err();
     assert!(matches!(unknown, NodeError::Rejected(Rejection { never_executed: false, .. })), "{unknown}");
-    assert_eq!(handle.status(false).await.unwrap().misbehaviour, Some(misbehaviour("babble")));
+    assert_eq!(handle.status(false).await.unwrap().attack, Some(attack("babble")));
     node.stop().await;
 }
 
@@ -69,14 +69,14 @@ async fn the_misbehaviour_of_a_running_node_can_be_changed() {
     let data = tempfile::tempdir().unwrap();
     let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, None)).unwrap();
     let handle = node.handle();
-    let lies = async || handle.status(false).await.unwrap().misbehaviour;
+    let lies = async || handle.status(false).await.unwrap().attack;
     assert!(handle.execute(&put()).await.is_ok());
-    handle.set_attack(Some(misbehaviour("babble"))).await.unwrap().unwrap();
-    assert_eq!(lies().await, Some(misbehaviour("babble")));
+    handle.set_attack(Some(attack("babble"))).await.unwrap().unwrap();
+    assert_eq!(lies().await, Some(attack("babble")));
     assert!(handle.execute(&put()).await.is_err());
-    let refused = handle.set_attack(Some(misbehaviour("moonwalk"))).await.unwrap();
+    let refused = handle.set_attack(Some(attack("moonwalk"))).await.unwrap();
     let unknown = "there is no behaviour `moonwalk`; available: babble".to_owned();
-    assert_eq!((refused, lies().await), (Err(unknown), Some(misbehaviour("babble"))));
+    assert_eq!((refused, lies().await), (Err(unknown), Some(attack("babble"))));
     handle.set_attack(None).await.unwrap().unwrap();
     assert!(handle.execute(&put()).await.is_ok());
     assert_eq!(lies().await, None);

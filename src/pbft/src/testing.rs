@@ -44,8 +44,8 @@ impl Signers {
 
     /// The founding members.
     pub(crate) fn generations(&self) -> Generations {
-        let founding = Configuration::without_addresses(self.quorum.members().iter().copied());
-        Generations::new(CLUSTER, founding, Keys::public_only(self.public.clone()))
+        let bootstrap = Configuration::without_addresses(self.quorum.members().iter().copied());
+        Generations::new(CLUSTER, bootstrap, Keys::public_only(self.public.clone()))
     }
 
     /// A request from the client with these counters.

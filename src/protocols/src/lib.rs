@@ -3,7 +3,7 @@
 //! ```
 //! consensusctl_protocols::register();
 //! let pbft = consensusctl_server::registry::find("pbft").unwrap();
-//! assert_eq!(pbft.words.leader, "primary");
+//! assert_eq!(pbft.vocabulary.leader, "primary");
 //! assert_eq!(pbft.tolerance(7), "a cluster of 7 nodes tolerates 2 faults");
 //! ```
 //!
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn roles_are_translated_to_the_protocols_terms() {
-        let words = PBFT.words;
+        let words = PBFT.vocabulary;
         assert_eq!(
             [words.role("leader"), words.role("candidate"), words.role("other")],
             ["primary", "changing view", "other"]

@@ -38,7 +38,7 @@ pub struct Entry {
     /// The default port of node 1. Node 2 has the next port, and so on.
     pub default_port: u16,
     /// Its own terms for what the crate's shared code has neutral terms for.
-    pub words: Vocabulary,
+    pub vocabulary: Vocabulary,
     /// Whether its members and clients sign their messages, and so need keys.
     pub signs: bool,
     /// Whether nodes can join and leave a running cluster.
@@ -107,7 +107,7 @@ impl Entry {
             fault_model: P::FAULT_MODEL,
             default_nodes: P::FAULT_MODEL.nodes_per_fault() as u64 + 1,
             default_port: 7001,
-            words: P::VOCABULARY,
+            vocabulary: P::VOCABULARY,
             signs: matches!(P::FAULT_MODEL, FaultModel::Byzantine),
             reconfigurable: P::RECONFIGURABLE,
             chooses_successor: P::CHOOSES_SUCCESSOR,
@@ -153,8 +153,8 @@ impl Entry {
     }
 
     /// The behaviour of this name, or the default without a name.
-    pub fn behaviour(&self, name: Option<&str>) -> Option<&'static AttackKind> {
-        self.attacks.iter().find(|behaviour| name.is_none_or(|name| behaviour.name == name))
+    pub fn attack_kind(&self, name: Option<&str>) -> Option<&'static AttackKind> {
+        self.attacks.iter().find(|attack_kind| name.is_none_or(|name| attack_kind.name == name))
     }
 
     /// The size of the smallest cluster that tolerates this number of faults.
@@ -168,14 +168,14 @@ impl Entry {
     }
 
     /// How many nodes of a cluster of this size may lie.
-    pub const fn liars(&self, nodes: usize) -> usize {
+    pub const fn adversaries(&self, nodes: usize) -> usize {
         self.fault_model.max_byzantine(nodes)
     }
 
     /// The size of a quorum in a cluster of this size. Any two quorums share a node, and if nodes may lie, an honest
     /// one.
     pub const fn quorum(&self, nodes: u64) -> u64 {
-        (nodes + 1 + self.liars(nodes as usize) as u64).div_ceil(2)
+        (nodes + 1 + self.adversaries(nodes as usize) as u64).div_ceil(2)
     }
 
     /// How many faults a cluster of this size tolerates, as a sentence.

@@ -104,13 +104,15 @@ impl RunOptions {
     pub fn command(&self, protocol: &str) -> String {
         let variant = if self.variant == 0 { String::new() } else { format!(" --variant {}", self.variant) };
         let nodes = self.nodes.map_or_else(String::new, |nodes| format!(" --nodes {nodes}"));
-        let malicious = self.malicious.as_ref().map_or_else(String::new, |liars| match liars.as_slice() {
-            [] => " --malicious none".to_owned(),
-            liars => {
-                let one = |(id, behaviour): &(NodeId, String)| format!(" --malicious {id}={behaviour}");
-                liars.iter().map(one).collect::<Vec<_>>().concat()
-            }
-        });
+        let malicious =
+            self.malicious.as_ref().map_or_else(String::new, |adversaries| match adversaries.as_slice() {
+                [] => " --malicious none".to_owned(),
+                adversaries => {
+                    let one =
+                        |(id, attack_kind): &(NodeId, String)| format!(" --malicious {id}={attack_kind}");
+                    adversaries.iter().map(one).collect::<Vec<_>>().concat()
+                }
+            });
         let signatures = match self.signatures {
             Scheme::Tag => "",
             Scheme::Ed25519 => " --signatures ed25519",

@@ -35,7 +35,7 @@ impl Simulator {
     }
 
     /// Checks a choice of lying nodes and their behaviours. The number of nodes is given if it is known.
-    pub fn check_adversaries(self, liars: &Liars, nodes: Option<usize>) -> Result<(), String> {
-        (self.check_adversaries)(liars, nodes)
+    pub fn check_adversaries(self, adversaries: &Liars, nodes: Option<usize>) -> Result<(), String> {
+        (self.check_adversaries)(adversaries, nodes)
     }
 }

@@ -110,8 +110,8 @@ fn clusters_of_other_sizes_pass() {
     }
 }
 
-fn with_liars(seed: u64, liars: &[(u64, &str)]) -> RunOptions {
-    let malicious = liars.iter().map(|(id, lie)| (NodeId(*id), (*lie).to_owned())).collect();
+fn with_liars(seed: u64, adversaries: &[(u64, &str)]) -> RunOptions {
+    let malicious = adversaries.iter().map(|(id, lie)| (NodeId(*id), (*lie).to_owned())).collect();
     RunOptions { malicious: Some(malicious), time_us: 10_000_000, ..short(seed) }
 }
 
@@ -153,8 +153,9 @@ fn a_lying_primary_causes_at_most_two_view_changes() {
 
 #[test]
 fn two_colluding_replicas_of_four_break_agreement_and_one_of_them_does_not() {
-    let run = |seed, liars: &[(u64, &str)]| {
-        let options = RunOptions { nodes: Some(4), faults: FaultMix::none(), ..with_liars(seed, liars) };
+    let run = |seed, adversaries: &[(u64, &str)]| {
+        let options =
+            RunOptions { nodes: Some(4), faults: FaultMix::none(), ..with_liars(seed, adversaries) };
         Simulator::of::<Pbft>().run(&options)
     };
     let colluders = [(1, "equivocate"), (2, "accomplice")];

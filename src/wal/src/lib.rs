@@ -46,7 +46,7 @@ mod snapshot;
 mod tools;
 
 pub use directory::identity::Identity;
-pub use directory::peer_markers::{PeerMarkers, SignedAnchor};
+pub use directory::peer_markers::{PeerMarkers, SignedMarker};
 pub use directory::restoring::{is_partly_restored, restore_into, restored_from};
 pub use directory::rollback_marker::{Lineage, RollbackMarker, Run};
 pub use directory::small_file::{final_name, replace_file};

@@ -31,12 +31,12 @@ fn the_list_names_every_behaviour_and_needs_no_cluster() {
     let table = lab.run(&["byzantine", "list"]).ok().stdout;
     let names: Vec<&str> =
         listed.as_array().unwrap().iter().map(|one| one["behaviour"].as_str().unwrap()).collect();
-    let known: Vec<&str> = lying().attacks.iter().map(|behaviour| behaviour.name).collect();
+    let known: Vec<&str> = lying().attacks.iter().map(|attack_kind| attack_kind.name).collect();
     assert_eq!(names, known);
     assert!(known.iter().all(|name| table.contains(name)), "{table}");
     let proofs: Vec<&str> =
         listed.as_array().unwrap().iter().map(|one| one["proof"].as_str().unwrap()).collect();
-    let known = lying().attacks.iter().map(|behaviour| behaviour.proof.name());
+    let known = lying().attacks.iter().map(|attack_kind| attack_kind.proof.name());
     assert_eq!(proofs, known.collect::<Vec<_>>());
     lab.run(&["byzantine", "list", "--protocol", "raft"]).fails(2, ONLY_CRASHES);
     lab.run(&["byzantine", "list", "--protocol", "paxos"])
@@ -162,12 +162,12 @@ fn misbehaviour_of_a_primary_that_leaves_no_proof_shows_as_symptoms() {
         ("censor", &["leaves out requests", "censors"]),
         ("wrong-reply", &["wrong replies"]),
     ];
-    for (behaviour, expected) in cases {
+    for (attack_kind, expected) in cases {
         let lab = lab(Mode::InProcess);
         assert_eq!(symptoms(&lab), []);
-        lab.run(&["byzantine", "set", "1", behaviour]).ok();
+        lab.run(&["byzantine", "set", "1", attack_kind]).ok();
         lab.put("a", "1");
-        eventually(behaviour, || {
+        eventually(attack_kind, || {
             lab.put("a", "2");
             let seen = symptoms(&lab);
             seen.iter().any(|(id, what)| *id == 1 && expected.contains(&&**what)).then_some(())

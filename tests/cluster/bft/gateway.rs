@@ -55,7 +55,7 @@ async fn write_concurrently(gateway: &Gateway, callers: usize, each: usize) -> i
 /// tests all behaviours.
 #[test]
 fn a_caller_gets_correct_answers_whichever_replica_lies() {
-    let known = consensusctl_protocols::pbft().attacks.iter().map(|behaviour| behaviour.name);
+    let known = consensusctl_protocols::pbft().attacks.iter().map(|attack_kind| attack_kind.name);
     let known: Vec<&str> = known.collect();
     for liar in ["1=equivocate", "1=silent", "4=wrong-digest", "2=wrong-reply"] {
         if !known.contains(&liar.split_once('=').unwrap().1) {

@@ -230,8 +230,8 @@ fn a_node_without_a_supervisor_needs_its_own_private_key() {
     node(&["--key", &one]).fails(1, &wrong);
     node(&["--key", "/nowhere"])
         .fails(1, "error: key file /nowhere: cannot be read: No such file or directory (os error 2)");
-    let behaviour = signing().attacks[0].name;
-    node(&["--key", &two, "--malicious", behaviour])
+    let attack_kind = signing().attacks[0].name;
+    node(&["--key", &two, "--malicious", attack_kind])
         .fails(2, "error: --malicious requires --laboratory, which allows faults on a node");
     node(&["--key", &two, "--malicious", "rude", "--laboratory"])
         .fails(2, &unknown_behaviour("rude", signing()));

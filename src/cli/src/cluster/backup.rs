@@ -84,7 +84,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: BackupArgs) -> CliResul
             let config = config.as_deref().map(ClusterConfig::load).transpose()?;
             let backup = read_backup(&file, |input| context.out.reading(input))?;
             let signers = config.map(|config| check_attestation(&config, &backup)).transpose()?;
-            if backup.seal.is_some() && signers.is_none() {
+            if backup.attestation.is_some() && signers.is_none() {
                 context
                     .out
                     .note("its signatures were not checked: name the cluster's configuration with --config");
@@ -138,12 +138,17 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
         _ => CliError::cannot("write", file, failed.error),
     })?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| CliError::cannot("write", file, error))?;
-    if connector.counts_votes() && backup.seal.is_none() {
+    if connector.counts_votes() && backup.attestation.is_none() {
         context.out.warn(
             "too few nodes have signed the backup in time, so it cannot be proved later that it is genuine",
         );
     }
-    let signers = backup.seal.iter().flat_map(|seal| seal.signatures.keys()).map(|id| id.0).collect();
+    let signers = backup
+        .attestation
+        .iter()
+        .flat_map(|attestation| attestation.signatures.keys())
+        .map(|id| id.0)
+        .collect();
     describe(context, "saved ", file, &backup, &signers)
 }
 
@@ -157,14 +162,14 @@ async fn download(
 ) -> Result<Result<Backup<Store>, Failure>, Failure> {
     let client = connector.connect(Options { timeout, ..Options::default() }).await?;
     let mut sources = client.download().await?;
-    let seal = match sources.agreed_digest() {
+    let attestation = match sources.agreed_digest() {
         Some(state) => collect_attestation(connector, state, timeout).await,
         None => None,
     };
     let mut failure = CliError::unreachable("no node has the state").into();
     while let Some(source) = sources.next().await {
         let fetched = match source {
-            Ok(download) => fetch(download, seal.as_ref(), part, bar).await,
+            Ok(download) => fetch(download, attestation.as_ref(), part, bar).await,
             Err(error) => Err(error.into()),
         };
         match fetched {
@@ -185,7 +190,7 @@ async fn download(
 /// Downloads a state, and checks it.
 async fn fetch(
     mut download: Download,
-    seal: Option<&Attestation>,
+    attestation: Option<&Attestation>,
     part: &NamedTempFile,
     bar: &ProgressBar,
 ) -> Result<Backup<Store>, Failure> {
@@ -200,12 +205,17 @@ async fn fetch(
         bar.inc(bytes.len() as u64);
         bar.set_length(bar.position().saturating_add(left));
     }
-    seal.into_iter().try_for_each(|seal| write_attestation(seal, &mut output)).map_err(cannot)?;
+    attestation
+        .into_iter()
+        .try_for_each(|attestation| write_attestation(attestation, &mut output))
+        .map_err(cannot)?;
     output.sync_all().map_err(cannot)?;
     bar.reset();
     bar.set_message("checking");
     let backup = read_backup(part.path(), |input| bar.wrap_read(input)).map_err(CliError::from)?;
-    if download.expected.is_some_and(|expected| expected != backup.digest) || backup.seal.as_ref() != seal {
+    if download.expected.is_some_and(|expected| expected != backup.digest)
+        || backup.attestation.as_ref() != attestation
+    {
         return Err(CliError::failed("the state differs from the one on which the nodes agree").into());
     }
     Ok(backup)

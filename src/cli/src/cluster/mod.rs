@@ -269,7 +269,7 @@ fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
     if context.out.is_json() {
         return context.out.document(status);
     }
-    let words = status.entry().words;
+    let words = status.entry().vocabulary;
     let header = ["id", "address", "pid", "state", "role", "log"];
     let rows = status.nodes.iter().map(|node| {
         vec![

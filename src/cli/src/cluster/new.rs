@@ -94,7 +94,7 @@ fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     let id = new_cluster_id();
     rewrite(path, |text| with_cluster_id(text, path, id))?;
     let mut config = draft.into_new();
-    if !config.founders.is_empty() || !config.first_keys.is_empty() || config.checkpoint.is_some() {
+    if !config.bootstrap_members.is_empty() || !config.first_keys.is_empty() || config.checkpoint.is_some() {
         config.start_over();
         config.update_file(path)?;
         write_checkpoint(path, None)?;

@@ -56,8 +56,8 @@ pub struct NodeArgs {
     key: Option<PathBuf>,
     /// A file outside the data directory in which the node writes down how far it is. If the directory is replaced by an
     /// older copy, the node notices it, and catches up before it votes again
-    #[arg(long, value_name = "FILE")]
-    anchor: Option<PathBuf>,
+    #[arg(long, alias = "anchor", value_name = "FILE")]
+    marker: Option<PathBuf>,
     /// Allow faults to be injected into the node
     #[arg(long)]
     laboratory: bool,
@@ -86,7 +86,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
         return Err(CliError::usage(format!("{} has no member {}", args.config.display(), args.id))
             .hint(format!("its members are {}", joined(config.members.iter().map(|member| member.id)))));
     }
-    let malicious = misbehaviour(&args, &config)?;
+    let malicious = attack(&args, &config)?;
     let key_file = key_file(&args, &config)?;
     let config_dir = args.config.parent().unwrap_or(Path::new(""));
     let certificate = args.certificate.clone().unwrap_or_else(|| certificate_file(config_dir, args.id));
@@ -105,7 +105,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
         id: args.id,
         create: data_id(&args, &config, &data_dir)?.map(|id| id.0),
         data_dir,
-        anchor: args.anchor.clone(),
+        marker: args.marker.clone(),
         laboratory: args.laboratory,
         blocked: BTreeSet::new(),
         links: Vec::new(),
@@ -121,7 +121,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
 fn data_id(args: &NodeArgs, config: &ClusterConfig, data_dir: &Path) -> CliResult<Option<DataId>> {
     let has_data = || list_data_dir(&RealDisk, data_dir).is_ok_and(|found| found.identity.is_some());
     // Nodes that were added later could otherwise found the cluster a second time.
-    if args.create && !config.founders.is_empty() && !has_data() {
+    if args.create && !config.bootstrap_members.is_empty() && !has_data() {
         return Err(CliError::usage(
             "--create is only for a new cluster, but the members of this one have changed",
         )
@@ -212,12 +212,12 @@ fn key_file(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<PathBuf
 
 /// How the node should lie, if at all. Refuses unknown behaviours, and any behaviour on a node that does not allow
 /// faults.
-fn misbehaviour(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<Attack>> {
+fn attack(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<Attack>> {
     let Some(name) = &args.malicious else { return Ok(None) };
-    let misbehaviour =
+    let attack =
         AttackSpec::always(Some(name.clone())).for_node(config.entry(), config.cluster_id, args.id)?;
     if args.laboratory {
-        return Ok(Some(misbehaviour));
+        return Ok(Some(attack));
     }
     Err(CliError::usage("--malicious requires --laboratory, which allows faults on a node"))
 }

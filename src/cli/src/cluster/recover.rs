@@ -87,7 +87,7 @@ fn candidates(dir: &ClusterDir, config: &ClusterConfig, from: Option<u64>) -> Cl
 
 fn describe(config: &ClusterConfig, data: &Salvage<Store>) -> String {
     let (entry, (epoch, index)) = (config.entry(), data.last);
-    let words = entry.words;
+    let words = entry.vocabulary;
     let mut text = format!(
         "the data of node {} leads to {} {index} of {} {}, revision {}",
         data.id,
@@ -117,7 +117,7 @@ fn what_may_be_missing(config: &ClusterConfig, found: &Salvage<Store>) -> String
         }
         Some(Incomplete::After(index)) => format!(
             "; writes may be missing: the cluster got beyond {} {index}, but no usable data has what follows",
-            entry.words.index
+            entry.vocabulary.index
         ),
     };
     let mut text = format!("using the data of node {}{missing}", found.id);

@@ -48,8 +48,8 @@ pub struct SetArgs {
     #[arg(value_name = "TARGET", value_parser = targets, add = candidates::target())]
     nodes: Targets,
     /// The behaviour, from `byzantine list` [default: the first one there]
-    #[arg(value_name = "BEHAVIOUR", add = candidates::behaviour())]
-    behaviour: Option<String>,
+    #[arg(value_name = "BEHAVIOUR", add = candidates::attack_kind())]
+    attack_kind: Option<String>,
     /// The client or key to target, as client=ID or key=PREFIX, for behaviours that accept one: see `byzantine list`
     #[arg(long, value_name = "AIM")]
     aim: Option<String>,
@@ -85,7 +85,8 @@ pub(crate) async fn run(context: &mut Context<'_>, command: ByzantineCommand) ->
 #[derive(Debug, Serialize)]
 struct BehaviourRow {
     protocol: &'static str,
-    behaviour: &'static str,
+    #[serde(rename = "behaviour")]
+    attack_kind: &'static str,
     default: bool,
     proof: Proof,
     summary: &'static str,
@@ -98,13 +99,13 @@ fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
         None => protocols().collect(),
     };
     let rows_of = |entry: &'static Entry| {
-        entry.attacks.iter().enumerate().map(|(position, behaviour)| BehaviourRow {
+        entry.attacks.iter().enumerate().map(|(position, attack_kind)| BehaviourRow {
             protocol: entry.name,
-            behaviour: behaviour.name,
+            attack_kind: attack_kind.name,
             default: position == 0,
-            proof: behaviour.proof,
-            summary: behaviour.summary,
-            aim: behaviour.aim,
+            proof: attack_kind.proof,
+            summary: attack_kind.summary,
+            aim: attack_kind.aim,
         })
     };
     let rows: Vec<BehaviourRow> = entries.into_iter().flat_map(rows_of).collect();
@@ -116,7 +117,7 @@ fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
         let aim = one.aim.map(|aim| format!("; --aim {aim}")).unwrap_or_default();
         vec![
             one.protocol.to_owned(),
-            format!("{}{default}", one.behaviour),
+            format!("{}{default}", one.attack_kind),
             one.proof.name().to_owned(),
             format!("{}{aim}", one.summary),
         ]
@@ -134,11 +135,11 @@ fn byzantine_protocol(name: &str) -> CliResult<&'static Entry> {
 }
 
 async fn set(context: &mut Context<'_>, args: SetArgs) -> CliResult {
-    let SetArgs { nodes, behaviour, aim, client, key, probability, from_view, seed } = args;
+    let SetArgs { nodes, attack_kind, aim, client, key, probability, from_view, seed } = args;
     let client = client.map(|id| format!("client={id}"));
     let key = key.map(|prefix| format!("key={prefix}"));
     let aim = aim.or(client).or(key);
-    let lie = AttackSpec { behaviour, aim, per_mille: probability, from_epoch: from_view, seed };
+    let lie = AttackSpec { attack_kind, aim, per_mille: probability, from_epoch: from_view, seed };
     apply(context, nodes, Some(lie)).await
 }
 
@@ -155,7 +156,7 @@ async fn apply(context: &mut Context<'_>, targets: Vec<Target>, lie: Option<Atta
     if context.out.is_json() {
         let object = |node: &&ObservedNode| {
             serde_json::json!({
-                "id": node.id, "malicious": node.malicious, "misbehaviour": node.misbehaviour,
+                "id": node.id, "malicious": node.malicious, "misbehaviour": node.attack,
             })
         };
         return context.out.document(&nodes.iter().map(object).collect::<Vec<_>>());

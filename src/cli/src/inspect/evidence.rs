@@ -112,7 +112,8 @@ struct List<'a> {
 #[derive(Serialize)]
 struct UndetectedLiar<'a> {
     id: u64,
-    misbehaviour: &'a Attack,
+    #[serde(rename = "misbehaviour")]
+    attack: &'a Attack,
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, command: EvidenceCommand) -> CliResult {
@@ -163,9 +164,11 @@ async fn list(context: &mut Context<'_>, args: &ListArgs) -> CliResult {
         held.iter().any(|held| held.evidence.judgement.accused.0 == id)
             || suspicions.iter().any(|one| one.id == id)
     };
-    let unseen = status.nodes.iter().filter(|node| !detected(node.id)).filter_map(|node| {
-        node.misbehaviour.as_ref().map(|misbehaviour| UndetectedLiar { id: node.id, misbehaviour })
-    });
+    let unseen = status
+        .nodes
+        .iter()
+        .filter(|node| !detected(node.id))
+        .filter_map(|node| node.attack.as_ref().map(|attack| UndetectedLiar { id: node.id, attack }));
     let unseen: Vec<UndetectedLiar<'_>> = unseen.collect();
     if let Some(dir) = &args.save {
         save_all(context, dir, &config, &held)?;
@@ -195,7 +198,7 @@ async fn list(context: &mut Context<'_>, args: &ListArgs) -> CliResult {
         context.out.line(&format!("\nSuspected without proof:\n{}", lines.join("\n")))?;
     }
     if !unseen.is_empty() {
-        let lines = unseen.iter().map(|one| format!("node {}: {}", one.id, one.misbehaviour));
+        let lines = unseen.iter().map(|one| format!("node {}: {}", one.id, one.attack));
         let lines: Vec<String> = lines.collect();
         context.out.line(&format!("\nSet to lie, but not detected so far:\n{}", lines.join("\n")))?;
     }

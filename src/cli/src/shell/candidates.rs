@@ -30,7 +30,7 @@ pub(crate) fn target() -> ArgValueCompleter {
 }
 
 /// Completes a way to lie.
-pub(crate) fn behaviour() -> ArgValueCompleter {
+pub(crate) fn attack_kind() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
         let all = protocols().flat_map(|entry| entry.attacks);
         matching(current, all.map(|one| (one.name.to_owned(), Some(one.summary.to_owned()))))

@@ -16,7 +16,7 @@ use crate::{CliError, CliResult, Exit, Format, Output};
 
 /// Options of all subcommands.
 #[derive(Clone, Debug, Args)]
-pub struct Global {
+pub(crate) struct Global {
     /// The output format
     #[arg(long, global = true, value_enum, default_value_t, help_heading = "Global options")]
     pub output: Format,
@@ -100,14 +100,14 @@ pub fn interrupted() -> CliResult<impl Future<Output = ()>> {
 
 /// Reports Ctrl-C or SIGTERM to several tasks, now or later. While this exists, the signals do not end the process.
 #[derive(Debug)]
-pub struct Interrupt {
+pub(crate) struct Interrupt {
     received: watch::Receiver<bool>,
     _listener: JoinSet<()>,
 }
 
 impl Interrupt {
     /// Starts listening.
-    pub fn listen() -> CliResult<Self> {
+    pub(crate) fn listen() -> CliResult<Self> {
         let interrupted = interrupted()?;
         let (interrupt, received) = watch::channel(false);
         let mut listener = JoinSet::new();
@@ -121,12 +121,12 @@ impl Interrupt {
     }
 
     /// Returns a receiver that turns true on the first signal.
-    pub fn subscribe(&self) -> watch::Receiver<bool> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
         self.received.clone()
     }
 
     /// Whether a signal was received.
-    pub fn received(&self) -> bool {
+    pub(crate) fn received(&self) -> bool {
         *self.received.borrow()
     }
 }

@@ -6,7 +6,7 @@ use std::{fmt, io};
 use crate::Exit;
 
 /// What a command returns.
-pub type CliResult<T = ()> = Result<T, CliError>;
+pub(crate) type CliResult<T = ()> = Result<T, CliError>;
 
 /// An error for the user: what went wrong, where, and, if it helps, what to do next.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -34,23 +34,23 @@ impl From<pb::Configuration> for ConfigurationReport {
 }
 
 impl From<Attack> for pb::Attack {
-    fn from(misbehaviour: Attack) -> Self {
-        let Attack { behaviour, aim, per_mille, from_epoch, seed } = misbehaviour;
+    fn from(attack: Attack) -> Self {
+        let Attack { attack_kind, aim, per_mille, from_epoch, seed } = attack;
         let per_mille = Some(per_mille.into());
-        Self { behaviour, aim: aim.unwrap_or_default(), per_mille, from_epoch, seed }
+        Self { attack_kind, aim: aim.unwrap_or_default(), per_mille, from_epoch, seed }
     }
 }
 
 impl TryFrom<pb::Attack> for Attack {
     type Error = String;
 
-    fn try_from(misbehaviour: pb::Attack) -> Result<Self, String> {
-        let pb::Attack { behaviour, aim, per_mille, from_epoch, seed } = misbehaviour;
+    fn try_from(attack: pb::Attack) -> Result<Self, String> {
+        let pb::Attack { attack_kind, aim, per_mille, from_epoch, seed } = attack;
         let always = u32::from(Self::ALWAYS);
         let per_mille = u16::try_from(per_mille.unwrap_or(always))
             .map_err(|_| format!("per_mille must be at most {always}"))?;
         let aim = (!aim.is_empty()).then_some(aim);
-        Ok(Self { behaviour, aim, per_mille, from_epoch, seed })
+        Ok(Self { attack_kind, aim, per_mille, from_epoch, seed })
     }
 }
 
@@ -123,10 +123,10 @@ mod tests {
 
     #[test]
     fn a_misbehaviour_survives_conversion() {
-        let misbehaviour = Attack { per_mille: 5, from_epoch: 3, ..Attack::new("lie", u64::MAX) };
-        let misbehaviour = misbehaviour.aimed_at("client=7");
-        assert_eq!(pb::Attack::from(misbehaviour.clone()).try_into(), Ok(misbehaviour.clone()));
-        let bare = pb::Attack { behaviour: "lie".to_owned(), ..Default::default() };
+        let attack = Attack { per_mille: 5, from_epoch: 3, ..Attack::new("lie", u64::MAX) };
+        let attack = attack.aimed_at("client=7");
+        assert_eq!(pb::Attack::from(attack.clone()).try_into(), Ok(attack.clone()));
+        let bare = pb::Attack { attack_kind: "lie".to_owned(), ..Default::default() };
         let taken = Attack::try_from(bare.clone()).unwrap();
         assert_eq!((taken.per_mille, taken.aim), (1000, None), "the default is to lie to everyone, always");
         let often = pb::Attack { per_mille: Some(1 << 16), ..bare };

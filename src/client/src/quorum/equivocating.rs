@@ -32,7 +32,7 @@ impl<C: VotingClient> VotingClient for EquivocatingClient<C> {
     type Protocol = C::Protocol;
 
     fn new(setup: ClientSetup) -> Self {
-        let members: Vec<NodeId> = setup.founding.ids().collect();
+        let members: Vec<NodeId> = setup.bootstrap.ids().collect();
         let pairs: Vec<(NodeId, NodeId)> =
             members.chunks(2).filter_map(|pair| Some((*pair.first()?, *pair.last()?))).collect();
         let both = |(first, second): &(NodeId, NodeId)| [*first, *second];
@@ -150,7 +150,7 @@ mod tests {
             id: id.origin,
             incarnation: id.incarnation,
             cluster_id: 7,
-            founding: Configuration::without_addresses((1..=4).map(NodeId)),
+            bootstrap: Configuration::without_addresses((1..=4).map(NodeId)),
             contacts: Vec::new(),
             keys: Keys::public_only(BTreeMap::new()),
             retry: Duration::from_millis(100),

@@ -81,7 +81,7 @@ pub struct QuorumConfig {
     /// Its members and their addresses (`host:port`), in ascending order of ids.
     pub members: Vec<(NodeId, String)>,
     /// The members that it started with. They prove all later changes.
-    pub founding: Configuration,
+    pub bootstrap: Configuration,
     /// The client's id, which is above all members' ids.
     pub id: NodeId,
     /// The client's secret key, the public ones of the members that the cluster started with, and its trusted checkpoint. The
@@ -102,7 +102,7 @@ impl QuorumConfig {
             id: self.id,
             incarnation: 0,
             cluster_id: self.cluster_id,
-            founding: self.founding.clone(),
+            bootstrap: self.bootstrap.clone(),
             contacts: self.members.iter().map(|(id, _)| *id).collect(),
             keys: self.keys.clone(),
             retry: self.retry,
@@ -117,7 +117,7 @@ impl QuorumConfig {
         if self.keys.secret().is_none() {
             return Err(misconfigured(format!("client {} has no private key", self.id)));
         }
-        let missing = self.founding.ids().find(|id| self.keys.public(*id).is_none());
+        let missing = self.bootstrap.ids().find(|id| self.keys.public(*id).is_none());
         missing.map_or(Ok(()), |id| {
             Err(misconfigured(format!(
                 "there is no public key for replica {id}, so its replies cannot be checked"

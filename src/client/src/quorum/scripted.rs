@@ -56,7 +56,7 @@ impl VotingClient for ScriptedClient {
     type Protocol = Toy;
 
     fn new(setup: ClientSetup) -> Self {
-        let members = Arc::new(setup.founding.clone());
+        let members = Arc::new(setup.bootstrap.clone());
         Self { setup, members, waiting: BTreeSet::new(), votes: BTreeMap::new(), due: None }
     }
 
@@ -77,7 +77,7 @@ impl VotingClient for ScriptedClient {
         for Proposal { id, command, .. } in proposals {
             assert_eq!(id, self.id(id.counter), "the proposal belongs to another life");
             assert!(self.waiting.insert(id.counter), "a counter was used twice");
-            for member in self.setup.founding.ids() {
+            for member in self.setup.bootstrap.ids() {
                 out.messages.push((member, ToyMessage::Ask { number: id.counter, payload: command.clone() }));
             }
         }

@@ -24,7 +24,7 @@ fn config() -> QuorumConfig {
     QuorumConfig {
         cluster_id: 7,
         members: (1..=4).map(|id| (NodeId(id), "127.0.0.1:1".to_owned())).collect(),
-        founding: Configuration::without_addresses((1..=4).map(NodeId)),
+        bootstrap: Configuration::without_addresses((1..=4).map(NodeId)),
         id: ME,
         keys: Keys::new(key(99), (1..=4).map(|id| (NodeId(id), key(id).public())).collect()),
         checkpoints: None,

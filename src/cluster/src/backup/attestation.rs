@@ -32,7 +32,7 @@ pub async fn collect_attestation(
     let ask = |client: ControlClient| async move {
         loop {
             match client.sign_state(state).await {
-                Ok(seal) => return seal,
+                Ok(attestation) => return attestation,
                 Err(_) => tokio::time::sleep(RETRY).await,
             }
         }
@@ -42,8 +42,8 @@ pub async fn collect_attestation(
     let enough = async {
         loop {
             received.push(answers.next().await?);
-            if let Some(seal) = combine(entry, trusted, &state, &received) {
-                return Some(seal);
+            if let Some(attestation) = combine(entry, trusted, &state, &received) {
+                return Some(attestation);
             }
         }
     };
@@ -63,8 +63,8 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
             Error::usage(format!("{} does not sign its backups", config.protocol)).hint("leave out --config")
         );
     }
-    let seal = backup
-        .seal
+    let attestation = backup
+        .attestation
         .as_ref()
         .filter(|_| backup.origin.protocol == config.protocol)
         .ok_or_else(|| Error::failed("the backup is not signed"))?;
@@ -72,31 +72,32 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
         (trusted_cluster(config), Attestation::statement(config.cluster_id, &backup.digest));
     let ids = |signers: BTreeSet<NodeId>| signers.into_iter().map(|id| id.0).collect();
     // The file vouches for the keys of its own members, whatever the cluster was like when they signed.
-    let liars = config.entry().liars(config.members.len()).max(config.trusted().min_faults);
+    let adversaries = config.entry().adversaries(config.members.len()).max(config.trusted().min_faults);
     let present = config.members.iter().filter_map(|member| Some((NodeId(member.id), member.public_key?)));
-    let signers = seal.signers(&statement, &present.collect());
-    if signers.len() > liars {
+    let signers = attestation.signers(&statement, &present.collect());
+    if signers.len() > adversaries {
         return Ok(ids(signers));
     }
     // Some of the file's members may be learners. The checkpoint has the f of the voters, and only these count from here on.
-    let liars = config.checkpoint.map_or(liars, |checkpoint| checkpoint.min_faults);
+    let adversaries = config.checkpoint.map_or(adversaries, |checkpoint| checkpoint.min_faults);
     // Otherwise, a single liar could pretend that the backup is from a time when it was the only member.
-    let checkpoint = TrustedCheckpoint { min_faults: liars, ..config.trusted() };
+    let checkpoint = TrustedCheckpoint { min_faults: adversaries, ..config.trusted() };
     let trusted = TrustedCluster { keys: trusted.keys.trusting(checkpoint), ..trusted };
     let older =
         "if you know that it is from a time when the cluster was smaller, use the configuration of that time";
-    let proven = (config.entry().proven_members)(&trusted, &seal.members).map_err(|why| {
+    let proven = (config.entry().proven_members)(&trusted, &attestation.members).map_err(|why| {
         Error::failed(format!("the backup's signers are not proved to be members: {why}")).hint(older)
     })?;
     let (signers, needed) =
-        (seal.signers(&statement, &voters(&trusted, &proven)), proven.checkpoint.min_faults + 1);
+        (attestation.signers(&statement, &voters(&trusted, &proven)), proven.checkpoint.min_faults + 1);
     if signers.len() < needed {
         let valid = counted(signers.len() as u64, "valid signature", "valid signatures");
         return Err(Error::failed(format!("the backup has {valid}, but needs {needed}: it may be forged")));
     }
-    if signers.len() <= liars {
+    if signers.len() <= adversaries {
         let nodes = counted(signers.len() as u64, "node", "nodes");
-        let message = format!("the backup is signed by {nodes}, but {liars} of the present members may lie");
+        let message =
+            format!("the backup is signed by {nodes}, but {adversaries} of the present members may lie");
         return Err(Error::failed(message).hint(older));
     }
     Ok(ids(signers))
@@ -110,17 +111,18 @@ fn combine(
     state: &Digest,
     answers: &[Attestation],
 ) -> Option<Attestation> {
-    let chains = answers.iter().map(|seal| seal.members.clone()).chain([Bytes::new()]);
+    let chains = answers.iter().map(|attestation| attestation.members.clone()).chain([Bytes::new()]);
     let proven = chains.filter_map(|chain| Some(((entry.proven_members)(trusted, &chain).ok()?, chain)));
     let admitted = proven.filter(|(proven, _)| trusted.keys.checkpoint().admits(&proven.checkpoint).is_ok());
     let (proven, members) = admitted.max_by_key(|(proven, _)| proven.checkpoint.index)?;
-    let (mut seal, voters) = (Attestation { members, ..Attestation::default() }, voters(trusted, &proven));
+    let (mut attestation, voters) =
+        (Attestation { members, ..Attestation::default() }, voters(trusted, &proven));
     let statement = Attestation::statement(trusted.cluster_id, state);
     for answer in answers {
         let signers = answer.signers(&statement, &voters);
-        seal.signatures.extend(signers.into_iter().map(|id| (id, answer.signatures[&id])));
+        attestation.signatures.extend(signers.into_iter().map(|id| (id, answer.signatures[&id])));
     }
-    (seal.signatures.len() > proven.checkpoint.min_faults).then_some(seal)
+    (attestation.signatures.len() > proven.checkpoint.min_faults).then_some(attestation)
 }
 
 /// The keys of the voters. Only the founding configuration lacks them.
@@ -147,8 +149,8 @@ mod tests {
             signatures: [(NodeId(id), key(signer).sign(&Attestation::statement(7, &state)))].into(),
         };
         let signers = |answers: &[Attestation]| {
-            let seal = combine(pbft(), &trusted, &state, answers)?;
-            Some(seal.signatures.into_keys().map(|id| id.0).collect::<Vec<_>>())
+            let attestation = combine(pbft(), &trusted, &state, answers)?;
+            Some(attestation.signatures.into_keys().map(|id| id.0).collect::<Vec<_>>())
         };
         let (honest, in_its_name) = (answer(1, 1, state), answer(1, 4, state));
         let (other_state, no_member) = (answer(3, 3, Digest([2; 32])), answer(5, 5, state));

@@ -48,7 +48,7 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
             return Err(Error::usage(format!("{} is not empty; nothing was restored", data_dir.display())));
         }
     }
-    if !config.founders.is_empty() {
+    if !config.bootstrap_members.is_empty() {
         return Err(Error::usage("the configuration is that of a cluster that has run before")
             .hint("restore the backup to a new cluster: see `consensusctl cluster new --help`"));
     }
@@ -59,7 +59,7 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
         )
         .hint("restore it to a new cluster: see `consensusctl cluster new --help`"));
     }
-    let (entry, founding) = (config.entry(), config.founding());
+    let (entry, bootstrap) = (config.entry(), config.bootstrap());
     let mut backup =
         Backup { state: backup.state.machine.for_new_cluster(config.cluster_id, FIRST).into(), ..backup };
     for RestoreTarget { id, data_dir, key_file } in targets {
@@ -68,7 +68,7 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
         let founder = BootstrapMember { id: NodeId(*id), cluster_id: config.cluster_id, keys };
         let options = WalOptions::with_segment_bytes(config.segment_bytes);
         restore_into(&RealDisk, data_dir, backup.digest, || {
-            (entry.found)(&mut backup, data_dir, (&founder, &founding), options)
+            (entry.found)(&mut backup, data_dir, (&founder, &bootstrap), options)
         })?;
     }
     Ok(())
@@ -84,7 +84,7 @@ pub fn salvage(
     let survivor = |&id: &u64| Survivor {
         id: NodeId(id),
         dir: dir.node_dir(id),
-        anchor: dir.node_anchor(id),
+        marker: dir.node_marker(id),
         key: config.member(id).and_then(|member| member.public_key),
     };
     let (entry, trusted) = (config.entry(), trusted_cluster(config));

@@ -126,7 +126,9 @@ impl ClusterConfig {
             text.push_str("insecure = true\n");
         }
         let members = self.members.iter().map(|member| ("member", member));
-        for (section, member) in members.chain(self.founders.iter().map(|founder| ("founder", founder))) {
+        for (section, member) in
+            members.chain(self.bootstrap_members.iter().map(|founder| ("founder", founder)))
+        {
             let address = quoted(&member.address);
             let _ = writeln!(text, "\n[[{section}]]\nid = {}\naddress = {address}", member.id);
             text.push_str(&super::keys::lines(member.public_key.as_ref(), member.key_file.as_deref()));
@@ -188,7 +190,7 @@ pub(super) fn parse(
     config.clients = keys.clients(&file.client)?;
     config.operator_key = keys.key("the operator", file.operator_key.as_ref(), None)?.0;
     // Most founders are still members, with the same keys.
-    config.founders = listed(&file.founder, &mut KeyReader::new(entry))?;
+    config.bootstrap_members = listed(&file.founder, &mut KeyReader::new(entry))?;
     config.first_keys = KeyReader::new(entry).first_keys(&file.first_keys)?;
     config.checkpoint = file.checkpoint.as_ref().map(FileCheckpoint::parse).transpose()?;
     config.client_tls = client_policy(&file.client_tls, &config.members)?;

@@ -183,10 +183,12 @@ impl ClusterConfig {
 
     /// The keys that the cluster started with. They prove all later ones.
     pub fn bootstrap_keys(&self) -> BTreeMap<u64, PublicKey> {
-        let founders = if self.founders.is_empty() { &self.members } else { &self.founders };
-        let founders = founders.iter().filter_map(|member| Some((member.id, member.public_key?)));
+        let bootstrap_members =
+            if self.bootstrap_members.is_empty() { &self.members } else { &self.bootstrap_members };
+        let bootstrap_members =
+            bootstrap_members.iter().filter_map(|member| Some((member.id, member.public_key?)));
         let unchanged = self.other_keys().filter(|_| self.first_keys.is_empty());
-        founders.chain(unchanged).chain(self.first_keys.clone()).collect()
+        bootstrap_members.chain(unchanged).chain(self.first_keys.clone()).collect()
     }
 
     /// Gives a client or the operator another key. Without one, a client is removed.

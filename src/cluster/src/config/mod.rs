@@ -113,7 +113,7 @@ pub struct ClusterConfig {
     pub members: Vec<MemberConfig>,
     /// The members that the cluster started with, if these are others. Then no node starts with `--create`. If the protocol
     /// signs, they prove who the present ones are.
-    pub founders: Vec<MemberConfig>,
+    pub bootstrap_members: Vec<MemberConfig>,
     /// The key of the operator, who signs changes of the members. `None` if the protocol does not sign, or as long as no keys
     /// are generated.
     pub operator_key: Option<PublicKey>,
@@ -152,7 +152,7 @@ impl ClusterConfig {
             cluster_id: new_cluster_id(),
             protocol: protocol.name,
             members: local_members("127.0.0.1", protocol.default_port, protocol.default_nodes as usize),
-            founders: Vec::new(),
+            bootstrap_members: Vec::new(),
             operator_key: None,
             clients: Vec::new(),
             first_keys: BTreeMap::new(),
@@ -176,28 +176,31 @@ impl ClusterConfig {
     }
 
     /// The members that the cluster started with.
-    pub fn founding(&self) -> Configuration {
-        let founders = if self.founders.is_empty() { &self.members } else { &self.founders };
-        Configuration::founding(founders.iter().map(|member| (NodeId(member.id), member.address.clone())))
+    pub fn bootstrap(&self) -> Configuration {
+        let bootstrap_members =
+            if self.bootstrap_members.is_empty() { &self.members } else { &self.bootstrap_members };
+        Configuration::bootstrap(
+            bootstrap_members.iter().map(|member| (NodeId(member.id), member.address.clone())),
+        )
     }
 
     /// The trusted checkpoint: the one in the file, or else the founding members.
     pub fn trusted(&self) -> TrustedCheckpoint {
-        let min_faults = self.entry().max_faults(self.founding().ids().count() as u64) as usize;
+        let min_faults = self.entry().max_faults(self.bootstrap().ids().count() as u64) as usize;
         self.checkpoint.unwrap_or(TrustedCheckpoint { min_faults, ..TrustedCheckpoint::default() })
     }
 
     /// Remembers the members that the cluster started with. Call this before changing them.
-    pub fn keep_founders(&mut self) {
-        if self.founders.is_empty() {
-            self.founders =
+    pub fn keep_bootstrap_members(&mut self) {
+        if self.bootstrap_members.is_empty() {
+            self.bootstrap_members =
                 self.members.iter().map(|member| MemberConfig { key_file: None, ..member.clone() }).collect();
         }
     }
 
     /// Makes the present members and keys those that the cluster starts with.
     pub fn start_over(&mut self) {
-        self.founders.clear();
+        self.bootstrap_members.clear();
         self.first_keys.clear();
         self.checkpoint = None;
     }

@@ -27,7 +27,8 @@ pub enum AdversaryChoice {
         /// Its id.
         id: u64,
         /// Its behaviour, or `None` for the protocol's default.
-        behaviour: Option<String>,
+        #[serde(rename = "behaviour")]
+        attack_kind: Option<String>,
     },
 }
 
@@ -35,7 +36,7 @@ impl AdversaryChoice {
     fn node(&self) -> Option<(u64, Option<&str>)> {
         match self {
             Self::None => None,
-            Self::Node { id, behaviour } => Some((*id, behaviour.as_deref())),
+            Self::Node { id, attack_kind } => Some((*id, attack_kind.as_deref())),
         }
     }
 }
@@ -47,12 +48,12 @@ impl FromStr for AdversaryChoice {
         if text == "none" {
             return Ok(Self::None);
         }
-        let (id, behaviour) = text.split_once('=').map_or((text, None), |(id, name)| (id, Some(name)));
+        let (id, attack_kind) = text.split_once('=').map_or((text, None), |(id, name)| (id, Some(name)));
         let id = id
             .trim()
             .parse()
             .map_err(|_| "use ID or ID=BEHAVIOUR, for example 4 or 4=equivocate, or `none`".to_owned())?;
-        Ok(Self::Node { id, behaviour: behaviour.map(|name| name.trim().to_owned()) })
+        Ok(Self::Node { id, attack_kind: attack_kind.map(|name| name.trim().to_owned()) })
     }
 }
 
@@ -60,8 +61,8 @@ impl fmt::Display for AdversaryChoice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::None => f.write_str("none"),
-            Self::Node { id, behaviour: None } => write!(f, "{id}"),
-            Self::Node { id, behaviour: Some(name) } => write!(f, "{id}={name}"),
+            Self::Node { id, attack_kind: None } => write!(f, "{id}"),
+            Self::Node { id, attack_kind: Some(name) } => write!(f, "{id}={name}"),
         }
     }
 }
@@ -81,18 +82,18 @@ impl Adversaries {
         if nodes.len() < wanted.len() {
             return Err(Error::usage("--malicious none cannot be combined with nodes that lie"));
         }
-        let mut liars = BTreeMap::new();
-        for (id, behaviour) in nodes {
-            let lie = AttackSpec::always(behaviour.map(str::to_owned));
-            let misbehaviour = lie.for_node(entry, config.cluster_id, id)?;
+        let mut adversaries = BTreeMap::new();
+        for (id, attack_kind) in nodes {
+            let lie = AttackSpec::always(attack_kind.map(str::to_owned));
+            let attack = lie.for_node(entry, config.cluster_id, id)?;
             if config.member(id).is_none() {
                 return Err(no_such_node(id, config.members.iter().map(|member| member.id)));
             }
-            if liars.insert(id, misbehaviour.clone()).is_some_and(|other| other != misbehaviour) {
+            if adversaries.insert(id, attack.clone()).is_some_and(|other| other != attack) {
                 return Err(Error::usage(format!("node {id} can only have one behaviour at a time")));
             }
         }
-        Ok(Self(liars))
+        Ok(Self(adversaries))
     }
 
     /// Loads the nodes saved in a cluster's directory, if any.
@@ -115,21 +116,21 @@ impl Adversaries {
     }
 
     /// How a node lies, if it does.
-    pub fn misbehaviour(&self, id: u64) -> Option<&Attack> {
+    pub fn attack(&self, id: u64) -> Option<&Attack> {
         self.0.get(&id)
     }
 
-    /// Makes a node lie, or honest if `misbehaviour` is `None`.
-    pub(crate) fn set(&mut self, id: u64, misbehaviour: Option<Attack>) {
-        match misbehaviour {
-            Some(misbehaviour) => self.0.insert(id, misbehaviour),
+    /// Makes a node lie, or honest if `attack` is `None`.
+    pub(crate) fn set(&mut self, id: u64, attack: Option<Attack>) {
+        match attack {
+            Some(attack) => self.0.insert(id, attack),
             None => self.0.remove(&id),
         };
     }
 
     /// The name of each node's behaviour.
     pub fn attacks(&self) -> BTreeMap<u64, String> {
-        self.0.iter().map(|(id, how)| (*id, how.behaviour.clone())).collect()
+        self.0.iter().map(|(id, how)| (*id, how.attack_kind.clone())).collect()
     }
 
     /// The number of nodes that lie.
@@ -139,12 +140,12 @@ impl Adversaries {
 }
 
 /// A warning if there are more liars than the protocol tolerates with this number of nodes.
-pub fn outside_fault_model(entry: &Entry, nodes: usize, liars: usize) -> Option<String> {
+pub fn outside_fault_model(entry: &Entry, nodes: usize, adversaries: usize) -> Option<String> {
     let tolerated = entry.max_faults(nodes as u64);
-    let verb = if liars == 1 { "lies" } else { "lie" };
+    let verb = if adversaries == 1 { "lies" } else { "lie" };
     let replicas = counted(nodes as u64, "replica", "replicas");
-    (liars as u64 > tolerated).then(|| {
-        format!("{liars} of {replicas} {verb}: outside the fault model, which tolerates {tolerated}")
+    (adversaries as u64 > tolerated).then(|| {
+        format!("{adversaries} of {replicas} {verb}: outside the fault model, which tolerates {tolerated}")
     })
 }
 
@@ -161,11 +162,11 @@ mod tests {
 
     #[test]
     fn liars_are_named_with_or_without_a_behaviour() {
-        let liars = choose("4,1=silent").unwrap();
+        let adversaries = choose("4,1=silent").unwrap();
         let first = consensusctl_protocols::pbft().attacks[0].name;
-        assert_eq!(liars.attacks(), [(1, "silent".to_owned()), (4, first.to_owned())].into());
-        let behaviour = |id| liars.misbehaviour(id).map(|how| how.behaviour.as_str());
-        assert_eq!((behaviour(1), behaviour(2)), (Some("silent"), None));
+        assert_eq!(adversaries.attacks(), [(1, "silent".to_owned()), (4, first.to_owned())].into());
+        let attack_kind = |id| adversaries.attack(id).map(|how| how.attack_kind.as_str());
+        assert_eq!((attack_kind(1), attack_kind(2)), (Some("silent"), None));
         assert_eq!(choose("none").unwrap().count(), 0);
         for text in ["4", "4=silent", "none"] {
             assert_eq!(text.parse::<AdversaryChoice>().unwrap().to_string(), text);
@@ -175,8 +176,8 @@ mod tests {
     #[test]
     fn unknown_nodes_and_behaviours_are_refused_with_the_valid_ones() {
         assert!(choose("9").unwrap_err().hint.unwrap().contains("1, 2, 3, 4"));
-        let behaviour = choose("4=rude").unwrap_err();
-        assert!(behaviour.hint.unwrap().contains("silent: "));
+        let attack_kind = choose("4=rude").unwrap_err();
+        assert!(attack_kind.hint.unwrap().contains("silent: "));
         assert!(choose("4=silent,4").unwrap_err().message.contains("one behaviour at a time"));
         assert!(choose("none,4").unwrap_err().message.contains("cannot be combined"));
         assert!("x=silent".parse::<AdversaryChoice>().unwrap_err().contains("ID=BEHAVIOUR"));
@@ -192,9 +193,9 @@ mod tests {
         let dir = crate::StateDir::new(Some(temp.path().to_owned())).unwrap().cluster("lab").unwrap();
         dir.create().unwrap();
         assert_eq!(Adversaries::load(&dir).unwrap().count(), 0);
-        let liars = choose("4").unwrap();
-        liars.save(&dir).unwrap();
-        assert_eq!(Adversaries::load(&dir).unwrap(), liars);
+        let adversaries = choose("4").unwrap();
+        adversaries.save(&dir).unwrap();
+        assert_eq!(Adversaries::load(&dir).unwrap(), adversaries);
         Adversaries::default().save(&dir).unwrap();
         assert!(!dir.malicious().exists());
     }

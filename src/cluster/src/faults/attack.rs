@@ -11,7 +11,8 @@ use crate::{Error, Result};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttackSpec {
     /// The name of the behaviour, or `None` for the protocol's default.
-    pub behaviour: Option<String>,
+    #[serde(rename = "behaviour")]
+    pub attack_kind: Option<String>,
     /// The target of the lies, for behaviours that have one.
     pub aim: Option<String>,
     /// The probability of a lie, in thousandths.
@@ -24,20 +25,20 @@ pub struct AttackSpec {
 
 impl AttackSpec {
     /// Lies at every opportunity, from the first epoch on, without a particular target.
-    pub const fn always(behaviour: Option<String>) -> Self {
-        Self { behaviour, aim: None, per_mille: Attack::ALWAYS, from_epoch: 0, seed: None }
+    pub const fn always(attack_kind: Option<String>) -> Self {
+        Self { attack_kind, aim: None, per_mille: Attack::ALWAYS, from_epoch: 0, seed: None }
     }
 
     /// The complete settings for one node. Fails if the protocol does not support them. Without a seed, a node makes
     /// the same choices in every run of the cluster, but different ones from other nodes.
     pub fn for_node(&self, entry: &Entry, cluster_id: u64, id: u64) -> Result<Attack> {
-        let Self { behaviour, aim, per_mille, from_epoch, seed } = self.clone();
+        let Self { attack_kind, aim, per_mille, from_epoch, seed } = self.clone();
         let default = entry.attacks.first().ok_or_else(|| only_crashes(entry))?.name;
-        let behaviour = behaviour.unwrap_or_else(|| default.to_owned());
+        let attack_kind = attack_kind.unwrap_or_else(|| default.to_owned());
         let seed = seed.unwrap_or_else(|| seed_of(cluster_id, id));
-        let misbehaviour = Attack { behaviour, aim, per_mille, from_epoch, seed };
-        check(&misbehaviour, entry)?;
-        Ok(misbehaviour)
+        let attack = Attack { attack_kind, aim, per_mille, from_epoch, seed };
+        check(&attack, entry)?;
+        Ok(attack)
     }
 }
 
@@ -49,11 +50,11 @@ fn seed_of(cluster_id: u64, id: u64) -> u64 {
 }
 
 /// Checks that nodes of the protocol support this behaviour and its settings.
-pub(crate) fn check(misbehaviour: &Attack, entry: &Entry) -> Result<()> {
+pub(crate) fn check(attack: &Attack, entry: &Entry) -> Result<()> {
     if entry.attacks.is_empty() {
         return Err(only_crashes(entry));
     }
-    (entry.check_attack)(misbehaviour).map_err(|why| Error::usage(why).hint(known(entry)))
+    (entry.check_attack)(attack).map_err(|why| Error::usage(why).hint(known(entry)))
 }
 
 /// Lists the behaviours of a protocol, for hints.

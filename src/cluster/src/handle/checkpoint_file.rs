@@ -70,7 +70,7 @@ impl CheckpointStore for CheckpointFiles {
     fn given(&self) -> Option<(TrustedCheckpoint, Configuration)> {
         let config = ClusterConfig::load(self.config.as_ref()?).ok()?;
         let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
-        (config.cluster_id == self.cluster_id).then(|| (config.trusted(), Configuration::founding(members)))
+        (config.cluster_id == self.cluster_id).then(|| (config.trusted(), Configuration::bootstrap(members)))
     }
 
     fn save(&self, TrustedCheckpoint { index, digest, .. }: TrustedCheckpoint) {

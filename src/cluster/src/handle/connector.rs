@@ -87,7 +87,7 @@ impl Connector {
         let voters = QuorumConfig {
             cluster_id: config.cluster_id,
             members: members.collect(),
-            founding: config.founding(),
+            bootstrap: config.bootstrap(),
             id: NodeId(id),
             keys: keys::ring(config, id, file)?,
             checkpoints: None,

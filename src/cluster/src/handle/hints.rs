@@ -63,9 +63,11 @@ impl ClusterDir {
             }
             Request::SetAttack { ids, lie: None } => format!("byzantine clear {}", list(ids)),
             Request::SetAttack { ids, lie: Some(lie) } => {
-                let behaviour =
-                    lie.behaviour.as_ref().map_or_else(String::new, |name| format!(" {}", shell_word(name)));
-                format!("byzantine set {}{behaviour}", list(ids))
+                let attack_kind = lie
+                    .attack_kind
+                    .as_ref()
+                    .map_or_else(String::new, |name| format!(" {}", shell_word(name)));
+                format!("byzantine set {}{attack_kind}", list(ids))
             }
             Request::Info
             | Request::Page { .. }

@@ -55,7 +55,7 @@ impl Roster {
             log: None,
             disk: DiskFault::Ok,
             malicious: None,
-            misbehaviour: None,
+            attack: None,
         };
         let mut nodes: Vec<NodeInfo> = members.into_iter().map(node).collect();
         nodes.sort_by_key(|node| node.id);

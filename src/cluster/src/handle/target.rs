@@ -60,7 +60,7 @@ pub fn resolve(targets: &[Target], status: &ClusterStatus, dir: &ClusterDir) -> 
                 ids.insert(*id);
             }
             Target::Id(id) => {
-                let (words, all) = (status.entry().words, joined(&all));
+                let (words, all) = (status.entry().vocabulary, joined(&all));
                 let (leader, follower) = (words.leader, words.follower);
                 return Err(Error::usage(format!("there is no node {id}"))
                     .hint(format!("valid targets are {all}, `{leader}`, `{follower}` and `all`")));
@@ -76,7 +76,7 @@ pub fn resolve(targets: &[Target], status: &ClusterStatus, dir: &ClusterDir) -> 
                         node.id != leader && node.state == NodeState::Running && !ids.contains(&node.id)
                     })
                     .ok_or_else(|| {
-                        Error::failed(format!("no {} is running", status.entry().words.follower))
+                        Error::failed(format!("no {} is running", status.entry().vocabulary.follower))
                     })?;
                 ids.insert(follower.id);
             }
@@ -88,7 +88,7 @@ pub fn resolve(targets: &[Target], status: &ClusterStatus, dir: &ClusterDir) -> 
 
 fn no_leader(status: &ClusterStatus, dir: &ClusterDir) -> Error {
     let why = if status.why.is_empty() { String::new() } else { format!(": {}", status.why.join("; ")) };
-    let word = status.entry().words.leader;
+    let word = status.entry().vocabulary.leader;
     let wait = dir.command(format!("wait --until {word}"));
     Error::failed(format!("the cluster {} has no {word}{why}", status.name))
         .hint(format!("name a node by its id, or wait for a {word} with: {wait}"))

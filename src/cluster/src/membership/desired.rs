@@ -92,9 +92,9 @@ impl DesiredMembers {
         let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), self.voters());
         let is_down = |id: &u64| status.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
         // The evidence is not checked here, so a liar must not be its only witness. Honest replicas pass it on at once.
-        let liars = status.entry().liars(before.len());
+        let adversaries = status.entry().adversaries(before.len());
         let is_convicted =
-            |id: &u64| status.convicted.iter().any(|one| one.id == *id && one.held_by.len() > liars);
+            |id: &u64| status.convicted.iter().any(|one| one.id == *id && one.held_by.len() > adversaries);
         let faulty: BTreeSet<u64> =
             before.iter().copied().filter(|id| is_down(id) || is_convicted(id)).collect();
         let spare = |voters: &BTreeSet<u64>| {

@@ -58,7 +58,7 @@ impl AnyCluster {
     pub(crate) fn prepare_hosts(&mut self, change: &MembershipRequest) -> Result<()> {
         let (mut config, dir) = self.config()?;
         let before = config.members.clone();
-        config.keep_founders();
+        config.keep_bootstrap_members();
         for DesiredMember { id, address, .. } in &change.set {
             let known = config.member(id.0).cloned();
             let address = address.clone().or_else(|| known.as_ref().map(|known| known.address.clone()));
@@ -102,7 +102,7 @@ impl AnyCluster {
             // The folder stays if someone has put other files into it.
             let _ = fs::remove_dir(folder.join(KEYS)).and_then(|()| fs::remove_dir(&folder));
         }
-        config.keep_founders();
+        config.keep_bootstrap_members();
         config.members.retain(|member| !left.contains(&member.id));
         self.update(&config)
     }

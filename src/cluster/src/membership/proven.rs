@@ -35,10 +35,10 @@ pub(crate) async fn proven_members(
     status: &ClusterStatus,
 ) -> Result<Proven, String> {
     let (entry, trusted, checkpoint) = (config.entry(), trusted_cluster(config), config.trusted());
-    let founding = Proven::new(status, (&config.founding()).into(), checkpoint);
-    let mut newest = (checkpoint.index == Index::ZERO).then_some(founding);
+    let bootstrap = Proven::new(status, (&config.bootstrap()).into(), checkpoint);
+    let mut newest = (checkpoint.index == Index::ZERO).then_some(bootstrap);
     let claimed = |node: &ObservedNode| Some(node.report.as_ref()?.configuration.index);
-    let wanted = vouched(entry.liars(status.nodes.len()), status.nodes.iter().filter_map(claimed));
+    let wanted = vouched(entry.adversaries(status.nodes.len()), status.nodes.iter().filter_map(claimed));
     let ask = |address: String| async move {
         access.control_client(&address)?.with_timeout(ANSWER).member_proofs().await
     };

@@ -192,7 +192,8 @@ impl AnyCluster {
     /// Signs a change, has the cluster execute it, and waits until there is a later configuration.
     async fn order(&mut self, change: MembershipChange) -> Result<()> {
         let (config, secret) = (self.config()?.0, self.operator()?.1);
-        let min_faults = config.entry().liars(change.members.values().filter(|seat| seat.votes).count());
+        let min_faults =
+            config.entry().adversaries(change.members.values().filter(|seat| seat.votes).count());
         if min_faults < config.trusted().min_faults {
             write_checkpoint(
                 &self.required_file()?,
@@ -276,7 +277,7 @@ fn votes(member: &MemberReport) -> bool {
 /// Its reasons for not being healthy do not count, because they include the cluster's alarms and its links to a liar.
 fn has_everything(status: &ClusterStatus, now: &ConfigurationReport, id: u64) -> bool {
     let applied = now.voters().filter_map(|id| status.node(id).and_then(ObservedNode::applied));
-    let goal = vouched(status.entry().liars(now.voters().count()), applied).unwrap_or_default();
+    let goal = vouched(status.entry().adversaries(now.voters().count()), applied).unwrap_or_default();
     status.node(id).and_then(|node| node.report.as_ref()).is_some_and(|report| {
         report.configuration.index >= now.index
             && !report.replica.needs_key

@@ -121,7 +121,7 @@ pub(crate) fn trusted_cluster(config: &ClusterConfig) -> TrustedCluster {
     let keys = config.bootstrap_keys().into_iter().map(|(id, key)| (NodeId(id), key)).collect();
     TrustedCluster {
         cluster_id: config.cluster_id,
-        members: config.founding().ids().collect(),
+        members: config.bootstrap().ids().collect(),
         keys: Keys::public_only(keys).trusting(config.trusted()),
     }
 }

@@ -161,7 +161,7 @@ impl ClusterDir {
     }
 
     /// The file in which a node writes down how far it is; see [`RollbackMarker`](consensusctl_wal::RollbackMarker).
-    pub(crate) fn node_anchor(&self, id: u64) -> PathBuf {
+    pub(crate) fn node_marker(&self, id: u64) -> PathBuf {
         self.path.join(format!("node-{id}.anchor"))
     }
 

@@ -51,7 +51,7 @@ impl AnyCluster {
         let key = keys::create_key(&next, id)?;
         self.order_key(id, Some(key)).await?;
         if let Some(position) = config.members.iter().position(|member| member.id == id) {
-            config.keep_founders();
+            config.keep_bootstrap_members();
             config.members[position].public_key = Some(key);
         } else {
             config.set_key(id, Some((key, file.clone())));

@@ -104,7 +104,7 @@ pub async fn run(
 /// What to run, decided before anything is changed.
 struct Plan {
     config: ClusterConfig,
-    liars: Adversaries,
+    adversaries: Adversaries,
     /// A warning for the user.
     warning: Option<String>,
 }
@@ -141,10 +141,10 @@ impl Boot {
         if *fresh {
             options.check_fresh(dir)?;
         }
-        let liars = options.liars(dir, &config, *fresh)?;
+        let adversaries = options.adversaries(dir, &config, *fresh)?;
         keys::check(&config, dir, *fresh, &options.fresh_command(dir))?;
         let warning = exposure(&config);
-        Ok(Plan { config, liars, warning })
+        Ok(Plan { config, adversaries, warning })
     }
 }
 
@@ -156,7 +156,7 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
         let processes = counted(reaped.len() as u64, "process", "processes");
         progress(format!("killed {processes} left by a killed supervisor"));
     }
-    let Plan { mut config, liars, warning } = boot.plan()?;
+    let Plan { mut config, adversaries, warning } = boot.plan()?;
     check_free(&config.members)?;
     if let Some(warning) = warning {
         progress(format!("warning: {warning}"));
@@ -187,15 +187,15 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
     }
     replace(&dir.config(), &config.to_toml())?;
     remove_if_there(&dir.restoring())?;
-    liars.save(dir)?;
+    adversaries.save(dir)?;
     if let Some(warning) =
-        assignment::outside_fault_model(config.entry(), config.members.len(), liars.count())
+        assignment::outside_fault_model(config.entry(), config.members.len(), adversaries.count())
     {
         tracing::warn!("{warning}");
     }
     Ok(SupervisorSetup {
         config,
-        liars,
+        adversaries,
         dir: dir.clone(),
         in_process: boot.in_process,
         program: boot.program.clone(),

@@ -34,7 +34,7 @@ impl Supervisor {
     ) -> Result<()> {
         self.require_changing_members()?;
         let mut config = self.config()?;
-        config.keep_founders();
+        config.keep_bootstrap_members();
         let mut new: Vec<MemberConfig> = Vec::new();
         let ids: BTreeSet<u64> = nodes.keys().copied().collect();
         for (id, address) in nodes.into_iter().filter(|(id, _)| config.member(*id).is_none()) {
@@ -81,14 +81,14 @@ impl Supervisor {
         }
         self.end(&ids, KillSignal::Term, "removed from the cluster").await?;
         let mut config = self.config()?;
-        config.keep_founders();
+        config.keep_bootstrap_members();
         config.members.retain(|member| !ids.contains(&member.id));
         self.save(&config)?;
         self.set_members(&config);
         for id in ids {
             clean_if_there(&self.setup.dir.node_dir(id))?;
             remove_if_there(&certificate_file(self.setup.dir.path(), id))?;
-            remove_if_there(&self.setup.dir.node_anchor(id))?;
+            remove_if_there(&self.setup.dir.node_marker(id))?;
             remove_if_there(&self.setup.dir.key(id))?;
         }
         Ok(())
@@ -117,7 +117,7 @@ impl Supervisor {
         if self.setup.config.entry().signs {
             // It has forgotten what it signed, so it must not sign with the same key again.
             let mut config = self.config()?;
-            config.keep_founders();
+            config.keep_bootstrap_members();
             let file = self.setup.dir.key(id);
             let key = keys::create_key(&keys::successor_of(&file), id)?;
             if let Some(member) = config.members.iter_mut().find(|member| member.id == id) {
@@ -127,7 +127,7 @@ impl Supervisor {
             keys::secret_of(&config, id, &file)?;
             self.set_members(&config);
         }
-        remove_if_there(&self.setup.dir.node_anchor(id))?;
+        remove_if_there(&self.setup.dir.node_marker(id))?;
         self.let_join(id);
         let failed = self.start(&one).await;
         self.all_started(&failed, 1)?;

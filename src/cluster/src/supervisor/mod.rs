@@ -41,7 +41,7 @@ pub struct SupervisorSetup {
     /// The configuration of the cluster.
     pub config: ClusterConfig,
     /// The nodes that lie when the cluster comes up.
-    pub liars: Adversaries,
+    pub adversaries: Adversaries,
     /// The cluster's directory.
     pub dir: ClusterDir,
     /// Whether nodes run as tasks in the supervisor instead of as processes.
@@ -77,7 +77,7 @@ struct State {
     slots: BTreeMap<u64, Slot>,
     partition: Partition,
     links: Vec<LinkFault>,
-    liars: Adversaries,
+    adversaries: Adversaries,
 }
 
 /// The place of a member, whether or not it is running.
@@ -101,10 +101,10 @@ impl Supervisor {
     /// A supervisor whose nodes are all down.
     pub fn new(setup: SupervisorSetup) -> Arc<Self> {
         let slots = setup.config.members.iter().map(|member| (member.id, Slot::default())).collect();
-        let liars = setup.liars.clone();
+        let adversaries = setup.adversaries.clone();
         let (members, programs) = (setup.config.members.clone(), Programs::new(setup.program.clone()));
         let (partition, links) = (Partition::default(), Vec::new());
-        let state = Mutex::new(State { members, programs, slots, partition, links, liars });
+        let state = Mutex::new(State { members, programs, slots, partition, links, adversaries });
         let (phase, _) = watch::channel(Phase::Starting);
         Arc::new(Self { setup, state, changing: tokio::sync::Mutex::new(()), phase, page: OnceCell::new() })
     }
@@ -229,8 +229,8 @@ impl Supervisor {
                 why: slot.why.clone().filter(|_| slot.member.is_none()),
                 log: Some(self.log_of(member.id)),
                 disk: slot.disk,
-                malicious: state.liars.misbehaviour(member.id).map(|how| how.behaviour.clone()),
-                misbehaviour: state.liars.misbehaviour(member.id).cloned(),
+                malicious: state.adversaries.attack(member.id).map(|how| how.attack_kind.clone()),
+                attack: state.adversaries.attack(member.id).cloned(),
             })
         });
         Info {
@@ -262,9 +262,9 @@ impl Supervisor {
             return Err(Error::failed("the cluster is being taken down"));
         }
         let (config, dir) = (self.config()?, &self.setup.dir);
-        let founding = (!dir.served().exists()).then_some(DataId::BOOTSTRAP.0);
+        let bootstrap = (!dir.served().exists()).then_some(DataId::BOOTSTRAP.0);
         let program = state.programs.of(id).to_owned();
-        let (blocked, malicious) = (state.partition.blocked(id), state.liars.misbehaviour(id).cloned());
+        let (blocked, malicious) = (state.partition.blocked(id), state.adversaries.attack(id).cloned());
         let links = state.links.clone();
         let slot = state.slots.get_mut(&id).ok_or_else(|| Error::usage(format!("there is no node {id}")))?;
         if slot.member.is_some() {
@@ -278,8 +278,8 @@ impl Supervisor {
         let start = NodeStart {
             id,
             data_dir: dir.node_dir(id),
-            create: if slot.joins { Some(new_data_id().0) } else { founding },
-            anchor: Some(dir.node_anchor(id)),
+            create: if slot.joins { Some(new_data_id().0) } else { bootstrap },
+            marker: Some(dir.node_marker(id)),
             laboratory: true,
             blocked,
             links,
@@ -391,14 +391,14 @@ impl Supervisor {
     }
 
     /// The nodes that lie.
-    pub(crate) fn liars(&self) -> Adversaries {
-        self.state().liars.clone()
+    pub(crate) fn adversaries(&self) -> Adversaries {
+        self.state().adversaries.clone()
     }
 
     /// Replaces the set of nodes that lie, and saves it for the next `up`.
-    pub(crate) fn set_liars(&self, liars: Adversaries) -> Result<()> {
-        liars.save(&self.setup.dir)?;
-        self.state().liars = liars;
+    pub(crate) fn set_liars(&self, adversaries: Adversaries) -> Result<()> {
+        adversaries.save(&self.setup.dir)?;
+        self.state().adversaries = adversaries;
         Ok(())
     }
 

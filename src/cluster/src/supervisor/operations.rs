@@ -240,11 +240,11 @@ impl Supervisor {
         if entry.attacks.is_empty() {
             return Err(only_crashes(entry));
         }
-        let before = self.liars();
+        let before = self.adversaries();
         let mut after = before.clone();
         for id in ids {
-            let misbehaviour = lie.as_ref().map(|lie| lie.for_node(entry, cluster_id, *id));
-            after.set(*id, misbehaviour.transpose()?);
+            let attack = lie.as_ref().map(|lie| lie.for_node(entry, cluster_id, *id));
+            after.set(*id, attack.transpose()?);
         }
         if lie.is_some() {
             self.require_running(ids, "made to lie")?;
@@ -295,5 +295,5 @@ async fn hand_faults(
     client.set_partition(&blocked).await.map_err(|error| error.to_string())?;
     client.set_link_faults(&links).await.map_err(|error| error.to_string())?;
     client.set_disk_fault(node.disk.into()).await.map_err(|error| error.to_string())?;
-    client.set_misbehaviour(node.misbehaviour.as_ref()).await.map_err(|error| error.to_string())
+    client.set_misbehaviour(node.attack.as_ref()).await.map_err(|error| error.to_string())
 }

@@ -287,5 +287,6 @@ pub struct NodeInfo {
     /// The name of its behaviour, if it was made to lie.
     pub malicious: Option<String>,
     /// All settings of that behaviour.
-    pub misbehaviour: Option<Attack>,
+    #[serde(rename = "misbehaviour")]
+    pub attack: Option<Attack>,
 }

@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_change_names_all_members() {
-        let now = Configuration::founding([(NodeId(1), "a:1".to_owned()), (NodeId(2), "b:1".to_owned())]);
+        let now = Configuration::bootstrap([(NodeId(1), "a:1".to_owned()), (NodeId(2), "b:1".to_owned())]);
         let change = |set, remove: &[u64], if_index| {
             let remove = remove.iter().copied().map(NodeId).collect();
             MembershipRequest { set, remove, if_index }.from(&now).map(|change| change.members)

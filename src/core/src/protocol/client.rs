@@ -93,7 +93,7 @@ pub struct ClientSetup {
     /// The id of the cluster.
     pub cluster_id: u64,
     /// The members that it started with. The client follows all later changes, which they prove.
-    pub founding: Configuration,
+    pub bootstrap: Configuration,
     /// Where to ask for later members: replicas to which the client has links.
     pub contacts: Vec<NodeId>,
     /// The client's secret key, the public ones of the members that the cluster started with, and its trusted checkpoint.

@@ -24,8 +24,8 @@ use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, Sn
 use status::{Status, TraceEvent};
 use vocabulary::Vocabulary;
 
+use crate::byzantine::attack::{Attack, AttackKind};
 use crate::byzantine::evidence::{Judgement, Proofs, ProvenMembers, TrustedCluster};
-use crate::byzantine::misbehaviour::{Attack, AttackKind};
 use crate::codec::{Decode, Encode};
 use crate::keys::Keys;
 #[cfg(doc)]
@@ -188,14 +188,14 @@ pub trait Protocol: Sized + Send + 'static {
     const ATTACKS: &'static [AttackKind] = &[];
 
     /// Refuses a misbehaviour that no replica supports: an unknown behaviour, or an invalid target.
-    fn check_attack(misbehaviour: &Attack) -> Result<(), String> {
-        misbehaviour.check(Self::ATTACKS)
+    fn check_attack(attack: &Attack) -> Result<(), String> {
+        attack.check(Self::ATTACKS)
     }
 
     /// Makes the replica lie from now on; `None` makes it honest again. Refuses whatever
     /// [`check_attack`](Self::check_attack) refuses. For test clusters only; the caller must ensure that.
-    fn set_attack(&mut self, misbehaviour: Option<Attack>) -> Result<(), String> {
-        match misbehaviour {
+    fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
+        match attack {
             None => Ok(()),
             Some(_) => {
                 Err(format!("{} tolerates crashes only: its replicas cannot be made to lie", Self::NAME))

@@ -158,9 +158,9 @@ pub trait Simulated: Protocol {
 /// Checks the protocol's invariants. It is informed of every effect of every node and keeps what it needs, so that the
 /// cost of a check depends only on what the step changed. Only [`new`](Self::new) is required.
 pub trait InvariantChecker<P: Protocol>: Send {
-    /// Starts with all nodes empty. The cluster starts with the first `founding` of them. Most events of `liars` are
+    /// Starts with all nodes empty. The cluster starts with the first `bootstrap` of them. Most events of `adversaries` are
     /// not reported, because no invariant applies to them.
-    fn new(nodes: &[NodeId], founding: usize, liars: &[NodeId]) -> Self;
+    fn new(nodes: &[NodeId], bootstrap: usize, adversaries: &[NodeId]) -> Self;
 
     /// The node's protocol wrote a record, which is not durable yet.
     fn wrote(&mut self, _node: NodeId, _lsn: Lsn, _record: P::Record) -> CheckResult {

@@ -83,11 +83,11 @@ impl Protocol for SingleNode {
         Status::default()
     }
 
-    fn set_attack(&mut self, misbehaviour: Option<Attack>) -> Result<(), String> {
-        if let Some(misbehaviour) = &misbehaviour {
-            Self::check_attack(misbehaviour)?;
+    fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
+        if let Some(attack) = &attack {
+            Self::check_attack(attack)?;
         }
-        self.babbles = misbehaviour.is_some();
+        self.babbles = attack.is_some();
         Ok(())
     }
 }

@@ -63,7 +63,8 @@ pub struct NodeStatus {
     /// The peers that a partition cuts it off from.
     pub blocked: Vec<u64>,
     /// How it was told to lie; `None` if it is honest.
-    pub misbehaviour: Option<Attack>,
+    #[serde(rename = "misbehaviour")]
+    pub attack: Option<Attack>,
 }
 
 impl NodeStatus {
@@ -72,9 +73,9 @@ impl NodeStatus {
     pub fn reported(mut self) -> Self {
         const FAR: u64 = 1_000_000_000;
         let lies = |how: &Attack| {
-            how.behaviour == AttackKind::FALSE_STATUS.name && how.from_epoch <= self.replica.epoch
+            how.attack_kind == AttackKind::FALSE_STATUS.name && how.from_epoch <= self.replica.epoch
         };
-        if !self.misbehaviour.as_ref().is_some_and(lies) {
+        if !self.attack.as_ref().is_some_and(lies) {
             return self;
         }
         let (replica, members) = (&mut self.replica, &mut self.configuration);

@@ -49,7 +49,7 @@ impl Replica {
                 wal: WalOptions::with_segment_bytes(16 << 10),
                 piece_bytes: PIECE_BYTES,
                 options,
-                misbehaviour: None,
+                attack: None,
             },
             Store::default(),
         )?;

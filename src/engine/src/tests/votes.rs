@@ -45,7 +45,7 @@ impl Replica {
             wal: WalOptions::with_segment_bytes(16 << 10),
             piece_bytes: PIECE_BYTES,
             options: NoOptions::default(),
-            misbehaviour: None,
+            attack: None,
         };
         let stages = open::<SingleNode, _>(
             Arc::new(disk.clone()),

@@ -161,13 +161,13 @@ pub(crate) fn expire(
     mvcc: &mut Mvcc,
     rules: &StoreConfig,
     place: usize,
-    findings: &[ExpiryVote],
+    expiry_votes: &[ExpiryVote],
 ) -> Response {
     let mut expired = Vec::new();
-    for finding in findings {
+    for finding in expiry_votes {
         // As in etcd, each lease ends at a revision of its own.
         let mut writer = mvcc.write();
-        if writer.found(*finding, place) >= rules.findings && writer.revoke(finding.lease) {
+        if writer.found(*finding, place) >= rules.expiry_votes && writer.revoke(finding.lease) {
             expired.push(finding.lease);
         }
         writer.finish();

@@ -45,8 +45,8 @@ impl Expiry {
         if self.timers.len() != leases.len() {
             self.reconcile(now, leases);
         }
-        let mut findings = Vec::new();
-        while findings.len() < MAX_FINDINGS
+        let mut expiry_votes = Vec::new();
+        while expiry_votes.len() < MAX_FINDINGS
             && let Some((at, lease)) = self.due.first().copied().filter(|(at, _)| *at <= now)
         {
             self.due.remove(&(at, lease));
@@ -58,9 +58,9 @@ impl Expiry {
             }
             *due = now + REPEAT;
             self.due.insert((*due, lease));
-            findings.push(finding);
+            expiry_votes.push(finding);
         }
-        findings
+        expiry_votes
     }
 
     /// How much of a renewal's time is left.

@@ -60,7 +60,7 @@ mod tests {
     fn after_upkeep(trusts_nodes: bool, settings: &[(Option<u64>, u64)]) -> Store {
         let members = (1..=settings.len() as u64).map(NodeId).collect();
         let mut store =
-            Store::under(StoreConfig { members, trusts_nodes, findings: 2, ..StoreConfig::default() });
+            Store::under(StoreConfig { members, trusts_nodes, expiry_votes: 2, ..StoreConfig::default() });
         for _ in 0..20 {
             store.execute(&Op::Put(PutRequest { key: "k".into(), ..PutRequest::default() })).unwrap();
         }

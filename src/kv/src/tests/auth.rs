@@ -3,7 +3,7 @@
 use consensusctl_core::machine::*;
 use consensusctl_core::{
     Committed, Decode, Encode, Epoch, FaultModel, Index, NodeId, Proposal, RequestId, Scheme, SecretKey,
-    StateMachine as _, WallTime,
+    WallTime,
 };
 use consensusctl_engine::ApplyResult;
 
@@ -58,7 +58,7 @@ fn bft() -> StoreConfig {
     StoreConfig {
         members: [1, 2, 3, 4].map(NodeId).into(),
         trusts_nodes: false,
-        findings: 2,
+        expiry_votes: 2,
         ..StoreConfig::default()
     }
 }

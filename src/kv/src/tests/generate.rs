@@ -101,9 +101,9 @@ fn alarm_op() -> impl Strategy<Value = AlarmOp> {
 /// The rules of clusters in which one or two replicas must find a lease expired.
 pub(super) fn rules() -> impl Strategy<Value = StoreConfig> {
     let members = || [1, 2, 3, 4].map(NodeId).into();
-    (1..3_usize).prop_map(move |findings| StoreConfig {
+    (1..3_usize).prop_map(move |expiry_votes| StoreConfig {
         members: members(),
-        findings,
+        expiry_votes,
         ..StoreConfig::default()
     })
 }

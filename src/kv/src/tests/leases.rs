@@ -1,7 +1,7 @@
 //! Leases: the rules that the model cannot show, because it knows no origins and no limits.
 
+use consensusctl_core::NodeId;
 use consensusctl_core::machine::*;
-use consensusctl_core::{NodeId, StateMachine as _};
 
 use super::{Store, bytes, get, put};
 use crate::*;
@@ -31,7 +31,7 @@ fn expire(store: &mut Store, by: u64, lease: i64, renewal: u64) -> Result<LeaseR
 fn store() -> Store {
     let members = [1, 2, 3, 4].map(NodeId).into();
     let mut store =
-        Store::from(crate::Store::under(StoreConfig { members, findings: 2, ..StoreConfig::default() }));
+        Store::from(crate::Store::under(StoreConfig { members, expiry_votes: 2, ..StoreConfig::default() }));
     execute(&mut store, LeaseOp::Grant { id: 7, ttl: 10 }).unwrap();
     store.execute(&Op::Put(PutRequest { lease: 7, ..put("a", "x") })).unwrap();
     store

@@ -27,8 +27,8 @@ proptest! {
             let before = store.revision();
             let (reply, expected) = match op {
                 Ok(op) => (store.execute(op), model.execute(op)),
-                Err((by, findings)) => {
-                    (store.maintain(*by, &Maintenance::ExpireLeases(findings.clone())), model.expire(*by, findings))
+                Err((by, expiry_votes)) => {
+                    (store.maintain(*by, &Maintenance::ExpireLeases(expiry_votes.clone())), model.expire(*by, expiry_votes))
                 }
             };
             prop_assert_eq!(reply, expected, "{:?}", op);

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use consensusctl_core::machine::*;
 use consensusctl_core::{
-    Committed, Encode, Epoch, FaultModel, NodeId, Outcome, Proposal, RequestId, RequestStatus,
-    StateMachine as _, WallTime,
+    Committed, Encode, Epoch, FaultModel, NodeId, Outcome, Proposal, RequestId, RequestStatus, WallTime,
 };
 use consensusctl_engine::ApplyResult;
 use proptest::prelude::*;

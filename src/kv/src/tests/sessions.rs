@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use consensusctl_core::machine::*;
-use consensusctl_core::{Committed, Encode, Epoch, NodeId, Proposal, RequestId, StateMachine as _, WallTime};
+use consensusctl_core::{Committed, Encode, Epoch, NodeId, Proposal, RequestId, WallTime};
 use consensusctl_engine::ApplyResult;
 use proptest::prelude::*;
 

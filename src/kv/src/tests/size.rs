@@ -1,7 +1,7 @@
 //! The size that the store reports.
 
+use consensusctl_core::FaultModel;
 use consensusctl_core::machine::*;
-use consensusctl_core::{FaultModel, StateMachine as _};
 
 use super::Store;
 use crate::*;

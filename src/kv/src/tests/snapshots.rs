@@ -5,8 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_core::machine::*;
 use consensusctl_core::{
-    Committed, Digest, Encode, Epoch, FaultModel, Index, NodeId, Proposal, RequestId, StateMachine as _,
-    WallTime,
+    Committed, Digest, Encode, Epoch, FaultModel, Index, NodeId, Proposal, RequestId, WallTime,
 };
 use proptest::prelude::*;
 

@@ -19,7 +19,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let mut seen = BTreeSet::from(WITH_OCCASION.map(|scenario| scenario.name));
     let attacks = protocols().flat_map(|entry| entry.attacks);
     let mut scenarios: Vec<Scenario> =
-        attacks.clone().filter(|behaviour| seen.insert(behaviour.name)).map(for_behaviour).collect();
+        attacks.clone().filter(|attack_kind| seen.insert(attack_kind.name)).map(for_behaviour).collect();
     // This scenario needs a behaviour that can be aimed at the writes of one client.
     if attacks.clone().any(byzantine::can_target_keys) {
         scenarios.push(NEGLECTED_CLIENT);
@@ -31,18 +31,18 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 
 /// The scenario for one behaviour, first of the first primary and then of a backup. It leaks its texts, which is fine
 /// because it is created only once.
-fn for_behaviour(behaviour: &AttackKind) -> Scenario {
-    let result = match behaviour.proof {
+fn for_behaviour(attack_kind: &AttackKind) -> Scenario {
+    let result = match attack_kind.proof {
         Proof::Due => "tolerated and convicted",
         Proof::Possible => "tolerated",
         Proof::Never => "tolerated, without proof",
     };
-    let shows = format!("{result}, as the first primary and as a backup: {}", behaviour.summary);
+    let shows = format!("{result}, as the first primary and as a backup: {}", attack_kind.summary);
     Scenario {
         suite: SUITE,
-        name: behaviour.name,
+        name: attack_kind.name,
         shows: shows.leak(),
-        cluster: ClusterSpec { liars: Some(vec![(1, behaviour.name)].leak()), ..BFT },
+        cluster: ClusterSpec { adversaries: Some(vec![(1, attack_kind.name)].leak()), ..BFT },
         script: |cluster| Box::pin(byzantine::one_behaviour(cluster)),
     }
 }
@@ -73,7 +73,7 @@ const WITH_OCCASION: [Scenario; 4] = [
         suite: SUITE,
         name: "usurp",
         shows: "a replica is not root: alone, it cannot disable auth, compact the history, raise alarms or end tokens",
-        cluster: ClusterSpec { liars: Some(&[(2, "usurp")]), ..BFT },
+        cluster: ClusterSpec { adversaries: Some(&[(2, "usurp")]), ..BFT },
         script: |cluster| Box::pin(byzantine::usurp(cluster)),
     },
 ];
@@ -106,6 +106,6 @@ const TWO_LIARS: Scenario = Scenario {
     suite: SUITE,
     name: "two-liars",
     shows: "the status warns that two liars of four are outside the fault model, where nothing is guaranteed",
-    cluster: ClusterSpec { liars: Some(&[(1, "equivocate"), (2, "accomplice")]), ..BFT },
+    cluster: ClusterSpec { adversaries: Some(&[(1, "equivocate"), (2, "accomplice")]), ..BFT },
     script: |cluster| Box::pin(byzantine::two_liars(cluster)),
 };

@@ -135,7 +135,7 @@ const FIXED: &[Scenario] = &[
         suite: "lease",
         name: "liar",
         shows: "a lying replica neither ends nor prolongs a lease, and gives nobody a lock that another client has",
-        cluster: ClusterSpec { liars: Some(&[(1, "equivocate")]), ..BFT },
+        cluster: ClusterSpec { adversaries: Some(&[(1, "equivocate")]), ..BFT },
         script: |cluster| Box::pin(lease::liar(cluster)),
     },
     Scenario {
@@ -198,7 +198,7 @@ const FIXED: &[Scenario] = &[
         suite: "pbft",
         name: "byzantine-tolerance",
         shows: "a backup that votes for wrong digests does no harm",
-        cluster: ClusterSpec { liars: Some(&[(4, "wrong-digest")]), ..BFT },
+        cluster: ClusterSpec { adversaries: Some(&[(4, "wrong-digest")]), ..BFT },
         script: |cluster| Box::pin(byzantine::byzantine_tolerance(cluster)),
     },
     Scenario {
@@ -226,21 +226,21 @@ const FIXED: &[Scenario] = &[
         suite: "pbft",
         name: "equivocating-primary",
         shows: "a first primary that sends each backup a different batch is replaced, and no two replicas diverge",
-        cluster: ClusterSpec { liars: Some(&[(1, "equivocate")]), ..BFT },
+        cluster: ClusterSpec { adversaries: Some(&[(1, "equivocate")]), ..BFT },
         script: |cluster| Box::pin(byzantine::lying_primary(cluster)),
     },
     Scenario {
         suite: "pbft",
         name: "silent-primary",
         shows: "a first primary that sends nothing is replaced",
-        cluster: ClusterSpec { liars: Some(&[(1, "silent")]), ..BFT },
+        cluster: ClusterSpec { adversaries: Some(&[(1, "silent")]), ..BFT },
         script: |cluster| Box::pin(byzantine::lying_primary(cluster)),
     },
     Scenario {
         suite: "pbft",
         name: "lying-primary",
         shows: "a first primary that proposes batches under wrong digests is replaced",
-        cluster: ClusterSpec { liars: Some(&[(1, "wrong-digest")]), ..BFT },
+        cluster: ClusterSpec { adversaries: Some(&[(1, "wrong-digest")]), ..BFT },
         script: |cluster| Box::pin(byzantine::lying_primary(cluster)),
     },
     Scenario {
@@ -275,7 +275,7 @@ const FIXED: &[Scenario] = &[
         suite: "pbft",
         name: "gateway",
         shows: "a gateway gives its callers correct answers, whatever a lying replica does",
-        cluster: ClusterSpec { liars: Some(&[(1, "equivocate")]), ..BFT },
+        cluster: ClusterSpec { adversaries: Some(&[(1, "equivocate")]), ..BFT },
         script: |cluster| Box::pin(byzantine::gateway(cluster)),
     },
     Scenario {

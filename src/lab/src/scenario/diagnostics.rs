@@ -17,7 +17,7 @@ const TAIL_BYTES: u64 = 16 * 1024;
 
 /// What was found before the cluster was shut down.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Diagnostics {
+pub(crate) struct Diagnostics {
     /// The cluster's status, with the reasons why it is not healthy.
     pub status: Option<ClusterStatus>,
     /// The last error that a client got.
@@ -28,7 +28,7 @@ pub struct Diagnostics {
 
 /// The end of a log.
 #[derive(Clone, Debug, Serialize)]
-pub struct Tail {
+pub(crate) struct Tail {
     /// The file.
     pub file: PathBuf,
     /// Its last lines.
@@ -37,7 +37,7 @@ pub struct Tail {
 
 impl Diagnostics {
     /// Collects everything that can be found.
-    pub fn collect(dir: &ClusterDir, status: Option<ClusterStatus>, trouble: Option<String>) -> Self {
+    pub(crate) fn collect(dir: &ClusterDir, status: Option<ClusterStatus>, trouble: Option<String>) -> Self {
         let nodes = status.iter().flat_map(|status| &status.nodes).filter_map(|node| node.log.clone());
         // Nodes that run as tasks log to the supervisor's file.
         let files: BTreeSet<PathBuf> = nodes.chain([dir.supervisor_log()]).collect();

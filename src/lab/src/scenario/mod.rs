@@ -88,14 +88,14 @@ pub struct ClusterSpec {
     pub settings: &'static [(&'static str, i64)],
     /// `None` for a scenario that fits every protocol. `Some` restricts it to protocols that tolerate lies, and lists
     /// the nodes that lie from the start, with their behaviours.
-    pub liars: Option<&'static [(u64, &'static str)]>,
+    pub adversaries: Option<&'static [(u64, &'static str)]>,
 }
 
 /// The smallest cluster that tolerates a fault, with any protocol.
-const ANY_PROTOCOL: ClusterSpec = ClusterSpec { faults: 1, spare_nodes: 0, settings: &[], liars: None };
+const ANY_PROTOCOL: ClusterSpec = ClusterSpec { faults: 1, spare_nodes: 0, settings: &[], adversaries: None };
 
 /// The same with a BFT protocol. All nodes are honest at the start.
-const BFT: ClusterSpec = ClusterSpec { liars: Some(&[]), ..ANY_PROTOCOL };
+const BFT: ClusterSpec = ClusterSpec { adversaries: Some(&[]), ..ANY_PROTOCOL };
 
 impl Scenario {
     /// Its name on the command line, such as `chaos/pause`.
@@ -117,22 +117,22 @@ impl Scenario {
     /// Whether the protocol has everything that the script needs.
     pub fn applies_to(&self, protocol: &Entry) -> bool {
         let known = (protocol.default_options)();
-        let can_lie = |name: &str| protocol.behaviour(Some(name)).is_some();
-        let has_behaviours = self.cluster.liars.is_none_or(|liars| {
-            !protocol.attacks.is_empty() && liars.iter().all(|(_, behaviour)| can_lie(behaviour))
+        let can_lie = |name: &str| protocol.attack_kind(Some(name)).is_some();
+        let has_behaviours = self.cluster.adversaries.is_none_or(|adversaries| {
+            !protocol.attacks.is_empty() && adversaries.iter().all(|(_, attack_kind)| can_lie(attack_kind))
         });
         has_behaviours && self.cluster.settings.iter().all(|(name, _)| known.contains_key(*name))
     }
 
     /// The nodes that lie from the start.
-    pub fn liars(&self) -> Vec<u64> {
-        self.cluster.liars.unwrap_or_default().iter().map(|(id, _)| *id).collect()
+    pub fn adversaries(&self) -> Vec<u64> {
+        self.cluster.adversaries.unwrap_or_default().iter().map(|(id, _)| *id).collect()
     }
 
     /// The warning to show if more nodes lie than the protocol tolerates. Nothing is guaranteed then, so whatever the
     /// clients see is not the cluster's fault.
     pub fn outside_the_fault_model(&self, protocol: &Entry) -> Option<String> {
-        outside_fault_model(protocol, self.nodes(protocol) as usize, self.liars().len())
+        outside_fault_model(protocol, self.nodes(protocol) as usize, self.adversaries().len())
     }
 }
 

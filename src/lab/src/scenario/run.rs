@@ -196,7 +196,7 @@ async fn judge(history: History) -> (History, Verdict) {
 /// The temporary directory and the ports of a scenario's cluster.
 struct Environment {
     temporary: TemporaryCluster,
-    liars: Vec<AdversaryChoice>,
+    adversaries: Vec<AdversaryChoice>,
 }
 
 impl Environment {
@@ -208,14 +208,14 @@ impl Environment {
             scenario.cluster.settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).into()));
         config.options.extend(settings);
         let temporary = TemporaryCluster::new("consensusctl-test-", config, scenario.nodes(protocol))?;
-        let liars = scenario.cluster.liars.unwrap_or_default().iter();
-        let liars = liars
-            .map(|(id, behaviour)| AdversaryChoice::Node {
+        let adversaries = scenario.cluster.adversaries.unwrap_or_default().iter();
+        let adversaries = adversaries
+            .map(|(id, attack_kind)| AdversaryChoice::Node {
                 id: *id,
-                behaviour: Some((*behaviour).to_owned()),
+                attack_kind: Some((*attack_kind).to_owned()),
             })
             .collect();
-        Ok(Self { temporary, liars })
+        Ok(Self { temporary, adversaries })
     }
 
     async fn start(
@@ -224,7 +224,7 @@ impl Environment {
         interrupted: watch::Receiver<bool>,
     ) -> Result<cluster::Cluster, Error> {
         let mut boot = self.temporary.boot(&setup.program, setup.in_process);
-        boot.options.malicious.clone_from(&self.liars);
+        boot.options.malicious.clone_from(&self.adversaries);
         boot.log.clone_from(&setup.log);
         self.temporary.up(&boot, interrupted).await
     }

@@ -84,7 +84,7 @@ impl From<&'static Entry> for ProtocolRow {
     fn from(entry: &'static Entry) -> Self {
         Self {
             name: entry.name,
-            words: entry.words,
+            words: entry.vocabulary,
             chooses_successor: entry.chooses_successor,
             messages: entry.message_kinds,
             attacks: entry.attacks.iter().map(|one| (one.name, one.summary)).collect(),

@@ -102,11 +102,11 @@ mod tests {
 
     #[test]
     fn a_new_replica_does_not_rely_on_the_founding_configuration() {
-        let founding = Configuration::without_addresses((1..=3).map(NodeId));
+        let bootstrap = Configuration::without_addresses((1..=3).map(NodeId));
         let removals =
-            Removals::new(NodeId(5), FaultModel::Byzantine, (2..=5).map(NodeId).collect(), &founding);
+            Removals::new(NodeId(5), FaultModel::Byzantine, (2..=5).map(NodeId).collect(), &bootstrap);
         let believes =
-            |peers: &[u64]| removals.is_credible(&founding, &peers.iter().copied().map(NodeId).collect());
+            |peers: &[u64]| removals.is_credible(&bootstrap, &peers.iter().copied().map(NodeId).collect());
         assert!(!believes(&[2]));
         assert!(!believes(&[1, 2]), "node 1 has left");
         assert!(believes(&[2, 3]));

@@ -51,20 +51,20 @@ pub(crate) struct Commits {
 impl Commits {
     /// The file `peers`, given what the greeter of the run `incarnation` knows.
     fn add_to(self, known: PeerMarkers, incarnation: u64) -> PeerMarkers {
-        let anchors =
+        let markers =
             PeerMarkers { committed: self.point, answered: self.answered, lost: self.lost, ..known };
-        if anchors.old_copy.is_none() {
-            return anchors;
+        if markers.old_copy.is_none() {
+            return markers;
         }
         // Commands of the run that the peer remembers, and of earlier ones, were in the directory when it was copied, or are those
         // of an original that a younger process has displaced. Only a wrong clock gives a copy such a number.
-        let ran_on_copy = |run: u64| Some(run) > anchors.floor || (run == incarnation && self.was_alone);
+        let ran_on_copy = |run: u64| Some(run) > markers.floor || (run == incarnation && self.was_alone);
         let lost = self.answered.filter(|(run, _)| ran_on_copy(*run)).map(|(_, index)| index);
         PeerMarkers {
             set_aside: self.has_decided || lost.is_some(),
             answered: None,
             lost: lost.or(self.lost),
-            ..anchors
+            ..markers
         }
     }
 }
@@ -85,12 +85,12 @@ impl SharedCommits {
 }
 
 /// Reports when the store no longer executes the commands of this incarnation. The peers that knew the higher one may all be gone.
-pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, anchors: Sender<ToAnchors>) {
+pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers: Sender<ToAnchors>) {
     let (id, incarnation) = (node.id(), node.incarnation());
     while let Ok(floor) = node.inspect(move |state| state.clients.superseding(id, incarnation)).await {
         if let Some(floor) = floor.filter(|floor| *floor < DataId::MAX_INCARNATION) {
             // An error means that the node is stopping already.
-            let _ = anchors.send(ToAnchors::Superseded(floor));
+            let _ = markers.send(ToAnchors::Superseded(floor));
             return;
         }
         tokio::time::sleep(2 * INTERVAL).await;
@@ -108,13 +108,13 @@ pub(crate) struct Anchors {
 impl Anchors {
     pub(crate) fn read(config: &NodeConfig) -> Result<Self, WalError> {
         let own =
-            config.anchor.as_ref().map(|path| RollbackMarker::read(&RealDisk, path)).transpose()?.flatten();
+            config.marker.as_ref().map(|path| RollbackMarker::read(&RealDisk, path)).transpose()?.flatten();
         // The peers will say it again, and any problem with the directory shows when it is opened.
         let of_peers = PeerMarkers::read(&RealDisk, &config.data_dir).unwrap_or_else(|error| {
             tracing::warn!("cannot read how far the other nodes were: {error}");
             PeerMarkers::default()
         });
-        Ok(Self { own_file: config.anchor.clone(), data_dir: config.data_dir.clone(), own, of_peers })
+        Ok(Self { own_file: config.marker.clone(), data_dir: config.data_dir.clone(), own, of_peers })
     }
 
     /// How far the node was, if this is known from elsewhere than its log.
@@ -124,7 +124,7 @@ impl Anchors {
 
     /// The highest incarnation of the node that is known from elsewhere than its count of starts.
     pub(crate) fn floor(&self) -> u64 {
-        let own = self.own.map(|anchor| anchor.incarnation);
+        let own = self.own.map(|marker| marker.incarnation);
         own.max(self.of_peers.floor).unwrap_or_default().min(DataId::MAX_INCARNATION)
     }
 
@@ -191,7 +191,7 @@ impl Anchors {
         };
         let mut has_failed = false;
         let (failure, last) = loop {
-            let written = self.write_own(handshake.anchor()).and(self.write_peers(now()));
+            let written = self.write_own(handshake.marker()).and(self.write_peers(now()));
             if let (Err(error), false) = (&written, has_failed) {
                 tracing::warn!("cannot write down how far the nodes are: {error}");
             }
@@ -212,18 +212,18 @@ impl Anchors {
         Err(failure)
     }
 
-    fn write_own(&mut self, anchor: Option<RollbackMarker>) -> Result<(), WalError> {
-        if let Some((path, anchor)) = self.own_file.as_ref().zip(anchor).filter(|_| self.own != anchor) {
-            anchor.write(&RealDisk, path)?;
-            self.own = Some(anchor);
+    fn write_own(&mut self, marker: Option<RollbackMarker>) -> Result<(), WalError> {
+        if let Some((path, marker)) = self.own_file.as_ref().zip(marker).filter(|_| self.own != marker) {
+            marker.write(&RealDisk, path)?;
+            self.own = Some(marker);
         }
         Ok(())
     }
 
-    fn write_peers(&mut self, anchors: PeerMarkers) -> Result<(), WalError> {
-        if anchors != self.of_peers {
-            anchors.write(&RealDisk, &self.data_dir)?;
-            self.of_peers = anchors;
+    fn write_peers(&mut self, markers: PeerMarkers) -> Result<(), WalError> {
+        if markers != self.of_peers {
+            markers.write(&RealDisk, &self.data_dir)?;
+            self.of_peers = markers;
         }
         Ok(())
     }
@@ -257,8 +257,8 @@ mod tests {
     fn the_next_run_keeps_what_is_not_reported_yet() {
         let of_peers =
             PeerMarkers { answered: Some((8, Index(4))), lost: Some(Index(3)), ..PeerMarkers::default() };
-        let anchors = Anchors { own_file: None, data_dir: PathBuf::new(), own: None, of_peers };
-        let commits = *anchors.commits(None).lock();
-        assert_eq!(commits.add_to(PeerMarkers::default(), 9), anchors.of_peers);
+        let markers = Anchors { own_file: None, data_dir: PathBuf::new(), own: None, of_peers };
+        let commits = *markers.commits(None).lock();
+        assert_eq!(commits.add_to(PeerMarkers::default(), 9), markers.of_peers);
     }
 }

@@ -187,7 +187,7 @@ pub(crate) const TOLERATED: &[&str] = &[
 pub(super) fn create_attack(misbehaviour: &Attack) -> Result<Box<dyn AttackContext>, String> {
     misbehaviour.check(ATTACKS)?;
     let mut constructors = ATTACKS.iter().zip(CONSTRUCTORS);
-    let found = constructors.find(|(behaviour, _)| behaviour.name == misbehaviour.behaviour);
+    let found = constructors.find(|(attack_kind, _)| attack_kind.name == misbehaviour.attack_kind);
     let (_, create) = found.ok_or("the protocol does not support this behaviour")?;
     create(misbehaviour.aim.as_deref())
 }

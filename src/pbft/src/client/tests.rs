@@ -33,7 +33,7 @@ impl Process {
             id: id.origin,
             incarnation: id.incarnation,
             cluster_id: CLUSTER,
-            founding: Configuration::without_addresses(FOUNDERS.map(NodeId)),
+            bootstrap: Configuration::without_addresses(FOUNDERS.map(NodeId)),
             contacts: Vec::new(),
             keys: signers.keys(CLIENT).trusting(checkpoint),
             retry: Duration::from_secs(1),

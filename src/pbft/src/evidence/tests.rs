@@ -254,8 +254,8 @@ fn evidence_against_a_later_member_needs_the_proof_that_it_is_one() {
         members: (1..=4).map(NodeId).collect(),
         keys: Keys::public_only(signers.public.clone()),
     };
-    let founding = Configuration::without_addresses(trusted.members.iter().copied());
-    let generations = Generations::new(CLUSTER, founding, trusted.keys.clone());
+    let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
+    let generations = Generations::new(CLUSTER, bootstrap, trusted.keys.clone());
     generations.add(signers.succession([1, 2, 3], &[2, 3, 4, 5], at(8)));
     let first = View::first_after(at(8));
     let vote = |digest| SignedStatement::Prepare(signers.prepare(5, first, at(9), digest));

@@ -96,29 +96,29 @@ impl LogReplay {
 
     /// The members over time, and the record with which the present ones took over. What former members have ordered or
     /// signed above their last slot is void.
-    fn members(&mut self, founding: Generations) -> (Generations, Lsn) {
+    fn members(&mut self, bootstrap: Generations) -> (Generations, Lsn) {
         let mut began = Lsn::ZERO;
         // The records are written again before the log is truncated, so it may begin with a later change than the first.
         self.successions.sort_by_key(|(succession, _)| succession.configuration.index);
         for (succession, lsn) in std::mem::take(&mut self.successions) {
-            if succession.configuration.index > founding.latest().configuration.index {
+            if succession.configuration.index > bootstrap.latest().configuration.index {
                 // The crash may have come before the checkpoint got a record of its own.
                 if succession.stable.sequence() > self.stable.sequence() {
                     self.stable = succession.stable.clone();
                 }
-                founding.add(succession);
+                bootstrap.add(succession);
                 began = lsn;
             }
         }
-        let first = View::first_after(founding.latest().after());
+        let first = View::first_after(bootstrap.latest().after());
         if self.view < first {
             (self.view, self.view_change) = (first, None);
         }
         self.new_view.take_if(|(new_view, _)| new_view.body.view < first);
         for (sequence, slot) in &mut self.slots {
-            slot.forget_before(View::first_after(founding.of_slot(*sequence).after()));
+            slot.forget_before(View::first_after(bootstrap.of_slot(*sequence).after()));
         }
-        (founding, began)
+        (bootstrap, began)
     }
 
     fn leave(&mut self, view_change: Signed<ViewChange>, lsn: Lsn) -> Result<(), RecoverError> {
@@ -164,8 +164,8 @@ impl Replica {
         }
         let executed = snapshot.as_ref().map_or(Sequence::ZERO, |meta| meta.index.into());
         disk.saved(executed);
-        let founding = Generations::new(setup.cluster_id, setup.configuration.clone(), setup.keys.clone());
-        let (generations, began) = replay.members(founding);
+        let bootstrap = Generations::new(setup.cluster_id, setup.configuration.clone(), setup.keys.clone());
+        let (generations, began) = replay.members(bootstrap);
         let mut ctx = Context::new(setup, generations, disk);
         ctx.choose_checkpoint();
         // The saved state may have reached the disk before the record that the next members took over.
@@ -213,7 +213,7 @@ fn client(setup: &Setup<Options>, ctx: &Context) -> Client {
         id: setup.id,
         incarnation: setup.incarnation,
         cluster_id: setup.cluster_id,
-        founding: setup.configuration.clone(),
+        bootstrap: setup.configuration.clone(),
         contacts: Vec::new(),
         keys: setup.keys.clone(),
         retry: setup.options.client_retry(),

@@ -73,8 +73,8 @@ impl<'a> Logs<'a> {
             all.iter().filter_map(|log| Generations::proven(trusted, &encode_chain(&log.chain())).ok());
         let admitted = chains.filter(|chain| chain.admits(&chain.latest()));
         let proven = admitted.max_by_key(|chain| chain.latest().after()).unwrap_or_else(|| {
-            let founding = Configuration::without_addresses(trusted.members.iter().copied());
-            Generations::new(trusted.cluster_id, founding, trusted.keys.clone())
+            let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
+            Generations::new(trusted.cluster_id, bootstrap, trusted.keys.clone())
         });
         Self { all, proven }
     }

@@ -19,7 +19,7 @@ const MOST_PIECES: usize = 16;
 /// The evidence that honest replicas hold, and the votes that they received.
 #[derive(Debug, Default)]
 pub(super) struct Accusations {
-    liars: BTreeSet<NodeId>,
+    adversaries: BTreeSet<NodeId>,
     nodes: BTreeMap<NodeId, NodeState>,
 }
 
@@ -50,8 +50,8 @@ struct NodeState {
 }
 
 impl Accusations {
-    pub(super) fn new(liars: &[NodeId]) -> Self {
-        Self { liars: liars.iter().copied().collect(), nodes: BTreeMap::new() }
+    pub(super) fn new(adversaries: &[NodeId]) -> Self {
+        Self { adversaries: adversaries.iter().copied().collect(), nodes: BTreeMap::new() }
     }
 
     pub(super) fn wrote(&mut self, node: NodeId, lsn: Lsn, record: &Record) {
@@ -93,7 +93,7 @@ impl Accusations {
 
     /// After a step, no honest replica is accused, and every replica that was seen to contradict itself is.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
-        if let Some(accused) = replica.accused().find(|accused| !self.liars.contains(accused)) {
+        if let Some(accused) = replica.accused().find(|accused| !self.adversaries.contains(accused)) {
             let detail = format!("node {node} holds evidence against node {accused}, which is honest");
             return Err(Violation::new("no-honest-accused", detail));
         }

@@ -13,7 +13,7 @@ use crate::message::{NewView, Prepared, Sequence, Signed, Stable, View, ViewChan
 #[derive(Debug)]
 pub(super) struct Certificates {
     electorates: Electorates,
-    liars: BTreeSet<NodeId>,
+    adversaries: BTreeSet<NodeId>,
     /// By view and sequence number: the digest that has a certificate.
     prepared: BTreeMap<(View, Sequence), Digest>,
     /// For each certificate, the honest replicas that have it on disk.
@@ -24,10 +24,10 @@ pub(super) struct Certificates {
 }
 
 impl Certificates {
-    pub(super) fn new(members: &[NodeId], liars: &[NodeId]) -> Self {
+    pub(super) fn new(members: &[NodeId], adversaries: &[NodeId]) -> Self {
         Self {
             electorates: Electorates::new(members),
-            liars: liars.iter().copied().collect(),
+            adversaries: adversaries.iter().copied().collect(),
             prepared: BTreeMap::new(),
             holders: BTreeMap::new(),
             locked: BTreeMap::new(),
@@ -42,7 +42,7 @@ impl Certificates {
     }
 
     fn is_honest(&self, node: NodeId) -> bool {
-        !self.liars.contains(&node)
+        !self.adversaries.contains(&node)
     }
 
     /// There are no two different certificates for one view and sequence number, and the honest replicas in a
@@ -161,8 +161,8 @@ impl Certificates {
         let most = valid.into_iter().map(|(_, holders)| holders.len()).max().unwrap_or(0);
         let first = View::first_after(ordering);
         let voters = self.electorates.of_view(first);
-        let liars = voters.iter().filter(|id| self.liars.contains(id)).count();
-        if most + liars >= self.electorates.thresholds(first).quorum {
+        let adversaries = voters.iter().filter(|id| self.adversaries.contains(id)).count();
+        if most + adversaries >= self.electorates.thresholds(first).quorum {
             return Ok(());
         }
         Err(not_a_quorum(

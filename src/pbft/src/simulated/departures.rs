@@ -32,7 +32,7 @@ const SLOW_SLOTS: usize = 4;
 #[derive(Debug)]
 pub(super) struct Departures {
     electorates: Electorates,
-    liars: BTreeSet<NodeId>,
+    adversaries: BTreeSet<NodeId>,
     /// The sequence number at which each request was committed first.
     committed: BTreeMap<RequestId, Sequence>,
     /// The requests in each batch.
@@ -83,10 +83,10 @@ enum Step {
 }
 
 impl Departures {
-    pub(super) fn new(members: &[NodeId], liars: &[NodeId]) -> Self {
+    pub(super) fn new(members: &[NodeId], adversaries: &[NodeId]) -> Self {
         Self {
             electorates: Electorates::new(members),
-            liars: liars.iter().copied().collect(),
+            adversaries: adversaries.iter().copied().collect(),
             committed: BTreeMap::new(),
             batches: BTreeMap::new(),
             nodes: BTreeMap::new(),
@@ -201,7 +201,7 @@ impl Departures {
         let waits = !status.active && status.view > state.view;
         let (since, _) = state.deserters.entry(status.replica).or_default();
         *since = waits.then(|| since.unwrap_or(now));
-        if !self.liars.contains(&status.replica) {
+        if !self.adversaries.contains(&status.replica) {
             state.reported.insert(status.replica, status.committed);
         }
         let (_, others) = state.started;
@@ -262,7 +262,7 @@ impl Departures {
     fn may_join(&self, state: &NodeState, view: View) -> bool {
         let later: BTreeMap<_, _> = state.wanted.iter().filter(|(_, wanted)| **wanted > state.view).collect();
         later.len() > self.electorates.thresholds(state.view).f
-            && later.keys().any(|id| !self.liars.contains(id))
+            && later.keys().any(|id| !self.adversaries.contains(id))
             && later.values().min() == Some(&&view)
     }
 
@@ -277,7 +277,7 @@ impl Departures {
 
     /// After a restart, the replica knows no requests, and no VIEW-CHANGEs of others.
     pub(super) fn restarted(&mut self, node: NodeId, replica: &Replica) {
-        let honest = self.nodes.iter().filter(|(id, _)| **id != node && !self.liars.contains(id));
+        let honest = self.nodes.iter().filter(|(id, _)| **id != node && !self.adversaries.contains(id));
         let others = self.settled(honest.map(|(_, state)| state.executed), replica.view());
         let now = replica.context().now;
         let state = NodeState {

@@ -32,8 +32,8 @@ impl Thresholds {
 pub(super) struct Electorates(BTreeMap<Sequence, Vec<NodeId>>);
 
 impl Electorates {
-    pub(super) fn new(founding: &[NodeId]) -> Self {
-        Self(BTreeMap::from([(Sequence::ZERO, founding.to_vec())]))
+    pub(super) fn new(bootstrap: &[NodeId]) -> Self {
+        Self(BTreeMap::from([(Sequence::ZERO, bootstrap.to_vec())]))
     }
 
     /// The members change. Returns whether this was not known yet.

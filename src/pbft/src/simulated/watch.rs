@@ -21,7 +21,7 @@ use crate::state::record::Record;
 /// Checks PBFT's invariants over all honest replicas.
 #[derive(Debug)]
 pub struct PbftInvariants {
-    liars: BTreeSet<NodeId>,
+    adversaries: BTreeSet<NodeId>,
     /// Whether there are more liars than are tolerated. Then most invariants are not checked.
     too_many_liars: bool,
     promises: Promises,
@@ -64,17 +64,17 @@ impl PbftInvariants {
 }
 
 impl InvariantChecker<Pbft> for PbftInvariants {
-    fn new(nodes: &[NodeId], founding: usize, liars: &[NodeId]) -> Self {
-        let members = &nodes[..founding];
+    fn new(nodes: &[NodeId], bootstrap: usize, adversaries: &[NodeId]) -> Self {
+        let members = &nodes[..bootstrap];
         Self {
-            too_many_liars: liars.len() > Thresholds::of(members.len()).f,
-            liars: liars.iter().copied().collect(),
+            too_many_liars: adversaries.len() > Thresholds::of(members.len()).f,
+            adversaries: adversaries.iter().copied().collect(),
             promises: Promises::default(),
-            certificates: Certificates::new(members, liars),
+            certificates: Certificates::new(members, adversaries),
             execution: Execution::default(),
-            accusations: Accusations::new(liars),
+            accusations: Accusations::new(adversaries),
             defences: Defences::default(),
-            departures: Departures::new(members, liars),
+            departures: Departures::new(members, adversaries),
             resends: Resends::new(members),
             views: BTreeMap::new(),
             entered: BTreeSet::new(),
@@ -152,7 +152,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
         if !self.too_many_liars {
             self.promises.executes(node, slot.index)?;
         }
-        self.execution.validity(node, slot, |origin| !self.liars.contains(&origin))
+        self.execution.validity(node, slot, |origin| !self.adversaries.contains(&origin))
     }
 
     fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {

@@ -153,10 +153,10 @@ impl ControlService for Control {
     ) -> Result<Response<pb::SignStateResponse>, Status> {
         let state = Digest::from_bytes(request.into_inner().digest);
         let state = state.map_err(|_| Status::invalid_argument("a digest has 32 bytes"))?;
-        let seal = self.node.sign_state(&state).await.map_err(node_error)?;
-        let seal =
-            seal.ok_or_else(|| Status::not_found(format!("this node cannot sign the state {state}")))?;
-        Ok(Response::new(pb::SignStateResponse { seal: seal.to_bytes() }))
+        let attestation = self.node.sign_state(&state).await.map_err(node_error)?;
+        let attestation = attestation
+            .ok_or_else(|| Status::not_found(format!("this node cannot sign the state {state}")))?;
+        Ok(Response::new(pb::SignStateResponse { attestation: attestation.to_bytes() }))
     }
 
     async fn get_events(
@@ -228,9 +228,9 @@ impl ControlService for Control {
         request: Request<pb::SetMisbehaviourRequest>,
     ) -> Result<Response<pb::SetMisbehaviourResponse>, Status> {
         self.admit_fault(&request)?;
-        let misbehaviour = request.into_inner().misbehaviour.map(TryInto::try_into);
-        let misbehaviour = misbehaviour.transpose().map_err(Status::invalid_argument)?;
-        self.node.set_attack(misbehaviour).await.map_err(node_error)?.map_err(Status::invalid_argument)?;
+        let attack = request.into_inner().attack.map(TryInto::try_into);
+        let attack = attack.transpose().map_err(Status::invalid_argument)?;
+        self.node.set_attack(attack).await.map_err(node_error)?.map_err(Status::invalid_argument)?;
         Ok(Response::new(pb::SetMisbehaviourResponse {}))
     }
 

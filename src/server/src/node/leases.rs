@@ -68,9 +68,9 @@ impl Keeper {
         }
         let leases = self.node.inspect(|store| store.leases().clone()).await?;
         let may_report = leases.is_empty() || self.may_report().await?;
-        let findings = self.expiry.check(self.node.now(), &leases);
-        if may_report && !findings.is_empty() {
-            self.report.spawn(report(self.node.clone(), findings));
+        let expiry_votes = self.expiry.check(self.node.now(), &leases);
+        if may_report && !expiry_votes.is_empty() {
+            self.report.spawn(report(self.node.clone(), expiry_votes));
         }
         Ok(())
     }
@@ -109,8 +109,8 @@ enum Reported {
 }
 
 /// Proposes the findings.
-async fn report(node: Handle, findings: Vec<ExpiryVote>) -> Reported {
-    match node.maintain(Maintenance::ExpireLeases(findings)).await {
+async fn report(node: Handle, expiry_votes: Vec<ExpiryVote>) -> Reported {
+    match node.maintain(Maintenance::ExpireLeases(expiry_votes)).await {
         Ok(_) => Reported::Ordered,
         Err(error) => {
             tracing::debug!(%error, "cannot report leases whose time is over");

@@ -113,5 +113,5 @@ async fn an_unsupported_misbehaviour_is_refused_and_clearing_it_is_not() {
     let refused = client.set_misbehaviour(Some(&Attack::new("silent", 1))).await.unwrap_err();
     assert!(refused.to_string().contains("tolerates crashes only"), "{refused}");
     client.set_misbehaviour(None).await.unwrap();
-    assert_eq!(client.status(true).await.unwrap().misbehaviour, None);
+    assert_eq!(client.status(true).await.unwrap().attack, None);
 }

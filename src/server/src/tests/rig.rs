@@ -84,7 +84,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         members: members
             .map(|(id, address)| Member { id: NodeId(id), address: address.to_owned() })
             .collect(),
-        founding: Configuration::founding(
+        bootstrap: Configuration::bootstrap(
             std::iter::once((1, &*address))
                 .chain(others.iter().copied())
                 .map(|(id, address)| (NodeId(id), address.to_owned())),
@@ -94,7 +94,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         keys: Keys::default(),
         data_dir: data.path().join("node"),
         create: Some(DataId::BOOTSTRAP),
-        anchor: None,
+        marker: None,
         laboratory,
         record_events: true,
         request_timeout: DEFAULT_REQUEST_TIMEOUT,
@@ -103,7 +103,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         blocked: Vec::new(),
         link_rules: Vec::new(),
         disk_fault: DiskFault::Ok,
-        misbehaviour: None,
+        attack: None,
     };
     let node = Node::start::<Raft>(config, StoreLimits::default()).unwrap();
     let (stop, stopped) = oneshot::channel::<()>();

@@ -28,9 +28,9 @@ pub(crate) struct Members {
 
 impl Members {
     /// The members at the start of a run.
-    pub(crate) fn new(founding: impl IntoIterator<Item = NodeId>) -> Self {
+    pub(crate) fn new(bootstrap: impl IntoIterator<Item = NodeId>) -> Self {
         Self {
-            committed: Configuration::without_addresses(founding),
+            committed: Configuration::without_addresses(bootstrap),
             requested: None,
             rekeyed: BTreeSet::new(),
         }

@@ -71,7 +71,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Flaw::OtherCallee,
         ];
         // Everyone knows the keys of the founding members, so these can stand for clients.
-        if !P::TOLERATED_ATTACKS.is_empty() && claimed < self.plan.participants.founding().len() {
+        if !P::TOLERATED_ATTACKS.is_empty() && claimed < self.plan.participants.bootstrap().len() {
             flaws.push(Flaw::WrongSignature);
         }
         let flaw = *rng.pick(&flaws);

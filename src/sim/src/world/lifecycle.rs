@@ -36,10 +36,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
             keys: self.plan.keys[&node.id].clone(),
             id: node.id,
             cluster_id: CLUSTER_ID,
-            configuration: Configuration::without_addresses(self.plan.participants.founding()),
+            configuration: Configuration::without_addresses(self.plan.participants.bootstrap()),
             data_dir: DATA_DIR.into(),
             create: (!node.storage.initialised).then_some(node.storage.data),
-            known: known.map(|anchor| (anchor, node.storage.data)),
+            known: known.map(|marker| (marker, node.storage.data)),
             set_aside: None,
             committed: node.storage.committed,
             started: self.wall_time(),
@@ -49,7 +49,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             wal: WalOptions { salt: salt.value(), ..self.plan.wal },
             piece_bytes: self.plan.piece_bytes,
             options: self.plan.settings.clone(),
-            misbehaviour: self.plan.participants.misbehaviour(node.id, self.plan.options.seed),
+            attack: self.plan.participants.attack(node.id, self.plan.options.seed),
         };
         match engine::open(Arc::new(node.disk.clone()), config, self.workload.machine()) {
             Ok(opened) => self.started(n, opened),
@@ -95,7 +95,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         node.storage.highest_lsn = last_lsn;
         let (data_id, incarnation) = (node.storage.data, recovery.incarnation);
-        node.storage.anchor = Some(RollbackMarker { data_id, incarnation, last_lsn });
+        node.storage.marker = Some(RollbackMarker { data_id, incarnation, last_lsn });
         let old_segments = node.disk.list(&Path::new(DATA_DIR).join("wal")).map_or(0, |files| files.len());
         node.replica = Some(Box::new(Replica::new(opened, old_segments)));
         let (life, index) = (node.life, recovery.snapshot.unwrap_or_default());

@@ -139,12 +139,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let stream = |stream: Stream| Rng::new(seed, stream as u64);
         let varied = |stream: Stream| Rng::new(variant, stream as u64);
         let participants = Participants::draw::<P>(&options);
-        let (members, liars) = (participants.members(), participants.liars());
+        let (members, adversaries) = (participants.members(), participants.adversaries());
         let gateways: Vec<usize> =
-            (0..participants.nodes).filter(|n| !liars.contains(&members[*n])).collect();
+            (0..participants.nodes).filter(|n| !adversaries.contains(&members[*n])).collect();
         let mut settings = stream(Stream::Settings);
         let mut clocks = stream(Stream::Clocks);
-        let node = |id: &NodeId| Node::new(*id, clocks.below(1 << 40), liars.contains(id));
+        let node = |id: &NodeId| Node::new(*id, clocks.below(1 << 40), adversaries.contains(id));
         let mut nodes: Vec<_> = members.iter().map(node).collect();
         nodes.extend(participants.twins().map(|id| Node::twin(id, clocks.below(1 << 40))));
         let wal = WalOptions::with_segment_bytes(*settings.pick(P::segments_kib(participants.nodes)) << 10);
@@ -174,9 +174,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             schedule.retain(|injection| options.faults.has(injection.fault));
         }
         let observed = Observed {
-            invariants: P::InvariantChecker::new(&members, participants.founding().len(), &liars),
+            invariants: P::InvariantChecker::new(&members, participants.bootstrap().len(), &adversaries),
             agreement: Agreement::default(),
-            members: Members::new(participants.founding()),
+            members: Members::new(participants.bootstrap()),
             digest: Fingerprint::default(),
             stats: Stats::default(),
             coverage: Coverage::default(),
@@ -193,7 +193,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             piece_delay: *settings.pick(&[3_000, 3_000, P::SLOW_PIECE_US]),
             piece_bytes: *settings.pick(&[512, 4096, PIECE_BYTES]),
             wal,
-            keys: participants::keys(seed, options.signatures, &members, participants.founding().len()),
+            keys: participants::keys(seed, options.signatures, &members, participants.bootstrap().len()),
             participants,
             gateways,
             options,
@@ -227,7 +227,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Runs until the end, or until an invariant is violated.
     pub(crate) fn run(&mut self) -> CheckResult {
         // These join later, if at all.
-        for n in self.plan.participants.founding().len()..self.plan.participants.nodes {
+        for n in self.plan.participants.bootstrap().len()..self.plan.participants.nodes {
             self.empty_disk(n);
         }
         for node in 0..self.nodes.len() {

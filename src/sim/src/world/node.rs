@@ -168,7 +168,7 @@ pub(crate) struct Storage {
     /// notices it.
     pub(crate) data: DataId,
     /// How far the node was in its last life.
-    pub(crate) anchor: Option<RollbackMarker>,
+    pub(crate) marker: Option<RollbackMarker>,
     /// What it knew to be committed in earlier lives.
     pub(crate) committed: Option<CommitPoint>,
     /// An older copy of its disk.
@@ -197,7 +197,7 @@ pub(crate) struct Storage {
 impl Storage {
     /// How far the node was, as it is known outside its disk.
     pub(crate) fn known(&self) -> Option<RollbackMarker> {
-        self.anchor.map(|anchor| RollbackMarker { last_lsn: self.highest_lsn, ..anchor })
+        self.marker.map(|marker| RollbackMarker { last_lsn: self.highest_lsn, ..marker })
     }
 }
 

@@ -76,7 +76,7 @@ impl Participants {
     }
 
     /// The ids of the members that the cluster starts with.
-    pub(crate) fn founding(&self) -> Vec<NodeId> {
+    pub(crate) fn bootstrap(&self) -> Vec<NodeId> {
         (1..=(self.nodes - self.late) as u64).map(NodeId).collect()
     }
 
@@ -86,26 +86,26 @@ impl Participants {
     }
 
     /// The ids of the lying nodes.
-    pub(crate) fn liars(&self) -> Vec<NodeId> {
+    pub(crate) fn adversaries(&self) -> Vec<NodeId> {
         self.malicious.iter().map(|(id, _)| *id).collect()
     }
 
     /// The ids of the nodes that run twice.
     pub(crate) fn twins(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.malicious.iter().filter(|(_, behaviour)| behaviour == TWIN).map(|(id, _)| *id)
+        self.malicious.iter().filter(|(_, attack_kind)| attack_kind == TWIN).map(|(id, _)| *id)
     }
 
     /// The node's misbehaviour. Twins have none.
-    pub(crate) fn misbehaviour(&self, id: NodeId, seed: u64) -> Option<Attack> {
-        let mut liars = self.malicious.iter().filter(|(_, behaviour)| behaviour != TWIN);
-        let (_, behaviour) = liars.find(|(liar, _)| *liar == id)?;
-        Some(Attack::new(behaviour, seed ^ id.0.rotate_left(32)))
+    pub(crate) fn attack(&self, id: NodeId, seed: u64) -> Option<Attack> {
+        let mut adversaries = self.malicious.iter().filter(|(_, attack_kind)| attack_kind != TWIN);
+        let (_, attack_kind) = adversaries.find(|(liar, _)| *liar == id)?;
+        Some(Attack::new(attack_kind, seed ^ id.0.rotate_left(32)))
     }
 
     /// The lying nodes in the form that `--malicious` takes; `none` if there are none.
     pub(crate) fn liars_in_words(&self) -> String {
-        let liars: Vec<_> = self.malicious.iter().map(|(id, lie)| format!("{id}={lie}")).collect();
-        if liars.is_empty() { "none".to_owned() } else { liars.join(", ") }
+        let adversaries: Vec<_> = self.malicious.iter().map(|(id, lie)| format!("{id}={lie}")).collect();
+        if adversaries.is_empty() { "none".to_owned() } else { adversaries.join(", ") }
     }
 }
 
@@ -163,7 +163,7 @@ impl Rotation {
 fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &Rotation) -> Vec<(NodeId, String)> {
     let mut rng = Rng::new(seed, Stream::Liars as u64);
     let tolerated = P::FAULT_MODEL.max_faulty(nodes) as u64;
-    let Some((behaviour, place)) =
+    let Some((attack_kind, place)) =
         rotation.adversary.filter(|_| !P::TOLERATED_ATTACKS.is_empty() && tolerated > 0)
     else {
         return Vec::new();
@@ -178,55 +178,55 @@ fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &Rotation) -> Ve
     let several = tolerated > 1 && rng.chance(SEVERAL_PER_MILLE);
     let more = if several { rng.between(1, tolerated - 1) } else { 0 };
     let lie = |id, number| (NodeId(id), P::TOLERATED_ATTACKS.get(number).copied().unwrap_or(TWIN).to_owned());
-    let mut liars = vec![lie(first, behaviour)];
-    liars.extend(others.into_iter().take(more as usize).map(|id| {
+    let mut adversaries = vec![lie(first, attack_kind)];
+    adversaries.extend(others.into_iter().take(more as usize).map(|id| {
         let number = rng.below(P::TOLERATED_ATTACKS.len() as u64 + 1) as usize;
         lie(id, number)
     }));
-    liars
+    adversaries
 }
 
 /// Parses an adversary as given on the command line: `ID=BEHAVIOUR`. [`check_adversaries`] checks both.
 pub fn parse_adversary(text: &str) -> Result<(NodeId, String), String> {
-    let (id, behaviour) = text.split_once('=').ok_or("expected ID=BEHAVIOUR, such as 1=equivocate")?;
+    let (id, attack_kind) = text.split_once('=').ok_or("expected ID=BEHAVIOUR, such as 1=equivocate")?;
     let id = id.parse().ok().filter(|id| *id > 0).ok_or("the id must be a number from 1 on")?;
-    Ok((NodeId(id), behaviour.to_owned()))
+    Ok((NodeId(id), attack_kind.to_owned()))
 }
 
 /// Refuses liars that are not nodes of the cluster, are named twice, or have an unknown behaviour. At least one node
 /// must be honest. If the number of nodes is open, this checks against the smallest possible cluster.
 pub(crate) fn check_adversaries<P: Simulated>(
-    liars: &[(NodeId, String)],
+    adversaries: &[(NodeId, String)],
     nodes: Option<usize>,
 ) -> Result<(), String> {
-    check(liars, nodes.unwrap_or_else(|| P::SIZES.iter().copied().min().unwrap_or(1)), P::ATTACKS)
+    check(adversaries, nodes.unwrap_or_else(|| P::SIZES.iter().copied().min().unwrap_or(1)), P::ATTACKS)
 }
 
-fn check(liars: &[(NodeId, String)], nodes: usize, attacks: &[AttackKind]) -> Result<(), String> {
-    for (position, (id, behaviour)) in liars.iter().enumerate() {
-        if behaviour != TWIN || attacks.is_empty() {
-            Attack::new(behaviour, 0).check(attacks)?;
+fn check(adversaries: &[(NodeId, String)], nodes: usize, attacks: &[AttackKind]) -> Result<(), String> {
+    for (position, (id, attack_kind)) in adversaries.iter().enumerate() {
+        if attack_kind != TWIN || attacks.is_empty() {
+            Attack::new(attack_kind, 0).check(attacks)?;
         }
         if id.0 > nodes as u64 {
             return Err(format!("there is no node {id}: set the number of nodes with --nodes"));
         }
-        if liars[..position].iter().any(|(earlier, _)| earlier == id) {
+        if adversaries[..position].iter().any(|(earlier, _)| earlier == id) {
             return Err(format!("node {id} is named twice"));
         }
     }
-    if liars.len() >= nodes { Err("at least one node must be honest".to_owned()) } else { Ok(()) }
+    if adversaries.len() >= nodes { Err("at least one node must be honest".to_owned()) } else { Ok(()) }
 }
 
 /// The keys of all nodes and of the operator, each with its own secret key. Everyone knows the public ones of the founding
 /// members and the operator.
-pub(crate) fn keys(seed: u64, scheme: Scheme, all: &[NodeId], founding: usize) -> BTreeMap<NodeId, Keys> {
+pub(crate) fn keys(seed: u64, scheme: Scheme, all: &[NodeId], bootstrap: usize) -> BTreeMap<NodeId, Keys> {
     let mut rng = Rng::new(seed, Stream::Keys as u64);
     let secrets: BTreeMap<NodeId, SecretKey> = all
         .iter()
         .chain([&NodeId::OPERATOR])
         .map(|id| (*id, SecretKey::from_seed(scheme, secret(&mut rng))))
         .collect();
-    let known = all.iter().take(founding).chain([&NodeId::OPERATOR]);
+    let known = all.iter().take(bootstrap).chain([&NodeId::OPERATOR]);
     let public: BTreeMap<_, _> = known.map(|id| (*id, secrets[id].public())).collect();
     secrets.into_iter().map(|(id, secret)| (id, Keys::new(secret, public.clone()))).collect()
 }

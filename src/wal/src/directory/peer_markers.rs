@@ -14,9 +14,9 @@ use crate::error::WalError;
 
 /// How far a node has said that it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SignedAnchor {
+pub struct SignedMarker {
     /// What it said.
-    pub anchor: RollbackMarker,
+    pub marker: RollbackMarker,
     /// Its signature, if the protocol signs.
     pub signature: Option<Signature>,
 }
@@ -25,7 +25,7 @@ pub struct SignedAnchor {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerMarkers {
     /// The last anchor of each peer.
-    pub of: BTreeMap<NodeId, SignedAnchor>,
+    pub of: BTreeMap<NodeId, SignedMarker>,
     /// The runs of this directory, against which the node checks what its peers remember.
     pub runs: Lineage,
     /// The id of this directory, if a peer has shown that it is an older copy.
@@ -64,8 +64,8 @@ impl PeerMarkers {
 
     /// Durably replaces the file in a data directory.
     pub fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
-        let peers = self.of.iter().map(|(id, SignedAnchor { anchor, signature })| {
-            let RollbackMarker { data_id, incarnation, last_lsn } = anchor;
+        let peers = self.of.iter().map(|(id, SignedMarker { marker, signature })| {
+            let RollbackMarker { data_id, incarnation, last_lsn } = marker;
             let signature = signature.map_or("-".to_owned(), |signature| BASE64_STANDARD.encode(signature.0));
             ("peer", format!("{id} {data_id} {incarnation} {last_lsn} {signature}"))
         });
@@ -91,12 +91,12 @@ fn parse_run(line: &str) -> Option<(u64, Lsn)> {
     Some((incarnation.parse().ok()?, Lsn(found.parse().ok()?)))
 }
 
-fn parse(line: &str) -> Option<(NodeId, SignedAnchor)> {
+fn parse(line: &str) -> Option<(NodeId, SignedMarker)> {
     let mut words = line.split(' ');
     let mut number = || words.next()?.parse().ok();
     let id = NodeId(number()?);
-    let anchor =
+    let marker =
         RollbackMarker { data_id: DataId(number()?), incarnation: number()?, last_lsn: Lsn(number()?) };
     let signature = BASE64_STANDARD.decode(words.next()?).ok().and_then(|bytes| bytes.try_into().ok());
-    Some((id, SignedAnchor { anchor, signature: signature.map(Signature) }))
+    Some((id, SignedMarker { marker, signature: signature.map(Signature) }))
 }

@@ -66,12 +66,12 @@ impl Lineage {
         self.0.push((run.incarnation, run.found.last_lsn));
     }
 
-    /// Whether an earlier run of this directory got as far as `anchor`.
-    pub fn includes(&self, anchor: &RollbackMarker) -> bool {
-        let next = self.0.partition_point(|(incarnation, _)| *incarnation <= anchor.incarnation);
+    /// Whether an earlier run of this directory got as far as `marker`.
+    pub fn includes(&self, marker: &RollbackMarker) -> bool {
+        let next = self.0.partition_point(|(incarnation, _)| *incarnation <= marker.incarnation);
         let is_known =
-            self.0[..next].last().is_none_or(|(incarnation, _)| *incarnation == anchor.incarnation);
-        is_known && self.0.get(next).is_some_and(|(_, found)| anchor.last_lsn <= *found)
+            self.0[..next].last().is_none_or(|(incarnation, _)| *incarnation == marker.incarnation);
+        is_known && self.0.get(next).is_some_and(|(_, found)| marker.last_lsn <= *found)
     }
 }
 
@@ -92,7 +92,7 @@ impl Run {
     }
 
     /// How far the run is, if its log is durable up to `durable`.
-    pub fn anchor(&self, durable: Lsn) -> RollbackMarker {
+    pub fn marker(&self, durable: Lsn) -> RollbackMarker {
         RollbackMarker {
             incarnation: self.incarnation,
             last_lsn: durable.max(self.found.last_lsn),

@@ -225,11 +225,11 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
         (dir, opened.next_lsn)
     };
     let (dir, last_lsn) = opened(&disk);
-    let anchor = RollbackMarker { data_id: dir.data_id(), incarnation: dir.incarnation(), last_lsn };
+    let marker = RollbackMarker { data_id: dir.data_id(), incarnation: dir.incarnation(), last_lsn };
     drop(dir);
     let before_restart = disk.crash(&Crash::Keep);
     let (dir, last_lsn) = opened(&disk);
-    assert!(!Run::new(&dir, last_lsn).lacks(&anchor), "this is the newest one");
+    assert!(!Run::new(&dir, last_lsn).lacks(&marker), "this is the newest one");
     let newer = RollbackMarker { data_id: dir.data_id(), incarnation: dir.incarnation(), last_lsn };
     drop(dir);
     let (mut dir, last_lsn) = opened(&before_restart);
@@ -250,7 +250,7 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     newer.write(&disk, path).unwrap();
     assert_eq!(RollbackMarker::read(&disk, path), Ok(Some(newer)));
 
-    let signed = |signature| SignedAnchor { anchor: newer, signature };
+    let signed = |signature| SignedMarker { marker: newer, signature };
     let of =
         [(NodeId(2), signed(None)), (NodeId(3), signed(Some(consensusctl_core::Signature([7; 64]))))].into();
     let committed =

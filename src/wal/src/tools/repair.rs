@@ -71,12 +71,12 @@ pub fn read_as_far_as_possible(disk: &dyn Disk, dir: &Path) -> Result<Readable, 
     let snapshot = newest.map(open).transpose()?;
     let (records, damage) = read_log(disk, &dir.join(LOG), &identity)?;
     let last_lsn = records.last().map_or(Lsn::ZERO, |(lsn, _)| *lsn);
-    let anchor = |(boots, data_id): (u64, DataId)| RollbackMarker {
+    let marker = |(boots, data_id): (u64, DataId)| RollbackMarker {
         data_id,
         incarnation: data_id.first_incarnation().saturating_add(boots),
         last_lsn,
     };
-    let reached = read_boots(disk, dir).ok().map(anchor);
+    let reached = read_boots(disk, dir).ok().map(marker);
     Ok(Readable { identity, reached, snapshot, records, damage })
 }
 

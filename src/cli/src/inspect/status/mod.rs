@@ -189,7 +189,7 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
     fn column(title: &'static str, rank: u8, cell: impl Fn(&ObservedNode) -> String + 'static) -> Column {
         Column { title, rank, cell: Box::new(move |node| Span::plain(&cell(node))) }
     }
-    let (words, show_epoch) = (status.entry().words, status.entry().show_epoch);
+    let (words, show_epoch) = (status.entry().vocabulary, status.entry().show_epoch);
     let mut columns = vec![
         column("id", 0, |node| node.id.to_string()),
         column("address", 5, |node| node.address.clone()),
@@ -215,7 +215,7 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
         columns.push(column("member", 5, |node| or_dash(node.standing.as_ref())));
     }
     if status.nodes.iter().any(|node| !node.is_honest()) {
-        columns.push(column("malicious", 6, |node| or_dash(node.misbehaviour.as_ref())));
+        columns.push(column("malicious", 6, |node| or_dash(node.attack.as_ref())));
     }
     if status.nodes.iter().all(|node| node.pid.is_none()) {
         columns.retain(|column| column.title != "pid");
@@ -265,8 +265,8 @@ fn tone(node: &ObservedNode) -> Tone {
 
 /// Whether a node lies, and how.
 pub(crate) fn honesty(node: &ObservedNode) -> String {
-    match &node.misbehaviour {
-        Some(misbehaviour) => format!("node {} lies: {misbehaviour}", node.id),
+    match &node.attack {
+        Some(attack) => format!("node {} lies: {attack}", node.id),
         None => format!("node {} is honest", node.id),
     }
 }

@@ -89,7 +89,7 @@ fn golden_status() {
         let mut nodes = cluster(pbft());
         let info = &mut nodes[accused as usize - 1].0;
         info.malicious = Some("equivocate".to_owned());
-        info.misbehaviour = Some(Attack::new("equivocate", 7));
+        info.attack = Some(Attack::new("equivocate", 7));
         convict(&mut nodes, accused);
         case(&format!("{}: {who} is convicted", pbft().name), shown(pbft(), nodes));
     }

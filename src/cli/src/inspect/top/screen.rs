@@ -154,7 +154,7 @@ impl Screen {
     }
 
     fn draw_nodes(&self, frame: &mut Frame<'_>, area: Rect) {
-        let (words, show_epoch) = (self.status.entry().words, self.status.entry().show_epoch);
+        let (words, show_epoch) = (self.status.entry().vocabulary, self.status.entry().show_epoch);
         let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         let row = |(position, node): (usize, &ObservedNode)| {
             let role = node.role().map_or("-", |role| words.role(role.name()));

@@ -193,9 +193,9 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
                 .hint(format!("the protocols are {}", names.join(", ")))
         })?;
     let options = options(args);
-    let liars = options.malicious.as_deref().unwrap_or_default();
+    let adversaries = options.malicious.as_deref().unwrap_or_default();
     simulator
-        .check_adversaries(liars, options.nodes)
+        .check_adversaries(adversaries, options.nodes)
         .map_err(|why| CliError::usage(format!("--malicious: {why}")))?;
     if args.when {
         return when::run(&options, simulator, out);

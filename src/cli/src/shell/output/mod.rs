@@ -17,9 +17,8 @@ use std::time::Duration;
 use console::Term;
 use indicatif::{ProgressBar, ProgressBarIter, ProgressDrawTarget, ProgressState, ProgressStyle};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-pub use page::Page;
-pub use page::Span;
 pub(crate) use page::Tone;
+pub use page::{Page, Span};
 use serde::Serialize;
 
 use crate::{CliError, CliResult};

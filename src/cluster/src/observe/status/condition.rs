@@ -50,7 +50,7 @@ impl Condition {
         };
         match self {
             Self::Leader if status.leader.is_none() => {
-                because(&format!("no {}", status.entry().words.leader))
+                because(&format!("no {}", status.entry().vocabulary.leader))
             }
             Self::Healthy if !status.healthy => because("not healthy"),
             Self::Converged => missing_convergence(status),
@@ -73,7 +73,7 @@ fn applied_of(node: &ObservedNode) -> String {
 }
 
 fn missing_convergence(status: &ClusterStatus) -> Option<String> {
-    let word = status.entry().words.leader;
+    let word = status.entry().vocabulary.leader;
     let Some(reference) = status.reference() else { return Some(format!("not converged: no {word}")) };
     let whose = if status.leader == Some(reference.id) {
         format!("the {word}'s")
@@ -85,7 +85,7 @@ fn missing_convergence(status: &ClusterStatus) -> Option<String> {
     if !counted.iter().all(there) {
         let all: Vec<String> = counted.into_iter().map(applied_of).collect();
         let last = reference.last().unwrap_or_default();
-        let index = status.entry().words.index;
+        let index = status.entry().vocabulary.index;
         return Some(format!("not converged: {whose} last {index} is {last}, {}", all.join(", ")));
     }
     let differs = counted.iter().find(|node| node.digest() != reference.digest());

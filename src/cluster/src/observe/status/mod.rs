@@ -35,11 +35,9 @@ use consensusctl_client::{ControlClient, Error as ClientError};
 use consensusctl_core::text::counted;
 use consensusctl_engine::telemetry::{ConfigurationReport, NodeStatus};
 use consensusctl_server::registry::Entry;
-use types::NOT_A_MEMBER;
-pub use types::ClusterStatus;
 pub(crate) use types::ConvictedNode;
-pub use types::ObservedNode;
-pub use types::SuspectedNode;
+use types::NOT_A_MEMBER;
+pub use types::{ClusterStatus, ObservedNode, SuspectedNode};
 
 use crate::faults::assignment::outside_fault_model;
 use crate::supervisor::rpc::entry_of;
@@ -123,18 +121,18 @@ type Answer = Result<NodeStatus, String>;
 /// The answers of the nodes that were asked.
 type Answers = BTreeMap<u64, Answer>;
 
-/// The highest value that at least one honest node has reached, if `liars` of those who report may lie. With too few reports,
+/// The highest value that at least one honest node has reached, if `adversaries` of those who report may lie. With too few reports,
 /// the lowest one.
-pub(crate) fn vouched<T: Ord>(liars: usize, reported: impl Iterator<Item = T>) -> Option<T> {
+pub(crate) fn vouched<T: Ord>(adversaries: usize, reported: impl Iterator<Item = T>) -> Option<T> {
     let mut values: Vec<T> = reported.collect();
     values.sort_unstable_by(|a, b| b.cmp(a));
-    values.into_iter().take(liars + 1).next_back()
+    values.into_iter().take(adversaries + 1).next_back()
 }
 
 /// How many nodes may lie in addition to those that were told to.
 fn unknown_liars(info: &Roster) -> usize {
     let known = info.nodes.iter().filter(|node| node.malicious.is_some()).count();
-    entry_of(&info.protocol).liars(info.nodes.len()).saturating_sub(known)
+    entry_of(&info.protocol).adversaries(info.nodes.len()).saturating_sub(known)
 }
 
 /// The committed index reported by the leader, or 0 without a leader. Under BFT, the highest one that an honest node
@@ -156,7 +154,7 @@ fn committed(info: &Roster, answers: &Answers) -> u64 {
 /// The newest members that an honest node knows. Of several with that index, those that most nodes report.
 fn newest_members<'a>(entry: &Entry, info: &Roster, answers: &'a Answers) -> Option<&'a ConfigurationReport> {
     let all = || answers.values().filter_map(|answer| Some(&answer.as_ref().ok()?.configuration));
-    let index = vouched(entry.liars(info.nodes.len()), all().map(|members| members.index))?;
+    let index = vouched(entry.adversaries(info.nodes.len()), all().map(|members| members.index))?;
     let votes = |members: &&ConfigurationReport| {
         (!members.members.is_empty(), all().filter(|other| other == members).count())
     };
@@ -190,7 +188,7 @@ fn assess(entry: &Entry, info: &Roster, answers: &Answers, goal: u64) -> Cluster
             node.why.push(format!("{behind} behind"));
         }
     }
-    let liars = nodes.iter().filter(|node| !node.is_honest()).count();
+    let adversaries = nodes.iter().filter(|node| !node.is_honest()).count();
     let mut status = ClusterStatus {
         name: info.name.clone(),
         protocol: info.protocol.clone(),
@@ -200,7 +198,7 @@ fn assess(entry: &Entry, info: &Roster, answers: &Answers, goal: u64) -> Cluster
         headline: String::new(),
         why: Vec::new(),
         partition: info.partition.clone(),
-        warnings: outside_fault_model(entry, nodes.len(), liars)
+        warnings: outside_fault_model(entry, nodes.len(), adversaries)
             .into_iter()
             .chain(info.links.iter().map(|fault| format!("links {fault}")))
             .chain(warnings::of_nodes(&nodes))
@@ -250,7 +248,7 @@ fn of_node(node: NodeInfo, answer: Option<Answer>, partition: &Partition) -> Obs
         behind: None,
         cut_off_from: partition.blocked(node.id).into_iter().collect(),
         malicious: node.malicious,
-        misbehaviour: node.misbehaviour,
+        attack: node.attack,
         why: Vec::new(),
         log: node.log,
     };
@@ -266,9 +264,8 @@ fn of_node(node: NodeInfo, answer: Option<Answer>, partition: &Partition) -> Obs
             status.cut_off_from.extend(&report.blocked);
             status.cut_off_from.sort_unstable();
             status.cut_off_from.dedup();
-            status.misbehaviour = status.misbehaviour.or_else(|| report.misbehaviour.clone());
-            status.malicious =
-                status.malicious.or_else(|| Some(report.misbehaviour.as_ref()?.behaviour.clone()));
+            status.attack = status.attack.or_else(|| report.attack.clone());
+            status.malicious = status.malicious.or_else(|| Some(report.attack.as_ref()?.attack_kind.clone()));
             why.extend_from_slice(&report.replica.why);
             status.report = Some(report);
         }

@@ -52,7 +52,7 @@ pub(super) fn add_leader_reports(status: &mut ClusterStatus, leader: &NodeStatus
 pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
     let Some(leader) = status.leader else { return };
     let Some(reference) = status.reference().cloned() else { return };
-    let word = entry.words.leader;
+    let word = entry.vocabulary.leader;
     let whose =
         if reference.id == leader { format!("the {word}'s") } else { format!("node {}'s", reference.id) };
     let others = |node: &&mut ObservedNode| node.reachable && node.is_member() && node.id != leader;
@@ -64,7 +64,7 @@ pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
         let same_index = node.digest_at().is_some() && node.digest_at() == reference.digest_at();
         if same_index && node.digest() != reference.digest() {
             let at = node.digest_at().unwrap_or_default();
-            node.why.push(format!("its state differs from {whose} at {} {at}", entry.words.index));
+            node.why.push(format!("its state differs from {whose} at {} {at}", entry.vocabulary.index));
         }
     }
 }
@@ -72,7 +72,7 @@ pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
 /// Why the cluster as a whole is not healthy.
 pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
     let mut causes = Vec::new();
-    let word = entry.words.leader;
+    let word = entry.vocabulary.leader;
     let voters = status.nodes.iter().filter(|node| node.votes());
     let honest: Vec<_> = voters.clone().filter(|node| node.is_honest()).collect();
     let reachable: Vec<_> = honest.iter().filter(|node| node.reachable).collect();
@@ -117,7 +117,7 @@ pub(super) fn all(status: &ClusterStatus, causes: &[String]) -> Vec<String> {
 
 /// The status of the cluster in one line.
 pub(super) fn headline(entry: &Entry, status: &ClusterStatus, causes: Vec<String>) -> String {
-    let word = entry.words.leader;
+    let word = entry.vocabulary.leader;
     let leads = status.leader.map_or(format!("no {word}"), |id| format!("{word} {id}"));
     let which = |which: &dyn Fn(&ObservedNode) -> bool| -> Vec<u64> {
         status.nodes.iter().filter(|node| which(node)).map(|node| node.id).collect()

@@ -23,7 +23,7 @@ pub fn node(id: u64, leader: Option<u64>) -> Known {
         log: Some("node.log".into()),
         disk: DiskFault::Ok,
         malicious: None,
-        misbehaviour: None,
+        attack: None,
     };
     let report = NodeStatus {
         id,

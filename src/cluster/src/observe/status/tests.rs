@@ -185,9 +185,9 @@ fn unknown_conditions_are_refused_with_the_known_ones() {
 }
 
 /// Four nodes of a protocol that tolerates one liar. The liars report that they have done little.
-fn with_liars(leader: u64, liars: &[u64], change: impl Fn(&mut [Known])) -> ClusterStatus {
+fn with_liars(leader: u64, adversaries: &[u64], change: impl Fn(&mut [Known])) -> ClusterStatus {
     let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(leader))).collect();
-    for liar in liars {
+    for liar in adversaries {
         let lying = &mut nodes[*liar as usize - 1];
         lying.0.malicious = Some("silent".to_owned());
         let report = report(lying);
@@ -275,7 +275,7 @@ fn too_many_liars_cause_a_warning_and_the_other_nodes_are_still_judged() {
 fn the_status_includes_what_a_node_reports_about_itself() {
     let says = |nodes: &mut [Known]| {
         let report = report(&mut nodes[1]);
-        report.misbehaviour = Some(Attack::new("equivocate", 7));
+        report.attack = Some(Attack::new("equivocate", 7));
         report.replica.details.insert("low_water_mark".into(), 128);
     };
     let status = with_liars(1, &[], says);

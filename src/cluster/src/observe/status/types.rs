@@ -69,7 +69,8 @@ pub struct ObservedNode {
     /// The name of its behaviour, if it was made to lie.
     pub malicious: Option<String>,
     /// All settings of that behaviour.
-    pub misbehaviour: Option<Attack>,
+    #[serde(rename = "misbehaviour")]
+    pub attack: Option<Attack>,
     /// The reasons why it is not healthy.
     pub why: Vec<String>,
     /// Its log file, if known.

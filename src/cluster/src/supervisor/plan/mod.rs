@@ -173,13 +173,13 @@ impl LaunchOptions {
             ("config", config.as_ref().map(|path| path.to_string_lossy().into_owned())),
         ];
         let given = options.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        let liars = malicious.iter().map(|malicious| ("malicious", malicious.to_string()));
-        let words = given.chain(liars).map(|(name, value)| format!(" --{name} {}", shell_word(&value)));
+        let adversaries = malicious.iter().map(|malicious| ("malicious", malicious.to_string()));
+        let words = given.chain(adversaries).map(|(name, value)| format!(" --{name} {}", shell_word(&value)));
         dir.command(format!("cluster up --fresh{}", words.collect::<String>()))
     }
 
     /// The nodes that lie: those in the options, or else those saved in `dir`.
-    pub fn liars(&self, dir: &ClusterDir, config: &ClusterConfig, fresh: bool) -> Result<Adversaries> {
+    pub fn adversaries(&self, dir: &ClusterDir, config: &ClusterConfig, fresh: bool) -> Result<Adversaries> {
         if self.malicious.is_empty() {
             return if fresh { Ok(Adversaries::default()) } else { Adversaries::load(dir) };
         }
@@ -200,7 +200,7 @@ fn take_local_client(config: &mut ClusterConfig, existing: &ClusterConfig) {
 
 /// Copies the changes of members and keys from the existing configuration. The nodes' data can be checked only with them.
 fn take_history(config: &mut ClusterConfig, existing: &ClusterConfig) {
-    config.founders.clone_from(&existing.founders);
+    config.bootstrap_members.clone_from(&existing.bootstrap_members);
     config.first_keys.clone_from(&existing.first_keys);
     config.checkpoint = existing.checkpoint;
     if !existing.first_keys.is_empty() {

@@ -158,7 +158,7 @@ impl Member {
 /// Counting.
 impl Configuration {
     /// The configuration that a cluster starts with: all members vote.
-    pub fn founding(members: impl IntoIterator<Item = (NodeId, String)>) -> Self {
+    pub fn bootstrap(members: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         let voter = |(id, address)| {
             let data = Some(DataId::BOOTSTRAP);
             (id, Member { address, data, key: None, goal: Goal::Voter, outgoing: true, incoming: true })
@@ -166,9 +166,9 @@ impl Configuration {
         Self { members: members.into_iter().map(voter).collect(), ..Self::default() }
     }
 
-    /// Like [`founding`](Self::founding), for clusters without real links.
+    /// Like [`bootstrap`](Self::bootstrap), for clusters without real links.
     pub fn without_addresses(members: impl IntoIterator<Item = NodeId>) -> Self {
-        Self::founding(members.into_iter().map(|id| (id, String::new())))
+        Self::bootstrap(members.into_iter().map(|id| (id, String::new())))
     }
 
     /// All members, in ascending order of ids.

@@ -11,8 +11,8 @@ use crate::{Digest, Epoch, Outcome, SnapshotMeta};
 const OLD: DataId = DataId::BOOTSTRAP;
 const NEW: DataId = DataId(7);
 
-fn founding(ids: &[u64]) -> Configuration {
-    Configuration::founding(ids.iter().map(|id| (NodeId(*id), address(*id))))
+fn bootstrap(ids: &[u64]) -> Configuration {
+    Configuration::bootstrap(ids.iter().map(|id| (NodeId(*id), address(*id))))
 }
 
 fn address(id: u64) -> String {
@@ -50,7 +50,7 @@ fn healthy(id: NodeId) -> Observed {
 
 #[test]
 fn new_members_learn_before_they_vote_and_all_votes_change_together() {
-    let replaced = voters(&founding(&[1, 2, 3]), &[3, 4, 5]);
+    let replaced = voters(&bootstrap(&[1, 2, 3]), &[3, 4, 5]);
     assert_eq!(
         steps(replaced, healthy),
         [
@@ -64,7 +64,7 @@ fn new_members_learn_before_they_vote_and_all_votes_change_together() {
 
 #[test]
 fn a_change_waits_until_the_new_members_have_caught_up() {
-    let grown = voters(&founding(&[1, 2, 3]), &[1, 2, 3, 4]);
+    let grown = voters(&bootstrap(&[1, 2, 3]), &[1, 2, 3, 4]);
     let silent = |id: NodeId| if id.0 == 4 { Observed::default() } else { healthy(id) };
     assert_eq!(steps(grown.clone(), silent).len(), 1);
     let behind = |id: NodeId| Observed { caught_up: id.0 != 4, ..healthy(id) };
@@ -78,7 +78,7 @@ fn a_change_waits_until_the_new_members_have_caught_up() {
 fn a_member_that_has_lost_its_data_leaves_the_voters_until_it_has_caught_up() {
     let wiped = |id: NodeId| Observed { data: Some(if id.0 == 2 { NEW } else { OLD }), caught_up: true };
     assert_eq!(
-        steps(founding(&[1, 2, 3]), wiped),
+        steps(bootstrap(&[1, 2, 3]), wiped),
         [
             "1:voter 2:voter 3:voter",
             "1:voter 2:recovering 3:voter (joint)",
@@ -88,12 +88,12 @@ fn a_member_that_has_lost_its_data_leaves_the_voters_until_it_has_caught_up() {
         ]
     );
     let all = |_| Observed { data: Some(NEW), caught_up: true };
-    assert_eq!(steps(founding(&[1, 2, 3]), all).len(), 1, "nobody would be left to vote");
+    assert_eq!(steps(bootstrap(&[1, 2, 3]), all).len(), 1, "nobody would be left to vote");
 }
 
 #[test]
 fn requests_that_cannot_be_met_are_refused() {
-    let now = founding(&[1, 2, 3]);
+    let now = bootstrap(&[1, 2, 3]);
     let change = |base, members: &[(u64, bool)]| {
         let members = members.iter().map(|(id, votes)| (NodeId(*id), MemberSpec::new(address(*id), *votes)));
         MembershipChange::new(Index(base), members.collect())
@@ -107,7 +107,7 @@ fn requests_that_cannot_be_met_are_refused() {
 
 #[test]
 fn both_groups_must_agree_while_a_change_is_in_progress() {
-    let joint = voters(&founding(&[1, 2, 3]), &[1]).next(healthy).unwrap();
+    let joint = voters(&bootstrap(&[1, 2, 3]), &[1]).next(healthy).unwrap();
     assert_eq!(describe(&joint), "1:voter 2:leaving 3:leaving (joint)");
     let agrees = |ids: &'static [u64]| move |id: NodeId| ids.contains(&id.0);
     assert!(joint.has_quorum(agrees(&[1, 2])));
@@ -115,14 +115,14 @@ fn both_groups_must_agree_while_a_change_is_in_progress() {
     assert!(!joint.has_quorum(agrees(&[1])), "the outgoing group does not agree");
     assert_eq!(joint.tally(agrees(&[1])), Tally { agree: 1, needed: 2, voters: 3 });
     assert_eq!(joint.quorum_index(|id| Index(10 * id.0)), Index(10));
-    assert_eq!(founding(&[1, 2, 3]).quorum_index(|id| Index(10 * id.0)), Index(20));
-    assert_eq!(founding(&[1, 2, 3, 4]).quorum_index(|id| Index(10 * id.0)), Index(20));
+    assert_eq!(bootstrap(&[1, 2, 3]).quorum_index(|id| Index(10 * id.0)), Index(20));
+    assert_eq!(bootstrap(&[1, 2, 3, 4]).quorum_index(|id| Index(10 * id.0)), Index(20));
     assert!(!Configuration::default().has_quorum(|_| true), "nobody forms no quorum");
 }
 
 #[test]
 fn configurations_and_changes_survive_encoding() {
-    let joint = voters(&founding(&[1, 2, 3]), &[3, 4]);
+    let joint = voters(&bootstrap(&[1, 2, 3]), &[3, 4]);
     for configuration in [Configuration::default(), joint.clone(), joint.next(healthy).unwrap()] {
         assert_eq!(Configuration::from_bytes(configuration.to_bytes()), Ok(configuration));
     }
@@ -154,11 +154,11 @@ fn the_id_of_a_removed_member_is_never_used_again() {
             ids.iter().map(|id| (NodeId(*id), MemberSpec::new(address(*id), true))).collect(),
         )
     };
-    let joint = voters(&founding(&[1, 2, 3]), &[1, 2]).next(healthy).unwrap();
+    let joint = voters(&bootstrap(&[1, 2, 3]), &[1, 2]).next(healthy).unwrap();
     assert!(joint.removed().is_empty(), "node 3 still votes");
     let by_steps = joint.next(healthy).unwrap();
-    let at_once = founding(&[1, 2, 3]).after(&change(&[1, 2]), Index::ZERO);
-    let never_voted = voters(&voters(&founding(&[1, 2]), &[1, 2, 3]), &[1, 2]);
+    let at_once = bootstrap(&[1, 2, 3]).after(&change(&[1, 2]), Index::ZERO);
+    let never_voted = voters(&voters(&bootstrap(&[1, 2]), &[1, 2, 3]), &[1, 2]);
     for now in [by_steps, at_once, never_voted] {
         let now = Configuration::from_bytes(now.to_bytes()).unwrap();
         assert_eq!(now.next_id(), NodeId(4));
@@ -178,7 +178,7 @@ fn the_encoding_is_pinned() {
     let plain = MembershipChange::new(Index(3), seats.into());
     let keys = [(NodeId::FIRST_CLIENT, None), (NodeId::OPERATOR, Some(operator.public()))].into();
     let signed = MembershipChange { keys, ..plain.clone() }.sign(9, &operator);
-    let joint = voters(&founding(&[1, 2, 3]), &[1]).next(healthy).unwrap();
+    let joint = voters(&bootstrap(&[1, 2, 3]), &[1]).next(healthy).unwrap();
     let configuration = joint.after(&plain, Index(6)).after(&signed, Index(8));
     let configurations = [Configuration::default(), joint, configuration.clone()];
     let meta =

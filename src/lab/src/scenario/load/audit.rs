@@ -11,7 +11,7 @@ use super::{Caller, Watcher};
 use crate::scenario::{Failure, StepResult};
 
 /// Reads the whole store once, and compares it with what the clients and watches observed.
-pub async fn audit(caller: &Caller, watchers: &mut [Watcher]) -> StepResult {
+pub(crate) async fn audit(caller: &Caller, watchers: &mut [Watcher]) -> StepResult {
     // All keys, from the lowest one on.
     let zero = Bytes::from_static(b"\0");
     let all = RangeRequest { key: zero.clone(), range_end: zero, ..RangeRequest::default() };

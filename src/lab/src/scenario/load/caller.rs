@@ -43,7 +43,7 @@ const BRIEF: Options = Options {
 
 /// How long a caller retries a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RetryPolicy {
+pub(crate) enum RetryPolicy {
     /// For 20 seconds, in a session, so that writes can be repeated safely.
     Patient,
     /// For at most this long, without a session. A write is repeated only if it was certainly not executed.
@@ -62,7 +62,11 @@ pub struct Caller {
 
 impl Caller {
     /// Creates a client of the whole cluster, which works like the protocol's own clients.
-    pub(crate) async fn for_cluster(id: u64, connector: &Connector, journal: &Arc<Journal>) -> Result<Self, Error> {
+    pub(crate) async fn for_cluster(
+        id: u64,
+        connector: &Connector,
+        journal: &Arc<Journal>,
+    ) -> Result<Self, Error> {
         let client = connector.connect(PATIENT).await?;
         Ok(Self { id, node: None, client, journal: Arc::clone(journal) })
     }

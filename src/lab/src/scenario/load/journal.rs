@@ -39,7 +39,7 @@ pub struct Observations {
 
 /// Increments of a number.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Increments {
+pub(crate) struct Increments {
     /// How many were acknowledged.
     pub(crate) increments: i64,
     /// How many have an unknown outcome.

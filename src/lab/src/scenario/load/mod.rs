@@ -27,9 +27,8 @@ mod watcher;
 use std::sync::Arc;
 
 pub(crate) use audit::audit;
-pub use caller::Address;
-pub use caller::Caller;
 pub(crate) use caller::RetryPolicy;
+pub use caller::{Address, Caller};
 use clients::{
     Counter, LedgerWriter, LinearizableReader, LoadClient, SerializableReader, Writer, run_client,
 };

@@ -32,7 +32,7 @@ pub(crate) async fn byzantine_tolerance(cluster: &mut TestCluster) -> StepResult
 
 pub(crate) async fn lying_primary(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_until_liars_are_shown().await?;
-    for liar in cluster.liars() {
+    for liar in cluster.adversaries() {
         cluster.wait_for_other_leader(liar).await?;
     }
     cluster.wait_for_writes(200).await?;
@@ -104,9 +104,9 @@ pub(crate) async fn gateway(cluster: &mut TestCluster) -> StepResult {
     const CALLERS: u64 = 4;
     const TIMES: u64 = 15;
     let gateway = cluster.start_gateway().await?;
-    let liars = cluster.liars();
-    for name in cluster.protocol().attacks.iter().map(|behaviour| behaviour.name) {
-        cluster.make_lie(&liars, AttackSpec::always(Some(name.to_owned()))).await?;
+    let adversaries = cluster.adversaries();
+    for name in cluster.protocol().attacks.iter().map(|attack_kind| attack_kind.name) {
+        cluster.make_lie(&adversaries, AttackSpec::always(Some(name.to_owned()))).await?;
         let version = cluster.write_through(&gateway, CALLERS, (name, TIMES)).await?;
         let once = format!("each of the {} writes under {name} is executed once", CALLERS * TIMES);
         cluster.expect(
@@ -134,7 +134,7 @@ pub(crate) async fn one_behaviour(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(60).await?;
     let honest = cluster.honest();
     cluster.wait_until_caught_up(&honest).await?;
-    cluster.wait_until_convicted(&cluster.liars(), how).await?;
+    cluster.wait_until_convicted(&cluster.adversaries(), how).await?;
     cluster.make_all_honest().await?;
     let nodes = cluster.nodes();
     cluster.wait_until_caught_up(&nodes).await?;
@@ -157,15 +157,15 @@ pub(crate) async fn one_behaviour(cluster: &mut TestCluster) -> StepResult {
 }
 
 /// Whether the behaviour can be aimed at certain keys.
-pub(crate) fn can_target_keys(behaviour: &AttackKind) -> bool {
-    behaviour.aim.is_some_and(|aim| aim.contains("key="))
+pub(crate) fn can_target_keys(attack_kind: &AttackKind) -> bool {
+    attack_kind.aim.is_some_and(|aim| aim.contains("key="))
 }
 
 pub(crate) async fn neglected_client(cluster: &mut TestCluster) -> StepResult {
     const WRITES: u64 = 20;
     let names = ["neglected", "served"];
-    let neglect = cluster.protocol().attacks.iter().find(|behaviour| can_target_keys(behaviour));
-    let neglect = neglect.map(|behaviour| behaviour.name.to_owned());
+    let neglect = cluster.protocol().attacks.iter().find(|attack_kind| can_target_keys(attack_kind));
+    let neglect = neglect.map(|attack_kind| attack_kind.name.to_owned());
     let lie = AttackSpec { aim: Some(format!("key={}", names[0])), ..AttackSpec::always(neglect) };
     let primary = cluster.wait_for_leader().await?;
     cluster.make_lie(&[primary], lie).await?;
@@ -188,12 +188,12 @@ pub(crate) async fn comes_and_goes(cluster: &mut TestCluster) -> StepResult {
 }
 
 /// Node 1 is the only voter for a while, and lies about the members once there are four again.
-pub(crate) async fn false_members(cluster: &mut TestCluster, behaviour: &str) -> StepResult {
+pub(crate) async fn false_members(cluster: &mut TestCluster, attack_kind: &str) -> StepResult {
     let size = cluster.nodes().len();
     cluster.wait_for_writes(20).await?;
     cluster.scale(1).await?;
     cluster.scale(size).await?;
-    cluster.make_lie(&[1], AttackSpec::always(Some(behaviour.to_owned()))).await?;
+    cluster.make_lie(&[1], AttackSpec::always(Some(attack_kind.to_owned()))).await?;
     write_as_new_clients(cluster, &["first", "second", "third", "fourth"], 5).await?;
     let renewed = cluster.client_in_new_incarnation().await?;
     // The operator signs the keys of all members again, and the new replica has to find them.

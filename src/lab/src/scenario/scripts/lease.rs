@@ -44,9 +44,9 @@ async fn lose_leaders(cluster: &mut TestCluster) -> StepResult {
 pub(crate) async fn liar(cluster: &mut TestCluster) -> StepResult {
     cluster.add_lock_users(2).await?;
     cluster.add_lease_holders(3).await?;
-    let liars = cluster.liars();
-    for behaviour in cluster.protocol().attacks {
-        cluster.make_lie(&liars, AttackSpec::always(Some(behaviour.name.to_owned()))).await?;
+    let adversaries = cluster.adversaries();
+    for attack_kind in cluster.protocol().attacks {
+        cluster.make_lie(&adversaries, AttackSpec::always(Some(attack_kind.name.to_owned()))).await?;
         cluster.wait_for_locks(TURNS / 2).await?;
     }
     let honest = cluster.honest();

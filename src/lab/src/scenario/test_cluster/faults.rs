@@ -90,14 +90,14 @@ impl TestCluster {
 
     /// Makes nodes lie.
     pub(crate) async fn make_lie(&mut self, ids: &[u64], lie: AttackSpec) -> StepResult {
-        let behaviour = lie.behaviour.as_deref().unwrap_or("the default");
-        let what = self.record_action(&format!("make nodes {ids:?} lie: {behaviour}"));
-        if may_convict(self.protocol, lie.behaviour.as_deref()) {
+        let attack_kind = lie.attack_kind.as_deref().unwrap_or("the default");
+        let what = self.record_action(&format!("make nodes {ids:?} lie: {attack_kind}"));
+        if may_convict(self.protocol, lie.attack_kind.as_deref()) {
             self.may_be_convicted.extend(ids);
         }
         let done = retry(async || self.cluster.lie(set(ids), Some(lie.clone())).await).await;
-        self.liars.retain(|id| !ids.contains(id));
-        self.liars.extend(ids);
+        self.adversaries.retain(|id| !ids.contains(id));
+        self.adversaries.extend(ids);
         self::done(&what, done)
     }
 
@@ -106,7 +106,7 @@ impl TestCluster {
         let what = self.record_action("make all nodes honest");
         let ids = self.nodes();
         let done = retry(async || self.cluster.lie(set(&ids), None).await).await;
-        self.liars.clear();
+        self.adversaries.clear();
         self::done(&what, done)
     }
 

@@ -31,7 +31,7 @@ const IMPOSTOR_OPTIONS: Options = Options {
 };
 
 /// Clients that claim another client's id, or one that the cluster does not know.
-pub struct Impostors(JoinSet<Result<(), Failure>>);
+pub(crate) struct Impostors(JoinSet<Result<(), Failure>>);
 
 impl TestCluster {
     /// Runs a client that writes a key `times` times and equivocates each time: it sends two different requests with

@@ -12,7 +12,7 @@ use crate::scenario::Failure;
 use crate::scenario::load::Caller;
 
 /// A gateway to the cluster that runs in this process until this value is dropped.
-pub struct Gateway {
+pub(crate) struct Gateway {
     address: String,
     _serving: JoinSet<()>,
 }

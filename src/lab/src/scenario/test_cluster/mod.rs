@@ -38,7 +38,7 @@ pub struct TestCluster {
     /// The nodes that lie from the start, with their behaviours.
     initial_liars: &'static [(u64, &'static str)],
     /// The nodes that lie now.
-    liars: Vec<u64>,
+    adversaries: Vec<u64>,
     /// The nodes that have ever lied in a way that can leave proof.
     may_be_convicted: BTreeSet<u64>,
     /// Whether no more nodes lie than the protocol tolerates. Otherwise nothing is guaranteed.
@@ -66,12 +66,13 @@ impl TestCluster {
         let address = |node: consensusctl_cluster::NodeInfo| Address { id: node.id, address: node.address };
         let nodes: Vec<Address> = info.nodes.into_iter().map(address).collect();
         let connector = Connector::to_local(cluster.dir()).map_err(|error| failed(error.to_string()))?;
-        let liars = scenario.liars();
-        let honest: Vec<Address> = nodes.iter().filter(|node| !liars.contains(&node.id)).cloned().collect();
+        let adversaries = scenario.adversaries();
+        let honest: Vec<Address> =
+            nodes.iter().filter(|node| !adversaries.contains(&node.id)).cloned().collect();
         let load = Load::start(&journal, &connector, &honest, seed)
             .await
             .map_err(|error| failed(error.to_string()))?;
-        let initial_liars = scenario.cluster.liars.unwrap_or_default();
+        let initial_liars = scenario.cluster.adversaries.unwrap_or_default();
         let may_be_convicted = initial_liars.iter().filter(|(_, how)| may_convict(protocol, Some(*how)));
         Ok(Self {
             cluster,
@@ -81,7 +82,7 @@ impl TestCluster {
             faults: scenario.faults(protocol),
             initial_liars,
             may_be_convicted: may_be_convicted.map(|(id, _)| *id).collect(),
-            liars,
+            adversaries,
             within_fault_model: scenario.outside_the_fault_model(protocol).is_none(),
             journal,
             load,
@@ -112,13 +113,13 @@ impl TestCluster {
     }
 
     /// The ids of the nodes that lie now.
-    pub fn liars(&self) -> Vec<u64> {
-        self.liars.clone()
+    pub fn adversaries(&self) -> Vec<u64> {
+        self.adversaries.clone()
     }
 
     /// The ids of the nodes that are honest now.
     pub fn honest(&self) -> Vec<u64> {
-        self.others(&self.liars)
+        self.others(&self.adversaries)
     }
 
     /// All nodes except these.
@@ -254,28 +255,32 @@ impl TestCluster {
 
     /// Waits until the status marks exactly the lying nodes as malicious.
     pub(crate) async fn wait_until_liars_are_shown(&mut self) -> StepResult {
-        let liars = self.liars();
+        let adversaries = self.adversaries();
         let shown = move |status: &ClusterStatus| {
-            status.nodes.iter().all(|node| node.malicious.is_some() == liars.contains(&node.id))
+            status.nodes.iter().all(|node| node.malicious.is_some() == adversaries.contains(&node.id))
         };
         self.wait_until("the status marks exactly the lying nodes", shown).await.map(drop)
     }
 
     /// Waits until an honest node holds evidence against each of these nodes, whose behaviour was `how`. Does nothing
     /// if that behaviour need not leave proof.
-    pub(crate) async fn wait_until_convicted(&mut self, liars: &[u64], how: &str) -> StepResult {
-        if self.protocol.behaviour(Some(how)).is_none_or(|how| how.proof != Proof::Due) {
+    pub(crate) async fn wait_until_convicted(&mut self, adversaries: &[u64], how: &str) -> StepResult {
+        if self.protocol.attack_kind(Some(how)).is_none_or(|how| how.proof != Proof::Due) {
             return Ok(());
         }
-        let what = format!("an honest node holds evidence against each of {liars:?}");
+        let what = format!("an honest node holds evidence against each of {adversaries:?}");
         let convicted = |status: &ClusterStatus, id: &u64| status.convicted.iter().any(|one| one.id == *id);
-        let all = |status: &ClusterStatus| liars.iter().all(|id| convicted(status, id));
+        let all = |status: &ClusterStatus| adversaries.iter().all(|id| convicted(status, id));
         self.wait_until(&what, all).await.map(drop)
     }
 
     /// Runs one client for each name, all at the same time. Each writes the key of that name `times` times. Returns how
     /// often each key was written in the end.
-    pub(crate) async fn write_own_keys(&mut self, names: &[&'static str], times: u64) -> Result<Vec<i64>, Failure> {
+    pub(crate) async fn write_own_keys(
+        &mut self,
+        names: &[&'static str],
+        times: u64,
+    ) -> Result<Vec<i64>, Failure> {
         self.progress(&format!("{} clients write {times} times each", names.len()));
         let mut writing = Vec::new();
         for name in names {
@@ -511,5 +516,5 @@ fn everything() -> RangeRequest {
 
 /// Whether a node that lies in this way can rightly be convicted.
 fn may_convict(protocol: &Entry, how: Option<&str>) -> bool {
-    protocol.behaviour(how).is_some_and(|behaviour| behaviour.proof != Proof::Never)
+    protocol.attack_kind(how).is_some_and(|attack_kind| attack_kind.proof != Proof::Never)
 }

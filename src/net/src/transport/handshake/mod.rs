@@ -27,7 +27,7 @@ use std::time::Duration;
 use consensusctl_core::transport::Introduction;
 use consensusctl_core::{DataId, Lsn, NodeId, SecretKey, Signature};
 use consensusctl_engine::telemetry::WireVersions;
-use consensusctl_wal::{PeerMarkers, RollbackMarker, Run, SignedAnchor};
+use consensusctl_wal::{PeerMarkers, RollbackMarker, Run, SignedMarker};
 use metadata::write_introduction;
 use pb::Greeting;
 use tokio::time::Instant;
@@ -93,7 +93,7 @@ pub struct Handshake {
 }
 
 struct Known {
-    anchors: PeerMarkers,
+    markers: PeerMarkers,
     /// The process that last greeted as each peer.
     processes: BTreeMap<NodeId, Process>,
 }
@@ -116,7 +116,7 @@ impl Handshake {
     /// Starts with what earlier runs have remembered about the peers, and with the lineage that ends with this run.
     pub fn new(setup: HandshakeSetup, PeerMarkers { of, runs, .. }: PeerMarkers) -> Self {
         let known =
-            Known { anchors: PeerMarkers { of, runs, ..PeerMarkers::default() }, processes: BTreeMap::new() };
+            Known { markers: PeerMarkers { of, runs, ..PeerMarkers::default() }, processes: BTreeMap::new() };
         Self { setup, instance: rand::random(), known: Mutex::new(known) }
     }
 
@@ -125,22 +125,22 @@ impl Handshake {
     }
 
     /// How far the node is. With a spent key it promises nothing, and leaves no trace: its newest data may yet be put back.
-    pub fn anchor(&self) -> Option<RollbackMarker> {
-        (!self.setup.key_is_spent).then(|| self.setup.run.anchor((self.setup.durable)()))
+    pub fn marker(&self) -> Option<RollbackMarker> {
+        (!self.setup.key_is_spent).then(|| self.setup.run.marker((self.setup.durable)()))
     }
 
     /// What the node should keep on disk.
     pub fn remembered(&self) -> PeerMarkers {
-        self.lock().anchors.clone()
+        self.lock().markers.clone()
     }
 
     /// The greeting for a peer.
     pub(super) fn greeting(&self, peer: NodeId, now: Instant) -> Greeting {
-        let sign = |anchor| SignedAnchor {
-            anchor,
-            signature: self.setup.key.as_ref().map(|key| key.sign(&self.signed(&anchor))),
+        let sign = |marker| SignedMarker {
+            marker,
+            signature: self.setup.key.as_ref().map(|key| key.sign(&self.signed(&marker))),
         };
-        let reached = self.anchor().map(sign);
+        let reached = self.marker().map(sign);
         let known = self.lock();
         Greeting {
             oldest_version: WireVersions::OURS.oldest,
@@ -148,7 +148,7 @@ impl Handshake {
             instance: self.instance,
             process_id: std::process::id(),
             reached: reached.as_ref().map(pack),
-            remembered: known.anchors.of.get(&peer).map(pack),
+            remembered: known.markers.of.get(&peer).map(pack),
             is_recent: known.running(peer, now).is_some(),
             address: self.setup.address.clone(),
             first_state: self.setup.first_state.clone(),
@@ -192,7 +192,7 @@ impl Handshake {
             self.judge_own_data(peer, greeting)?;
         }
         let Some(reached) = greeting.reached.as_ref().map(unpack) else { return Ok(()) };
-        let incarnation = reached.anchor.incarnation;
+        let incarnation = reached.marker.incarnation;
         let name = format!("pid {} on {host}", greeting.process_id);
         let mut known = self.lock();
         if let Some(other) = known.running(peer, now)
@@ -205,7 +205,7 @@ impl Handshake {
             ));
         }
         if !greeting.is_first {
-            known.anchors.of.insert(peer, reached);
+            known.markers.of.insert(peer, reached);
             known
                 .processes
                 .insert(peer, Process { instance: greeting.instance, incarnation, name, heard: now });
@@ -216,36 +216,36 @@ impl Handshake {
     /// Compares this node's data with what a peer remembers.
     fn judge_own_data(&self, peer: NodeId, greeting: &Greeting) -> Result<(), String> {
         let HandshakeSetup { key, run, on_outdated, .. } = &self.setup;
-        let is_credible = |SignedAnchor { anchor, signature }: &SignedAnchor| {
+        let is_credible = |SignedMarker { marker, signature }: &SignedMarker| {
             key.as_ref().is_none_or(|key| {
-                signature.is_some_and(|signature| key.public().verify(&self.signed(anchor), &signature))
+                signature.is_some_and(|signature| key.public().verify(&self.signed(marker), &signature))
             })
         };
         // With a clock that is behind, a copy repeats the incarnations of the original.
-        let own = run.anchor((self.setup.durable)());
+        let own = run.marker((self.setup.durable)());
         let is_of_this_run = |last: &RollbackMarker| {
             (last.data_id, last.incarnation) == (own.data_id, own.incarnation)
                 && last.last_lsn <= own.last_lsn
         };
         let of_other_run =
-            greeting.remembered.as_ref().map(unpack).filter(|last| !is_of_this_run(&last.anchor));
-        if let Some(SignedAnchor { anchor, .. }) = of_other_run.filter(is_credible) {
+            greeting.remembered.as_ref().map(unpack).filter(|last| !is_of_this_run(&last.marker));
+        if let Some(SignedMarker { marker, .. }) = of_other_run.filter(is_credible) {
             // A directory that was replaced must not displace its successor, for example when an old host is switched on.
             if greeting.is_recent
-                && (anchor.incarnation > run.incarnation || anchor.data_id > run.found.data_id)
+                && (marker.incarnation > run.incarnation || marker.data_id > run.found.data_id)
             {
                 return Err("a younger process runs as this replica".to_owned());
             }
-            if let Some(why) = self.outdated_by(&anchor) {
-                let anchors = &mut self.lock().anchors;
-                anchors.floor = anchors.floor.max(Some(anchor.incarnation));
+            if let Some(why) = self.outdated_by(&marker) {
+                let markers = &mut self.lock().markers;
+                markers.floor = markers.floor.max(Some(marker.incarnation));
                 if why == Outdated::OldCopy {
-                    anchors.old_copy = Some(run.found.data_id);
+                    markers.old_copy = Some(run.found.data_id);
                 }
                 on_outdated(peer);
             }
         }
-        match self.lock().anchors {
+        match self.lock().markers {
             PeerMarkers { old_copy: Some(_), .. } => Err(OLD_COPY.to_owned()),
             PeerMarkers { floor: Some(_), .. } => Err(SUPERSEDED.to_owned()),
             _ => Ok(()),
@@ -256,7 +256,7 @@ impl Handshake {
     fn outdated_by(&self, last: &RollbackMarker) -> Option<Outdated> {
         let HandshakeSetup { key, run, survives_old_copy, .. } = &self.setup;
         let is_old_copy = if last.data_id == run.found.data_id {
-            !survives_old_copy && (run.lacks(last) || !self.lock().anchors.runs.includes(last))
+            !survives_old_copy && (run.lacks(last) || !self.lock().markers.runs.includes(last))
         } else {
             // A key belongs to one directory, because only that knows what was signed with it.
             key.is_some() || run.lacks(last)
@@ -268,8 +268,8 @@ impl Handshake {
     }
 
     /// The bytes that a signature of an anchor covers.
-    fn signed(&self, anchor: &RollbackMarker) -> Vec<u8> {
-        let numbers = [self.setup.cluster_id, anchor.data_id.0, anchor.incarnation, anchor.last_lsn.0];
+    fn signed(&self, marker: &RollbackMarker) -> Vec<u8> {
+        let numbers = [self.setup.cluster_id, marker.data_id.0, marker.incarnation, marker.last_lsn.0];
         DOMAIN.iter().copied().chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
     }
 }
@@ -291,23 +291,23 @@ fn first_state(digest: &str) -> String {
     }
 }
 
-fn pack(SignedAnchor { anchor, signature }: &SignedAnchor) -> pb::RollbackMarker {
+fn pack(SignedMarker { marker, signature }: &SignedMarker) -> pb::RollbackMarker {
     let signature = signature.map(|signature| signature.0.to_vec().into()).unwrap_or_default();
     pb::RollbackMarker {
-        data_id: anchor.data_id.0,
-        incarnation: anchor.incarnation,
-        record: anchor.last_lsn.0,
+        data_id: marker.data_id.0,
+        incarnation: marker.incarnation,
+        record: marker.last_lsn.0,
         signature,
     }
 }
 
-fn unpack(packed: &pb::RollbackMarker) -> SignedAnchor {
-    let anchor = RollbackMarker {
+fn unpack(packed: &pb::RollbackMarker) -> SignedMarker {
+    let marker = RollbackMarker {
         data_id: DataId(packed.data_id),
         incarnation: packed.incarnation,
         last_lsn: Lsn(packed.record),
     };
-    SignedAnchor { anchor, signature: packed.signature[..].try_into().ok().map(Signature) }
+    SignedMarker { marker, signature: packed.signature[..].try_into().ok().map(Signature) }
 }
 
 #[cfg(test)]

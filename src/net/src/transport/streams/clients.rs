@@ -47,7 +47,7 @@ pub(crate) struct ClientProcess {
 /// All clients that have a key, and their streams.
 pub(crate) struct Clients<P: Wire> {
     /// The clients that the cluster started with.
-    founding: BTreeSet<NodeId>,
+    bootstrap: BTreeSet<NodeId>,
     /// What the links of all clients share.
     context: LinkContext,
     checker: P::Checker,
@@ -94,7 +94,7 @@ impl<P: Wire> Clients<P> {
             open: BTreeMap::new(),
         };
         Self {
-            founding: ids,
+            bootstrap: ids,
             context,
             checker: checker.clone(),
             inbox: inbox.clone(),
@@ -122,12 +122,12 @@ impl<P: Wire> Clients<P> {
 
     /// Whether the cluster started without clients that have a key.
     pub(crate) fn is_empty(&self) -> bool {
-        self.founding.is_empty()
+        self.bootstrap.is_empty()
     }
 
     /// Whether `id` is a client that has a key. The operator is one, too.
     pub(crate) fn knows(&self, id: NodeId) -> bool {
-        self.lock().key_changes.get(&id).map_or_else(|| self.founding.contains(&id), Option::is_some)
+        self.lock().key_changes.get(&id).map_or_else(|| self.bootstrap.contains(&id), Option::is_some)
     }
 
     /// Sends a message on the streams that the client has open on the message's lane, or drops it if there is none.

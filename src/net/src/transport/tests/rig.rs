@@ -14,7 +14,6 @@ use consensusctl_wal::Run;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use tokio_stream::StreamExt;
 use tonic::transport::Endpoint;
 
 use crate::tls::{CertificateAuthority, Credentials};

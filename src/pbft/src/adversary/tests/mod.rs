@@ -21,8 +21,8 @@ fn keys(of: u64, n: u64) -> Keys {
 }
 
 /// Replica 1 of n, with this behaviour on every occasion.
-fn adversary(behaviour: &str, n: u64) -> Adversary {
-    with_misbehaviour(&Attack::new(behaviour, 7), n).unwrap()
+fn adversary(attack_kind: &str, n: u64) -> Adversary {
+    with_misbehaviour(&Attack::new(attack_kind, 7), n).unwrap()
 }
 
 /// Replica 1 of n, with this misbehaviour.
@@ -38,8 +38,8 @@ fn signer(id: u64) -> Signer {
 
 /// The checker of one of four replicas.
 fn checker(id: u64) -> Checker {
-    let founding = Configuration::without_addresses([1, 2, 3, 4].map(NodeId));
-    Checker::new(Generations::new(1, founding, keys(id, 4)), &Options::default())
+    let bootstrap = Configuration::without_addresses([1, 2, 3, 4].map(NodeId));
+    Checker::new(Generations::new(1, bootstrap, keys(id, 4)), &Options::default())
 }
 
 fn to(id: u64, message: Message) -> Outgoing<Message> {
@@ -172,8 +172,8 @@ fn wrong_digests_are_signed_and_the_same_for_all_receivers() {
 #[test]
 fn messages_of_others_are_relayed_unchanged() {
     let relayed = vec![to(2, commit(3, 1, Digest([5; 32])))];
-    for behaviour in TOLERATED.iter().filter(|name| **name != "silent").chain(&["accomplice"]) {
-        assert_eq!(tampered(&mut adversary(behaviour, 4), relayed.clone()), relayed, "{behaviour}");
+    for attack_kind in TOLERATED.iter().filter(|name| **name != "silent").chain(&["accomplice"]) {
+        assert_eq!(tampered(&mut adversary(attack_kind, 4), relayed.clone()), relayed, "{attack_kind}");
     }
 }
 

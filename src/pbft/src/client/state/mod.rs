@@ -92,8 +92,8 @@ type Out = ClientOutput<Message>;
 impl Client {
     /// A client with the limits of `options`.
     pub fn with_options(setup: ClientSetup, options: &Options) -> Self {
-        let ClientSetup { cluster_id, founding, keys, .. } = &setup;
-        let generations = Generations::new(*cluster_id, founding.clone(), keys.clone());
+        let ClientSetup { cluster_id, bootstrap, keys, .. } = &setup;
+        let generations = Generations::new(*cluster_id, bootstrap.clone(), keys.clone());
         Self::within(setup, options, generations)
     }
 

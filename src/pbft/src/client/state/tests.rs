@@ -44,7 +44,7 @@ impl Harness {
             id: NodeId(CLIENT),
             incarnation: 1,
             cluster_id: CLUSTER,
-            founding: Configuration::without_addresses(signers.quorum.members().iter().copied()),
+            bootstrap: Configuration::without_addresses(signers.quorum.members().iter().copied()),
             contacts: Vec::new(),
             keys: signers.keys(CLIENT),
             retry: RETRY,

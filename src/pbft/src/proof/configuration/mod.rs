@@ -119,18 +119,18 @@ pub struct Generations {
 
 impl Generations {
     /// Starts with the founding members, and with the checkpoint of their keys.
-    pub fn new(cluster_id: u64, founding: Configuration, keys: Keys) -> Self {
+    pub fn new(cluster_id: u64, bootstrap: Configuration, keys: Keys) -> Self {
         let verifier = Verifier::new(cluster_id, keys.clone());
-        let founding = Arc::new(Generation::new(founding, verifier, None, Digest::default()));
+        let bootstrap = Arc::new(Generation::new(bootstrap, verifier, None, Digest::default()));
         let trusted = Arc::new(RwLock::new(keys.checkpoint()));
-        Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![founding])), trusted }
+        Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![bootstrap])), trusted }
     }
 
     /// The founding members of a cluster, and the encoded later ones if they are proved: each by the trusted checkpoint, or by
     /// a predecessor that is strong enough. They may end before the checkpoint, as those in an old backup do.
     pub fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
-        let founding = Configuration::without_addresses(trusted.members.iter().copied());
-        let generations = Self::new(trusted.cluster_id, founding, trusted.keys.clone());
+        let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
+        let generations = Self::new(trusted.cluster_id, bootstrap, trusted.keys.clone());
         let TrustedCheckpoint { index: trusted_index, min_faults, .. } = generations.trusted();
         let (mut reader, mut weak_link) = (Reader::new(later.clone()), None);
         while reader.remaining() > 0 {
@@ -249,10 +249,11 @@ impl Generations {
     /// Adds the next generation, which must have been checked.
     pub fn add(&self, next: Succession) -> Arc<Generation> {
         let Succession { configuration, stable } = next;
-        let founding = self.find(|generation| generation.after() == Sequence::ZERO);
-        let founding = founding.iter().flat_map(|founding| founding.configuration.ids()).map(|id| (id, None));
+        let bootstrap = self.find(|generation| generation.after() == Sequence::ZERO);
+        let bootstrap =
+            bootstrap.iter().flat_map(|bootstrap| bootstrap.configuration.ids()).map(|id| (id, None));
         let members = configuration.members().map(|(id, member)| (id, member.key));
-        let changes = founding.chain(members).chain(configuration.keys.clone()).collect();
+        let changes = bootstrap.chain(members).chain(configuration.keys.clone()).collect();
         let verifier = Verifier::new(self.cluster_id, self.keys.with(&changes));
         let generation =
             Arc::new(Generation::new(configuration, verifier, Some(stable), self.latest().history));

@@ -10,8 +10,8 @@ const SECOND: [u64; 4] = [2, 3, 4, 5];
 const THIRD: [u64; 4] = [3, 4, 5, 6];
 
 fn founded(signers: &Signers) -> Generations {
-    let founding = Configuration::without_addresses(FIRST.map(NodeId));
-    Generations::new(CLUSTER, founding, Keys::public_only(signers.public.clone()))
+    let bootstrap = Configuration::without_addresses(FIRST.map(NodeId));
+    Generations::new(CLUSTER, bootstrap, Keys::public_only(signers.public.clone()))
 }
 
 #[test]

@@ -46,7 +46,7 @@ fn proposal() -> impl Strategy<Value = Proposal> {
 
 fn configuration(index: Index, members: Vec<u64>) -> Configuration {
     let members = members.into_iter().map(|id| (NodeId(id), format!("host-{id}:5001")));
-    let mut configuration = Configuration::founding(members);
+    let mut configuration = Configuration::bootstrap(members);
     configuration.index = index;
     configuration
 }

@@ -104,10 +104,10 @@ pub(crate) fn salvage(
             (snapshot, slots, last)
         }));
     }
-    let founding = Configuration::without_addresses(trusted.members.iter().copied());
+    let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
     let elect = |(snapshot, slots, last): (Option<SnapshotMeta>, Vec<Committed>, (Term, Index))| {
         let newest = slots.iter().rev().find_map(|slot| slot.configuration.as_deref());
-        let members = newest.or(snapshot.as_ref().map(|meta| &meta.configuration)).unwrap_or(&founding);
+        let members = newest.or(snapshot.as_ref().map(|meta| &meta.configuration)).unwrap_or(&bootstrap);
         let tally = members.tally(|id| {
             voters.iter().any(|(voter, data, own)| *voter == id && members.trusts(id, *data) && *own <= last)
         });

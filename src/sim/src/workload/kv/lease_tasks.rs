@@ -47,14 +47,14 @@ impl<P: Simulated> World<P, Kv> {
         if std::mem::replace(&mut times.epoch, epoch) != epoch {
             times.expiry.restart();
         }
-        let mut findings = times.expiry.check(clock, &leases);
+        let mut expiry_votes = times.expiry.check(clock, &leases);
         if node.lies {
-            findings = leases.renewed_after(0).map(finding).collect();
+            expiry_votes = leases.renewed_after(0).map(finding).collect();
         } else {
-            times.check(clock, &findings, &leases)?;
+            times.check(clock, &expiry_votes, &leases)?;
         }
-        let found = (reports && !findings.is_empty())
-            .then_some(Payload::Maintenance(Maintenance::ExpireLeases(findings)));
+        let found = (reports && !expiry_votes.is_empty())
+            .then_some(Payload::Maintenance(Maintenance::ExpireLeases(expiry_votes)));
         let held = if quiet || node.lies { None } else { programs.holder.next(now, &leases) };
         if let Some(op) = held.clone().filter(|op| !matches!(op, Op::Lease(_))) {
             let client = HOLDERS + n as u64;

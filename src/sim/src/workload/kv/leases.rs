@@ -95,12 +95,12 @@ impl LeaseTimes {
 
     /// An honest node finds that the time of a lease is over only after this time has passed since it first executed the
     /// last renewal.
-    pub(crate) fn check(&self, now: Time, findings: &[ExpiryVote], leases: &Leases) -> CheckResult {
+    pub(crate) fn check(&self, now: Time, expiry_votes: &[ExpiryVote], leases: &Leases) -> CheckResult {
         for renewal in leases.renewed_after(0) {
             let finding = finding(renewal);
             let Some(executed) = self.executed.get(&finding) else { continue };
             let (passed, ttl) = (now.since(*executed), Duration::from_secs(renewal.ttl.unsigned_abs()));
-            if findings.contains(&finding) && passed < ttl {
+            if expiry_votes.contains(&finding) && passed < ttl {
                 let detail = format!("lease {} is over after {passed:?}, but lasts {ttl:?}", renewal.lease);
                 return Err(Violation::new("leases-last", detail));
             }
@@ -117,14 +117,14 @@ pub(crate) fn finding(renewal: Renewal) -> ExpiryVote {
 /// What was reported about leases in the agreed order.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
-    liars: BTreeSet<NodeId>,
+    adversaries: BTreeSet<NodeId>,
     /// The leases that an honest node has found to be over since their last renewal.
     honest: BTreeSet<i64>,
 }
 
 impl Findings {
-    pub(crate) fn new(liars: BTreeSet<NodeId>) -> Self {
-        Self { liars, honest: BTreeSet::new() }
+    pub(crate) fn new(adversaries: BTreeSet<NodeId>) -> Self {
+        Self { adversaries, honest: BTreeSet::new() }
     }
 
     /// These leases were renewed.
@@ -135,9 +135,14 @@ impl Findings {
     }
 
     /// Liars alone cannot end a lease.
-    pub(crate) fn reported(&mut self, by: NodeId, findings: &[ExpiryVote], expired: &[i64]) -> CheckResult {
-        if !self.liars.contains(&by) {
-            self.honest.extend(findings.iter().map(|finding| finding.lease));
+    pub(crate) fn reported(
+        &mut self,
+        by: NodeId,
+        expiry_votes: &[ExpiryVote],
+        expired: &[i64],
+    ) -> CheckResult {
+        if !self.adversaries.contains(&by) {
+            self.honest.extend(expiry_votes.iter().map(|finding| finding.lease));
         }
         let Some(id) = expired.iter().find(|id| !self.honest.contains(id)) else { return Ok(()) };
         let detail = format!("lease {id} has ended, but only liars have found its time to be over");

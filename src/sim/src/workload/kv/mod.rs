@@ -264,15 +264,15 @@ impl<P: Simulated> World<P, Kv> {
     /// store's answers.
     fn replay(&self, history: &History) -> CheckResult<(Witness, Expected)> {
         let participants = &self.plan.participants;
-        let founding = Configuration::without_addresses(participants.founding());
-        let mut store = State::new(self.workload.machine(), &founding, P::FAULT_MODEL);
+        let bootstrap = Configuration::without_addresses(participants.bootstrap());
+        let mut store = State::new(self.workload.machine(), &bootstrap, P::FAULT_MODEL);
         let mut answers =
-            Answers::new(store.rules().clone(), participants.liars().into_iter().collect(), history);
+            Answers::new(store.rules().clone(), participants.adversaries().into_iter().collect(), history);
         let mut witness = Witness::default();
         for slot in self.observed.agreement.order() {
             let executed = apply_slot(&mut store, slot, P::FAULT_MODEL, &mut ());
             if slot.configuration.is_some() {
-                answers.change_members(store.rules().members.to_vec(), store.rules().findings);
+                answers.change_members(store.rules().members.to_vec(), store.rules().expiry_votes);
             }
             for (proposal, (_, answered)) in slot.proposals.iter().zip(executed) {
                 let ApplyResult::Now { reply, .. } = answered else { continue };

@@ -29,18 +29,18 @@ pub(crate) struct Answers<'a> {
     /// The answers to reads, by the revision at which they were given.
     reads: BTreeMap<i64, Vec<(&'a Op, &'a Response)>>,
     /// What was reported about leases.
-    findings: Findings,
+    expiry_votes: Findings,
     /// What watches must have been sent.
     expected: Expected,
 }
 
 impl<'a> Answers<'a> {
     /// The members of the cluster have changed.
-    pub(crate) fn change_members(&mut self, members: Vec<NodeId>, findings: usize) {
-        self.model.change_members(members, findings);
+    pub(crate) fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
+        self.model.change_members(members, expiry_votes);
     }
 
-    pub(crate) fn new(rules: StoreConfig, liars: BTreeSet<NodeId>, history: &'a History) -> Self {
+    pub(crate) fn new(rules: StoreConfig, adversaries: BTreeSet<NodeId>, history: &'a History) -> Self {
         let mut reads: BTreeMap<i64, Vec<_>> = BTreeMap::new();
         for operation in &history.operations {
             if let CallOutcome::Ok(response) = &operation.outcome
@@ -56,7 +56,7 @@ impl<'a> Answers<'a> {
             model: Model::under(rules),
             sessions: BTreeMap::new(),
             reads,
-            findings: Findings::new(liars),
+            expiry_votes: Findings::new(adversaries),
             expected,
         }
     }
@@ -97,7 +97,7 @@ impl<'a> Answers<'a> {
             return Err(wrong(&command.op, reply, &expected));
         }
         if let (Op::Lease(LeaseOp::KeepAlive(ids)), Ok(_)) = (&command.op, reply) {
-            self.findings.renewed(ids);
+            self.expiry_votes.renewed(ids);
         }
         if let Ok(Response::OpenSession(opened)) = &expected {
             self.kept.push(opened.session);
@@ -115,15 +115,15 @@ impl<'a> Answers<'a> {
     /// so the model ignores all votes: if those of liars had any effect, later answers would be wrong.
     pub(crate) fn maintained(&mut self, by: NodeId, maintenance: &Maintenance, reply: &Reply) -> CheckResult {
         self.judge_reads()?;
-        let findings =
-            if let Maintenance::ExpireLeases(findings) = maintenance { &findings[..] } else { &[] };
-        let expected = self.model.expire(by, findings);
+        let expiry_votes =
+            if let Maintenance::ExpireLeases(expiry_votes) = maintenance { &expiry_votes[..] } else { &[] };
+        let expected = self.model.expire(by, expiry_votes);
         self.expected.changes.extend_from_slice(self.model.last_changes());
         match reply {
-            _ if findings.is_empty() => Ok(()),
+            _ if expiry_votes.is_empty() => Ok(()),
             _ if *reply != expected => Err(wrong(maintenance, reply, &expected)),
             Ok(Response::Lease(LeaseResponse { result: LeaseResult::Expired(expired), .. })) => {
-                self.findings.reported(by, findings, expired)
+                self.expiry_votes.reported(by, expiry_votes, expired)
             }
             _ => Ok(()),
         }

@@ -67,7 +67,8 @@ impl AttackKind {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Attack {
     /// The name of the [`AttackKind`].
-    pub behaviour: String,
+    #[serde(rename = "behaviour")]
+    pub attack_kind: String,
     /// What the behaviour is aimed at, if anything: see [`AttackKind::aim`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub aim: Option<String>,
@@ -91,8 +92,8 @@ impl Attack {
     pub const ALWAYS: u16 = 1000;
 
     /// Lies on every occasion, from the first epoch on, without a target.
-    pub fn new(behaviour: impl Into<String>, seed: u64) -> Self {
-        Self { behaviour: behaviour.into(), aim: None, per_mille: Self::ALWAYS, from_epoch: 0, seed }
+    pub fn new(attack_kind: impl Into<String>, seed: u64) -> Self {
+        Self { attack_kind: attack_kind.into(), aim: None, per_mille: Self::ALWAYS, from_epoch: 0, seed }
     }
 
     /// The same misbehaviour, aimed at a target.
@@ -107,13 +108,13 @@ impl Attack {
     ///
     /// An unknown name, an aim for a behaviour that cannot be aimed, or `per_mille` out of range.
     pub fn check(&self, known: &[AttackKind]) -> Result<(), String> {
-        let Self { behaviour: name, aim, per_mille, .. } = self;
-        let Some(behaviour) = known.iter().find(|behaviour| behaviour.name == name) else {
-            let names: Vec<_> = known.iter().map(|behaviour| behaviour.name).collect();
+        let Self { attack_kind: name, aim, per_mille, .. } = self;
+        let Some(attack_kind) = known.iter().find(|attack_kind| attack_kind.name == name) else {
+            let names: Vec<_> = known.iter().map(|attack_kind| attack_kind.name).collect();
             let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
             return Err(format!("there is no behaviour `{name}`; available: {names}"));
         };
-        if let (Some(aim), None) = (aim, behaviour.aim) {
+        if let (Some(aim), None) = (aim, attack_kind.aim) {
             return Err(format!("`{name}` cannot be aimed: remove `{aim}`"));
         }
         if !(1..=Self::ALWAYS).contains(per_mille) {
@@ -127,7 +128,7 @@ impl Attack {
 /// may lie do.
 impl fmt::Display for Attack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.behaviour)?;
+        f.write_str(&self.attack_kind)?;
         if let Some(aim) = &self.aim {
             write!(f, " {aim}")?;
         }
@@ -162,13 +163,13 @@ mod tests {
 
     #[test]
     fn a_misbehaviour_that_does_not_fit_its_behaviour_is_refused() {
-        let refused = |misbehaviour: Attack| misbehaviour.check(&KNOWN).unwrap_err();
+        let refused = |attack: Attack| attack.check(&KNOWN).unwrap_err();
         assert_eq!(Attack::new("censor", 1).aimed_at("client=1").check(&KNOWN), Ok(()));
         assert!(refused(Attack::new("rude", 1)).contains("no behaviour `rude`; available: silent, censor"));
         assert!(refused(Attack::new("silent", 1).aimed_at("x")).contains("cannot be aimed"));
         for per_mille in [0, 1001] {
-            let misbehaviour = Attack { per_mille, ..Attack::new("silent", 1) };
-            assert!(refused(misbehaviour).contains("between 1 and 1000"));
+            let attack = Attack { per_mille, ..Attack::new("silent", 1) };
+            assert!(refused(attack).contains("between 1 and 1000"));
         }
     }
 
