@@ -15,7 +15,7 @@
 //! use consensusctl_core::transport::CanonicalWire;
 //! use consensusctl_core::*;
 //!
-//! #[derive(Clone, Debug)]
+//! #[derive(Clone, Debug, Encode, Decode)]
 //! struct Ping(u64);
 //!
 //! impl Message for Ping {
@@ -23,12 +23,6 @@
 //!
 //!     fn kind(&self) -> &'static str { "Ping" }
 //! }
-//! # impl Encode for Ping {
-//! #     fn encode(&self, buf: &mut bytes::BytesMut) { self.0.encode(buf) }
-//! # }
-//! # impl Decode for Ping {
-//! #     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> { reader.u64().map(Self) }
-//! # }
 //!
 //! struct Solo {
 //!     members: Arc<Configuration>,

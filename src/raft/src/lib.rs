@@ -110,12 +110,15 @@ mod server;
 mod simulated;
 mod storage;
 
+pub use message::Message;
 pub use message::check::Checker;
 pub use message::crash_vector::CrashVector;
-pub use message::*;
 pub use options::{Options, RollbackProtection};
 pub use server::Raft;
-pub use storage::record::{Entry, Payload, Record, Term};
+pub use storage::record::{Entry, Record, Term};
+
+#[cfg(test)]
+use crate::{message::*, storage::record::Payload};
 
 #[cfg(test)]
 mod tests;

@@ -108,50 +108,38 @@ impl Options {
             return Err(InvalidOption::new(*name, "must be greater than 0"));
         }
         if self.election_timeout_min_ms < 3 * self.heartbeat_interval_ms {
-            return Err(InvalidOption::new(
-                "election_timeout_min_ms",
-                format!(
-                    "({}) must be at least three times heartbeat_interval_ms ({}): one \
+            let why = format!(
+                "({}) must be at least three times heartbeat_interval_ms ({}): one \
                  or two lost heartbeats must not start an election",
-                    self.election_timeout_min_ms, self.heartbeat_interval_ms
-                ),
-            )
-            .beside("heartbeat_interval_ms"));
+                self.election_timeout_min_ms, self.heartbeat_interval_ms
+            );
+            return Err(InvalidOption::new("election_timeout_min_ms", why).beside("heartbeat_interval_ms"));
         }
         if self.election_timeout_max_ms <= self.election_timeout_min_ms {
-            return Err(InvalidOption::new(
-                "election_timeout_max_ms",
-                format!(
-                    "({}) must be greater than election_timeout_min_ms ({}): without a \
+            let why = format!(
+                "({}) must be greater than election_timeout_min_ms ({}): without a \
                  random part, votes would keep splitting",
-                    self.election_timeout_max_ms, self.election_timeout_min_ms
-                ),
-            )
-            .beside("election_timeout_min_ms"));
+                self.election_timeout_max_ms, self.election_timeout_min_ms
+            );
+            return Err(InvalidOption::new("election_timeout_max_ms", why).beside("election_timeout_min_ms"));
         }
         if self.max_pending_bytes < self.max_request_bytes {
-            return Err(InvalidOption::new(
-                "max_pending_bytes",
-                format!(
-                    "({}) must not be less than max_request_bytes ({})",
-                    self.max_pending_bytes, self.max_request_bytes
-                ),
-            )
-            .beside("max_request_bytes"));
+            let why = format!(
+                "({}) must not be less than max_request_bytes ({})",
+                self.max_pending_bytes, self.max_request_bytes
+            );
+            return Err(InvalidOption::new("max_pending_bytes", why).beside("max_request_bytes"));
         }
         let log_bytes = self.snapshot_log_bytes.saturating_add(self.keep_log_bytes);
         if self.max_log_bytes < log_bytes.saturating_mul(2) {
             let keeps_more = self.keep_log_bytes > self.snapshot_log_bytes;
             let other = if keeps_more { "keep_log_bytes" } else { "snapshot_log_bytes" };
-            return Err(InvalidOption::new(
-                "max_log_bytes",
-                format!(
-                    "({}) must be at least twice snapshot_log_bytes and keep_log_bytes together ({}): \
+            let why = format!(
+                "({}) must be at least twice snapshot_log_bytes and keep_log_bytes together ({}): \
                  writes continue while a snapshot is taken",
-                    self.max_log_bytes, log_bytes
-                ),
-            )
-            .beside(other));
+                self.max_log_bytes, log_bytes
+            );
+            return Err(InvalidOption::new("max_log_bytes", why).beside(other));
         }
         Ok(())
     }

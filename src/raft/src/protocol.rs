@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use consensusctl_core::{
-    CommitPoint, Configuration, FaultModel, Input, InvalidOption, Lsn, Message as _, NodeId, Pressure,
-    Protocol, RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage, Status, Time,
+    CommitPoint, Configuration, Input, InvalidOption, Lsn, Message as _, NodeId, Pressure, Protocol,
+    RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage, Status, Time,
     TrustedCluster, Vocabulary,
 };
 
@@ -28,8 +28,6 @@ impl Protocol for Raft {
     const VOCABULARY: Vocabulary = Vocabulary { epoch: "term", ..Vocabulary::NEUTRAL };
     const CHOOSES_SUCCESSOR: bool = true;
     const RECONFIGURABLE: bool = true;
-    const FAULT_MODEL: FaultModel = FaultModel::Crash;
-
     const FIRST_EPOCH: Term = Term::ZERO.next();
 
     fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {

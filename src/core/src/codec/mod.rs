@@ -101,6 +101,7 @@ pub trait Tagged {}
 
 /// Why bytes are not a value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum DecodeError {
     /// The bytes end before the value does.
     #[error("ends after {}, in the middle of a value", counted(*.0 as u64, "byte", "bytes"))]
@@ -108,14 +109,9 @@ pub enum DecodeError {
     /// There are extra bytes after the value.
     #[error("{} too many", counted(*.0 as u64, "byte", "bytes"))]
     Trailing(usize),
-    /// A tag or a field has a value that does not exist.
+    /// The tag or field `what` has an invalid `value`.
     #[error("{what} cannot be {value}")]
-    Invalid {
-        /// The field.
-        what: &'static str,
-        /// The invalid value.
-        value: u64,
-    },
+    Invalid { what: &'static str, value: u64 },
 }
 
 /// Reads fields from the front of a buffer.

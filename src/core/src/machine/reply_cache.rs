@@ -7,7 +7,7 @@ use imbl::OrdMap;
 
 use crate::machine::hasher::{Domain, Hasher};
 use crate::machine::snapshot::ascending;
-use crate::{Decode, DecodeError, Digest, Encode, Reader, put_bytes};
+use crate::{Decode, DecodeError, Digest, Encode, Reader};
 
 /// How many consecutive numbers are hashed together. After a few executions, only the blocks at both ends of the window
 /// are hashed again, not up to a megabyte of replies.
@@ -97,7 +97,8 @@ impl ReplyCache {
             let digest = self.hashed.entry(block).or_insert_with(|| {
                 let mut buf = BytesMut::new();
                 for (number, reply) in self.kept.range(numbers.clone()) {
-                    encode_reply(*number, reply.as_ref(), &mut buf);
+                    number.encode(&mut buf);
+                    reply.encode(&mut buf);
                 }
                 Hasher::new(Domain::ReplyBlock).bytes(&buf).finish()
             });
@@ -114,19 +115,12 @@ impl ReplyCache {
     }
 }
 
-fn encode_reply(number: u64, reply: Option<&Bytes>, buf: &mut BytesMut) {
-    buf.put_u64_le(number);
-    buf.put_u8(reply.is_some().into());
-    if let Some(reply) = reply {
-        put_bytes(buf, reply);
-    }
-}
-
 impl Encode for ReplyCache {
     fn encode(&self, buf: &mut BytesMut) {
         buf.put_u32_le(self.kept.len() as u32);
         for (number, reply) in &self.kept {
-            encode_reply(*number, reply.as_ref(), buf);
+            number.encode(buf);
+            reply.encode(buf);
         }
     }
 }
@@ -192,7 +186,7 @@ mod tests {
             for number in numbers {
                 buf.put_u64_le(*number);
                 buf.put_u8(1);
-                put_bytes(&mut buf, b"reply");
+                crate::put_bytes(&mut buf, b"reply");
             }
             buf.freeze()
         };

@@ -58,64 +58,34 @@ pub trait Restore<M>: Debug + Send {
 
 /// Why a piece is refused, or the snapshot cannot be completed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum RestoreError {
     /// The first piece was not the manifest.
     #[error("piece {piece} came before the manifest (piece 0)")]
-    NoManifest {
-        /// The piece.
-        piece: u32,
-    },
-    /// The manifest describes another state.
+    NoManifest { piece: u32 },
+    /// The manifest describes the state `found` instead of the snapshot's, `expected`.
     #[error(
         "the manifest describes state {found} at index {found_index}, not {expected} at index {expected_index}"
     )]
-    WrongManifest {
-        /// The digest that the manifest describes.
-        found: Digest,
-        /// The index in the manifest.
-        found_index: Index,
-        /// The digest of the snapshot.
-        expected: Digest,
-        /// The index of the snapshot.
-        expected_index: Index,
-    },
+    WrongManifest { found: Digest, found_index: Index, expected: Digest, expected_index: Index },
     /// Another version of this program wrote the snapshot.
     #[error(
         "the snapshot has format {found}, but this version reads format {expected}: run the version that wrote it, or \
          start a new cluster and copy the keys to it"
     )]
-    OtherFormat {
-        /// The format of the snapshot.
-        found: u32,
-        /// The format that this version writes.
-        expected: u32,
-    },
+    OtherFormat { found: u32, expected: u32 },
     /// A piece cannot be decoded.
     #[error("piece {piece} cannot be decoded: {error}")]
-    Malformed {
-        /// The piece.
-        piece: u32,
-        /// What is wrong with it.
-        error: DecodeError,
-    },
+    Malformed { piece: u32, error: DecodeError },
     /// A piece does not match the digests in the earlier pieces.
     #[error("piece {piece} does not match the manifest and the pieces before it")]
-    WrongPiece {
-        /// The piece.
-        piece: u32,
-    },
+    WrongPiece { piece: u32 },
     /// The snapshot was already complete.
     #[error("unexpected piece {piece}: the snapshot is already complete")]
-    AlreadyComplete {
-        /// The piece.
-        piece: u32,
-    },
-    /// Pieces are missing.
+    AlreadyComplete { piece: u32 },
+    /// Pieces are missing: at least this number of `parts`.
     #[error("the snapshot is incomplete (missing parts: {parts})")]
-    Incomplete {
-        /// The number of parts that are known to be missing.
-        parts: usize,
-    },
+    Incomplete { parts: usize },
 }
 
 /// Refuses a number that does not follow the `last` one. If a later entry of a list could replace an earlier one, the digest of

@@ -42,30 +42,18 @@ impl TrustedCheckpoint {
 
 /// Why a configuration is not trusted, although its signatures are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Distrust {
-    /// It comes before the checkpoint.
+    /// Its `index` is below the `trusted` one of the checkpoint.
     #[error("configuration {index} is older than the trusted configuration {trusted}")]
-    Outdated {
-        /// Its index.
-        index: Index,
-        /// The index of the checkpoint.
-        trusted: Index,
-    },
-    /// It tolerates too few faults.
+    Outdated { index: Index, trusted: Index },
+    /// It tolerates fewer faults than the checkpoint's `min_faults`.
     #[error(
         "configuration {index} tolerates fewer faults than the {min_faults} that the trusted checkpoint demands; if the cluster was \
          made smaller on purpose, use the operator's newest configuration file"
     )]
-    TooWeak {
-        /// Its index.
-        index: Index,
-        /// The least f of the checkpoint.
-        min_faults: usize,
-    },
-    /// Two histories are both proved.
+    TooWeak { index: Index, min_faults: usize },
+    /// Two conflicting histories both have valid certificates. One has a configuration at `index`.
     #[error("configuration {index} conflicts with another valid one: more than f replicas have lied")]
-    Conflict {
-        /// The index of one of them.
-        index: Index,
-    },
+    Conflict { index: Index },
 }

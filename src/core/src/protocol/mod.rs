@@ -28,8 +28,6 @@ use crate::byzantine::attack::{Attack, AttackKind};
 use crate::byzantine::evidence::{Judgement, Proofs, ProvenMembers, TrustedCluster};
 use crate::codec::{Decode, Encode};
 use crate::keys::Keys;
-#[cfg(doc)]
-use crate::membership::configuration::MembershipChange;
 use crate::membership::configuration::{Configuration, MembershipError};
 use crate::types::{
     CommitPoint, DataId, Digest, Epoch, Index, Lsn, NodeId, ReadId, RequestId, Time, WallTime,
@@ -277,11 +275,6 @@ impl<O> Setup<O> {
             options,
         }
     }
-
-    /// The ids of the members that the cluster started with, in ascending order.
-    pub fn members(&self) -> Vec<NodeId> {
-        self.configuration.ids().collect()
-    }
 }
 
 /// A founding member of a new cluster.
@@ -335,7 +328,7 @@ pub struct RecoverError {
     pub why: String,
 }
 
-/// A command on its way to the store. The protocol does not interpret it, unless it is a [`MembershipChange`] of the members.
+/// A command on its way to the store. The protocol does not interpret it, unless it is a [membership change](crate::MembershipChange).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Proposal {
     /// Its unique id.
@@ -374,14 +367,10 @@ impl<M> Checked<M> {
 
 /// An input to a replica.
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Input<M> {
     /// A checked message arrived.
-    Message {
-        /// The sender.
-        from: NodeId,
-        /// The message.
-        message: Checked<M>,
-    },
+    Message { from: NodeId, message: Checked<M> },
     /// Clients of this node propose these commands: everything that was waiting, as one batch. Each command ends with
     /// its execution or with a rejection.
     Propose(Vec<Proposal>),
@@ -392,22 +381,12 @@ pub enum Input<M> {
     /// All records up to this one are on disk. The number may be the same as before, if this only answers
     /// [`Output::probe`].
     Durable(Lsn),
-    /// The store has executed committed slots.
-    Applied {
-        /// The index executed so far.
-        index: Index,
-        /// Its answer to each proposal executed since the last report, in order. Only with [`FaultModel::Byzantine`].
-        outcomes: Vec<(RequestId, Outcome)>,
-    },
+    /// The state machine has applied all slots up to `index`. Under BFT, `outcomes` has its reply to each proposal applied since the last report, in order.
+    Applied { index: Index, outcomes: Vec<(RequestId, Outcome)> },
     /// What the store knows about the requests in [`Output::request_status`].
     RequestStatuses(Vec<(RequestId, RequestStatus)>),
-    /// The digest of a requested checkpoint is ready, and its state is kept in memory.
-    Checkpointed {
-        /// The index of the checkpoint.
-        index: Index,
-        /// The digest of the state.
-        digest: Digest,
-    },
+    /// The digest of the requested checkpoint at `index` is ready, and its state is kept in memory.
+    Checkpointed { index: Index, digest: Digest },
     /// A kept state has been saved to disk as a snapshot, as requested by [`Output::save`].
     Saved(SnapshotMeta),
     /// A piece of a snapshot that the protocol requested.

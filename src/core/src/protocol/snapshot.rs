@@ -77,21 +77,12 @@ pub struct Install {
 
 /// The progress of a snapshot that is being received.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum InstallProgress {
-    /// All pieces below `next` are stored.
-    Stored {
-        /// The snapshot's index.
-        index: Index,
-        /// The next piece needed.
-        next: u32,
-    },
+    /// All pieces below `next` of the snapshot at `index` are stored.
+    Stored { index: Index, next: u32 },
     /// The snapshot is complete, verified and durable, and has replaced the store's state.
     Done(SnapshotMeta),
-    /// The snapshot could not be stored or does not match its digest. The received pieces are discarded.
-    Failed {
-        /// The snapshot's index.
-        index: Index,
-        /// The reason.
-        why: String,
-    },
+    /// The snapshot at `index` could not be stored or does not match its digest. The received pieces are discarded.
+    Failed { index: Index, why: String },
 }

@@ -142,48 +142,18 @@ pub struct PeerStatus {
 
 /// A rare event that is worth recording.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum TraceEvent {
-    /// The replica changed its role or epoch.
-    Became {
-        /// The new role.
-        role: Role,
-        /// The new epoch.
-        epoch: Epoch,
-        /// The reason.
-        why: &'static str,
-    },
+    /// The replica changed its role or epoch to these.
+    Became { role: Role, epoch: Epoch, why: &'static str },
     /// The replica learned who the leader is.
-    Follows {
-        /// The leader.
-        leader: NodeId,
-        /// The epoch.
-        epoch: Epoch,
-    },
-    /// A message had no effect.
-    Ignored {
-        /// The sender.
-        from: NodeId,
-        /// The kind of message.
-        kind: &'static str,
-        /// The reason.
-        why: &'static str,
-    },
-    /// The replica obtained proof that another one lied.
-    Convicted {
-        /// The replica that lied.
-        liar: NodeId,
-        /// The replica that sent the proof, or this one if it found the proof itself.
-        from: NodeId,
-        /// What the proof shows, such as `two PREPAREs for view 0, sequence 7`.
-        what: String,
-    },
-    /// Any other event, at an index.
-    Noted {
-        /// What happened, such as `took a snapshot`.
-        what: &'static str,
-        /// The index.
-        index: Index,
-    },
+    Follows { leader: NodeId, epoch: Epoch },
+    /// A message of this `kind` had no effect.
+    Ignored { from: NodeId, kind: &'static str, why: &'static str },
+    /// The replica obtained proof that `liar` signed `what`, such as `two PREPAREs for view 0, sequence 7`. `from` sent the proof, or is this replica if it found the proof itself.
+    Convicted { liar: NodeId, from: NodeId, what: String },
+    /// Any other event at an index, such as `took a snapshot`.
+    Noted { what: &'static str, index: Index },
 }
 
 impl TraceEvent {

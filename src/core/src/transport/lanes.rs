@@ -75,26 +75,17 @@ impl<P: CanonicalWire> Wire for P {
 
 /// Why bytes could not be decoded as a message.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Malformed {
     /// The bytes are not the lane's protobuf message.
     #[error("not a valid protobuf message for this RPC: {0}")]
     Protobuf(#[from] prost::DecodeError),
     /// A field in the canonical encoding is malformed.
     #[error("field {field}: {error}")]
-    Field {
-        /// The field.
-        field: &'static str,
-        /// What is wrong with it.
-        error: DecodeError,
-    },
+    Field { field: &'static str, error: DecodeError },
     /// A required field is missing, or a field has an invalid value.
     #[error("field {field} {why}")]
-    Value {
-        /// The field.
-        field: &'static str,
-        /// What is wrong with it.
-        why: &'static str,
-    },
+    Value { field: &'static str, why: &'static str },
 }
 
 #[cfg(test)]

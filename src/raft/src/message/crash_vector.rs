@@ -25,9 +25,8 @@ impl CrashVector {
     }
 
     /// The runs, in ascending order of the servers' ids.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = (NodeId, u64)> {
-        let runs: Vec<_> = self.0.iter().flat_map(|runs| runs.iter()).map(|(id, run)| (*id, *run)).collect();
-        runs.into_iter()
+    pub fn iter(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        self.0.iter().flat_map(|runs| runs.iter()).map(|(id, run)| (*id, *run))
     }
 
     /// Notes a run. Returns whether it is newer than those known before.

@@ -20,31 +20,26 @@ use crate::storage::record::{Entry, HEADER_BYTES, Term, proposal_size};
 /// carry the term that the sender wants to campaign in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The sender's current term.
-    pub term: Term,
+    pub(crate) term: Term,
     /// The runs that the sender has heard of. Only messages that count towards a quorum, or ask for that, have it.
-    pub runs: CrashVector,
-    /// The content.
-    pub body: Body,
+    pub(crate) runs: CrashVector,
+    pub(crate) body: Body,
 }
 
 /// The content of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Body {
+pub(crate) enum Body {
     /// A candidate asks for a vote, or a pre-candidate asks whether it would get one.
     RequestVote(RequestVote),
-    /// The response to [`RequestVote`].
     RequestVoteResponse(RequestVoteResponse),
     /// The response to [`RequestVote`] from a server that is no longer a member: the index of the configuration without
     /// it.
     Removed(Index),
     /// The leader replicates entries, sends its commit index, and shows that it is alive.
     AppendEntries(AppendEntries),
-    /// The response to [`AppendEntries`].
     AppendEntriesResponse(AppendEntriesResponse),
     /// The leader sends a piece of its snapshot.
     InstallSnapshot(InstallSnapshot),
-    /// The response to [`InstallSnapshot`].
     InstallSnapshotResponse(InstallSnapshotResponse),
     /// The leader asks the receiver to start an election immediately (Diss. §3.10).
     TimeoutNow,
@@ -54,7 +49,6 @@ pub enum Body {
     ForwardRejected(ForwardRejected),
     /// A follower asks for a read point (Diss. §6.4).
     ReadIndex(Attempt),
-    /// The response to [`ReadIndex`](Self::ReadIndex).
     ReadIndexResponse(ReadIndexResponse),
     /// The response to a request from an earlier term (§5.1): the message's own term is the current one. It repeats
     /// nothing from the request, because it may arrive late, when the sender of the request leads again in a later
@@ -62,7 +56,6 @@ pub enum Body {
     TermOver(Rpc),
     /// A server that has restarted in this run asks what the receiver knows (see `rollback`).
     Recovery(u64),
-    /// The response to [`Recovery`](Self::Recovery).
     RecoveryResponse(RecoveryResponse),
 }
 
@@ -82,68 +75,64 @@ impl Body {
 
 /// The RPCs that are answered even if their term is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rpc {
+pub(crate) enum Rpc {
     /// [`RequestVote`], including pre-votes.
     RequestVote,
-    /// [`AppendEntries`].
     AppendEntries,
-    /// [`InstallSnapshot`].
     InstallSnapshot,
 }
 
 /// Asks for a vote (§5.2, §5.4.1; pre-vote: Diss. §9.6).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RequestVote {
+pub(crate) struct RequestVote {
     /// Whether this only asks if a vote in the next term would be granted.
-    pub pre_vote: bool,
+    pub(crate) pre_vote: bool,
     /// Whether the old leader requested this election. If so, recent contact with it is no reason to refuse.
-    pub transfer: bool,
+    pub(crate) transfer: bool,
     /// The index of the candidate's last entry.
-    pub last_index: Index,
+    pub(crate) last_index: Index,
     /// That entry's term.
-    pub last_term: Term,
+    pub(crate) last_term: Term,
 }
 
 /// The response to [`RequestVote`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RequestVoteResponse {
+pub(crate) struct RequestVoteResponse {
     /// As in the request.
-    pub pre_vote: bool,
-    /// Whether the vote is granted.
-    pub granted: bool,
+    pub(crate) pre_vote: bool,
+    pub(crate) granted: bool,
 }
 
 /// Replicates entries (§5.3).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AppendEntries {
+pub(crate) struct AppendEntries {
     /// The index of the entry before the first of `entries`.
-    pub prev_index: Index,
+    pub(crate) prev_index: Index,
     /// That entry's term.
-    pub prev_term: Term,
+    pub(crate) prev_term: Term,
     /// The leader's commit index, limited to the last index that `prev_index` and the entries prove to match.
-    pub commit: Index,
+    pub(crate) commit: Index,
     /// The leader's newest round of read confirmation at the time of sending; grows within a term.
-    pub round: u64,
+    pub(crate) round: u64,
     /// Whether the leader wants a response. It does not for a mere notice of a higher commit index.
-    pub reply: bool,
+    pub(crate) reply: bool,
     /// The entries, with consecutive indices from `prev_index + 1`.
-    pub entries: Vec<Entry>,
+    pub(crate) entries: Vec<Entry>,
 }
 
 /// The response to [`AppendEntries`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AppendEntriesResponse {
+pub(crate) struct AppendEntriesResponse {
     /// As in the request: it proves that the sender still followed this leader during that round.
-    pub round: u64,
+    pub(crate) round: u64,
     /// The sender's data directory, which holds what it acknowledges.
-    pub data: DataId,
-    /// The result.
-    pub outcome: AppendOutcome,
+    pub(crate) data: DataId,
+    pub(crate) outcome: AppendOutcome,
 }
 
 /// The result of an [`AppendEntries`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AppendOutcome {
+pub(crate) enum AppendOutcome {
     /// The log matches the leader's and is durable up to this index.
     Matched(Index),
     /// There is no entry at `prev_index` with `prev_term`.
@@ -161,27 +150,24 @@ pub enum AppendOutcome {
 
 /// A piece of a snapshot (§7, Diss. §5).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InstallSnapshot {
-    /// The snapshot that it belongs to.
-    pub meta: SnapshotMeta,
+pub(crate) struct InstallSnapshot {
+    pub(crate) meta: SnapshotMeta,
     /// The number of the piece, starting at 0.
-    pub number: u32,
-    /// Its content.
-    pub data: Bytes,
+    pub(crate) number: u32,
+    pub(crate) data: Bytes,
 }
 
 /// The response to [`InstallSnapshot`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InstallSnapshotResponse {
+pub(crate) struct InstallSnapshotResponse {
     /// The index of the snapshot.
-    pub index: Index,
-    /// The result.
-    pub outcome: InstallOutcome,
+    pub(crate) index: Index,
+    pub(crate) outcome: InstallOutcome,
 }
 
 /// The result of an [`InstallSnapshot`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InstallOutcome {
+pub(crate) enum InstallOutcome {
     /// All pieces below this one are stored.
     Next(u32),
     /// Everything up to the snapshot's index is durable, through the snapshot or otherwise.
@@ -192,55 +178,49 @@ pub enum InstallOutcome {
 
 /// Proposals on their way to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Forward {
+pub(crate) struct Forward {
     /// Grows with every forward of the sender. A leader accepts only increasing attempts, and only in its own term. So
     /// it accepts a repeated message at most once, and its refusal is final.
-    pub attempt: Attempt,
-    /// The proposals.
-    pub proposals: Vec<Proposal>,
+    pub(crate) attempt: Attempt,
+    pub(crate) proposals: Vec<Proposal>,
 }
 
 /// Proposals from a [`Forward`] that the leader refused, and will not accept from that message later.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ForwardRejected {
-    /// The refused proposals.
-    pub ids: Vec<RequestId>,
-    /// The reason.
-    pub reason: RejectReason,
+pub(crate) struct ForwardRejected {
+    pub(crate) ids: Vec<RequestId>,
+    pub(crate) reason: RejectReason,
 }
 
 /// Identifies one attempt of a server to get something from the leader, even across restarts, so that a late answer to
 /// an earlier attempt is not mistaken for an answer to this one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Attempt {
+pub(crate) struct Attempt {
     /// Identifies the run of the server.
-    pub incarnation: u64,
+    pub(crate) incarnation: u64,
     /// The number of the attempt in that run.
-    pub counter: u64,
+    pub(crate) counter: u64,
 }
 
 /// The response to [`Body::ReadIndex`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReadIndexResponse {
+pub(crate) struct ReadIndexResponse {
     /// As in the request.
-    pub attempt: Attempt,
-    /// The read point.
-    pub index: Index,
+    pub(crate) attempt: Attempt,
+    pub(crate) index: Index,
 }
 
 /// What a server knows, for one that may have forgotten something.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecoveryResponse {
+pub(crate) struct RecoveryResponse {
     /// As in the request.
-    pub run: u64,
-    /// The index of the last entry.
-    pub last_index: Index,
-    /// That entry's term.
-    pub last_term: Term,
+    pub(crate) run: u64,
+    pub(crate) last_index: Index,
+    pub(crate) last_term: Term,
     /// The newest configuration in the log.
-    pub configuration: Arc<Configuration>,
+    pub(crate) configuration: Arc<Configuration>,
     /// Whether the sender knows that it is committed.
-    pub is_committed: bool,
+    pub(crate) is_committed: bool,
 }
 
 impl consensusctl_core::Message for Message {

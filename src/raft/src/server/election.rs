@@ -9,7 +9,7 @@ use crate::message::{Body, RequestVote, RequestVoteResponse};
 use crate::storage::record::Term;
 
 /// The state that a server has only while it campaigns.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Campaign {
     /// Whether it only asks if it could win an election, without changing its term (Diss. §9.6).
     pub(crate) pre_vote: bool,
@@ -135,18 +135,12 @@ impl Server {
     }
 
     /// Whether this server may lead: it votes, and was not removed without knowing it.
-    fn may_campaign(&self) -> bool {
+    pub(super) fn may_campaign(&self) -> bool {
         self.may_lead() && self.election.removed.is_none()
     }
 
     fn new_campaign(&self) -> Campaign {
-        Campaign {
-            pre_vote: false,
-            transfer: false,
-            granted: BTreeSet::new(),
-            refused: BTreeSet::new(),
-            retry_deadline: self.now + self.options.vote_retry(),
-        }
+        Campaign { retry_deadline: self.now + self.options.vote_retry(), ..Campaign::default() }
     }
 
     fn forget_silent_leader(&mut self) {
@@ -306,8 +300,9 @@ impl Raft {
             self.become_follower(self.server.term, "voted for another server", out);
             self.server.reset_election_timer();
         }
+        // The candidate may have been removed without knowing it.
         if !granted && let Some(index) = self.server.has_removed(from) {
-            return self.tell_removed(from, index, out);
+            return self.server.send(from, Body::Removed(index), Lsn::ZERO, out);
         }
         let response = RequestVoteResponse { pre_vote: request.pre_vote, granted };
         // The vote is in the newest record of term and vote, which every message waits for.

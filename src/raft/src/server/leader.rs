@@ -18,7 +18,7 @@ use crate::storage::record::{Entry, Payload};
 
 /// The state that only a leader has. Created from scratch for each term, so that no state of an earlier term can leak
 /// into it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Leader {
     /// The index of the term's no-op; until it is committed, the commit index may be out of date (Diss. §6.4).
     pub(crate) term_start: Index,
@@ -47,12 +47,8 @@ impl Leader {
             term_start: last_index.next(),
             peers: others.map(|id| (id, Progress::new(last_index, server.now))).collect(),
             heartbeat_deadline: server.now + server.options.heartbeat_interval(),
-            round: 0,
-            confirming: None,
-            reads: Vec::new(),
-            transfer: None,
             tail: uncommitted.filter_map(Entry::id).collect(),
-            forwards: BTreeMap::new(),
+            ..Self::default()
         }
     }
 

@@ -9,13 +9,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use consensusctl_core::{
-    Configuration, Index, Lsn, MembershipChange, MembershipError, NodeId, Observed, Proposal,
+    Configuration, Index, MembershipChange, MembershipError, NodeId, Observed, Proposal,
 };
 
 use super::leader::Leading;
 use super::progress::Progress;
-use super::{Out, Raft, Server};
-use crate::message::Body;
+use super::{Out, Raft, Server, ignore_kind};
 use crate::storage::record::{Entry, Payload};
 
 /// The configurations in the log.
@@ -230,18 +229,8 @@ impl Raft {
             server.election.removed = Some(index);
             server.note("this server was removed from the cluster", out);
         } else {
-            super::ignore_kind(
-                out,
-                from,
-                "RequestVoteResponse",
-                "it is older than this server's configuration",
-            );
+            ignore_kind(out, from, "RequestVoteResponse", "it is older than this server's configuration");
         }
-    }
-
-    /// Answers a request for a vote from a server that was removed and does not know it.
-    pub(crate) fn tell_removed(&self, to: NodeId, index: Index, out: &mut Out) {
-        self.server.send(to, Body::Removed(index), Lsn::ZERO, out);
     }
 }
 

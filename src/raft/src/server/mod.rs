@@ -191,12 +191,12 @@ impl Raft {
     }
 
     /// The members as of `index`.
-    pub fn configuration_at(&self, index: Index) -> &Configuration {
+    pub(crate) fn configuration_at(&self, index: Index) -> &Configuration {
         self.server.configurations.at(index)
     }
 
     /// The entry at `index`, if it is in memory.
-    pub fn entry(&self, index: Index) -> Option<&Entry> {
+    pub(crate) fn entry(&self, index: Index) -> Option<&Entry> {
         self.server.log.entry(index)
     }
 }

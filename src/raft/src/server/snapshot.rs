@@ -10,6 +10,7 @@ use super::membership::Configurations;
 use super::progress::{Mode, Progress, Sending};
 use super::{Out, Raft, Server, ignore_kind};
 use crate::message::{Body, InstallOutcome, InstallSnapshot, InstallSnapshotResponse};
+use crate::storage::log::Log;
 use crate::storage::record::{Record, Term};
 
 /// How many times unconfirmed pieces are resent to a follower before the leader switches to a newer snapshot, which
@@ -119,7 +120,7 @@ impl Server {
     fn reset_log(&mut self, index: Index, term: Term, out: &mut Out) {
         let hard_state = self.write_hard_state(out);
         let lsn = self.disk.write(self.now, Record::Reset { index, term }, &mut out.records);
-        self.log.reset(index, term, lsn);
+        self.log = Log::new(index, term, lsn);
         out.retain_from = Some(hard_state);
     }
 }

@@ -25,14 +25,10 @@ impl Raft {
             committed: server.commit_index.0,
             applied: server.applied.0,
             snapshot: server.snapshot_index().0,
-            details: [].into(),
             peers,
             why: self.why(),
-            convicted: Vec::new(),
-            suspicions: Vec::new(),
-            needs_key: false,
-            receiving: None,
             lost: server.lost,
+            ..Status::default()
         }
     }
 
@@ -92,7 +88,7 @@ impl Server {
         if let Some(why) = self.why_in_doubt().or_else(|| self.why_diverged()) {
             return Some(why);
         }
-        if self.may_lead() && self.election.removed.is_none() {
+        if self.may_campaign() {
             return None;
         }
         let configuration = self.configuration();

@@ -22,7 +22,7 @@ pub(super) struct Known {
 }
 
 /// Checks Raft's invariants.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RaftInvariants {
     pub(super) views: Vec<View>,
     /// What was in the data directories that were lost.
@@ -128,14 +128,12 @@ impl RaftInvariants {
         if known.print == print.value() && same_before {
             return Ok(());
         }
-        Err(Violation::new(
-            "log-matching",
-            format!(
-                "entry {}@{} of node {node} follows term {prev_term:?} but that of node {} differs or follows \
+        let detail = format!(
+            "entry {}@{} of node {node} follows term {prev_term:?} but that of node {} differs or follows \
                  term {:?}",
-                entry.index, entry.term, known.node, known.prev_term
-            ),
-        ))
+            entry.index, entry.term, known.node, known.prev_term
+        );
+        Err(Violation::new("log-matching", detail))
     }
 
     /// A leader whose entries take more memory than allowed adds no commands until it can remove some. Its last
@@ -181,13 +179,11 @@ impl RaftInvariants {
             return Ok(());
         }
         let last = view.written.last_index();
-        Err(Violation::new(
-            "leader-append-only",
-            format!(
-                "node {node} leads term {} and writes {change:?}, but its log already ends at {last}",
-                view.term
-            ),
-        ))
+        let detail = format!(
+            "node {node} leads term {} and writes {change:?}, but its log already ends at {last}",
+            view.term
+        );
+        Err(Violation::new("leader-append-only", detail))
     }
 
     /// Election safety: a term has at most one leader. Leader completeness: the leader has every entry that was
@@ -205,13 +201,11 @@ impl RaftInvariants {
         let (last, wanted) = (Index(position as u64 + 1), Some(self.committed[position].0));
         let found = replica.term_at(last);
         if last >= replica.first_index() && found != wanted {
-            return Err(Violation::new(
-                "leader-completeness",
-                format!(
-                    "node {node} leads term {term} without the committed entry {last}@{wanted:?}: it has {found:?} \
+            let detail = format!(
+                "node {node} leads term {term} without the committed entry {last}@{wanted:?}: it has {found:?} \
                      there"
-                ),
-            ));
+            );
+            return Err(Violation::new("leader-completeness", detail));
         }
         self.elected(node, replica)
     }
@@ -229,10 +223,8 @@ impl RaftInvariants {
         if votes.is_quorum() && may_lead {
             return Ok(());
         }
-        Err(Violation::new(
-            "durable-before-counted",
-            format!("node {node} leads term {term} with these durable votes: {votes:?}"),
-        ))
+        let detail = format!("node {node} leads term {term} with these durable votes: {votes:?}");
+        Err(Violation::new("durable-before-counted", detail))
     }
 
     /// Configurations that are committed one after another have quorums that meet, and there is one for each index.
@@ -255,13 +247,11 @@ impl RaftInvariants {
         let commit = replica.commit_index();
         let Some(term) = replica.term_at(commit) else { return Ok(()) };
         if term != replica.term() {
-            return Err(Violation::new(
-                "commit-own-term",
-                format!(
-                    "node {node} leads term {} and commits entry {commit}@{term} by counting",
-                    replica.term()
-                ),
-            ));
+            let detail = format!(
+                "node {node} leads term {} and commits entry {commit}@{term} by counting",
+                replica.term()
+            );
+            return Err(Violation::new("commit-own-term", detail));
         }
         // The one that applied before this step: the leader may have appended the next one.
         let configuration = replica.configuration_at(self.views[node.prev().0 as usize].last);
@@ -276,12 +266,10 @@ impl RaftInvariants {
         if holders.is_quorum() {
             return Ok(());
         }
-        Err(Violation::new(
-            "durable-before-counted",
-            format!(
-                "node {node} commits entry {commit}@{term}, but too few voters have it on disk: {holders:?}"
-            ),
-        ))
+        let detail = format!(
+            "node {node} commits entry {commit}@{term}, but too few voters have it on disk: {holders:?}"
+        );
+        Err(Violation::new("durable-before-counted", detail))
     }
 
     /// A leader's match index for a follower covers only entries on the follower's disk (Figure 2: matchIndex starts at
@@ -316,14 +304,12 @@ impl RaftInvariants {
                 || view.written.term > replica.term()
                 || replica.term_at(index).map_or(below_log, |term| view.holds(index, term));
             if !held {
-                return Err(Violation::new(
-                    "matched-is-held",
-                    format!(
-                        "node {node} leads term {} and believes that node {peer} has entry {index}, but it is not on \
+                let detail = format!(
+                    "node {node} leads term {} and believes that node {peer} has entry {index}, but it is not on \
                          that node's disk",
-                        replica.term()
-                    ),
-                ));
+                    replica.term()
+                );
+                return Err(Violation::new("matched-is-held", detail));
             }
         }
         Ok(())

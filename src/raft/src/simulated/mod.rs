@@ -25,8 +25,6 @@ impl Simulated for Raft {
     // Small clusters are more frequent. Even sizes tolerate no more faults than the next smaller odd size.
     const SIZES: &'static [usize] = &[1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 5, 6, 7, 8, 9];
 
-    const ONLY_LEADER_HELPS: bool = true;
-
     fn segments_kib(_nodes: usize) -> &'static [u64] {
         &[4, 8, 16, 24, 64, 128]
     }

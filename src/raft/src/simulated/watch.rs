@@ -1,31 +1,17 @@
 //! The events that the watch receives, and the invariants that they are checked against.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use consensusctl_core::simulation::{CheckResult, InvariantChecker, Simulated as _, Violation};
 use consensusctl_core::{Committed, DataId, Index, Lsn, NodeId, SnapshotMeta};
 
 use super::disk::{Change, Disk, View, matches};
 use super::invariants::RaftInvariants;
-use super::waste::Waste;
 use crate::message::{AppendOutcome, Body, InstallOutcome, Message};
 use crate::server::Raft;
 use crate::storage::record::{Record, Term};
 
 impl InvariantChecker<Raft> for RaftInvariants {
     fn new(nodes: &[NodeId], _founding: usize, _liars: &[NodeId]) -> Self {
-        Self {
-            views: nodes.iter().map(|_| View::default()).collect(),
-            lost: BTreeMap::new(),
-            leaders: BTreeMap::new(),
-            votes: BTreeMap::new(),
-            rounds: BTreeMap::new(),
-            campaigns: BTreeSet::new(),
-            waste: Waste::default(),
-            entries: Vec::new(),
-            committed: Vec::new(),
-            configuration: None,
-        }
+        Self { views: nodes.iter().map(|_| View::default()).collect(), ..Self::default() }
     }
 
     fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> CheckResult {
@@ -54,12 +40,10 @@ impl InvariantChecker<Raft> for RaftInvariants {
             let first = *self.votes.entry((term, node, view.data)).or_insert(vote);
             // Writing again what an older copy of the disk says is not a new vote.
             if first != vote && before != (term, Some(vote)) {
-                return Err(Violation::new(
-                    "one-vote-a-term",
-                    format!(
-                        "node {node} votes for node {vote} in term {term}, after a durable vote for node {first}"
-                    ),
-                ));
+                let detail = format!(
+                    "node {node} votes for node {vote} in term {term}, after a durable vote for node {first}"
+                );
+                return Err(Violation::new("one-vote-a-term", detail));
             }
         }
         Ok(())
@@ -138,13 +122,11 @@ impl InvariantChecker<Raft> for RaftInvariants {
             }
             Some((term, _)) if *term == slot.epoch => {}
             Some((term, _)) => {
-                return Err(Violation::new(
-                    "state-machine-safety",
-                    format!(
-                        "node {node} commits {}@{}, but an entry of term {term} was committed there",
-                        slot.index, slot.epoch
-                    ),
-                ));
+                let detail = format!(
+                    "node {node} commits {}@{}, but an entry of term {term} was committed there",
+                    slot.index, slot.epoch
+                );
+                return Err(Violation::new("state-machine-safety", detail));
             }
         }
         Ok(())
@@ -157,13 +139,11 @@ impl InvariantChecker<Raft> for RaftInvariants {
         let view = &self.views[node.prev().0 as usize];
         let (term, commit, leads) = (replica.term(), replica.commit_index(), replica.leads());
         if term < view.term || commit < view.commit {
-            return Err(Violation::new(
-                "monotonic",
-                format!(
-                    "node {node} goes back from term {} to {term}, or from commit index {} to {commit}",
-                    view.term, view.commit
-                ),
-            ));
+            let detail = format!(
+                "node {node} goes back from term {} to {term}, or from commit index {} to {commit}",
+                view.term, view.commit
+            );
+            return Err(Violation::new("monotonic", detail));
         }
         let (led, before) = (view.leads && view.term == term, view.commit);
         self.full_log_stays(node, replica, led)?;
@@ -204,22 +184,20 @@ impl InvariantChecker<Raft> for RaftInvariants {
             found = matches(&disk, replica, newest);
         }
         if !found || newest.0 < view.snapshot.0 {
-            return Err(Violation::new(
-                "promises-survive",
-                format!(
-                    "node {node} restarts with term {}, vote {:?}, entries up to {} and snapshot {}, but these were \
+            let detail = format!(
+                "node {node} restarts with term {}, vote {:?}, entries up to {} and snapshot {}, but these were \
                      durable: term {}, vote {:?}, entries up to {}@{:?} and snapshot {}",
-                    replica.term(),
-                    replica.voted_for(),
-                    replica.last_index(),
-                    newest.0,
-                    view.durable.term,
-                    view.durable.voted_for,
-                    view.durable.last_index(),
-                    view.durable.term_at(view.durable.last_index()),
-                    view.snapshot.0
-                ),
-            ));
+                replica.term(),
+                replica.voted_for(),
+                replica.last_index(),
+                newest.0,
+                view.durable.term,
+                view.durable.voted_for,
+                view.durable.last_index(),
+                view.durable.term_at(view.durable.last_index()),
+                view.snapshot.0
+            );
+            return Err(Violation::new("promises-survive", detail));
         }
         if replica.last_index() == newest.0 && disk.last_index() != newest.0 {
             // The log did not match the snapshot and was discarded.

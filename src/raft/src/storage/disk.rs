@@ -8,7 +8,7 @@ use consensusctl_core::{Lsn, Pressure, Time};
 use super::record::Record;
 
 /// Numbers the records, and tracks which of them are durable.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Disk {
     /// The number of the next record. Never goes back (contract invariant 2).
     next: Lsn,
@@ -29,15 +29,7 @@ pub(crate) struct Disk {
 impl Disk {
     /// Starts with all records below `next` durable.
     pub(crate) fn new(next: Lsn, now: Time) -> Self {
-        Self {
-            next,
-            durable: next.prev(),
-            hard_state: Lsn::ZERO,
-            waiting: VecDeque::new(),
-            probed: None,
-            answered: now,
-            pressure: Pressure::Ok,
-        }
+        Self { next, durable: next.prev(), answered: now, ..Self::default() }
     }
 
     /// Numbers a record and hands it to the log on disk.

@@ -108,10 +108,7 @@ impl ReplyTable {
     pub(super) fn encode_section(&self, number: u32, buf: &mut BytesMut) {
         let (id, origin) = self.at(number);
         buf.put_u64_le(id.0);
-        buf.put_u8(origin.dropped.is_some().into());
-        if let Some(dropped) = origin.dropped {
-            buf.put_u64_le(dropped);
-        }
+        origin.dropped.encode(buf);
         buf.put_u64_le(origin.uses);
         buf.put_u32_le(origin.lives.len() as u32);
         for (incarnation, digest) in origin.digests() {
@@ -169,8 +166,7 @@ impl OriginHeader {
 
 impl Decode for OriginHeader {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let id = NodeId::decode(reader)?;
-        let dropped = if reader.bool()? { Some(reader.u64()?) } else { None };
+        let (id, dropped) = (NodeId::decode(reader)?, Option::decode(reader)?);
         let (uses, count) = (reader.u64()?, reader.u32()?);
         let mut lives: Vec<(u64, Digest)> = Vec::new();
         for _ in 0..count {

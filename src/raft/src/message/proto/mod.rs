@@ -67,7 +67,9 @@ impl Wire for Raft {
         let encoded = match message.body {
             Body::RequestVote(body) => pack::request_vote(term, &body, runs).encode(buf),
             Body::RequestVoteResponse(body) => pack::request_vote_response(term, &body, runs).encode(buf),
-            Body::Removed(index) => pack::removed(term, index).encode(buf),
+            Body::Removed(index) => {
+                pb::RequestVoteResponse { term, removed_at: index.0, ..Default::default() }.encode(buf)
+            }
             Body::AppendEntries(body) => pack::append_entries(term, &body).encode(buf),
             Body::AppendEntriesResponse(body) => pack::append_entries_response(term, &body, runs).encode(buf),
             Body::InstallSnapshot(body) => pack::install_snapshot(term, body).encode(buf),
@@ -81,7 +83,9 @@ impl Wire for Raft {
             Body::ReadIndexResponse(body) => pack::read_index_response(term, body).encode(buf),
             Body::Recovery(run) => pb::RecoveryRequest { term, run }.encode(buf),
             Body::RecoveryResponse(body) => pack::recovery_response(term, &body, runs).encode(buf),
-            Body::TermOver(Rpc::RequestVote) => pack::vote_term_over(term).encode(buf),
+            Body::TermOver(Rpc::RequestVote) => {
+                pb::RequestVoteResponse { term, term_over: true, ..Default::default() }.encode(buf)
+            }
             Body::TermOver(Rpc::AppendEntries) => pack::append_term_over(term).encode(buf),
             Body::TermOver(Rpc::InstallSnapshot) => pack::install_term_over(term).encode(buf),
         };

@@ -1,7 +1,7 @@
 //! Converts the core's messages to those of the proto file.
 
 use bytes::{Bytes, BytesMut};
-use consensusctl_core::{Encode, Index, MembershipError, Proposal, RejectReason, RequestId};
+use consensusctl_core::{Encode, MembershipError, Proposal, RejectReason, RequestId};
 
 use super::pb;
 use super::pb::append_entries_response::{Conflict, Outcome as PbAppendOutcome, Refusal};
@@ -41,14 +41,6 @@ pub(super) fn request_vote_response(
         runs,
         ..Default::default()
     }
-}
-
-pub(super) fn removed(term: u64, index: Index) -> pb::RequestVoteResponse {
-    pb::RequestVoteResponse { term, removed_at: index.0, ..Default::default() }
-}
-
-pub(super) fn vote_term_over(term: u64) -> pb::RequestVoteResponse {
-    pb::RequestVoteResponse { term, term_over: true, ..Default::default() }
 }
 
 pub(super) fn append_entries(term: u64, body: &AppendEntries) -> pb::AppendEntriesRequest {
@@ -144,7 +136,12 @@ fn attempt(attempt: Attempt) -> pb::Attempt {
 }
 
 pub(super) fn forward_rejected(term: u64, body: &ForwardRejected) -> pb::ForwardResponse {
-    let reason = match body.reason {
+    let rejected = body.ids.iter().map(request_id).collect();
+    pb::ForwardResponse { term, rejected, reason: reason(body.reason).into() }
+}
+
+pub(super) fn reason(reason: RejectReason) -> pb::RejectReason {
+    match reason {
         RejectReason::NoLeader => pb::RejectReason::NoLeader,
         RejectReason::TimedOut => pb::RejectReason::TimedOut,
         RejectReason::TooManyRequests => pb::RejectReason::TooManyRequests,
@@ -159,9 +156,7 @@ pub(super) fn forward_rejected(term: u64, body: &ForwardRejected) -> pb::Forward
         RejectReason::MembershipChange(MembershipError::NewLeader) => pb::RejectReason::MembersNewLeader,
         RejectReason::MembershipChange(MembershipError::Demotion) => pb::RejectReason::MembersDemotion,
         RejectReason::MembershipChange(MembershipError::RemovedId) => pb::RejectReason::MembersRemovedId,
-    };
-    let rejected = body.ids.iter().map(request_id).collect();
-    pb::ForwardResponse { term, rejected, reason: reason.into() }
+    }
 }
 
 pub(super) fn read_index(term: u64, body: Attempt) -> pb::ReadIndexRequest {

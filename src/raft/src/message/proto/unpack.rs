@@ -6,20 +6,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_core::transport::Malformed;
 use consensusctl_core::{
-    Configuration, DataId, Decode, Digest, Epoch, Index, MembershipError, NodeId, Proposal, RejectReason,
-    RequestId, SnapshotMeta, WallTime,
+    DataId, Decode, Digest, Epoch, Index, NodeId, Proposal, RejectReason, RequestId, SnapshotMeta, WallTime,
 };
 
-use super::pb;
 use super::pb::append_entries_response::{Outcome as PbAppendOutcome, Refusal};
 use super::pb::install_snapshot_response::{End, Outcome as PbInstallOutcome};
+use super::{pack, pb};
 use crate::CrashVector;
 use crate::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Body, Forward, ForwardRejected,
     InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Message, ReadIndexResponse, RecoveryResponse,
     RequestVote, RequestVoteResponse, Rpc,
 };
-use crate::storage::record::Entry;
 
 const MISSING: &str = "is missing";
 const UNKNOWN: &str = "has an unknown value";
@@ -66,13 +64,18 @@ pub(super) fn append_entries(request: pb::AppendEntriesRequest) -> Result<Messag
         commit: Index(request.leader_commit),
         round: request.round,
         reply: !request.no_reply,
-        entries: request.entries.into_iter().map(entry).collect::<Result<_, _>>()?,
+        entries: request
+            .entries
+            .into_iter()
+            .map(|entry| field("entries", entry))
+            .collect::<Result<_, _>>()?,
     };
     Ok(message(request.term, Body::AppendEntries(body)))
 }
 
-fn entry(bytes: Bytes) -> Result<Entry, Malformed> {
-    Entry::from_bytes(bytes).map_err(|error| Malformed::Field { field: "entries", error })
+/// Decodes a field that is in the canonical encoding.
+fn field<T: Decode>(field: &'static str, bytes: Bytes) -> Result<T, Malformed> {
+    T::from_bytes(bytes).map_err(|error| Malformed::Field { field, error })
 }
 
 pub(super) fn append_entries_response(response: &pb::AppendEntriesResponse) -> Result<Message, Malformed> {
@@ -95,11 +98,10 @@ pub(super) fn append_entries_response(response: &pb::AppendEntriesResponse) -> R
 
 pub(super) fn install_snapshot(request: pb::InstallSnapshotRequest) -> Result<Message, Malformed> {
     let digest = <[u8; 32]>::try_from(&*request.digest).map_err(|_| value("digest", "must have 32 bytes"))?;
-    let configuration = Configuration::from_bytes(request.configuration);
     let meta = SnapshotMeta {
         index: Index(request.last_included_index),
         epoch: Epoch(request.last_included_term),
-        configuration: configuration.map_err(|error| Malformed::Field { field: "configuration", error })?,
+        configuration: field("configuration", request.configuration)?,
         digest: Digest(digest),
         pieces: request.pieces,
     };
@@ -148,25 +150,8 @@ fn attempt(attempt: Option<&pb::Attempt>) -> Result<Attempt, Malformed> {
 }
 
 pub(super) fn forward_rejected(response: &pb::ForwardResponse) -> Result<Message, Malformed> {
-    let reason = match pb::RejectReason::try_from(response.reason) {
-        Ok(pb::RejectReason::NoLeader) => RejectReason::NoLeader,
-        Ok(pb::RejectReason::TimedOut) => RejectReason::TimedOut,
-        Ok(pb::RejectReason::TooManyRequests) => RejectReason::TooManyRequests,
-        Ok(pb::RejectReason::TooLarge) => RejectReason::TooLarge,
-        Ok(pb::RejectReason::StorageSlow) => RejectReason::StorageSlow,
-        Ok(pb::RejectReason::StorageFull) => RejectReason::StorageFull,
-        Ok(pb::RejectReason::Stopping) => RejectReason::Stopping,
-        Ok(pb::RejectReason::MembersOutdated) => RejectReason::MembershipChange(MembershipError::Outdated),
-        Ok(pb::RejectReason::MembersInProgress) => {
-            RejectReason::MembershipChange(MembershipError::InProgress)
-        }
-        Ok(pb::RejectReason::MembersNoVoters) => RejectReason::MembershipChange(MembershipError::NoVoters),
-        Ok(pb::RejectReason::MembersNoQuorum) => RejectReason::MembershipChange(MembershipError::NoQuorum),
-        Ok(pb::RejectReason::MembersNewLeader) => RejectReason::MembershipChange(MembershipError::NewLeader),
-        Ok(pb::RejectReason::MembersDemotion) => RejectReason::MembershipChange(MembershipError::Demotion),
-        Ok(pb::RejectReason::MembersRemovedId) => RejectReason::MembershipChange(MembershipError::RemovedId),
-        Ok(pb::RejectReason::Unspecified) | Err(_) => return Err(value("reason", UNKNOWN)),
-    };
+    let is_named = |reason: &RejectReason| i32::from(pack::reason(*reason)) == response.reason;
+    let reason = RejectReason::ALL.into_iter().find(is_named).ok_or(value("reason", UNKNOWN))?;
     let ids = response.rejected.iter().map(request_id).collect();
     Ok(message(response.term, Body::ForwardRejected(ForwardRejected { ids, reason })))
 }
@@ -186,14 +171,11 @@ pub(super) fn recovery(request: pb::RecoveryRequest) -> Message {
 }
 
 pub(super) fn recovery_response(response: pb::RecoveryResponse) -> Result<Message, Malformed> {
-    let configuration = Configuration::from_bytes(response.configuration);
     let body = RecoveryResponse {
         run: response.run,
         last_index: Index(response.last_log_index),
         last_term: Epoch(response.last_log_term),
-        configuration: Arc::new(
-            configuration.map_err(|error| Malformed::Field { field: "configuration", error })?,
-        ),
+        configuration: Arc::new(field("configuration", response.configuration)?),
         is_committed: response.committed,
     };
     Ok(counted(response.term, &response.runs, Body::RecoveryResponse(body)))

@@ -16,7 +16,7 @@ use super::record::{Entry, Term};
 ///    never reused, so when the write of a replaced entry ends late, it is not mistaken for the write of the new entry
 ///    at the same index.
 /// 4. `durable` is the last index of that prefix, and is not below the base.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Log {
     base_index: Index,
     base_term: Term,
@@ -40,14 +40,7 @@ struct Slot {
 impl Log {
     /// An empty log that continues after `index`.
     pub(crate) fn new(index: Index, term: Term, lsn: Lsn) -> Self {
-        Self {
-            base_index: index,
-            base_term: term,
-            base_lsn: lsn,
-            base_end: 0,
-            slots: VecDeque::new(),
-            durable: index,
-        }
+        Self { base_index: index, base_term: term, base_lsn: lsn, durable: index, ..Self::default() }
     }
 
     pub(crate) fn base_index(&self) -> Index {
@@ -125,14 +118,9 @@ impl Log {
     /// The last position at or before `index` whose term is not above `term`, with its term: the last position where
     /// two logs can match. Never below the base.
     pub(crate) fn last_not_above(&self, index: Index, term: Term) -> (Index, Term) {
-        let end = index.0.saturating_sub(self.base_index.0).min(self.slots.len() as u64) as usize;
         // The terms are sorted because of invariant 2.
-        let (mut low, mut high) = (0, end);
-        while low < high {
-            let middle = usize::midpoint(low, high);
-            if self.slots[middle].entry.term <= term { low = middle + 1 } else { high = middle }
-        }
-        let found = Index(self.base_index.0 + low as u64);
+        let count = self.slots.partition_point(|slot| slot.entry.index <= index && slot.entry.term <= term);
+        let found = Index(self.base_index.0 + count as u64);
         (found, self.term_at(found).unwrap_or(self.base_term))
     }
 
@@ -173,11 +161,6 @@ impl Log {
         let droppable =
             self.slots.partition_point(|slot| slot.entry.index <= snapshot && slot.end + keep as u64 <= end);
         Index(self.base_index.0 + droppable as u64)
-    }
-
-    /// Discards all entries; the log continues after `index`.
-    pub(crate) fn reset(&mut self, index: Index, term: Term, lsn: Lsn) {
-        *self = Self::new(index, term, lsn);
     }
 
     /// Notes that all records up to `lsn` are on disk.

@@ -18,17 +18,15 @@ pub(crate) const HEADER_BYTES: usize = 64;
 /// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Entry {
-    /// Its position.
-    pub index: Index,
+    pub(crate) index: Index,
     /// The term in which a leader created it.
-    pub term: Term,
-    /// Its content.
-    pub payload: Payload,
+    pub(crate) term: Term,
+    pub(crate) payload: Payload,
 }
 
 /// The content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Payload {
+pub(crate) enum Payload {
     /// No command. The first entry of a leader's term; committing it also commits the entries of earlier terms (Diss.
     /// §6.4).
     Noop,
@@ -41,7 +39,7 @@ pub enum Payload {
 
 impl Entry {
     /// The approximate size of the entry in bytes, in memory, on disk or on the network.
-    pub fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         const FIXED_BYTES: usize = 24;
         let configuration = self.configuration().map_or(0, |configuration| configuration.size());
         FIXED_BYTES + configuration + self.proposal().map_or(0, proposal_size)
@@ -58,7 +56,7 @@ impl Entry {
     }
 
     /// The command, if the entry has one.
-    pub fn proposal(&self) -> Option<&Proposal> {
+    pub(crate) fn proposal(&self) -> Option<&Proposal> {
         match &self.payload {
             Payload::Noop => None,
             Payload::Command(proposal) => Some(proposal),
@@ -67,7 +65,7 @@ impl Entry {
     }
 
     /// The configuration, if the entry sets a new one.
-    pub fn configuration(&self) -> Option<&Arc<Configuration>> {
+    pub(crate) fn configuration(&self) -> Option<&Arc<Configuration>> {
         match &self.payload {
             Payload::Configuration(configuration, _) => Some(configuration),
             Payload::Noop | Payload::Command(_) => None,
@@ -75,32 +73,21 @@ impl Entry {
     }
 
     /// The id of its command.
-    pub fn id(&self) -> Option<RequestId> {
+    pub(crate) fn id(&self) -> Option<RequestId> {
         self.proposal().map(|proposal| proposal.id)
     }
 }
 
 /// A record of the log on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Record {
-    /// The current term and the vote in it: one record, because a crash between two would let a server vote twice.
-    HardState {
-        /// The current term.
-        term: Term,
-        /// The server that got this server's vote in that term.
-        voted_for: Option<NodeId>,
-        /// The newest run of each server that this one has heard of. Empty without strict protection against rollbacks.
-        runs: CrashVector,
-    },
+    /// The current term and the vote in it: one record, because a crash between two would let a server vote twice. The crash vector is empty without strict rollback protection.
+    HardState { term: Term, voted_for: Option<NodeId>, runs: CrashVector },
     /// An entry. It replaces all earlier records of entries at its index and above.
     Entry(Entry),
     /// Discards all earlier entries. The log continues after this position; the snapshot covers everything up to it.
-    Reset {
-        /// The snapshot's index.
-        index: Index,
-        /// Its term.
-        term: Term,
-    },
+    Reset { index: Index, term: Term },
 }
 
 /// The approximate size of a proposal in bytes, in memory, on disk or on the network.

@@ -21,7 +21,7 @@ use rand_chacha::rand_core::SeedableRng as _;
 
 use super::disk::Disk;
 use super::log::Log;
-use super::record::{Entry, Payload, Record, Term};
+use super::record::{Entry, Record, Term};
 use crate::message::crash_vector::CrashVector;
 use crate::options::Options;
 use crate::server::membership::Configurations;
@@ -32,10 +32,7 @@ use crate::server::{Clients, Election, Server, Snapshots};
 
 /// Rebuilds a server. See [`consensusctl_core::Protocol::recover`].
 pub(crate) fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Result<Server, RecoverError> {
-    let mut replay = Replay::default();
-    for (lsn, record) in recovered.records {
-        replay.apply(lsn, record).map_err(|why| RecoverError { lsn, why })?;
-    }
+    let mut replay = Replay::of(recovered.records)?;
     // The record of the term may be missing if the log was repaired. Then the others do not count the server yet.
     let first = recovered.snapshot.as_ref().map_or(&setup.configuration, |meta| &meta.configuration);
     let counts = first.trusts(setup.id, setup.data) || replay.trusts(setup.id, setup.data);
@@ -122,10 +119,7 @@ fn entries_after(
     snapshot: Option<&SnapshotMeta>,
     records: Vec<(Lsn, Record)>,
 ) -> Result<Vec<Committed>, RecoverError> {
-    let mut replay = Replay::default();
-    for (lsn, record) in records {
-        replay.apply(lsn, record).map_err(|why| RecoverError { lsn, why })?;
-    }
+    let mut replay = Replay::of(records)?;
     replay.assume_term();
     replay.check(snapshot)?;
     let (log, _) = replay.build_log(snapshot)?;
@@ -144,6 +138,14 @@ struct Replay {
 }
 
 impl Replay {
+    fn of(records: Vec<(Lsn, Record)>) -> Result<Self, RecoverError> {
+        let mut replay = Self::default();
+        for (lsn, record) in records {
+            replay.apply(lsn, record).map_err(|why| RecoverError { lsn, why })?;
+        }
+        Ok(replay)
+    }
+
     fn apply(&mut self, lsn: Lsn, record: Record) -> Result<(), String> {
         if lsn <= self.last_lsn {
             return Err(format!("it follows record {}", self.last_lsn));
@@ -225,10 +227,8 @@ impl Replay {
 
     /// Whether a configuration in the log trusts this data directory.
     fn trusts(&self, id: NodeId, data: DataId) -> bool {
-        self.entries.iter().any(|(_, entry)| match &entry.payload {
-            Payload::Configuration(configuration, _) => configuration.trusts(id, data),
-            _ => false,
-        })
+        let mut configurations = self.entries.iter().filter_map(|(_, entry)| entry.configuration());
+        configurations.any(|configuration| configuration.trusts(id, data))
     }
 
     /// The directory has a new id, because the end of its log was cut off, and perhaps the record of the term with it. The
