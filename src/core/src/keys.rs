@@ -215,7 +215,7 @@ pub fn unhex(text: &str) -> Result<[u8; 32], BadKey> {
 /// One secret key, and the public keys of all members and clients. Cheap to clone. All clones share the counts of
 /// signatures and verifications; the counts affect no decision.
 #[derive(Clone, Debug, Default)]
-pub struct Keys(Arc<Ring>);
+pub struct Keys(Arc<KeyRing>);
 
 /// New public keys by owner; `None` for an owner who no longer has one.
 pub type KeyChanges = BTreeMap<NodeId, Option<PublicKey>>;
@@ -230,7 +230,7 @@ pub struct KeyUses {
 }
 
 #[derive(Debug, Default)]
-struct Ring {
+struct KeyRing {
     secret: Option<SecretKey>,
     public: BTreeMap<NodeId, PublicKey>,
     checkpoint: TrustedCheckpoint,
@@ -246,12 +246,12 @@ struct Counts {
 impl Keys {
     /// Creates keys that can sign. `public` must contain the keys of all members and clients, including the owner's.
     pub fn new(secret: SecretKey, public: BTreeMap<NodeId, PublicKey>) -> Self {
-        Self(Arc::new(Ring { secret: Some(secret), public, ..Ring::default() }))
+        Self(Arc::new(KeyRing { secret: Some(secret), public, ..KeyRing::default() }))
     }
 
     /// Creates keys without a secret key, which can only check signatures.
     pub fn public_only(public: BTreeMap<NodeId, PublicKey>) -> Self {
-        Self(Arc::new(Ring { public, ..Ring::default() }))
+        Self(Arc::new(KeyRing { public, ..KeyRing::default() }))
     }
 
     /// Keys with the same owner, after these changes.
@@ -261,15 +261,15 @@ impl Keys {
         public.retain(|id, _| !changes.contains_key(id));
         public.extend(changes.iter().filter_map(|(id, key)| Some((*id, (*key)?))));
         let (secret, counts) = (self.0.secret.clone(), Arc::clone(&self.0.counts));
-        Self(Arc::new(Ring { secret, public, checkpoint: self.0.checkpoint, counts }))
+        Self(Arc::new(KeyRing { secret, public, checkpoint: self.0.checkpoint, counts }))
     }
 
     /// The same keys, which prove only later ones that agree with this checkpoint. It travels with them so that nobody can check
     /// a chain of configurations without it.
     #[must_use]
     pub fn trusting(&self, checkpoint: TrustedCheckpoint) -> Self {
-        let Ring { secret, public, counts, .. } = &*self.0;
-        Self(Arc::new(Ring {
+        let KeyRing { secret, public, counts, .. } = &*self.0;
+        Self(Arc::new(KeyRing {
             secret: secret.clone(),
             public: public.clone(),
             checkpoint,

@@ -221,7 +221,7 @@ mod tests {
         let noted = TraceEvent::Noted { what: "took a snapshot", index: Index(8) };
         assert_eq!(Pbft::describe_event(&noted), "took a snapshot at sequence number 8");
         let what = "two PREPAREs for view 0, sequence 3".to_owned();
-        let convicted = TraceEvent::Convicted { liar: NodeId(1), from: NodeId(4), what };
+        let convicted = TraceEvent::Convicted { accused: NodeId(1), from: NodeId(4), what };
         assert_eq!(
             Pbft::describe_event(&convicted),
             "node 1 is convicted: it signed two PREPAREs for view 0, sequence 3 (proof from node 4)"

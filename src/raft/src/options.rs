@@ -177,8 +177,8 @@ mod tests {
 
     #[test]
     fn each_error_names_its_setting() {
-        type Change = fn(&mut Options);
-        let cases: [(&str, Change); 6] = [
+        type Edit = fn(&mut Options);
+        let cases: [(&str, Edit); 6] = [
             ("heartbeat_interval_ms", |o| o.heartbeat_interval_ms = 0),
             ("max_inflight_messages", |o| o.max_inflight_messages = 0),
             ("election_timeout_min_ms", |o| o.election_timeout_min_ms = 149),

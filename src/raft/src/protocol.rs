@@ -13,9 +13,9 @@ use crate::message::{Body, Message};
 use crate::options::{Options, RollbackProtection};
 use crate::server::invariants::Before;
 use crate::server::leader::StepDown;
-use crate::server::snapshot::Receiving;
+use crate::server::snapshot::IncomingSnapshot;
 use crate::server::transfer::BECAUSE_OF_DISK;
-use crate::server::{Out, Raft, State, ignore, ignore_kind};
+use crate::server::{Out, Raft, RoleState, ignore, ignore_kind};
 use crate::storage::record::{Record, Term};
 
 impl Protocol for Raft {
@@ -31,7 +31,7 @@ impl Protocol for Raft {
     const FIRST_EPOCH: Term = Term::ZERO.next();
 
     fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
-        Ok(Self { server: crate::storage::recover::recover(setup, recovered)?, state: State::Follower })
+        Ok(Self { server: crate::storage::recover::recover(setup, recovered)?, state: RoleState::Follower })
     }
 
     fn salvage(
@@ -106,14 +106,14 @@ impl Protocol for Raft {
     fn deadline(&self) -> Option<Time> {
         let server = &self.server;
         let role = match &self.state {
-            State::Follower => server.election.deadline,
-            State::Candidate(campaign) => server.election.deadline.min(campaign.retry_deadline),
-            State::Leader(leader) => leader.deadline(),
+            RoleState::Follower => server.election.deadline,
+            RoleState::Candidate(campaign) => server.election.deadline.min(campaign.retry_deadline),
+            RoleState::Leader(leader) => leader.deadline(),
         };
-        let doubt = server.recollection.deadline();
+        let doubt = server.recovery.deadline();
         let waiting = !server.clients.proposals.is_empty() || !server.clients.reads.is_empty();
         let retry = (waiting && !server.is_leader()).then_some(server.clients.retry_deadline);
-        let receiving = server.snapshots.receiving.as_ref().and_then(Receiving::deadline);
+        let receiving = server.snapshots.receiving.as_ref().and_then(IncomingSnapshot::deadline);
         let requests = [server.clients.proposals.deadline(), server.clients.reads.deadline()];
         [Some(role), doubt, retry, receiving].into_iter().chain(requests).flatten().min()
     }
@@ -139,17 +139,17 @@ impl Raft {
         if from == server.id {
             return ignore(out, from, &message, "it is from this server itself");
         }
-        if let Body::Recovery(run) = message.body {
-            return self.on_recovery(from, run, out);
+        if let Body::Recovery(incarnation) = message.body {
+            return self.on_recovery(from, incarnation, out);
         }
-        if message.body.counts() && !self.is_of_newest_run(from, &message, out) {
+        if message.body.counts() && !self.is_of_newest_incarnation(from, &message, out) {
             return ignore(out, from, &message, "it is from an earlier run of its sender");
         }
         if let Body::RecoveryResponse(response) = message.body {
             return self.on_recovery_response(from, message.term, response, out);
         }
         let server = &self.server;
-        if server.recollection.is_in_doubt() {
+        if server.recovery.is_in_doubt() {
             server.ask_unknown(from, out);
             return ignore(out, from, &message, "this server may have forgotten what it promised");
         }

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misbehaviour_that_does_not_fit_its_behaviour_is_refused() {
+    fn an_attack_that_does_not_fit_its_kind_is_refused() {
         let refused = |attack: Attack| attack.check(&KNOWN).unwrap_err();
         assert_eq!(Attack::new("censor", 1).aimed_at("client=1").check(&KNOWN), Ok(()));
         assert!(refused(Attack::new("rude", 1)).contains("no behaviour `rude`; available: silent, censor"));

@@ -58,12 +58,12 @@ pub trait SimpleStateMachine: Encode + Decode + Clone + Debug + Default + Send +
     fn query(&self, query: &Self::Query) -> Self::Reply;
 }
 
-enum Request<S: SimpleStateMachine> {
+enum SimpleRequest<S: SimpleStateMachine> {
     Command(S::Command),
     Query(S::Query),
 }
 
-impl<S: SimpleStateMachine> Request<S> {
+impl<S: SimpleStateMachine> SimpleRequest<S> {
     fn decode(bytes: &Bytes) -> Option<Self> {
         match *bytes.first()? {
             COMMAND => S::Command::from_bytes(bytes.slice(1..)).ok().map(Self::Command),
@@ -90,9 +90,9 @@ impl<S: SimpleStateMachine> StateMachine for S {
     }
 
     fn apply(&mut self, proposal: &Proposal, _: &mut Context<'_>) -> S::Reply {
-        match Request::<S>::decode(&proposal.command) {
-            Some(Request::Command(command)) => SimpleStateMachine::apply(self, command),
-            Some(Request::Query(query)) => SimpleStateMachine::query(self, &query),
+        match SimpleRequest::<S>::decode(&proposal.command) {
+            Some(SimpleRequest::Command(command)) => SimpleStateMachine::apply(self, command),
+            Some(SimpleRequest::Query(query)) => SimpleStateMachine::query(self, &query),
             None => S::Reply::default(),
         }
     }
@@ -122,9 +122,9 @@ impl<S: SimpleStateMachine> StateMachine for S {
     }
 
     fn describe_command(bytes: Bytes) -> Option<String> {
-        Some(match Request::<S>::decode(&bytes)? {
-            Request::Command(command) => format!("{command:?}"),
-            Request::Query(query) => format!("{query:?}"),
+        Some(match SimpleRequest::<S>::decode(&bytes)? {
+            SimpleRequest::Command(command) => format!("{command:?}"),
+            SimpleRequest::Query(query) => format!("{query:?}"),
         })
     }
 }

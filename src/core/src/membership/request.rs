@@ -62,9 +62,9 @@ impl MembershipRequest {
             members.remove(id).ok_or(InvalidMembershipRequest::NotAMember(*id))?;
         }
         for DesiredMember { id, address, votes } in &self.set {
-            let known = members.get(id).map(|seat| seat.address.clone());
+            let known = members.get(id).map(|spec| spec.address.clone());
             let address = address.clone().or(known).ok_or(InvalidMembershipRequest::NoAddress(*id))?;
-            let same = |(other, seat): &(&NodeId, &MemberSpec)| *other != id && seat.address == address;
+            let same = |(other, spec): &(&NodeId, &MemberSpec)| *other != id && spec.address == address;
             if let Some((other, _)) = members.iter().find(same) {
                 return Err(InvalidMembershipRequest::AddressInUse(*other, address));
             }

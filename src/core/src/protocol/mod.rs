@@ -141,7 +141,7 @@ pub trait Protocol: Sized + Send + 'static {
     const FIRST_EPOCH: Epoch = Epoch::ZERO;
 
     /// The records with which the log of a founding member begins, if all of them start with this snapshot.
-    fn bootstrap_records(_founder: &BootstrapMember, _snapshot: &SnapshotMeta) -> Vec<Self::Record> {
+    fn bootstrap_records(_member: &BootstrapMember, _snapshot: &SnapshotMeta) -> Vec<Self::Record> {
         Vec::new()
     }
 

@@ -150,8 +150,8 @@ pub enum TraceEvent {
     Follows { leader: NodeId, epoch: Epoch },
     /// A message of this `kind` had no effect.
     Ignored { from: NodeId, kind: &'static str, why: &'static str },
-    /// The replica obtained proof that `liar` signed `what`, such as `two PREPAREs for view 0, sequence 7`. `from` sent the proof, or is this replica if it found the proof itself.
-    Convicted { liar: NodeId, from: NodeId, what: String },
+    /// The replica obtained proof that `accused` signed `what`, such as `two PREPAREs for view 0, sequence 7`. `from` sent the proof, or is this replica if it found the proof itself.
+    Convicted { accused: NodeId, from: NodeId, what: String },
     /// Any other event at an index, such as `took a snapshot`.
     Noted { what: &'static str, index: Index },
 }
@@ -173,8 +173,8 @@ impl TraceEvent {
             }
             Self::Follows { leader, epoch } => format!("follows node {leader} in {epoch_word} {epoch}"),
             Self::Ignored { from, kind, why } => format!("ignored {kind} from node {from}: {why}"),
-            Self::Convicted { liar, from, what } => {
-                format!("node {liar} is convicted: it signed {what} (proof from node {from})")
+            Self::Convicted { accused, from, what } => {
+                format!("node {accused} is convicted: it signed {what} (proof from node {from})")
             }
             Self::Noted { what, index } => format!("{what} at {index_word} {index}"),
         }

@@ -41,7 +41,7 @@ pub trait Simulated: Protocol {
     };
 
     /// Settings with small limits, so that runs often take snapshots, refuse requests and fill windows.
-    fn small_options(_dice: &mut Rng) -> Self::Options {
+    fn small_options(_rng: &mut Rng) -> Self::Options {
         Self::Options::default()
     }
 
@@ -232,5 +232,5 @@ pub trait InvariantChecker<P: Protocol>: Send {
 
 /// Checks nothing.
 impl<P: Protocol> InvariantChecker<P> for () {
-    fn new(_nodes: &[NodeId], _founding: usize, _liars: &[NodeId]) -> Self {}
+    fn new(_nodes: &[NodeId], _bootstrap: usize, _adversaries: &[NodeId]) -> Self {}
 }

@@ -215,7 +215,7 @@ impl From<&Configuration> for ConfigurationReport {
         let member = |(id, member): (NodeId, &Member)| MemberReport {
             id: id.0,
             address: member.address.clone(),
-            standing: member.standing().name().to_owned(),
+            standing: member.role().name().to_owned(),
         };
         let members = configuration.members().map(member).collect();
         let of_members = configuration.members().filter_map(|(id, member)| Some((id, Some(member.key?))));

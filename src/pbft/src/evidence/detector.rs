@@ -221,7 +221,7 @@ impl Detector {
             Added::Another(verdict) => (false, verdict),
             Added::Redundant => return Ok(()),
         };
-        out.trace.push(TraceEvent::Convicted { liar: verdict.accused, from, what: verdict.charge });
+        out.trace.push(TraceEvent::Convicted { accused: verdict.accused, from, what: verdict.charge });
         // If the disk is full, the evidence is written when the log is truncated next.
         if !ctx.disk.pressure().is_full() {
             for record in records(evidence) {

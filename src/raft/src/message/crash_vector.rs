@@ -20,29 +20,32 @@ impl CrashVector {
     }
 
     /// The newest known run of a server: its incarnation, or zero if none is known.
-    pub(crate) fn run_of(&self, id: NodeId) -> u64 {
-        self.0.as_ref().and_then(|runs| runs.get(&id)).copied().unwrap_or_default()
+    pub(crate) fn incarnation_of(&self, id: NodeId) -> u64 {
+        self.0.as_ref().and_then(|incarnations| incarnations.get(&id)).copied().unwrap_or_default()
     }
 
     /// The runs, in ascending order of the servers' ids.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, u64)> {
-        self.0.iter().flat_map(|runs| runs.iter()).map(|(id, run)| (*id, *run))
+        self.0
+            .iter()
+            .flat_map(|incarnations| incarnations.iter())
+            .map(|(id, incarnation)| (*id, *incarnation))
     }
 
     /// Notes a run. Returns whether it is newer than those known before.
-    pub(crate) fn note(&mut self, id: NodeId, run: u64) -> bool {
-        let is_newer = run > self.run_of(id);
+    pub(crate) fn note(&mut self, id: NodeId, incarnation: u64) -> bool {
+        let is_newer = incarnation > self.incarnation_of(id);
         if is_newer {
-            Arc::make_mut(self.0.get_or_insert_default()).insert(id, run);
+            Arc::make_mut(self.0.get_or_insert_default()).insert(id, incarnation);
         }
         is_newer
     }
 }
 
 impl FromIterator<(NodeId, u64)> for CrashVector {
-    fn from_iter<I: IntoIterator<Item = (NodeId, u64)>>(runs: I) -> Self {
-        let runs: BTreeMap<_, _> = runs.into_iter().collect();
-        Self((!runs.is_empty()).then(|| Arc::new(runs)))
+    fn from_iter<I: IntoIterator<Item = (NodeId, u64)>>(incarnations: I) -> Self {
+        let incarnations: BTreeMap<_, _> = incarnations.into_iter().collect();
+        Self((!incarnations.is_empty()).then(|| Arc::new(incarnations)))
     }
 }
 

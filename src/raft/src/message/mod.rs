@@ -22,7 +22,7 @@ use crate::storage::record::{Entry, HEADER_BYTES, Term, proposal_size};
 pub struct Message {
     pub(crate) term: Term,
     /// The runs that the sender has heard of. Only messages that count towards a quorum, or ask for that, have it.
-    pub(crate) runs: CrashVector,
+    pub(crate) crash_vector: CrashVector,
     pub(crate) body: Body,
 }
 
@@ -214,7 +214,7 @@ pub(crate) struct ReadIndexResponse {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RecoveryResponse {
     /// As in the request.
-    pub(crate) run: u64,
+    pub(crate) incarnation: u64,
     pub(crate) last_index: Index,
     pub(crate) last_term: Term,
     /// The newest configuration in the log.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use consensusctl_core::{Lsn, NodeId, Role, Time, TraceEvent};
 
-use super::{Out, Raft, Server, State, ignore_kind};
+use super::{Out, Raft, RoleState, Server, ignore_kind};
 use crate::message::{Body, RequestVote, RequestVoteResponse};
 use crate::storage::record::Term;
 
@@ -117,10 +117,10 @@ impl Server {
 
     /// Why this server must not lead, if it has got an older copy of its data.
     pub(crate) fn may_have_forgotten(&self) -> Option<&'static str> {
-        if self.recollection.is_in_doubt() {
+        if self.recovery.is_in_doubt() {
             return Some("no campaign: it may have forgotten what it promised");
         }
-        let lacks_entries = !self.recollection.is_up_to_date((self.log.last_term(), self.log.last_index()));
+        let lacks_entries = !self.recovery.is_up_to_date((self.log.last_term(), self.log.last_index()));
         lacks_entries.then_some("no campaign: it may have forgotten entries that others have had")
     }
 
@@ -187,10 +187,10 @@ impl Raft {
             server.election.leader = None;
             server.write_hard_state(out);
         }
-        match std::mem::replace(&mut self.state, State::Follower) {
-            State::Follower => return,
-            State::Candidate(_) => {}
-            State::Leader(_) => {
+        match std::mem::replace(&mut self.state, RoleState::Follower) {
+            RoleState::Follower => return,
+            RoleState::Candidate(_) => {}
+            RoleState::Leader(_) => {
                 server.election.leader = None;
                 server.clients.reads.forget_attempts();
                 server.election.last_heard = server.now;
@@ -202,7 +202,7 @@ impl Raft {
 
     /// Notes that `leader` leads the current term and is alive.
     pub(crate) fn follow(&mut self, leader: NodeId, out: &mut Out) {
-        if !matches!(self.state, State::Follower) {
+        if !matches!(self.state, RoleState::Follower) {
             self.become_follower(self.server.term, "another server leads this term", out);
         }
         let server = &mut self.server;
@@ -244,7 +244,7 @@ impl Raft {
     fn start_campaign(&mut self, campaign: Campaign, why: &'static str, out: &mut Out) {
         self.server.trace_role(campaign.role(), why, out);
         self.server.broadcast_request_vote(&campaign, out);
-        self.state = State::Candidate(campaign);
+        self.state = RoleState::Candidate(campaign);
     }
 }
 
@@ -259,7 +259,7 @@ impl Raft {
             if !server.may_campaign() {
                 server.forget_silent_leader();
                 server.ask_whether_removed(out);
-                if !matches!(self.state, State::Follower) {
+                if !matches!(self.state, RoleState::Follower) {
                     self.become_follower(self.server.term, "it no longer votes", out);
                 }
             } else if let Some(why) = server.cannot_campaign() {
@@ -280,14 +280,14 @@ impl Raft {
     pub(crate) fn on_request_vote(&mut self, from: NodeId, request: &RequestVote, out: &mut Out) {
         let server = &mut self.server;
         let last = (request.last_term, request.last_index);
-        server.recollection.on_log(from, server.term, last);
+        server.recovery.on_log(from, server.term, last);
         let has_live_leader = server.hears_from_leader() && !request.transfer;
         let up_to_date = server.log.is_up_to_date(request.last_index, request.last_term)
-            && server.recollection.is_up_to_date(last);
+            && server.recovery.is_up_to_date(last);
         let may_vote = match server.election.voted_for {
             _ if request.pre_vote => true,
             // Not even for the one that the disk names: after an earlier rollback, the vote may have gone to another.
-            _ if server.recollection.may_have_voted(server.term) => false,
+            _ if server.recovery.may_have_voted(server.term) => false,
             vote => vote.is_none_or(|node| node == from),
         };
         let granted = !has_live_leader && up_to_date && may_vote && server.is_trusted();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use consensusctl_core::{Configuration, Index, Lsn, NodeId, Outgoing};
 
-use super::{Out, Raft, Server, State};
+use super::{Out, Raft, RoleState, Server};
 use crate::message::{AppendOutcome, Body, InstallOutcome, Message};
 use crate::storage::record::{Record, Term};
 
@@ -65,7 +65,7 @@ impl Raft {
 
     /// The leader's own entries count once they are durable, like those of its followers.
     fn invariant_1_a_quorum_holds_what_a_leader_commits(&self, before: &Before) {
-        let State::Leader(leader) = &self.state else { return };
+        let RoleState::Leader(leader) = &self.state else { return };
         let server = &self.server;
         let index = server.commit_index;
         if index >= leader.term_start && index > before.commit_index {
@@ -87,7 +87,7 @@ impl Raft {
             durable <= self.server.snapshot_index() || disk.is_durable(log.lsn_at(durable)),
             "invariant 3: the log is durable up to entry {durable}, but its record is not"
         );
-        if let State::Leader(leader) = &self.state {
+        if let RoleState::Leader(leader) = &self.state {
             assert!(
                 durable.next() >= leader.term_start,
                 "invariant 3: a leader's log is durable up to the start of its term"
@@ -98,7 +98,7 @@ impl Raft {
     fn invariant_7_only_a_leader_considers_itself_the_leader(&self) {
         assert_eq!(
             self.server.is_leader(),
-            matches!(self.state, State::Leader(_)),
+            matches!(self.state, RoleState::Leader(_)),
             "invariant 7: a server considers itself the leader if and only if it is in the leader role"
         );
     }

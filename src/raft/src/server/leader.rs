@@ -12,7 +12,7 @@ use super::election::Elected;
 use super::progress::{Mode, Progress};
 use super::reads::ReadRequest;
 use super::transfer::{BECAUSE_OF_DISK, Transfer};
-use super::{Out, Raft, Server, State};
+use super::{Out, Raft, RoleState, Server};
 use crate::message::Attempt;
 use crate::storage::record::{Entry, Payload};
 
@@ -100,7 +100,7 @@ impl Raft {
         server.election.leader = Some(server.id);
         server.trace_role(Role::Leader, "a quorum voted for it", out);
         Leading { server, leader: &mut leader }.start_term(elected.is_handed_over(), out);
-        self.state = State::Leader(leader);
+        self.state = RoleState::Leader(leader);
     }
 }
 

@@ -35,7 +35,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::Rng as _;
 use reads::Reads;
 use rollback::RecoveryState;
-use snapshot::Receiving;
+use snapshot::IncomingSnapshot;
 
 use crate::message::crash_vector::CrashVector;
 use crate::message::{Body, Message, Rpc};
@@ -51,12 +51,12 @@ pub(crate) type Out = Output<Message, Record>;
 #[derive(Debug)]
 pub struct Raft {
     pub(crate) server: Server,
-    pub(crate) state: State,
+    pub(crate) state: RoleState,
 }
 
 /// The role of a server, with the state that it has only in this role (§5.1).
 #[derive(Debug)]
-pub(crate) enum State {
+pub(crate) enum RoleState {
     Follower,
     /// A candidate, or a pre-candidate that first asks whether it could win (Diss. §9.6).
     Candidate(Campaign),
@@ -83,7 +83,7 @@ pub(crate) struct Server {
     pub(crate) commit_point: Option<CommitPoint>,
     pub(crate) lost: Option<LostCommit>,
 
-    pub(crate) recollection: RecoveryState,
+    pub(crate) recovery: RecoveryState,
     pub(crate) election: Election,
     pub(crate) clients: Clients,
     pub(crate) snapshots: Snapshots,
@@ -125,7 +125,7 @@ pub(crate) struct Snapshots {
     pub(crate) newest: Option<SnapshotMeta>,
     /// The checkpoint that was requested and is not durable yet.
     pub(crate) requested: Option<Index>,
-    pub(crate) receiving: Option<Receiving>,
+    pub(crate) receiving: Option<IncomingSnapshot>,
     /// Recovery discarded the log, and the reset must be written to disk before the next entry.
     pub(crate) reset_pending: bool,
 }
@@ -135,16 +135,16 @@ impl Raft {
     /// [`Leading`].
     pub(crate) fn leading(&mut self) -> Option<Leading<'_>> {
         match &mut self.state {
-            State::Leader(leader) => Some(Leading { server: &mut self.server, leader }),
-            State::Follower | State::Candidate(_) => None,
+            RoleState::Leader(leader) => Some(Leading { server: &mut self.server, leader }),
+            RoleState::Follower | RoleState::Candidate(_) => None,
         }
     }
 
     /// The view of this server while it campaigns. The functions that count votes are on [`Campaigning`].
     pub(crate) fn campaigning(&mut self) -> Option<Campaigning<'_>> {
         match &mut self.state {
-            State::Candidate(campaign) => Some(Campaigning { server: &mut self.server, campaign }),
-            State::Follower | State::Leader(_) => None,
+            RoleState::Candidate(campaign) => Some(Campaigning { server: &mut self.server, campaign }),
+            RoleState::Follower | RoleState::Leader(_) => None,
         }
     }
 }
@@ -154,9 +154,9 @@ impl Raft {
     /// The server's role.
     pub fn role(&self) -> Role {
         match &self.state {
-            State::Follower => Role::Follower,
-            State::Candidate(campaign) => campaign.role(),
-            State::Leader(_) => Role::Leader,
+            RoleState::Follower => Role::Follower,
+            RoleState::Candidate(campaign) => campaign.role(),
+            RoleState::Leader(_) => Role::Leader,
         }
     }
 
@@ -215,8 +215,13 @@ impl Server {
 
     /// A message that promises the records up to `promise`.
     pub(crate) fn outgoing(&self, to: NodeId, body: Body, promise: Lsn) -> Outgoing<Message> {
-        let runs = if body.counts() { self.recollection.runs.clone() } else { CrashVector::default() };
-        Outgoing { to, message: Message { term: self.term, runs, body }, after: self.disk.after(promise) }
+        let crash_vector =
+            if body.counts() { self.recovery.crash_vector.clone() } else { CrashVector::default() };
+        Outgoing {
+            to,
+            message: Message { term: self.term, crash_vector, body },
+            after: self.disk.after(promise),
+        }
     }
 
     /// Sends a message that promises the records up to `promise`. Drops it if messages are blocked, because they would
@@ -241,8 +246,8 @@ impl Server {
 
     /// Writes term and vote as one record.
     pub(crate) fn write_hard_state(&mut self, out: &mut Out) -> Lsn {
-        let runs = self.recollection.runs.clone();
-        let record = Record::HardState { term: self.term, voted_for: self.election.voted_for, runs };
+        let crash_vector = self.recovery.crash_vector.clone();
+        let record = Record::HardState { term: self.term, voted_for: self.election.voted_for, crash_vector };
         self.disk.write(self.now, record, &mut out.records)
     }
 

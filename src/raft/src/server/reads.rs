@@ -17,14 +17,14 @@ use crate::message::{Attempt, Body, ReadIndexResponse};
 /// The reads of this server's clients that are waiting for a read point.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    groups: Vec<Group>,
+    groups: Vec<ReadGroup>,
     attempt: Attempt,
     waiting: usize,
 }
 
 /// Reads that arrived together.
 #[derive(Debug)]
-struct Group {
+struct ReadGroup {
     ids: Vec<ReadId>,
     deadline: Time,
     /// The current attempt to get a read point for them, and when it was made.
@@ -77,7 +77,7 @@ impl Reads {
     }
 
     /// Removes and returns the reads for which `wanted` holds.
-    fn take(&mut self, wanted: impl Fn(&Group) -> bool) -> Vec<ReadId> {
+    fn take(&mut self, wanted: impl Fn(&ReadGroup) -> bool) -> Vec<ReadId> {
         let taken: Vec<ReadId> =
             self.groups.extract_if(.., |group| wanted(group)).flat_map(|group| group.ids).collect();
         self.waiting -= taken.len();
@@ -98,7 +98,7 @@ impl Raft {
         }
         server.arm_retry();
         server.clients.reads.waiting += ids.len();
-        server.clients.reads.groups.push(Group {
+        server.clients.reads.groups.push(ReadGroup {
             ids,
             deadline: server.now + server.clients.timeout,
             asked: None,

@@ -211,7 +211,7 @@ impl Server {
         let first_new = out.committed.len();
         out.committed.extend(committed);
         self.forget_committed(&out.committed[first_new..]);
-        self.request_checkpoint_if_due(out);
+        self.trigger_snapshot_if_due(out);
         self.note_commit_point();
     }
 }

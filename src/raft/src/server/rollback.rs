@@ -23,7 +23,7 @@ use std::sync::Arc;
 use consensusctl_core::{Configuration, Index, Lsn, NodeId, Setup, Time};
 
 use super::progress::Progress;
-use super::{Out, Raft, Server, State, ignore_kind};
+use super::{Out, Raft, RoleState, Server, ignore_kind};
 use crate::message::crash_vector::CrashVector;
 use crate::message::{Body, Message, RecoveryResponse};
 use crate::options::{Options, RollbackProtection};
@@ -33,20 +33,20 @@ use crate::storage::record::Term;
 #[derive(Debug)]
 pub(crate) struct RecoveryState {
     /// The newest run of each server that this one has heard of.
-    pub(crate) runs: CrashVector,
+    pub(crate) crash_vector: CrashVector,
     /// This run.
-    run: u64,
+    incarnation: u64,
     /// When to ask the others again. `None` if the server knows enough.
     asks_at: Option<Time>,
     /// What the others have answered.
-    answers: BTreeMap<NodeId, Answer>,
+    answers: BTreeMap<NodeId, RecoveryReport>,
     /// The server may have voted in the terms up to this one.
     last_forgotten: Term,
 }
 
 /// What another server has answered.
 #[derive(Debug)]
-struct Answer {
+struct RecoveryReport {
     term: Term,
     /// The term and the index of its last entry.
     last: (Term, Index),
@@ -56,15 +56,15 @@ struct Answer {
 }
 
 impl RecoveryState {
-    /// At the start of a run. `runs` are those on disk.
-    pub(crate) fn new(setup: &Setup<Options>, mut runs: CrashVector) -> Self {
+    /// At the start of a run. `crash_vector` are those on disk.
+    pub(crate) fn new(setup: &Setup<Options>, mut crash_vector: CrashVector) -> Self {
         let is_strict = setup.options.rollback_protection == RollbackProtection::Strict;
-        if is_strict || !runs.is_empty() {
-            runs.note(setup.id, setup.incarnation);
+        if is_strict || !crash_vector.is_empty() {
+            crash_vector.note(setup.id, setup.incarnation);
         }
         Self {
-            runs,
-            run: setup.incarnation,
+            crash_vector,
+            incarnation: setup.incarnation,
             asks_at: (is_strict && setup.restarted).then_some(setup.now),
             answers: BTreeMap::new(),
             last_forgotten: Term::ZERO,
@@ -106,7 +106,7 @@ impl Server {
     /// it was told about. None that a committed one has replaced: whoever knows that one knows what was decided before.
     fn possible_configurations(&self) -> impl Iterator<Item = &Arc<Configuration>> {
         let own = self.configurations.latest();
-        let answers = self.recollection.answers.values();
+        let answers = self.recovery.answers.values();
         let committed =
             answers.clone().filter(|answer| answer.is_committed).map(|answer| answer.configuration.index);
         let oldest = committed.max().unwrap_or_default();
@@ -116,14 +116,14 @@ impl Server {
 
     /// The newest members that this server has heard of. After a restart, it may have to ask some that it does not know yet.
     pub(crate) fn newest_members(&self) -> &Arc<Configuration> {
-        let told = self.recollection.answers.values().map(|answer| &answer.configuration);
+        let told = self.recovery.answers.values().map(|answer| &answer.configuration);
         let own = self.configurations.latest();
         told.filter(|told| told.index > own.index).max_by_key(|told| told.index).unwrap_or(own)
     }
 
     /// Whether every quorum to which this server may have belonged includes one that has answered.
     fn knows_enough(&self) -> bool {
-        let answered = |id| self.recollection.answers.contains_key(&id);
+        let answered = |id| self.recovery.answers.contains_key(&id);
         self.possible_configurations().all(|one| one.quorums_include(self.id, answered))
     }
 
@@ -132,7 +132,7 @@ impl Server {
     fn drop_answers_of_learners(&mut self) {
         let possible: Vec<_> = self.possible_configurations().cloned().collect();
         let known = self.configuration().index;
-        self.recollection.answers.retain(|id, answer| {
+        self.recovery.answers.retain(|id, answer| {
             answer.is_committed && answer.configuration.index > known
                 || possible.iter().any(|one| one.is_voter(*id))
         });
@@ -140,45 +140,44 @@ impl Server {
 
     /// Asks those who have not answered yet, or whose answer may be replaced by a better one.
     fn ask_others(&mut self, out: &mut Out) {
-        self.recollection.asks_at = Some(self.now + self.options.vote_retry());
+        self.recovery.asks_at = Some(self.now + self.options.vote_retry());
         let members: BTreeSet<NodeId> = self.possible_configurations().flat_map(|one| one.ids()).collect();
-        let is_final =
-            |id: &NodeId| self.recollection.answers.get(id).is_some_and(|answer| answer.is_committed);
+        let is_final = |id: &NodeId| self.recovery.answers.get(id).is_some_and(|answer| answer.is_committed);
         let asked: Vec<NodeId> = members.into_iter().filter(|id| *id != self.id && !is_final(id)).collect();
         for to in asked {
-            self.send(to, Body::Recovery(self.recollection.run), Lsn::ZERO, out);
+            self.send(to, Body::Recovery(self.recovery.incarnation), Lsn::ZERO, out);
         }
     }
 
     /// Asks a server that this one does not know as a member. All those that it knows may have been replaced.
     pub(crate) fn ask_unknown(&self, id: NodeId, out: &mut Out) {
         let is_known = self.possible_configurations().any(|one| one.get(id).is_some());
-        if !is_known && !self.recollection.answers.contains_key(&id) {
-            self.send(id, Body::Recovery(self.recollection.run), Lsn::ZERO, out);
+        if !is_known && !self.recovery.answers.contains_key(&id) {
+            self.send(id, Body::Recovery(self.recovery.incarnation), Lsn::ZERO, out);
         }
     }
 
     /// Whether this server promises nothing before another one has told it what it may have forgotten.
     pub(crate) fn asks_others(&self) -> bool {
-        self.recollection.is_in_doubt() && !self.knows_enough()
+        self.recovery.is_in_doubt() && !self.knows_enough()
     }
 
     /// Asks again those who had more entries than this server has. They may have got an older copy themselves since. If these
     /// entries were never committed, nobody has them any longer, and nobody could be elected.
     pub(crate) fn ask_about_missing_entries(&self, out: &mut Out) {
-        if self.recollection.is_in_doubt() || self.messages_blocked() {
+        if self.recovery.is_in_doubt() || self.messages_blocked() {
             return;
         }
         let own = (self.log.last_term(), self.log.last_index());
-        for (to, _) in self.recollection.answers.iter().filter(|(_, answer)| answer.last > own) {
-            self.send(*to, Body::Recovery(self.recollection.run), Lsn::ZERO, out);
+        for (to, _) in self.recovery.answers.iter().filter(|(_, answer)| answer.last > own) {
+            self.send(*to, Body::Recovery(self.recovery.incarnation), Lsn::ZERO, out);
         }
     }
 
     /// Why this server makes no promises, for `status`.
     pub(crate) fn why_in_doubt(&self) -> Option<String> {
-        self.recollection.is_in_doubt().then(|| {
-            let answers = self.recollection.answers.len();
+        self.recovery.is_in_doubt().then(|| {
+            let answers = self.recovery.answers.len();
             let needed = self.possible_configurations().map(|one| one.others_to_ask(self.id)).max();
             format!(
                 "no vote since the restart: {answers} of the {} others needed have said what may be missing here \
@@ -192,25 +191,25 @@ impl Server {
 impl Raft {
     /// Asks the others again if that is due.
     pub(crate) fn on_doubt_timeout(&mut self, out: &mut Out) {
-        if self.server.recollection.deadline().is_some_and(|deadline| self.server.now >= deadline) {
+        if self.server.recovery.deadline().is_some_and(|deadline| self.server.now >= deadline) {
             self.server.ask_others(out);
             self.end_doubt(out); // Nobody else may be needed.
         }
     }
 
     /// Another server has restarted, and asks what this one knows.
-    pub(crate) fn on_recovery(&mut self, from: NodeId, run: u64, out: &mut Out) {
+    pub(crate) fn on_recovery(&mut self, from: NodeId, incarnation: u64, out: &mut Out) {
         const KIND: &str = "Recovery";
-        if run < self.server.recollection.runs.run_of(from) {
+        if incarnation < self.server.recovery.crash_vector.incarnation_of(from) {
             return ignore_kind(out, from, KIND, "it is from an earlier run");
         }
         if !self.server.is_trusted() {
             return ignore_kind(out, from, KIND, "this server has lost its data");
         }
-        self.note_runs(&CrashVector::from_iter([(from, run)]), out);
+        self.note_incarnations(&CrashVector::from_iter([(from, incarnation)]), out);
         let (server, log) = (&self.server, &self.server.log);
         let response = RecoveryResponse {
-            run,
+            incarnation,
             last_index: log.last_index(),
             last_term: log.last_term(),
             configuration: Arc::clone(server.configurations.latest()),
@@ -228,20 +227,20 @@ impl Raft {
         response: RecoveryResponse,
         out: &mut Out,
     ) {
-        let recollection = &mut self.server.recollection;
-        if response.run != recollection.run {
+        let recovery = &mut self.server.recovery;
+        if response.incarnation != recovery.incarnation {
             return ignore_kind(out, from, "RecoveryResponse", "nothing was asked");
         }
         let RecoveryResponse { last_term, last_index, configuration, is_committed, .. } = response;
-        if !recollection.is_in_doubt() {
+        if !recovery.is_in_doubt() {
             // Each answer to this run would have been enough, so the one that demands the least counts.
-            if let Some(answer) = recollection.answers.get_mut(&from) {
+            if let Some(answer) = recovery.answers.get_mut(&from) {
                 answer.last = answer.last.min((last_term, last_index));
             }
             return;
         }
-        let answer = Answer { term, last: (last_term, last_index), configuration, is_committed };
-        recollection.answers.insert(from, answer);
+        let answer = RecoveryReport { term, last: (last_term, last_index), configuration, is_committed };
+        recovery.answers.insert(from, answer);
         self.end_doubt(out);
     }
 
@@ -250,12 +249,12 @@ impl Raft {
         if !self.server.knows_enough() {
             return;
         }
-        let terms = self.server.recollection.answers.values().map(|answer| answer.term);
+        let terms = self.server.recovery.answers.values().map(|answer| answer.term);
         let term = terms.chain([self.server.term]).max().unwrap_or_default();
         self.become_follower(term, "the others are in a later term", out);
         let server = &mut self.server;
         server.drop_answers_of_learners();
-        (server.recollection.asks_at, server.recollection.last_forgotten) = (None, term);
+        (server.recovery.asks_at, server.recovery.last_forgotten) = (None, term);
         server.election.last_heard = server.now;
         server.reset_election_timer();
         server.note("knows again what it may have promised", out);
@@ -264,40 +263,46 @@ impl Raft {
     /// Notes the runs in a message that counts. Returns whether it does: not if it is from an earlier run of its
     /// sender, or a vote for an earlier run of this server. A sender without strict protection may have heard of no
     /// runs at all.
-    pub(crate) fn is_of_newest_run(&mut self, from: NodeId, message: &Message, out: &mut Out) -> bool {
-        let known = &self.server.recollection.runs;
-        if message.runs == *known || message.runs.is_empty() {
+    pub(crate) fn is_of_newest_incarnation(
+        &mut self,
+        from: NodeId,
+        message: &Message,
+        out: &mut Out,
+    ) -> bool {
+        let known = &self.server.recovery.crash_vector;
+        if message.crash_vector == *known || message.crash_vector.is_empty() {
             return true;
         }
         let id = self.server.id;
         let is_vote = matches!(message.body, Body::RequestVoteResponse(_));
-        if message.runs.run_of(from) < known.run_of(from)
-            || is_vote && message.runs.run_of(id) < known.run_of(id)
+        if message.crash_vector.incarnation_of(from) < known.incarnation_of(from)
+            || is_vote && message.crash_vector.incarnation_of(id) < known.incarnation_of(id)
         {
             return false;
         }
-        self.note_runs(&message.runs, out);
+        self.note_incarnations(&message.crash_vector, out);
         true
     }
 
     /// Notes runs of other servers. What earlier ones have promised to this server no longer counts.
-    fn note_runs(&mut self, runs: &CrashVector, out: &mut Out) {
+    fn note_incarnations(&mut self, crash_vector: &CrashVector, out: &mut Out) {
         let server = &mut self.server;
-        let known = &mut server.recollection.runs;
-        let others = runs.iter().filter(|(id, _)| *id != server.id);
-        let newer: Vec<NodeId> = others.filter(|(id, run)| known.note(*id, *run)).map(|(id, _)| id).collect();
+        let known = &mut server.recovery.crash_vector;
+        let others = crash_vector.iter().filter(|(id, _)| *id != server.id);
+        let newer: Vec<NodeId> =
+            others.filter(|(id, incarnation)| known.note(*id, *incarnation)).map(|(id, _)| id).collect();
         if newer.is_empty() {
             return;
         }
-        known.note(server.id, server.recollection.run);
+        known.note(server.id, server.recovery.incarnation);
         server.write_hard_state(out);
         match &mut self.state {
-            State::Follower => {}
-            State::Candidate(campaign) => {
+            RoleState::Follower => {}
+            RoleState::Candidate(campaign) => {
                 campaign.granted.retain(|id| !newer.contains(id));
                 campaign.refused.retain(|id| !newer.contains(id));
             }
-            State::Leader(leader) => {
+            RoleState::Leader(leader) => {
                 for (_, peer) in leader.peers.iter_mut().filter(|(id, _)| newer.contains(id)) {
                     *peer = Progress::new(server.log.last_index(), server.now);
                 }

@@ -23,7 +23,7 @@ const PATIENCE: u32 = 8;
 
 /// A snapshot that this server is receiving from a leader.
 #[derive(Debug)]
-pub(crate) struct Receiving {
+pub(crate) struct IncomingSnapshot {
     from: NodeId,
     meta: SnapshotMeta,
     /// All pieces below this one were handed to the store. Once it has them all, the installation cannot be cancelled:
@@ -33,7 +33,7 @@ pub(crate) struct Receiving {
     deadline: Time,
 }
 
-impl Receiving {
+impl IncomingSnapshot {
     fn is_complete(&self) -> bool {
         self.handed == self.meta.pieces
     }
@@ -79,13 +79,13 @@ impl Raft {
         server.retain_needed(out);
         // The log may have outgrown its limit in the meantime. Then the leader refuses proposals, so no further commit
         // would request the next snapshot.
-        server.request_checkpoint_if_due(out);
+        server.trigger_snapshot_if_due(out);
     }
 }
 
 impl Server {
     /// Requests a snapshot at the commit index if the log has grown enough since the last one.
-    pub(crate) fn request_checkpoint_if_due(&mut self, out: &mut Out) {
+    pub(crate) fn trigger_snapshot_if_due(&mut self, out: &mut Out) {
         let last = self.snapshot_index();
         let grown = self.log.bytes_between(last, self.commit_index) >= self.options.snapshot_log_bytes;
         if self.snapshots.requested.is_none() && grown {
@@ -327,7 +327,7 @@ impl Server {
 
     fn receive_piece(&mut self, from: NodeId, piece: InstallSnapshot, out: &mut Out) {
         let deadline = self.now + self.options.retry_interval() * PATIENCE;
-        let same = |receiving: &Receiving| receiving.from == from && receiving.meta == piece.meta;
+        let same = |receiving: &IncomingSnapshot| receiving.from == from && receiving.meta == piece.meta;
         if self.is_installing() && !self.snapshots.receiving.as_ref().is_some_and(same) {
             return ignore_kind(out, from, "InstallSnapshot", "another snapshot is being installed");
         }
@@ -335,7 +335,7 @@ impl Server {
             out.trace
                 .push(TraceEvent::Noted { what: "started receiving a snapshot", index: piece.meta.index });
             self.snapshots.receiving =
-                Some(Receiving { from, meta: piece.meta.clone(), handed: 0, deadline });
+                Some(IncomingSnapshot { from, meta: piece.meta.clone(), handed: 0, deadline });
         }
         let Some(receiving) = &mut self.snapshots.receiving else { return };
         if piece.number == receiving.handed {
@@ -383,7 +383,7 @@ impl Server {
 
     /// Whether the store has all pieces of a snapshot and is about to replace its state with it.
     pub(crate) fn is_installing(&self) -> bool {
-        self.snapshots.receiving.as_ref().is_some_and(Receiving::is_complete)
+        self.snapshots.receiving.as_ref().is_some_and(IncomingSnapshot::is_complete)
     }
 
     /// Gives up an incomplete snapshot, because it is no longer needed or no longer arrives.
@@ -398,8 +398,12 @@ impl Server {
 
     /// Gives up a snapshot if no piece of it has arrived for a while, because its leader is gone.
     pub(crate) fn on_receiving_timeout(&mut self, out: &mut Out) {
-        let due =
-            self.snapshots.receiving.as_ref().and_then(Receiving::deadline).is_some_and(|at| at <= self.now);
+        let due = self
+            .snapshots
+            .receiving
+            .as_ref()
+            .and_then(IncomingSnapshot::deadline)
+            .is_some_and(|at| at <= self.now);
         if due {
             self.abandon_receiving(out);
         }

@@ -8,14 +8,14 @@ use consensusctl_core::{DataId, Index, MemberRole, NodeId, PeerStatus, Pressure,
 use super::election::Campaign;
 use super::leader::Leader;
 use super::progress::{Mode, Progress};
-use super::{Raft, Server, State};
+use super::{Raft, RoleState, Server};
 
 impl Raft {
     pub(crate) fn describe(&self) -> Status {
         let server = &self.server;
         let peers = match &self.state {
-            State::Leader(leader) => server.describe_peers(leader),
-            State::Follower | State::Candidate(_) => Vec::new(),
+            RoleState::Leader(leader) => server.describe_peers(leader),
+            RoleState::Follower | RoleState::Candidate(_) => Vec::new(),
         };
         Status {
             role: self.role(),
@@ -35,7 +35,7 @@ impl Raft {
     /// The data directory, the match index and the next index of each follower, as the leader sees them; empty if this
     /// server is not the leader.
     pub(crate) fn progress(&self) -> impl Iterator<Item = (NodeId, Option<DataId>, Index, Index)> {
-        let peers = if let State::Leader(leader) = &self.state { Some(&leader.peers) } else { None };
+        let peers = if let RoleState::Leader(leader) = &self.state { Some(&leader.peers) } else { None };
         peers.into_iter().flatten().map(|(id, peer)| (*id, peer.data, peer.match_index, peer.next_index))
     }
 
@@ -44,16 +44,16 @@ impl Raft {
         let server = &self.server;
         let mut why: Vec<String> = server.why_not_counted().into_iter().collect();
         match &self.state {
-            State::Follower if !why.is_empty() => {}
-            State::Leader(leader) => server.why_leader(leader, &mut why),
-            State::Candidate(campaign) => server.why_campaign(campaign, &mut why),
-            State::Follower if server.election.leader.is_none() => {
+            RoleState::Follower if !why.is_empty() => {}
+            RoleState::Leader(leader) => server.why_leader(leader, &mut why),
+            RoleState::Candidate(campaign) => server.why_campaign(campaign, &mut why),
+            RoleState::Follower if server.election.leader.is_none() => {
                 why.push(format!(
                     "no leader known for {}",
                     seconds(server.now.since(server.election.last_heard))
                 ));
             }
-            State::Follower => {}
+            RoleState::Follower => {}
         }
         if let Some(receiving) = &server.snapshots.receiving {
             why.push(receiving.describe());
@@ -97,9 +97,7 @@ impl Server {
             None => "was removed from the cluster",
             Some(_) if self.election.removed.is_some() => "was removed from the cluster",
             Some(_) if !self.is_trusted() => "has lost its data, and does not vote until it has caught up",
-            Some(member) if member.standing() == MemberRole::Joining => {
-                "does not vote until it has caught up"
-            }
+            Some(member) if member.role() == MemberRole::Joining => "does not vote until it has caught up",
             Some(_) => return None,
         };
         Some(what.to_owned())

@@ -49,7 +49,7 @@ impl Leading<'_> {
 
     /// Whether a server is a voter, and stays one.
     fn may_succeed(&self, id: NodeId) -> bool {
-        let stays = |member: &Member| member.standing() == MemberRole::Voter;
+        let stays = |member: &Member| member.role() == MemberRole::Voter;
         let trusted = |peer| self.server.counts(id, peer);
         self.server.configuration().get(id).is_some_and(stays)
             && self.leader.peers.get(&id).is_some_and(trusted)

@@ -55,10 +55,10 @@ pub(super) fn message(message: &Message) -> String {
         Body::ReadIndexResponse(response) => {
             format!("ReadIndexResponse of term {term}: {} at {}", named(response.attempt), response.index)
         }
-        Body::Recovery(run) => format!("Recovery of term {term}: run {run}"),
+        Body::Recovery(incarnation) => format!("Recovery of term {term}: run {incarnation}"),
         Body::RecoveryResponse(response) => format!(
             "RecoveryResponse of term {term}: run {}, last entry {}@{}",
-            response.run, response.last_index, response.last_term
+            response.incarnation, response.last_index, response.last_term
         ),
     }
 }
@@ -83,9 +83,9 @@ pub(crate) fn installed(outcome: InstallOutcome) -> String {
 
 /// The members, with their standing unless they simply vote.
 pub(crate) fn members(configuration: &Configuration) -> String {
-    let member = |(id, member): (NodeId, &Member)| match member.standing() {
+    let member = |(id, member): (NodeId, &Member)| match member.role() {
         MemberRole::Voter => id.to_string(),
-        standing => format!("{id} ({})", standing.name()),
+        role => format!("{id} ({})", role.name()),
     };
     let members: Vec<String> = configuration.members().map(member).collect();
     members.join(", ") + if configuration.is_joint() { ", joint" } else { "" }

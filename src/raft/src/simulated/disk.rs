@@ -9,7 +9,7 @@ use crate::storage::record::Term;
 
 /// The state that a log on disk represents: term, vote, and the terms of the entries after a base.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Disk {
+pub(super) struct DiskState {
     pub(super) term: Term,
     pub(super) voted_for: Option<NodeId>,
     pub(super) base: Index,
@@ -17,7 +17,7 @@ pub(super) struct Disk {
     pub(super) terms: Vec<Term>,
 }
 
-impl Disk {
+impl DiskState {
     /// The state that a replica has read from its disk.
     pub(super) fn of(replica: &Raft) -> Self {
         let base = replica.first_index().prev();
@@ -43,10 +43,10 @@ impl Disk {
         self.terms.get(position as usize).copied()
     }
 
-    pub(super) fn apply(&mut self, change: Change) {
-        match change {
-            Change::HardState(term, voted_for) => (self.term, self.voted_for) = (term, voted_for),
-            Change::Entry(index, term) => {
+    pub(super) fn apply(&mut self, write: DiskWrite) {
+        match write {
+            DiskWrite::HardState(term, voted_for) => (self.term, self.voted_for) = (term, voted_for),
+            DiskWrite::Entry(index, term) => {
                 if index <= self.base || index > self.last_index().next() {
                     // The log continues after a snapshot that is already on disk; the reset is still being written.
                     (self.base, self.base_term) = (index.prev(), Term::ZERO);
@@ -55,7 +55,7 @@ impl Disk {
                 self.terms.truncate((index.0 - self.base.0 - 1) as usize);
                 self.terms.push(term);
             }
-            Change::Reset(index, term) => {
+            DiskWrite::Reset(index, term) => {
                 (self.base, self.base_term) = (index, term);
                 self.terms.clear();
             }
@@ -65,7 +65,7 @@ impl Disk {
 
 /// A record without its content.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Change {
+pub(super) enum DiskWrite {
     HardState(Term, Option<NodeId>),
     Entry(Index, Term),
     Reset(Index, Term),
@@ -73,17 +73,17 @@ pub(super) enum Change {
 
 /// What the watch knows about a node.
 #[derive(Debug, Default)]
-pub(super) struct View {
+pub(super) struct NodeView {
     /// The data directory to which all of this refers.
     pub(super) data: DataId,
     /// The run in which the directory was replaced by an older copy with the same id.
-    pub(super) run: u64,
+    pub(super) incarnation: u64,
     /// Whether the votes that were forgotten with it may still bind the server.
     pub(super) forgot_votes: bool,
-    pub(super) durable: Disk,
-    pub(super) written: Disk,
+    pub(super) durable: DiskState,
+    pub(super) written: DiskState,
     /// Records that are written but not durable yet.
-    pub(super) pending: VecDeque<(Lsn, Change)>,
+    pub(super) pending: VecDeque<(Lsn, DiskWrite)>,
     /// The newest durable snapshot.
     pub(super) snapshot: (Index, Term),
     /// The replica's state after the last step.
@@ -95,7 +95,7 @@ pub(super) struct View {
     pub(super) full_at: Option<Index>,
 }
 
-impl View {
+impl NodeView {
     /// Whether the entry and everything before it are on the node's disk, in the log or in a snapshot.
     pub(super) fn holds(&self, index: Index, term: Term) -> bool {
         index <= self.snapshot.0 || index < self.durable.base || self.durable.term_at(index) == Some(term)
@@ -103,7 +103,7 @@ impl View {
 }
 
 /// Whether the state of a restarted replica matches the disk, given its newest snapshot.
-pub(super) fn matches(disk: &Disk, replica: &Raft, (snapshot, epoch): (Index, Term)) -> bool {
+pub(super) fn matches(disk: &DiskState, replica: &Raft, (snapshot, epoch): (Index, Term)) -> bool {
     let (term, vote) = if disk.term >= epoch { (disk.term, disk.voted_for) } else { (epoch, None) };
     if (replica.term(), replica.voted_for()) != (term, vote) {
         return false;

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Simulated as _, Violation};
 use consensusctl_core::{Configuration, DataId, Encode as _, Index, NodeId, Protocol as _};
 
-use super::disk::{Change, View};
-use super::waste::Waste;
+use super::disk::{DiskWrite, NodeView};
+use super::overhead::Overhead;
 use crate::message::{Body, Message};
 use crate::server::Raft;
 use crate::storage::record::{Entry, Term};
 
 /// An entry as the first node wrote it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known {
+pub(super) struct KnownEntry {
     term: Term,
     print: u64,
     prev_term: Option<Term>,
@@ -24,9 +24,9 @@ pub(super) struct Known {
 /// Checks Raft's invariants.
 #[derive(Debug, Default)]
 pub struct RaftInvariants {
-    pub(super) views: Vec<View>,
+    pub(super) views: Vec<NodeView>,
     /// What was in the data directories that were lost.
-    pub(super) lost: BTreeMap<(NodeId, Option<DataId>), Vec<View>>,
+    pub(super) lost: BTreeMap<(NodeId, Option<DataId>), Vec<NodeView>>,
     pub(super) leaders: BTreeMap<Term, NodeId>,
     /// All votes that were ever durable, by term, voter, and the voter's data directory.
     pub(super) votes: BTreeMap<(Term, NodeId, DataId), NodeId>,
@@ -34,9 +34,9 @@ pub struct RaftInvariants {
     pub(super) rounds: BTreeMap<(Term, NodeId), u64>,
     /// The terms in which each server has asked for votes (`false`) or pre-votes (`true`).
     pub(super) campaigns: BTreeSet<(Term, NodeId, bool)>,
-    pub(super) waste: Waste,
+    pub(super) overhead: Overhead,
     /// The entries known at each index, one per term. Indices start at 1.
-    pub(super) entries: Vec<Vec<Known>>,
+    pub(super) entries: Vec<Vec<KnownEntry>>,
     /// For each index, starting at 1: the term of the committed entry, and the highest term that had a leader when the
     /// entry was first seen as committed. It was committed in that term or an earlier one.
     pub(super) committed: Vec<(Term, Term)>,
@@ -45,7 +45,7 @@ pub struct RaftInvariants {
 }
 
 impl RaftInvariants {
-    pub(super) fn view(&mut self, node: NodeId) -> &mut View {
+    pub(super) fn view(&mut self, node: NodeId) -> &mut NodeView {
         &mut self.views[node.prev().0 as usize]
     }
 
@@ -92,13 +92,13 @@ impl RaftInvariants {
     /// A server that has got an older copy of its disk may vote again in terms of which none of those who answered it
     /// has heard: nobody counts the old votes any longer.
     pub(super) fn release_forgotten_votes(&mut self, node: NodeId, replica: &Raft) {
-        let recollection = &replica.server.recollection;
+        let recovery = &replica.server.recovery;
         let view = &mut self.views[node.prev().0 as usize];
-        if view.forgot_votes && !recollection.is_in_doubt() {
+        if view.forgot_votes && !recovery.is_in_doubt() {
             view.forgot_votes = false;
             let data = view.data;
             self.votes.retain(|(term, voter, of), _| {
-                (*voter, *of) != (node, data) || recollection.may_have_voted(*term)
+                (*voter, *of) != (node, data) || recovery.may_have_voted(*term)
             });
         }
     }
@@ -120,7 +120,12 @@ impl RaftInvariants {
         }
         let known = self.entries[position].iter_mut().find(|known| known.term == entry.term);
         let Some(known) = known else {
-            self.entries[position].push(Known { term: entry.term, print: print.value(), prev_term, node });
+            self.entries[position].push(KnownEntry {
+                term: entry.term,
+                print: print.value(),
+                prev_term,
+                node,
+            });
             return Ok(());
         };
         let same_before = known.prev_term.is_none() || prev_term.is_none() || known.prev_term == prev_term;
@@ -164,23 +169,23 @@ impl RaftInvariants {
     }
 
     /// Leader append-only: a leader never replaces or removes an entry of its log.
-    pub(super) fn leader_append_only(&self, node: NodeId, change: Change) -> CheckResult {
+    pub(super) fn leader_append_only(&self, node: NodeId, write: DiskWrite) -> CheckResult {
         let view = &self.views[node.prev().0 as usize];
-        let broken = match change {
-            Change::Entry(index, term) => {
+        let broken = match write {
+            DiskWrite::Entry(index, term) => {
                 view.leads
                     && term == view.term
                     && view.written.term == term
                     && index <= view.written.last_index()
             }
-            Change::HardState(..) | Change::Reset(..) => false,
+            DiskWrite::HardState(..) | DiskWrite::Reset(..) => false,
         };
         if !broken {
             return Ok(());
         }
         let last = view.written.last_index();
         let detail = format!(
-            "node {node} leads term {} and writes {change:?}, but its log already ends at {last}",
+            "node {node} leads term {} and writes {write:?}, but its log already ends at {last}",
             view.term
         );
         Err(Violation::new("leader-append-only", detail))
@@ -280,7 +285,9 @@ impl RaftInvariants {
             if data.is_some_and(|data| data != self.views[peer.prev().0 as usize].data) {
                 continue; // The leader does not know yet that this server has lost its data.
             }
-            if replica.server.recollection.runs.run_of(peer) < self.views[peer.prev().0 as usize].run {
+            if replica.server.recovery.crash_vector.incarnation_of(peer)
+                < self.views[peer.prev().0 as usize].incarnation
+            {
                 continue; // Or that it has got an older copy.
             }
             if next <= index {
@@ -289,7 +296,7 @@ impl RaftInvariants {
                 );
                 return Err(Violation::new("matched-is-not-sent-again", detail));
             }
-            let confirmed = self.waste.confirmed(node, peer, replica.term());
+            let confirmed = self.overhead.confirmed(node, peer, replica.term());
             if index > confirmed {
                 let detail = format!(
                     "node {node} believes that node {peer} has entry {index}, but in term {} that node has only confirmed \

@@ -4,11 +4,11 @@
 //! It uses only the records, not the replica's state. So a promise is checked against the disk, not against what the
 //! replica believes.
 
+mod checker;
 pub(crate) mod describe;
 mod disk;
 mod invariants;
-mod waste;
-mod watch;
+mod overhead;
 
 use consensusctl_core::Role;
 use consensusctl_core::simulation::{Rng, Simulated};

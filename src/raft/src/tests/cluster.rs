@@ -97,7 +97,7 @@ impl Node {
         self.setup.clone()
     }
 
-    pub(super) fn runs(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         self.raft.is_some()
     }
 
@@ -388,7 +388,11 @@ impl Cluster {
         self.deliver(Envelope {
             from,
             to,
-            message: Message { term: consensusctl_core::Epoch(term), runs: CrashVector::default(), body },
+            message: Message {
+                term: consensusctl_core::Epoch(term),
+                crash_vector: CrashVector::default(),
+                body,
+            },
         });
     }
 
@@ -628,9 +632,9 @@ pub(super) fn describe(message: &Message) -> String {
         Body::ForwardRejected(rejected) => {
             format!(" {}: {}", counted(rejected.ids.len() as u64, "proposal", "proposals"), rejected.reason)
         }
-        Body::Recovery(run) => format!(" run {run}"),
+        Body::Recovery(incarnation) => format!(" run {incarnation}"),
         Body::RecoveryResponse(response) => {
-            format!(" run {} last={}@{}", response.run, response.last_index, response.last_term)
+            format!(" run {} last={}@{}", response.incarnation, response.last_index, response.last_term)
         }
         Body::ReadIndex(attempt) => format!(" attempt {}", attempt.counter),
         Body::ReadIndexResponse(response) => {

@@ -31,7 +31,7 @@ fn term_and_vote_are_one_record_and_survive() {
     assert!(cluster.records(2).contains(&Record::HardState {
         term: Epoch(1),
         voted_for: Some(NodeId(1)),
-        runs: CrashVector::default()
+        crash_vector: CrashVector::default()
     }));
     cluster.restart(2);
     assert_eq!((cluster.raft(2).term(), cluster.raft(2).voted_for()), (Epoch(1), Some(NodeId(1))));

@@ -181,7 +181,7 @@ fn parse(settings: &BTreeMap<String, u64>) -> Result<Options, toml::de::Error> {
 
 fn of_each_server(cluster: &Cluster, describe: fn(&Raft) -> String) -> String {
     let line = |(id, node): (&u64, &Node)| format!("n{id} {}\n", describe(node.raft()).trim_end());
-    cluster.nodes.iter().filter(|(_, node)| node.runs()).map(line).collect()
+    cluster.nodes.iter().filter(|(_, node)| node.is_running()).map(line).collect()
 }
 
 fn status(raft: &Raft) -> String {

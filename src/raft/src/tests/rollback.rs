@@ -102,7 +102,7 @@ fn a_server_does_not_repeat_a_vote_that_it_knows_only_from_its_disk() {
 }
 
 #[test]
-fn an_acknowledgement_of_an_earlier_run_does_not_count() {
+fn an_acknowledgement_of_an_earlier_incarnation_does_not_count() {
     let mut cluster = strict(5);
     cluster.propose(1, "a");
     cluster.deliver_if(|envelope| envelope.to == 3);
@@ -129,7 +129,7 @@ fn a_server_that_missed_a_change_of_members_asks_the_new_ones() {
     cluster.restart(3);
     cluster.advance(5_000);
     assert!(cluster.raft(3).configuration().ids().eq([1, 3, 4].map(NodeId)));
-    assert!(!cluster.raft(3).server.recollection.is_in_doubt(), "server 2 is gone for good");
+    assert!(!cluster.raft(3).server.recovery.is_in_doubt(), "server 2 is gone for good");
     cluster.crash(1);
     cluster.advance(10_000);
     assert!([3, 4].iter().any(|id| cluster.role(*id) == Role::Leader));
@@ -149,7 +149,7 @@ fn nobody_hands_the_leadership_to_a_server_that_lacks_what_it_has_forgotten() {
         .deliver_if(|envelope| matches!(envelope.message.body, Body::Recovery(_) | Body::RecoveryResponse(_)))
     {
     }
-    assert!(!cluster.raft(3).server.recollection.is_in_doubt());
+    assert!(!cluster.raft(3).server.recovery.is_in_doubt());
     let term = cluster.raft(1).term();
     let heartbeat = AppendEntries {
         prev_index: Index::ZERO,
@@ -178,7 +178,7 @@ fn nobody_waits_for_an_entry_that_only_the_owner_of_an_old_copy_had() {
     for id in [2, 3] {
         cluster.timeout(id);
         cluster.settle();
-        assert!(!cluster.raft(id).server.recollection.is_in_doubt());
+        assert!(!cluster.raft(id).server.recovery.is_in_doubt());
         assert!(cluster.raft(id).server.may_have_forgotten().is_some());
     }
     cluster.crash(1);
@@ -201,7 +201,7 @@ fn a_server_whose_known_peers_were_all_replaced_asks_those_that_call_it() {
     cluster.restart(3);
     assert!(cluster.raft(3).survives_old_copy());
     cluster.advance(10_000);
-    assert!(!cluster.raft(3).server.recollection.is_in_doubt());
+    assert!(!cluster.raft(3).server.recovery.is_in_doubt());
     assert_eq!(cluster.commit(3), cluster.commit(4));
 }
 

@@ -85,7 +85,7 @@ async fn set(node: &Handle, member: DesiredMember) -> Result<(), Status> {
 }
 
 fn standing(node: &Handle, id: NodeId) -> Option<MemberRole> {
-    node.configuration().get(id).map(consensus::Member::standing)
+    node.configuration().get(id).map(consensus::Member::role)
 }
 
 fn find(node: &Handle, id: NodeId) -> Result<Member, Status> {

@@ -16,12 +16,12 @@ pub const REQUEST_WINDOW: u64 = 65_536;
 /// The executed requests of every origin.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ids {
-    origins: OrdMap<NodeId, Window>,
+    origins: OrdMap<NodeId, IdWindow>,
 }
 
 /// The executed requests of one origin.
 #[derive(Clone, Debug, Default)]
-struct Window {
+struct IdWindow {
     /// The newest life of the origin from which a request was executed. Requests of older lives are no longer executed.
     incarnation: u64,
     /// The executed counters within the window, as runs from first to last that do not touch. Usually there is one run;
@@ -29,7 +29,7 @@ struct Window {
     runs: OrdMap<u64, u64>,
 }
 
-impl Window {
+impl IdWindow {
     /// Whether a counter was executed earlier, or may have been.
     fn has(&self, counter: u64) -> bool {
         let before = self.runs.get_prev(&counter);
@@ -81,13 +81,13 @@ impl Ids {
             return false;
         }
         if id.incarnation > window.incarnation {
-            *window = Window { incarnation: id.incarnation, runs: OrdMap::new() };
+            *window = IdWindow { incarnation: id.incarnation, runs: OrdMap::new() };
         }
         window.admit(id.counter)
     }
 
     /// The newest life of an origin from which a request was executed.
-    pub(super) fn newest_life(&self, origin: NodeId) -> Option<u64> {
+    pub(super) fn newest_incarnation(&self, origin: NodeId) -> Option<u64> {
         self.origins.get(&origin).map(|window| window.incarnation)
     }
 
@@ -104,7 +104,7 @@ impl Ids {
 impl Ids {
     /// The digest of each section.
     pub(super) fn section_digests(&self) -> BTreeMap<u32, Digest> {
-        let digest = |(id, window): (&NodeId, &Window)| digest(*id, window);
+        let digest = |(id, window): (&NodeId, &IdWindow)| digest(*id, window);
         (0..).zip(self.origins.iter().map(digest)).collect()
     }
 
@@ -118,7 +118,7 @@ impl Ids {
     /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`].
     pub(super) fn decode_section(reader: &mut Reader) -> Result<(Self, Digest), DecodeError> {
         let (origin, incarnation) = (NodeId::decode(reader)?, reader.u64()?);
-        let mut window = Window { incarnation, ..Window::default() };
+        let mut window = IdWindow { incarnation, ..IdWindow::default() };
         for _ in 0..reader.u32()? {
             let first = reader.u64()?;
             ascending("the start of a run", first, window.runs.get_max().map(|(last, _)| *last))?;
@@ -139,7 +139,7 @@ impl Ids {
     }
 }
 
-fn encode(origin: NodeId, window: &Window, buf: &mut BytesMut) {
+fn encode(origin: NodeId, window: &IdWindow, buf: &mut BytesMut) {
     origin.encode(buf);
     buf.put_u64_le(window.incarnation);
     buf.put_u32_le(window.runs.len() as u32);
@@ -149,7 +149,7 @@ fn encode(origin: NodeId, window: &Window, buf: &mut BytesMut) {
     }
 }
 
-fn digest(origin: NodeId, window: &Window) -> Digest {
+fn digest(origin: NodeId, window: &IdWindow) -> Digest {
     let mut buf = BytesMut::new();
     encode(origin, window, &mut buf);
     Hasher::new(Domain::Requests).bytes(&buf).finish()

@@ -64,14 +64,14 @@ impl ClientTable {
         match &self.0 {
             Table::Ids(ids) if ids.has(id) => RequestStatus::Executed(Outcome::Forgotten),
             Table::Ids(_) => RequestStatus::NotExecuted,
-            Table::Replies(lives) => lives.request_status(id),
+            Table::Replies(table) => table.request_status(id),
         }
     }
 
     /// If no further request of this incarnation would be applied: the number that a new incarnation must exceed.
     pub fn superseding(&self, origin: NodeId, incarnation: u64) -> Option<u64> {
         match (&self.0, self.request_status(RequestId { origin, incarnation, counter: u64::MAX })) {
-            (Table::Ids(ids), _) => ids.newest_life(origin).filter(|newest| *newest > incarnation),
+            (Table::Ids(ids), _) => ids.newest_incarnation(origin).filter(|newest| *newest > incarnation),
             (_, RequestStatus::Executed(Outcome::IncarnationEnded { newest })) => Some(newest),
             _ => None,
         }
@@ -84,9 +84,9 @@ impl ClientTable {
                 assert!(ids.admit(id), "a request is applied only once");
                 None
             }
-            Table::Replies(lives) => {
+            Table::Replies(table) => {
                 let encoded = encode_reply();
-                lives.executed(id, encoded.clone());
+                table.executed(id, encoded.clone());
                 Some(encoded)
             }
         }
@@ -94,8 +94,8 @@ impl ClientTable {
 
     /// A configuration with these keys begins: forgets the origins whose keys were others before.
     pub fn set_keys(&mut self, keys: &KeyChanges) {
-        if let Table::Replies(lives) = &mut self.0 {
-            lives.change_keys(keys);
+        if let Table::Replies(table) = &mut self.0 {
+            table.change_keys(keys);
         }
     }
 }
@@ -130,7 +130,7 @@ impl ClientTable {
     pub fn digests(&mut self) -> BTreeMap<u32, Digest> {
         match &mut self.0 {
             Table::Ids(ids) => ids.section_digests(),
-            Table::Replies(lives) => lives.section_digests(),
+            Table::Replies(table) => table.section_digests(),
         }
     }
 
@@ -138,25 +138,24 @@ impl ClientTable {
     pub fn parts(&self) -> Vec<(TablePartId, usize)> {
         match &self.0 {
             Table::Ids(ids) => (0..).map(|number| TablePartId(number, None)).zip(ids.weights()).collect(),
-            Table::Replies(lives) => (0..)
-                .zip(lives.weights())
-                .flat_map(|(number, (weight, lives))| {
-                    let lives = lives
-                        .into_iter()
-                        .map(move |(life, weight)| (TablePartId(number, Some(life)), weight));
-                    std::iter::once((TablePartId(number, None), weight)).chain(lives)
+            Table::Replies(table) => (0..)
+                .zip(table.weights())
+                .flat_map(|(number, (weight, incarnations))| {
+                    let part = move |(incarnation, weight)| (TablePartId(number, Some(incarnation)), weight);
+                    std::iter::once((TablePartId(number, None), weight))
+                        .chain(incarnations.into_iter().map(part))
                 })
                 .collect(),
         }
     }
 
     /// Encodes a part, beginning with its kind, which is 0 or 1. The [digests](Self::digests) must be up to date.
-    pub fn encode_part(&self, TablePartId(number, life): TablePartId, buf: &mut BytesMut) {
-        buf.put_u8(if life.is_some() { INCARNATION } else { ORIGIN });
-        match (&self.0, life) {
+    pub fn encode_part(&self, TablePartId(number, incarnation): TablePartId, buf: &mut BytesMut) {
+        buf.put_u8(if incarnation.is_some() { INCARNATION } else { ORIGIN });
+        match (&self.0, incarnation) {
             (Table::Ids(ids), _) => ids.encode_section(number, buf),
-            (Table::Replies(lives), None) => lives.encode_section(number, buf),
-            (Table::Replies(lives), Some(life)) => lives.encode_life(number, life, buf),
+            (Table::Replies(table), None) => table.encode_section(number, buf),
+            (Table::Replies(table), Some(incarnation)) => table.encode_incarnation(number, incarnation, buf),
         }
     }
 
@@ -172,7 +171,7 @@ impl ClientTable {
                 (Part::Origin(header), digest)
             }
             (INCARNATION, _) => Incarnation::decode_with_digest(reader)
-                .map(|(life, digest)| (Part::Incarnation(life), digest))?,
+                .map(|(state, digest)| (Part::Incarnation(state), digest))?,
             _ => return Err(DecodeError::Invalid { what: "the kind of a part", value: kind.into() }),
         };
         Ok((TablePart(part), digest))
@@ -182,13 +181,13 @@ impl ClientTable {
     pub fn restore(&mut self, place: TablePlace, part: TablePart) {
         match (part.0, place, &mut self.0) {
             (Part::Ids(section), _, Table::Ids(ids)) => ids.restore_section(section),
-            (Part::Origin(header), _, Table::Replies(lives)) => lives.restore_origin(&header),
+            (Part::Origin(header), _, Table::Replies(table)) => table.restore_origin(&header),
             (
-                Part::Incarnation(life),
+                Part::Incarnation(state),
                 TablePlace::Incarnation(origin, incarnation),
-                Table::Replies(lives),
+                Table::Replies(table),
             ) => {
-                lives.restore_life(origin, incarnation, life);
+                table.restore_incarnation(origin, incarnation, state);
             }
             _ => {}
         }
@@ -224,8 +223,10 @@ impl TablePart {
     /// The parts that follow this one, with their digests.
     pub fn children(&self) -> impl DoubleEndedIterator<Item = (TablePlace, Digest)> {
         let header = if let Part::Origin(header) = &self.0 { Some(header) } else { None };
-        header.into_iter().flat_map(|OriginHeader { id, lives, .. }| {
-            lives.iter().map(|(incarnation, digest)| (TablePlace::Incarnation(*id, *incarnation), *digest))
+        header.into_iter().flat_map(|OriginHeader { id, incarnations, .. }| {
+            incarnations
+                .iter()
+                .map(|(incarnation, digest)| (TablePlace::Incarnation(*id, *incarnation), *digest))
         })
     }
 }

@@ -57,7 +57,7 @@ struct Origin {
     dropped: Option<u64>,
     /// The number of executions, used as a clock to find the life that was idle the longest.
     uses: u64,
-    lives: OrdMap<u64, Incarnation>,
+    incarnations: OrdMap<u64, Incarnation>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -110,7 +110,7 @@ impl ReplyTable {
         buf.put_u64_le(id.0);
         origin.dropped.encode(buf);
         buf.put_u64_le(origin.uses);
-        buf.put_u32_le(origin.lives.len() as u32);
+        buf.put_u32_le(origin.incarnations.len() as u32);
         for (incarnation, digest) in origin.digests() {
             buf.put_u64_le(incarnation);
             digest.encode(buf);
@@ -118,8 +118,8 @@ impl ReplyTable {
     }
 
     /// Encodes one life of an origin for a snapshot.
-    pub(super) fn encode_life(&self, number: u32, incarnation: u64, buf: &mut BytesMut) {
-        self.at(number).1.lives[&incarnation].encode(buf);
+    pub(super) fn encode_incarnation(&self, number: u32, incarnation: u64, buf: &mut BytesMut) {
+        self.at(number).1.incarnations[&incarnation].encode(buf);
     }
 
     fn at(&self, number: u32) -> (&NodeId, &Origin) {
@@ -129,19 +129,20 @@ impl ReplyTable {
     /// Adds an origin from a snapshot, without its lives. Its digest was verified.
     pub(super) fn restore_origin(&mut self, header: &OriginHeader) {
         let OriginHeader { id, dropped, uses, .. } = *header;
-        self.origins.insert(id, Origin { dropped, uses, lives: OrdMap::new() });
+        self.origins.insert(id, Origin { dropped, uses, incarnations: OrdMap::new() });
     }
 
     /// Adds a life of such an origin. Its digest was verified.
-    pub(super) fn restore_life(&mut self, id: NodeId, incarnation: u64, life: Incarnation) {
-        self.origins.entry(id).or_default().lives.insert(incarnation, life);
+    pub(super) fn restore_incarnation(&mut self, id: NodeId, incarnation: u64, state: Incarnation) {
+        self.origins.entry(id).or_default().incarnations.insert(incarnation, state);
     }
 
     /// The approximate size of each origin in a snapshot, and of each of its lives, in bytes.
     pub(super) fn weights(&self) -> impl Iterator<Item = (usize, Vec<(u64, usize)>)> {
         self.origins.values().map(|origin| {
-            let lives = origin.lives.iter().map(|(life, of)| (*life, 16 + of.replies.weight()));
-            (32 + 40 * origin.lives.len(), lives.collect())
+            let incarnations =
+                origin.incarnations.iter().map(|(number, state)| (*number, 16 + state.replies.weight()));
+            (32 + 40 * origin.incarnations.len(), incarnations.collect())
         })
     }
 }
@@ -153,14 +154,14 @@ pub(super) struct OriginHeader {
     dropped: Option<u64>,
     uses: u64,
     /// The digest of each life.
-    pub(super) lives: Vec<(u64, Digest)>,
+    pub(super) incarnations: Vec<(u64, Digest)>,
 }
 
 impl OriginHeader {
     /// The origin's digest, as in [`ReplyTable::section_digests`].
     pub(super) fn digest(&self) -> Digest {
-        let lives = self.lives.iter().map(|(incarnation, digest)| (*incarnation, digest));
-        digest(self.id, self.dropped, self.uses, lives)
+        let incarnations = self.incarnations.iter().map(|(incarnation, digest)| (*incarnation, digest));
+        digest(self.id, self.dropped, self.uses, incarnations)
     }
 }
 
@@ -168,13 +169,13 @@ impl Decode for OriginHeader {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let (id, dropped) = (NodeId::decode(reader)?, Option::decode(reader)?);
         let (uses, count) = (reader.u64()?, reader.u32()?);
-        let mut lives: Vec<(u64, Digest)> = Vec::new();
+        let mut incarnations: Vec<(u64, Digest)> = Vec::new();
         for _ in 0..count {
             let incarnation = reader.u64()?;
-            ascending("the number of a life", incarnation, lives.last().map(|(last, _)| *last))?;
-            lives.push((incarnation, Digest::decode(reader)?));
+            ascending("the number of a life", incarnation, incarnations.last().map(|(last, _)| *last))?;
+            incarnations.push((incarnation, Digest::decode(reader)?));
         }
-        Ok(Self { id, dropped, uses, lives })
+        Ok(Self { id, dropped, uses, incarnations })
     }
 }
 
@@ -183,19 +184,19 @@ fn digest<'a>(
     id: NodeId,
     dropped: Option<u64>,
     uses: u64,
-    lives: impl Iterator<Item = (u64, &'a Digest)>,
+    incarnations: impl Iterator<Item = (u64, &'a Digest)>,
 ) -> Digest {
     let hasher = Hasher::new(Domain::Origin)
         .u64(id.0)
         .u64(dropped.is_some().into())
         .u64(dropped.unwrap_or_default())
         .u64(uses);
-    lives.fold(hasher, |hasher, (incarnation, digest)| hasher.u64(incarnation).digest(digest)).finish()
+    incarnations.fold(hasher, |hasher, (incarnation, digest)| hasher.u64(incarnation).digest(digest)).finish()
 }
 
 impl Origin {
     fn request_status(&self, incarnation: u64, counter: u64) -> RequestStatus {
-        let Some(life) = self.lives.get(&incarnation) else {
+        let Some(state) = self.incarnations.get(&incarnation) else {
             return match self.dropped {
                 Some(newest) if incarnation <= newest => {
                     RequestStatus::Executed(Outcome::IncarnationEnded { newest })
@@ -203,7 +204,7 @@ impl Origin {
                 _ => RequestStatus::NotExecuted,
             };
         };
-        match life.replies.find(counter, LIMITS) {
+        match state.replies.find(counter, LIMITS) {
             Lookup::New => RequestStatus::NotExecuted,
             Lookup::Reply(reply) => RequestStatus::Executed(Outcome::Answered(reply)),
             Lookup::Lost | Lookup::TooOld => RequestStatus::Executed(Outcome::Forgotten),
@@ -212,40 +213,45 @@ impl Origin {
 
     fn executed(&mut self, incarnation: u64, counter: u64, reply: Bytes) {
         self.uses += 1;
-        let life = self.lives.entry(incarnation).or_default();
-        life.last_use = self.uses;
-        life.digest = None;
-        life.replies.executed(counter, reply, LIMITS);
-        if self.lives.len() > MAX_INCARNATIONS {
-            self.drop_idlest_life();
+        let state = self.incarnations.entry(incarnation).or_default();
+        state.last_use = self.uses;
+        state.digest = None;
+        state.replies.executed(counter, reply, LIMITS);
+        if self.incarnations.len() > MAX_INCARNATIONS {
+            self.drop_idlest_incarnation();
         }
     }
 
-    fn drop_idlest_life(&mut self) {
-        let idlest = self.lives.iter().min_by_key(|(_, life)| life.last_use).map(|(life, _)| *life);
+    fn drop_idlest_incarnation(&mut self) {
+        let idlest =
+            self.incarnations.iter().min_by_key(|(_, state)| state.last_use).map(|(number, _)| *number);
         let idlest = idlest.expect("there is one life too many");
-        self.lives.remove(&idlest);
+        self.incarnations.remove(&idlest);
         self.dropped = self.dropped.max(Some(idlest));
     }
 
     fn is_stale(&self) -> bool {
-        self.lives.values().any(|life| life.digest.is_none())
+        self.incarnations.values().any(|state| state.digest.is_none())
     }
 
     fn rehash(&mut self) {
-        let stale: Vec<u64> =
-            self.lives.iter().filter(|(_, life)| life.digest.is_none()).map(|(life, _)| *life).collect();
+        let stale: Vec<u64> = self
+            .incarnations
+            .iter()
+            .filter(|(_, state)| state.digest.is_none())
+            .map(|(number, _)| *number)
+            .collect();
         for incarnation in stale {
-            if let Some(life) = self.lives.get_mut(&incarnation) {
-                life.digest = Some(life.compute_digest());
+            if let Some(state) = self.incarnations.get_mut(&incarnation) {
+                state.digest = Some(state.compute_digest());
             }
         }
     }
 
     /// The digests of all lives.
     fn digests(&self) -> impl Iterator<Item = (u64, &Digest)> {
-        self.lives.iter().map(|(incarnation, life)| {
-            (*incarnation, life.digest.as_ref().expect("stale digests are recomputed first"))
+        self.incarnations.iter().map(|(incarnation, state)| {
+            (*incarnation, state.digest.as_ref().expect("stale digests are recomputed first"))
         })
     }
 }
@@ -257,10 +263,10 @@ impl Incarnation {
 
     /// Decodes a life from a snapshot, and returns it with its digest.
     pub(super) fn decode_with_digest(reader: &mut Reader) -> Result<(Self, Digest), DecodeError> {
-        let mut life = Self::decode(reader)?;
-        let digest = life.compute_digest();
-        life.digest = Some(digest);
-        Ok((life, digest))
+        let mut state = Self::decode(reader)?;
+        let digest = state.compute_digest();
+        state.digest = Some(digest);
+        Ok((state, digest))
     }
 }
 

@@ -139,7 +139,7 @@ impl Tally {
 
 impl Member {
     /// What the member currently is.
-    pub const fn standing(&self) -> MemberRole {
+    pub const fn role(&self) -> MemberRole {
         match (self.outgoing, self.incoming, self.goal) {
             (_, _, Goal::Gone) => MemberRole::Leaving,
             (true, false, _) => MemberRole::Recovering,
@@ -209,9 +209,7 @@ impl Configuration {
 
     /// Whether no change is in progress.
     pub fn is_settled(&self) -> bool {
-        self.members
-            .values()
-            .all(|member| matches!(member.standing(), MemberRole::Voter | MemberRole::Learner))
+        self.members.values().all(|member| matches!(member.role(), MemberRole::Voter | MemberRole::Learner))
     }
 
     /// Whether the member is in either group of voters.
@@ -412,7 +410,7 @@ impl Configuration {
         if self.is_joint() {
             return Err(MembershipError::InProgress);
         }
-        if !change.members.values().any(|seat| seat.votes) {
+        if !change.members.values().any(|spec| spec.votes) {
             return Err(MembershipError::NoVoters);
         }
         if self.would_reuse_id(change) {

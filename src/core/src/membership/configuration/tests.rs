@@ -27,7 +27,7 @@ fn voters(now: &Configuration, ids: &[u64]) -> Configuration {
 
 /// All members in words.
 fn describe(configuration: &Configuration) -> String {
-    let members = configuration.members().map(|(id, member)| format!("{id}:{}", member.standing().name()));
+    let members = configuration.members().map(|(id, member)| format!("{id}:{}", member.role().name()));
     let joint = if configuration.is_joint() { " (joint)" } else { "" };
     members.collect::<Vec<_>>().join(" ") + joint
 }
@@ -130,7 +130,7 @@ fn configurations_and_changes_survive_encoding() {
     let key = Some(operator.public());
     let members =
         [(4, MemberSpec::new(address(4), false)), (5, MemberSpec { address: address(5), votes: true, key })];
-    let change = MembershipChange::new(Index(3), members.map(|(id, seat)| (NodeId(id), seat)).into())
+    let change = MembershipChange::new(Index(3), members.map(|(id, spec)| (NodeId(id), spec)).into())
         .sign(9, &operator);
     assert!(change.is_signed(9, &operator.public()) && !change.is_signed(8, &operator.public()));
     let other = MembershipChange { base: Index(4), ..change.clone() };

@@ -8,7 +8,7 @@ use crate::{CrashVector, Entry, InstallSnapshot, Payload, RequestVote};
 fn verdict(body: Body) -> Result<(), &'static str> {
     let checker = Checker { max_entries: 2, max_proposals: 2 };
     checker
-        .check(&Message { term: Epoch(5), runs: CrashVector::default(), body })
+        .check(&Message { term: Epoch(5), crash_vector: CrashVector::default(), body })
         .map_err(|refused| refused.why)
 }
 

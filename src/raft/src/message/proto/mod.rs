@@ -63,26 +63,30 @@ impl Wire for Raft {
     }
 
     fn encode(message: Message, buf: &mut impl BufMut) {
-        let (term, runs) = (message.term.0, pack::runs(&message.runs));
+        let (term, crash_vector) = (message.term.0, pack::crash_vector(&message.crash_vector));
         let encoded = match message.body {
-            Body::RequestVote(body) => pack::request_vote(term, &body, runs).encode(buf),
-            Body::RequestVoteResponse(body) => pack::request_vote_response(term, &body, runs).encode(buf),
+            Body::RequestVote(body) => pack::request_vote(term, &body, crash_vector).encode(buf),
+            Body::RequestVoteResponse(body) => {
+                pack::request_vote_response(term, &body, crash_vector).encode(buf)
+            }
             Body::Removed(index) => {
                 pb::RequestVoteResponse { term, removed_at: index.0, ..Default::default() }.encode(buf)
             }
             Body::AppendEntries(body) => pack::append_entries(term, &body).encode(buf),
-            Body::AppendEntriesResponse(body) => pack::append_entries_response(term, &body, runs).encode(buf),
+            Body::AppendEntriesResponse(body) => {
+                pack::append_entries_response(term, &body, crash_vector).encode(buf)
+            }
             Body::InstallSnapshot(body) => pack::install_snapshot(term, body).encode(buf),
             Body::InstallSnapshotResponse(body) => {
-                pack::install_snapshot_response(term, &body, runs).encode(buf)
+                pack::install_snapshot_response(term, &body, crash_vector).encode(buf)
             }
             Body::TimeoutNow => pb::TimeoutNowRequest { term }.encode(buf),
             Body::Forward(body) => pack::forward(term, body).encode(buf),
             Body::ForwardRejected(body) => pack::forward_rejected(term, &body).encode(buf),
             Body::ReadIndex(attempt) => pack::read_index(term, attempt).encode(buf),
             Body::ReadIndexResponse(body) => pack::read_index_response(term, body).encode(buf),
-            Body::Recovery(run) => pb::RecoveryRequest { term, run }.encode(buf),
-            Body::RecoveryResponse(body) => pack::recovery_response(term, &body, runs).encode(buf),
+            Body::Recovery(incarnation) => pb::RecoveryRequest { term, incarnation }.encode(buf),
+            Body::RecoveryResponse(body) => pack::recovery_response(term, &body, crash_vector).encode(buf),
             Body::TermOver(Rpc::RequestVote) => {
                 pb::RequestVoteResponse { term, term_over: true, ..Default::default() }.encode(buf)
             }

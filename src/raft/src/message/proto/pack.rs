@@ -14,31 +14,38 @@ use crate::message::{
 };
 use crate::storage::record::Entry;
 
-pub(super) fn runs(runs: &CrashVector) -> Vec<pb::Run> {
-    runs.iter().map(|(server, incarnation)| pb::Run { server: server.0, incarnation }).collect()
+pub(super) fn crash_vector(crash_vector: &CrashVector) -> Vec<pb::ServerIncarnation> {
+    crash_vector
+        .iter()
+        .map(|(server, incarnation)| pb::ServerIncarnation { server: server.0, incarnation })
+        .collect()
 }
 
-pub(super) fn request_vote(term: u64, body: &RequestVote, runs: Vec<pb::Run>) -> pb::RequestVoteRequest {
+pub(super) fn request_vote(
+    term: u64,
+    body: &RequestVote,
+    crash_vector: Vec<pb::ServerIncarnation>,
+) -> pb::RequestVoteRequest {
     pb::RequestVoteRequest {
         term,
         last_log_index: body.last_index.0,
         last_log_term: body.last_term.0,
         pre_vote: body.pre_vote,
         leadership_transfer: body.transfer,
-        runs,
+        crash_vector,
     }
 }
 
 pub(super) fn request_vote_response(
     term: u64,
     body: &RequestVoteResponse,
-    runs: Vec<pb::Run>,
+    crash_vector: Vec<pb::ServerIncarnation>,
 ) -> pb::RequestVoteResponse {
     pb::RequestVoteResponse {
         term,
         vote_granted: body.granted,
         pre_vote: body.pre_vote,
-        runs,
+        crash_vector,
         ..Default::default()
     }
 }
@@ -69,7 +76,7 @@ fn entries(entries: &[Entry]) -> Vec<Bytes> {
 pub(super) fn append_entries_response(
     term: u64,
     body: &AppendEntriesResponse,
-    runs: Vec<pb::Run>,
+    crash_vector: Vec<pb::ServerIncarnation>,
 ) -> pb::AppendEntriesResponse {
     let outcome = match body.outcome {
         AppendOutcome::Matched(index) => PbAppendOutcome::MatchIndex(index.0),
@@ -78,7 +85,13 @@ pub(super) fn append_entries_response(
         }
         AppendOutcome::Full => PbAppendOutcome::Refusal(Refusal::Full.into()),
     };
-    pb::AppendEntriesResponse { term, round: body.round, outcome: Some(outcome), data_id: body.data.0, runs }
+    pb::AppendEntriesResponse {
+        term,
+        round: body.round,
+        outcome: Some(outcome),
+        data_id: body.data.0,
+        crash_vector,
+    }
 }
 
 pub(super) fn append_term_over(term: u64) -> pb::AppendEntriesResponse {
@@ -103,14 +116,19 @@ pub(super) fn install_snapshot(term: u64, body: InstallSnapshot) -> pb::InstallS
 pub(super) fn install_snapshot_response(
     term: u64,
     body: &InstallSnapshotResponse,
-    runs: Vec<pb::Run>,
+    crash_vector: Vec<pb::ServerIncarnation>,
 ) -> pb::InstallSnapshotResponse {
     let outcome = match body.outcome {
         InstallOutcome::Next(number) => PbInstallOutcome::Next(number),
         InstallOutcome::Done => PbInstallOutcome::End(End::Done.into()),
         InstallOutcome::Failed => PbInstallOutcome::End(End::Failed.into()),
     };
-    pb::InstallSnapshotResponse { term, last_included_index: body.index.0, outcome: Some(outcome), runs }
+    pb::InstallSnapshotResponse {
+        term,
+        last_included_index: body.index.0,
+        outcome: Some(outcome),
+        crash_vector,
+    }
 }
 
 pub(super) fn install_term_over(term: u64) -> pb::InstallSnapshotResponse {
@@ -170,15 +188,15 @@ pub(super) fn read_index_response(term: u64, body: ReadIndexResponse) -> pb::Rea
 pub(super) fn recovery_response(
     term: u64,
     body: &RecoveryResponse,
-    runs: Vec<pb::Run>,
+    crash_vector: Vec<pb::ServerIncarnation>,
 ) -> pb::RecoveryResponse {
     pb::RecoveryResponse {
         term,
-        run: body.run,
+        incarnation: body.incarnation,
         last_log_index: body.last_index.0,
         last_log_term: body.last_term.0,
         configuration: body.configuration.to_bytes(),
-        runs,
+        crash_vector,
         committed: body.is_committed,
     }
 }

@@ -150,10 +150,10 @@ fn body() -> impl Strategy<Value = Body> {
         attempt().prop_map(Body::ReadIndex),
         any::<u64>().prop_map(Body::Recovery),
         (any::<u64>(), index(), epoch(), vec(any::<u64>(), 0..6), any::<bool>()).prop_map(
-            |(run, last_index, last_term, members, is_committed)| {
+            |(incarnation, last_index, last_term, members, is_committed)| {
                 let configuration = Arc::new(configuration(last_index, members));
                 Body::RecoveryResponse(RecoveryResponse {
-                    run,
+                    incarnation,
                     last_index,
                     last_term,
                     configuration,
@@ -167,16 +167,16 @@ fn body() -> impl Strategy<Value = Body> {
 }
 
 fn message() -> impl Strategy<Value = Message> {
-    let runs = proptest::collection::btree_map(any::<u64>(), any::<u64>(), 0..4);
-    (epoch(), runs, body()).prop_map(|(term, runs, body)| {
-        let runs = runs.into_iter().map(|(id, run)| (NodeId(id), run));
-        let runs = if body.counts() { runs.collect() } else { CrashVector::default() };
-        Message { term, runs, body }
+    let crash_vector = proptest::collection::btree_map(any::<u64>(), any::<u64>(), 0..4);
+    (epoch(), crash_vector, body()).prop_map(|(term, crash_vector, body)| {
+        let crash_vector = crash_vector.into_iter().map(|(id, incarnation)| (NodeId(id), incarnation));
+        let crash_vector = if body.counts() { crash_vector.collect() } else { CrashVector::default() };
+        Message { term, crash_vector, body }
     })
 }
 
 fn of_term(term: u64, body: Body) -> Message {
-    Message { term: Epoch(term), runs: CrashVector::default(), body }
+    Message { term: Epoch(term), crash_vector: CrashVector::default(), body }
 }
 
 fn lane() -> impl Strategy<Value = Lane> {

@@ -23,13 +23,16 @@ const MISSING: &str = "is missing";
 const UNKNOWN: &str = "has an unknown value";
 
 fn message(term: u64, body: Body) -> Message {
-    Message { term: Epoch(term), runs: CrashVector::default(), body }
+    Message { term: Epoch(term), crash_vector: CrashVector::default(), body }
 }
 
 /// A message that counts.
-fn counted(term: u64, runs: &[pb::Run], body: Body) -> Message {
-    let runs = runs.iter().map(|run| (NodeId(run.server), run.incarnation)).collect();
-    Message { runs, ..message(term, body) }
+fn counted(term: u64, crash_vector: &[pb::ServerIncarnation], body: Body) -> Message {
+    let crash_vector = crash_vector
+        .iter()
+        .map(|incarnation| (NodeId(incarnation.server), incarnation.incarnation))
+        .collect();
+    Message { crash_vector, ..message(term, body) }
 }
 
 fn value(field: &'static str, why: &'static str) -> Malformed {
@@ -43,7 +46,7 @@ pub(super) fn request_vote(request: &pb::RequestVoteRequest) -> Message {
         last_index: Index(request.last_log_index),
         last_term: Epoch(request.last_log_term),
     };
-    counted(request.term, &request.runs, Body::RequestVote(body))
+    counted(request.term, &request.crash_vector, Body::RequestVote(body))
 }
 
 pub(super) fn request_vote_response(response: &pb::RequestVoteResponse) -> Message {
@@ -54,7 +57,7 @@ pub(super) fn request_vote_response(response: &pb::RequestVoteResponse) -> Messa
         return message(response.term, Body::Removed(Index(response.removed_at)));
     }
     let body = RequestVoteResponse { pre_vote: response.pre_vote, granted: response.vote_granted };
-    counted(response.term, &response.runs, Body::RequestVoteResponse(body))
+    counted(response.term, &response.crash_vector, Body::RequestVoteResponse(body))
 }
 
 pub(super) fn append_entries(request: pb::AppendEntriesRequest) -> Result<Message, Malformed> {
@@ -93,7 +96,7 @@ pub(super) fn append_entries_response(response: &pb::AppendEntriesResponse) -> R
         },
     };
     let body = AppendEntriesResponse { round: response.round, data: DataId(response.data_id), outcome };
-    Ok(counted(response.term, &response.runs, Body::AppendEntriesResponse(body)))
+    Ok(counted(response.term, &response.crash_vector, Body::AppendEntriesResponse(body)))
 }
 
 pub(super) fn install_snapshot(request: pb::InstallSnapshotRequest) -> Result<Message, Malformed> {
@@ -122,7 +125,7 @@ pub(super) fn install_snapshot_response(
         },
     };
     let body = InstallSnapshotResponse { index: Index(response.last_included_index), outcome };
-    Ok(counted(response.term, &response.runs, Body::InstallSnapshotResponse(body)))
+    Ok(counted(response.term, &response.crash_vector, Body::InstallSnapshotResponse(body)))
 }
 
 pub(super) fn timeout_now(request: pb::TimeoutNowRequest) -> Message {
@@ -167,16 +170,16 @@ pub(super) fn read_index_response(response: &pb::ReadIndexResponse) -> Result<Me
 }
 
 pub(super) fn recovery(request: pb::RecoveryRequest) -> Message {
-    message(request.term, Body::Recovery(request.run))
+    message(request.term, Body::Recovery(request.incarnation))
 }
 
 pub(super) fn recovery_response(response: pb::RecoveryResponse) -> Result<Message, Malformed> {
     let body = RecoveryResponse {
-        run: response.run,
+        incarnation: response.incarnation,
         last_index: Index(response.last_log_index),
         last_term: Epoch(response.last_log_term),
         configuration: Arc::new(field("configuration", response.configuration)?),
         is_committed: response.committed,
     };
-    Ok(counted(response.term, &response.runs, Body::RecoveryResponse(body)))
+    Ok(counted(response.term, &response.crash_vector, Body::RecoveryResponse(body)))
 }

@@ -24,12 +24,12 @@ pub(crate) struct Log {
     base_lsn: Lsn,
     /// The total size of all entries up to the base, since this log was created.
     base_end: u64,
-    slots: VecDeque<Slot>,
+    slots: VecDeque<LogSlot>,
     durable: Index,
 }
 
 #[derive(Debug)]
-struct Slot {
+struct LogSlot {
     entry: Entry,
     lsn: Lsn,
     /// The total size of all entries up to this one, since this log was created. The difference of two is the size of a
@@ -78,7 +78,7 @@ impl Log {
         self.end_at(up_to).saturating_sub(self.end_at(after)) as usize
     }
 
-    fn slot(&self, index: Index) -> Option<&Slot> {
+    fn slot(&self, index: Index) -> Option<&LogSlot> {
         let offset = index.0.checked_sub(self.first_index().0)?;
         self.slots.get(offset as usize)
     }
@@ -129,7 +129,7 @@ impl Log {
         let last = self.last_index();
         assert_follows((last, self.last_term(), self.lsn_at(last)), &entry, lsn);
         let end = self.end_at(self.last_index()) + entry.size() as u64;
-        self.slots.push_back(Slot { entry, lsn, end });
+        self.slots.push_back(LogSlot { entry, lsn, end });
     }
 
     /// Removes the entries from `index` on.
@@ -195,7 +195,7 @@ impl Log {
     /// Checks the invariants for all entries, so it takes time in proportion to their number.
     pub(crate) fn assert_invariants(&self) {
         let mut before = (self.base_index, self.base_term, self.base_lsn);
-        for Slot { entry, lsn, .. } in &self.slots {
+        for LogSlot { entry, lsn, .. } in &self.slots {
             assert_follows(before, entry, *lsn);
             before = (entry.index, entry.term, *lsn);
         }

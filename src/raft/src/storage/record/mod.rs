@@ -83,7 +83,7 @@ impl Entry {
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Record {
     /// The current term and the vote in it: one record, because a crash between two would let a server vote twice. The crash vector is empty without strict rollback protection.
-    HardState { term: Term, voted_for: Option<NodeId>, runs: CrashVector },
+    HardState { term: Term, voted_for: Option<NodeId>, crash_vector: CrashVector },
     /// An entry. It replaces all earlier records of entries at its index and above.
     Entry(Entry),
     /// Discards all earlier entries. The log continues after this position; the snapshot covers everything up to it.
@@ -99,17 +99,17 @@ const HARD_STATE: u8 = 1;
 const ENTRY: u8 = 2;
 const RESET: u8 = 3;
 /// Like [`HARD_STATE`], followed by a crash vector that is not empty.
-const HARD_STATE_WITH_RUNS: u8 = 4;
+const HARD_STATE_WITH_VECTOR: u8 = 4;
 
 impl Encode for Record {
     fn encode(&self, buf: &mut BytesMut) {
         match self {
-            Self::HardState { term, voted_for, runs } => {
-                buf.put_u8(if runs.is_empty() { HARD_STATE } else { HARD_STATE_WITH_RUNS });
+            Self::HardState { term, voted_for, crash_vector } => {
+                buf.put_u8(if crash_vector.is_empty() { HARD_STATE } else { HARD_STATE_WITH_VECTOR });
                 term.encode(buf);
                 voted_for.encode(buf);
-                if !runs.is_empty() {
-                    runs.encode(buf);
+                if !crash_vector.is_empty() {
+                    crash_vector.encode(buf);
                 }
             }
             Self::Entry(entry) => {
@@ -128,15 +128,16 @@ impl Encode for Record {
 impl Decode for Record {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         match reader.u8()? {
-            tag @ (HARD_STATE | HARD_STATE_WITH_RUNS) => {
+            tag @ (HARD_STATE | HARD_STATE_WITH_VECTOR) => {
                 let term = Epoch::decode(reader)?;
                 let voted_for = Option::decode(reader)?;
-                let has_runs = tag == HARD_STATE_WITH_RUNS;
-                let runs = if has_runs { CrashVector::decode(reader)? } else { CrashVector::default() };
-                if has_runs && runs.is_empty() {
+                let has_vector = tag == HARD_STATE_WITH_VECTOR;
+                let crash_vector =
+                    if has_vector { CrashVector::decode(reader)? } else { CrashVector::default() };
+                if has_vector && crash_vector.is_empty() {
                     return Err(DecodeError::Invalid { what: "the length of a crash vector", value: 0 });
                 }
-                Ok(Self::HardState { term, voted_for, runs })
+                Ok(Self::HardState { term, voted_for, crash_vector })
             }
             ENTRY => Entry::decode(reader).map(Self::Entry),
             RESET => Ok(Self::Reset { index: Index::decode(reader)?, term: Epoch::decode(reader)? }),

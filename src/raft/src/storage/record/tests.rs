@@ -18,16 +18,20 @@ fn entries() -> impl Strategy<Value = Entry> {
     })
 }
 
-fn runs() -> impl Strategy<Value = CrashVector> {
-    let runs = proptest::collection::btree_map(any::<u64>(), any::<u64>(), 0..4);
-    runs.prop_map(|runs| runs.into_iter().map(|(id, run)| (NodeId(id), run)).collect())
+fn crash_vector() -> impl Strategy<Value = CrashVector> {
+    let crash_vector = proptest::collection::btree_map(any::<u64>(), any::<u64>(), 0..4);
+    crash_vector.prop_map(|crash_vector| {
+        crash_vector.into_iter().map(|(id, incarnation)| (NodeId(id), incarnation)).collect()
+    })
 }
 
 fn records() -> impl Strategy<Value = Record> {
     prop_oneof![
-        (any::<u64>(), proptest::option::of(any::<u64>()), runs()).prop_map(|(term, vote, runs)| {
-            Record::HardState { term: Epoch(term), voted_for: vote.map(NodeId), runs }
-        }),
+        (any::<u64>(), proptest::option::of(any::<u64>()), crash_vector()).prop_map(
+            |(term, vote, crash_vector)| {
+                Record::HardState { term: Epoch(term), voted_for: vote.map(NodeId), crash_vector }
+            }
+        ),
         entries().prop_map(Record::Entry),
         any::<(u64, u64)>()
             .prop_map(|(index, term)| Record::Reset { index: Index(index), term: Epoch(term) }),
@@ -67,10 +71,10 @@ fn the_encoding_is_pinned() {
     let proposal = Proposal { id, time: WallTime(4), command: "command".into() };
     let configuration = Arc::new(Configuration::without_addresses([NodeId(5)]));
     let entry = |payload| Record::Entry(Entry { index: Index(6), term: Epoch(7), payload });
-    let runs = [(NodeId(8), 9), (NodeId(10), 11)].into_iter().collect();
+    let crash_vector = [(NodeId(8), 9), (NodeId(10), 11)].into_iter().collect();
     let records = [
-        Record::HardState { term: Epoch(12), voted_for: None, runs: CrashVector::default() },
-        Record::HardState { term: Epoch(13), voted_for: Some(NodeId(14)), runs },
+        Record::HardState { term: Epoch(12), voted_for: None, crash_vector: CrashVector::default() },
+        Record::HardState { term: Epoch(13), voted_for: Some(NodeId(14)), crash_vector },
         entry(Payload::Noop),
         entry(Payload::Command(proposal.clone())),
         entry(Payload::Configuration(configuration.clone(), None)),

@@ -44,7 +44,7 @@ pub(crate) fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Re
         Some((term, voted_for)) if term >= snapshot_term => (term, voted_for),
         _ => (snapshot_term, None),
     };
-    let recollection = RecoveryState::new(&setup, replay.runs);
+    let recovery = RecoveryState::new(&setup, replay.crash_vector);
     let commit_index = recovered.snapshot.as_ref().map_or(Index::ZERO, |meta| meta.index);
     let first = recovered.snapshot.as_ref().map_or(setup.configuration, |meta| meta.configuration.clone());
     let mut configurations = Configurations::new(first);
@@ -77,7 +77,7 @@ pub(crate) fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Re
         applied: commit_index,
         commit_point: None,
         lost: None,
-        recollection,
+        recovery,
         election,
         clients,
         snapshots: Snapshots { newest: recovered.snapshot, requested: None, receiving: None, reset_pending },
@@ -131,7 +131,7 @@ fn entries_after(
 struct Replay {
     last_lsn: Lsn,
     hard_state: Option<(Term, Option<NodeId>)>,
-    runs: CrashVector,
+    crash_vector: CrashVector,
     /// The position after which the entries begin, if a record sets it.
     base: Option<(Index, Term)>,
     entries: Vec<(Lsn, Entry)>,
@@ -152,8 +152,8 @@ impl Replay {
         }
         self.last_lsn = lsn;
         match record {
-            Record::HardState { term, voted_for, runs } => {
-                self.runs = runs;
+            Record::HardState { term, voted_for, crash_vector } => {
+                self.crash_vector = crash_vector;
                 self.apply_hard_state(term, voted_for)
             }
             Record::Entry(entry) => self.apply_entry(lsn, entry),

@@ -15,7 +15,7 @@ fn hard(term: u64, vote: u64) -> Record {
     Record::HardState {
         term: Epoch(term),
         voted_for: (vote > 0).then_some(NodeId(vote)),
-        runs: CrashVector::default(),
+        crash_vector: CrashVector::default(),
     }
 }
 

@@ -3,40 +3,40 @@
 use consensusctl_core::simulation::{CheckResult, InvariantChecker, Simulated as _, Violation};
 use consensusctl_core::{Committed, DataId, Index, Lsn, NodeId, SnapshotMeta};
 
-use super::disk::{Change, Disk, View, matches};
+use super::disk::{DiskState, DiskWrite, NodeView, matches};
 use super::invariants::RaftInvariants;
 use crate::message::{AppendOutcome, Body, InstallOutcome, Message};
 use crate::server::Raft;
 use crate::storage::record::{Record, Term};
 
 impl InvariantChecker<Raft> for RaftInvariants {
-    fn new(nodes: &[NodeId], _founding: usize, _liars: &[NodeId]) -> Self {
-        Self { views: nodes.iter().map(|_| View::default()).collect(), ..Self::default() }
+    fn new(nodes: &[NodeId], _bootstrap: usize, _adversaries: &[NodeId]) -> Self {
+        Self { views: nodes.iter().map(|_| NodeView::default()).collect(), ..Self::default() }
     }
 
     fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> CheckResult {
-        let change = match &record {
-            Record::HardState { term, voted_for, .. } => Change::HardState(*term, *voted_for),
-            Record::Entry(entry) => Change::Entry(entry.index, entry.term),
-            Record::Reset { index, term } => Change::Reset(*index, *term),
+        let write = match &record {
+            Record::HardState { term, voted_for, .. } => DiskWrite::HardState(*term, *voted_for),
+            Record::Entry(entry) => DiskWrite::Entry(entry.index, entry.term),
+            Record::Reset { index, term } => DiskWrite::Reset(*index, *term),
         };
-        self.leader_append_only(node, change)?;
+        self.leader_append_only(node, write)?;
         if let Record::Entry(entry) = &record {
             let prev_term = self.view(node).written.term_at(entry.index.prev());
             self.log_matching(node, entry, prev_term)?;
         }
         let view = self.view(node);
-        view.written.apply(change);
-        view.pending.push_back((lsn, change));
+        view.written.apply(write);
+        view.pending.push_back((lsn, write));
         Ok(())
     }
 
     fn durable(&mut self, node: NodeId, up_to: Lsn) -> CheckResult {
         let view = &mut self.views[node.prev().0 as usize];
-        while let Some((_, change)) = view.pending.pop_front_if(|(lsn, _)| *lsn <= up_to) {
+        while let Some((_, write)) = view.pending.pop_front_if(|(lsn, _)| *lsn <= up_to) {
             let before = (view.durable.term, view.durable.voted_for);
-            view.durable.apply(change);
-            let Change::HardState(term, Some(vote)) = change else { continue };
+            view.durable.apply(write);
+            let DiskWrite::HardState(term, Some(vote)) = write else { continue };
             let first = *self.votes.entry((term, node, view.data)).or_insert(vote);
             // Writing again what an older copy of the disk says is not a new vote.
             if first != vote && before != (term, Some(vote)) {
@@ -51,18 +51,18 @@ impl InvariantChecker<Raft> for RaftInvariants {
 
     fn emptied(&mut self, node: NodeId, data: DataId) {
         // Nothing is expected of it any longer, but its old votes must not count.
-        let before = std::mem::replace(self.view(node), View { data, ..View::default() });
+        let before = std::mem::replace(self.view(node), NodeView { data, ..NodeView::default() });
         self.lost.entry((node, Some(before.data))).or_default().push(before);
-        self.waste.forget(node);
+        self.overhead.forget(node);
     }
 
     fn replaced(&mut self, node: NodeId, data: DataId, replica: &Raft, snapshot: Option<&SnapshotMeta>) {
         self.emptied(node, data);
         let view = self.view(node);
-        view.run = replica.server.recollection.runs.run_of(node);
+        view.incarnation = replica.server.recovery.crash_vector.incarnation_of(node);
         view.forgot_votes = true;
         view.snapshot = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
-        view.written = Disk::of(replica);
+        view.written = DiskState::of(replica);
         view.durable = view.written.clone();
         (view.term, view.commit, view.last) = (replica.term(), replica.commit_index(), replica.last_index());
     }
@@ -80,7 +80,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
             return Err(Self::missing(node, &format!("announces term {term}")));
         }
         self.answers_its_request(node, to, message)?;
-        self.waste.sent(node, to, message)?;
+        self.overhead.sent(node, to, message)?;
         let view = &self.views[node.prev().0 as usize];
         let held = view.durable.last_index().max(view.snapshot.0);
         let missing = match &message.body {
@@ -106,7 +106,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
     }
 
     fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
-        self.waste.arrived(node, from, message);
+        self.overhead.arrived(node, from, message);
     }
 
     /// State machine safety, in Raft's terms: all entries committed at an index have the same term.
@@ -151,7 +151,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
             self.new_leader(node, replica)?;
         }
         if leads {
-            self.waste.windows(node, &replica.server.options)?;
+            self.overhead.windows(node, &replica.server.options)?;
             self.matched_is_held(node, replica)?;
         }
         if leads && commit > before {
@@ -176,11 +176,11 @@ impl InvariantChecker<Raft> for RaftInvariants {
         let pending = std::mem::take(&mut view.pending);
         let mut disk = view.durable.clone();
         let mut found = matches(&disk, replica, newest);
-        for (_, change) in pending {
+        for (_, write) in pending {
             if found {
                 break;
             }
-            disk.apply(change);
+            disk.apply(write);
             found = matches(&disk, replica, newest);
         }
         if !found || newest.0 < view.snapshot.0 {

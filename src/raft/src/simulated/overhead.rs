@@ -19,17 +19,17 @@ const MOST_STEPS: u32 = 20;
 
 /// What each leader has sent to each follower, and what the follower has answered.
 #[derive(Debug, Default)]
-pub(super) struct Waste {
-    links: BTreeMap<(NodeId, NodeId), Link>,
+pub(super) struct Overhead {
+    links: BTreeMap<(NodeId, NodeId), LinkState>,
     /// The newest run of each other node that a node has heard of. A leader begins again with a follower that has a new one.
-    runs: BTreeMap<(NodeId, NodeId), u64>,
+    incarnations: BTreeMap<(NodeId, NodeId), u64>,
     /// The number of steps of leaders so far.
     leader_steps: u64,
 }
 
 /// A follower, as far as its leader can know in its term.
 #[derive(Debug, Default)]
-struct Link {
+struct LinkState {
     term: Term,
     /// The follower's data directory. If it has another one, the leader begins again.
     data: Option<DataId>,
@@ -55,12 +55,12 @@ struct Link {
     steps: u32,
 }
 
-impl Waste {
+impl Overhead {
     /// `None` for a late message of an earlier term.
-    fn link(&mut self, leader: NodeId, follower: NodeId, term: Term) -> Option<&mut Link> {
+    fn link(&mut self, leader: NodeId, follower: NodeId, term: Term) -> Option<&mut LinkState> {
         let link = self.links.entry((leader, follower)).or_default();
         if link.term < term {
-            *link = Link { term, ..Link::default() };
+            *link = LinkState { term, ..LinkState::default() };
         }
         (link.term == term).then_some(link)
     }
@@ -90,11 +90,12 @@ impl Waste {
 
     /// A message has arrived at a node.
     pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
-        let asks = if let Body::Recovery(run) = message.body { Some((from, run)) } else { None };
-        for (other, run) in message.runs.iter().chain(asks) {
-            let known = self.runs.entry((node, other)).or_default();
-            if run > *known {
-                *known = run;
+        let asks =
+            if let Body::Recovery(incarnation) = message.body { Some((from, incarnation)) } else { None };
+        for (other, incarnation) in message.crash_vector.iter().chain(asks) {
+            let known = self.incarnations.entry((node, other)).or_default();
+            if incarnation > *known {
+                *known = incarnation;
                 self.links.remove(&(node, other));
             }
         }
@@ -104,7 +105,7 @@ impl Waste {
                     self.link(node, from, message.term).filter(|link| link.data <= Some(response.data))
                 {
                     if link.data.is_some_and(|data| data != response.data) {
-                        *link = Link { term: message.term, ..Link::default() };
+                        *link = LinkState { term: message.term, ..LinkState::default() };
                     }
                     link.data = Some(response.data);
                     link.answered(response.outcome);
@@ -145,7 +146,7 @@ impl Waste {
     }
 }
 
-impl Link {
+impl LinkState {
     /// The leader sends entries or a heartbeat. Returns the violated invariant, and what is wrong with the message.
     fn append(&mut self, append: &AppendEntries, step: u64) -> Option<(&'static str, String)> {
         let prev = append.prev_index;
