@@ -25,7 +25,7 @@ use crate::types::NodeId;
 /// A signature scheme.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
-    /// Ed25519.
+    /// The scheme of real clusters (RFC 8032).
     Ed25519,
     /// A keyed hash, only for the simulator.
     Tag,
@@ -220,7 +220,7 @@ pub struct Keys(Arc<KeyRing>);
 /// New public keys by owner; `None` for an owner who no longer has one.
 pub type KeyChanges = BTreeMap<NodeId, Option<PublicKey>>;
 
-/// How many times keys were used. Signing is most of the cost of tolerating lies.
+/// How many times keys were used. Signing is most of the cost of BFT.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyUses {
     /// Signatures made.
@@ -264,8 +264,8 @@ impl Keys {
         Self(Arc::new(KeyRing { secret, public, checkpoint: self.0.checkpoint, counts }))
     }
 
-    /// The same keys, which prove only later ones that agree with this checkpoint. It travels with them so that nobody can check
-    /// a chain of configurations without it.
+    /// The same keys with a trusted checkpoint. It is kept with them so that no chain of configurations is checked
+    /// without it.
     #[must_use]
     pub fn trusting(&self, checkpoint: TrustedCheckpoint) -> Self {
         let KeyRing { secret, public, counts, .. } = &*self.0;

@@ -1,4 +1,4 @@
-//! The contract that every consensus protocol implements.
+//! The traits that consensus protocols ([`Protocol`]) and replicated state machines ([`machine`]) implement.
 //!
 //! A protocol is a **deterministic state machine**: [`Input`]s go in, [`Output`]s come out. It owns no socket, file,
 //! thread, clock or source of randomness: each input comes with the time, and [`Setup`] holds a seed. So the same code
@@ -97,9 +97,22 @@
 //! 3. Write `records` to the log in order, and report [`Input::Durable`] when they are on disk, never before.
 //! 4. Send each message only when the log is durable up to its `after`. Messages may be lost, repeated or reordered,
 //!    but not changed (that is a Byzantine fault).
-//! 5. Hand `committed` to the store in order, and report [`Input::Applied`] as it is executed.
-//! 6. Serve `reads`, `rejected`, `answers`, `request_status`, `checkpoint`, `save`, `pieces` and `install` as each field of
-//!    [`Output`] documents.
+//! 5. Hand `committed` to the state machine in order, and report [`Input::Applied`] as it is executed.
+//! 6. Serve `reads`, `rejected`, `answers`, `request_status`, `checkpoint`, `save`, `pieces` and `install` as each
+//!    field of [`Output`] documents.
+//!
+//! # Vocabulary
+//!
+//! A protocol's own crate uses the terms of its paper. All other code uses these neutral terms.
+//!
+//! | shared code | Raft | PBFT |
+//! |---|---|---|
+//! | epoch | term | view |
+//! | leader | leader | primary |
+//! | index (slot) | log index | sequence number |
+//! | checkpoint | snapshot | checkpoint |
+//! | last | last log index | highest accepted sequence number |
+//! | committed | `commit_index` | highest committed-local sequence number without a gap |
 //!
 //! # Invariants
 //!

@@ -57,12 +57,12 @@ counter! {
     Lsn
 }
 counter! {
-    /// Identifies one attempt of a linearizable read at one node. Unique within one run of the node.
+    /// Identifies one attempt of a linearizable read at one node. Unique within one incarnation of the node.
     ReadId
 }
 
 impl NodeId {
-    /// The operator, who signs changes of the members where nodes may lie. This is the id of neither a node nor a client.
+    /// The operator, who signs membership changes under BFT. This is the id of neither a node nor a client.
     pub const OPERATOR: Self = Self(u64::MAX);
 
     /// The lowest id of clients that sign their requests.
@@ -70,10 +70,11 @@ impl NodeId {
 }
 
 impl DataId {
-    /// The directory of a member that the cluster started with.
+    /// The directory of a bootstrap member.
     pub const BOOTSTRAP: Self = Self::ZERO;
 
-    /// The highest incarnation above which there is certainly room for more directories. As a time, it is in the year 6429.
+    /// The highest incarnation above which there is certainly room for more directories. As a time, it is in the year
+    /// 6429.
     pub const MAX_INCARNATION: u64 = 1 << 47;
 
     /// The id of a directory that is created later: when, in milliseconds since the Unix epoch, and a random number.
@@ -98,12 +99,13 @@ impl DataId {
     }
 }
 
-/// A slot that a replica knew to be committed while it was in the slot's own epoch. Every leader from that epoch on has it.
+/// A slot that a replica knew to be committed while it was in the slot's own epoch. Every leader from that epoch on has
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CommitPoint {
     /// The epoch in which the slot was proposed.
     pub epoch: Epoch,
-    /// Its index.
+    /// The replica's commit index at that time.
     pub index: Index,
 }
 
@@ -169,15 +171,15 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// Identifies one proposal permanently. A proposal that is forwarded or resent keeps its id, and the store executes
+/// Identifies one proposal permanently. A proposal that is forwarded or resent keeps its id, and the engine executes
 /// each id once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
 pub struct RequestId {
     /// The node (or, where clients sign their requests, the client) that proposed it.
     pub origin: NodeId,
-    /// Identifies the run of the origin; grows with every start.
+    /// Grows with every start of the origin.
     pub incarnation: u64,
-    /// Grows by one with every proposal in that run.
+    /// Grows by one with every proposal of that incarnation.
     pub counter: u64,
 }
 

@@ -54,7 +54,7 @@ async fn a_node_can_start_with_a_misbehaviour_and_an_unknown_one_is_refused() {
     let data = tempfile::tempdir().unwrap();
     let refused =
         Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, Some("moonwalk"))).unwrap_err();
-    assert_eq!(refused.to_string(), "there is no behaviour `moonwalk`; available: babble");
+    assert_eq!(refused.to_string(), "there is no attack `moonwalk`; available: babble");
     let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, Some("babble"))).unwrap();
     let handle = node.handle();
     // The nodes agree on bytes that are not a valid reply, so it is only known that the command was executed.
@@ -75,7 +75,7 @@ async fn the_misbehaviour_of_a_running_node_can_be_changed() {
     assert_eq!(lies().await, Some(attack("babble")));
     assert!(handle.execute(&put()).await.is_err());
     let refused = handle.set_attack(Some(attack("moonwalk"))).await.unwrap();
-    let unknown = "there is no behaviour `moonwalk`; available: babble".to_owned();
+    let unknown = "there is no attack `moonwalk`; available: babble".to_owned();
     assert_eq!((refused, lies().await), (Err(unknown), Some(attack("babble"))));
     handle.set_attack(None).await.unwrap().unwrap();
     assert!(handle.execute(&put()).await.is_ok());

@@ -7,8 +7,8 @@
 //! assert_eq!(pbft.tolerance(7), "a cluster of 7 nodes tolerates 2 faults");
 //! ```
 //!
-//! A program with a protocol of its own makes an entry with [`Entry::of`], and passes it to the command line together with
-//! [`BUILT_IN`].
+//! A program with a protocol of its own makes an entry with [`Entry::of`], and passes it to the command line together
+//! with [`BUILT_IN`].
 
 use consensusctl_pbft as pbft;
 use consensusctl_pbft::Pbft;
@@ -17,10 +17,10 @@ use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
 use consensusctl_sim::Simulator;
 
-/// Raft.
+/// Raft: five nodes by default, with ports from 5001.
 pub static RAFT: Entry = Entry::of::<Raft>().with_nodes(5).with_port(5001);
 
-/// PBFT.
+/// PBFT: with ports from 6001, and a quorum client.
 pub static PBFT: Entry = Entry::of::<Pbft>().with_port(6001).with_voting_client::<pbft::Client>();
 
 /// Both protocols with their simulators, as the command line takes them. Raft is the default.

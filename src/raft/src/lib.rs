@@ -38,21 +38,25 @@
 //! [`Raft`] is a server together with its role. The functions that only a leader may run are on `Leading`, a view that
 //! exists only while the server leads.
 //!
-//! | what | where | source |
+//! # Where to look
+//!
+//! | what | where, in `src` | source |
 //! |---|---|---|
-//! | inputs and roles | `protocol`, `server` | §5.1, Figure 2 |
-//! | elections, pre-vote, leader stickiness | `election` | §5.2, §5.4.1, Diss. §4.2.3, §9.6 |
-//! | the leader's state and periodic work, check-quorum | `leader` | §5.2, Diss. §6.2 |
-//! | the leader's side of replication, commitment | `replication`, `progress` | §5.3, §5.4.2, Diss. §10.2 |
-//! | the follower's side | `follower` | §5.3 |
-//! | clients' commands | `proposals` | §8, Diss. §6.3 |
-//! | linearizable reads | `reads` | Diss. §6.4 |
-//! | snapshots | `snapshot` | §7, Diss. §5 |
-//! | leadership transfer | `transfer` | Diss. §3.10 |
-//! | changes of the members | `membership`, [`Configuration`](consensusctl_core::Configuration) | §6, Diss. §4 |
-//! | after a crash | `recover`, `disk` | §5.1, Diss. §3.8 |
-//! | strict protection against older copies of the data | `rollback`, `crash_vector` | the sources that they name |
-//! | noticing that committed entries were lost | `loss` | §5.4.3 |
+//! | the dispatch of inputs; roles | `protocol.rs`, `server/mod.rs` | §5.1, Figure 2 |
+//! | **a vote is granted** | `on_request_vote` in `server/election.rs` | §5.2, §5.4.1 |
+//! | elections, pre-vote, leader stickiness | `server/election.rs` | §5.2, Diss. §4.2.3, §9.6 |
+//! | the leader's state and periodic work, check-quorum | `server/leader.rs` | §5.2, Diss. §6.2 |
+//! | the leader's side of replication, commitment | `server/replication.rs`, `progress.rs` | §5.3, §5.4.2, Diss. §10.2 |
+//! | the follower's side | `server/follower.rs` | §5.3 |
+//! | clients' commands | `server/proposals.rs` | §8, Diss. §6.3 |
+//! | linearizable reads | `server/reads.rs` | Diss. §6.4 |
+//! | **a snapshot is triggered** | `trigger_snapshot_if_due` in `server/snapshot.rs` | §7 |
+//! | log compaction, sending and installing snapshots | `server/snapshot.rs` | §7, Diss. §5 |
+//! | leadership transfer | `server/transfer.rs` | Diss. §3.10 |
+//! | membership changes | `server/membership.rs`, [`consensusctl_core::Configuration`] | §6, Diss. §4 |
+//! | crash recovery | `storage/recover`, `storage/disk.rs` | §5.1, Diss. §3.8 |
+//! | strict rollback protection | `server/rollback.rs`, `message/crash_vector.rs` | the sources that they name |
+//! | detecting lost committed entries | `server/loss.rs` | §5.4.3 |
 //!
 //! # Invariants
 //!
@@ -68,8 +72,9 @@
 //! 5. Only entries that a durable snapshot covers are removed, and only uncommitted entries are replaced.
 //! 6. No entry has a higher term than the server.
 //! 7. A server considers itself the leader if and only if it is in the leader role.
-//! 8. While a received snapshot is about to replace the store's state, no entries are handed to the store.
-//! 9. A leader appends a configuration only when the one before it is committed, and their quorums have a member in common.
+//! 8. While a received snapshot is about to replace the replicated state, no entries are handed to the state machine.
+//! 9. A leader appends a configuration only when the one before it is committed, and their quorums have a member in
+//!    common.
 //! 10. A server whose data directory the configuration does not name grants no vote and does not campaign, and leaders
 //!     do not count it.
 //! 11. With strict protection, a server that has restarted makes no promise before every quorum to which it may have
@@ -93,8 +98,7 @@
 //!   leader probes its disk from time to time.
 //! - A server whose disk has not stored its term for an election timeout adopts no later term and sends nothing. Its
 //!   messages would have to wait for the disk, and would pile up until then.
-//!
-//! - Changes of the members always use joint consensus, even if only one member changes. A member that has lost its data
+//! - Membership changes always use joint consensus, even if only one member changes. A member that has lost its data
 //!   returns by the same steps as a new one.
 //! - A server that was removed and does not know it is told so when it asks for votes.
 //!

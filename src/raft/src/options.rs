@@ -51,17 +51,17 @@ pub struct Options {
     pub rollback_protection: RollbackProtection,
 }
 
-/// What protects the cluster against a server that restarts with an older copy of its data directory, and has forgotten its
-/// latest promises.
+/// What protects the cluster against a server that restarts with an older copy of its data directory, and has forgotten
+/// its latest promises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RollbackProtection {
-    /// Only the server's anchor, if it has one: what is known about the directory outside of it.
+    /// Only the server's rollback marker, if it has one: the directory's durable position, recorded outside of it.
     #[default]
     #[serde(alias = "anchor")]
     Marker,
-    /// A server that restarts makes no promise until it has heard from so many others that all its promises are known. For
-    /// this, more servers must run than for a quorum.
+    /// A server that restarts makes no promise until it has heard from so many others that all its promises are known.
+    /// For this, more servers must run than for a quorum.
     Strict,
 }
 
@@ -76,7 +76,7 @@ impl Default for Options {
             max_append_bytes: MIB,
             max_inflight_messages: 64,
             max_inflight_bytes: 16 * MIB,
-            // The store's limit of 1.5 MiB for a request, plus the overhead of its encoding.
+            // The key-value store's limit of 1.5 MiB for a request, plus the overhead of its encoding.
             max_request_bytes: 1536 * KIB + 64 * KIB,
             max_pending_requests: 65_536,
             max_pending_bytes: 64 * MIB,

@@ -143,7 +143,7 @@ impl Raft {
             return self.on_recovery(from, incarnation, out);
         }
         if message.body.counts() && !self.is_of_newest_incarnation(from, &message, out) {
-            return ignore(out, from, &message, "it is from an earlier run of its sender");
+            return ignore(out, from, &message, "it is from an earlier incarnation of its sender");
         }
         if let Body::RecoveryResponse(response) = message.body {
             return self.on_recovery_response(from, message.term, response, out);
@@ -201,8 +201,8 @@ impl Raft {
             (Body::AppendEntriesResponse(_) | Body::Forward(_) | Body::ReadIndex(_), None) => {
                 ignore_kind(out, from, kind, "not a leader");
             }
-            // Not traced: a leader that has stepped down gets one for every piece that was in flight. The other two were
-            // handled before, regardless of the term.
+            // Not traced: a leader that has stepped down gets one for every piece that was in flight. The other two
+            // were handled before, regardless of the term.
             (Body::InstallSnapshotResponse(_), None) | (Body::Recovery(_) | Body::RecoveryResponse(_), _) => {
             }
         }

@@ -1,10 +1,10 @@
-//! How a replica can be made to lie, as the shared code sees it. Each protocol defines what the names mean.
+//! Attacks that a Byzantine replica can run, as the shared code sees it. Each protocol defines what the names mean.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Whether a behaviour leaves proof of itself with the honest replicas. Assumes that the replica lies on every
+/// Whether an attack leaves proof of itself with the honest replicas. Assumes that the replica attacks on every
 /// occasion, that clients send requests, and that its messages arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -30,7 +30,7 @@ impl Proof {
     }
 }
 
-/// A way to lie that a protocol supports.
+/// A kind of attack that a protocol supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AttackKind {
     /// Its name on the command line, such as `equivocate`.
@@ -44,38 +44,39 @@ pub struct AttackKind {
 }
 
 impl AttackKind {
-    /// A lie to the operator, which any protocol can list. The node tells it, because the replica knows only a part of the status.
+    /// An attack on the operator, which any protocol can list. The node runs it, because the replica knows only a part
+    /// of the status.
     pub const FALSE_STATUS: Self = Self::new(
         "false-status",
         Proof::Never,
         "follows the protocol, but tells the operator that it is far ahead, leads a later view and has convicted the others",
     );
 
-    /// A behaviour that cannot be aimed.
+    /// An attack that cannot be aimed.
     pub const fn new(name: &'static str, proof: Proof, summary: &'static str) -> Self {
         Self { name, proof, summary, aim: None }
     }
 
-    /// The same behaviour, but one that can be aimed.
+    /// The same attack, but one that can be aimed.
     #[must_use]
     pub const fn aimed_at(self, aim: &'static str) -> Self {
         Self { aim: Some(aim), ..self }
     }
 }
 
-/// How a replica lies.
+/// The attack that a Byzantine replica runs, and how often.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Attack {
     /// The name of the [`AttackKind`].
     #[serde(rename = "behaviour")]
     pub attack_kind: String,
-    /// What the behaviour is aimed at, if anything: see [`AttackKind::aim`].
+    /// What the attack is aimed at, if anything: see [`AttackKind::aim`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub aim: Option<String>,
-    /// On how many of a thousand occasions the replica lies; on the others it behaves honestly.
+    /// On how many of a thousand occasions the replica attacks; on the others it behaves honestly.
     #[serde(default = "always")]
     pub per_mille: u16,
-    /// The first epoch in which it lies; before, it is honest.
+    /// The first epoch in which it attacks; before, it is honest.
     #[serde(default)]
     pub from_epoch: u64,
     /// Seeds its random choices.
@@ -88,31 +89,31 @@ const fn always() -> u16 {
 }
 
 impl Attack {
-    /// The replica lies on every occasion.
+    /// The replica attacks on every occasion.
     pub const ALWAYS: u16 = 1000;
 
-    /// Lies on every occasion, from the first epoch on, without a target.
+    /// Attacks on every occasion, from the first epoch on, without a target.
     pub fn new(attack_kind: impl Into<String>, seed: u64) -> Self {
         Self { attack_kind: attack_kind.into(), aim: None, per_mille: Self::ALWAYS, from_epoch: 0, seed }
     }
 
-    /// The same misbehaviour, aimed at a target.
+    /// The same attack, aimed at a target.
     #[must_use]
     pub fn aimed_at(self, aim: impl Into<String>) -> Self {
         Self { aim: Some(aim.into()), ..self }
     }
 
-    /// Refuses a misbehaviour that does not fit any of the known behaviours.
+    /// Refuses an attack that does not fit any of the known kinds.
     ///
     /// # Errors
     ///
-    /// An unknown name, an aim for a behaviour that cannot be aimed, or `per_mille` out of range.
+    /// An unknown name, an aim for an attack that cannot be aimed, or `per_mille` out of range.
     pub fn check(&self, known: &[AttackKind]) -> Result<(), String> {
         let Self { attack_kind: name, aim, per_mille, .. } = self;
         let Some(attack_kind) = known.iter().find(|attack_kind| attack_kind.name == name) else {
             let names: Vec<_> = known.iter().map(|attack_kind| attack_kind.name).collect();
             let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-            return Err(format!("there is no behaviour `{name}`; available: {names}"));
+            return Err(format!("there is no attack `{name}`; available: {names}"));
         };
         if let (Some(aim), None) = (aim, attack_kind.aim) {
             return Err(format!("`{name}` cannot be aimed: remove `{aim}`"));
@@ -124,8 +125,7 @@ impl Attack {
     }
 }
 
-/// For example `censor client=1001, 50 % of the time, from view 3`. Says "view" for an epoch, as protocols whose nodes
-/// may lie do.
+/// For example `censor client=1001, 50 % of the time, from view 3`. Says "view" for an epoch, as BFT protocols do.
 impl fmt::Display for Attack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.attack_kind)?;
@@ -165,7 +165,7 @@ mod tests {
     fn an_attack_that_does_not_fit_its_kind_is_refused() {
         let refused = |attack: Attack| attack.check(&KNOWN).unwrap_err();
         assert_eq!(Attack::new("censor", 1).aimed_at("client=1").check(&KNOWN), Ok(()));
-        assert!(refused(Attack::new("rude", 1)).contains("no behaviour `rude`; available: silent, censor"));
+        assert!(refused(Attack::new("rude", 1)).contains("no attack `rude`; available: silent, censor"));
         assert!(refused(Attack::new("silent", 1).aimed_at("x")).contains("cannot be aimed"));
         for per_mille in [0, 1001] {
             let attack = Attack { per_mille, ..Attack::new("silent", 1) };

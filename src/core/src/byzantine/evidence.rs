@@ -1,4 +1,4 @@
-//! Evidence that a member lied, as the shared code sees it. Each protocol defines what counts as evidence.
+//! Evidence that a member is Byzantine, as the shared code sees it. Each protocol defines what counts as evidence.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use crate::{Configuration, Keys, NodeId, TrustedCheckpoint};
 pub struct TrustedCluster {
     /// The id of the cluster: part of everything that is signed there.
     pub cluster_id: u64,
-    /// The members that it started with, in ascending order of ids. They prove who the later ones are.
+    /// The bootstrap members, in ascending order of ids. They certify the later configurations.
     pub members: Vec<NodeId>,
     /// Their public keys, those of clients, and the checkpoint that later members must agree with.
     pub keys: Keys,
@@ -20,7 +20,7 @@ pub struct TrustedCluster {
 /// The last configuration of a chain that was verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProvenMembers {
-    /// The configuration. The founding one has neither addresses nor keys.
+    /// The configuration. The bootstrap configuration has neither addresses nor keys.
     pub configuration: Configuration,
     /// The checkpoint that names it, and accepts no weaker one.
     pub checkpoint: TrustedCheckpoint,
@@ -31,14 +31,14 @@ pub struct ProvenMembers {
 pub struct Proofs {
     /// The pieces of evidence, by the id of the accused.
     pub pieces: Vec<Bytes>,
-    /// Proves who became a member later, for pieces from that time. Empty if the members never changed.
+    /// Proves who became a member later, for pieces from that time. Empty if there was no membership change.
     pub members: Bytes,
 }
 
 /// What a piece of evidence proves. All of it follows from the signed bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Judgement {
-    /// The accused member.
+    /// The member that signed the statements.
     pub accused: NodeId,
     /// What the accused did, such as `two PREPAREs for view 0, sequence 7`.
     pub charge: String,
@@ -64,9 +64,9 @@ pub struct Statement {
 /// The value of a field, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FieldValue {
-    /// One value.
+    /// Printed as it is.
     One(String),
-    /// A list of values.
+    /// Printed with semicolons, or as `none`.
     List(Vec<String>),
 }
 
@@ -80,6 +80,6 @@ impl fmt::Display for FieldValue {
     }
 }
 
-/// Checks an encoded piece of evidence and returns what it proves. The second argument is [`Proofs::members`]. The source of
-/// the bytes need not be trusted.
+/// Checks an encoded piece of evidence and returns what it proves. The second argument is [`Proofs::members`]. The
+/// source of the bytes need not be trusted.
 pub type JudgeEvidence = fn(&TrustedCluster, &Bytes, &Bytes) -> Result<Judgement, String>;

@@ -74,8 +74,8 @@ pub trait Encode {
 
 /// Reads a value in the canonical encoding.
 ///
-/// The input need not be trusted, so two kinds of values are refused even though they can be encoded: those whose lists,
-/// maps and pointers nest more than 128 levels deep, and lists of items that take no bytes, such as `vec![()]`.
+/// The input need not be trusted, so two kinds of values are refused even though they can be encoded: those whose
+/// lists, maps and pointers nest more than 128 levels deep, and lists of items that take no bytes, such as `vec![()]`.
 pub trait Decode: Sized {
     /// Reads the value from the front of `reader`. Arbitrary bytes cause an error, never a panic.
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError>;

@@ -9,9 +9,9 @@ use crate::Digest;
 pub(super) enum Domain {
     /// The window of request ids of an origin.
     Requests = 9,
-    /// The requests executed for one life of an origin.
+    /// The requests executed for one incarnation of an origin.
     Incarnation = 11,
-    /// All lives of an origin.
+    /// All incarnations of an origin.
     Origin = 12,
     /// Some consecutive numbers of a reply cache, with their replies.
     ReplyBlock = 14,

@@ -1,16 +1,19 @@
 //! [`StateMachine`]: what a cluster replicates.
 //!
 //! A protocol orders commands, and each replica applies them to its own copy of a state machine. The copies stay equal
-//! because the state machine is deterministic: it reads no clock, disk or random numbers, and iterates only over ordered
-//! collections (Schneider, "Implementing Fault-Tolerant Services Using the State Machine Approach", 1990).
+//! because the state machine is deterministic: it reads no clock, disk or random numbers, and iterates only over
+//! ordered collections (Schneider, "Implementing Fault-Tolerant Services Using the State Machine Approach", 1990).
 //!
 //! There are two ways to write one:
 //!
-//! - [`SimpleStateMachine`] has two methods. Each snapshot encodes the whole state, so it suits states of a few megabytes.
+//! - [`SimpleStateMachine`] has two methods. Each snapshot encodes the whole state, so it suits states of a few
+//!   megabytes.
 //! - [`StateMachine`] has its own snapshot format, and can do work in the background. The key-value store is one.
 //!
-//! Neither needs to detect duplicates. The engine applies each request at most once, and keeps a [`ClientTable`] for that.
-//! The table is replicated, too: with the state machine, it forms the [`State`] that digests and snapshots cover.
+//! Neither needs to detect duplicates. The engine applies each request at most once, and keeps a [`ClientTable`] for
+//! that. The table is replicated, too: with the state machine, it forms the [`State`] that digests and snapshots cover.
+//!
+//! `snapshot` and this file import each other, because [`StateMachine`] and [`Restore`] name each other's types.
 
 mod clients;
 mod hasher;
@@ -55,12 +58,13 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// [`MembershipChange::COMMAND`](crate::MembershipChange::COMMAND), which marks a membership change.
     fn encode_command(command: &Self::Command) -> Bytes;
 
-    /// The bytes that [`apply`](Self::apply) gets for a query that is ordered like a command, as linearizable ones are under
-    /// BFT.
+    /// The bytes that [`apply`](Self::apply) gets for a query that is ordered like a command, as linearizable ones are
+    /// under BFT.
     fn encode_query(query: Self::Query) -> Bytes;
 
     /// Applies the command of a committed proposal. Its bytes may also be a membership change, which the protocol has
-    /// already carried out, or come from a Byzantine client: any bytes must have a defined effect, and none may cause a panic.
+    /// already carried out, or come from a Byzantine client: any bytes must have a defined effect, and none may cause a
+    /// panic.
     fn apply(&mut self, proposal: &Proposal, context: &mut Context<'_>) -> Self::Reply;
 
     /// Answers a query from the current state.
@@ -94,7 +98,8 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
         false
     }
 
-    /// Does a few milliseconds of work that changes no reply and no digest, so that each replica can do it when it has time.
+    /// Does a few milliseconds of work that changes no reply and no digest, so that each replica can do it when it has
+    /// time.
     fn do_background_work(&mut self) {}
 
     /// A clone whose digest will be needed. A state machine that caches hashes can update them first, for both copies.

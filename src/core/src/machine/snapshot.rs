@@ -1,4 +1,4 @@
-//! A state in pieces, and the way back.
+//! Snapshots of a state in pieces, and restoring a state from them.
 
 use std::fmt::Debug;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::State;
 use crate::{DecodeError, Digest, Index};
 
-/// The approximate size of a piece: large enough to transfer a store in few round trips, and small enough for a
+/// The approximate size of a piece: large enough to transfer a large state in few round trips, and small enough for a
 /// message.
 pub const PIECE_BYTES: usize = 1024 * 1024;
 
@@ -30,15 +30,15 @@ pub trait Snapshot: Debug + Send + Sync {
     fn piece(&self, number: u32) -> Option<Bytes>;
 }
 
-/// Builds a state from the pieces of a snapshot, which come in order, but may come from a Byzantine replica. Each piece must be
-/// checked before it has any effect, against the digest of the state or a digest in an earlier piece. Each piece after the first
-/// must add something that was missing: otherwise, a peer could send correct pieces forever.
+/// Builds a state from the pieces of a snapshot, which come in order, but may come from a Byzantine replica. Each piece
+/// must be checked before it has any effect, against the digest of the state or a digest in an earlier piece. Each
+/// piece after the first must add something that was missing: otherwise, a peer could send correct pieces forever.
 pub trait Restore<M>: Debug + Send {
     /// A piece that was decoded and hashed, but not checked.
     type Piece: Send;
 
-    /// Does the work that needs none of the other pieces, so that several threads can share it. `empty` is the state with which
-    /// the restore has begun.
+    /// Does the work that needs none of the other pieces, so that several threads can share it. `empty` is the state
+    /// with which the restore has begun.
     fn decode(empty: &State<M>, number: u32, piece: Bytes) -> Self::Piece;
 
     /// Adds the next piece. An error changes nothing, and the piece may be fetched from another source.
@@ -88,8 +88,8 @@ pub enum RestoreError {
     Incomplete { parts: usize },
 }
 
-/// Refuses a number that does not follow the `last` one. If a later entry of a list could replace an earlier one, the digest of
-/// the decoded value would differ from the digest of its bytes.
+/// Refuses a number that does not follow the `last` one. If a later entry of a list could replace an earlier one, the
+/// digest of the decoded value would differ from the digest of its bytes.
 pub(super) fn ascending(what: &'static str, value: u64, last: Option<u64>) -> Result<(), DecodeError> {
     if last.is_some_and(|last| value <= last) { Err(DecodeError::Invalid { what, value }) } else { Ok(()) }
 }

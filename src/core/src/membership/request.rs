@@ -1,7 +1,7 @@
 //! [`MembershipRequest`]: what an operator wants to change about the members.
 //!
-//! An operator names only what should change, and a [`MembershipChange`] names all members. The conversion needs the current
-//! configuration.
+//! An operator names only what should change, and a [`MembershipChange`] names all members. The conversion needs the
+//! current configuration.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub struct MembershipRequest {
 /// A member as it should be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredMember {
-    /// Its id.
+    /// An existing member, or an id that was never used.
     pub id: NodeId,
     /// Its address as `host:port`; `None` to keep the one that it has.
     pub address: Option<String>,
@@ -30,7 +30,7 @@ pub struct DesiredMember {
     pub votes: bool,
 }
 
-/// Why a change does not go with the current members.
+/// Why a request does not fit the current configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMembershipRequest {
     /// There is no such member.
@@ -43,12 +43,12 @@ pub enum InvalidMembershipRequest {
     #[error("node {0} already has the address {1}")]
     AddressInUse(NodeId, String),
     /// The configuration has another index than the operator expects.
-    #[error("the members have changed: the configuration's index is {0}")]
+    #[error("the configuration has changed: its index is {0}")]
     Outdated(Index),
 }
 
 impl MembershipRequest {
-    /// The change that leads from these members to the wanted ones.
+    /// The change that leads from this configuration to the desired one.
     pub fn from(&self, now: &Configuration) -> Result<MembershipChange, InvalidMembershipRequest> {
         if self.if_index.is_some_and(|expected| expected != now.index) {
             return Err(InvalidMembershipRequest::Outdated(now.index));
@@ -101,6 +101,6 @@ mod tests {
         assert_eq!(refused(vec![set(3, "")], &[], None), "node 3 is new, so its address is needed");
         assert_eq!(refused(vec![set(3, "a:1")], &[], None), "node 1 already has the address a:1");
         let outdated = refused(vec![], &[2], Some(Index(5)));
-        assert_eq!(outdated, "the members have changed: the configuration's index is 0");
+        assert_eq!(outdated, "the configuration has changed: its index is 0");
     }
 }

@@ -1,25 +1,26 @@
 //! [`TrustedCheckpoint`]: which configurations a party believes, where replicas may lie.
 //!
-//! Each configuration proves the next one, so the founding members prove them all. On its own, this chain is only as strong
-//! as its weakest link: whoever was once the only voter can sign any successor, and whoever was one of three can show the
-//! chain up to that time and answer alone. So everybody who checks a chain also has a checkpoint, as light clients do.
+//! Each configuration proves the next one, so the bootstrap members prove them all. On its own, this chain is only as
+//! strong as its weakest link: whoever was once the only voter can sign any successor, and whoever was one of three can
+//! show the chain up to that time and answer alone. So everybody who checks a chain also has a checkpoint, as light
+//! clients do.
 //!
 //! # Rules
 //!
 //! 1. A chain that reaches the checkpoint's index must have the checkpoint's digest there. The digest covers all
 //!    configurations up to it, so no link before it has to be strong.
 //! 2. No answer counts from a configuration before the checkpoint, and the checkpoint never goes back.
-//! 3. A configuration that tolerates fewer faults than [`min_faults`](TrustedCheckpoint::min_faults) is not followed, and proves
-//!    neither an answer nor a successor. Only the operator can lower the limit.
-//! 4. Valid certificates for two different successors of one configuration mean that more than f of its members have lied.
-//!    A client stops if it sees this of the configuration just before its present one.
+//! 3. A configuration that tolerates fewer faults than [`min_faults`](TrustedCheckpoint::min_faults) is not followed,
+//!    and proves neither an answer nor a successor. Only the operator can lower the limit.
+//! 4. Valid certificates for two different successors of one configuration mean that more than f of its members are
+//!    Byzantine. A client stops if it sees this of the configuration just before its current one.
 
 use crate::types::{Digest, Index};
 
-/// The newest configuration that a party has verified or was given. The default trusts the founding members.
+/// The newest configuration that a party has verified or was given. The default trusts the bootstrap members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrustedCheckpoint {
-    /// The index of the configuration; zero for the founding one.
+    /// The index of the configuration; zero for the bootstrap configuration.
     pub index: Index,
     /// The digest of all configurations up to it, and of the states with which they begin.
     pub digest: Digest,
@@ -54,6 +55,6 @@ pub enum Distrust {
     )]
     TooWeak { index: Index, min_faults: usize },
     /// Two conflicting histories both have valid certificates. One has a configuration at `index`.
-    #[error("configuration {index} conflicts with another valid one: more than f replicas have lied")]
+    #[error("configuration {index} conflicts with another valid one: more than f replicas are Byzantine")]
     Conflict { index: Index },
 }

@@ -13,22 +13,23 @@ use crate::membership::configuration::Configuration;
 use crate::membership::trust::{Distrust, TrustedCheckpoint};
 use crate::types::{NodeId, RequestId, Time};
 
-/// The client's part of a protocol with [`FaultModel::Byzantine`](crate::FaultModel::Byzantine): a deterministic state machine
-/// without I/O, like the replica. It signs requests, sends them to the right replicas, retries them, and collects
-/// replies until enough are equal.
+/// The client's part of a protocol with [`FaultModel::Byzantine`](crate::FaultModel::Byzantine): a deterministic state
+/// machine without I/O, like the replica. It signs requests, sends them to the right replicas, retries them, and
+/// collects replies until enough are equal.
 ///
 /// The caller has the same duties as a replica's caller: pass a time that never goes backward, call
 /// [`on_timeout`](Self::on_timeout) when [`deadline`](Self::deadline) has passed, and pass only replies that have been
-/// checked. The client may forget everything but its [checkpoint](Self::checkpoint) at a restart,
-/// as long as the next run has a larger incarnation.
+/// checked. The client may forget everything but its [checkpoint](Self::checkpoint) at a restart, as long as the next
+/// incarnation has a larger number.
 pub trait VotingClient: Sized + Send + 'static {
-    /// The protocol.
+    /// The protocol of the replicas that it talks to.
     type Protocol: Protocol;
 
     /// Creates the client.
     fn new(setup: ClientSetup) -> Self;
 
-    /// The client's next incarnation. It has no commands, but trusts exactly what this one trusts, and has the same checker.
+    /// The client's next incarnation. It has no commands, but trusts exactly what this one trusts, and has the same
+    /// checker.
     #[must_use]
     fn next_incarnation(&self, incarnation: u64) -> Self;
 
@@ -53,7 +54,7 @@ pub trait VotingClient: Sized + Send + 'static {
         None
     }
 
-    /// The checker for replies. It remains valid when the members change.
+    /// The checker for replies. It remains valid across membership changes.
     fn checker(&self) -> <Self::Protocol as Protocol>::Checker;
 
     /// The members as this client currently knows them: whom it needs links to. It returns the same [`Arc`] until this
@@ -73,7 +74,7 @@ pub trait VotingClient: Sized + Send + 'static {
         out: &mut ClientOutput<MessageOf<Self>>,
     );
 
-    /// Asks the replicas whether the members have changed.
+    /// Asks the replicas for a newer configuration.
     fn look_for_members(&mut self, _now: Time, _out: &mut ClientOutput<MessageOf<Self>>) {}
 
     /// Handles a timeout. An early one does nothing.
@@ -88,15 +89,15 @@ pub trait VotingClient: Sized + Send + 'static {
 pub struct ClientSetup {
     /// The client's id: a member's id if that node acts for its own callers, otherwise an id above all members'.
     pub id: NodeId,
-    /// Identifies this run of the client; larger than in every earlier run.
+    /// Grows with every start of the client.
     pub incarnation: u64,
-    /// The id of the cluster.
+    /// Part of everything that the client signs.
     pub cluster_id: u64,
-    /// The members that it started with. The client follows all later changes, which they prove.
+    /// The bootstrap configuration. The client follows all later ones by their certificates.
     pub bootstrap: Configuration,
     /// Where to ask for later members: replicas to which the client has links.
     pub contacts: Vec<NodeId>,
-    /// The client's secret key, the public ones of the members that the cluster started with, and its trusted checkpoint.
+    /// The client's secret key, the public keys of the bootstrap members, and its trusted checkpoint.
     pub keys: Keys,
     /// How long to wait for enough replies before a request is resent, to all replicas.
     pub retry: Duration,
@@ -116,8 +117,8 @@ pub struct ClientOutput<M> {
     pub answers: Vec<(RequestId, Bytes)>,
     /// Proposals that the client gave up.
     pub rejected: Vec<(RequestId, Rejection)>,
-    /// Set if enough replicas report that they have dropped this client's life, and all others up to this number. They
-    /// reject everything that is proposed in it; a new life needs a higher number.
+    /// Set if enough replicas report that they have dropped this client's incarnation, and all others up to this
+    /// number. They reject everything that is proposed in it; a new incarnation needs a higher number.
     pub ended: Option<u64>,
     /// Replicas whose answer differs from the accepted one. Honest replicas never do this, but it proves nothing to
     /// others.

@@ -3,15 +3,16 @@
 /// The faults that a protocol tolerates. This also decides whose answer a client accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultModel {
-    /// Nodes crash, but do not lie. A client gets its answer from the store of the node that it asked. A linearizable read
-    /// gets a read point ([`Input::Read`](crate::Input::Read)) and is served at that point.
+    /// Nodes may crash, but otherwise follow the protocol. A client gets its answer from the state machine of the node
+    /// that it asked. A linearizable read gets a read point ([`Input::Read`](crate::Input::Read)) and is served at that
+    /// point.
     Crash,
-    /// Faulty nodes may do anything, so members and clients have keys, and a client needs equal replies from enough nodes.
-    /// The protocol gets the store's answers ([`Input::Applied`](crate::Input::Applied)), sends them to the client as
-    /// messages of its own, and reports when enough nodes agree on the answer to a proposal of this node
+    /// Faulty nodes may do anything, so members and clients have keys, and a client needs equal replies from enough
+    /// nodes. The protocol gets the state machine's answers ([`Input::Applied`](crate::Input::Applied)), sends them to
+    /// the client as messages of its own, and reports when enough nodes agree on the answer to a proposal of this node
     /// ([`Output::answers`](crate::Output::answers)). Linearizable reads are ordered as commands, so there is no
-    /// [`Input::Read`](crate::Input::Read). The store remembers its answers, so that a repeated request gets the same
-    /// answer again.
+    /// [`Input::Read`](crate::Input::Read). The client table keeps the replies, so that a repeated request gets the
+    /// same answer again.
     Byzantine,
 }
 
@@ -29,7 +30,7 @@ impl FaultModel {
         members.saturating_sub(1) / self.nodes_per_fault()
     }
 
-    /// How many of the members may be Byzantine. One of any more than these is honest.
+    /// How many of the members may be Byzantine. Any larger set includes an honest one.
     pub const fn max_byzantine(self, members: usize) -> usize {
         match self {
             Self::Crash => 0,

@@ -113,7 +113,7 @@ impl MessageKind {
     }
 }
 
-/// What a message says, in a few numbers: cheap enough to note down for every message.
+/// What a message says, in a few numbers: cheap enough to record for every message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outline {
     /// The epoch that it belongs to, if any.
@@ -131,7 +131,7 @@ pub struct Outline {
 /// The positions in the order that a message is about.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scope {
-    /// None.
+    /// It is not about any slot.
     #[default]
     None,
     /// From the first to the last of these.
@@ -185,8 +185,8 @@ impl Outline {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} refused: {why}")]
 pub struct Refused {
-    /// The message's kind.
+    /// As in [`Message::kind`].
     pub kind: &'static str,
-    /// What is wrong with it.
+    /// The check that failed, for traces.
     pub why: &'static str,
 }

@@ -33,7 +33,7 @@ use crate::types::{
     CommitPoint, DataId, Digest, Epoch, Index, Lsn, NodeId, ReadId, RequestId, Time, WallTime,
 };
 
-/// A consensus protocol: a deterministic state machine (see the [module](crate) for the required items, and for the
+/// A consensus protocol: a deterministic state machine (see the [crate docs](crate) for the required items, and for the
 /// caller's duty).
 pub trait Protocol: Sized + Send + 'static {
     // Required.
@@ -58,7 +58,7 @@ pub trait Protocol: Sized + Send + 'static {
     fn recover(setup: Setup<Self::Options>, recovered: Recovered<Self::Record>)
     -> Result<Self, RecoverError>;
 
-    /// The checker for [`check`](Self::check). It remains valid when the members change.
+    /// The checker for [`check`](Self::check). It remains valid across membership changes.
     fn checker(&self) -> Self::Checker;
 
     /// Handles one input and appends the results to `out`.
@@ -126,13 +126,14 @@ pub trait Protocol: Sized + Send + 'static {
     /// Whether nodes can join and leave a running cluster.
     const RECONFIGURABLE: bool = false;
 
-    /// The newest configuration that is decided, as far as this replica knows. Unlike one that is only in its log, it is never
-    /// taken back.
+    /// The newest configuration that is decided, as far as this replica knows. Unlike one that is only in its log, it
+    /// is never taken back.
     fn decided_configuration(&self) -> &Arc<Configuration> {
         self.configuration()
     }
 
-    /// Whether a leader can hand over to any voter that [`Input::TransferLeadership`] names. The web UI then offers that.
+    /// Whether a leader can hand over to any voter that [`Input::TransferLeadership`] names. The web UI then offers
+    /// that.
     const CHOOSES_SUCCESSOR: bool = false;
 
     // Optional: restoring a backup, and recovering from the loss of a quorum.
@@ -140,13 +141,13 @@ pub trait Protocol: Sized + Send + 'static {
     /// The epoch of the state with which a new cluster starts, if it does not start empty.
     const FIRST_EPOCH: Epoch = Epoch::ZERO;
 
-    /// The records with which the log of a founding member begins, if all of them start with this snapshot.
+    /// The records with which the log of a bootstrap member begins, if all of them start with this snapshot.
     fn bootstrap_records(_member: &BootstrapMember, _snapshot: &SnapshotMeta) -> Vec<Self::Record> {
         Vec::new()
     }
 
-    /// For each of these nodes, the slots that follow its snapshot, as far as all their logs tell. They may include slots
-    /// that were never committed. So this is only for saving the data of a cluster that has lost its quorum.
+    /// For each of these nodes, the slots that follow its snapshot, as far as all their logs tell. They may include
+    /// slots that were never committed. So this is only for saving the data of a cluster that has lost its quorum.
     fn salvage(
         _trusted: &TrustedCluster,
         _remains: Vec<Remains<Self::Record>>,
@@ -162,19 +163,20 @@ pub trait Protocol: Sized + Send + 'static {
         false
     }
 
-    /// Whether this replica, which has just started, does ask others. If not, it needs the protection that all others have.
+    /// Whether this replica, which has just started, does ask others. If not, it needs the protection that all others
+    /// have.
     fn survives_old_copy(&self) -> bool {
         false
     }
 
-    /// What the replica knows to be committed, in protocols that trust a leader and do not keep this in their log. The node keeps
-    /// it for the next run.
+    /// What the replica knows to be committed, in protocols that trust a leader and do not keep this in their log. The
+    /// node keeps it for its next incarnation.
     fn commit_point(&self) -> Option<CommitPoint> {
         None
     }
 
-    /// Gives a replica that has just started the [`commit_point`](Self::commit_point) of an earlier run. It decides nothing by
-    /// it, but reports a leader that contradicts it: see [`Status::lost`].
+    /// Gives a replica that has just started the [`commit_point`](Self::commit_point) of an earlier incarnation. It
+    /// decides nothing by it, but reports a leader that contradicts it: see [`Status::lost`].
     fn remember(&mut self, _committed: CommitPoint) {}
 
     // Optional: Byzantine faults.
@@ -182,15 +184,15 @@ pub trait Protocol: Sized + Send + 'static {
     /// The faults that the protocol tolerates.
     const FAULT_MODEL: FaultModel = FaultModel::Crash;
 
-    /// The ways in which a replica can be made to lie. Empty if the protocol does not tolerate lies.
+    /// The attacks that a replica can run. Empty unless the protocol is Byzantine fault tolerant.
     const ATTACKS: &'static [AttackKind] = &[];
 
-    /// Refuses a misbehaviour that no replica supports: an unknown behaviour, or an invalid target.
+    /// Refuses an attack that no replica supports: an unknown kind, or an invalid target.
     fn check_attack(attack: &Attack) -> Result<(), String> {
         attack.check(Self::ATTACKS)
     }
 
-    /// Makes the replica lie from now on; `None` makes it honest again. Refuses whatever
+    /// Makes the replica run an attack from now on; `None` makes it honest again. Refuses whatever
     /// [`check_attack`](Self::check_attack) refuses. For test clusters only; the caller must ensure that.
     fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
         match attack {
@@ -206,20 +208,20 @@ pub trait Protocol: Sized + Send + 'static {
         Proofs::default()
     }
 
-    /// The last configuration that the `members` of [`Proofs`] prove. It may be older or weaker than the trusted checkpoint
-    /// [admits](crate::TrustedCheckpoint::admits).
+    /// The last configuration that the `members` of [`Proofs`] prove. It may be older or weaker than the trusted
+    /// checkpoint [admits](crate::TrustedCheckpoint::admits).
     fn proven_members(_trusted: &TrustedCluster, _members: &Bytes) -> Result<ProvenMembers, String> {
         Err(format!("{} does not prove its members", Self::NAME))
     }
 
-    /// Returns what a piece of evidence proves, or why it proves nothing. `members` are those of [`Proofs`]. Depends only on
-    /// its arguments.
+    /// Returns what a piece of evidence proves, or why it proves nothing. `members` are those of [`Proofs`]. Depends
+    /// only on its arguments.
     fn judge_evidence(
         _trusted: &TrustedCluster,
         _members: &Bytes,
         _piece: &Bytes,
     ) -> Result<Judgement, String> {
-        Err(format!("{} does not use signatures, so there is no evidence of lies", Self::NAME))
+        Err(format!("{} does not use signatures, so there is no evidence of attacks", Self::NAME))
     }
 }
 
@@ -230,18 +232,18 @@ pub struct NoOptions {}
 /// Everything that a replica needs to know in addition to the contents of its disk. `O` is [`Protocol::Options`].
 #[derive(Clone, Debug)]
 pub struct Setup<O> {
-    /// This replica.
+    /// The id of this replica among the members.
     pub id: NodeId,
     /// The cluster that it belongs to: part of everything that is signed.
     pub cluster_id: u64,
     /// This replica's secret key and the public keys of all members and clients. The ids of clients are above the
     /// members'. Empty if the protocol does not use signatures.
     pub keys: Keys,
-    /// The members that the cluster started with. Empty on a node that joined later: it learns them from the others.
+    /// The bootstrap configuration. Empty on a node that joined later: it learns them from the others.
     pub configuration: Configuration,
     /// This replica's data directory.
     pub data: DataId,
-    /// Identifies this run of the node; larger than in every earlier run.
+    /// Grows with every start of the node.
     pub incarnation: u64,
     /// Whether the data directory was used before.
     pub restarted: bool,
@@ -258,7 +260,8 @@ pub struct Setup<O> {
 }
 
 impl<O> Setup<O> {
-    /// The first start of one of these founding members, without keys. For tests and examples that drive a replica by hand.
+    /// The first start of one of these bootstrap members, without keys. For tests and examples that drive a replica by
+    /// hand.
     pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>, options: O) -> Self {
         Self {
             id,
@@ -277,12 +280,12 @@ impl<O> Setup<O> {
     }
 }
 
-/// A founding member of a new cluster.
+/// A bootstrap member of a new cluster.
 #[derive(Clone, Debug)]
 pub struct BootstrapMember {
-    /// The member.
+    /// The member whose log is being written.
     pub id: NodeId,
-    /// The cluster.
+    /// As in [`Setup::cluster_id`].
     pub cluster_id: u64,
     /// As in [`Setup::keys`].
     pub keys: Keys,
@@ -291,7 +294,7 @@ pub struct BootstrapMember {
 /// The contents of a replica's disk.
 #[derive(Clone, Debug)]
 pub struct Recovered<R> {
-    /// The newest durable snapshot. The store has already been loaded from it.
+    /// The newest durable snapshot. The state machine has already been loaded from it.
     pub snapshot: Option<SnapshotMeta>,
     /// All records that are still in the log, in order. Some may be older than the snapshot, because the log is only
     /// cut at segment boundaries.
@@ -307,10 +310,10 @@ impl<R> Default for Recovered<R> {
     }
 }
 
-/// The slots that follow the snapshot of a node that does not run.
+/// The slots that follow the snapshot of a stopped node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Salvaged {
-    /// The slots, in order and without a gap, exactly as a running replica would hand them to its store.
+    /// The slots, in order and without a gap, exactly as a running replica would hand them to its state machine.
     pub slots: Vec<Committed>,
     /// The last slot that is known to be committed.
     pub committed: Index,
@@ -324,18 +327,19 @@ pub struct Salvaged {
 pub struct RecoverError {
     /// The record that shows the contradiction.
     pub lsn: Lsn,
-    /// What is wrong.
+    /// The contradiction, as a sentence for the operator.
     pub why: String,
 }
 
-/// A command on its way to the store. The protocol does not interpret it, unless it is a [membership change](crate::MembershipChange).
+/// A command on its way to the state machine. The protocol does not interpret it, unless it is a [membership
+/// change](crate::MembershipChange).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Proposal {
-    /// Its unique id.
+    /// The key for deduplication: it stays the same across retries.
     pub id: RequestId,
     /// The proposer's wall-clock time, for display.
     pub time: WallTime,
-    /// An encoded command of the store.
+    /// An encoded command of the state machine.
     pub command: Bytes,
 }
 
@@ -354,12 +358,12 @@ impl<M> Checked<M> {
         P::check(checker, from, message).map(Self)
     }
 
-    /// The message.
+    /// Unwraps the message, for a handler.
     pub fn into_inner(self) -> M {
         self.0
     }
 
-    /// The message.
+    /// Borrows the message, for traces and counters.
     pub fn get(&self) -> &M {
         &self.0
     }
@@ -374,16 +378,18 @@ pub enum Input<M> {
     /// Clients of this node propose these commands: everything that was waiting, as one batch. Each command ends with
     /// its execution or with a rejection.
     Propose(Vec<Proposal>),
-    /// Clients of this node request a linearizable read point, one for all of these ids. Only with [`FaultModel::Crash`].
+    /// Clients of this node request a linearizable read point, one for all of these ids. Only with
+    /// [`FaultModel::Crash`].
     Read(Vec<ReadId>),
     /// The deadline may have passed.
     Timeout,
     /// All records up to this one are on disk. The number may be the same as before, if this only answers
     /// [`Output::probe`].
     Durable(Lsn),
-    /// The state machine has applied all slots up to `index`. Under BFT, `outcomes` has its reply to each proposal applied since the last report, in order.
+    /// The state machine has applied all slots up to `index`. Under BFT, `outcomes` has its reply to each proposal
+    /// applied since the last report, in order.
     Applied { index: Index, outcomes: Vec<(RequestId, Outcome)> },
-    /// What the store knows about the requests in [`Output::request_status`].
+    /// What the client table knows about the requests in [`Output::request_status`].
     RequestStatuses(Vec<(RequestId, RequestStatus)>),
     /// The digest of the requested checkpoint at `index` is ready, and its state is kept in memory.
     Checkpointed { index: Index, digest: Digest },
@@ -412,15 +418,15 @@ pub struct Output<M, R> {
     pub probe: bool,
     /// Messages to other replicas.
     pub messages: Vec<Outgoing<M>>,
-    /// Committed slots for the store, in order.
+    /// Committed slots for the state machine, in order.
     pub committed: Vec<Committed>,
-    /// Answers to [`Input::Read`]: serve each from the store once it has executed up to the index.
+    /// Answers to [`Input::Read`]: serve each from the state machine once it has executed up to the index.
     pub reads: Vec<(ReadId, Result<Index, Rejection>)>,
-    /// Proposals of this node that end without an answer from the store.
+    /// Proposals of this node that end without an answer from the state machine.
     pub rejected: Vec<(RequestId, Rejection)>,
     /// Proposals of this node with the answer that enough nodes agree on. Only with [`FaultModel::Byzantine`].
     pub answers: Vec<(RequestId, Bytes)>,
-    /// Requests whose state in the store the protocol needs to know. Only with [`FaultModel::Byzantine`].
+    /// Requests whose status in the client table the protocol needs. Only with [`FaultModel::Byzantine`].
     pub request_status: Vec<RequestId>,
     /// Compute a digest of the state at this index, the last one in `committed` so far. Keep the state in memory until
     /// it is released, so that pieces of it can be read and it can be saved. Keeping it takes memory in proportion to
@@ -463,9 +469,9 @@ impl<M, R> Default for Output<M, R> {
 /// A message to another replica, or to a client where clients take part in the protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outgoing<M> {
-    /// The receiver.
+    /// A member, or under BFT also a client.
     pub to: NodeId,
-    /// The message.
+    /// It may be lost, repeated or reordered on its way.
     pub message: M,
     /// Send the message once the log is durable up to this record; [`Lsn::ZERO`] if it promises nothing.
     pub after: Lsn,
@@ -474,7 +480,7 @@ pub struct Outgoing<M> {
 /// One slot of the order that the cluster agreed on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// Its index.
+    /// One more than that of the slot before it.
     pub index: Index,
     /// The epoch in which it was first proposed.
     pub epoch: Epoch,
@@ -491,7 +497,7 @@ impl Committed {
     }
 }
 
-/// The store's answer to a proposal.
+/// The state machine's answer to a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Outcome {
     /// The answer, from now or from an earlier execution of the same request: the same bytes on every honest replica.
@@ -500,17 +506,18 @@ pub enum Outcome {
     /// The request was executed before, but its answer is no longer kept; or it is too old to tell.
     #[codec(tag = 0)]
     Forgotten,
-    /// The store has dropped the life of the client that sent the request, or its number is below that of a dropped one.
-    /// The store executes nothing more from that life, and cannot tell whether it executed this request earlier.
+    /// The client table has dropped the incarnation of the client that sent the request, or its number is below that of
+    /// a dropped one. The replica executes nothing more from that incarnation, and cannot tell whether it executed this
+    /// request earlier.
     #[codec(tag = 2)]
     IncarnationEnded {
-        /// The highest dropped life of that client. A new life needs a higher number.
+        /// The highest dropped incarnation of that client. A new incarnation needs a higher number.
         newest: u64,
     },
 }
 
 impl Outcome {
-    /// The store's answer, if it is known.
+    /// The state machine's answer, if it is known.
     pub const fn answer(&self) -> Option<&Bytes> {
         match self {
             Self::Answered(answer) => Some(answer),
@@ -519,7 +526,7 @@ impl Outcome {
     }
 }
 
-/// What the store knows about a request.
+/// What the client table knows about a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestStatus {
     /// It has not executed the request yet.
@@ -528,11 +535,11 @@ pub enum RequestStatus {
     Executed(Outcome),
 }
 
-/// Why a proposal or read gets no answer from the store.
+/// Why a proposal or read gets no answer from the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct Rejection {
-    /// The reason.
+    /// What the client is told.
     pub reason: RejectReason,
     /// If `true`, the request was not executed and never will be. If `false`, it may be executed, now or later.
     pub never_executed: bool,
@@ -544,11 +551,11 @@ pub struct Rejection {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{name} {why}")]
 pub struct InvalidOption {
-    /// Its name.
+    /// Its key in the protocol's section of `cluster.toml`.
     pub name: String,
     /// What is wrong with it, as the rest of a sentence that begins with the name.
     pub why: String,
-    /// Another setting that does not go with it.
+    /// Another setting that it conflicts with.
     pub other: Option<&'static str>,
 }
 
@@ -558,7 +565,7 @@ impl InvalidOption {
         Self { name: name.into(), why: why.into(), other: None }
     }
 
-    /// Adds the setting that does not go with it.
+    /// Adds the setting that it conflicts with.
     #[must_use]
     pub fn beside(self, other: &'static str) -> Self {
         Self { other: Some(other), ..self }
@@ -589,7 +596,7 @@ pub enum RejectReason {
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
-    /// The members cannot be changed like this, or not now.
+    /// The membership change is invalid, or cannot begin now.
     #[error("{0}")]
     MembershipChange(MembershipError),
 }

@@ -5,10 +5,10 @@ use crate::keys::PublicKey;
 use crate::membership::configuration::Tally;
 use crate::types::{DataId, Index, Lsn, NodeId};
 
-/// What is left on the disk of a node that does not run.
+/// What is left on the disk of a stopped node.
 #[derive(Clone, Debug)]
 pub struct Remains<R> {
-    /// The node.
+    /// The member that the disk belongs to.
     pub id: NodeId,
     /// The id of its data directory, unless the directory is known to have lost records. Only intact directories count
     /// towards a quorum.
@@ -28,6 +28,6 @@ pub enum Incomplete {
     NoQuorum(Tally),
     /// There is proof that the cluster got beyond this slot, but what follows it is missing.
     After(Index),
-    /// No log proves last members that the trusted checkpoint admits, so it is not known what a quorum is.
+    /// No log proves a last configuration that the trusted checkpoint admits, so it is not known what a quorum is.
     UnprovenMembers,
 }

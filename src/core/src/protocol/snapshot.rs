@@ -1,4 +1,4 @@
-//! Snapshots of the store's state, as protocols name and transfer them.
+//! Snapshots of the replicated state, as protocols name and transfer them.
 
 use bytes::Bytes;
 
@@ -49,7 +49,7 @@ pub struct PieceRequest {
     pub to: NodeId,
     /// The index of the state: one that is kept, or one that was reported as saved and has not been replaced since.
     pub index: Index,
-    /// The number of the piece.
+    /// From 0, which is the manifest.
     pub number: u32,
 }
 
@@ -60,7 +60,7 @@ pub struct SnapshotPiece {
     pub peer: NodeId,
     /// The snapshot that it belongs to.
     pub meta: SnapshotMeta,
-    /// The number of the piece.
+    /// From 0, which is the manifest.
     pub number: u32,
     /// Its content; `None` if the requested snapshot no longer exists: request a newer one.
     pub data: Option<Bytes>,
@@ -69,7 +69,7 @@ pub struct SnapshotPiece {
 /// A piece of a peer's snapshot to store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Install {
-    /// The piece.
+    /// Not yet verified against the digest.
     pub piece: SnapshotPiece,
     /// Whether the snapshot replaces the state even if the state is newer, because that state is wrong.
     pub repair: bool,
@@ -81,7 +81,7 @@ pub struct Install {
 pub enum InstallProgress {
     /// All pieces below `next` of the snapshot at `index` are stored.
     Stored { index: Index, next: u32 },
-    /// The snapshot is complete, verified and durable, and has replaced the store's state.
+    /// The snapshot is complete, verified and durable, and has replaced the replicated state.
     Done(SnapshotMeta),
     /// The snapshot at `index` could not be stored or does not match its digest. The received pieces are discarded.
     Failed { index: Index, why: String },

@@ -10,9 +10,9 @@ use crate::types::{Epoch, Index, NodeId};
 /// How a replica sees itself and the cluster, in neutral terms.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// Its role.
+    /// [`Vocabulary::role`](crate::Vocabulary::role) gives the protocol's own term for it.
     pub role: Role,
-    /// Its epoch.
+    /// Its current term or view.
     pub epoch: u64,
     /// The leader, as far as the replica knows.
     pub leader: Option<u64>,
@@ -20,7 +20,7 @@ pub struct Status {
     pub last: u64,
     /// The highest index that it knows to be committed.
     pub committed: u64,
-    /// The highest index that its store has executed.
+    /// The highest index that its state machine has executed.
     pub applied: u64,
     /// The index of its newest durable snapshot.
     pub snapshot: u64,
@@ -30,7 +30,7 @@ pub struct Status {
     pub peers: Vec<PeerStatus>,
     /// The reasons why it is not healthy; empty if it is.
     pub why: Vec<String>,
-    /// The replicas that it can prove to lie, in ascending order of ids. Anyone can check the proof.
+    /// The replicas that it can prove to be Byzantine, in ascending order of ids. Anyone can check the proof.
     pub convicted: Vec<Conviction>,
     /// The replicas that it suspects, in ascending order of ids: because of its own observations, which it cannot prove
     /// to others.
@@ -41,8 +41,8 @@ pub struct Status {
     /// The snapshot that it is receiving.
     #[serde(default)]
     pub receiving: Option<Receiving>,
-    /// Set for the rest of the run once it has found that the cluster has lost committed slots. This takes a fault outside the
-    /// fault model, such as an older copy of a data directory that nobody has noticed.
+    /// Set until the next restart once it has found that the cluster has lost committed slots. This takes a fault
+    /// outside the fault model, such as an older copy of a data directory that nobody has noticed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<LostCommit>,
 }
@@ -52,7 +52,7 @@ pub struct Status {
 pub struct LostCommit {
     /// The last one that this replica knows of.
     pub index: u64,
-    /// Whether its store has executed some of them, so that it differs from the stores of the others.
+    /// Whether its state machine has executed some of them, so that its state differs from that of the others.
     pub is_executed: bool,
 }
 
@@ -63,16 +63,16 @@ pub struct Receiving {
     pub index: u64,
     /// The size of the pieces so far, in bytes.
     pub bytes: u64,
-    /// Their number.
+    /// The number of pieces so far.
     pub pieces: u32,
     /// The number of all pieces.
     pub total: u32,
 }
 
-/// Proof that another replica lied: messages with its signature that contradict each other.
+/// Proof that another replica is Byzantine: messages with its signature that contradict each other.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conviction {
-    /// The replica that lied.
+    /// The node id of the Byzantine replica.
     pub id: u64,
     /// The number of pieces of evidence kept against it.
     pub pieces: u64,
@@ -128,7 +128,7 @@ impl Role {
 /// How a leader sees a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
-    /// The peer.
+    /// The peer's node id.
     pub id: u64,
     /// The highest index that it is known to have stored.
     pub matched: u64,
@@ -150,7 +150,8 @@ pub enum TraceEvent {
     Follows { leader: NodeId, epoch: Epoch },
     /// A message of this `kind` had no effect.
     Ignored { from: NodeId, kind: &'static str, why: &'static str },
-    /// The replica obtained proof that `accused` signed `what`, such as `two PREPAREs for view 0, sequence 7`. `from` sent the proof, or is this replica if it found the proof itself.
+    /// The replica obtained proof that `accused` signed `what`, such as `two PREPAREs for view 0, sequence 7`. `from`
+    /// sent the proof, or is this replica if it found the proof itself.
     Convicted { accused: NodeId, from: NodeId, what: String },
     /// Any other event at an index, such as `took a snapshot`.
     Noted { what: &'static str, index: Index },

@@ -21,7 +21,7 @@ impl Fingerprint {
         Self(value)
     }
 
-    /// The value.
+    /// The hash of everything added so far.
     pub fn value(self) -> u64 {
         self.0
     }

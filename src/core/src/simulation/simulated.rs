@@ -29,7 +29,8 @@ pub type CheckResult<T = ()> = Result<T, Violation>;
 pub trait Simulated: Protocol {
     // Required.
 
-    /// Checks the protocol's invariants over all nodes of a run. With `()`, only those that hold for every protocol are checked.
+    /// Checks the protocol's invariants over all nodes of a run. With `()`, only those that hold for every protocol are
+    /// checked.
     type InvariantChecker: InvariantChecker<Self>;
 
     // Optional: the clusters and their load.
@@ -57,11 +58,12 @@ pub trait Simulated: Protocol {
         usual
     }
 
-    /// The longest time that the archive needs for a piece of a snapshot in runs with slow snapshots, in microseconds.
-    /// The log should grow in the meantime, but the archive must keep up.
+    /// The longest time that the snapshot store needs for a piece of a snapshot in runs with slow snapshots, in
+    /// microseconds. The log should grow in the meantime, but the snapshot store must keep up.
     const SLOW_PIECE_US: u64 = 300_000;
 
-    /// How long a sync may take once the faults have ended, in microseconds. The cluster must still keep up with its clients.
+    /// How long a sync may take once the faults have ended, in microseconds. The cluster must still keep up with its
+    /// clients.
     fn slowest_sync(_options: &Self::Options) -> u64 {
         u64::MAX
     }
@@ -115,7 +117,7 @@ pub trait Simulated: Protocol {
     }
 
     /// The maximum number of messages of `nodes` nodes during `time_us` microseconds if nothing fails. `calls` is the
-    /// number of calls of clients, or of slots if there are more, because liars send requests, too.
+    /// number of calls of clients, or of slots if there are more, because adversaries send requests, too.
     fn most_messages(_nodes: u64, _calls: u64, _time_us: u64) -> Option<u64> {
         None
     }
@@ -141,7 +143,7 @@ pub trait Simulated: Protocol {
 
     // Optional: Byzantine faults.
 
-    /// The [behaviours](Protocol::ATTACKS) of adversaries: those that the protocol tolerates.
+    /// The [attacks](Protocol::ATTACKS) of adversaries: those that the protocol tolerates.
     const TOLERATED_ATTACKS: &'static [&'static str] = &[];
 
     /// How long a faulty node can keep all others waiting if it is the next leader, in microseconds.
@@ -158,8 +160,8 @@ pub trait Simulated: Protocol {
 /// Checks the protocol's invariants. It is informed of every effect of every node and keeps what it needs, so that the
 /// cost of a check depends only on what the step changed. Only [`new`](Self::new) is required.
 pub trait InvariantChecker<P: Protocol>: Send {
-    /// Starts with all nodes empty. The cluster starts with the first `bootstrap` of them. Most events of `adversaries` are
-    /// not reported, because no invariant applies to them.
+    /// Starts with all nodes empty. The cluster starts with the first `bootstrap` of them. Most events of `adversaries`
+    /// are not reported, because no invariant applies to them.
     fn new(nodes: &[NodeId], bootstrap: usize, adversaries: &[NodeId]) -> Self;
 
     /// The node's protocol wrote a record, which is not durable yet.
@@ -189,10 +191,10 @@ pub trait InvariantChecker<P: Protocol>: Send {
         Ok(())
     }
 
-    /// A message of `from` has passed the node's checks and is handled in the next step. It may come from a liar.
+    /// A message of `from` has passed the node's checks and is handled in the next step. It may come from an adversary.
     fn arrived(&mut self, _node: NodeId, _from: NodeId, _message: &P::Message) {}
 
-    /// The node hands a slot to its store.
+    /// The node hands a slot to its state machine.
     fn committed(&mut self, _node: NodeId, _slot: &Committed) -> CheckResult {
         Ok(())
     }
@@ -200,7 +202,7 @@ pub trait InvariantChecker<P: Protocol>: Send {
     /// Clients of the node propose these commands.
     fn proposed(&mut self, _node: NodeId, _proposals: &[Proposal]) {}
 
-    /// The node's store has executed these requests with these outcomes. Only for protocols whose clients count votes.
+    /// The node's state machine has executed these requests with these outcomes. Only under BFT.
     fn executed(&mut self, _node: NodeId, _outcomes: &[(RequestId, Outcome)]) -> CheckResult {
         Ok(())
     }

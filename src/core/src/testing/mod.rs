@@ -15,8 +15,8 @@ use crate::{
     Protocol, RecoverError, Recovered, Refused, Setup, Status, Time,
 };
 
-/// The first 16 hexadecimal digits of the SHA-256 of the samples' encodings, for tests that pin a format. Also checks that
-/// each encoding can be decoded.
+/// The first 16 hexadecimal digits of the SHA-256 of the samples' encodings, for tests that pin a format. Also checks
+/// that each encoding can be decoded.
 pub fn encoding_digest<T: Encode + Decode>(samples: &[T]) -> String {
     let mut all = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
     for bytes in samples.iter().map(Encode::to_bytes) {

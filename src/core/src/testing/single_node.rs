@@ -1,4 +1,4 @@
-//! A cluster of one node whose clients count votes. It orders each request immediately, and its own answer is enough.
+//! A BFT cluster of one node. It orders each request immediately, and its own answer is enough.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use crate::{
     RejectReason, Rejection, RequestId, RequestStatus, Setup, Status, Time,
 };
 
-/// The protocol.
+/// A BFT protocol with f = 0.
 #[derive(Debug)]
 pub struct SingleNode {
     /// The last slot that it committed.
     committed: Index,
-    /// The store's answers about earlier requests.
+    /// The client table's statuses of earlier requests.
     pub request_statuses: Vec<(RequestId, RequestStatus)>,
     /// Whether it answers with bytes that are not a valid reply.
     babbles: bool,
@@ -66,7 +66,7 @@ impl Protocol for SingleNode {
             }),
             Input::RequestStatuses(requests) => self.request_statuses.extend(requests),
             Input::Install(InstallProgress::Done(meta)) => self.committed = meta.index,
-            Input::Read(_) => panic!("reads are ordered as commands if clients count votes"),
+            Input::Read(_) => panic!("reads are ordered as commands under BFT"),
             _ => {}
         }
     }

@@ -4,10 +4,10 @@
 //! addresses. The receiver is named too, because the caller counts a response as coming from the replica that it meant
 //! to call: a vote counted for the wrong replica could elect two leaders.
 //!
-//! Who a member is, only its certificate proves. Clients need none, so they sign the introduction with their
-//! key. The signature covers the receiver, so it is of no use with any other.
+//! Only its certificate proves a member's identity. Clients need none, so they sign the introduction with their key.
+//! The signature covers the receiver, so it is of no use with any other.
 //!
-//! The decision needs no I/O. The simulator asks it about strangers.
+//! The decision needs no I/O. The simulator uses it for unauthenticated peers.
 
 use super::Subject;
 use crate::{Keys, NodeId, Signature};
@@ -18,7 +18,7 @@ const DOMAIN: &[u8] = b"consensusctl stream 2";
 /// What identifies this end of the links.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// The cluster.
+    /// Callers from other clusters are refused.
     pub cluster_id: u64,
     /// The replica or client.
     pub me: NodeId,
@@ -43,7 +43,7 @@ pub struct Introduction {
     pub callee: NodeId,
     /// Which of the processes that run, or ran, as this caller.
     pub instance: u64,
-    /// Its pid.
+    /// The caller's pid on its own host.
     pub process: u32,
     /// The caller's signature, if it has a key.
     pub signature: Option<Signature>,

@@ -26,8 +26,8 @@ impl Lane {
 ///
 /// [`CanonicalWire`] implements it for protocols that need no proto file of their own.
 pub trait Wire: Protocol<Message: Sync> {
-    /// The service's full name in its proto file, as `package.Service`. The package must begin with `consensusctl.`: that
-    /// is how a node's port tells the calls of peers from those of clients.
+    /// The service's full name in its proto file, as `package.Service`. The package must begin with `consensusctl.`:
+    /// that is how a node's port tells the calls of peers from those of clients.
     const SERVICE: &'static str;
     /// The names of its RPCs.
     const LANES: &'static [&'static str];
@@ -38,8 +38,8 @@ pub trait Wire: Protocol<Message: Sync> {
     /// The lane on which a message is sent.
     fn lane(message: &Self::Message) -> Lane;
 
-    /// The incarnation of the client that makes this request, or to which this is a reply. It distinguishes the processes
-    /// that share a key. `None` for all other messages.
+    /// The incarnation of the client that makes this request, or to which this is a reply. It distinguishes the
+    /// processes that share a key. `None` for all other messages.
     fn incarnation(_message: &Self::Message) -> Option<u64> {
         None
     }
@@ -51,8 +51,8 @@ pub trait Wire: Protocol<Message: Sync> {
     fn decode(lane: Lane, buf: impl Buf) -> Result<Self::Message, Malformed>;
 }
 
-/// A protocol whose messages are sent in their canonical encoding, all on one lane, so that a large message delays the ones
-/// behind it. Clients do not take part. An empty implementation of this trait gives the protocol its [`Wire`].
+/// A protocol whose messages are sent in their canonical encoding, all on one lane, so that a large message delays the
+/// ones behind it. Clients do not take part. An empty implementation of this trait gives the protocol its [`Wire`].
 pub trait CanonicalWire: Protocol<Message: Encode + Decode + Sync> {}
 
 impl<P: CanonicalWire> Wire for P {

@@ -4,15 +4,15 @@ use std::fmt;
 
 use crate::NodeId;
 
-/// The domain of the names in certificates. Nobody else can use it, so no host is called like a subject.
+/// The domain of the names in certificates. Nobody else can use it, so no host name collides with a subject.
 pub const SUBJECT_DOMAIN: &str = ".consensusctl.internal";
 
-/// Who has a certificate.
+/// The owner of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
     /// A member of the cluster.
     Node(NodeId),
-    /// Whoever may inject faults.
+    /// The operator, who may inject faults.
     Operator,
 }
 

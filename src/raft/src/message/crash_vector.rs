@@ -6,25 +6,25 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use consensusctl_core::{Decode, DecodeError, Encode, NodeId, Reader};
 
-/// The newest run of each server that one has heard of, its own included. Empty unless a server of the cluster has
-/// [strict protection](crate::RollbackProtection::Strict).
+/// The newest incarnation of each server that one has heard of, its own included. Empty unless a server of the cluster
+/// has [strict protection](crate::RollbackProtection::Strict).
 ///
 /// Source: Michael, Ports, Sharma and Szekeres, "Recovering Shared Objects Without Stable Storage", DISC 2017.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CrashVector(Option<Arc<BTreeMap<NodeId, u64>>>);
 
 impl CrashVector {
-    /// Whether no run is known.
+    /// Whether no incarnation is known.
     pub const fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    /// The newest known run of a server: its incarnation, or zero if none is known.
+    /// The newest known incarnation of a server, or zero if none is known.
     pub(crate) fn incarnation_of(&self, id: NodeId) -> u64 {
         self.0.as_ref().and_then(|incarnations| incarnations.get(&id)).copied().unwrap_or_default()
     }
 
-    /// The runs, in ascending order of the servers' ids.
+    /// The incarnations, in ascending order of the servers' ids.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, u64)> {
         self.0
             .iter()
@@ -32,7 +32,7 @@ impl CrashVector {
             .map(|(id, incarnation)| (*id, *incarnation))
     }
 
-    /// Notes a run. Returns whether it is newer than those known before.
+    /// Notes an incarnation. Returns whether it is newer than those known before.
     pub(crate) fn note(&mut self, id: NodeId, incarnation: u64) -> bool {
         let is_newer = incarnation > self.incarnation_of(id);
         if is_newer {

@@ -21,7 +21,8 @@ use crate::storage::record::{Entry, HEADER_BYTES, Term, proposal_size};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     pub(crate) term: Term,
-    /// The runs that the sender has heard of. Only messages that count towards a quorum, or ask for that, have it.
+    /// The incarnations that the sender has heard of. Only messages that count towards a quorum, or ask for that, have
+    /// it.
     pub(crate) crash_vector: CrashVector,
     pub(crate) body: Body,
 }
@@ -54,13 +55,13 @@ pub(crate) enum Body {
     /// nothing from the request, because it may arrive late, when the sender of the request leads again in a later
     /// term.
     TermOver(Rpc),
-    /// A server that has restarted in this run asks what the receiver knows (see `rollback`).
+    /// A server that has restarted as this incarnation asks what the receiver knows (see `rollback`).
     Recovery(u64),
     RecoveryResponse(RecoveryResponse),
 }
 
 impl Body {
-    /// Whether quorums are formed from such messages, or from the answers to them in a later run.
+    /// Whether quorums are formed from such messages, or from the answers to them in a later incarnation.
     pub(crate) const fn counts(&self) -> bool {
         matches!(
             self,
@@ -114,7 +115,7 @@ pub(crate) struct AppendEntries {
     pub(crate) commit: Index,
     /// The leader's newest round of read confirmation at the time of sending; grows within a term.
     pub(crate) round: u64,
-    /// Whether the leader wants a response. It does not for a mere notice of a higher commit index.
+    /// Whether the leader wants a response. It does not for a message that only announces a higher commit index.
     pub(crate) reply: bool,
     /// The entries, with consecutive indices from `prev_index + 1`.
     pub(crate) entries: Vec<Entry>,
@@ -196,9 +197,9 @@ pub(crate) struct ForwardRejected {
 /// an earlier attempt is not mistaken for an answer to this one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Attempt {
-    /// Identifies the run of the server.
+    /// Grows with every start of the server.
     pub(crate) incarnation: u64,
-    /// The number of the attempt in that run.
+    /// The number of the attempt in that incarnation.
     pub(crate) counter: u64,
 }
 

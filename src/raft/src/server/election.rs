@@ -149,8 +149,8 @@ impl Server {
         }
     }
 
-    /// A server that was removed gets no more messages, and may not know why. It asks for votes that it cannot use, because
-    /// the answer says whether it was removed.
+    /// A server that was removed gets no more messages, and may not know why. It asks for votes that it cannot use,
+    /// because the answer says whether it was removed.
     fn ask_whether_removed(&self, out: &mut Out) {
         let believes = self.configuration().get(self.id).is_some() && self.election.removed.is_none();
         if believes && !self.messages_blocked() {
@@ -276,7 +276,8 @@ impl Raft {
         }
     }
 
-    /// §5.2, §5.4.1: at most one vote per term, and only for a candidate whose log is at least as up to date.
+    /// Grants or refuses a vote (§5.2, §5.4.1): at most one vote per term, and only for a candidate whose log is at
+    /// least as up to date.
     pub(crate) fn on_request_vote(&mut self, from: NodeId, request: &RequestVote, out: &mut Out) {
         let server = &mut self.server;
         let last = (request.last_term, request.last_index);
@@ -292,6 +293,7 @@ impl Raft {
         };
         let granted = !has_live_leader && up_to_date && may_vote && server.is_trusted();
         if granted && !request.pre_vote {
+            // The vote is granted here.
             assert!(!server.is_leader(), "a leader has voted for itself");
             if server.election.voted_for.is_none() {
                 server.election.voted_for = Some(from);

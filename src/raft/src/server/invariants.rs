@@ -1,4 +1,4 @@
-//! The invariants within one server, with the numbers of the [module docs](crate).
+//! The invariants within one server, with the numbers of the [crate docs](crate).
 //!
 //! [`Raft::assert_invariants`] runs after each input. Its cost does not depend on the length of the log. Tests and the
 //! simulator also call [`Raft::assert_log_invariants`] each time, which reads the whole log. Between the two, an

@@ -111,8 +111,8 @@ impl Leading<'_> {
         self.server.append_to_log(Entry { index, term, payload }, out);
     }
 
-    /// Starts the term with a no-op (§5.3, Diss. §6.4). The first leader of a cluster writes down the members instead, for
-    /// those that join later.
+    /// Starts the term with a no-op (§5.3, Diss. §6.4). The first leader of a cluster appends the configuration
+    /// instead, for those that join later.
     fn start_term(&mut self, handed_over: bool, out: &mut Out) {
         let configuration = self.server.configuration();
         if configuration.index == Index::ZERO {
@@ -128,8 +128,8 @@ impl Leading<'_> {
         }
     }
 
-    /// The leader's periodic work: check-quorum, its own disk, transfers, heartbeats, retries of snapshots, and changes of
-    /// the members.
+    /// The leader's periodic work: check-quorum, its own disk, transfers, heartbeats, retries of snapshots, and
+    /// membership changes.
     pub(crate) fn on_timeout(&mut self, out: &mut Out) -> Result<(), StepDown> {
         self.on_transfer_timeout(out)?;
         let server = &mut *self.server;

@@ -1,9 +1,9 @@
 //! Notices that committed entries were lost, which takes a fault outside the fault model.
 //!
-//! If a server forgets what it has acknowledged and nobody notices it, a leader can be elected that lacks committed entries. It
-//! then replaces them on the servers that still have them. These cannot undo that election, but they must not keep silent. The
-//! check needs no log, only a [`CommitPoint`]: by leader completeness (§5.4.3), the log of every leader from its term on goes
-//! through it, and terms never decrease along a log.
+//! If a server forgets what it has acknowledged and nobody notices it, a leader can be elected that lacks committed
+//! entries. It then replaces them on the servers that still have them. These cannot undo that election, but they must
+//! not keep silent. The check needs no log, only a [`CommitPoint`]: by leader completeness (§5.4.3), the log of every
+//! leader from its term on goes through it, and terms never decrease along a log.
 //!
 //! Left out: a leader's snapshot that ends after the commit point says nothing about the entries in it.
 

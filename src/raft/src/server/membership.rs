@@ -1,4 +1,4 @@
-//! Changes of the members (§6, Diss. §4), always by joint consensus.
+//! Membership changes (§6, Diss. §4), always by joint consensus.
 //!
 //! A server uses the newest configuration in its log, whether or not it is committed. If the entry is replaced, the
 //! configuration before it applies again. [`Configuration`] decides what the next step of a change is. This module
@@ -40,8 +40,8 @@ impl Configurations {
         later.chain(self.history.front()).next().expect("there is always one")
     }
 
-    /// The newest one that is known to be committed. A leader appends one only when the one before it is, so this holds for the
-    /// second newest even after a restart, when `commit_index` is that of the snapshot.
+    /// The newest one that is known to be committed. A leader appends one only when the one before it is, so this holds
+    /// for the second newest even after a restart, when `commit_index` is that of the snapshot.
     pub(crate) fn decided(&self, commit_index: Index) -> &Arc<Configuration> {
         let second_newest = self.history.iter().rev().nth(1).map_or(Index::ZERO, |one| one.index);
         self.at(commit_index.max(second_newest))
@@ -87,8 +87,8 @@ impl Server {
         self.configurations.latest()
     }
 
-    /// Whether a configuration that is not replaced for certain names this server's data directory. Otherwise, the server may
-    /// have forgotten votes and acknowledgements, so it must not vote.
+    /// Whether a configuration that may still apply names this server's data directory. Otherwise, the server may have
+    /// forgotten votes and acknowledgements, so it must not vote.
     pub(crate) fn is_trusted(&self) -> bool {
         self.configurations.since(self.commit_index).any(|one| one.trusts(self.id, self.data))
     }
@@ -158,8 +158,8 @@ impl Leading<'_> {
         }
     }
 
-    /// Whether a server has responded to this leader recently, with the data that the configuration names. If it was not
-    /// heard in this term, it may have lost its data, and a quorum that needs it would never agree.
+    /// Whether a server has responded to this leader recently, with the data that the configuration names. If it was
+    /// not heard in this term, it may have lost its data, and a quorum that needs it would never agree.
     fn responds(&self, id: NodeId) -> bool {
         let trusted = |data| self.server.configuration().trusts(id, data);
         let responds = |peer: &Progress| self.server.is_active(peer) && peer.data.is_some_and(trusted);

@@ -1,10 +1,11 @@
 //! [`Raft`]: a [`Server`], which is what every role has and does, together with its role.
 //!
-//! There is one file for each concern, with the state, the rules and the handlers of that concern in all roles. These files
-//! and this one import each other, and that stays so. Raft's rules act on one term, one log and one role, and call each
-//! other in a circle: an election makes a leader, a leader hands over, and a handover starts an election. Moving the state
-//! into files of its own would hide that circle instead of removing it, and would make the private fields of each concern
-//! visible to all others. `protocol` dispatches the inputs to the handlers, which do not import it.
+//! There is one file for each concern, with the state, the rules and the handlers of that concern in all roles. These
+//! files and this one import each other, and that stays so. Raft's rules act on one term, one log and one role, and
+//! call each other in a circle: an election makes a leader, a leader hands over, and a handover starts an election.
+//! Moving the state into files of its own would hide that circle instead of removing it, and would make the private
+//! fields of each concern visible to all others. `protocol` dispatches the inputs to the handlers, which do not import
+//! it.
 
 pub(crate) mod election;
 mod follower;
@@ -79,7 +80,7 @@ pub(crate) struct Server {
     pub(crate) disk: Disk,
     pub(crate) commit_index: Index,
     pub(crate) applied: Index,
-    /// The newest one of this run, or of earlier ones.
+    /// The newest one of this incarnation, or of earlier ones.
     pub(crate) commit_point: Option<CommitPoint>,
     pub(crate) lost: Option<LostCommit>,
 
@@ -263,8 +264,8 @@ impl Server {
         self.draw_election_timeout(1);
     }
 
-    /// The same after a message from the leader. Clients wait for this timeout if the leader fails, so it is drawn from the
-    /// first third of the range. Should that split the vote, the next ones use all of it.
+    /// The same after a message from the leader. Clients wait for this timeout if the leader fails, so it is drawn from
+    /// the first third of the range. Should that split the vote, the next ones use all of it.
     pub(crate) fn await_leader(&mut self) {
         self.draw_election_timeout(3);
     }

@@ -52,7 +52,7 @@ pub(crate) struct Sending {
     pub(crate) meta: SnapshotMeta,
     /// The follower has stored all pieces below this one.
     pub(crate) next: u32,
-    /// All pieces below this one were requested from the store.
+    /// All pieces below this one were requested from the engine.
     pub(crate) asked: u32,
     /// How many requested pieces have not been read yet.
     pub(crate) reading: u32,

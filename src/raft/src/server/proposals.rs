@@ -108,8 +108,8 @@ impl Leading<'_> {
         self.broadcast_append_entries(out);
     }
 
-    /// §5.3: the leader appends the command to its log, unless its uncommitted part already contains it. Refuses changes of
-    /// the members that cannot begin now.
+    /// §5.3: the leader appends the command to its log, unless its uncommitted part already contains it. Refuses
+    /// membership changes that cannot begin now.
     fn append_proposal(&mut self, proposal: Proposal, out: &mut Out) -> Result<(), RejectReason> {
         let id = proposal.id;
         if self.leader.tail.contains(&id) {
@@ -269,7 +269,7 @@ impl Server {
         self.retry_reads(patience, out);
     }
 
-    /// Removes committed proposals from the waiting ones: the store answers their clients.
+    /// Removes committed proposals from the waiting ones: the state machine answers their clients.
     pub(crate) fn forget_committed(&mut self, committed: &[Committed]) {
         for proposal in committed.iter().flat_map(|slot| &slot.proposals) {
             if proposal.id.origin == self.id {

@@ -199,8 +199,8 @@ impl Leading<'_> {
 }
 
 impl Server {
-    /// Commits up to `index`: hands the new entries to the store, in order (§5.3), and requests a snapshot when one is
-    /// due. Does nothing while a received snapshot is about to replace the store's state (invariant 8).
+    /// Commits up to `index`: hands the new entries to the state machine, in order (§5.3), and triggers a snapshot when
+    /// one is due. Does nothing while a received snapshot is about to replace the replicated state (invariant 8).
     pub(crate) fn commit_to(&mut self, index: Index, out: &mut Out) {
         if index <= self.commit_index || self.is_installing() {
             return;

@@ -1,21 +1,23 @@
 //! Strict protection against rollbacks: a server that restarts may have got an older copy of its data directory.
 //!
-//! Such a server has forgotten votes and acknowledgements, and cannot tell. With
-//! [`RollbackProtection::Strict`], it therefore promises nothing at first, and asks the others (the recovery protocol of
-//! Liskov and Cowling, "Viewstamped Replication Revisited", 2012, §4.3). It waits until every quorum to which it may have
-//! belonged includes one that has answered. In a cluster of n servers with quorums of q, these are n - q + 1 others. Then it
-//! knows enough to keep any promise that it may have forgotten:
+//! Such a server has forgotten votes and acknowledgements, and cannot tell. With [`RollbackProtection::Strict`], it
+//! therefore promises nothing at first, and asks the others (the recovery protocol of Liskov and Cowling, "Viewstamped
+//! Replication Revisited", 2012, §4.3). It waits until every quorum to which it may have belonged includes one that has
+//! answered. In a cluster of n servers with quorums of q, these are n - q + 1 others. Then it knows enough to keep any
+//! promise that it may have forgotten:
 //!
 //! - **Votes.** If a quorum elected a leader with its vote, one of those who answered was in that leader's term. So the
 //!   server votes only in later terms than those of the answers.
-//! - **Entries.** If a quorum committed an entry that the server had acknowledged, one of those who answered has it. So the
-//!   server votes only for logs that are at least as up to date as the best one in the answers.
-//! - **Promises on their way.** A leader or candidate may have counted a promise of the server's earlier run, and still wait
-//!   for others to form a quorum. So all answers that count carry a [`CrashVector`]: whoever counts them drops what an
-//!   earlier run of a server has promised. Those who have answered the server know its new run, durably.
+//! - **Entries.** If a quorum committed an entry that the server had acknowledged, one of those who answered has it. So
+//!   the server votes only for logs that are at least as up to date as the best one in the answers.
+//! - **Promises on their way.** A leader or candidate may have counted a promise of the server's earlier incarnation,
+//!   and still wait for others to form a quorum. So all answers that count carry a [`CrashVector`]: whoever counts them
+//!   drops what an earlier incarnation of a server has promised. The servers that answered have durably recorded its
+//!   new incarnation.
 //!
-//! This protects against one rollback at a time: until the server has caught up, the others must not be rolled back, too. It does
-//! not protect a server that sees no reason to ask: one with a new directory, or with a copy in which no other server votes.
+//! This protects against one rollback at a time: until the server has caught up, the others must not be rolled back,
+//! too. It does not protect a server that sees no reason to ask: one with a new directory, or with a copy in which no
+//! other server votes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,16 +31,16 @@ use crate::message::{Body, Message, RecoveryResponse};
 use crate::options::{Options, RollbackProtection};
 use crate::storage::record::Term;
 
-/// What a server knows about runs of servers, and about promises that it may have forgotten.
+/// What a server knows about incarnations of servers, and about promises that it may have forgotten.
 #[derive(Debug)]
 pub(crate) struct RecoveryState {
-    /// The newest run of each server that this one has heard of.
+    /// The newest incarnation of each server that this one has heard of.
     pub(crate) crash_vector: CrashVector,
-    /// This run.
+    /// This incarnation.
     incarnation: u64,
     /// When to ask the others again. `None` if the server knows enough.
     asks_at: Option<Time>,
-    /// What the others have answered.
+    /// The answers of the others, by server.
     answers: BTreeMap<NodeId, RecoveryReport>,
     /// The server may have voted in the terms up to this one.
     last_forgotten: Term,
@@ -56,7 +58,7 @@ struct RecoveryReport {
 }
 
 impl RecoveryState {
-    /// At the start of a run. `crash_vector` are those on disk.
+    /// At the start of an incarnation. `crash_vector` are those on disk.
     pub(crate) fn new(setup: &Setup<Options>, mut crash_vector: CrashVector) -> Self {
         let is_strict = setup.options.rollback_protection == RollbackProtection::Strict;
         if is_strict || !crash_vector.is_empty() {
@@ -114,7 +116,8 @@ impl Server {
         told.chain([own]).filter(move |one| one.index >= oldest)
     }
 
-    /// The newest members that this server has heard of. After a restart, it may have to ask some that it does not know yet.
+    /// The newest members that this server has heard of. After a restart, it may have to ask some that it does not know
+    /// yet.
     pub(crate) fn newest_members(&self) -> &Arc<Configuration> {
         let told = self.recovery.answers.values().map(|answer| &answer.configuration);
         let own = self.configurations.latest();
@@ -127,8 +130,8 @@ impl Server {
         self.possible_configurations().all(|one| one.quorums_include(self.id, answered))
     }
 
-    /// An entry that only a learner has is not committed. To insist on it would prevent every election, because the learner cannot
-    /// lead.
+    /// An entry that only a learner has is not committed. To insist on it would prevent every election, because the
+    /// learner cannot lead.
     fn drop_answers_of_learners(&mut self) {
         let possible: Vec<_> = self.possible_configurations().cloned().collect();
         let known = self.configuration().index;
@@ -162,8 +165,8 @@ impl Server {
         self.recovery.is_in_doubt() && !self.knows_enough()
     }
 
-    /// Asks again those who had more entries than this server has. They may have got an older copy themselves since. If these
-    /// entries were never committed, nobody has them any longer, and nobody could be elected.
+    /// Asks again those who had more entries than this server has. They may have got an older copy themselves since. If
+    /// these entries were never committed, nobody has them any longer, and nobody could be elected.
     pub(crate) fn ask_about_missing_entries(&self, out: &mut Out) {
         if self.recovery.is_in_doubt() || self.messages_blocked() {
             return;
@@ -201,7 +204,7 @@ impl Raft {
     pub(crate) fn on_recovery(&mut self, from: NodeId, incarnation: u64, out: &mut Out) {
         const KIND: &str = "Recovery";
         if incarnation < self.server.recovery.crash_vector.incarnation_of(from) {
-            return ignore_kind(out, from, KIND, "it is from an earlier run");
+            return ignore_kind(out, from, KIND, "it is from an earlier incarnation");
         }
         if !self.server.is_trusted() {
             return ignore_kind(out, from, KIND, "this server has lost its data");
@@ -233,7 +236,7 @@ impl Raft {
         }
         let RecoveryResponse { last_term, last_index, configuration, is_committed, .. } = response;
         if !recovery.is_in_doubt() {
-            // Each answer to this run would have been enough, so the one that demands the least counts.
+            // Each answer to this incarnation would have been enough, so the one that demands the least counts.
             if let Some(answer) = recovery.answers.get_mut(&from) {
                 answer.last = answer.last.min((last_term, last_index));
             }
@@ -260,9 +263,9 @@ impl Raft {
         server.note("knows again what it may have promised", out);
     }
 
-    /// Notes the runs in a message that counts. Returns whether it does: not if it is from an earlier run of its
-    /// sender, or a vote for an earlier run of this server. A sender without strict protection may have heard of no
-    /// runs at all.
+    /// Notes the incarnations in a message that counts. Returns whether it does: not if it is from an earlier
+    /// incarnation of its sender, or a vote for an earlier incarnation of this server. A sender without strict
+    /// protection may have heard of no incarnations at all.
     pub(crate) fn is_of_newest_incarnation(
         &mut self,
         from: NodeId,
@@ -284,7 +287,7 @@ impl Raft {
         true
     }
 
-    /// Notes runs of other servers. What earlier ones have promised to this server no longer counts.
+    /// Notes incarnations of other servers. What earlier ones have promised to this server no longer counts.
     fn note_incarnations(&mut self, crash_vector: &CrashVector, out: &mut Out) {
         let server = &mut self.server;
         let known = &mut server.recovery.crash_vector;

@@ -17,8 +17,8 @@ use crate::storage::record::{Record, Term};
 /// starts from the first piece.
 const RETRIES: u32 = 3;
 
-/// How many retry intervals a follower waits for the next piece. It should be longer than a leader with a slow disk needs
-/// to read the pieces for several followers: otherwise, the transfer starts again each time.
+/// How many retry intervals a follower waits for the next piece. It should be longer than a leader with a slow disk
+/// needs to read the pieces for several followers: otherwise, the transfer starts again each time.
 const PATIENCE: u32 = 8;
 
 /// A snapshot that this server is receiving from a leader.
@@ -26,8 +26,8 @@ const PATIENCE: u32 = 8;
 pub(crate) struct IncomingSnapshot {
     from: NodeId,
     meta: SnapshotMeta,
-    /// All pieces below this one were handed to the store. Once it has them all, the installation cannot be cancelled:
-    /// the store is about to replace its state, and must not get entries before it reports the result.
+    /// All pieces below this one were handed to the engine. Once it has them all, the installation cannot be cancelled:
+    /// it is about to replace the state, and must not get entries before it reports the result.
     handed: u32,
     /// When to give up waiting for the next piece.
     deadline: Time,
@@ -84,7 +84,7 @@ impl Raft {
 }
 
 impl Server {
-    /// Requests a snapshot at the commit index if the log has grown enough since the last one.
+    /// Triggers a snapshot at the commit index if the log has grown by `snapshot_log_bytes` since the last one.
     pub(crate) fn trigger_snapshot_if_due(&mut self, out: &mut Out) {
         let last = self.snapshot_index();
         let grown = self.log.bytes_between(last, self.commit_index) >= self.options.snapshot_log_bytes;
@@ -150,8 +150,9 @@ impl Leading<'_> {
         }
     }
 
-    /// Requests pieces from the store, up to a limit of pieces that `to` has not confirmed. The same limit applies to those
-    /// that are not read yet: late answers can make the transfer begin again and again, faster than the disk reads.
+    /// Requests pieces from the engine, up to a limit of pieces that `to` has not confirmed. The same limit applies to
+    /// those that are not read yet: late answers can make the transfer begin again and again, faster than the disk
+    /// reads.
     fn request_pieces(&mut self, to: NodeId, out: &mut Out) {
         let window = self.server.options.max_inflight_pieces;
         let Some(sending) = self.sending(to) else { return };
@@ -223,8 +224,9 @@ impl Leading<'_> {
     }
 
     /// Resends pieces when none was confirmed for a while, unless some have not even been read. Switches to a newer
-    /// snapshot if that has not helped, or if the follower has no pieces of the older one. While the follower is not heard,
-    /// nothing is read for it: that would delay this server's own next snapshot. Heartbeats show when it is back.
+    /// snapshot if that has not helped, or if the follower has no pieces of the older one. While the follower is not
+    /// heard, nothing is read for it: that would delay this server's own next snapshot. Heartbeats show when it is
+    /// back.
     pub(crate) fn retry_snapshot(&mut self, to: NodeId, out: &mut Out) {
         let (now, newest) = (self.server.now, self.server.snapshot_index());
         let deadline = now + self.server.options.retry_interval();
@@ -271,7 +273,7 @@ impl Raft {
         server.receive_piece(from, piece, out);
     }
 
-    /// Handles the store's progress report about a received snapshot.
+    /// Handles the engine's progress report about a received snapshot.
     pub(crate) fn on_install(&mut self, progress: InstallProgress, out: &mut Out) {
         match progress {
             InstallProgress::Stored { index, next } => self.server.on_stored(index, next, out),
@@ -280,8 +282,8 @@ impl Raft {
         }
     }
 
-    /// §7: the snapshot has replaced the store's state. The log continues after it: with the entries that follow if it
-    /// has the snapshot's last entry, otherwise empty.
+    /// §7: the snapshot has replaced the replicated state. The log continues after it: with the entries that follow if
+    /// it has the snapshot's last entry, otherwise empty.
     fn on_installed(&mut self, meta: SnapshotMeta, out: &mut Out) {
         assert!(
             meta.index > self.server.commit_index,
@@ -381,7 +383,7 @@ impl Server {
         }
     }
 
-    /// Whether the store has all pieces of a snapshot and is about to replace its state with it.
+    /// Whether the engine has all pieces of a snapshot and is about to replace the state with it.
     pub(crate) fn is_installing(&self) -> bool {
         self.snapshots.receiving.as_ref().is_some_and(IncomingSnapshot::is_complete)
     }

@@ -1,4 +1,4 @@
-//! The events that the watch receives, and the invariants that they are checked against.
+//! The events that the invariant checker receives, and the invariants that they are checked against.
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker, Simulated as _, Violation};
 use consensusctl_core::{Committed, DataId, Index, Lsn, NodeId, SnapshotMeta};

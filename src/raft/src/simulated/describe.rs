@@ -55,9 +55,9 @@ pub(super) fn message(message: &Message) -> String {
         Body::ReadIndexResponse(response) => {
             format!("ReadIndexResponse of term {term}: {} at {}", named(response.attempt), response.index)
         }
-        Body::Recovery(incarnation) => format!("Recovery of term {term}: run {incarnation}"),
+        Body::Recovery(incarnation) => format!("Recovery of term {term}: incarnation {incarnation}"),
         Body::RecoveryResponse(response) => format!(
-            "RecoveryResponse of term {term}: run {}, last entry {}@{}",
+            "RecoveryResponse of term {term}: incarnation {}, last entry {}@{}",
             response.incarnation, response.last_index, response.last_term
         ),
     }
@@ -81,7 +81,7 @@ pub(crate) fn installed(outcome: InstallOutcome) -> String {
     }
 }
 
-/// The members, with their standing unless they simply vote.
+/// The members, with their roles unless they simply vote.
 pub(crate) fn members(configuration: &Configuration) -> String {
     let member = |(id, member): (NodeId, &Member)| match member.role() {
         MemberRole::Voter => id.to_string(),

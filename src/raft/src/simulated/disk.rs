@@ -71,12 +71,12 @@ pub(super) enum DiskWrite {
     Reset(Index, Term),
 }
 
-/// What the watch knows about a node.
+/// What the invariant checker knows about a node.
 #[derive(Debug, Default)]
 pub(super) struct NodeView {
     /// The data directory to which all of this refers.
     pub(super) data: DataId,
-    /// The run in which the directory was replaced by an older copy with the same id.
+    /// The incarnation in which the directory was replaced by an older copy with the same id.
     pub(super) incarnation: u64,
     /// Whether the votes that were forgotten with it may still bind the server.
     pub(super) forgot_votes: bool,

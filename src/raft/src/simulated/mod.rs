@@ -1,8 +1,8 @@
 //! Raft in the simulator: its settings, descriptions for traces, and the invariants over all nodes (§5, Figure 3).
 //!
-//! For each node, the watch tracks what must be on its disk (`durable`) and what has been written so far (`written`).
-//! It uses only the records, not the replica's state. So a promise is checked against the disk, not against what the
-//! replica believes.
+//! For each node, the invariant checker tracks what must be on its disk (`durable`) and what has been written so far
+//! (`written`). It uses only the records, not the replica's state. So a promise is checked against the disk, not
+//! against what the replica believes.
 
 mod checker;
 pub(crate) mod describe;
@@ -43,8 +43,8 @@ impl Simulated for Raft {
         Some(options.max_log_bytes)
     }
 
-    /// For each follower: the entries, the commit index, a round for reads, forwarded requests, and heartbeats, all with
-    /// responses.
+    /// For each follower: the entries, the commit index, a round for reads, forwarded requests, and heartbeats, all
+    /// with responses.
     fn most_messages(nodes: u64, calls: u64, time_us: u64) -> Option<u64> {
         let heartbeats = time_us / 1000 / Options::default().heartbeat_interval_ms;
         Some((nodes - 1) * (10 * calls + 2 * heartbeats))

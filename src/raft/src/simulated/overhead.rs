@@ -21,7 +21,8 @@ const MOST_STEPS: u32 = 20;
 #[derive(Debug, Default)]
 pub(super) struct Overhead {
     links: BTreeMap<(NodeId, NodeId), LinkState>,
-    /// The newest run of each other node that a node has heard of. A leader begins again with a follower that has a new one.
+    /// The newest incarnation of each other node that a node has heard of. A leader begins again with a follower that
+    /// has a new one.
     incarnations: BTreeMap<(NodeId, NodeId), u64>,
     /// The number of steps of leaders so far.
     leader_steps: u64,
@@ -42,8 +43,8 @@ struct LinkState {
     sent: Index,
     began: Index,
     repeats: u32,
-    /// The step of the last repeat. Messages that waited for the leader's own disk leave together, with those from before
-    /// and after the leader has changed its mind, so only one repeat counts for each step.
+    /// The step of the last repeat. Messages that waited for the leader's own disk leave together, with those from
+    /// before and after the leader has changed its mind, so only one repeat counts for each step.
     last_repeat: u64,
     /// How many times each piece of a snapshot was sent since the last answer.
     pieces: BTreeMap<(Index, u32), u32>,

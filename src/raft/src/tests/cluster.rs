@@ -573,7 +573,7 @@ impl Node {
         }
     }
 
-    /// The index of the store's state before the first slot in `committed`.
+    /// The index of the replicated state before the first slot in `committed`.
     fn start(&self) -> Index {
         if self.committed.is_empty() {
             self.snapshot.as_ref().map_or(Index::ZERO, |meta| meta.index)

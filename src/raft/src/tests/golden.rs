@@ -1,4 +1,4 @@
-//! Golden traces: each file in `golden` tells a story about a small cluster, as commands and what they lead to.
+//! Golden traces: each file in `testscripts` tells a story about a small cluster, as commands and what they lead to.
 //!
 //! After an intended change, rewrite the expected parts with `UPDATE_GOLDENFILES=1 cargo test golden`, and review the
 //! diff.

@@ -310,8 +310,8 @@ fn if_memory_is_short_the_log_after_an_older_snapshot_is_compacted() {
     assert_eq!(snapshots_sent(&cluster), 2);
 }
 
-/// A follower accepts entries beyond the limit of its log. Once it leads, it refuses proposals, so no commit requests the
-/// next snapshot.
+/// A follower accepts entries beyond the limit of its log. Once it leads, it refuses proposals, so no commit requests
+/// the next snapshot.
 #[test]
 fn a_new_leader_with_a_full_log_takes_snapshots_until_it_can_accept_proposals() {
     let mut cluster = Cluster::led_with(3, |options| {

@@ -254,7 +254,7 @@ mod tests {
         assert!(check(&[twin], 4, &[]).is_err(), "twins need a protocol that tolerates lies");
         assert!(check(&[liar(5)], 4, &[silent]).unwrap_err().contains("no node 5"));
         assert!(check(&[liar(1), liar(1)], 4, &[silent]).unwrap_err().contains("twice"));
-        assert!(check(&[liar(1)], 4, &[]).unwrap_err().contains("no behaviour `silent`"));
+        assert!(check(&[liar(1)], 4, &[]).unwrap_err().contains("no attack `silent`"));
     }
 
     #[test]

@@ -22,7 +22,8 @@ pub(super) struct Ids {
 /// The executed requests of one origin.
 #[derive(Clone, Debug, Default)]
 struct IdWindow {
-    /// The newest life of the origin from which a request was executed. Requests of older lives are no longer executed.
+    /// The newest incarnation of the origin from which a request was executed. Requests of older incarnations are no
+    /// longer executed.
     incarnation: u64,
     /// The executed counters within the window, as runs from first to last that do not touch. Usually there is one run;
     /// gaps are lost proposals.
@@ -86,7 +87,7 @@ impl Ids {
         window.admit(id.counter)
     }
 
-    /// The newest life of an origin from which a request was executed.
+    /// The newest incarnation of an origin from which a request was executed.
     pub(super) fn newest_incarnation(&self, origin: NodeId) -> Option<u64> {
         self.origins.get(&origin).map(|window| window.incarnation)
     }

@@ -2,18 +2,19 @@
 //!
 //! How much it remembers depends on the [`FaultModel`]:
 //!
-//! - **Crash faults.** A client trusts the node that it asked, and that node has already replied, so ids are enough: for each
-//!   origin, which counters of its newest life were applied, within [`REQUEST_WINDOW`]. A request behind the window or from an
-//!   older life is not applied, because the table no longer knows whether it already was.
-//! - **Byzantine faults.** A client repeats a request until enough replicas have replied, so replies are kept (TOCS §4.1): for
-//!   each origin up to [`MAX_INCARNATIONS`] lives, and for each life, the last [`REPLY_WINDOW`] counters. A copy of a request gets the
-//!   same reply, byte for byte, even after a restart or a snapshot. If there is one life too many, the table drops the one that
-//!   was idle the longest, and from then on accepts no new life with a number up to the dropped one. This limits an origin to
-//!   32 MiB of replies and 1 MiB of ids. There are only as many origins as client keys, because a protocol orders no other
-//!   requests.
+//! - **Crash faults.** A client trusts the node that it asked, and that node has already replied, so ids are enough:
+//!   for each origin, which counters of its newest incarnation were applied, within [`REQUEST_WINDOW`]. A request
+//!   behind the window or from an older incarnation is not applied, because the table no longer knows whether it
+//!   already was.
+//! - **Byzantine faults.** A client repeats a request until enough replicas have replied, so replies are kept (TOCS
+//!   §4.1): for each origin up to [`MAX_INCARNATIONS`] incarnations, and for each incarnation, the last
+//!   [`REPLY_WINDOW`] counters. A copy of a request gets the same reply, byte for byte, even after a restart or a
+//!   snapshot. If there is one incarnation too many, the table drops the one that was idle the longest, and from then
+//!   on accepts no new incarnation with a number up to the dropped one. This limits an origin to 32 MiB of replies and
+//!   1 MiB of ids. There are only as many origins as client keys, because a protocol orders no other requests.
 //!
-//! In a snapshot, the table consists of [parts](TablePart) of limited size, each with a digest: one for each origin, followed by
-//! one for each of its lives if replies are kept.
+//! In a snapshot, the table consists of [parts](TablePart) of limited size, each with a digest: one for each origin,
+//! followed by one for each of its incarnations if replies are kept.
 
 mod ids;
 mod replies;
@@ -92,7 +93,7 @@ impl ClientTable {
         }
     }
 
-    /// A configuration with these keys begins: forgets the origins whose keys were others before.
+    /// A configuration with these keys begins: forgets the origins whose keys have changed.
     pub fn set_keys(&mut self, keys: &KeyChanges) {
         if let Table::Replies(table) = &mut self.0 {
             table.change_keys(keys);
@@ -100,7 +101,7 @@ impl ClientTable {
     }
 }
 
-/// Names a part of a table that is being written to a snapshot: an origin by its position, or one of its lives.
+/// Names a part of a table that is being written to a snapshot: an origin by its position, or one of its incarnations.
 #[derive(Clone, Copy, Debug)]
 pub struct TablePartId(u32, Option<u64>);
 
@@ -120,7 +121,7 @@ enum Part {
 pub enum TablePlace {
     /// The next origin.
     Origin,
-    /// The life of this origin with this incarnation.
+    /// This incarnation of this origin.
     Incarnation(NodeId, u64),
 }
 

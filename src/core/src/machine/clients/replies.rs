@@ -1,11 +1,12 @@
 //! [`ReplyTable`]: the executed requests of every life of every origin, with their replies.
 //!
 //! If clients sign their requests, an origin is a key, and several processes can share it. Each process is a separate
-//! life, identified by its incarnation. The table keeps the most recently used lives, and a new life does not end
-//! another, so that processes with the same key do not affect each other.
+//! incarnation. The table keeps the most recently used incarnations, and a new incarnation does not end another, so
+//! that processes with the same key do not affect each other.
 //!
-//! What is kept belongs to the key, not to the id. A thief of the key can use up all incarnations, so an origin starts over when
-//! its key is replaced. Nothing is executed twice because of that: requests with the old key are no longer ordered.
+//! What is kept belongs to the key, not to the id. A thief of the key can use up all incarnations, so an origin starts
+//! over when its key is replaced. Nothing is executed twice because of that: requests with the old key are no longer
+//! ordered.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,23 +21,23 @@ use crate::{
     Decode, DecodeError, Digest, Encode, KeyChanges, NodeId, Outcome, Reader, RequestId, RequestStatus,
 };
 
-/// How far a counter may lag behind its life's newest executed one and still be executed, or answered again. This
-/// limits the number of requests that a client may have in flight.
+/// How far a counter may lag behind its incarnation's newest executed one and still be executed, or answered again.
+/// This limits the number of requests that a client may have in flight.
 pub const REPLY_WINDOW: u64 = 1024;
 
-/// How many lives of an origin are kept: more than there are processes that share a key at a time. If there is one
-/// more, the life that was idle the longest is dropped.
+/// How many incarnations of an origin are kept: more than there are processes that share a key at a time. If there is
+/// one more, the incarnation that was idle the longest is dropped.
 pub const MAX_INCARNATIONS: usize = 32;
 
-/// How many bytes of encoded replies a life keeps; the oldest are dropped first. This is ten times what a window of
-/// plain writes needs. An origin can therefore use up to 32 MiB. Only the owner of a key can use the space of its
-/// origin, and there are only as many origins as keys.
+/// How many bytes of encoded replies an incarnation keeps; the oldest are dropped first. This is ten times what a
+/// window of plain writes needs. An origin can therefore use up to 32 MiB. Only the owner of a key can use the space of
+/// its origin, and there are only as many origins as keys.
 pub const INCARNATION_REPLY_BYTES: usize = 1024 * 1024;
 
 /// Larger replies are not kept; the table then remembers only that the request was applied.
 const MAX_REPLY_BYTES: usize = 16 * 1024;
 
-/// How much a life keeps.
+/// How much an incarnation keeps.
 const LIMITS: ReplyLimits =
     ReplyLimits { window: REPLY_WINDOW, reply_bytes: MAX_REPLY_BYTES, total_bytes: INCARNATION_REPLY_BYTES };
 
@@ -45,17 +46,17 @@ const LIMITS: ReplyLimits =
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReplyTable {
     origins: OrdMap<NodeId, Origin>,
-    /// The clients' keys in the present configuration. Not part of the state: a snapshot has its configuration.
+    /// The clients' keys in the current configuration. Not part of the state: a snapshot has its configuration.
     keys: Arc<KeyChanges>,
 }
 
 /// The executed requests of one origin.
 #[derive(Clone, Debug, Default)]
 struct Origin {
-    /// The highest life that was dropped. If a life up to this number is not kept, the table does not know what it had
-    /// executed.
+    /// The highest incarnation that was dropped. If an incarnation up to this number is not kept, the table does not
+    /// know what it had executed.
     dropped: Option<u64>,
-    /// The number of executions, used as a clock to find the life that was idle the longest.
+    /// The number of executions, used as a clock to find the incarnation that was idle the longest.
     uses: u64,
     incarnations: OrdMap<u64, Incarnation>,
 }
@@ -80,7 +81,7 @@ impl ReplyTable {
         origin.executed(id.incarnation, id.counter, reply);
     }
 
-    /// A configuration with these keys begins: forgets the origins whose keys were others before.
+    /// A configuration with these keys begins: forgets the origins whose keys have changed.
     pub(super) fn change_keys(&mut self, keys: &KeyChanges) {
         for (id, _) in keys.iter().filter(|(id, key)| self.keys.get(id) != Some(key)) {
             self.origins.remove(id);
@@ -104,7 +105,7 @@ impl ReplyTable {
         digests
     }
 
-    /// Encodes one origin for a snapshot, with the digests of its lives instead of the lives.
+    /// Encodes one origin for a snapshot, with the digests of its incarnations instead of the incarnations.
     pub(super) fn encode_section(&self, number: u32, buf: &mut BytesMut) {
         let (id, origin) = self.at(number);
         buf.put_u64_le(id.0);
@@ -117,7 +118,7 @@ impl ReplyTable {
         }
     }
 
-    /// Encodes one life of an origin for a snapshot.
+    /// Encodes one incarnation of an origin for a snapshot.
     pub(super) fn encode_incarnation(&self, number: u32, incarnation: u64, buf: &mut BytesMut) {
         self.at(number).1.incarnations[&incarnation].encode(buf);
     }
@@ -126,18 +127,18 @@ impl ReplyTable {
         self.origins.iter().nth(number as usize).expect("the layout lists existing origins")
     }
 
-    /// Adds an origin from a snapshot, without its lives. Its digest was verified.
+    /// Adds an origin from a snapshot, without its incarnations. Its digest was verified.
     pub(super) fn restore_origin(&mut self, header: &OriginHeader) {
         let OriginHeader { id, dropped, uses, .. } = *header;
         self.origins.insert(id, Origin { dropped, uses, incarnations: OrdMap::new() });
     }
 
-    /// Adds a life of such an origin. Its digest was verified.
+    /// Adds an incarnation of such an origin. Its digest was verified.
     pub(super) fn restore_incarnation(&mut self, id: NodeId, incarnation: u64, state: Incarnation) {
         self.origins.entry(id).or_default().incarnations.insert(incarnation, state);
     }
 
-    /// The approximate size of each origin in a snapshot, and of each of its lives, in bytes.
+    /// The approximate size of each origin in a snapshot, and of each of its incarnations, in bytes.
     pub(super) fn weights(&self) -> impl Iterator<Item = (usize, Vec<(u64, usize)>)> {
         self.origins.values().map(|origin| {
             let incarnations =
@@ -147,13 +148,13 @@ impl ReplyTable {
     }
 }
 
-/// An origin in a snapshot, without its lives.
+/// An origin in a snapshot, without its incarnations.
 #[derive(Debug)]
 pub(super) struct OriginHeader {
     pub(super) id: NodeId,
     dropped: Option<u64>,
     uses: u64,
-    /// The digest of each life.
+    /// The digest of each incarnation.
     pub(super) incarnations: Vec<(u64, Digest)>,
 }
 
@@ -172,14 +173,18 @@ impl Decode for OriginHeader {
         let mut incarnations: Vec<(u64, Digest)> = Vec::new();
         for _ in 0..count {
             let incarnation = reader.u64()?;
-            ascending("the number of a life", incarnation, incarnations.last().map(|(last, _)| *last))?;
+            ascending(
+                "the number of an incarnation",
+                incarnation,
+                incarnations.last().map(|(last, _)| *last),
+            )?;
             incarnations.push((incarnation, Digest::decode(reader)?));
         }
         Ok(Self { id, dropped, uses, incarnations })
     }
 }
 
-/// Computes the digest of an origin from the digests of its lives.
+/// Computes the digest of an origin from the digests of its incarnations.
 fn digest<'a>(
     id: NodeId,
     dropped: Option<u64>,
@@ -225,7 +230,7 @@ impl Origin {
     fn drop_idlest_incarnation(&mut self) {
         let idlest =
             self.incarnations.iter().min_by_key(|(_, state)| state.last_use).map(|(number, _)| *number);
-        let idlest = idlest.expect("there is one life too many");
+        let idlest = idlest.expect("there is one incarnation too many");
         self.incarnations.remove(&idlest);
         self.dropped = self.dropped.max(Some(idlest));
     }
@@ -248,7 +253,7 @@ impl Origin {
         }
     }
 
-    /// The digests of all lives.
+    /// The digests of all incarnations.
     fn digests(&self) -> impl Iterator<Item = (u64, &Digest)> {
         self.incarnations.iter().map(|(incarnation, state)| {
             (*incarnation, state.digest.as_ref().expect("stale digests are recomputed first"))
@@ -261,7 +266,7 @@ impl Incarnation {
         Hasher::new(Domain::Incarnation).u64(self.last_use).digest(&self.replies.digest()).finish()
     }
 
-    /// Decodes a life from a snapshot, and returns it with its digest.
+    /// Decodes an incarnation from a snapshot, and returns it with its digest.
     pub(super) fn decode_with_digest(reader: &mut Reader) -> Result<(Self, Digest), DecodeError> {
         let mut state = Self::decode(reader)?;
         let digest = state.compute_digest();

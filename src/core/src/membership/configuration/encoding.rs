@@ -12,14 +12,14 @@ use crate::types::{Index, NodeId};
 /// Separates the operator's signatures of changes from all others.
 const SIGNED: &[u8] = b"consensusctl members 1";
 
-/// The bytes with which the store's encoding of a [`MembershipChange`] begins.
+/// The bytes with which the command for a [`MembershipChange`] begins.
 pub(super) const CHANGE_COMMAND: [u8; 1] = [MembershipChange::COMMAND];
 
 /// Set in the number of members if keys follow them.
 const WITH_KEYS: u32 = 1 << 31;
 
-/// Stands in place of the number of members if the ids of removed members come first. Without any, a configuration is encoded as
-/// in earlier versions, whose signatures and backups thus stay valid.
+/// Stands in place of the number of members if the ids of removed members come first. Without any, a configuration is
+/// encoded as in earlier versions, whose signatures and backups thus stay valid.
 const REMOVED_FIRST: u32 = u32::MAX;
 
 /// Likewise, and before that, for the index of the previous configuration.

@@ -3,14 +3,14 @@
 //! The configuration is replicated state. This is the only place that counts members: elections, commitment, reads and
 //! `status` all ask it.
 //!
-//! # Changes
+//! # Membership changes
 //!
 //! A change of the voters needs *joint consensus* (Ongaro's dissertation, §4.3). Until it is complete, two groups of
-//! voters decide together: the *outgoing* one and the *incoming* one. A member may be in one of them or in both, and the
-//! configuration is joint as long as the groups differ.
+//! voters decide together: the *outgoing* one and the *incoming* one. A member may be in one of them or in both, and
+//! the configuration is joint as long as the groups differ.
 //!
-//! An operator only says what the members should be ([`MembershipChange`]). Each member keeps this [`Goal`], and [`next`] leads
-//! there step by step. Goals are part of the configuration, so whoever leads next continues the change.
+//! An operator only says what the members should be ([`MembershipChange`]). Each member keeps this [`Goal`], and
+//! [`next`] leads there step by step. Goals are part of the configuration, so the next leader continues the change.
 //!
 //! 1. A new member is a learner at first: it gets the log but has no vote (§4.2.1).
 //! 2. Once all members that should vote have caught up, the groups change together.
@@ -18,16 +18,16 @@
 //!
 //! # Ids are never reused
 //!
-//! A member's id is in its certificate, and in everything that it has promised or signed. A removed process may keep running
-//! with all of that. So the configuration remembers the ids of [removed](Configuration::removed) members, and no change brings
-//! one back.
+//! A member's id is in its certificate, and in everything that it has promised or signed. A removed process may keep
+//! running with all of that. So the configuration remembers the ids of [removed](Configuration::removed) members, and
+//! no change brings one back.
 //!
 //! # Members that have lost their data
 //!
 //! A member's vote and acknowledgements are promises that are kept in its data directory. If the directory is lost, or
-//! replaced by an older copy, the member no longer knows what it has promised. So a configuration also names the directory
-//! of each member ([`DataId`]), and a member with another one does not count. It leaves the voters, gets the log as a
-//! learner, and votes again once it has caught up, all by the same steps.
+//! replaced by an older copy, the member no longer knows what it has promised. So a configuration also names the
+//! directory of each member ([`DataId`]), and a member with another one does not count. It leaves the voters, gets the
+//! log as a learner, and votes again once it has caught up, all by the same steps.
 //!
 //! [`next`]: Configuration::next
 
@@ -44,8 +44,8 @@ use crate::types::{DataId, Index, NodeId};
 pub struct Configuration {
     /// The position in the order where it begins to apply. Zero for the one that the cluster started with.
     pub index: Index,
-    /// The index of the configuration before it, if that one has signed it. Otherwise, a chain of configurations could leave
-    /// out one whose voters are the same as before. Zero in the backups of earlier versions.
+    /// The index of the configuration before it, if that one has signed it. Otherwise, a chain of configurations could
+    /// leave out one whose voters are the same as before. Zero in the backups of earlier versions.
     pub previous: Index,
     members: BTreeMap<NodeId, Member>,
     /// The ids of all former members.
@@ -59,9 +59,10 @@ pub struct Configuration {
 pub struct Member {
     /// The address on which it listens for peers, clients and control, as `host:port`.
     pub address: String,
-    /// The data directory whose promises count; `None` until the member has been heard for the first time.
+    /// The data directory whose promises count; `None` until the member first responds.
     pub data: Option<DataId>,
-    /// The key that proves its signatures, if the protocol signs and the configuration is not the founding one.
+    /// The key that proves its signatures, if the protocol signs and the configuration is not the bootstrap
+    /// configuration.
     pub key: Option<PublicKey>,
     /// What it should become.
     pub goal: Goal,
@@ -119,7 +120,7 @@ pub struct Observed {
     pub caught_up: bool,
 }
 
-/// How many voters agree, in the group that lacks the most.
+/// How many voters agree, in the group that is furthest from a quorum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// The number of voters that agree.
@@ -191,13 +192,13 @@ impl Configuration {
         &self.removed
     }
 
-    /// The id for the next new member: above those of all present and former members.
+    /// The id for the next new member: above those of all current and former members.
     pub fn next_id(&self) -> NodeId {
         let highest = self.members.keys().chain(&self.removed).max();
         NodeId(highest.map_or(1, |id| id.0.saturating_add(1)))
     }
 
-    /// Whether there is no member at all: a node that has not yet heard of its cluster.
+    /// Whether there is no member at all: a node that has not yet received a configuration.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
@@ -239,8 +240,8 @@ impl Configuration {
         [group(|member| member.outgoing), group(|member| member.incoming)]
     }
 
-    /// The groups of voters that decide together, and the voters once all goals are reached. For checks of other code, which
-    /// must not count by itself.
+    /// The groups of voters that decide together, and the voters once all goals are reached. For checks of other code,
+    /// which must not count by itself.
     pub fn voters(&self) -> Vec<BTreeSet<NodeId>> {
         let goal = self.members.iter().filter(|(_, member)| member.goal == Goal::Voter).map(|(id, _)| *id);
         let groups = self.groups().into_iter().map(BTreeSet::from_iter);
@@ -269,14 +270,14 @@ impl Configuration {
         self.groups().iter().map(needed).max().unwrap_or_default()
     }
 
-    /// Whether a majority of those agrees who vote once all goals are reached.
+    /// Whether a majority of the future voters agrees: those that vote once all goals are reached.
     pub fn will_have_quorum(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
         let voters = self.members.iter().filter(|(_, member)| member.goal == Goal::Voter);
         let (agree, others): (Vec<_>, Vec<_>) = voters.partition(|(id, _)| agrees(**id));
         agree.len() > others.len()
     }
 
-    /// Counts those who agree, in the group that lacks the most.
+    /// Counts the voters that agree, in the group that is furthest from a quorum.
     pub fn tally(&self, agrees: impl Fn(NodeId) -> bool) -> Tally {
         let count = |group: Vec<NodeId>| Tally {
             agree: group.iter().filter(|id| agrees(**id)).count(),
@@ -307,12 +308,12 @@ impl Configuration {
     }
 }
 
-/// How many of these voters a member need not ask: together with it, if it votes, they are no majority.
+/// How many of these voters a member need not ask: together with it, if it votes, they cannot form a majority.
 fn unasked(id: NodeId, voters: &[NodeId]) -> usize {
     (voters.len() / 2).saturating_sub(usize::from(voters.contains(&id)))
 }
 
-/// A member as an operator wants it.
+/// The desired settings of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct MemberSpec {
     /// Its address as `host:port`.
@@ -330,7 +331,7 @@ impl MemberSpec {
     }
 }
 
-/// A change of the members that an operator requests.
+/// A membership change that an operator requests.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct MembershipChange {
     /// The index of the configuration that the operator has seen. If there is a newer one, the change is refused.
@@ -339,7 +340,7 @@ pub struct MembershipChange {
     pub members: BTreeMap<NodeId, MemberSpec>,
     /// New keys of clients and of the operator, if the protocol signs. Their other keys stay.
     pub keys: KeyChanges,
-    /// The operator's signature. It is needed where nodes may lie, because any of them could request a change.
+    /// The operator's signature. It is needed under BFT, because any node could request a change.
     pub signature: Option<Signature>,
 }
 
@@ -362,23 +363,23 @@ impl MembershipChange {
     }
 }
 
-/// Why a change of the members is refused. Nothing was changed.
+/// Why a membership change is refused. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
     /// The operator has seen an older configuration.
-    #[error("the members have changed in the meantime")]
+    #[error("the configuration has changed in the meantime")]
     Outdated,
     /// Two groups of voters are deciding together.
-    #[error("another change of the members is about to be completed")]
+    #[error("another membership change is in progress")]
     InProgress,
-    /// Nobody would vote.
+    /// The new configuration has no voters.
     #[error("a cluster needs at least one member that votes")]
     NoVoters,
-    /// Those who would vote are no quorum, because too many of them do not respond.
+    /// The new voters have no live quorum.
     #[error("too many of the members that would vote do not respond")]
     NoQuorum,
-    /// Nothing that the leader has appended itself is committed yet (Ongaro's erratum of 2015).
-    #[error("the leader was elected only just now")]
+    /// The leader has not committed an entry of its own term yet (Ongaro's erratum of 2015).
+    #[error("the leader has only just been elected")]
     NewLeader,
     /// A member can only stop voting by leaving the cluster.
     #[error("a voter cannot become a learner: remove it, and add it again")]
@@ -496,8 +497,8 @@ impl Configuration {
         *self = self.with_members(members);
     }
 
-    /// Names the directories of members that were heard for the first time. A voter that has another directory than
-    /// before has lost its data, and leaves the voters, unless nobody would remain. Returns whether anything has changed.
+    /// Records the directories of members that responded for the first time. A voter whose directory has changed has
+    /// lost its data, and leaves the voters, unless it is the last. Returns whether anything has changed.
     fn learn_directories(&mut self, observe: impl Fn(NodeId) -> Observed) -> bool {
         let voters = self.members.values().filter(|member| member.votes()).count();
         let differs = |(id, member): &(&NodeId, &mut Member)| {

@@ -1,4 +1,4 @@
-//! Tests of changes of the members.
+//! Tests of membership changes.
 
 use bytes::Bytes;
 

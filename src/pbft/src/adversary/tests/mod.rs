@@ -89,7 +89,7 @@ fn tampered(adversary: &mut Adversary, honest: Vec<Outgoing<Message>>) -> Vec<Ou
 #[test]
 fn an_unknown_behaviour_or_an_unexpected_aim_is_refused() {
     let refused = with_misbehaviour(&Attack::new("honest", 1), 4).unwrap_err();
-    assert!(refused.contains("no behaviour `honest`") && refused.contains("wrong-digest"), "{refused}");
+    assert!(refused.contains("no attack `honest`") && refused.contains("wrong-digest"), "{refused}");
     let aimed = with_misbehaviour(&Attack::new("silent", 1).aimed_at("client=1"), 4).unwrap_err();
     assert!(aimed.contains("cannot be aimed"), "{aimed}");
 }

@@ -5,8 +5,8 @@ use consensusctl_core::{Index, Message as _, Refused};
 use super::{AppendEntries, AppendOutcome, Body, InstallOutcome, Message};
 use crate::options::Options;
 
-/// Checks messages: a pure function of the limits. The links let only servers of this cluster in, and any of them may be a
-/// member by now.
+/// Checks messages: a pure function of the limits. The links let only servers of this cluster in, and any of them may
+/// be a member by now.
 #[derive(Clone, Debug)]
 pub struct Checker {
     max_entries: usize,
@@ -52,7 +52,7 @@ impl Checker {
                 require(piece.meta.index > Index::ZERO, "the snapshot has index 0")?;
                 require(
                     piece.meta.configuration.index <= piece.meta.index,
-                    "the snapshot's members are from later",
+                    "its configuration is newer than the snapshot",
                 )
             }
             Body::InstallSnapshotResponse(response) => {
@@ -75,7 +75,7 @@ impl Checker {
                 require(response.last_term <= term, "its last entry is from a later term")?;
                 require(
                     response.configuration.index <= response.last_index,
-                    "its members are from after its last entry",
+                    "its configuration is newer than its last entry",
                 )
             }
         }

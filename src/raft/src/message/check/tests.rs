@@ -58,7 +58,10 @@ fn pieces_and_votes() {
     assert_eq!(verdict(piece(meta(7, 5, members(0)), 2)), Err("there is no such piece"));
     assert_eq!(verdict(piece(meta(7, 6, members(0)), 1)), Err("the snapshot is from a later term"));
     assert_eq!(verdict(piece(meta(0, 0, members(0)), 1)), Err("the snapshot has index 0"));
-    assert_eq!(verdict(piece(meta(7, 5, members(8)), 1)), Err("the snapshot's members are from later"));
+    assert_eq!(
+        verdict(piece(meta(7, 5, members(8)), 1)),
+        Err("its configuration is newer than the snapshot")
+    );
     let request = |last_term| RequestVote {
         pre_vote: true,
         transfer: false,

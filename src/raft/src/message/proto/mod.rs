@@ -1,6 +1,6 @@
 //! The encoding of Raft's messages, as defined in `protos/raft.proto`.
 //!
-//! Proto types are not used outside this module. [`pack`] converts the core's messages to proto types, and [`unpack`]
+//! Proto types are not used outside this module. [`pack`] converts Raft's messages to proto types, and [`unpack`]
 //! converts them back without loss. Whether the *content* of a message is valid is checked later, by
 //! [`crate::Checker`].
 

@@ -1,4 +1,4 @@
-//! Converts the core's messages to those of the proto file.
+//! Converts Raft's messages to those of the proto file.
 
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::{Encode, MembershipError, Proposal, RejectReason, RequestId};

@@ -1,4 +1,4 @@
-//! Converts the messages of the proto file to the core's. Never panics: anything that is not a valid message is an
+//! Converts the messages of the proto file to Raft's own. Never panics: anything that is not a valid message is an
 //! error.
 
 use std::sync::Arc;

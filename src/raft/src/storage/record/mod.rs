@@ -32,8 +32,8 @@ pub(crate) enum Payload {
     Noop,
     /// A client's command.
     Command(Proposal),
-    /// The configuration that applies from here on (§6), and the operator's request for it, if it is the first step of a
-    /// change.
+    /// The configuration that applies from here on (§6), and the operator's request for it, if it is the first step of
+    /// a change.
     Configuration(Arc<Configuration>, Option<Proposal>),
 }
 
@@ -45,7 +45,7 @@ impl Entry {
         FIXED_BYTES + configuration + self.proposal().map_or(0, proposal_size)
     }
 
-    /// The entry as a slot for the store.
+    /// The entry as a slot for the state machine.
     pub(crate) fn to_committed(&self) -> Committed {
         Committed {
             index: self.index,
@@ -82,7 +82,8 @@ impl Entry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Record {
-    /// The current term and the vote in it: one record, because a crash between two would let a server vote twice. The crash vector is empty without strict rollback protection.
+    /// The current term and the vote in it: one record, because a crash between two would let a server vote twice. The
+    /// crash vector is empty without strict rollback protection.
     HardState { term: Term, voted_for: Option<NodeId>, crash_vector: CrashVector },
     /// An entry. It replaces all earlier records of entries at its index and above.
     Entry(Entry),

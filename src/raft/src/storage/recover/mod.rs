@@ -86,8 +86,8 @@ pub(crate) fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Re
     Ok(server)
 }
 
-/// See [`consensusctl_core::Protocol::salvage`]. A log has every committed entry if it could win an election among the intact
-/// ones (§5.4.1).
+/// See [`consensusctl_core::Protocol::salvage`]. A log has every committed entry if it could win an election among the
+/// intact ones (§5.4.1).
 pub(crate) fn salvage(
     trusted: &TrustedCluster,
     remains: Vec<Remains<Record>>,
@@ -231,8 +231,8 @@ impl Replay {
         configurations.any(|configuration| configuration.trusts(id, data))
     }
 
-    /// The directory has a new id, because the end of its log was cut off, and perhaps the record of the term with it. The
-    /// server promises nothing before it has caught up, so any term will do. Returns whether the record is missing.
+    /// The directory has a new id, because the end of its log was cut off, and perhaps the record of the term with it.
+    /// The server promises nothing before it has caught up, so any term will do. Returns whether the record is missing.
     fn assume_term(&mut self) -> bool {
         let last = self.entries.last().map(|(_, last)| last.term);
         let missing = last.filter(|last| self.hard_state.is_none_or(|(term, _)| term < *last));
