@@ -18,9 +18,7 @@ use bytes::{BufMut, BytesMut};
 use ed25519_dalek::VerifyingKey;
 use zeroize::Zeroizing;
 
-use crate::codec::{Decode, DecodeError, Encode, Reader};
-use crate::membership::trust::TrustedCheckpoint;
-use crate::types::NodeId;
+use crate::{Decode, DecodeError, Encode, NodeId, Reader, TrustedCheckpoint};
 
 /// A signature scheme.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -229,7 +227,7 @@ pub struct KeyUses {
     pub verifications: u64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct KeyRing {
     secret: Option<SecretKey>,
     public: BTreeMap<NodeId, PublicKey>,
@@ -257,24 +255,17 @@ impl Keys {
     /// Keys with the same owner, after these changes.
     #[must_use]
     pub fn with(&self, changes: &KeyChanges) -> Self {
-        let mut public = self.0.public.clone();
-        public.retain(|id, _| !changes.contains_key(id));
-        public.extend(changes.iter().filter_map(|(id, key)| Some((*id, (*key)?))));
-        let (secret, counts) = (self.0.secret.clone(), Arc::clone(&self.0.counts));
-        Self(Arc::new(KeyRing { secret, public, checkpoint: self.0.checkpoint, counts }))
+        let mut ring = KeyRing::clone(&self.0);
+        ring.public.retain(|id, _| !changes.contains_key(id));
+        ring.public.extend(changes.iter().filter_map(|(id, key)| Some((*id, (*key)?))));
+        Self(Arc::new(ring))
     }
 
     /// The same keys with a trusted checkpoint. It is kept with them so that no chain of configurations is checked
     /// without it.
     #[must_use]
     pub fn trusting(&self, checkpoint: TrustedCheckpoint) -> Self {
-        let KeyRing { secret, public, counts, .. } = &*self.0;
-        Self(Arc::new(KeyRing {
-            secret: secret.clone(),
-            public: public.clone(),
-            checkpoint,
-            counts: Arc::clone(counts),
-        }))
+        Self(Arc::new(KeyRing { checkpoint, ..KeyRing::clone(&self.0) }))
     }
 
     /// See [`trusting`](Self::trusting).

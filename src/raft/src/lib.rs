@@ -113,10 +113,8 @@ mod protocol;
 mod server;
 mod simulated;
 mod storage;
-
-pub use message::Message;
 pub use message::check::Checker;
-pub use message::crash_vector::CrashVector;
+pub use message::{CrashVector, Message};
 pub use options::{Options, RollbackProtection};
 pub use server::Raft;
 pub use storage::record::{Entry, Record, Term};

@@ -8,10 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Checked, Proposal, Protocol, Rejection};
-use crate::keys::Keys;
-use crate::membership::configuration::Configuration;
-use crate::membership::trust::{Distrust, TrustedCheckpoint};
-use crate::types::{NodeId, RequestId, Time};
+use crate::{Configuration, Distrust, Keys, NodeId, RequestId, Time, TrustedCheckpoint};
 
 /// The client's part of a protocol with [`FaultModel::Byzantine`](crate::FaultModel::Byzantine): a deterministic state
 /// machine without I/O, like the replica. It signs requests, sends them to the right replicas, retries them, and

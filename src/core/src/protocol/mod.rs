@@ -24,13 +24,10 @@ use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, Sn
 use status::{Status, TraceEvent};
 use vocabulary::Vocabulary;
 
-use crate::byzantine::attack::{Attack, AttackKind};
-use crate::byzantine::evidence::{Judgement, Proofs, ProvenMembers, TrustedCluster};
-use crate::codec::{Decode, Encode};
-use crate::keys::Keys;
-use crate::membership::configuration::{Configuration, MembershipError};
-use crate::types::{
-    CommitPoint, DataId, Digest, Epoch, Index, Lsn, NodeId, ReadId, RequestId, Time, WallTime,
+use crate::{
+    Attack, AttackKind, CommitPoint, Configuration, DataId, Decode, Digest, Encode, Epoch, Index, Judgement,
+    Keys, Lsn, MembershipError, NodeId, Proofs, ProvenMembers, ReadId, RequestId, Time, TrustedCluster,
+    WallTime,
 };
 
 /// A consensus protocol: a deterministic state machine (see the [crate docs](crate) for the required items, and for the

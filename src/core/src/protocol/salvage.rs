@@ -1,9 +1,7 @@
 //! Disaster recovery: what the logs of a stopped cluster say about its order.
 
 use super::snapshot::SnapshotMeta;
-use crate::keys::PublicKey;
-use crate::membership::configuration::Tally;
-use crate::types::{DataId, Index, Lsn, NodeId};
+use crate::{DataId, Index, Lsn, NodeId, PublicKey, Tally};
 
 /// What is left on the disk of a stopped node.
 #[derive(Clone, Debug)]

@@ -2,9 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::codec::{Decode, Encode};
-use crate::membership::configuration::Configuration;
-use crate::types::{Digest, Epoch, Index, NodeId};
+use crate::{Configuration, Decode, Digest, Encode, Epoch, Index, NodeId};
 
 /// The states in memory that are no longer needed: all below an index, with exceptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

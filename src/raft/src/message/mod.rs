@@ -2,7 +2,7 @@
 //! clients' requests to the leader.
 
 pub(crate) mod check;
-pub(crate) mod crash_vector;
+mod crash_vector;
 mod proto;
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use consensusctl_core::{
     Configuration, DataId, Heartbeat, Index, MessageKind, MessagePhase, Outline, Proposal, RejectReason,
     RequestId, Scope, SnapshotMeta,
 };
-use crash_vector::CrashVector;
+pub use crash_vector::CrashVector;
 
 use crate::storage::record::{Entry, HEADER_BYTES, Term, proposal_size};
 
@@ -92,7 +92,6 @@ pub(crate) struct RequestVote {
     pub(crate) transfer: bool,
     /// The index of the candidate's last entry.
     pub(crate) last_index: Index,
-    /// That entry's term.
     pub(crate) last_term: Term,
 }
 
@@ -109,7 +108,6 @@ pub(crate) struct RequestVoteResponse {
 pub(crate) struct AppendEntries {
     /// The index of the entry before the first of `entries`.
     pub(crate) prev_index: Index,
-    /// That entry's term.
     pub(crate) prev_term: Term,
     /// The leader's commit index, limited to the last index that `prev_index` and the entries prove to match.
     pub(crate) commit: Index,
@@ -161,7 +159,6 @@ pub(crate) struct InstallSnapshot {
 /// The response to [`InstallSnapshot`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InstallSnapshotResponse {
-    /// The index of the snapshot.
     pub(crate) index: Index,
     pub(crate) outcome: InstallOutcome,
 }

@@ -38,8 +38,7 @@ use reads::Reads;
 use rollback::RecoveryState;
 use snapshot::IncomingSnapshot;
 
-use crate::message::crash_vector::CrashVector;
-use crate::message::{Body, Message, Rpc};
+use crate::message::{Body, CrashVector, Message, Rpc};
 use crate::options::Options;
 use crate::storage::disk::Disk;
 use crate::storage::log::Log;
@@ -181,7 +180,6 @@ impl Raft {
         self.server.log.first_index()
     }
 
-    /// The index of the last entry.
     pub(crate) fn last_index(&self) -> Index {
         self.server.log.last_index()
     }
@@ -277,7 +275,6 @@ impl Server {
         self.election.deadline = self.now + min + Duration::from_micros(random);
     }
 
-    /// Traces that this server has a new role.
     pub(crate) fn trace_role(&self, role: Role, why: &'static str, out: &mut Out) {
         out.trace.push(TraceEvent::Became { role, epoch: self.term, why });
     }
@@ -288,7 +285,6 @@ impl Server {
     }
 }
 
-/// Traces that a message was ignored.
 pub(crate) fn ignore(out: &mut Out, from: NodeId, message: &Message, why: &'static str) {
     ignore_kind(out, from, message.kind(), why);
 }

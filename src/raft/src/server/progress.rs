@@ -140,7 +140,6 @@ impl Progress {
         self.mode = Mode::Snapshot(Sending { meta, next: 0, asked: 0, reading: 0, deadline, retries: 0 });
     }
 
-    /// The snapshot that is being sent to the follower.
     pub(crate) fn sending(&self) -> Option<&Sending> {
         match &self.mode {
             Mode::Snapshot(sending) => Some(sending),

@@ -26,8 +26,7 @@ use consensusctl_core::{Configuration, Index, Lsn, NodeId, Setup, Time};
 
 use super::progress::Progress;
 use super::{Out, Raft, RoleState, Server, ignore_kind};
-use crate::message::crash_vector::CrashVector;
-use crate::message::{Body, Message, RecoveryResponse};
+use crate::message::{Body, CrashVector, Message, RecoveryResponse};
 use crate::options::{Options, RollbackProtection};
 use crate::storage::record::Term;
 
@@ -40,7 +39,6 @@ pub(crate) struct RecoveryState {
     incarnation: u64,
     /// When to ask the others again. `None` if the server knows enough.
     asks_at: Option<Time>,
-    /// The answers of the others, by server.
     answers: BTreeMap<NodeId, RecoveryReport>,
     /// The server may have voted in the terms up to this one.
     last_forgotten: Term,

@@ -234,8 +234,7 @@ impl RaftInvariants {
 
     /// Configurations that are committed one after another have quorums that meet, and there is one for each index.
     pub(super) fn neighbours_overlap(&mut self, next: &Arc<Configuration>) -> CheckResult {
-        let newest = self.configuration.as_ref().filter(|newest| newest.index >= next.index);
-        if newest.is_some() {
+        if self.configuration.as_ref().is_some_and(|newest| newest.index >= next.index) {
             return Ok(());
         }
         let before = self.configuration.replace(Arc::clone(next));

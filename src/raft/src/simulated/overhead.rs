@@ -71,7 +71,6 @@ impl Overhead {
         self.links.retain(|(leader, _), _| *leader != node);
     }
 
-    /// A node sends a message.
     pub(super) fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         let wrong = match &message.body {
             Body::AppendEntries(append) => {
@@ -89,7 +88,6 @@ impl Overhead {
         })
     }
 
-    /// A message has arrived at a node.
     pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
         let asks =
             if let Body::Recovery(incarnation) = message.body { Some((from, incarnation)) } else { None };

@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{Configuration, MembershipChange};
-use crate::codec::{Decode, DecodeError, Encode, Reader};
-use crate::keys::KeyChanges;
-use crate::types::{Index, NodeId};
+use crate::{Decode, DecodeError, Encode, Index, KeyChanges, NodeId, Reader};
 
 /// Separates the operator's signatures of changes from all others.
 const SIGNED: &[u8] = b"consensusctl members 1";

@@ -35,9 +35,7 @@ mod encoding;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::codec::{Decode, Encode};
-use crate::keys::{KeyChanges, PublicKey, SecretKey, Signature};
-use crate::types::{DataId, Index, NodeId};
+use crate::{DataId, Decode, Encode, Index, KeyChanges, NodeId, PublicKey, SecretKey, Signature};
 
 /// The members of a cluster, and which of them form quorums.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -112,12 +112,17 @@ impl Wire for Raft {
             Lane::Response(INSTALL_SNAPSHOT) => {
                 unpack::install_snapshot_response(&pb::InstallSnapshotResponse::decode(buf)?)
             }
-            Lane::Request(TIMEOUT_NOW) => Ok(unpack::timeout_now(pb::TimeoutNowRequest::decode(buf)?)),
+            Lane::Request(TIMEOUT_NOW) => {
+                Ok(unpack::message(pb::TimeoutNowRequest::decode(buf)?.term, Body::TimeoutNow))
+            }
             Lane::Request(FORWARD) => unpack::forward(pb::ForwardRequest::decode(buf)?),
             Lane::Response(FORWARD) => unpack::forward_rejected(&pb::ForwardResponse::decode(buf)?),
             Lane::Request(READ_INDEX) => unpack::read_index(&pb::ReadIndexRequest::decode(buf)?),
             Lane::Response(READ_INDEX) => unpack::read_index_response(&pb::ReadIndexResponse::decode(buf)?),
-            Lane::Request(RECOVERY) => Ok(unpack::recovery(pb::RecoveryRequest::decode(buf)?)),
+            Lane::Request(RECOVERY) => {
+                let pb::RecoveryRequest { term, incarnation } = pb::RecoveryRequest::decode(buf)?;
+                Ok(unpack::message(term, Body::Recovery(incarnation)))
+            }
             Lane::Response(RECOVERY) => unpack::recovery_response(pb::RecoveryResponse::decode(buf)?),
             Lane::Request(_) | Lane::Response(_) => {
                 Err(Malformed::Value { field: "rpc", why: "carries no messages in this direction" })

@@ -6,11 +6,10 @@ use consensusctl_core::{Encode, MembershipError, Proposal, RejectReason, Request
 use super::pb;
 use super::pb::append_entries_response::{Conflict, Outcome as PbAppendOutcome, Refusal};
 use super::pb::install_snapshot_response::{End, Outcome as PbInstallOutcome};
-use crate::CrashVector;
 use crate::message::{
-    AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Forward, ForwardRejected, InstallOutcome,
-    InstallSnapshot, InstallSnapshotResponse, ReadIndexResponse, RecoveryResponse, RequestVote,
-    RequestVoteResponse,
+    AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, CrashVector, Forward, ForwardRejected,
+    InstallOutcome, InstallSnapshot, InstallSnapshotResponse, ReadIndexResponse, RecoveryResponse,
+    RequestVote, RequestVoteResponse,
 };
 use crate::storage::record::Entry;
 

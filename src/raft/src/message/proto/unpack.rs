@@ -12,17 +12,16 @@ use consensusctl_core::{
 use super::pb::append_entries_response::{Outcome as PbAppendOutcome, Refusal};
 use super::pb::install_snapshot_response::{End, Outcome as PbInstallOutcome};
 use super::{pack, pb};
-use crate::CrashVector;
 use crate::message::{
-    AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Body, Forward, ForwardRejected,
-    InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Message, ReadIndexResponse, RecoveryResponse,
-    RequestVote, RequestVoteResponse, Rpc,
+    AppendEntries, AppendEntriesResponse, AppendOutcome, Attempt, Body, CrashVector, Forward,
+    ForwardRejected, InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Message, ReadIndexResponse,
+    RecoveryResponse, RequestVote, RequestVoteResponse, Rpc,
 };
 
 const MISSING: &str = "is missing";
 const UNKNOWN: &str = "has an unknown value";
 
-fn message(term: u64, body: Body) -> Message {
+pub(super) fn message(term: u64, body: Body) -> Message {
     Message { term: Epoch(term), crash_vector: CrashVector::default(), body }
 }
 
@@ -128,10 +127,6 @@ pub(super) fn install_snapshot_response(
     Ok(counted(response.term, &response.crash_vector, Body::InstallSnapshotResponse(body)))
 }
 
-pub(super) fn timeout_now(request: pb::TimeoutNowRequest) -> Message {
-    message(request.term, Body::TimeoutNow)
-}
-
 pub(super) fn forward(request: pb::ForwardRequest) -> Result<Message, Malformed> {
     let attempt = attempt(request.attempt.as_ref())?;
     let proposals = request.proposals.into_iter().map(proposal).collect::<Result<_, _>>()?;
@@ -167,10 +162,6 @@ pub(super) fn read_index_response(response: &pb::ReadIndexResponse) -> Result<Me
     let attempt = attempt(response.attempt.as_ref())?;
     let body = ReadIndexResponse { attempt, index: Index(response.read_index) };
     Ok(message(response.term, Body::ReadIndexResponse(body)))
-}
-
-pub(super) fn recovery(request: pb::RecoveryRequest) -> Message {
-    message(request.term, Body::Recovery(request.incarnation))
 }
 
 pub(super) fn recovery_response(response: pb::RecoveryResponse) -> Result<Message, Malformed> {

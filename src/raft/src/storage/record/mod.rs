@@ -7,7 +7,7 @@ use consensusctl_core::{
     Committed, Configuration, Decode, DecodeError, Encode, Epoch, Index, NodeId, Proposal, Reader, RequestId,
 };
 
-use crate::message::crash_vector::CrashVector;
+use crate::message::CrashVector;
 
 /// Raft's name for an epoch.
 pub type Term = Epoch;
@@ -24,7 +24,6 @@ pub struct Entry {
     pub(crate) payload: Payload,
 }
 
-/// The content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum Payload {
     /// No command. The first entry of a leader's term; committing it also commits the entries of earlier terms (Diss.
@@ -72,7 +71,6 @@ impl Entry {
         }
     }
 
-    /// The id of its command.
     pub(crate) fn id(&self) -> Option<RequestId> {
         self.proposal().map(|proposal| proposal.id)
     }

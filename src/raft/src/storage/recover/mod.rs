@@ -22,7 +22,7 @@ use rand_chacha::rand_core::SeedableRng as _;
 use super::disk::Disk;
 use super::log::Log;
 use super::record::{Entry, Record, Term};
-use crate::message::crash_vector::CrashVector;
+use crate::message::CrashVector;
 use crate::options::Options;
 use crate::server::membership::Configurations;
 use crate::server::proposals::Proposals;
