@@ -1,4 +1,4 @@
-//! Attacks that a Byzantine replica can run, as the shared code sees it. Each protocol defines what the names mean.
+//! Attacks that a Byzantine replica can run, as the shared code sees them. Each protocol defines what the names mean.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! [`MembershipRequest`]: what an operator wants to change about the members.
+//! [`MembershipRequest`]: an operator's request for a membership change.
 //!
 //! An operator names only what should change, and a [`MembershipChange`] names all members. The conversion needs the
 //! current configuration.

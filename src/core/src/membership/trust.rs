@@ -1,4 +1,4 @@
-//! [`TrustedCheckpoint`]: which configurations a party believes, where replicas may lie.
+//! [`TrustedCheckpoint`]: which configurations a client or replica trusts under BFT.
 //!
 //! Each configuration proves the next one, so the bootstrap members prove them all. On its own, this chain is only as
 //! strong as its weakest link: whoever was once the only voter can sign any successor, and whoever was one of three can

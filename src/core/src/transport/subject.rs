@@ -1,4 +1,4 @@
-//! [`Subject`]: whom an authority certifies.
+//! [`Subject`]: the identity in a certificate of the cluster's CA.
 
 use std::fmt;
 

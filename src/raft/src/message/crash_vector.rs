@@ -1,4 +1,4 @@
-//! [`CrashVector`]: the newest run of each server that one has heard of.
+//! [`CrashVector`]: the newest incarnation of each server that one has heard of.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! [`ReplyTable`]: the executed requests of every life of every origin, with their replies.
+//! [`ReplyTable`]: the executed requests of every incarnation of every origin, with their replies.
 //!
 //! If clients sign their requests, an origin is a key, and several processes can share it. Each process is a separate
 //! incarnation. The table keeps the most recently used incarnations, and a new incarnation does not end another, so
