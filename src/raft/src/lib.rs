@@ -113,6 +113,7 @@ mod protocol;
 mod server;
 mod simulated;
 mod storage;
+
 pub use message::check::Checker;
 pub use message::{CrashVector, Message};
 pub use options::{Options, RollbackProtection};
