@@ -176,23 +176,19 @@ mod proof;
 mod protocol;
 mod replica;
 mod simulated;
+mod state;
 
-pub use client::{Client, MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
+pub use client::Client;
 pub use evidence::{Evidence, SignedStatement};
-pub use message::*;
+pub use message::{Prepare, Sequence, View};
 pub use options::Options;
-pub use proof::{Checker, Generation, Generations, Quorum, Signer, Verifier};
+pub use proof::Signer;
 pub use protocol::Pbft;
-pub use replica::Replica;
-pub use simulated::PbftInvariants;
-pub use state::record::Record;
-pub use state::views::{Plan, validate};
 
 /// The epoch of every slot, as the contract calls it: a batch does not belong to a view, because replicas may decide it
 /// in different views.
 const EPOCH: consensusctl_core::Epoch = consensusctl_core::Epoch::ZERO;
 
-mod state;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

@@ -111,40 +111,30 @@ impl Options {
 
     fn validate_window(&self) -> Result<(), InvalidOption> {
         if self.window < self.checkpoint_interval.saturating_mul(2) {
-            return Err(InvalidOption::new(
-                "window",
-                format!(
-                    "({}) must be at least twice checkpoint_interval ({}): requests continue while a checkpoint \
+            let why = format!(
+                "({}) must be at least twice checkpoint_interval ({}): requests continue while a checkpoint \
                  becomes stable",
-                    self.window, self.checkpoint_interval
-                ),
-            )
-            .beside("checkpoint_interval"));
+                self.window, self.checkpoint_interval
+            );
+            return Err(InvalidOption::new("window", why).beside("checkpoint_interval"));
         }
         if self.window > MAX_WINDOW {
-            return Err(InvalidOption::new(
-                "window",
-                format!(
-                    "({}) must be at most {MAX_WINDOW}: a view change contains proofs for the whole window",
-                    self.window
-                ),
-            ));
+            let why = format!(
+                "({}) must be at most {MAX_WINDOW}: a view change contains proofs for the whole window",
+                self.window
+            );
+            return Err(InvalidOption::new("window", why));
         }
         if self.max_batch_requests > MAX_BATCH_COMMANDS {
-            return Err(InvalidOption::new(
-                "max_batch_requests",
-                format!(
-                    "({}) must be at most {MAX_BATCH_COMMANDS}: no message can hold more",
-                    self.max_batch_requests
-                ),
-            ));
+            let why = format!(
+                "({}) must be at most {MAX_BATCH_COMMANDS}: no message can hold more",
+                self.max_batch_requests
+            );
+            return Err(InvalidOption::new("max_batch_requests", why));
         }
         if self.max_in_flight > self.window {
-            return Err(InvalidOption::new(
-                "max_in_flight",
-                format!("({}) must not be greater than window ({})", self.max_in_flight, self.window),
-            )
-            .beside("window"));
+            let why = format!("({}) must not be greater than window ({})", self.max_in_flight, self.window);
+            return Err(InvalidOption::new("max_in_flight", why).beside("window"));
         }
         Ok(())
     }
@@ -154,38 +144,29 @@ impl Options {
         if self.max_timer_ms < longest {
             let is_request = longest == self.request_timer_ms;
             let other = if is_request { "request_timer_ms" } else { "view_change_timer_ms" };
-            return Err(InvalidOption::new(
-                "max_timer_ms",
-                format!(
-                    "({}) must not be less than request_timer_ms ({}) and view_change_timer_ms ({})",
-                    self.max_timer_ms, self.request_timer_ms, self.view_change_timer_ms
-                ),
-            )
-            .beside(other));
+            let why = format!(
+                "({}) must not be less than request_timer_ms ({}) and view_change_timer_ms ({})",
+                self.max_timer_ms, self.request_timer_ms, self.view_change_timer_ms
+            );
+            return Err(InvalidOption::new("max_timer_ms", why).beside(other));
         }
         Ok(())
     }
 
     fn validate_pending(&self) -> Result<(), InvalidOption> {
         if self.max_pending_bytes < self.max_request_bytes {
-            return Err(InvalidOption::new(
-                "max_pending_bytes",
-                format!(
-                    "({}) must not be less than max_request_bytes ({})",
-                    self.max_pending_bytes, self.max_request_bytes
-                ),
-            )
-            .beside("max_request_bytes"));
+            let why = format!(
+                "({}) must not be less than max_request_bytes ({})",
+                self.max_pending_bytes, self.max_request_bytes
+            );
+            return Err(InvalidOption::new("max_pending_bytes", why).beside("max_request_bytes"));
         }
         if self.max_pending_requests < self.max_client_requests {
-            return Err(InvalidOption::new(
-                "max_pending_requests",
-                format!(
-                    "({}) must not be less than max_client_requests ({})",
-                    self.max_pending_requests, self.max_client_requests
-                ),
-            )
-            .beside("max_client_requests"));
+            let why = format!(
+                "({}) must not be less than max_client_requests ({})",
+                self.max_pending_requests, self.max_client_requests
+            );
+            return Err(InvalidOption::new("max_pending_requests", why).beside("max_client_requests"));
         }
         Ok(())
     }

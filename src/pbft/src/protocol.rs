@@ -29,7 +29,7 @@ pub struct Pbft {
 
 impl Pbft {
     /// The honest replica.
-    pub fn replica(&self) -> &Replica {
+    pub(crate) fn replica(&self) -> &Replica {
         &self.replica
     }
 

@@ -8,9 +8,9 @@ use consensusctl_core::{
     WallTime,
 };
 
-use crate::message::Succession;
-use crate::proof::digest_of;
-use crate::*;
+use crate::message::*;
+use crate::proof::{Generations, Quorum, Signer, Verifier, digest_of};
+use crate::state::views::Plan;
 
 /// The cluster that the test keys sign for.
 pub(crate) const CLUSTER: u64 = 7;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use super::attack::{AttackContext, FaultyReplica, Vote, immediate};
+use super::attack::{AttackContext, FaultyReplica, Outbox, Vote, immediate};
 use crate::message::{Message, Sequence, View};
 
 /// The number of slots and checkpoints for which it remembers the votes of others: more than the widest window.
@@ -21,11 +21,12 @@ pub(super) struct Accomplice {
 
 impl AttackContext for Accomplice {
     /// Withholds the replica's own PREPAREs and COMMITs until the receiver's vote is known.
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
+        // The primary need not wait, because all replicas have its proposal.
         let message = match Vote::of(&message).filter(|vote| vote.replica == me.id()) {
             Some(vote) => self.vote_of(to, (vote.sequence, vote.view)).map_or_else(
-                || (vote.view.is_none() || leads(me, vote.view)).then(|| message.clone()),
+                || vote.view.is_none_or(|view| me.is_primary(view)).then(|| message.clone()),
                 |digest| me.vote_for(&message, digest),
             ),
             None => Some(message),
@@ -33,13 +34,7 @@ impl AttackContext for Accomplice {
         out.extend(message.map(|message| Outgoing { to, message, after }));
     }
 
-    fn observe(
-        &mut self,
-        me: &FaultyReplica,
-        from: NodeId,
-        message: &Message,
-        out: &mut Vec<Outgoing<Message>>,
-    ) {
+    fn observe(&mut self, me: &FaultyReplica, from: NodeId, message: &Message, out: &mut Outbox) {
         let configuration = match message {
             Message::Checkpoint(signed) => signed.body.configuration,
             _ => Digest::default(),
@@ -80,9 +75,4 @@ impl Accomplice {
     fn vote_of(&self, replica: NodeId, about: (Sequence, Option<View>)) -> Option<Digest> {
         self.votes.get(&about)?.get(&replica).copied()
     }
-}
-
-/// Whether it is the primary of a view. Then it need not wait, because all replicas have its proposal.
-fn leads(me: &FaultyReplica, view: Option<View>) -> bool {
-    view.is_some_and(|view| me.is_primary(view))
 }

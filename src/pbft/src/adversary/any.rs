@@ -2,7 +2,7 @@
 
 use consensusctl_core::{Attack, NodeId, Outgoing, Time};
 
-use super::attack::{AttackContext, FaultyReplica};
+use super::attack::{AttackContext, FaultyReplica, Outbox};
 use crate::message::Message;
 
 /// The duration of each behaviour, in request timers: short enough to show all of them within minutes, and long enough
@@ -27,20 +27,14 @@ pub(super) struct Any {
 }
 
 impl AttackContext for Any {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         match self.current(me) {
             Some(attack) => attack.tamper(me, outgoing, out),
             None => out.push(outgoing),
         }
     }
 
-    fn observe(
-        &mut self,
-        me: &FaultyReplica,
-        from: NodeId,
-        message: &Message,
-        out: &mut Vec<Outgoing<Message>>,
-    ) {
+    fn observe(&mut self, me: &FaultyReplica, from: NodeId, message: &Message, out: &mut Outbox) {
         if let Some(attack) = self.current(me) {
             attack.observe(me, from, message, out);
         }
@@ -54,7 +48,7 @@ impl AttackContext for Any {
         self.current.as_ref().and_then(|(_, attack)| attack.deadline())
     }
 
-    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Outbox) {
         if let Some((_, attack)) = &mut self.current {
             attack.on_timeout(me, out);
         }
@@ -68,7 +62,7 @@ impl Any {
 
     /// The behaviour of the current period. Creates it if the period has just begun.
     fn current(&mut self, me: &FaultyReplica) -> Option<&mut Box<dyn AttackContext>> {
-        let length = me.options().request_timer() * TIMERS;
+        let length = me.options.request_timer() * TIMERS;
         let period = me.now.since_origin().as_micros() / length.as_micros().max(1);
         let period = u64::try_from(period).unwrap_or(u64::MAX);
         if self.current.as_ref().is_none_or(|(current, _)| *current != period) {

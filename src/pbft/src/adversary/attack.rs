@@ -11,21 +11,19 @@ use crate::message::{
 use crate::options::Options;
 use crate::proof::{Generations, Quorum, Signer};
 
+/// The messages that a Byzantine replica sends.
+pub(super) type Outbox = Vec<Outgoing<Message>>;
+
 /// A way to misbehave. It stands between an honest replica and the network, and never affects the replica's own state.
 pub(super) trait AttackContext: Debug + Send {
     /// The replica wants to send `outgoing`. Adds what is sent instead to `out`.
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>);
+    fn tamper(&mut self, _me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
+        out.push(outgoing);
+    }
 
     /// A message arrived. Adds answers that the replica itself would not send to `out`. The caller may drop them, if
     /// the replica is meant to be honest on this occasion.
-    fn observe(
-        &mut self,
-        _me: &FaultyReplica,
-        _from: NodeId,
-        _message: &Message,
-        _out: &mut Vec<Outgoing<Message>>,
-    ) {
-    }
+    fn observe(&mut self, _me: &FaultyReplica, _from: NodeId, _message: &Message, _out: &mut Outbox) {}
 
     /// Whether the replica receives a message that arrived. If not, it is as if the message had been lost.
     fn delivers(&mut self, _me: &FaultyReplica, _from: NodeId, _message: &Message) -> bool {
@@ -43,7 +41,7 @@ pub(super) trait AttackContext: Debug + Send {
     }
 
     /// The deadline has passed. Adds the messages to send to `out`, and sets the next deadline later than now.
-    fn on_timeout(&mut self, _me: &FaultyReplica, _out: &mut Vec<Outgoing<Message>>) {}
+    fn on_timeout(&mut self, _me: &FaultyReplica, _out: &mut Outbox) {}
 }
 
 /// The view and the sequence number of a PRE-PREPARE.
@@ -56,7 +54,7 @@ pub(super) struct FaultyReplica {
     pub(super) quorum: Quorum,
     /// The members over time, as the honest replica knows them.
     pub(super) generations: Option<Generations>,
-    options: Options,
+    pub(super) options: Options,
     seed: u64,
     /// The current time, as the honest replica knows it.
     pub(super) now: Time,
@@ -69,16 +67,8 @@ impl FaultyReplica {
         Self { signer, quorum, generations: None, options, seed, now: Time::ZERO, view: View::ZERO }
     }
 
-    pub(super) fn options(&self) -> &Options {
-        &self.options
-    }
-
     pub(super) fn id(&self) -> NodeId {
         self.signer.id()
-    }
-
-    pub(super) fn quorum(&self) -> &Quorum {
-        &self.quorum
     }
 
     /// All other replicas.

@@ -31,7 +31,7 @@ mod ordering;
 mod tests;
 mod timing;
 
-use attack::{AttackContext, FaultyReplica};
+use attack::{AttackContext, FaultyReplica, Outbox};
 pub(crate) use behaviours::{ATTACKS, TOLERATED};
 use consensusctl_core::{Attack, Input, NodeId, Outgoing, Time};
 
@@ -92,7 +92,7 @@ impl Adversary {
     }
 
     /// A message arrived. Adds answers that the replica itself would not send to `out`.
-    pub(crate) fn observe(&mut self, from: NodeId, message: &Message, out: &mut Vec<Outgoing<Message>>) {
+    pub(crate) fn observe(&mut self, from: NodeId, message: &Message, out: &mut Outbox) {
         let before = out.len();
         self.attack.observe(&self.me, from, message, out);
         if !self.lies_about(message) {
@@ -107,7 +107,7 @@ impl Adversary {
     }
 
     /// The replica wants to send the `honest` messages. Adds what is sent instead to `out`.
-    pub(crate) fn tamper(&mut self, honest: Vec<Outgoing<Message>>, out: &mut Vec<Outgoing<Message>>) {
+    pub(crate) fn tamper(&mut self, honest: Vec<Outgoing<Message>>, out: &mut Outbox) {
         for outgoing in honest {
             if self.lies_about(&outgoing.message) {
                 self.attack.tamper(&self.me, outgoing, out);
@@ -123,7 +123,7 @@ impl Adversary {
     }
 
     /// If the deadline has passed, adds the messages that the adversary sends on its own to `out`.
-    pub(crate) fn on_timeout(&mut self, out: &mut Vec<Outgoing<Message>>) {
+    pub(crate) fn on_timeout(&mut self, out: &mut Outbox) {
         if self.attack.deadline().is_some_and(|deadline| deadline <= self.me.now) {
             let before = out.len();
             self.attack.on_timeout(&self.me, out);

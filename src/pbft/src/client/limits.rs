@@ -1,9 +1,9 @@
 //! The limits of a client's requests.
 
 /// The maximum number of commands in one request.
-pub const MAX_COMMANDS: usize = 256;
+pub(crate) const MAX_COMMANDS: usize = 256;
 /// The maximum size of all commands in one request, in bytes. Only a single command may be larger. Several such
 /// requests fit into a batch.
-pub const REQUEST_BYTES: usize = 256 * 1024;
+pub(crate) const REQUEST_BYTES: usize = 256 * 1024;
 /// The span of the counters that one life of a client may have outstanding at the same time.
-pub const REQUEST_SPAN: u64 = 1024;
+pub(crate) const REQUEST_SPAN: u64 = 1024;

@@ -30,7 +30,7 @@ mod queue;
 mod state;
 mod votes;
 
-pub use limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
+pub(crate) use limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
 pub use state::Client;
 
 #[cfg(test)]

@@ -8,32 +8,19 @@ use super::limits::{MAX_COMMANDS, REQUEST_BYTES, REQUEST_SPAN};
 use crate::options::Options;
 
 /// Waiting commands with their deadlines, by counter. Their number and size are limited.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Queue {
     waiting: BTreeMap<u64, (Time, Proposal)>,
     bytes: usize,
-    max_commands: usize,
-    max_bytes: usize,
-    max_command_bytes: usize,
 }
 
 impl Queue {
-    pub(super) fn new(options: &Options) -> Self {
-        Self {
-            waiting: BTreeMap::new(),
-            bytes: 0,
-            max_commands: options.max_pending_requests,
-            max_bytes: options.max_pending_bytes,
-            max_command_bytes: options.max_request_bytes,
-        }
-    }
-
     /// Why a command cannot be queued, if at all.
-    pub(super) fn refusal(&self, proposal: &Proposal) -> Option<RejectReason> {
-        if proposal.command.len() > self.max_command_bytes {
+    pub(super) fn refusal(&self, proposal: &Proposal, options: &Options) -> Option<RejectReason> {
+        if proposal.command.len() > options.max_request_bytes {
             Some(RejectReason::TooLarge)
-        } else if self.waiting.len() >= self.max_commands
-            || self.bytes + proposal.command.len() > self.max_bytes
+        } else if self.waiting.len() >= options.max_pending_requests
+            || self.bytes + proposal.command.len() > options.max_pending_bytes
         {
             Some(RejectReason::TooManyRequests)
         } else {

@@ -7,7 +7,7 @@ use consensusctl_core::{
 
 use super::judge::Verdict;
 use super::statement::{Evidence, SignedStatement, Vote};
-use crate::message::{NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
+use crate::message::{NewView, PrePrepare, Prepared, Sequence, Signed, Stable, View, ViewChange};
 use crate::proof::Generations;
 
 /// The maximum number of members of a cluster whose evidence is checked. The list of members comes from a file.
@@ -51,15 +51,7 @@ fn describe(evidence: &Evidence, verdict: Verdict) -> Judgement {
 }
 
 fn describe_statement(statement: &SignedStatement) -> Statement {
-    let fields = match statement {
-        SignedStatement::PrePrepare(Signed { signature, .. })
-        | SignedStatement::Prepare(Signed { signature, .. })
-        | SignedStatement::Commit(Signed { signature, .. }) => {
-            statement.vote().map(|vote| vote_fields(vote, signature)).unwrap_or_default()
-        }
-        _ => other_fields(statement),
-    };
-    Statement { title: statement.kind(), fields }
+    Statement { title: statement.kind(), fields: fields(statement) }
 }
 
 type Fields = Vec<(&'static str, FieldValue)>;
@@ -79,8 +71,13 @@ fn slot(view: View, sequence: Sequence, digest: Digest) -> Fields {
     vec![("view", one(&view)), ("sequence", one(&sequence)), ("digest", one(&digest))]
 }
 
-fn other_fields(statement: &SignedStatement) -> Fields {
+fn fields(statement: &SignedStatement) -> Fields {
     match statement {
+        SignedStatement::PrePrepare(Signed { signature, .. })
+        | SignedStatement::Prepare(Signed { signature, .. })
+        | SignedStatement::Commit(Signed { signature, .. }) => {
+            statement.vote().map(|vote| vote_fields(vote, signature)).unwrap_or_default()
+        }
         SignedStatement::Checkpoint(Signed { body, signature }) => vec![
             ("sequence", one(&body.sequence)),
             ("digest", one(&body.digest)),
@@ -99,7 +96,7 @@ fn other_fields(statement: &SignedStatement) -> Fields {
         }
         SignedStatement::NewView(signed) => {
             let NewView { view, view_changes, pre_prepares, replica } = &signed.body;
-            let pre_prepare = |signed: &Signed<crate::PrePrepare>| {
+            let pre_prepare = |signed: &Signed<PrePrepare>| {
                 format!("sequence {}: {}", signed.body.sequence, signed.body.digest)
             };
             vec![
@@ -114,9 +111,6 @@ fn other_fields(statement: &SignedStatement) -> Fields {
             let mut fields = slot(prepared.view(), prepared.sequence(), prepared.digest());
             fields.push(("signed by", FieldValue::List(signers(prepared))));
             fields
-        }
-        SignedStatement::PrePrepare(_) | SignedStatement::Prepare(_) | SignedStatement::Commit(_) => {
-            Vec::new()
         }
     }
 }

@@ -8,9 +8,9 @@ use consensusctl_core::{
 use super::describe::judge_bytes;
 use super::judge::Kind;
 use super::*;
-use crate::proof::Generations;
+use crate::message::{Commit, NewView, Prepare, Prepared, Sequence, Signed, Stable, View};
+use crate::proof::{Generations, Signer};
 use crate::testing::{CLUSTER, Signers};
-use crate::{Commit, NewView, Prepare, Prepared, Sequence, Signed, Signer, Stable, View};
 
 const A: Digest = Digest([1; 32]);
 const B: Digest = Digest([2; 32]);

@@ -2,7 +2,7 @@
 
 use consensusctl_core::{Digest, Outline, Scope};
 
-use super::content::{Batch, Sequence, View};
+use super::content::{Batch, Sequence, Signed, View};
 use super::kinds::Message;
 
 impl Message {
@@ -13,11 +13,11 @@ impl Message {
                 let body = pre_prepare.body;
                 slot(commands(batch), body.view, body.sequence, &body.digest)
             }
-            Self::Prepare(signed) => {
-                slot(Outline::new(""), signed.body.view, signed.body.sequence, &signed.body.digest)
+            Self::Prepare(Signed { body, .. }) => {
+                slot(Outline::new(""), body.view, body.sequence, &body.digest)
             }
-            Self::Commit(signed) => {
-                slot(Outline::new(""), signed.body.view, signed.body.sequence, &signed.body.digest)
+            Self::Commit(Signed { body, .. }) => {
+                slot(Outline::new(""), body.view, body.sequence, &body.digest)
             }
             Self::Reply(signed) => {
                 Outline::new("to client").number(signed.body.client.0).of(signed.body.view.0)
@@ -57,8 +57,7 @@ impl Message {
 }
 
 fn commands(batch: &Batch) -> Outline {
-    let commands: usize = batch.0.iter().map(|request| request.body.commands.len()).sum();
-    Outline::new("commands:").number(commands as u64)
+    Outline::new("commands:").number(batch.commands() as u64)
 }
 
 fn slot(outline: Outline, view: View, sequence: Sequence, digest: &Digest) -> Outline {

@@ -9,7 +9,9 @@ use proptest::collection::{btree_map, vec};
 use proptest::option;
 use proptest::prelude::*;
 
-use crate::*;
+use crate::evidence::{Evidence, SignedStatement};
+use crate::message::*;
+use crate::state::record::Record;
 
 pub(crate) fn view() -> impl Strategy<Value = View> {
     any::<u64>().prop_map(View)

@@ -10,7 +10,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::message::samples::message;
-use crate::*;
+use crate::message::*;
+use crate::state::record::Record;
 
 proptest! {
     #[test]

@@ -9,9 +9,8 @@ mod signing;
 mod verified;
 
 pub(crate) use certificate::{are_distinct_members, check_pre_prepare, require};
-pub use check::Checker;
-pub(crate) use configuration::digest_of;
-pub use configuration::{Generation, Generations};
-pub(super) use configuration::{encode_chain, extend_history};
-pub use quorum::Quorum;
-pub use signing::{Signer, Verifier};
+pub(crate) use check::Checker;
+pub(crate) use configuration::{Generation, Generations, digest_of, encode_chain, extend_history};
+pub(crate) use quorum::Quorum;
+pub use signing::Signer;
+pub(crate) use signing::Verifier;

@@ -12,56 +12,56 @@ use crate::message::View;
 /// 2. If f replicas are silent, the others still form a quorum.
 /// 3. One of any f + 1 replicas is honest.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Quorum {
+pub(crate) struct Quorum {
     members: Arc<[NodeId]>,
 }
 
 impl Quorum {
     /// `members` must be in ascending order of ids, and at least one.
-    pub fn new(members: &[NodeId]) -> Self {
+    pub(crate) fn new(members: &[NodeId]) -> Self {
         assert!(!members.is_empty(), "a cluster has members");
         assert!(members.is_sorted_by(|a, b| a < b), "members are in ascending order, without duplicates");
         Self { members: members.into() }
     }
 
     /// All members, in ascending order.
-    pub fn members(&self) -> &[NodeId] {
+    pub(crate) fn members(&self) -> &[NodeId] {
         &self.members
     }
 
     /// Whether `id` is a member.
-    pub fn contains(&self, id: NodeId) -> bool {
+    pub(crate) fn contains(&self, id: NodeId) -> bool {
         self.members.binary_search(&id).is_ok()
     }
 
     /// The bit that stands for a member in a set of members.
-    pub fn bit(&self, id: NodeId) -> u64 {
+    pub(crate) fn bit(&self, id: NodeId) -> u64 {
         let position = self.members.binary_search(&id).ok();
         position.and_then(|position| 1_u64.checked_shl(position as u32)).unwrap_or_default()
     }
 
     /// n: the number of replicas.
-    pub fn n(&self) -> usize {
+    pub(crate) fn n(&self) -> usize {
         self.members.len()
     }
 
     /// f: the number of replicas that may be faulty.
-    pub fn f(&self) -> usize {
+    pub(crate) fn f(&self) -> usize {
         FaultModel::Byzantine.max_byzantine(self.n())
     }
 
     /// Q: the size of a quorum, which is 2f + 1 if n is 3f + 1.
-    pub fn quorum(&self) -> usize {
+    pub(crate) fn quorum(&self) -> usize {
         (self.n() + self.f() + 1).div_ceil(2)
     }
 
     /// f + 1: the number of replicas of which at least one is honest.
-    pub fn weak(&self) -> usize {
+    pub(crate) fn weak(&self) -> usize {
         self.f() + 1
     }
 
     /// The primary of a view (TOCS §4.1).
-    pub fn primary(&self, view: View) -> NodeId {
+    pub(crate) fn primary(&self, view: View) -> NodeId {
         self.members[(view.number() % self.n() as u64) as usize]
     }
 }

@@ -33,7 +33,7 @@ use crate::state::views::Views;
 
 /// An honest PBFT replica.
 #[derive(Debug)]
-pub struct Replica {
+pub(crate) struct Replica {
     ctx: Context,
     views: Views,
     ordering: Ordering,

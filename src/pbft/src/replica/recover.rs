@@ -74,8 +74,14 @@ impl LogReplay {
             Record::Checkpoint(checkpoint) => self.checkpoints.push((checkpoint, lsn)),
             Record::Stable(stable) if stable.sequence() > self.stable.sequence() => self.stable = stable,
             Record::Stable(_) => {}
-            Record::ViewChange(view_change) => self.leave(view_change, lsn)?,
-            Record::NewView(new_view) => self.enter(new_view, lsn)?,
+            Record::ViewChange(view_change) => {
+                self.advance_view(view_change.body.view, lsn)?;
+                self.view_change = Some((view_change, lsn));
+            }
+            Record::NewView(new_view) => {
+                self.advance_view(new_view.body.view, lsn)?;
+                (self.view_change, self.new_view) = (None, Some((new_view, lsn)));
+            }
             Record::Evidence { statement, more } => self.read_evidence(half, statement, more),
             Record::Members(succession) => self.successions.push((succession, lsn)),
         }
@@ -121,30 +127,12 @@ impl LogReplay {
         (bootstrap, began)
     }
 
-    fn leave(&mut self, view_change: Signed<ViewChange>, lsn: Lsn) -> Result<(), RecoverError> {
-        let view = view_change.body.view;
+    fn advance_view(&mut self, view: View, lsn: Lsn) -> Result<(), RecoverError> {
         if view < self.view {
-            return Err(RecoverError {
-                lsn,
-                why: format!("the view went back from {} to {view}", self.view),
-            });
+            let why = format!("the view went back from {} to {view}", self.view);
+            return Err(RecoverError { lsn, why });
         }
         self.view = view;
-        self.view_change = Some((view_change, lsn));
-        Ok(())
-    }
-
-    fn enter(&mut self, new_view: Signed<NewView>, lsn: Lsn) -> Result<(), RecoverError> {
-        let view = new_view.body.view;
-        if view < self.view {
-            return Err(RecoverError {
-                lsn,
-                why: format!("the view went back from {} to {view}", self.view),
-            });
-        }
-        self.view = view;
-        self.view_change = None;
-        self.new_view = Some((new_view, lsn));
         Ok(())
     }
 }

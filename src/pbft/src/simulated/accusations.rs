@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Digest, Lsn, NodeId};
 
-use crate::message::{Message, Sequence, View};
+use crate::message::{Message, Sequence, Signed, View};
 use crate::replica::Replica;
 use crate::state::record::Record;
 
@@ -72,18 +72,11 @@ impl Accusations {
 
     pub(super) fn arrived(&mut self, node: NodeId, message: &Message) {
         let (sequence, view, signer, digest) = match message {
-            Message::PrePrepare { pre_prepare, .. } => {
-                let body = pre_prepare.body;
+            Message::PrePrepare { pre_prepare: Signed { body, .. }, .. } => {
                 (body.sequence, body.view, body.replica, body.digest)
             }
-            Message::Prepare(signed) => {
-                let body = signed.body;
-                (body.sequence, body.view, body.replica, body.digest)
-            }
-            Message::Commit(signed) => {
-                let body = signed.body;
-                (body.sequence, body.view, body.replica, body.digest)
-            }
+            Message::Prepare(Signed { body, .. }) => (body.sequence, body.view, body.replica, body.digest),
+            Message::Commit(Signed { body, .. }) => (body.sequence, body.view, body.replica, body.digest),
             _ => return,
         };
         if signer != node {
@@ -121,13 +114,11 @@ impl Accusations {
             return Ok(());
         };
         let Vote { sequence, view, signer, .. } = vote;
-        Err(Violation::new(
-            "contradictions-convict",
-            format!(
-                "node {node} received contradictory votes from node {signer} for {sequence} in view {view}, but holds \
+        let detail = format!(
+            "node {node} received contradictory votes from node {signer} for {sequence} in view {view}, but holds \
                  no evidence against it"
-            ),
-        ))
+        );
+        Err(Violation::new("contradictions-convict", detail))
     }
 
     /// The replica's disk is replaced.

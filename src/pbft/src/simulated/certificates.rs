@@ -57,14 +57,12 @@ impl Certificates {
         let (view, sequence, digest) = (pre_prepare.view, pre_prepare.sequence, pre_prepare.digest);
         let first = *self.prepared.entry((view, sequence)).or_insert(digest);
         if first != digest {
-            return Err(Violation::new(
-                "one-certificate",
-                format!(
-                    "node {node} has a certificate for {} at {sequence} in view {view}, but there is one for {}",
-                    digest.short(),
-                    first.short()
-                ),
-            ));
+            let detail = format!(
+                "node {node} has a certificate for {} at {sequence} in view {view}, but there is one for {}",
+                digest.short(),
+                first.short()
+            );
+            return Err(Violation::new("one-certificate", detail));
         }
         let matches = |vote: &Signed<_>| {
             let body: &crate::message::Prepare = &vote.body;
@@ -135,14 +133,12 @@ impl Certificates {
         if locked == digest {
             return Ok(());
         }
-        Err(Violation::new(
-            "committed-survives",
-            format!(
-                "{} prepared at a quorum at {sequence} in view {view}, but {} had in view {earlier}",
-                digest.short(),
-                locked.short()
-            ),
-        ))
+        let detail = format!(
+            "{} prepared at a quorum at {sequence} in view {view}, but {} had in view {earlier}",
+            digest.short(),
+            locked.short()
+        );
+        Err(Violation::new("committed-survives", detail))
     }
 
     /// A slot is decided only when the honest replicas that have its certificate on disk form a quorum together with
@@ -191,15 +187,13 @@ impl Certificates {
         if voters.len() >= self.electorates.thresholds(ordering).quorum && made_up.is_none() {
             return Ok(());
         }
-        Err(Violation::new(
-            "stable-is-backed",
-            format!(
-                "node {node} considers the state {} at {} stable because of CHECKPOINTs from {voters:?}; \
+        let detail = format!(
+            "node {node} considers the state {} at {} stable because of CHECKPOINTs from {voters:?}; \
                  not sent: {made_up:?}",
-                digest.short(),
-                stable.sequence()
-            ),
-        ))
+            digest.short(),
+            stable.sequence()
+        );
+        Err(Violation::new("stable-is-backed", detail))
     }
 
     /// A VIEW-CHANGE of an honest replica contains the certificate of every slot that prepared there, or a newer one.
@@ -217,14 +211,12 @@ impl Certificates {
         let missing =
             held.find(|(view, sequence, _)| included.get(sequence).is_none_or(|in_view| in_view < view));
         let Some((view, sequence, digest)) = missing else { return Ok(()) };
-        Err(Violation::new(
-            "committed-survives",
-            format!(
-                "node {node} changes to view {} without the certificate for {} at {sequence} in view {view}",
-                view_change.view,
-                digest.short()
-            ),
-        ))
+        let detail = format!(
+            "node {node} changes to view {} without the certificate for {} at {sequence} in view {view}",
+            view_change.view,
+            digest.short()
+        );
+        Err(Violation::new("committed-survives", detail))
     }
 
     /// An honest replica enters a view. For each slot, the view keeps the batch with the newest certificate, and so
@@ -244,30 +236,26 @@ impl Certificates {
         }
         let mut above = newest.range(stable.next()..).map(|(_, prepared)| *prepared);
         if let Some(old) = above.find(|prepared| kept.get(&prepared.sequence()) != Some(&prepared.digest())) {
-            return Err(Violation::new(
-                "newest-prepared-kept",
-                format!(
-                    "node {node} enters view {} with {:?} at {}, but {} prepared in view {}",
-                    new_view.view,
-                    kept.get(&old.sequence()),
-                    old.sequence(),
-                    old.digest().short(),
-                    old.view()
-                ),
-            ));
+            let detail = format!(
+                "node {node} enters view {} with {:?} at {}, but {} prepared in view {}",
+                new_view.view,
+                kept.get(&old.sequence()),
+                old.sequence(),
+                old.digest().short(),
+                old.view()
+            );
+            return Err(Violation::new("newest-prepared-kept", detail));
         }
         let mut locked = self.locked.range(stable.next()..).filter(|(_, (view, _))| *view < new_view.view);
         let lost = locked.find(|(sequence, (_, digest))| kept.get(sequence) != Some(digest));
         let Some((sequence, (view, digest))) = lost else { return Ok(()) };
-        Err(Violation::new(
-            "committed-survives",
-            format!(
-                "node {node} enters view {} with {:?} at {sequence}, but {} prepared at a quorum in view {view}",
-                new_view.view,
-                kept.get(sequence),
-                digest.short()
-            ),
-        ))
+        let detail = format!(
+            "node {node} enters view {} with {:?} at {sequence}, but {} prepared at a quorum in view {view}",
+            new_view.view,
+            kept.get(sequence),
+            digest.short()
+        );
+        Err(Violation::new("committed-survives", detail))
     }
 }
 

@@ -3,31 +3,27 @@
 use consensusctl_core::{Digest, Member, NodeId, RequestId};
 
 use crate::evidence::SignedStatement;
-use crate::message::{Batch, Message, Prepared, Reply, Sequence, Succession, View, ViewChange};
+use crate::message::{Batch, Message, Prepared, Reply, Sequence, Signed, Succession, View, ViewChange};
 use crate::state::record::Record;
 
 pub(super) fn message(message: &Message) -> String {
     match message {
         Message::Request(request) => format!("Request {}", ids(request.body.ids())),
-        Message::PrePrepare { pre_prepare, batch } => {
-            let body = pre_prepare.body;
+        Message::PrePrepare { pre_prepare: Signed { body, .. }, batch } => {
             let slot = slot(body.view, body.sequence, body.digest);
             format!("PrePrepare {slot}: {}", content(batch))
         }
-        Message::Prepare(signed) => {
-            let body = signed.body;
+        Message::Prepare(Signed { body, .. }) => {
             format!("Prepare {} from n{}", slot(body.view, body.sequence, body.digest), body.replica)
         }
-        Message::Commit(signed) => {
-            let body = signed.body;
+        Message::Commit(Signed { body, .. }) => {
             format!("Commit {} from n{}", slot(body.view, body.sequence, body.digest), body.replica)
         }
         Message::Reply(signed) => format!("Reply {}", reply(&signed.body)),
         Message::Disputed(signed) => {
             format!("Disputed: {} from n{}", reply(&signed.body), signed.body.replica)
         }
-        Message::Checkpoint(signed) => {
-            let body = signed.body;
+        Message::Checkpoint(Signed { body, .. }) => {
             format!("Checkpoint {} ({}) from n{}", body.sequence, body.digest.short(), body.replica)
         }
         Message::Stable(stable) => {
@@ -35,8 +31,7 @@ pub(super) fn message(message: &Message) -> String {
             format!("Stable {} ({})", stable.sequence(), digest.short())
         }
         Message::ViewChange(signed) => format!("ViewChange {}", view_change(&signed.body)),
-        Message::NewView(signed) => {
-            let body = &signed.body;
+        Message::NewView(Signed { body, .. }) => {
             let voters: Vec<_> =
                 body.view_changes.iter().map(|signed| format!("n{}", signed.body.replica)).collect();
             let pre_prepares: Vec<_> = body
@@ -46,8 +41,7 @@ pub(super) fn message(message: &Message) -> String {
                 .collect();
             format!("NewView {}: V from {}, O [{}]", body.view, voters.join(" "), pre_prepares.join(" "))
         }
-        Message::Status(signed) => {
-            let body = signed.body;
+        Message::Status(Signed { body, .. }) => {
             let active = if body.active { "in" } else { "changing to" };
             let fetching = match body.fetching {
                 Sequence::ZERO => String::new(),
@@ -82,8 +76,7 @@ fn reply(reply: &Reply) -> String {
 
 pub(super) fn record(record: &Record) -> String {
     match record {
-        Record::PrePrepare { pre_prepare, batch } => {
-            let body = pre_prepare.body;
+        Record::PrePrepare { pre_prepare: Signed { body, .. }, batch } => {
             let slot = slot(body.view, body.sequence, body.digest);
             let content = batch.as_ref().map_or_else(|| "batch already logged".to_owned(), content);
             format!("pre-prepared {slot}: {content}")

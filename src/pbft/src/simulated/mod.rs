@@ -48,7 +48,7 @@ mod watch;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::{Rng, Simulated};
-pub use watch::PbftInvariants;
+use watch::PbftInvariants;
 
 use crate::Pbft;
 use crate::adversary::TOLERATED;

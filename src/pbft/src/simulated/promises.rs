@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Violation};
-use consensusctl_core::{Digest, Encode as _, Index, Lsn, NodeId};
+use consensusctl_core::{Digest, Encode, Index, Lsn, NodeId};
 
-use crate::message::{Message, PrePrepare, Sequence, Statement, View};
+use crate::message::{Message, PrePrepare, Sequence, Signed, View};
 use crate::state::record::Record;
 
 /// A fact that a record establishes permanently once it is durable.
@@ -44,9 +44,7 @@ impl Fact {
             Record::ViewChange(signed) => Self::ViewChange(signed.body.view, fingerprint(&signed.body)),
             Record::NewView(signed) => Self::NewView(signed.body.view, fingerprint(&signed.body)),
             Record::Members(next) => {
-                let mut fingerprint = Fingerprint::default();
-                fingerprint.bytes(&next.configuration.to_bytes());
-                Self::Members(View::first_after(next.stable.sequence()), fingerprint.value())
+                Self::Members(View::first_after(next.stable.sequence()), fingerprint(&next.configuration))
             }
             Record::Evidence { .. } => return None,
         })
@@ -80,12 +78,10 @@ fn promise(message: &Message, node: NodeId) -> Option<Fact> {
         Message::PrePrepare { pre_prepare, .. } if own(pre_prepare.body.replica) => {
             Some(Fact::accepted(&pre_prepare.body))
         }
-        Message::Prepare(signed) if own(signed.body.replica) => {
-            let body = signed.body;
+        Message::Prepare(Signed { body, .. }) if own(body.replica) => {
             Some(Fact::Accepted(body.view, body.sequence, body.digest))
         }
-        Message::Commit(signed) if own(signed.body.replica) => {
-            let body = signed.body;
+        Message::Commit(Signed { body, .. }) if own(body.replica) => {
             Some(Fact::Prepared(body.view, body.sequence, body.digest))
         }
         Message::Checkpoint(signed) if own(signed.body.replica) => {
@@ -102,7 +98,7 @@ fn promise(message: &Message, node: NodeId) -> Option<Fact> {
 }
 
 /// Different statements almost certainly have different fingerprints.
-fn fingerprint<T: Statement>(body: &T) -> u64 {
+fn fingerprint(body: &impl Encode) -> u64 {
     let mut fingerprint = Fingerprint::default();
     fingerprint.bytes(&body.to_bytes());
     fingerprint.value()

@@ -9,7 +9,7 @@ use super::record::Record;
 use crate::message::Sequence;
 
 /// Numbers the records, and tracks which of them are durable and which are still needed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Disk {
     /// The number of the next record. Never goes back (contract invariant 2).
     next: Lsn,
@@ -38,19 +38,7 @@ pub(crate) struct Disk {
 impl Disk {
     /// Starts with all records below `next` durable.
     pub(crate) fn new(next: Lsn, limit: usize, now: Time) -> Self {
-        Self {
-            next,
-            durable: next.prev(),
-            first: BTreeMap::new(),
-            bytes: 0,
-            undurable: VecDeque::new(),
-            waits_since: None,
-            answered: now,
-            undurable_bytes: 0,
-            limit,
-            reported: Pressure::Ok,
-            retention_due: false,
-        }
+        Self { next, durable: next.prev(), answered: now, limit, ..Self::default() }
     }
 
     /// Numbers a record and hands it to the log on disk.

@@ -55,7 +55,7 @@ pub(crate) struct Help {
 }
 
 /// What is known about another replica.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Peer {
     /// Its last STATUS.
     status: Option<Status>,
@@ -82,18 +82,7 @@ struct Peer {
 impl Peer {
     /// A replica that has just returned.
     fn new(now: Time) -> Self {
-        Self {
-            status: None,
-            heard: now,
-            returned: Some(now),
-            helped: None,
-            slot_limit: SlotLimit::default(),
-            sent: None,
-            batches: 0,
-            refusals: 0,
-            pieces: 0,
-            catches_up: false,
-        }
+        Self { heard: now, returned: Some(now), ..Self::default() }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Checkpoints, the window, and wrong states (TOCS §4.4).
 
 use super::cluster::{Cluster, sequence, view};
-use crate::{Batch, Message};
+use crate::message::{Batch, Message};
 
 fn fill(cluster: &mut Cluster, counters: std::ops::RangeInclusive<u64>) {
     for counter in counters {

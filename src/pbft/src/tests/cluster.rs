@@ -13,8 +13,12 @@ use consensusctl_core::{
 
 use super::promises::Promises;
 use super::store::{Store, piece_of};
+use crate::message::{Message, Request, Sequence, Signed, View};
+use crate::options::Options;
+use crate::protocol::Pbft;
+use crate::replica::Replica;
+use crate::state::record::Record;
 use crate::testing::{CLIENT, CLUSTER, Signers};
-use crate::{Message, Options, Pbft, Record, Replica, Request, Sequence, Signed, View};
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 

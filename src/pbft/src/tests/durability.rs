@@ -4,7 +4,7 @@
 use consensusctl_core::Input;
 
 use super::cluster::{Cluster, sequence, view};
-use crate::{Batch, Message, Stable};
+use crate::message::{Batch, Message, Stable};
 
 #[test]
 fn messages_are_sent_and_own_votes_count_only_when_they_are_durable() {

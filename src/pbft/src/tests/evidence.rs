@@ -4,8 +4,9 @@ use consensusctl_core::{Conviction, Digest, NodeId};
 
 use super::cluster::{Cluster, sequence as at, view};
 use crate::evidence::MAX_PIECES_PER_KIND;
+use crate::message::{Batch, Checkpoint, Commit, Message, PrePrepare, Sequence, Signed, Stable, View};
+use crate::state::record::Record;
 use crate::testing::Signers;
-use crate::{Batch, Checkpoint, Commit, Message, PrePrepare, Record, Sequence, Signed, Stable, View};
 
 const A: Digest = Digest([1; 32]);
 const B: Digest = Digest([2; 32]);

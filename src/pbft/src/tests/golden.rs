@@ -26,7 +26,8 @@ use goldenscript::{Argument, Command, Context, Runner};
 
 use super::cluster::{Cluster, Envelope};
 use super::notation::Notation;
-use crate::{Batch, Message, Pbft, Request, Signed};
+use crate::message::{Batch, Message, Request, Signed};
+use crate::protocol::Pbft;
 
 struct Story {
     cluster: Cluster,

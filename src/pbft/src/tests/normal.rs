@@ -3,7 +3,7 @@
 use consensusctl_core::{Digest, NodeId, Role};
 
 use super::cluster::{Cluster, sequence, view};
-use crate::{Batch, Commit, Message, Prepare};
+use crate::message::{Batch, Commit, Message, Prepare};
 
 #[test]
 fn all_replicas_execute_and_answer_a_request() {

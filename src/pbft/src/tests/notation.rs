@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Digest, Message as _};
 
-use crate::{Batch, Message, PrePrepare, Signed};
+use crate::message::{Batch, Message, PrePrepare, Signed};
 
 /// Describes messages. Remembers the batches that it has seen, to show `D(a)` for the digest of request a.
 pub(super) struct Notation(BTreeMap<Digest, String>);

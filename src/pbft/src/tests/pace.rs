@@ -3,7 +3,8 @@
 use consensusctl_core::{NodeId, Signature};
 
 use super::cluster::{Cluster, sequence, view};
-use crate::{Commit, Message, Options, Status};
+use crate::message::{Commit, Message, Status};
+use crate::options::Options;
 
 /// Sends a request to all replicas. It is proposed after `propose_ms`, and decided after another `decide_ms`.
 fn put_slowly(cluster: &mut Cluster, counter: u64, propose_ms: u64, decide_ms: u64) {

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{Digest, Encode};
 
-use crate::{Message, Record};
+use crate::message::Message;
+use crate::state::record::Record;
 
 /// Kind, view and sequence number. A replica may sign only one statement for each subject.
 type Subject = (&'static str, u64, u64);

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use consensusctl_core::{NodeId, Outcome, RequestId, WallTime};
 
 use super::cluster::Cluster;
+use crate::message::{Message, Reply, Request, View};
 use crate::testing::CLIENT;
-use crate::{Message, Reply, Request, View};
 
 #[test]
 fn a_repeated_request_gets_the_same_answer_and_is_not_executed_again() {

@@ -6,8 +6,10 @@ use consensusctl_core::{
 };
 
 use super::cluster::{sequence, view};
+use crate::message::{Batch, View};
+use crate::protocol::Pbft;
+use crate::state::record::Record;
 use crate::testing::{CLUSTER, Signers};
-use crate::{Batch, Pbft, Record, View};
 
 fn batch(counter: u64) -> Batch {
     Batch(vec![Signers::new(4).request([counter])])

@@ -3,8 +3,7 @@
 use std::cell::Cell;
 
 use super::cluster::{Cluster, PIECES};
-use crate::Message;
-use crate::message::{FetchMembers, Sequence};
+use crate::message::{FetchMembers, Message, Sequence};
 use crate::testing::Signers;
 
 fn fill(cluster: &mut Cluster, counters: std::ops::RangeInclusive<u64>) {
@@ -95,7 +94,7 @@ fn after_a_transfer_a_replica_gives_the_same_answers_as_the_others() {
 
 #[test]
 fn only_a_limited_number_of_queries_is_answered() {
-    use crate::{Batch, FetchBatch, FetchState};
+    use crate::message::{Batch, FetchBatch, FetchState};
     let mut cluster = Cluster::new(4);
     let request = cluster.sign(1, "x");
     let digest = Batch(vec![request.clone()]).digest();

@@ -1,8 +1,9 @@
 //! View changes (OSDI'99 §4.4, TOCS §4.5).
 
 use super::cluster::{Cluster, sequence, view};
+use crate::message::{Batch, Message, Stable};
 use crate::state::ordering::Slot;
-use crate::{Batch, Message, Record, Stable};
+use crate::state::record::Record;
 
 #[test]
 fn a_silent_primary_is_replaced_and_the_request_executed() {

@@ -2,7 +2,7 @@
 
 use consensusctl_core::{NodeId, Outgoing, Signature};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox};
 use crate::message::{Message, Signed, Statement};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -16,7 +16,7 @@ const BIT: u64 = 3;
 pub(crate) struct CorruptSignature;
 
 impl AttackContext for CorruptSignature {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, mut message, after } = outgoing;
         if let Some((kind, signature)) = own_signature(me.id(), &mut message) {
             let all = me.choose(2, &[ALL, me.view.0]) == 0;

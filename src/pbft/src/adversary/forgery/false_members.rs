@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use consensusctl_core::{Digest, MemberSpec, MembershipChange, NodeId, Outcome, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
 use crate::message::{Checkpoint, Message, Reply, Request, Sequence, Stable, Succession, View};
 use crate::proof::{Generations, digest_of, extend_history};
 
@@ -87,7 +87,7 @@ fn forged(me: &FaultyReplica) -> Vec<Succession> {
 }
 
 impl AttackContext for FalseMembers {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         match &outgoing.message {
             Message::Members(_) => {}
             Message::Successors(_) => {
@@ -102,13 +102,7 @@ impl AttackContext for FalseMembers {
         }
     }
 
-    fn observe(
-        &mut self,
-        me: &FaultyReplica,
-        from: NodeId,
-        message: &Message,
-        out: &mut Vec<Outgoing<Message>>,
-    ) {
+    fn observe(&mut self, me: &FaultyReplica, from: NodeId, message: &Message, out: &mut Outbox) {
         let request = match message {
             Message::FetchMembers(_) => None,
             Message::Request(request) if from >= NodeId::FIRST_CLIENT => Some(&request.body),

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::{NodeId, Outgoing, Time};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
-use crate::message::{Batch, FetchState, Message, Sequence, State};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
+use crate::message::{FetchState, Message, Sequence, State};
 
 /// Domain separators for [`FaultyReplica::choose`].
 const IS_CORRUPTED: u64 = 1;
@@ -64,7 +64,7 @@ impl Fault {
 }
 
 impl AttackContext for LyingState {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
             Message::State(state) => match Fault::of(me, state.sequence.0, to) {
@@ -81,7 +81,7 @@ impl AttackContext for LyingState {
             },
             Message::Batch { sequence, mut batch } => {
                 batch.0.pop();
-                Message::Batch { sequence, batch: Batch(batch.0) }
+                Message::Batch { sequence, batch }
             }
             message => message,
         };
@@ -89,13 +89,7 @@ impl AttackContext for LyingState {
     }
 
     /// Sends pieces that do not exist. The replica itself would not answer these requests.
-    fn observe(
-        &mut self,
-        me: &FaultyReplica,
-        from: NodeId,
-        message: &Message,
-        out: &mut Vec<Outgoing<Message>>,
-    ) {
+    fn observe(&mut self, me: &FaultyReplica, from: NodeId, message: &Message, out: &mut Outbox) {
         let Message::FetchState(FetchState { sequence, number }) = *message else { return };
         let beyond = |(at, pieces, _): &&(Sequence, u32, Bytes)| *at == sequence && number >= *pieces;
         let data = match Fault::of(me, sequence.0, from) {
@@ -114,7 +108,7 @@ impl AttackContext for LyingState {
         self.held.front().map(|(until, _)| *until)
     }
 
-    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Outbox) {
         while let Some((_, outgoing)) = self.held.pop_front_if(|(until, _)| *until <= me.now) {
             out.push(outgoing);
         }
@@ -125,7 +119,7 @@ impl LyingState {
     fn hold(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>) {
         if self.held.len() < MAX_HELD {
             let late = 1 + me.choose(MAX_LATE, &[DELAY, outgoing.to.0, self.held.len() as u64]) as u32;
-            let until = me.now + me.options().request_timer() * late;
+            let until = me.now + me.options.request_timer() * late;
             // Keep the order of the pieces that are held back already.
             let until = self.held.back().map_or(until, |(last, _)| until.max(*last));
             self.held.push_back((until, outgoing));
@@ -142,6 +136,5 @@ fn corrupted(me: &FaultyReplica, state: State) -> State {
     let bit = me.choose(region as u64 * 8, &about(BIT)) as usize;
     let mut changed = BytesMut::from(data.as_ref());
     changed[bit / 8] ^= 1 << (bit % 8);
-    let data: Option<Bytes> = Some(changed.freeze());
-    State { data, ..state }
+    State { data: Some(changed.freeze()), ..state }
 }

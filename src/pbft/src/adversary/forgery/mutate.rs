@@ -2,7 +2,7 @@
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Vote};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, Vote};
 use crate::message::{
     Batch, Checkpoint, Commit, FetchBatch, FetchState, Message, NewView, PrePrepare, Prepare, Reply,
     Sequence, Signed, State, Statement, Status, Succession, View, ViewChange,
@@ -28,7 +28,7 @@ pub(crate) struct Mutate {
 
 /// A change to one field.
 #[derive(Clone, Copy)]
-enum Change {
+pub(super) enum Change {
     View(i64),
     Sequence(i64),
     Digest(Digest),
@@ -36,7 +36,7 @@ enum Change {
 }
 
 impl AttackContext for Mutate {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         self.sent += 1;
         let about = |word| [word, me.view.0, self.sent, to.0];
@@ -150,7 +150,7 @@ impl Change {
 }
 
 /// A statement to which a [`Change`] can be applied. Changes to fields that it does not have are ignored.
-trait Mutable: Statement {
+pub(super) trait Mutable: Statement {
     fn change(&mut self, change: Change);
 }
 

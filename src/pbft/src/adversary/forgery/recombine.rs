@@ -5,8 +5,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
-use crate::message::{Message, Prepared, Sequence, Signed, State, View, ViewChange};
+use super::mutate::{Change, Mutable as _};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
+use crate::message::{Message, Prepared, Signed, State, View, ViewChange};
 
 /// The number of votes of other replicas that it remembers.
 const MAX_VOTES: usize = 128;
@@ -39,7 +40,7 @@ pub(crate) struct Recombine {
 }
 
 impl AttackContext for Recombine {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
             Message::ViewChange(signed) if signed.body.replica == me.id() => {
@@ -51,13 +52,7 @@ impl AttackContext for Recombine {
         out.push(Outgoing { to, message, after });
     }
 
-    fn observe(
-        &mut self,
-        me: &FaultyReplica,
-        _: NodeId,
-        message: &Message,
-        out: &mut Vec<Outgoing<Message>>,
-    ) {
+    fn observe(&mut self, me: &FaultyReplica, _: NodeId, message: &Message, out: &mut Outbox) {
         if !matches!(message, Message::Prepare(_) | Message::Commit(_) | Message::Checkpoint(_)) {
             return;
         }
@@ -73,8 +68,7 @@ impl AttackContext for Recombine {
             return;
         }
         let to = peers[me.choose(peers.len() as u64, &about(RECEIVER)) as usize];
-        let change = Change::of(me, self.seen, &peers);
-        out.push(immediate(to, change.apply_to(self.votes[chosen].clone())));
+        out.push(immediate(to, mutated(me, self.seen, &peers, self.votes[chosen].clone())));
     }
 }
 
@@ -130,64 +124,23 @@ fn relabel(prepared: &mut Prepared, view: View) {
     prepared.prepares.iter_mut().for_each(|prepare| prepare.body.view = view);
 }
 
-/// A change to one field of a vote. The signature stays the same.
-#[derive(Clone, Copy)]
-enum Change {
-    View(i64),
-    Sequence(i64),
-    Digest(Digest),
-    Replica(NodeId),
-}
-
-impl Change {
-    fn of(me: &FaultyReplica, seen: u64, peers: &[NodeId]) -> Self {
-        match me.choose(6, &[CHANGE, seen]) {
-            0 => Self::View(1),
-            1 => Self::View(-1),
-            2 => Self::Sequence(1),
-            3 => Self::Sequence(-1),
-            4 => Self::Digest(me.other(Digest::default())),
-            _ => Self::Replica(peers[seen as usize % peers.len()]),
-        }
+/// Changes one field of a vote. The signature stays the same.
+fn mutated(me: &FaultyReplica, seen: u64, peers: &[NodeId], mut vote: Message) -> Message {
+    let change = match me.choose(6, &[CHANGE, seen]) {
+        0 => Change::View(1),
+        1 => Change::View(-1),
+        2 => Change::Sequence(1),
+        3 => Change::Sequence(-1),
+        4 => Change::Digest(me.other(Digest::default())),
+        _ => Change::Signer(peers[seen as usize % peers.len()]),
+    };
+    match &mut vote {
+        Message::Prepare(signed) => signed.body.change(change),
+        Message::Commit(signed) => signed.body.change(change),
+        Message::Checkpoint(signed) => signed.body.change(change),
+        _ => {}
     }
-
-    fn apply_to(self, mut vote: Message) -> Message {
-        match &mut vote {
-            Message::Prepare(signed) => {
-                let body = &mut signed.body;
-                self.apply(Some(&mut body.view), &mut body.sequence, &mut body.digest, &mut body.replica);
-            }
-            Message::Commit(signed) => {
-                let body = &mut signed.body;
-                self.apply(Some(&mut body.view), &mut body.sequence, &mut body.digest, &mut body.replica);
-            }
-            Message::Checkpoint(signed) => {
-                let body = &mut signed.body;
-                self.apply(None, &mut body.sequence, &mut body.digest, &mut body.replica);
-            }
-            _ => {}
-        }
-        vote
-    }
-
-    fn apply(
-        self,
-        view: Option<&mut View>,
-        sequence: &mut Sequence,
-        digest: &mut Digest,
-        replica: &mut NodeId,
-    ) {
-        match self {
-            Self::View(by) => {
-                if let Some(view) = view {
-                    view.0 = view.0.saturating_add_signed(by);
-                }
-            }
-            Self::Sequence(by) => sequence.0 = sequence.0.saturating_add_signed(by),
-            Self::Digest(other) => *digest = other,
-            Self::Replica(other) => *replica = other,
-        }
-    }
+    vote
 }
 
 fn keep<T>(kept: &mut VecDeque<T>, item: T, most: usize) {

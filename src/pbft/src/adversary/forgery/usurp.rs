@@ -1,9 +1,9 @@
 //! A replica that tries to act as the user `root`, and to decide alone what takes f + 1 members.
 
 use bytes::Bytes;
-use consensusctl_core::{Outgoing, Time, WallTime};
+use consensusctl_core::{Time, WallTime};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
 use crate::message::{Message, Request};
 
 /// The incarnation in which it signs requests, different from those of its replica's own client and of `flood`.
@@ -21,21 +21,17 @@ const COMMANDS: [&[u8]; 5] = [
 /// Follows the protocol, and has commands of its own ordered in each status interval.
 #[derive(Debug, Default)]
 pub(crate) struct Usurp {
-    next: Option<Time>,
+    next: Time,
     sent: u64,
 }
 
 impl AttackContext for Usurp {
-    fn tamper(&mut self, _: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
-        out.push(outgoing);
-    }
-
     fn deadline(&self) -> Option<Time> {
-        Some(self.next.unwrap_or(Time::ZERO))
+        Some(self.next)
     }
 
-    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
-        self.next = Some(me.now + me.options().status_interval());
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Outbox) {
+        self.next = me.now + me.options.status_interval();
         let commands = (self.sent + 1..).zip(COMMANDS.map(Bytes::from_static)).collect();
         self.sent += COMMANDS.len() as u64;
         let request = Request { client: me.id(), incarnation: INCARNATION, time: WallTime(0), commands };

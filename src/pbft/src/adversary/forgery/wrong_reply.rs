@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::{Outcome, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox};
 use crate::message::{Message, Reply, Signed};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -16,7 +16,7 @@ const BIT: u64 = 2;
 pub(crate) struct WrongReply;
 
 impl AttackContext for WrongReply {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
             Message::Reply(reply) if reply.body.replica == me.id() => Message::Reply(wrong(me, reply.body)),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Slot, Vote, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, Slot, Vote, immediate};
 use crate::message::{Batch, Message, PrePrepare, Signed};
 
 /// The number of slots for which it remembers both sides: more than the widest window.
@@ -36,7 +36,7 @@ struct Equivocation {
 }
 
 impl AttackContext for Equivocate {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
             Message::PrePrepare { pre_prepare, batch } if pre_prepare.body.replica == me.id() => {
@@ -57,7 +57,7 @@ impl Equivocate {
         to: NodeId,
         pre_prepare: Signed<PrePrepare>,
         batch: Batch,
-        out: &mut Vec<Outgoing<Message>>,
+        out: &mut Outbox,
     ) -> Message {
         let PrePrepare { view, sequence, digest, .. } = pre_prepare.body;
         let slot = (view, sequence);

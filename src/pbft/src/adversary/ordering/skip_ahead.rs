@@ -2,7 +2,7 @@
 
 use consensusctl_core::Outgoing;
 
-use crate::adversary::attack::{AttackContext, FaultyReplica};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox};
 use crate::message::{Message, Sequence};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -18,7 +18,7 @@ const SKIPS: [u64; 6] = [1, 4, 12, 40, 1000, 1 << 40];
 pub(crate) struct SkipAhead;
 
 impl AttackContext for SkipAhead {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
             Message::PrePrepare { mut pre_prepare, batch } if pre_prepare.body.replica == me.id() => {

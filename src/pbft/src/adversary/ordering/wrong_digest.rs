@@ -2,7 +2,7 @@
 
 use consensusctl_core::Outgoing;
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Vote};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, Vote};
 use crate::message::{Batch, Message};
 
 /// Replaces the digest in its PREPAREs, COMMITs, CHECKPOINTs and PRE-PREPAREs, with valid signatures. Half of the
@@ -12,7 +12,7 @@ use crate::message::{Batch, Message};
 pub(crate) struct WrongDigest;
 
 impl AttackContext for WrongDigest {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
             Message::PrePrepare { pre_prepare, batch } if pre_prepare.body.replica == me.id() => {

@@ -310,7 +310,7 @@ fn a_censored_client_is_neither_heard_nor_answered() {
         let (view, client, incarnation, replica) = (View(0), NodeId(4), 1, NodeId(1));
         to(
             4,
-            Message::Reply(signer(1).sign(crate::Reply {
+            Message::Reply(signer(1).sign(crate::message::Reply {
                 view,
                 client,
                 incarnation,

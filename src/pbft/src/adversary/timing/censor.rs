@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use consensusctl_core::{NodeId, Outgoing, RequestId};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox};
 use crate::message::{Message, Reply, Request, Signed};
 
 /// The number of censored commands that it remembers, to withhold their answers as well.
@@ -98,7 +98,7 @@ impl AttackContext for Censor {
         }
     }
 
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
             Message::Reply(reply) => self.without_censored(me, reply).map(Message::Reply),

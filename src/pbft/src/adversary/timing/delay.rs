@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use consensusctl_core::{Outgoing, Time};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Vote};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, Vote};
 use crate::message::Message;
 
 /// How long it holds messages back, in tenths of the request timer. The rest is the time that a busy machine needs to
@@ -22,11 +22,11 @@ pub(crate) struct Delay {
 }
 
 impl AttackContext for Delay {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         if !is_held(me, &outgoing.message) {
             return out.push(outgoing);
         }
-        self.held.push_back((me.now + me.options().request_timer() * TENTHS / 10, outgoing));
+        self.held.push_back((me.now + me.options.request_timer() * TENTHS / 10, outgoing));
         if self.held.len() > MAX_HELD {
             out.extend(self.held.pop_front().map(|(_, oldest)| oldest));
         }
@@ -36,7 +36,7 @@ impl AttackContext for Delay {
         self.held.front().map(|(due, _)| *due)
     }
 
-    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Outbox) {
         while let Some((_, outgoing)) = self.held.pop_front_if(|(due, _)| *due <= me.now) {
             out.push(outgoing);
         }

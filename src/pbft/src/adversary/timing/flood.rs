@@ -1,9 +1,9 @@
 //! A replica that floods the others with messages.
 
 use bytes::Bytes;
-use consensusctl_core::{Digest, NodeId, Outgoing, Signature, Time, WallTime};
+use consensusctl_core::{Digest, NodeId, Signature, Time, WallTime};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
 use crate::message::{Commit, FetchBatch, FetchState, Message, Prepare, Request, Sequence, Signed, Status};
 
 /// The number of bursts in a status interval.
@@ -22,21 +22,17 @@ const FAR: u64 = 4096;
 /// distant slots, queries, STATUS messages and garbage. The rate depends only on the time, not on any answers.
 #[derive(Debug, Default)]
 pub(crate) struct Flood {
-    next: Option<Time>,
+    next: Time,
     sent: u64,
 }
 
 impl AttackContext for Flood {
-    fn tamper(&mut self, _: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
-        out.push(outgoing);
-    }
-
     fn deadline(&self) -> Option<Time> {
-        Some(self.next.unwrap_or(Time::ZERO))
+        Some(self.next)
     }
 
-    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
-        self.next = Some(me.now + me.options().status_interval() / BURSTS);
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Outbox) {
+        self.next = me.now + me.options.status_interval() / BURSTS;
         for _ in 0..(MESSAGES / me.peers().count().max(1)).max(1) {
             self.sent += 1;
             let message = self.message(me);

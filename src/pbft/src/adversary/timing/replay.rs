@@ -2,7 +2,7 @@
 
 use consensusctl_core::{Message as _, NodeId, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
 use crate::message::Message;
 
 /// The maximum number of messages that it remembers.
@@ -30,18 +30,12 @@ pub(crate) struct Replay {
 }
 
 impl AttackContext for Replay {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         self.remember(me, &outgoing.message);
         out.push(outgoing);
     }
 
-    fn observe(
-        &mut self,
-        me: &FaultyReplica,
-        _: NodeId,
-        message: &Message,
-        out: &mut Vec<Outgoing<Message>>,
-    ) {
+    fn observe(&mut self, me: &FaultyReplica, _: NodeId, message: &Message, out: &mut Outbox) {
         self.remember(me, message);
         let about = |word| [word, self.seen];
         if self.remembered.is_empty() || me.choose(ONE_IN, &about(IS_REPLAYED)) != 0 {

@@ -2,7 +2,7 @@
 
 use consensusctl_core::Outgoing;
 
-use crate::adversary::attack::{AttackContext, FaultyReplica};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox};
 use crate::message::Message;
 
 /// Sends nothing.
@@ -10,5 +10,5 @@ use crate::message::Message;
 pub(crate) struct Silent;
 
 impl AttackContext for Silent {
-    fn tamper(&mut self, _: &FaultyReplica, _: Outgoing<Message>, _: &mut Vec<Outgoing<Message>>) {}
+    fn tamper(&mut self, _: &FaultyReplica, _: Outgoing<Message>, _: &mut Outbox) {}
 }

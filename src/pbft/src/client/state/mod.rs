@@ -124,7 +124,7 @@ impl Client {
             checker,
             retry,
             request_timeout,
-            queue: Queue::new(options),
+            queue: Queue::default(),
             commands: BTreeMap::new(),
             requests: BTreeMap::new(),
             retries: BTreeSet::new(),
@@ -246,7 +246,11 @@ impl Client {
     fn refusal(&self, proposal: &Proposal) -> Option<RejectReason> {
         // The store might no longer know whether it has executed such an old counter.
         let too_late = proposal.id.counter.saturating_add(REQUEST_SPAN) <= self.newest;
-        if too_late { Some(RejectReason::TooManyRequests) } else { self.queue.refusal(proposal) }
+        if too_late {
+            Some(RejectReason::TooManyRequests)
+        } else {
+            self.queue.refusal(proposal, &self.options)
+        }
     }
 
     /// Sends the queued commands in requests that are as large as possible, as far as the span allows.

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use consensusctl_core::{Configuration, Outcome, Signature, WallTime};
 
 use super::*;
+use crate::client::{MAX_COMMANDS, REQUEST_BYTES};
 use crate::testing::{CLIENT, CLUSTER, Signers};
-use crate::{MAX_COMMANDS, REQUEST_BYTES};
 
 const RETRY: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(5);

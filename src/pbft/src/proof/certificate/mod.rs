@@ -24,7 +24,7 @@ pub(crate) fn are_distinct_members(quorum: &Quorum, ids: impl Iterator<Item = No
 impl Prepared {
     /// The certificate that consists of the PRE-PREPARE and these PREPAREs; `None` if there are too few. `prepares`
     /// must match the PRE-PREPARE, be in ascending order, and contain at most one from each backup.
-    pub fn of<'a>(
+    pub(crate) fn of<'a>(
         quorum: &Quorum,
         pre_prepare: Signed<PrePrepare>,
         prepares: impl IntoIterator<Item = &'a Signed<Prepare>>,
@@ -35,23 +35,23 @@ impl Prepared {
     }
 
     /// The slot's sequence number.
-    pub fn sequence(&self) -> Sequence {
+    pub(crate) fn sequence(&self) -> Sequence {
         self.pre_prepare.body.sequence
     }
 
     /// The digest of the batch that prepared.
-    pub fn digest(&self) -> Digest {
+    pub(crate) fn digest(&self) -> Digest {
         self.pre_prepare.body.digest
     }
 
     /// The view in which it prepared.
-    pub fn view(&self) -> View {
+    pub(crate) fn view(&self) -> View {
         self.pre_prepare.body.view
     }
 
     /// Checks the structure of the certificate (TOCS §4.3): a PRE-PREPARE from the primary of its view, and matching
     /// PREPAREs from Q - 1 different backups.
-    pub fn check(&self, quorum: &Quorum) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, quorum: &Quorum) -> Result<(), &'static str> {
         let pre_prepare = &self.pre_prepare.body;
         check_pre_prepare(quorum, pre_prepare)?;
         require(self.prepares.len() == quorum.quorum() - 1, "a certificate does not have Q - 1 PREPAREs")?;
@@ -70,7 +70,7 @@ impl Prepared {
     }
 
     /// Whether all its signatures are valid.
-    pub fn verify(&self, verifier: &Verifier) -> bool {
+    pub(crate) fn verify(&self, verifier: &Verifier) -> bool {
         verifier.verify_once(&self.pre_prepare)
             && self.prepares.iter().all(|prepare| verifier.verify_once(prepare))
     }
@@ -95,7 +95,7 @@ pub(crate) fn check_slot(sequence: Sequence) -> Result<(), &'static str> {
 impl Stable {
     /// The proof that consists of these CHECKPOINTs; `None` if there are too few. `checkpoints` must match each other,
     /// be in ascending order, and contain at most one from each replica.
-    pub fn of<'a>(
+    pub(crate) fn of<'a>(
         quorum: &Quorum,
         checkpoints: impl IntoIterator<Item = &'a Signed<Checkpoint>>,
     ) -> Option<Self> {
@@ -105,22 +105,22 @@ impl Stable {
     }
 
     /// The sequence number of the stable checkpoint; zero for the state before the first request.
-    pub fn sequence(&self) -> Sequence {
+    pub(crate) fn sequence(&self) -> Sequence {
         self.checkpoints.first().map_or(Sequence::ZERO, |checkpoint| checkpoint.body.sequence)
     }
 
     /// The digest of its state; `None` for the state before the first request, which every replica knows.
-    pub fn digest(&self) -> Option<Digest> {
+    pub(crate) fn digest(&self) -> Option<Digest> {
         self.checkpoints.first().map(|checkpoint| checkpoint.body.digest)
     }
 
     /// The digest of the configuration that applies after it; `None` for the state before the first request.
-    pub fn configuration(&self) -> Option<Digest> {
+    pub(crate) fn configuration(&self) -> Option<Digest> {
         self.checkpoints.first().map(|checkpoint| checkpoint.body.configuration)
     }
 
     /// Checks the structure of the proof (TOCS §4.4): empty, or matching CHECKPOINTs from Q different replicas.
-    pub fn check(&self, quorum: &Quorum) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, quorum: &Quorum) -> Result<(), &'static str> {
         let Some(Signed { body: first, .. }) = self.checkpoints.first() else { return Ok(()) };
         check_slot(first.sequence)?;
         require(self.checkpoints.len() == quorum.quorum(), "a proof does not have Q CHECKPOINTs")?;
@@ -137,7 +137,7 @@ impl Stable {
     }
 
     /// Whether all its signatures are valid.
-    pub fn verify(&self, verifier: &Verifier) -> bool {
+    pub(crate) fn verify(&self, verifier: &Verifier) -> bool {
         self.checkpoints.iter().all(|checkpoint| verifier.verify_once(checkpoint))
     }
 }

@@ -24,13 +24,7 @@ use crate::options::Options;
 #[derive(Clone, Debug)]
 pub struct Checker {
     generations: Generations,
-    window: u64,
-    /// The maximum number of commands in a batch with more than one request.
-    max_batch_commands: usize,
-    /// The maximum size in bytes of the commands in a batch with more than one request.
-    max_batch_bytes: usize,
-    /// The maximum size in bytes of the commands in one request.
-    max_request_bytes: usize,
+    options: Options,
 }
 
 /// The maximum number of results in one REPLY: those of one slot, which may execute commands from several windows of a
@@ -54,14 +48,8 @@ impl From<&'static str> for Unaccepted {
 
 impl Checker {
     /// A checker for a member or client of the cluster.
-    pub fn new(generations: Generations, options: &Options) -> Self {
-        Self {
-            generations,
-            window: options.window,
-            max_batch_commands: options.max_batch_requests,
-            max_batch_bytes: options.max_batch_bytes,
-            max_request_bytes: options.max_request_bytes.max(REQUEST_BYTES),
-        }
+    pub(crate) fn new(generations: Generations, options: &Options) -> Self {
+        Self { generations, options: options.clone() }
     }
 
     /// The members over time.
@@ -72,7 +60,7 @@ impl Checker {
     /// Checks a message from `from`: a member, or a client that sends a request of its own or disputes a reply. A message
     /// from members that are not known here yet arrives as an empty list of successors, so that the receiver asks its sender
     /// for them.
-    pub fn check(&self, from: NodeId, message: Message) -> Result<Message, Refused> {
+    pub(crate) fn check(&self, from: NodeId, message: Message) -> Result<Message, Refused> {
         match self.check_sender(from, &message).and_then(|()| self.check_content(from, &message)) {
             Ok(()) => Ok(message),
             Err(Unaccepted::Later) => Ok(Message::Successors(Vec::new())),
@@ -135,12 +123,8 @@ impl Checker {
                 let members = self.of_view(pre_prepare.body.view)?;
                 self.check_proposal(pre_prepare, batch, &members)?;
             }
-            Message::Prepare(prepare) => {
-                check_prepare(prepare, &*self.of_view(prepare.body.view)?)?;
-            }
-            Message::Commit(commit) => {
-                check_commit(commit, &*self.of_view(commit.body.view)?)?;
-            }
+            Message::Prepare(prepare) => check_prepare(prepare, &*self.of_view(prepare.body.view)?)?,
+            Message::Commit(commit) => check_commit(commit, &*self.of_view(commit.body.view)?)?,
             Message::Reply(reply) => check_reply(reply, &*self.of_view(reply.body.view)?)?,
             Message::Disputed(reply) => {
                 require(reply.body.client == from, "a client may dispute only replies to itself")?;
@@ -160,13 +144,13 @@ impl Checker {
             }
             Message::ViewChange(view_change) => {
                 let members = self.of_view(view_change.body.view)?;
-                view_change.body.check(&members, self.window)?;
+                view_change.body.check(&members, self.options.window)?;
                 check_signature_once(view_change, &members)?;
                 require(view_change.body.verify_proofs(&members), FORGED)?;
             }
             Message::NewView(new_view) => {
                 let members = self.of_view(new_view.body.view)?;
-                new_view.body.check(&members, self.window)?;
+                new_view.body.check(&members, self.options.window)?;
                 check_signature(new_view, &members)?;
                 require(new_view.body.verify_proofs(&members), FORGED)?;
             }
@@ -214,7 +198,8 @@ impl Checker {
         require(members.verifier.knows(*client), "its client is unknown")?;
         require(!commands.is_empty(), "a request has no commands")?;
         require(commands.len() <= MAX_COMMANDS, "a request has too many commands")?;
-        require(request.body.command_bytes() <= self.max_request_bytes, "a request is too large")?;
+        let max_bytes = self.options.max_request_bytes.max(REQUEST_BYTES);
+        require(request.body.command_bytes() <= max_bytes, "a request is too large")?;
         require(
             commands.is_sorted_by(|(a, _), (b, _)| a < b),
             "a request's counters are not in ascending order",
@@ -224,7 +209,8 @@ impl Checker {
 
     fn check_batch(&self, batch: &Batch, members: &Generation) -> Result<(), &'static str> {
         let bytes: usize = batch.0.iter().map(|request| request.body.command_bytes()).sum();
-        let fits = batch.commands() <= self.max_batch_commands && bytes <= self.max_batch_bytes;
+        let fits =
+            batch.commands() <= self.options.max_batch_requests && bytes <= self.options.max_batch_bytes;
         require(batch.0.len() <= 1 || fits, "a batch is too large")?;
         batch.0.iter().try_for_each(|request| self.check_request(request, members))
     }

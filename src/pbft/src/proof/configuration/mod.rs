@@ -31,7 +31,7 @@ const HISTORY_DOMAIN: &[u8] = b"consensusctl pbft history 1";
 
 /// The members of a period, and what it takes to check their statements.
 #[derive(Debug)]
-pub struct Generation {
+pub(crate) struct Generation {
     /// All members: those that vote, and learners.
     pub(crate) configuration: Arc<Configuration>,
     /// The members that vote.
@@ -47,6 +47,16 @@ pub struct Generation {
 }
 
 impl Generation {
+    /// `earlier` is the history of the generation before it.
+    fn new(configuration: Configuration, verifier: Verifier, start: Option<Stable>, earlier: Digest) -> Self {
+        let voters: Vec<_> =
+            configuration.members().filter(|(_, member)| member.votes()).map(|(id, _)| id).collect();
+        let digest = digest_of(&configuration);
+        let history = start.as_ref().map_or(earlier, |start| extend_history(earlier, &configuration, start));
+        let (quorum, configuration) = (Quorum::new(&voters), Arc::new(configuration));
+        Self { configuration, quorum, verifier, digest, start, history }
+    }
+
     /// The last slot of the generation before it.
     pub(crate) fn after(&self) -> Sequence {
         self.configuration.index.into()
@@ -107,7 +117,7 @@ pub(crate) fn digest_of(configuration: &Configuration) -> Digest {
 
 /// All generations that a replica or client knows, in order. Cheap to clone. All clones know the same ones.
 #[derive(Clone, Debug)]
-pub struct Generations {
+pub(crate) struct Generations {
     cluster_id: u64,
     /// The keys that the cluster started with.
     keys: Keys,
@@ -119,7 +129,7 @@ pub struct Generations {
 
 impl Generations {
     /// Starts with the founding members, and with the checkpoint of their keys.
-    pub fn new(cluster_id: u64, bootstrap: Configuration, keys: Keys) -> Self {
+    pub(crate) fn new(cluster_id: u64, bootstrap: Configuration, keys: Keys) -> Self {
         let verifier = Verifier::new(cluster_id, keys.clone());
         let bootstrap = Arc::new(Generation::new(bootstrap, verifier, None, Digest::default()));
         let trusted = Arc::new(RwLock::new(keys.checkpoint()));
@@ -128,7 +138,7 @@ impl Generations {
 
     /// The founding members of a cluster, and the encoded later ones if they are proved: each by the trusted checkpoint, or by
     /// a predecessor that is strong enough. They may end before the checkpoint, as those in an old backup do.
-    pub fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
+    pub(crate) fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
         let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
         let generations = Self::new(trusted.cluster_id, bootstrap, trusted.keys.clone());
         let TrustedCheckpoint { index: trusted_index, min_faults, .. } = generations.trusted();
@@ -147,7 +157,7 @@ impl Generations {
     }
 
     /// The checkpoint that was given.
-    pub fn trusted(&self) -> TrustedCheckpoint {
+    pub(crate) fn trusted(&self) -> TrustedCheckpoint {
         *self.trusted.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -157,7 +167,7 @@ impl Generations {
     }
 
     /// Replaces it, for all clones.
-    pub fn trust(&self, checkpoint: TrustedCheckpoint) {
+    pub(crate) fn trust(&self, checkpoint: TrustedCheckpoint) {
         *self.trusted.write().unwrap_or_else(PoisonError::into_inner) = checkpoint;
     }
 
@@ -167,7 +177,7 @@ impl Generations {
     }
 
     /// The newest one.
-    pub fn latest(&self) -> Arc<Generation> {
+    pub(crate) fn latest(&self) -> Arc<Generation> {
         self.find(|_| true).expect("the founding members are always known")
     }
 
@@ -177,7 +187,7 @@ impl Generations {
     }
 
     /// The one that orders this slot, as far as it is known.
-    pub fn of_slot(&self, sequence: Sequence) -> Arc<Generation> {
+    pub(crate) fn of_slot(&self, sequence: Sequence) -> Arc<Generation> {
         self.find(|generation| generation.after() < sequence).unwrap_or_else(|| self.latest())
     }
 
@@ -187,18 +197,18 @@ impl Generations {
     }
 
     /// The configuration in the state after this slot.
-    pub fn configuration_at(&self, sequence: Sequence) -> Arc<Configuration> {
+    pub(crate) fn configuration_at(&self, sequence: Sequence) -> Arc<Configuration> {
         Arc::clone(&self.of_slot(sequence.next()).configuration)
     }
 
     /// Whether a replica is or was a member, with or without a vote.
-    pub fn has_member(&self, id: NodeId) -> bool {
+    pub(crate) fn has_member(&self, id: NodeId) -> bool {
         self.find(|generation| generation.configuration.get(id).is_some()).is_some()
     }
 
     /// The same generations, to which others can be added without effect on these.
     #[must_use]
-    pub fn detached(&self) -> Self {
+    pub(crate) fn detached(&self) -> Self {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner).clone();
         let trusted = Arc::new(RwLock::new(self.trusted()));
         Self { known: Arc::new(RwLock::new(known)), keys: self.keys.clone(), trusted, ..*self }
@@ -216,7 +226,7 @@ impl Generations {
     }
 
     /// All generations but the first, with their proofs, for [`proven`](Self::proven). Empty if there are none.
-    pub fn to_bytes(&self) -> Bytes {
+    pub(crate) fn to_bytes(&self) -> Bytes {
         encode_chain(&self.later_than(Sequence::ZERO))
     }
 
@@ -247,7 +257,7 @@ impl Generations {
     }
 
     /// Adds the next generation, which must have been checked.
-    pub fn add(&self, next: Succession) -> Arc<Generation> {
+    pub(crate) fn add(&self, next: Succession) -> Arc<Generation> {
         let Succession { configuration, stable } = next;
         let bootstrap = self.find(|generation| generation.after() == Sequence::ZERO);
         let bootstrap =
@@ -319,18 +329,6 @@ pub(crate) fn extend_history(earlier: Digest, configuration: &Configuration, sta
                 .into(),
         )
     })
-}
-
-impl Generation {
-    /// `earlier` is the history of the generation before it.
-    fn new(configuration: Configuration, verifier: Verifier, start: Option<Stable>, earlier: Digest) -> Self {
-        let voters: Vec<_> =
-            configuration.members().filter(|(_, member)| member.votes()).map(|(id, _)| id).collect();
-        let digest = digest_of(&configuration);
-        let history = start.as_ref().map_or(earlier, |start| extend_history(earlier, &configuration, start));
-        let (quorum, configuration) = (Quorum::new(&voters), Arc::new(configuration));
-        Self { configuration, quorum, verifier, digest, start, history }
-    }
 }
 
 #[cfg(test)]

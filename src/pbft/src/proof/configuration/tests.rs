@@ -1,8 +1,10 @@
 //! Who proves later members, and whose keys count when.
 
 use super::*;
+use crate::message::Message;
+use crate::options::Options;
+use crate::proof::Checker;
 use crate::testing::{CLUSTER, Signers};
-use crate::{Checker, Message, Options};
 
 /// The members over time: node 5 takes the place of node 1, and then node 6 that of node 2.
 const FIRST: [u64; 4] = [1, 2, 3, 4];

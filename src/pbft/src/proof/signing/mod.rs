@@ -4,10 +4,8 @@
 //! encoding, or the hash of a long one. So it is invalid for another cluster, for another kind of statement, and for a
 //! statement that differs in a single bit.
 
-use std::fmt;
-
 use bytes::{BufMut, BytesMut};
-use consensusctl_core::{Digest, Encode, Keys, NodeId, PublicKey, Signature};
+use consensusctl_core::{Digest, Encode, Keys, NodeId, PublicKey};
 use sha2::{Digest as _, Sha256};
 
 use super::verified::Verified;
@@ -74,7 +72,7 @@ fn signed_bytes<T: Statement>(cluster_id: u64, body: &T) -> BytesMut {
 
 /// Signs the statements of one replica or client. Equal statements get equal signatures, so repeating a statement does
 /// not make a new one.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Signer {
     id: NodeId,
     cluster_id: u64,
@@ -102,15 +100,9 @@ impl Signer {
     }
 }
 
-impl fmt::Debug for Signer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the signer of {}", self.id)
-    }
-}
-
 /// Checks signatures. Cheap to clone, and all clones share the set of known signatures.
 #[derive(Clone, Debug)]
-pub struct Verifier {
+pub(crate) struct Verifier {
     cluster_id: u64,
     keys: Keys,
     verified: Verified,
@@ -118,23 +110,23 @@ pub struct Verifier {
 
 impl Verifier {
     /// Checks with the public keys of `keys`.
-    pub fn new(cluster_id: u64, keys: Keys) -> Self {
+    pub(crate) fn new(cluster_id: u64, keys: Keys) -> Self {
         Self { cluster_id, keys, verified: Verified::default() }
     }
 
     /// Whether there is a public key for this id.
-    pub fn knows(&self, id: NodeId) -> bool {
+    pub(crate) fn knows(&self, id: NodeId) -> bool {
         self.keys.public(id).is_some()
     }
 
     /// The public key of a replica or client.
-    pub fn key(&self, id: NodeId) -> Option<&PublicKey> {
+    pub(crate) fn key(&self, id: NodeId) -> Option<&PublicKey> {
         self.keys.public(id)
     }
 
     /// Whether the signature is valid. It is not if there is no public key for the signer.
-    pub fn verify<T: Statement>(&self, signed: &Signed<T>) -> bool {
-        self.verify_bytes(
+    pub(crate) fn verify<T: Statement>(&self, signed: &Signed<T>) -> bool {
+        self.keys.verify(
             signed.body.signer(),
             &signed_bytes(self.cluster_id, &signed.body),
             &signed.signature,
@@ -153,11 +145,7 @@ impl Verifier {
             .finalize()
             .into();
         self.verified.contains(&name)
-            || self.verify_bytes(id, &bytes, &signed.signature) && self.verified.insert(name)
-    }
-
-    fn verify_bytes(&self, signer: NodeId, bytes: &[u8], signature: &Signature) -> bool {
-        self.keys.verify(signer, bytes, signature)
+            || self.keys.verify(id, &bytes, &signed.signature) && self.verified.insert(name)
     }
 
     /// The number of signatures that were actually checked.
@@ -169,7 +157,7 @@ impl Verifier {
 
 impl Signed<Request> {
     /// Identifies the request, including its signature: the same content with another signature is another request.
-    pub fn digest(&self) -> Digest {
+    pub(crate) fn digest(&self) -> Digest {
         Digest(Sha256::new().chain_update(REQUEST_DOMAIN).chain_update(self.to_bytes()).finalize().into())
     }
 }
@@ -177,7 +165,7 @@ impl Signed<Request> {
 impl Batch {
     /// Identifies the batch by the digests of its requests, in order. The digest of [`Batch::default`] is that of the
     /// null request.
-    pub fn digest(&self) -> Digest {
+    pub(crate) fn digest(&self) -> Digest {
         let mut hash = Sha256::new().chain_update(BATCH_DOMAIN);
         for request in &self.0 {
             hash.update(request.digest().0);
@@ -186,7 +174,7 @@ impl Batch {
     }
 
     /// Whether it contains no requests: the null request.
-    pub fn is_null(&self) -> bool {
+    pub(crate) fn is_null(&self) -> bool {
         self.0.is_empty()
     }
 }

@@ -125,7 +125,11 @@ impl Pace {
         ctx: &Context,
     ) -> bool {
         let waited = waited.filter(|_| self.judges_since.is_some());
-        self.on_proposed(sequence, waited, ctx.now);
+        self.under_way.insert(sequence, ctx.now);
+        self.last = self.last.max(sequence);
+        if let Some(waited) = waited {
+            keep(&mut self.waits, waited, WINDOW);
+        }
         let floor = ctx.options.slow_primary();
         let allowed = self.allowed(floor, ctx.quorum.weak());
         !floor.is_zero() && waited.is_some_and(|waited| waited > allowed)
@@ -145,15 +149,6 @@ impl Pace {
             && self.measured().is_some_and(|measured| measured <= ctx.options.slow_primary())
         {
             self.replaced.clear();
-        }
-    }
-
-    /// Notes that this backup has accepted a slot.
-    fn on_proposed(&mut self, sequence: Sequence, waited: Option<Duration>, now: Time) {
-        self.under_way.insert(sequence, now);
-        self.last = self.last.max(sequence);
-        if let Some(waited) = waited {
-            keep(&mut self.waits, waited, WINDOW);
         }
     }
 

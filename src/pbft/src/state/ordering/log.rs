@@ -6,7 +6,7 @@ use consensusctl_core::{Digest, Lsn, NodeId};
 
 use super::fetch::Fetches;
 use super::slot::{Accepted, Slot};
-use crate::message::{Batch, NewView, Prepared, Sequence, Signed, View};
+use crate::message::{Batch, NewView, Prepared, Sequence, View};
 use crate::state::context::{Context, Out, Position, Vote};
 
 /// The maximum size in bytes of the batches kept below the second-to-last stable checkpoint, for replicas that are
@@ -258,8 +258,7 @@ impl Ordering {
     /// or their batch was missing.
     fn resume_new_view(&mut self, new_view: Option<&NewView>, at: &Position) {
         let Some(new_view) = new_view.filter(|_| at.active) else { return };
-        for pre_prepare in &new_view.pre_prepares {
-            let pre_prepare: Signed<_> = *pre_prepare;
+        for &pre_prepare in &new_view.pre_prepares {
             if let Some(slot) = self.slot_mut(pre_prepare.body.sequence, at)
                 && slot.accepted_in(pre_prepare.body.view).is_none()
             {

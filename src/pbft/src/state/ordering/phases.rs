@@ -13,7 +13,7 @@ use consensusctl_core::{Committed, Digest, Index, NodeId, Proposal, RequestId, T
 use super::log::Ordering;
 use super::slot::{Accepted, Slot};
 use crate::message::{Batch, Commit, Message, PrePrepare, Prepare, Prepared, Sequence, Signed};
-use crate::state::context::{Context, Out, Position, Vote};
+use crate::state::context::{Context, Handled, Out, Position, Vote};
 use crate::state::record::Record;
 
 const OUTSIDE: &str = "its slot is outside the water marks";
@@ -251,11 +251,7 @@ impl Ordering {
     }
 
     /// Keeps a PREPARE from another replica.
-    pub(crate) fn on_prepare(
-        &mut self,
-        prepare: &Signed<Prepare>,
-        at: &Position,
-    ) -> Result<(), &'static str> {
+    pub(crate) fn on_prepare(&mut self, prepare: &Signed<Prepare>, at: &Position) -> Handled {
         self.slot_mut(prepare.body.sequence, at).ok_or(OUTSIDE)?.keep_prepare(prepare);
         Ok(())
     }
@@ -358,7 +354,7 @@ impl Ordering {
         }
         let sequence = self.executed.next();
         let slot = self.slots.get_mut(&sequence)?;
-        let digest: Digest = slot.decided?;
+        let digest = slot.decided?;
         let batch = slot.batch(&digest)?.clone();
         if ctx.disk.is_behind() || ctx.disk.pressure().is_full() && slot.needs_log(&digest) {
             return None;

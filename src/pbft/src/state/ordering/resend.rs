@@ -4,8 +4,8 @@ use consensusctl_core::{Lsn, NodeId};
 
 use super::log::Ordering;
 use super::slot::Slot;
-use crate::message::{Batch, FetchBatch, Message, Signed, Status};
-use crate::state::context::{Context, Out, Position};
+use crate::message::{Batch, FetchBatch, Message, Status};
+use crate::state::context::{Context, Handled, Out, Position};
 
 /// The maximum size in bytes of the batches in the answer to a STATUS.
 const BYTES_AT_ONCE: usize = 1 << 20;
@@ -40,7 +40,7 @@ impl Ordering {
         fetch: FetchBatch,
         ctx: &Context,
         out: &mut Out,
-    ) -> Result<(), &'static str> {
+    ) -> Handled {
         let FetchBatch { sequence, digest } = fetch;
         let batch = self.slots.get(&sequence).and_then(|slot| slot.batch(&digest));
         let batch = batch.ok_or("this replica does not have that batch")?.clone();
@@ -62,7 +62,7 @@ fn pass_on_decision(to: NodeId, slot: &Slot, ctx: &Context, out: &mut Out) {
 /// fetched from the others. Returns the bytes of the batch.
 fn resend_accepted(to: NodeId, slot: &Slot, at: &Position, ctx: &Context, out: &mut Out) -> usize {
     let Some(accepted) = slot.accepted_in(at.view) else { return 0 };
-    let pre_prepare: Signed<_> = accepted.pre_prepare;
+    let pre_prepare = accepted.pre_prepare;
     let is_primary = at.is_primary(ctx);
     let mut batch = Batch::default();
     if is_primary {

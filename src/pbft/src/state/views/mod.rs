@@ -13,4 +13,4 @@ mod new_view;
 mod view_changes;
 
 pub(crate) use current::Views;
-pub use new_view::{Plan, validate};
+pub(crate) use new_view::Plan;

@@ -66,7 +66,7 @@ impl ViewChanges {
 
     /// Starts the timer again.
     pub(super) fn restart_timer(&mut self, now: Time, options: &Options) {
-        self.deadline = Some(now + self.timeout(options));
+        self.deadline = Some(now + self.with_backoff(options.view_change_timer(), options));
     }
 
     /// When the view change times out.
@@ -104,11 +104,6 @@ impl ViewChanges {
     /// How long a request may wait.
     pub(super) fn request_timeout(&self, options: &Options) -> Duration {
         self.with_backoff(options.request_timer(), options)
-    }
-
-    /// How long a view change may take.
-    fn timeout(&self, options: &Options) -> Duration {
-        self.with_backoff(options.view_change_timer(), options)
     }
 
     fn with_backoff(&self, timer: Duration, options: &Options) -> Duration {

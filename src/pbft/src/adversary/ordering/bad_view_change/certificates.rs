@@ -23,13 +23,13 @@ pub(super) fn make_up(me: &FaultyReplica, body: &mut ViewChange) {
 
 fn made_up(me: &FaultyReplica, view: View, sequence: Sequence) -> Prepared {
     let digest = Batch::default().digest();
-    let primary = me.quorum().primary(view);
+    let primary = me.quorum.primary(view);
     // It does not have the other replicas' keys, so this is a signature of another statement.
     let signature =
         me.sign(Checkpoint { sequence, digest, configuration: digest, replica: me.id() }).signature;
     let forged = |replica: NodeId| Signed { body: Prepare { view, sequence, digest, replica }, signature };
-    let backups = me.quorum().members().iter().copied().filter(|member| *member != primary);
-    let prepares = backups.take(me.quorum().quorum() - 1).map(forged).collect();
+    let backups = me.quorum.members().iter().copied().filter(|member| *member != primary);
+    let prepares = backups.take(me.quorum.quorum() - 1).map(forged).collect();
     let pre_prepare = Signed { body: PrePrepare { view, sequence, digest, replica: primary }, signature };
     Prepared { pre_prepare, prepares }
 }

@@ -5,7 +5,7 @@ mod new_view;
 
 use consensusctl_core::{NodeId, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
+use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
 use crate::message::{Message, Signed, Stable, View, ViewChange};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -27,7 +27,7 @@ pub(crate) struct BadViewChange {
 }
 
 impl AttackContext for BadViewChange {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
             Message::ViewChange(signed) if signed.body.replica == me.id() => {
@@ -53,7 +53,7 @@ impl AttackContext for BadViewChange {
 pub(crate) struct BadNewView;
 
 impl AttackContext for BadNewView {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
             Message::NewView(signed) if signed.body.replica == me.id() => {

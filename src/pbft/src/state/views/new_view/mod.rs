@@ -14,16 +14,16 @@ use crate::proof::{Generation, are_distinct_members, check_pre_prepare, require}
 
 /// How a new view starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// The latest stable checkpoint that V proves. Its sequence number is min-s.
-    pub stable: Stable,
+    pub(crate) stable: Stable,
     /// The batches proposed again, from min-s + 1 to max-s without gaps: what prepared there, or the null request.
-    pub pre_prepares: Vec<(Sequence, Digest)>,
+    pub(crate) pre_prepares: Vec<(Sequence, Digest)>,
 }
 
 impl Plan {
     /// Computes the plan from V, which must have been checked.
-    pub fn of(view_changes: &[Signed<ViewChange>]) -> Self {
+    pub(crate) fn of(view_changes: &[Signed<ViewChange>]) -> Self {
         let stables = view_changes.iter().map(|view_change| &view_change.body.stable);
         // If several are equally late, take the first, so that all replicas choose the same one.
         let stable = stables.rev().max_by_key(|stable| stable.sequence()).cloned().unwrap_or_default();
@@ -40,7 +40,7 @@ impl Plan {
     }
 
     /// max-s: the last sequence number that is proposed again, or min-s if there is none.
-    pub fn last(&self) -> Sequence {
+    pub(crate) fn last(&self) -> Sequence {
         self.pre_prepares.last().map_or(self.stable.sequence(), |(sequence, _)| *sequence)
     }
 }
@@ -59,7 +59,7 @@ fn fill(min: Sequence, chosen: &BTreeMap<Sequence, (View, Digest)>) -> Vec<(Sequ
 impl ViewChange {
     /// Checks the structure of the VIEW-CHANGE: a stable checkpoint with its proof, and above it certificates from
     /// earlier views of the same members, within the window and in ascending order.
-    pub fn check(&self, members: &Generation, window: u64) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, members: &Generation, window: u64) -> Result<(), &'static str> {
         let quorum = &members.quorum;
         require(quorum.contains(self.replica), "a VIEW-CHANGE is not from a member")?;
         require(self.view.number() > 0, "there is no view change to the first view")?;
@@ -98,7 +98,7 @@ impl ViewChange {
 impl NewView {
     /// Checks the structure of the NEW-VIEW: it must come from the primary of its view, and contain VIEW-CHANGEs for
     /// that view from Q different replicas, and the O that follows from them.
-    pub fn check(&self, members: &Generation, window: u64) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, members: &Generation, window: u64) -> Result<(), &'static str> {
         let quorum = &members.quorum;
         require(self.view.number() > 0, "there is no view change to the first view")?;
         require(self.view.0 < NUMBERS_END, "its view is too high")?;
@@ -134,13 +134,6 @@ impl NewView {
             && self.view_changes.iter().all(|view_change| verifier.verify_once(view_change))
             && self.view_changes.iter().all(|view_change| view_change.body.verify_proofs(members))
     }
-}
-
-/// Checks a NEW-VIEW completely, for callers that did not get it from a [`Checker`](crate::Checker).
-pub fn validate(new_view: &Signed<NewView>, members: &Generation, window: u64) -> Result<(), &'static str> {
-    new_view.body.check(members, window)?;
-    let signed = members.verifier.verify(new_view) && new_view.body.verify_proofs(members);
-    require(signed, "a NEW-VIEW has an invalid signature")
 }
 
 #[cfg(test)]

@@ -24,6 +24,13 @@ fn view_changes(signers: &Signers, slots: &[(u64, u64, u8)]) -> Vec<Signed<ViewC
     [first].into_iter().chain(others).collect()
 }
 
+/// Checks a NEW-VIEW completely, as a `Checker` does.
+fn validate(new_view: &Signed<NewView>, members: &Generation, window: u64) -> Result<(), &'static str> {
+    new_view.body.check(members, window)?;
+    let signed = members.verifier.verify(new_view) && new_view.body.verify_proofs(members);
+    require(signed, "a NEW-VIEW has an invalid signature")
+}
+
 #[test]
 fn prepared_batches_are_proposed_again_and_gaps_are_null() {
     let signers = Signers::new(4);
