@@ -74,7 +74,7 @@
 //! | the client's side, for programs and for a node's own callers | `client` | TOCS §4.2 |
 //! | messages, their canonical encoding, and their protobuf form | `message`, `wire` | OSDI'99 §4 |
 //! | thresholds, certificates and signatures, and the check of everything that arrives | `proof` | TOCS §4.1 |
-//! | how the members change | `replica::members`, `proof::generation` | |
+//! | how the members change | `replica::members`, `proof::config_index` | |
 //! | the records on disk | `record`, `disk` | TOCS §4.1 |
 //! | settings | `options` | |
 //! | misbehaviour for test clusters, wrapped around the honest replica | `protocol`, `adversary` | TOCS §2 |
@@ -127,7 +127,7 @@
 //!   counted, replicas that lost each other's messages could wait for them forever.
 //! - A replica does not hold delays against the primary while it cannot judge them: while it does not hear a quorum,
 //!   and while it is catching up. So a replica that was stopped or cut off does not leave the view because of that.
-//! - If a single replica has left the view on its own, the others follow it after a while: see `views::deserters`.
+//! - If a single replica has left the view on its own, the others follow it after a while: see `views::lone_view_changes`.
 //! - Each request has its own timer, which starts when this replica starts to wait for the request (TOCS has one timer
 //!   for all). So a primary cannot make up for ignoring some requests by ordering others. Like the view change timer,
 //!   this timer doubles with each view change.

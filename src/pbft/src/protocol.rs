@@ -15,7 +15,7 @@ use crate::adversary::{ATTACKS, Adversary};
 use crate::evidence::judge_bytes;
 use crate::message::{Checkpoint, Message, Stable, View, largest_record};
 use crate::options::Options;
-use crate::proof::{Checker, Generations, Quorum, Signer, encode_chain};
+use crate::proof::{Checker, ConfigurationChain, Quorum, Signer, encode_chain};
 use crate::replica::Replica;
 use crate::state::context::Context;
 use crate::state::record::Record;
@@ -72,13 +72,13 @@ impl Protocol for Pbft {
         Ok(Self { replica: Replica::recover(&setup, recovered)?, adversary: None })
     }
 
-    fn bootstrap_records(founder: &BootstrapMember, snapshot: &SnapshotMeta) -> Vec<Record> {
-        let signer = Signer::new(founder.id, founder.cluster_id, &founder.keys);
+    fn bootstrap_records(member: &BootstrapMember, snapshot: &SnapshotMeta) -> Vec<Record> {
+        let signer = Signer::new(member.id, member.cluster_id, &member.keys);
         let checkpoint = Checkpoint {
             sequence: snapshot.index.into(),
             digest: snapshot.digest,
             configuration: Digest::default(),
-            replica: founder.id,
+            replica: member.id,
         };
         let checkpoint = signer.sign(checkpoint);
         // Several members complete the proof when they first hear from each other, as after any restart.
@@ -105,8 +105,8 @@ impl Protocol for Pbft {
     }
 
     fn checker(&self) -> Checker {
-        let Context { generations, options, .. } = self.replica.context();
-        Checker::new(generations.clone(), options)
+        let Context { configurations, options, .. } = self.replica.context();
+        Checker::new(configurations.clone(), options)
     }
 
     fn check(checker: &Checker, from: NodeId, message: Message) -> Result<Message, Refused> {
@@ -116,10 +116,10 @@ impl Protocol for Pbft {
     fn handle(&mut self, now: Time, input: Input<Message>, out: &mut Output<Message, Record>) {
         let Some(adversary) = &mut self.adversary else { return self.replica.handle(now, input, out) };
         let before = out.messages.len();
-        let mut asides = Vec::new();
+        let mut extra = Vec::new();
         adversary.update(now, self.replica.view());
         if let Input::Message { from, message } = &input {
-            adversary.observe(*from, message.get(), &mut asides);
+            adversary.observe(*from, message.get(), &mut extra);
         }
         if adversary.delivers(&input) {
             self.replica.handle(now, input, out);
@@ -129,7 +129,7 @@ impl Protocol for Pbft {
         let honest = out.messages.split_off(before);
         adversary.tamper(honest, &mut out.messages);
         adversary.on_timeout(&mut out.messages);
-        out.messages.append(&mut asides);
+        out.messages.append(&mut extra);
     }
 
     fn deadline(&self) -> Option<Time> {
@@ -172,13 +172,15 @@ impl Protocol for Pbft {
     fn evidence(&self) -> Proofs {
         let pieces = self.replica.evidence().map(Encode::to_bytes).collect();
         let lie = self.adversary.as_ref().and_then(Adversary::history);
-        let members = lie
-            .map_or_else(|| self.replica.context().generations.to_bytes(), |history| encode_chain(&history));
+        let members = lie.map_or_else(
+            || self.replica.context().configurations.to_bytes(),
+            |history| encode_chain(&history),
+        );
         Proofs { pieces, members }
     }
 
     fn proven_members(trusted: &TrustedCluster, members: &Bytes) -> Result<ProvenMembers, String> {
-        let latest = Generations::proven(trusted, members)?.latest();
+        let latest = ConfigurationChain::proven(trusted, members)?.latest();
         Ok(ProvenMembers {
             configuration: Configuration::clone(&latest.configuration),
             checkpoint: latest.checkpoint(),
@@ -189,17 +191,17 @@ impl Protocol for Pbft {
         judge_bytes(trusted, members, piece)
     }
 
-    fn check_attack(misbehaviour: &Attack) -> Result<(), String> {
-        adversary::check(misbehaviour)
+    fn check_attack(attack: &Attack) -> Result<(), String> {
+        adversary::check(attack)
     }
 
-    fn set_attack(&mut self, misbehaviour: Option<Attack>) -> Result<(), String> {
-        let Context { signer, quorum, options, generations, .. } = self.replica.context();
-        let adversary = |misbehaviour: Attack| {
-            Adversary::new(&misbehaviour, signer.clone(), quorum.clone(), options.clone())
-                .map(|adversary| adversary.knowing(generations.clone()))
+    fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
+        let Context { signer, quorum, options, configurations, .. } = self.replica.context();
+        let adversary = |attack: Attack| {
+            Adversary::new(&attack, signer.clone(), quorum.clone(), options.clone())
+                .map(|adversary| adversary.knowing(configurations.clone()))
         };
-        self.adversary = misbehaviour.map(adversary).transpose()?;
+        self.adversary = attack.map(adversary).transpose()?;
         Ok(())
     }
 }

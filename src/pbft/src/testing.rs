@@ -9,7 +9,7 @@ use consensusctl_core::{
 };
 
 use crate::message::*;
-use crate::proof::{Generations, Quorum, Signer, Verifier, digest_of};
+use crate::proof::{ConfigurationChain, Quorum, Signer, Verifier, digest_of};
 use crate::state::views::Plan;
 
 /// The cluster that the test keys sign for.
@@ -43,9 +43,9 @@ impl Signers {
     }
 
     /// The founding members.
-    pub(crate) fn generations(&self) -> Generations {
+    pub(crate) fn configurations(&self) -> ConfigurationChain {
         let bootstrap = Configuration::without_addresses(self.quorum.members().iter().copied());
-        Generations::new(CLUSTER, bootstrap, Keys::public_only(self.public.clone()))
+        ConfigurationChain::new(CLUSTER, bootstrap, Keys::public_only(self.public.clone()))
     }
 
     /// A request from the client with these counters.
@@ -95,28 +95,28 @@ impl Signers {
     }
 
     /// The members `next` take over after this slot, as the members `by` prove.
-    pub(crate) fn succession<const N: usize>(
+    pub(crate) fn config_certificate<const N: usize>(
         &self,
         by: [u64; N],
         next: &[u64],
         sequence: Sequence,
-    ) -> Succession {
-        self.succession_of(&Configuration::default(), by, next, sequence)
+    ) -> ConfigurationCertificate {
+        self.config_certificate_of(&Configuration::default(), by, next, sequence)
     }
 
     /// The same, but it names the configuration before it.
-    pub(crate) fn succession_of<const N: usize>(
+    pub(crate) fn config_certificate_of<const N: usize>(
         &self,
         previous: &Configuration,
         by: [u64; N],
         next: &[u64],
         sequence: Sequence,
-    ) -> Succession {
-        let seat = |id: u64| {
+    ) -> ConfigurationCertificate {
+        let spec = |id: u64| {
             let key = self.public.get(&NodeId(id)).copied();
             (NodeId(id), MemberSpec { address: format!("host:{id}"), votes: true, key })
         };
-        let change = MembershipChange::new(Index::ZERO, next.iter().copied().map(seat).collect());
+        let change = MembershipChange::new(Index::ZERO, next.iter().copied().map(spec).collect());
         let configuration = previous.after(&change, Index(sequence.0));
         let checkpoint = |id| Checkpoint {
             sequence,
@@ -125,7 +125,7 @@ impl Signers {
             replica: NodeId(id),
         };
         let checkpoints = by.map(|id| self.signer(id).sign(checkpoint(id))).to_vec();
-        Succession { configuration, stable: Stable { checkpoints } }
+        ConfigurationCertificate { configuration, stable: Stable { checkpoints } }
     }
 
     pub(crate) fn view_change(

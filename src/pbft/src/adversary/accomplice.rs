@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use super::attack::{AttackContext, FaultyReplica, Outbox, Vote, immediate};
+use super::attack::{AttackStrategy, FaultyReplica, Outbox, Vote, immediate};
 use crate::message::{Message, Sequence, View};
 
 /// The number of slots and checkpoints for which it remembers the votes of others: more than the widest window.
@@ -19,7 +19,7 @@ pub(super) struct Accomplice {
     votes: BTreeMap<(Sequence, Option<View>), BTreeMap<NodeId, Digest>>,
 }
 
-impl AttackContext for Accomplice {
+impl AttackStrategy for Accomplice {
     /// Withholds the replica's own PREPAREs and COMMITs until the receiver's vote is known.
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;

@@ -2,7 +2,7 @@
 
 use consensusctl_core::{Attack, NodeId, Outgoing, Time};
 
-use super::attack::{AttackContext, FaultyReplica, Outbox};
+use super::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::Message;
 
 /// The duration of each behaviour, in request timers: short enough to show all of them within minutes, and long enough
@@ -10,10 +10,10 @@ use crate::message::Message;
 const TIMERS: u32 = 8;
 
 /// A domain separator for [`FaultyReplica::choose`].
-const BEHAVIOUR: u64 = 1;
+const ATTACK: u64 = 1;
 
 /// Creates the attack for a misbehaviour.
-type Create = fn(&Attack) -> Result<Box<dyn AttackContext>, String>;
+type Create = fn(&Attack) -> Result<Box<dyn AttackStrategy>, String>;
 
 /// Divides time into periods of equal length, and draws a behaviour for each. Everything that a behaviour remembered or
 /// held back is lost when its period ends.
@@ -23,10 +23,10 @@ pub(super) struct Any {
     names: &'static [&'static str],
     create: Create,
     /// The number of the current period, and its behaviour.
-    current: Option<(u64, Box<dyn AttackContext>)>,
+    current: Option<(u64, Box<dyn AttackStrategy>)>,
 }
 
-impl AttackContext for Any {
+impl AttackStrategy for Any {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         match self.current(me) {
             Some(attack) => attack.tamper(me, outgoing, out),
@@ -61,12 +61,12 @@ impl Any {
     }
 
     /// The behaviour of the current period. Creates it if the period has just begun.
-    fn current(&mut self, me: &FaultyReplica) -> Option<&mut Box<dyn AttackContext>> {
+    fn current(&mut self, me: &FaultyReplica) -> Option<&mut Box<dyn AttackStrategy>> {
         let length = me.options.request_timer() * TIMERS;
         let period = me.now.since_origin().as_micros() / length.as_micros().max(1);
         let period = u64::try_from(period).unwrap_or(u64::MAX);
         if self.current.as_ref().is_none_or(|(current, _)| *current != period) {
-            let name = self.names[me.choose(self.names.len() as u64, &[BEHAVIOUR, period]) as usize];
+            let name = self.names[me.choose(self.names.len() as u64, &[ATTACK, period]) as usize];
             let attack = (self.create)(&Attack::new(name, 0));
             self.current = attack.ok().map(|attack| (period, attack));
         }

@@ -1,4 +1,4 @@
-//! [`AttackContext`], the interface of all behaviours, and [`FaultyReplica`], what they have in common.
+//! [`AttackStrategy`], the interface of all behaviours, and [`FaultyReplica`], what they have in common.
 
 use std::fmt::Debug;
 
@@ -6,16 +6,17 @@ use consensusctl_core::{Digest, Lsn, NodeId, Outgoing, Time};
 use sha2::{Digest as _, Sha256};
 
 use crate::message::{
-    Checkpoint, Commit, Message, PrePrepare, Prepare, Sequence, Signed, Statement, Succession, View,
+    Checkpoint, Commit, ConfigurationCertificate, Message, PrePrepare, Prepare, Sequence, Signed, Statement,
+    View,
 };
 use crate::options::Options;
-use crate::proof::{Generations, Quorum, Signer};
+use crate::proof::{ConfigurationChain, Quorum, Signer};
 
 /// The messages that a Byzantine replica sends.
 pub(super) type Outbox = Vec<Outgoing<Message>>;
 
 /// A way to misbehave. It stands between an honest replica and the network, and never affects the replica's own state.
-pub(super) trait AttackContext: Debug + Send {
+pub(super) trait AttackStrategy: Debug + Send {
     /// The replica wants to send `outgoing`. Adds what is sent instead to `out`.
     fn tamper(&mut self, _me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         out.push(outgoing);
@@ -31,7 +32,7 @@ pub(super) trait AttackContext: Debug + Send {
     }
 
     /// The history of the members that it shows to the operator, if not the true one.
-    fn history(&self, _me: &FaultyReplica) -> Option<Vec<Succession>> {
+    fn history(&self, _me: &FaultyReplica) -> Option<Vec<ConfigurationCertificate>> {
         None
     }
 
@@ -45,7 +46,7 @@ pub(super) trait AttackContext: Debug + Send {
 }
 
 /// The view and the sequence number of a PRE-PREPARE.
-pub(super) type Slot = (View, Sequence);
+pub(super) type SlotId = (View, Sequence);
 
 /// The faulty replica: a member that has its own private key and no other.
 #[derive(Clone, Debug)]
@@ -53,7 +54,7 @@ pub(super) struct FaultyReplica {
     signer: Signer,
     pub(super) quorum: Quorum,
     /// The members over time, as the honest replica knows them.
-    pub(super) generations: Option<Generations>,
+    pub(super) configurations: Option<ConfigurationChain>,
     pub(super) options: Options,
     seed: u64,
     /// The current time, as the honest replica knows it.
@@ -64,7 +65,7 @@ pub(super) struct FaultyReplica {
 
 impl FaultyReplica {
     pub(super) fn new(signer: Signer, quorum: Quorum, options: Options, seed: u64) -> Self {
-        Self { signer, quorum, generations: None, options, seed, now: Time::ZERO, view: View::ZERO }
+        Self { signer, quorum, configurations: None, options, seed, now: Time::ZERO, view: View::ZERO }
     }
 
     pub(super) fn id(&self) -> NodeId {
@@ -102,15 +103,15 @@ impl FaultyReplica {
         Digest(hash.chain_update(self.id().0.to_le_bytes()).finalize().into())
     }
 
-    pub(super) fn pre_prepare(&self, (view, sequence): Slot, digest: Digest) -> Signed<PrePrepare> {
+    pub(super) fn pre_prepare(&self, (view, sequence): SlotId, digest: Digest) -> Signed<PrePrepare> {
         self.sign(PrePrepare { view, sequence, digest, replica: self.id() })
     }
 
-    pub(super) fn prepare(&self, (view, sequence): Slot, digest: Digest) -> Message {
+    pub(super) fn prepare(&self, (view, sequence): SlotId, digest: Digest) -> Message {
         Message::Prepare(self.sign(Prepare { view, sequence, digest, replica: self.id() }))
     }
 
-    pub(super) fn commit(&self, (view, sequence): Slot, digest: Digest) -> Message {
+    pub(super) fn commit(&self, (view, sequence): SlotId, digest: Digest) -> Message {
         Message::Commit(self.sign(Commit { view, sequence, digest, replica: self.id() }))
     }
 

@@ -13,7 +13,7 @@
 //!
 //! # Behaviours
 //!
-//! Each behaviour is a small type in its own file that implements [`AttackContext`], and an entry in [`ATTACKS`], which
+//! Each behaviour is a small type in its own file that implements [`AttackStrategy`], and an entry in [`ATTACKS`], which
 //! gives it its name. Random choices depend only on the seed of the misbehaviour and on what is chosen, so they are the
 //! same after a restart. The [`Adversary`] decides on which occasions ([`Attack::per_mille`]) and from which view
 //! on ([`Attack::from_epoch`]) it applies the behaviour.
@@ -23,7 +23,7 @@
 mod accomplice;
 mod any;
 mod attack;
-mod behaviours;
+mod catalog;
 mod forgery;
 mod occasion;
 mod ordering;
@@ -31,19 +31,19 @@ mod ordering;
 mod tests;
 mod timing;
 
-use attack::{AttackContext, FaultyReplica, Outbox};
-pub(crate) use behaviours::{ATTACKS, TOLERATED};
+use attack::{AttackStrategy, FaultyReplica, Outbox};
+pub(crate) use catalog::{ATTACKS, TOLERATED};
 use consensusctl_core::{Attack, Input, NodeId, Outgoing, Time};
 
-use crate::message::{Message, Succession, View};
+use crate::message::{ConfigurationCertificate, Message, View};
 use crate::options::Options;
-use crate::proof::{Generations, Quorum, Signer};
+use crate::proof::{ConfigurationChain, Quorum, Signer};
 
 /// Stands between an honest replica and the network, and alters its messages.
 #[derive(Debug)]
 pub(crate) struct Adversary {
     me: FaultyReplica,
-    attack: Box<dyn AttackContext>,
+    strategy: Box<dyn AttackStrategy>,
     /// See [`Attack::per_mille`].
     per_mille: u16,
     /// See [`Attack::from_epoch`].
@@ -51,33 +51,33 @@ pub(crate) struct Adversary {
 }
 
 /// Refuses a misbehaviour that is not supported.
-pub(crate) fn check(misbehaviour: &Attack) -> Result<(), String> {
-    behaviours::create_attack(misbehaviour).map(|_| ())
+pub(crate) fn check(attack: &Attack) -> Result<(), String> {
+    catalog::create_attack(attack).map(|_| ())
 }
 
 impl Adversary {
     /// An adversary that signs with the replica's key. Refuses what [`check`] refuses.
     pub(crate) fn new(
-        misbehaviour: &Attack,
+        attack: &Attack,
         signer: Signer,
         quorum: Quorum,
         options: Options,
     ) -> Result<Self, String> {
-        let attack = behaviours::create_attack(misbehaviour)?;
-        let me = FaultyReplica::new(signer, quorum, options, misbehaviour.seed);
-        let from_view = View(misbehaviour.from_epoch);
-        Ok(Self { me, attack, per_mille: misbehaviour.per_mille, from_view })
+        let strategy = catalog::create_attack(attack)?;
+        let me = FaultyReplica::new(signer, quorum, options, attack.seed);
+        let from_view = View(attack.from_epoch);
+        Ok(Self { me, strategy, per_mille: attack.per_mille, from_view })
     }
 
     /// Lets it see the members over time.
-    pub(crate) fn knowing(mut self, generations: Generations) -> Self {
-        self.me.generations = Some(generations);
+    pub(crate) fn knowing(mut self, configurations: ConfigurationChain) -> Self {
+        self.me.configurations = Some(configurations);
         self
     }
 
     /// The history of the members that it shows to the operator, if not the true one.
-    pub(crate) fn history(&self) -> Option<Vec<Succession>> {
-        self.attack.history(&self.me).filter(|_| self.me.view >= self.from_view)
+    pub(crate) fn history(&self) -> Option<Vec<ConfigurationCertificate>> {
+        self.strategy.history(&self.me).filter(|_| self.me.view >= self.from_view)
     }
 
     /// Updates the time and the view of the replica.
@@ -94,7 +94,7 @@ impl Adversary {
     /// A message arrived. Adds answers that the replica itself would not send to `out`.
     pub(crate) fn observe(&mut self, from: NodeId, message: &Message, out: &mut Outbox) {
         let before = out.len();
-        self.attack.observe(&self.me, from, message, out);
+        self.strategy.observe(&self.me, from, message, out);
         if !self.lies_about(message) {
             out.truncate(before);
         }
@@ -103,14 +103,14 @@ impl Adversary {
     /// Whether the replica receives an input. Some behaviours withhold messages from it.
     pub(crate) fn delivers(&mut self, input: &Input<Message>) -> bool {
         let Input::Message { from, message } = input else { return true };
-        !self.lies_about(message.get()) || self.attack.delivers(&self.me, *from, message.get())
+        !self.lies_about(message.get()) || self.strategy.delivers(&self.me, *from, message.get())
     }
 
     /// The replica wants to send the `honest` messages. Adds what is sent instead to `out`.
     pub(crate) fn tamper(&mut self, honest: Vec<Outgoing<Message>>, out: &mut Outbox) {
         for outgoing in honest {
             if self.lies_about(&outgoing.message) {
-                self.attack.tamper(&self.me, outgoing, out);
+                self.strategy.tamper(&self.me, outgoing, out);
             } else {
                 out.push(outgoing);
             }
@@ -119,14 +119,14 @@ impl Adversary {
 
     /// When the adversary next wants to send messages on its own, if at all.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.attack.deadline()
+        self.strategy.deadline()
     }
 
     /// If the deadline has passed, adds the messages that the adversary sends on its own to `out`.
     pub(crate) fn on_timeout(&mut self, out: &mut Outbox) {
-        if self.attack.deadline().is_some_and(|deadline| deadline <= self.me.now) {
+        if self.strategy.deadline().is_some_and(|deadline| deadline <= self.me.now) {
             let before = out.len();
-            self.attack.on_timeout(&self.me, out);
+            self.strategy.on_timeout(&self.me, out);
             if self.me.view < self.from_view {
                 out.truncate(before);
             }

@@ -9,11 +9,11 @@ use consensusctl_core::{
 
 use super::Client;
 use crate::Pbft;
-use crate::message::{Message, Reply, Sequence, Succession, View};
+use crate::message::{ConfigurationCertificate, Message, Reply, Sequence, View};
 use crate::proof::Checker;
 use crate::testing::{CLIENT, CLUSTER, Signers};
 
-const FOUNDERS: [u64; 4] = [1, 2, 3, 4];
+const BOOTSTRAP: [u64; 4] = [1, 2, 3, 4];
 const ONE_FAULT: TrustedCheckpoint =
     TrustedCheckpoint { index: Index::ZERO, digest: Digest([0; 32]), min_faults: 1 };
 
@@ -33,7 +33,7 @@ impl Process {
             id: id.origin,
             incarnation: id.incarnation,
             cluster_id: CLUSTER,
-            bootstrap: Configuration::without_addresses(FOUNDERS.map(NodeId)),
+            bootstrap: Configuration::without_addresses(BOOTSTRAP.map(NodeId)),
             contacts: Vec::new(),
             keys: signers.keys(CLIENT).trusting(checkpoint),
             retry: Duration::from_secs(1),
@@ -51,13 +51,13 @@ impl Process {
         !out.answers.is_empty()
     }
 
-    fn show(&mut self, chain: &[Succession]) {
+    fn show(&mut self, chain: &[ConfigurationCertificate]) {
         self.receive(1, Message::Members(chain.to_vec()));
     }
 
     /// Whether it accepts the answer that these replicas give to a new command, as members of the generation `after`.
     fn believes(&mut self, replicas: &[u64], after: u64) -> bool {
-        let known = self.links.generations().beginning_after(Sequence(after));
+        let known = self.links.configurations().beginning_after(Sequence(after));
         self.believes_in(
             replicas,
             after,
@@ -87,15 +87,15 @@ impl Process {
 }
 
 /// Node 4 leaves after slot 8, and node 5 joins after slot 20.
-fn shrunk_and_grown() -> [Succession; 2] {
+fn shrunk_and_grown() -> [ConfigurationCertificate; 2] {
     let signers = Signers::new(6);
     [
-        signers.succession([1, 2, 3], &[1, 2, 3], Sequence(8)),
-        signers.succession([1, 2], &[1, 2, 3, 5], Sequence(20)),
+        signers.config_certificate([1, 2, 3], &[1, 2, 3], Sequence(8)),
+        signers.config_certificate([1, 2], &[1, 2, 3, 5], Sequence(20)),
     ]
 }
 
-fn checkpoint_after(chain: &[Succession]) -> TrustedCheckpoint {
+fn checkpoint_after(chain: &[ConfigurationCertificate]) -> TrustedCheckpoint {
     let mut process = Process::new(TrustedCheckpoint::default());
     process.show(chain);
     TrustedCheckpoint { min_faults: 1, ..process.client.checkpoint() }
@@ -105,7 +105,7 @@ fn checkpoint_after(chain: &[Succession]) -> TrustedCheckpoint {
 fn no_answer_counts_from_before_the_checkpoint() {
     let chain = shrunk_and_grown();
     let mut process = Process::new(checkpoint_after(&chain));
-    assert!(!process.believes(&FOUNDERS, 0));
+    assert!(!process.believes(&BOOTSTRAP, 0));
     process.show(&chain[..1]);
     assert!(!process.believes(&[1, 2, 3], 8));
     process.show(&chain);
@@ -148,12 +148,14 @@ fn a_client_that_followed_to_a_weak_configuration_leaves_it_for_a_newer_checkpoi
 #[test]
 fn a_new_incarnation_trusts_what_the_last_one_trusted_and_goes_on_learning() {
     let mut process = Process::new(ONE_FAULT);
-    process.show(&[process.signers.succession([1, 2, 3], &[2, 3, 4, 5], Sequence(8))]);
+    process.show(&[process.signers.config_certificate([1, 2, 3], &[2, 3, 4, 5], Sequence(8))]);
     process.id.incarnation += 1;
     process.client = process.client.next_incarnation(process.id.incarnation);
-    process.show(&[process.signers.succession([4], &[1, 4, 5, 6], Sequence(8))]);
-    assert!(!process.believes(&[1, 6], 8) && !process.believes(&FOUNDERS, 0) && process.believes(&[2, 5], 8));
-    process.show(&[process.signers.succession([2, 3, 5], &[3, 4, 5, 6], Sequence(20))]);
+    process.show(&[process.signers.config_certificate([4], &[1, 4, 5, 6], Sequence(8))]);
+    assert!(
+        !process.believes(&[1, 6], 8) && !process.believes(&BOOTSTRAP, 0) && process.believes(&[2, 5], 8)
+    );
+    process.show(&[process.signers.config_certificate([2, 3, 5], &[3, 4, 5, 6], Sequence(20))]);
     assert!(process.believes(&[5, 6], 20));
     assert_eq!(process.client.checkpoint().index, Index(20));
 }
@@ -161,11 +163,11 @@ fn a_new_incarnation_trusts_what_the_last_one_trusted_and_goes_on_learning() {
 #[test]
 fn two_proven_successors_of_one_configuration_stop_the_client() {
     let mut process = Process::new(ONE_FAULT);
-    let genuine = [process.signers.succession([1, 2, 3], &[2, 3, 4, 5], Sequence(8))];
+    let genuine = [process.signers.config_certificate([1, 2, 3], &[2, 3, 4, 5], Sequence(8))];
     process.show(&genuine);
     process.show(&genuine);
     assert!(process.believes(&[2, 5], 8));
-    process.show(&[process.signers.succession([2, 3, 4], &[2, 3, 4, 6], Sequence(8))]);
+    process.show(&[process.signers.config_certificate([2, 3, 4], &[2, 3, 4, 6], Sequence(8))]);
     assert_eq!(process.client.distrust(), Some(Distrust::Conflict { index: Index(8) }));
     assert!(!process.believes(&[2, 5], 8));
 }
@@ -174,8 +176,9 @@ fn two_proven_successors_of_one_configuration_stop_the_client() {
 #[test]
 fn a_later_configuration_can_neither_skip_an_earlier_one_nor_conflict_with_it() {
     let mut process = Process::new(ONE_FAULT);
-    let first = process.signers.succession([1, 2, 3], &FOUNDERS, Sequence(8));
-    let second = [process.signers.succession_of(&first.configuration, [1, 2, 3], &FOUNDERS, Sequence(20))];
+    let first = process.signers.config_certificate([1, 2, 3], &BOOTSTRAP, Sequence(8));
+    let second =
+        [process.signers.config_certificate_of(&first.configuration, [1, 2, 3], &BOOTSTRAP, Sequence(20))];
     process.show(&second);
     assert_eq!(process.client.checkpoint(), ONE_FAULT, "no honest replica would have this history");
     process.show(&[first]);

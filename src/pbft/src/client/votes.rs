@@ -1,4 +1,4 @@
-//! [`Votes`] and [`Views`]: the replicas' results and views, counted.
+//! [`Votes`] and [`ReportedViews`]: the replicas' results and views, counted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,17 +14,17 @@ const MAX_KEPT_BYTES: usize = 16 * 1024;
 /// The results of one command, by replica. Only their digests and short REPLYs are kept, so that a liar's long REPLYs
 /// take no memory.
 #[derive(Debug, Default)]
-pub(super) struct Votes(BTreeMap<NodeId, Vote>);
+pub(super) struct Votes(BTreeMap<NodeId, ReplyVote>);
 
 /// The result of a command according to one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
+enum ResultSummary {
     Known(Digest),
     Forgotten,
     IncarnationEnded(u64),
 }
 
-impl From<&Outcome> for Answer {
+impl From<&Outcome> for ResultSummary {
     fn from(outcome: &Outcome) -> Self {
         match outcome {
             Outcome::Answered(answer) => Self::Known(result_digest(answer)),
@@ -35,8 +35,8 @@ impl From<&Outcome> for Answer {
 }
 
 #[derive(Debug)]
-struct Vote {
-    result: Answer,
+struct ReplyVote {
+    result: ResultSummary,
     /// The REPLY, unless it is too long.
     reply: Option<Arc<Signed<Reply>>>,
 }
@@ -45,13 +45,13 @@ impl Votes {
     /// Counts a replica's result instead of its previous one, and returns the number of replicas with this result. An
     /// answer stays, even if the replica has forgotten it since.
     pub(super) fn insert(&mut self, reply: &Arc<Signed<Reply>>, result: &Outcome) -> usize {
-        let result = Answer::from(result);
+        let result = ResultSummary::from(result);
         let before = self.0.get(&reply.body.replica).map(|vote| vote.result);
-        if result == Answer::Forgotten && matches!(before, Some(Answer::Known(_))) {
+        if result == ResultSummary::Forgotten && matches!(before, Some(ResultSummary::Known(_))) {
             return 0;
         }
         let kept = (reply_size(&reply.body) <= MAX_KEPT_BYTES).then(|| Arc::clone(reply));
-        self.0.insert(reply.body.replica, Vote { result, reply: kept });
+        self.0.insert(reply.body.replica, ReplyVote { result, reply: kept });
         self.0.values().filter(|other| other.result == result).count()
     }
 
@@ -61,9 +61,9 @@ impl Votes {
         &self,
         accepted: &Outcome,
     ) -> impl Iterator<Item = (NodeId, Option<&Signed<Reply>>)> {
-        let accepted = Answer::from(accepted);
+        let accepted = ResultSummary::from(accepted);
         let dissenting = self.0.iter().filter(move |(_, vote)| {
-            matches!((accepted, vote.result), (Answer::Known(right), Answer::Known(other)) if right != other)
+            matches!((accepted, vote.result), (ResultSummary::Known(right), ResultSummary::Known(other)) if right != other)
         });
         dissenting.map(|(replica, vote)| (*replica, vote.reply.as_deref()))
     }
@@ -71,9 +71,9 @@ impl Votes {
 
 /// The highest view that each replica has claimed to be in.
 #[derive(Debug, Default)]
-pub(super) struct Views(BTreeMap<NodeId, View>);
+pub(super) struct ReportedViews(BTreeMap<NodeId, View>);
 
-impl Views {
+impl ReportedViews {
     pub(super) fn insert(&mut self, replica: NodeId, view: View) {
         let known = self.0.entry(replica).or_default();
         *known = view.max(*known);

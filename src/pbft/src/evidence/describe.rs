@@ -8,7 +8,7 @@ use consensusctl_core::{
 use super::judge::Verdict;
 use super::statement::{Evidence, SignedStatement, Vote};
 use crate::message::{NewView, PrePrepare, Prepared, Sequence, Signed, Stable, View, ViewChange};
-use crate::proof::Generations;
+use crate::proof::ConfigurationChain;
 
 /// The maximum number of members of a cluster whose evidence is checked. The list of members comes from a file.
 const MAX_MEMBERS: usize = 1024;
@@ -28,9 +28,9 @@ pub(crate) fn judge_bytes(
     if evidence.to_bytes() != *piece {
         return Err("it is not in the canonical encoding".to_owned());
     }
-    let generations = Generations::proven(trusted, members)
+    let configurations = ConfigurationChain::proven(trusted, members)
         .map_err(|why| format!("the later members are not proved: {why}"))?;
-    let verdict = evidence.judge(&generations)?;
+    let verdict = evidence.judge(&configurations)?;
     Ok(describe(&evidence, verdict))
 }
 

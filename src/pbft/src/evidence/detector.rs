@@ -22,7 +22,7 @@ pub(crate) struct Detector {
 
 /// What the detector needs to know about the replica.
 #[derive(Clone, Debug)]
-pub(crate) struct Scope<'a> {
+pub(crate) struct Retained<'a> {
     /// The VIEW-CHANGEs and the NEW-VIEW that the replica keeps.
     pub(crate) views: &'a Views,
     /// Statements about these sequence numbers are remembered.
@@ -49,12 +49,12 @@ impl Detector {
     }
 
     /// The members have changed after this slot. What the former ones said about later slots contradicts nothing.
-    pub(crate) fn begin_generation(&mut self, after: Sequence) {
+    pub(crate) fn reconfigure(&mut self, after: Sequence) {
         self.memory.forget_above(after);
     }
 
     /// Remembers the signed statements in a checked message, and looks for contradictions.
-    pub(crate) fn observe(&mut self, message: &Message, at: &Scope<'_>, ctx: &mut Context, out: &mut Out) {
+    pub(crate) fn observe(&mut self, message: &Message, at: &Retained<'_>, ctx: &mut Context, out: &mut Out) {
         match message {
             Message::PrePrepare { pre_prepare, .. } => {
                 self.observe_vote(SignedStatement::PrePrepare(*pre_prepare), at, ctx, out);
@@ -84,7 +84,7 @@ impl Detector {
     pub(crate) fn observe_certificate(
         &mut self,
         certificate: &Prepared,
-        at: &Scope<'_>,
+        at: &Retained<'_>,
         ctx: &mut Context,
         out: &mut Out,
     ) {
@@ -93,7 +93,13 @@ impl Detector {
         }
     }
 
-    fn observe_vote(&mut self, statement: SignedStatement, at: &Scope<'_>, ctx: &mut Context, out: &mut Out) {
+    fn observe_vote(
+        &mut self,
+        statement: SignedStatement,
+        at: &Retained<'_>,
+        ctx: &mut Context,
+        out: &mut Out,
+    ) {
         let Some(vote) = statement.vote() else { return };
         if vote.replica == ctx.id || !at.remembered.contains(&vote.sequence) {
             return;
@@ -112,7 +118,7 @@ impl Detector {
     fn observe_checkpoint(
         &mut self,
         checkpoint: Signed<Checkpoint>,
-        at: &Scope<'_>,
+        at: &Retained<'_>,
         ctx: &mut Context,
         out: &mut Out,
     ) {
@@ -125,14 +131,14 @@ impl Detector {
         }
     }
 
-    fn observe_stable(&mut self, stable: &Stable, at: &Scope<'_>, ctx: &mut Context, out: &mut Out) {
+    fn observe_stable(&mut self, stable: &Stable, at: &Retained<'_>, ctx: &mut Context, out: &mut Out) {
         stable.checkpoints.iter().for_each(|checkpoint| self.observe_checkpoint(*checkpoint, at, ctx, out));
     }
 
     fn observe_received_certificate(
         &mut self,
         certificate: &Prepared,
-        at: &Scope<'_>,
+        at: &Retained<'_>,
         ctx: &mut Context,
         out: &mut Out,
     ) {
@@ -150,7 +156,7 @@ impl Detector {
     fn observe_view_change(
         &mut self,
         view_change: &Signed<ViewChange>,
-        at: &Scope<'_>,
+        at: &Retained<'_>,
         ctx: &mut Context,
         out: &mut Out,
     ) {
@@ -179,7 +185,7 @@ impl Detector {
     fn observe_new_view(
         &mut self,
         new_view: &Signed<NewView>,
-        at: &Scope<'_>,
+        at: &Retained<'_>,
         ctx: &mut Context,
         out: &mut Out,
     ) {

@@ -6,7 +6,7 @@ use consensusctl_core::{Encode as _, NodeId};
 
 use super::statement::{Evidence, SignedStatement};
 use crate::message::{Commit, NUMBERS_END, NewView, Prepared, Sequence, Signed, View, ViewChange};
-use crate::proof::{Generation, Generations, are_distinct_members, require};
+use crate::proof::{ConfigurationChain, VerifiedConfiguration, are_distinct_members, require};
 
 /// Why evidence cannot be judged yet.
 pub(crate) const UNKNOWN_MEMBERS: &str = "the members at that time are not known";
@@ -47,8 +47,8 @@ impl Kind {
 
 impl Evidence {
     /// Returns what this proves, given only the members and their keys. Fails if it proves nothing.
-    pub(crate) fn judge(&self, generations: &Generations) -> Result<Verdict, &'static str> {
-        let members = &*self.members(generations)?;
+    pub(crate) fn judge(&self, configurations: &ConfigurationChain) -> Result<Verdict, &'static str> {
+        let members = &*self.members(configurations)?;
         let verdict = match self.statements() {
             [SignedStatement::ViewChange(signed)] => invalid_proofs(signed, members)?,
             [SignedStatement::NewView(signed)] => wrong_new_view(signed, members)?,
@@ -66,25 +66,30 @@ impl Evidence {
 
     /// What two statements prove if their signatures are valid. `None` for a single statement, because its verdict
     /// depends on the signatures inside it.
-    pub(super) fn unverified_verdict(&self, generations: &Generations) -> Option<Verdict> {
+    pub(super) fn unverified_verdict(&self, configurations: &ConfigurationChain) -> Option<Verdict> {
         let [one, other] = self.statements() else { return None };
-        contradiction(one, other, &*self.members(generations).ok()?).ok()
+        contradiction(one, other, &*self.members(configurations).ok()?).ok()
     }
 
     /// The members at the time of the statements. Statements of different generations never contradict each other.
-    pub(super) fn members(&self, generations: &Generations) -> Result<Arc<Generation>, &'static str> {
+    pub(super) fn members(
+        &self,
+        configurations: &ConfigurationChain,
+    ) -> Result<Arc<VerifiedConfiguration>, &'static str> {
         let of = |statement: &SignedStatement| match statement {
-            SignedStatement::Checkpoint(signed) => Some(generations.of_slot(signed.body.sequence)),
-            SignedStatement::ViewChange(signed) => generations.of_view(signed.body.view),
-            SignedStatement::NewView(signed) => generations.of_view(signed.body.view),
-            SignedStatement::Certificate(certificate) => generations.of_view(certificate.view()),
+            SignedStatement::Checkpoint(signed) => Some(configurations.of_slot(signed.body.sequence)),
+            SignedStatement::ViewChange(signed) => configurations.of_view(signed.body.view),
+            SignedStatement::NewView(signed) => configurations.of_view(signed.body.view),
+            SignedStatement::Certificate(certificate) => configurations.of_view(certificate.view()),
             SignedStatement::PrePrepare(_) | SignedStatement::Prepare(_) | SignedStatement::Commit(_) => {
-                generations.of_view(statement.vote()?.view)
+                configurations.of_view(statement.vote()?.view)
             }
         };
         let mut all = self.statements().iter().map(of);
         let first = all.next().flatten().ok_or(UNKNOWN_MEMBERS)?;
-        let same = |other: Option<Arc<Generation>>| other.is_some_and(|other| other.after() == first.after());
+        let same = |other: Option<Arc<VerifiedConfiguration>>| {
+            other.is_some_and(|other| other.after() == first.after())
+        };
         require(all.all(same), "its statements are from different generations of members")?;
         Ok(first)
     }
@@ -95,7 +100,7 @@ const NO_CONTRADICTION: &str = "its statements do not contradict each other";
 fn contradiction(
     one: &SignedStatement,
     other: &SignedStatement,
-    members: &Generation,
+    members: &VerifiedConfiguration,
 ) -> Result<Verdict, &'static str> {
     if let (SignedStatement::Commit(commit), SignedStatement::Certificate(certificate)) = (one, other) {
         return uncertified(commit, certificate, members);
@@ -150,7 +155,7 @@ pub(super) fn hides(commit: &Commit, view_change: &ViewChange) -> bool {
         |prepared: &Prepared| prepared.sequence() == commit.sequence && prepared.view() >= commit.view;
     commit.replica == view_change.replica
         && commit.view < view_change.view
-        && commit.view.generation() == view_change.view.generation()
+        && commit.view.config_index() == view_change.view.config_index()
         && commit.sequence > view_change.stable.sequence()
         && !view_change.prepared.iter().any(includes)
 }
@@ -167,7 +172,7 @@ fn hidden(commit: &Signed<Commit>, view_change: &Signed<ViewChange>) -> Result<V
 fn uncertified(
     commit: &Signed<Commit>,
     certificate: &Prepared,
-    members: &Generation,
+    members: &VerifiedConfiguration,
 ) -> Result<Verdict, &'static str> {
     let Commit { view, sequence, digest, replica: accused } = commit.body;
     certificate.check(&members.quorum)?;
@@ -179,7 +184,10 @@ fn uncertified(
 }
 
 /// Checks for a VIEW-CHANGE that an honest replica would not have sent. Ignores the window, because that is a setting.
-fn invalid_proofs(signed: &Signed<ViewChange>, members: &Generation) -> Result<Verdict, &'static str> {
+fn invalid_proofs(
+    signed: &Signed<ViewChange>,
+    members: &VerifiedConfiguration,
+) -> Result<Verdict, &'static str> {
     let body = &signed.body;
     let valid = body.check(members, NUMBERS_END).is_ok() && body.verify_proofs(members);
     require(!valid, "the VIEW-CHANGE is valid")?;
@@ -188,7 +196,10 @@ fn invalid_proofs(signed: &Signed<ViewChange>, members: &Generation) -> Result<V
 }
 
 /// Checks for a NEW-VIEW that an honest primary would not have sent.
-fn wrong_new_view(signed: &Signed<NewView>, members: &Generation) -> Result<Verdict, &'static str> {
+fn wrong_new_view(
+    signed: &Signed<NewView>,
+    members: &VerifiedConfiguration,
+) -> Result<Verdict, &'static str> {
     let body = &signed.body;
     let valid_v = has_valid_v(body, members) && body.verify_proofs(members);
     let follows = valid_v && has_the_right_length(body) && body.check_pre_prepares(members).is_ok();
@@ -199,7 +210,7 @@ fn wrong_new_view(signed: &Signed<NewView>, members: &Generation) -> Result<Verd
 }
 
 /// Whether its V is valid, apart from the signatures.
-fn has_valid_v(new_view: &NewView, members: &Generation) -> bool {
+fn has_valid_v(new_view: &NewView, members: &VerifiedConfiguration) -> bool {
     let quorum = &members.quorum;
     let replicas = new_view.view_changes.iter().map(|view_change| view_change.body.replica);
     let valid = |view_change: &Signed<ViewChange>| {

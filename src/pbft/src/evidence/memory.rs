@@ -16,12 +16,12 @@ pub(crate) const MAX_VIEWS: usize = 4;
 /// The statements about the sequence numbers above a floor. The caller raises the floor.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
-    slots: BTreeMap<Sequence, Slot>,
+    slots: BTreeMap<Sequence, SlotStatements>,
     checkpoints: BTreeMap<(Sequence, NodeId), Signed<Checkpoint>>,
 }
 
 #[derive(Debug, Default)]
-struct Slot {
+struct SlotStatements {
     /// The first PRE-PREPARE, PREPARE and COMMIT of each replica in each view.
     votes: BTreeMap<NodeId, BTreeMap<View, Vec<SignedStatement>>>,
     certificates: BTreeMap<View, Prepared>,

@@ -71,7 +71,7 @@ mod statement;
 mod tests;
 
 pub(crate) use describe::judge_bytes;
-pub(crate) use detector::{Detector, Scope};
+pub(crate) use detector::{Detector, Retained};
 pub(crate) use judge::UNKNOWN_MEMBERS;
 pub(crate) use pool::EvidencePool;
 #[cfg(test)]

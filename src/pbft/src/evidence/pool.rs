@@ -6,7 +6,7 @@ use consensusctl_core::{Conviction, NodeId, PublicKey};
 
 use super::judge::{Kind, Verdict};
 use super::statement::Evidence;
-use crate::proof::Generations;
+use crate::proof::ConfigurationChain;
 
 /// The maximum number of pieces of one kind that are kept against one culprit. One is enough as proof; a second one
 /// shows that the replica did it again. Together with the number of members, this limits memory and the log.
@@ -15,7 +15,7 @@ pub(crate) const MAX_PIECES_PER_KIND: usize = 2;
 /// Evidence against other replicas, limited for each culprit.
 #[derive(Debug)]
 pub(crate) struct EvidencePool {
-    generations: Generations,
+    configurations: ConfigurationChain,
     /// By culprit, in the order in which the pieces were found.
     pieces: BTreeMap<Culprit, Vec<Piece>>,
 }
@@ -41,13 +41,13 @@ pub(super) enum Added {
 }
 
 impl EvidencePool {
-    pub(crate) fn new(generations: Generations) -> Self {
-        Self { generations, pieces: BTreeMap::new() }
+    pub(crate) fn new(configurations: ConfigurationChain) -> Self {
+        Self { configurations, pieces: BTreeMap::new() }
     }
 
     /// The member that currently has this id.
     fn current(&self, id: NodeId) -> Option<Culprit> {
-        let key = self.generations.latest().verifier.key(id).map(PublicKey::to_bytes)?;
+        let key = self.configurations.latest().verifier.key(id).map(PublicKey::to_bytes)?;
         Some((id, key))
     }
 
@@ -55,16 +55,16 @@ impl EvidencePool {
     pub(super) fn add(&mut self, evidence: &Evidence) -> Result<Added, &'static str> {
         // Checking signatures is expensive, so a replica that keeps lying must not cause such checks for pieces that
         // would not be kept.
-        let members = evidence.members(&self.generations)?;
+        let members = evidence.members(&self.configurations)?;
         let culprit = |verdict: &Verdict| {
             let key = members.verifier.key(verdict.accused).map_or([0; 32], PublicKey::to_bytes);
             (verdict.accused, key)
         };
-        let unverified = evidence.unverified_verdict(&self.generations);
+        let unverified = evidence.unverified_verdict(&self.configurations);
         if unverified.is_some_and(|verdict| !self.has_room_for(culprit(&verdict), &verdict)) {
             return Ok(Added::Redundant);
         }
-        let verdict = evidence.judge(&self.generations)?;
+        let verdict = evidence.judge(&self.configurations)?;
         if !self.has_room_for(culprit(&verdict), &verdict) {
             return Ok(Added::Redundant);
         }

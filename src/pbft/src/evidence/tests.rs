@@ -9,12 +9,12 @@ use super::describe::judge_bytes;
 use super::judge::Kind;
 use super::*;
 use crate::message::{Commit, NewView, Prepare, Prepared, Sequence, Signed, Stable, View};
-use crate::proof::{Generations, Signer};
+use crate::proof::{ConfigurationChain, Signer};
 use crate::testing::{CLUSTER, Signers};
 
 const A: Digest = Digest([1; 32]);
 const B: Digest = Digest([2; 32]);
-const LIAR: u64 = 4;
+const BYZANTINE: u64 = 4;
 
 fn view(number: u64) -> View {
     View(number)
@@ -34,7 +34,7 @@ fn commit(
 }
 
 fn judged(signers: &Signers, evidence: &Evidence) -> Result<(u64, Kind), &'static str> {
-    let verdict = evidence.judge(&signers.generations())?;
+    let verdict = evidence.judge(&signers.configurations())?;
     Ok((verdict.accused.0, verdict.kind))
 }
 
@@ -53,13 +53,13 @@ fn two_different_votes_for_one_slot_convict_whatever_their_kinds() {
     let votes = |digest| {
         [
             SignedStatement::PrePrepare(signers.pre_prepare(slot.0, slot.1, digest)),
-            SignedStatement::Prepare(signers.prepare(LIAR, slot.0, slot.1, digest)),
-            SignedStatement::Commit(commit(&signers, LIAR, slot, digest)),
+            SignedStatement::Prepare(signers.prepare(BYZANTINE, slot.0, slot.1, digest)),
+            SignedStatement::Commit(commit(&signers, BYZANTINE, slot, digest)),
         ]
     };
     for one in votes(A) {
         for other in votes(B) {
-            assert_eq!(proves(&signers, one.clone(), other), Ok((LIAR, Kind::Votes)));
+            assert_eq!(proves(&signers, one.clone(), other), Ok((BYZANTINE, Kind::Votes)));
         }
         for other in votes(A) {
             assert!(proves(&signers, one.clone(), other).is_err(), "they agree");
@@ -72,9 +72,9 @@ fn votes_for_different_slots_or_from_different_replicas_do_not_convict() {
     let signers = Signers::new(4);
     let vote =
         |replica, v, n, digest| SignedStatement::Prepare(signers.prepare(replica, view(v), at(n), digest));
-    let first = vote(LIAR, 0, 7, A);
-    assert!(proves(&signers, first.clone(), vote(LIAR, 1, 7, B)).is_err(), "another view");
-    assert!(proves(&signers, first.clone(), vote(LIAR, 0, 8, B)).is_err(), "another number");
+    let first = vote(BYZANTINE, 0, 7, A);
+    assert!(proves(&signers, first.clone(), vote(BYZANTINE, 1, 7, B)).is_err(), "another view");
+    assert!(proves(&signers, first.clone(), vote(BYZANTINE, 0, 8, B)).is_err(), "another number");
     assert!(proves(&signers, first.clone(), vote(3, 0, 7, B)).is_err(), "another replica");
     assert!(judged(&signers, &Evidence::single(first)).is_err(), "a single vote");
 }
@@ -82,14 +82,14 @@ fn votes_for_different_slots_or_from_different_replicas_do_not_convict() {
 #[test]
 fn two_different_checkpoints_for_one_number_convict() {
     let signers = Signers::new(4);
-    let checkpoint = |n, digest| SignedStatement::Checkpoint(signers.checkpoint(LIAR, at(n), digest));
-    assert_eq!(proves(&signers, checkpoint(8, A), checkpoint(8, B)), Ok((LIAR, Kind::Checkpoints)));
+    let checkpoint = |n, digest| SignedStatement::Checkpoint(signers.checkpoint(BYZANTINE, at(n), digest));
+    assert_eq!(proves(&signers, checkpoint(8, A), checkpoint(8, B)), Ok((BYZANTINE, Kind::Checkpoints)));
     assert!(proves(&signers, checkpoint(8, A), checkpoint(4, B)).is_err());
     assert!(
         proves(
             &signers,
             checkpoint(8, A),
-            SignedStatement::Commit(commit(&signers, LIAR, (view(0), at(8)), B))
+            SignedStatement::Commit(commit(&signers, BYZANTINE, (view(0), at(8)), B))
         )
         .is_err()
     );
@@ -99,32 +99,32 @@ fn two_different_checkpoints_for_one_number_convict() {
 fn two_different_view_changes_or_new_views_for_one_view_convict() {
     let signers = Signers::new(4);
     let change = |v, stable: Stable| {
-        SignedStatement::ViewChange(Box::new(signers.view_change(LIAR, view(v), stable, Vec::new())))
+        SignedStatement::ViewChange(Box::new(signers.view_change(BYZANTINE, view(v), stable, Vec::new())))
     };
     let later = signers.stable(at(4), A);
     let both = proves(&signers, change(1, Stable::default()), change(1, later.clone()));
-    assert_eq!(both, Ok((LIAR, Kind::ViewChanges)));
+    assert_eq!(both, Ok((BYZANTINE, Kind::ViewChanges)));
     assert!(proves(&signers, change(1, Stable::default()), change(2, later)).is_err(), "another view");
     let new_view = |replicas: [u64; 3]| {
         let all = replicas.map(|id| signers.view_change(id, view(3), Stable::default(), Vec::new()));
         SignedStatement::NewView(Box::new(signers.new_view(view(3), all.to_vec())))
     };
-    assert_eq!(proves(&signers, new_view([1, 2, 4]), new_view([1, 3, 4])), Ok((LIAR, Kind::NewViews)));
+    assert_eq!(proves(&signers, new_view([1, 2, 4]), new_view([1, 3, 4])), Ok((BYZANTINE, Kind::NewViews)));
     assert!(proves(&signers, new_view([1, 2, 4]), new_view([1, 2, 4])).is_err(), "they are equal");
 }
 
 #[test]
 fn a_view_change_that_hides_the_certificate_of_a_commit_convicts() {
     let signers = Signers::new(4);
-    let committed = SignedStatement::Commit(commit(&signers, LIAR, (view(1), at(6)), A));
+    let committed = SignedStatement::Commit(commit(&signers, BYZANTINE, (view(1), at(6)), A));
     let change = |v, stable: Stable, prepared| {
-        SignedStatement::ViewChange(Box::new(signers.view_change(LIAR, view(v), stable, prepared)))
+        SignedStatement::ViewChange(Box::new(signers.view_change(BYZANTINE, view(v), stable, prepared)))
     };
     let none = Stable::default;
     let hidden = change(2, none(), Vec::new());
-    assert_eq!(proves(&signers, committed.clone(), hidden), Ok((LIAR, Kind::Hidden)));
+    assert_eq!(proves(&signers, committed.clone(), hidden), Ok((BYZANTINE, Kind::Hidden)));
     let older = change(2, none(), vec![signers.prepared(view(0), at(6), B)]);
-    assert_eq!(proves(&signers, committed.clone(), older), Ok((LIAR, Kind::Hidden)));
+    assert_eq!(proves(&signers, committed.clone(), older), Ok((BYZANTINE, Kind::Hidden)));
     let included = change(2, none(), vec![signers.prepared(view(1), at(6), A)]);
     assert!(proves(&signers, committed.clone(), included).is_err(), "the certificate is included");
     let newer = change(3, none(), vec![signers.prepared(view(2), at(6), B)]);
@@ -138,10 +138,10 @@ fn a_view_change_that_hides_the_certificate_of_a_commit_convicts() {
 #[test]
 fn a_commit_that_contradicts_a_certificate_convicts_under_the_fault_model() {
     let signers = Signers::new(4);
-    let committed = |digest| SignedStatement::Commit(commit(&signers, LIAR, (view(0), at(6)), digest));
+    let committed = |digest| SignedStatement::Commit(commit(&signers, BYZANTINE, (view(0), at(6)), digest));
     let certificate = signers.prepared(view(0), at(6), A);
     let against = |certificate: &Prepared| SignedStatement::Certificate(certificate.clone());
-    assert_eq!(proves(&signers, committed(B), against(&certificate)), Ok((LIAR, Kind::Uncertified)));
+    assert_eq!(proves(&signers, committed(B), against(&certificate)), Ok((BYZANTINE, Kind::Uncertified)));
     assert!(Kind::Uncertified.depends_on_fault_model());
     assert!(proves(&signers, committed(A), against(&certificate)).is_err(), "they agree");
     let elsewhere = signers.prepared(view(1), at(6), A);
@@ -156,7 +156,7 @@ fn a_view_change_with_invalid_proofs_convicts_its_signer() {
     let signers = Signers::new(4);
     let change = |prepared| {
         Evidence::single(SignedStatement::ViewChange(Box::new(signers.view_change(
-            LIAR,
+            BYZANTINE,
             view(2),
             Stable::default(),
             prepared,
@@ -166,10 +166,10 @@ fn a_view_change_with_invalid_proofs_convicts_its_signer() {
     assert!(judged(&signers, &change(vec![certificate.clone()])).is_err(), "it is valid");
     let mut forged = certificate.clone();
     forged.prepares[0].signature.0[5] ^= 1;
-    assert_eq!(judged(&signers, &change(vec![forged])), Ok((LIAR, Kind::InvalidProofs)));
+    assert_eq!(judged(&signers, &change(vec![forged])), Ok((BYZANTINE, Kind::InvalidProofs)));
     let mut few = certificate;
     few.prepares.pop();
-    assert_eq!(judged(&signers, &change(vec![few])), Ok((LIAR, Kind::InvalidProofs)));
+    assert_eq!(judged(&signers, &change(vec![few])), Ok((BYZANTINE, Kind::InvalidProofs)));
 }
 
 #[test]
@@ -179,17 +179,18 @@ fn a_new_view_whose_o_does_not_follow_convicts_its_primary() {
     let all =
         [1, 2, 4].map(|id| signers.view_change(id, view(3), Stable::default(), vec![certificate.clone()]));
     let right = signers.new_view(view(3), all.to_vec()).body;
-    let signed = |body| Evidence::single(SignedStatement::NewView(Box::new(signers.signer(LIAR).sign(body))));
+    let signed =
+        |body| Evidence::single(SignedStatement::NewView(Box::new(signers.signer(BYZANTINE).sign(body))));
     assert!(judged(&signers, &signed(right.clone())).is_err(), "it is valid");
     let mut other = right.clone();
     other.pre_prepares[0] = signers.pre_prepare(view(3), at(1), B);
-    assert_eq!(judged(&signers, &signed(other)), Ok((LIAR, Kind::WrongNewView)));
+    assert_eq!(judged(&signers, &signed(other)), Ok((BYZANTINE, Kind::WrongNewView)));
     let mut empty = right.clone();
     empty.pre_prepares.clear();
-    assert_eq!(judged(&signers, &signed(empty)), Ok((LIAR, Kind::WrongNewView)));
+    assert_eq!(judged(&signers, &signed(empty)), Ok((BYZANTINE, Kind::WrongNewView)));
     let mut few = right;
     few.view_changes.truncate(1);
-    assert_eq!(judged(&signers, &signed(few)), Ok((LIAR, Kind::WrongNewView)));
+    assert_eq!(judged(&signers, &signed(few)), Ok((BYZANTINE, Kind::WrongNewView)));
 }
 
 #[test]
@@ -201,10 +202,10 @@ fn forged_sequence_numbers_in_a_new_view_are_cheap_to_refuse() {
         view: view(3),
         view_changes: all.to_vec(),
         pre_prepares: Vec::new(),
-        replica: NodeId(LIAR),
+        replica: NodeId(BYZANTINE),
     };
-    let evidence = Evidence::single(SignedStatement::NewView(Box::new(signers.signer(LIAR).sign(body))));
-    assert_eq!(judged(&signers, &evidence), Ok((LIAR, Kind::WrongNewView)));
+    let evidence = Evidence::single(SignedStatement::NewView(Box::new(signers.signer(BYZANTINE).sign(body))));
+    assert_eq!(judged(&signers, &evidence), Ok((BYZANTINE, Kind::WrongNewView)));
 }
 
 /// A cluster with Ed25519 keys, and evidence against the liar.
@@ -212,13 +213,13 @@ fn real_evidence() -> (TrustedCluster, Vec<u8>) {
     let key = |id: u64| SecretKey::from_seed(Scheme::Ed25519, [id as u8; 32]);
     let public: std::collections::BTreeMap<NodeId, PublicKey> =
         (1..=4).map(|id| (NodeId(id), key(id).public())).collect();
-    let signer = Signer::new(NodeId(LIAR), CLUSTER, &Keys::new(key(LIAR), public.clone()));
+    let signer = Signer::new(NodeId(BYZANTINE), CLUSTER, &Keys::new(key(BYZANTINE), public.clone()));
     let vote = |digest| {
         SignedStatement::Prepare(signer.sign(Prepare {
             view: view(0),
             sequence: at(7),
             digest,
-            replica: NodeId(LIAR),
+            replica: NodeId(BYZANTINE),
         }))
     };
     let members = (1..=4).map(NodeId).collect();
@@ -230,7 +231,7 @@ fn real_evidence() -> (TrustedCluster, Vec<u8>) {
 fn evidence_with_any_single_bit_flipped_is_refused() {
     let (trusted, piece) = real_evidence();
     let judgement = judge_bytes(&trusted, &Bytes::new(), &Bytes::from(piece.clone())).unwrap();
-    assert_eq!((judgement.accused, judgement.epoch, judgement.index), (NodeId(LIAR), Some(0), Some(7)));
+    assert_eq!((judgement.accused, judgement.epoch, judgement.index), (NodeId(BYZANTINE), Some(0), Some(7)));
     assert_eq!(judgement.charge, "two PREPAREs for view 0, sequence 7");
     for bit in 0..piece.len() * 8 {
         let mut changed = piece.clone();
@@ -255,12 +256,12 @@ fn evidence_against_a_later_member_needs_the_proof_that_it_is_one() {
         keys: Keys::public_only(signers.public.clone()),
     };
     let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
-    let generations = Generations::new(CLUSTER, bootstrap, trusted.keys.clone());
-    generations.add(signers.succession([1, 2, 3], &[2, 3, 4, 5], at(8)));
+    let configurations = ConfigurationChain::new(CLUSTER, bootstrap, trusted.keys.clone());
+    configurations.add(signers.config_certificate([1, 2, 3], &[2, 3, 4, 5], at(8)));
     let first = View::first_after(at(8));
     let vote = |digest| SignedStatement::Prepare(signers.prepare(5, first, at(9), digest));
     let piece = Evidence::pair(vote(A), vote(B)).to_bytes();
-    let judgement = judge_bytes(&trusted, &generations.to_bytes(), &piece).unwrap();
+    let judgement = judge_bytes(&trusted, &configurations.to_bytes(), &piece).unwrap();
     assert_eq!(judgement.accused, NodeId(5));
     assert!(judge_bytes(&trusted, &Bytes::new(), &piece).unwrap_err().contains("not known"));
 }

@@ -5,7 +5,7 @@ use consensusctl_core::{
     Configuration, Decode, Digest, Encode, NodeId, Outcome, RequestId, Signature, WallTime,
 };
 
-/// A view, which determines the primary (TOCS §4.1). Each [generation](crate::proof::Generations) of members has
+/// A view, which determines the primary (TOCS §4.1). Each [generation](crate::proof::ConfigurationChain) of members has
 /// views of its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
 pub struct View(pub u64);
@@ -133,7 +133,7 @@ pub struct Stable {
 /// The next generation of members, with the proof by the one before it: the stable checkpoint at which that one ended, and
 /// which names the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Succession {
+pub struct ConfigurationCertificate {
     /// The new members. Its index is the sequence number of the checkpoint.
     pub configuration: Configuration,
     /// The proof.

@@ -3,8 +3,8 @@
 use consensusctl_core::{Decode, Encode};
 
 use super::content::{
-    Batch, Checkpoint, Commit, FetchBatch, FetchMembers, FetchState, NewView, PrePrepare, Prepare, Reply,
-    Request, Sequence, Signed, Stable, State, Status, Succession, ViewChange,
+    Batch, Checkpoint, Commit, ConfigurationCertificate, FetchBatch, FetchMembers, FetchState, NewView,
+    PrePrepare, Prepare, Reply, Request, Sequence, Signed, Stable, State, Status, ViewChange,
 };
 use crate::evidence::Evidence;
 
@@ -60,7 +60,7 @@ pub enum Message {
     #[codec(tag = 17)]
     FetchMembers(FetchMembers),
     /// The answer to [`FetchMembers`]: the next generations, in order.
-    Members(Vec<Succession>),
+    Members(Vec<ConfigurationCertificate>),
     /// The same, for a replica that has not asked because it may not know this one yet.
-    Successors(Vec<Succession>),
+    Successors(Vec<ConfigurationCertificate>),
 }

@@ -22,5 +22,5 @@ pub use content::*;
 pub use kinds::Message;
 pub(crate) use numbers::NUMBERS_END;
 pub(crate) use sizes::{
-    largest_record, new_view_size, reply_size, statement_size, succession_size, view_change_size,
+    config_certificate_size, largest_record, new_view_size, reply_size, statement_size, view_change_size,
 };

@@ -23,7 +23,7 @@ impl View {
     }
 
     /// The slot after which the view's generation begins.
-    pub const fn generation(self) -> Sequence {
+    pub const fn config_index(self) -> Sequence {
         Sequence(self.0 / VIEWS)
     }
 
@@ -69,7 +69,7 @@ macro_rules! number {
 /// The number of the view among those of its members, such as `2`, or `2@128` for the members that took over after slot 128.
 impl fmt::Display for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.generation() {
+        match self.config_index() {
             Sequence::ZERO => self.number().fmt(f),
             after => f.pad(&format!("{}@{after}", self.number())),
         }

@@ -169,15 +169,18 @@ fn evidence() -> impl Strategy<Value = Evidence> {
     })
 }
 
-fn succession() -> impl Strategy<Value = Succession> {
-    let seat = (any::<bool>(), any::<[u8; 32]>()).prop_map(|(votes, seed)| MemberSpec {
+fn config_certificate() -> impl Strategy<Value = ConfigurationCertificate> {
+    let spec = (any::<bool>(), any::<[u8; 32]>()).prop_map(|(votes, seed)| MemberSpec {
         address: "localhost:7".to_owned(),
         votes,
         key: Some(SecretKey::from_seed(Scheme::Tag, seed).public()),
     });
-    (any::<u64>(), btree_map(node(), seat, 0..4), stable()).prop_map(|(index, members, stable)| {
+    (any::<u64>(), btree_map(node(), spec, 0..4), stable()).prop_map(|(index, members, stable)| {
         let change = MembershipChange::new(Index(0), members);
-        Succession { configuration: Configuration::default().after(&change, Index(index)), stable }
+        ConfigurationCertificate {
+            configuration: Configuration::default().after(&change, Index(index)),
+            stable,
+        }
     })
 }
 
@@ -204,7 +207,7 @@ pub(crate) fn message() -> impl Strategy<Value = Message> {
         state().prop_map(Message::State),
         evidence().prop_map(Message::Evidence),
         sequence().prop_map(|after| Message::FetchMembers(FetchMembers { after })),
-        vec(succession(), 0..3).prop_map(Message::Members),
-        vec(succession(), 0..3).prop_map(Message::Successors),
+        vec(config_certificate(), 0..3).prop_map(Message::Members),
+        vec(config_certificate(), 0..3).prop_map(Message::Successors),
     ]
 }

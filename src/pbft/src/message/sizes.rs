@@ -2,7 +2,9 @@
 
 use consensusctl_core::{MessageKind, MessagePhase, NodeId, Outcome, Outline};
 
-use super::content::{Batch, NewView, Prepared, Reply, Request, Signed, Stable, Succession, ViewChange};
+use super::content::{
+    Batch, ConfigurationCertificate, NewView, Prepared, Reply, Request, Signed, Stable, ViewChange,
+};
 use super::kinds::Message;
 use crate::evidence::SignedStatement;
 use crate::options::Options;
@@ -48,8 +50,8 @@ fn stable_size(stable: &Stable) -> usize {
 }
 
 /// The approximate size in bytes of a new generation of members with its proof.
-pub(crate) fn succession_size(succession: &Succession) -> usize {
-    succession.configuration.size() + stable_size(&succession.stable)
+pub(crate) fn config_certificate_size(certificate: &ConfigurationCertificate) -> usize {
+    certificate.configuration.size() + stable_size(&certificate.stable)
 }
 
 /// The approximate size of a VIEW-CHANGE in bytes, on disk or on the network.
@@ -153,8 +155,8 @@ impl consensusctl_core::Message for Message {
                 Self::NewView(signed) => new_view_size(&signed.body),
                 Self::State(state) => state.data.as_ref().map_or(0, bytes::Bytes::len),
                 Self::Evidence(evidence) => evidence.statements().iter().map(statement_size).sum(),
-                Self::Members(successions) | Self::Successors(successions) => {
-                    successions.iter().map(succession_size).sum()
+                Self::Members(certificates) | Self::Successors(certificates) => {
+                    certificates.iter().map(config_certificate_size).sum()
                 }
                 Self::Prepare(_)
                 | Self::Commit(_)

@@ -89,7 +89,7 @@ fn the_encoding_is_pinned() {
     let status =
         Status { view, active: true, view_changes: 13, stable: sequence, committed, fetching, replica };
     let configuration = Configuration::without_addresses([replica]);
-    let succession = Succession { configuration, stable: stable.clone() };
+    let config_certificate = ConfigurationCertificate { configuration, stable: stable.clone() };
     let statements = [
         SignedStatement::PrePrepare(pre_prepare),
         SignedStatement::Prepare(prepare),
@@ -117,8 +117,8 @@ fn the_encoding_is_pinned() {
         Message::State(State { sequence, pieces: 15, number: 16, data: Some("d".into()) }),
         Message::Evidence(Evidence::pair(statements[0].clone(), statements[1].clone())),
         Message::FetchMembers(FetchMembers { after: sequence }),
-        Message::Members(vec![succession.clone()]),
-        Message::Successors(vec![succession.clone()]),
+        Message::Members(vec![config_certificate.clone()]),
+        Message::Successors(vec![config_certificate.clone()]),
     ];
     let records = [
         Record::PrePrepare { pre_prepare, batch: None },
@@ -129,7 +129,7 @@ fn the_encoding_is_pinned() {
         Record::ViewChange(view_change),
         Record::NewView(new_view),
         Record::Evidence { statement: statements[2].clone(), more: true },
-        Record::Members(succession),
+        Record::Members(config_certificate),
     ];
     let digests = [encoding_digest(&statements), encoding_digest(&messages), encoding_digest(&records)];
     assert_eq!(digests, ["154e643ab838e113", "5b299226d41b84f3", "c38d9af57de4bc3b"]);

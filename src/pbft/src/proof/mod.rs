@@ -10,7 +10,9 @@ mod verified;
 
 pub(crate) use certificate::{are_distinct_members, check_pre_prepare, require};
 pub(crate) use check::Checker;
-pub(crate) use configuration::{Generation, Generations, digest_of, encode_chain, extend_history};
+pub(crate) use configuration::{
+    ConfigurationChain, VerifiedConfiguration, digest_of, encode_chain, extend_history,
+};
 pub(crate) use quorum::Quorum;
 pub use signing::Signer;
 pub(crate) use signing::Verifier;

@@ -12,10 +12,10 @@ const GENERATION: usize = 32_768;
 /// every hash that was used in this generation or the previous one. Only valid signatures are added. So an attacker who
 /// fills the set only causes others to be checked again.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Verified(Arc<Mutex<Generations>>);
+pub(crate) struct Verified(Arc<Mutex<Entries>>);
 
 #[derive(Debug, Default)]
-struct Generations {
+struct Entries {
     young: BTreeSet<[u8; 32]>,
     old: BTreeSet<[u8; 32]>,
 }
@@ -41,7 +41,7 @@ impl Verified {
     }
 }
 
-impl Generations {
+impl Entries {
     fn insert(&mut self, name: [u8; 32]) {
         if self.young.len() >= GENERATION {
             self.old = std::mem::take(&mut self.young);

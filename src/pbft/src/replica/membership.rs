@@ -22,7 +22,9 @@
 use consensusctl_core::{ClientOutput, Configuration, Index, Lsn, NodeId, TraceEvent};
 
 use super::Replica;
-use crate::message::{FetchMembers, Message, Sequence, Stable, Status, Succession, View, succession_size};
+use crate::message::{
+    ConfigurationCertificate, FetchMembers, Message, Sequence, Stable, Status, View, config_certificate_size,
+};
 use crate::state::context::{Handled, Out};
 
 /// The approximate maximum size of the changes in one message: thousands of them. They must travel together, because
@@ -34,30 +36,30 @@ impl Replica {
     pub(super) fn follow_successor(&mut self, stable: &Stable, out: &mut Out) {
         let ends = |next: &Configuration| stable.sequence() == next.index.into();
         if let Some(next) = self.ctx.successor.as_deref().filter(|next| ends(next)) {
-            let next = Succession { configuration: next.clone(), stable: stable.clone() };
-            self.begin_generation(next, out);
+            let next = ConfigurationCertificate { configuration: next.clone(), stable: stable.clone() };
+            self.reconfigure(next, out);
         }
     }
 
-    fn begin_generation(&mut self, next: Succession, out: &mut Out) {
+    fn reconfigure(&mut self, next: ConfigurationCertificate, out: &mut Out) {
         let (after, stable) = (next.stable.sequence(), next.stable.clone());
-        let former = self.ctx.generations.latest();
+        let former = self.ctx.configurations.latest();
         let lsn = self.ctx.write(crate::state::record::Record::Members(next.clone()), out);
-        self.ctx.begin_generation(next);
+        self.ctx.reconfigure(next);
         out.trace.push(TraceEvent::Noted { what: "the members have changed", index: Index(after.0) });
         let first = (View::first_after(after), lsn);
-        self.views.begin_generation(first, "the members have changed", &self.ctx, out);
-        for void in self.ordering.begin_generation(after) {
+        self.views.reconfigure(first, "the members have changed", &self.ctx, out);
+        for void in self.ordering.reconfigure(after) {
             self.pool.take_back(&void);
         }
-        let latest = self.ctx.generations.latest();
+        let latest = self.ctx.configurations.latest();
         self.pool.retain_clients(|id| latest.verifier.key(id) == former.verifier.key(id));
-        self.checkpoints.begin_generation(after);
+        self.checkpoints.reconfigure(after);
         let is_new = |id: &NodeId| latest.verifier.key(*id) != former.verifier.key(*id);
         let new: Vec<NodeId> = self.ctx.others().filter(is_new).collect();
-        self.peers.begin_generation(&new, &self.ctx);
+        self.peers.reconfigure(&new, &self.ctx);
         self.pace.on_left(self.ctx.quorum.weak());
-        self.detector.begin_generation(after);
+        self.detector.reconfigure(after);
         // The former members know whom they have invited.
         for id in new.into_iter().filter(|_| former.quorum.contains(self.ctx.id)) {
             self.introduce_members(id, Index::ZERO, out);
@@ -74,7 +76,7 @@ impl Replica {
     pub(super) fn on_successors(
         &mut self,
         from: NodeId,
-        successors: Vec<Succession>,
+        successors: Vec<ConfigurationCertificate>,
         out: &mut Out,
     ) -> Handled {
         if successors.is_empty() {
@@ -93,7 +95,7 @@ impl Replica {
             if self.ctx.disk.is_behind() {
                 return Err("the disk does not keep up");
             }
-            self.begin_generation(next, out);
+            self.reconfigure(next, out);
         }
         Ok(())
     }
@@ -108,11 +110,11 @@ impl Replica {
         Ok(())
     }
 
-    fn changes_after(&self, known: Sequence) -> Vec<Succession> {
+    fn changes_after(&self, known: Sequence) -> Vec<ConfigurationCertificate> {
         let mut room = CHANGES_BYTES;
-        let mut later = self.ctx.generations.later_than(known);
+        let mut later = self.ctx.configurations.later_than(known);
         let fitting = later.iter().take_while(|next| {
-            let size = succession_size(next);
+            let size = config_certificate_size(next);
             let fits = size <= room;
             room = room.saturating_sub(size);
             fits
@@ -132,7 +134,7 @@ impl Replica {
 
     /// Tells a replica about the present members if its STATUS shows that it does not know them.
     pub(super) fn help_with_members(&self, status: &Status, out: &mut Out) {
-        self.introduce_members(status.replica, status.view.generation().into(), out);
+        self.introduce_members(status.replica, status.view.config_index().into(), out);
     }
 
     /// Tells the members that were never heard about the present generation: a new one may know nobody.

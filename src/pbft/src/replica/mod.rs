@@ -20,10 +20,10 @@ use consensusctl_core::{Checked, Input, Message as _, NodeId, Time, TraceEvent};
 pub(crate) use salvage::salvage;
 
 use crate::client::Client;
-use crate::evidence::{Detector, Evidence, Scope};
+use crate::evidence::{Detector, Evidence, Retained};
 use crate::message::{Message, Sequence, View};
 use crate::state::checkpoints::Checkpoints;
-use crate::state::context::{Context, Handled, Out, Position, Vote};
+use crate::state::context::{Context, Handled, Out, OwnVote, Position};
 use crate::state::observers::{Disputes, Pace, Suspicions};
 use crate::state::ordering::Ordering;
 use crate::state::peers::Peers;
@@ -70,7 +70,7 @@ impl Replica {
                 }
             }
             Input::Applied { index, outcomes } => self.on_applied(index, outcomes, out),
-            Input::RequestStatuses(request_statuses) => self.on_recalled(request_statuses, out),
+            Input::RequestStatuses(request_statuses) => self.on_request_status(request_statuses, out),
             Input::Checkpointed { index, digest } => self.on_checkpointed(index.into(), digest, out),
             Input::Saved(meta) => self.on_saved(meta, out),
             Input::Piece(piece) => self.on_piece(piece, out),
@@ -94,8 +94,8 @@ impl Replica {
             return;
         }
         self.peers.note_heard(from, &self.ctx);
-        let scope = Scope { views: &self.views, remembered: self.remembered() };
-        self.detector.observe(message.get(), &scope, &mut self.ctx, out);
+        let retained = Retained { views: &self.views, remembered: self.remembered() };
+        self.detector.observe(message.get(), &retained, &mut self.ctx, out);
         let (kind, before) = (message.get().kind(), out.trace.len());
         let handled = self.dispatch(from, message, out);
         if let Err(why) = handled {
@@ -149,25 +149,25 @@ impl Replica {
     }
 
     /// One of this replica's own votes is durable. It must not count earlier (contract invariant 1).
-    fn count_own_vote(&mut self, vote: &Vote, out: &mut Out) {
+    fn count_own_vote(&mut self, vote: &OwnVote, out: &mut Out) {
         match vote {
-            Vote::PrePrepare(sequence) => self.try_prepare(*sequence, out),
-            Vote::Prepare(prepare) => {
+            OwnVote::PrePrepare(sequence) => self.try_prepare(*sequence, out),
+            OwnVote::Prepare(prepare) => {
                 if self.ordering.count_own_prepare(prepare) {
                     self.try_prepare(prepare.body.sequence, out);
                 }
             }
-            Vote::Commit(commit) => {
+            OwnVote::Commit(commit) => {
                 if self.ordering.count_own_commit(commit) {
                     self.try_decide(commit.body.sequence, out);
                 }
             }
-            Vote::Checkpoint(sequence) => {
+            OwnVote::Checkpoint(sequence) => {
                 if let Some(stable) = self.checkpoints.count_own(*sequence, &self.ctx) {
                     self.follow_stable(stable, out);
                 }
             }
-            Vote::ViewChange(view) => {
+            OwnVote::ViewChange(view) => {
                 if self.views.count_own(*view) {
                     self.settle_view_change(out);
                 }
@@ -180,7 +180,7 @@ impl Replica {
         self.update_judgement();
         self.on_request_timer(out);
         self.on_view_change_timer(out);
-        self.follow_deserters(out);
+        self.follow_lone_view_change(out);
         self.on_transfer_timer(out);
         self.on_status_timer(out);
         self.judge_pace(out);
@@ -288,8 +288,8 @@ impl Replica {
     }
 
     /// The slots after which the members have changed. Used by the simulator.
-    pub(crate) fn changes_of_members(&self) -> Vec<Sequence> {
-        self.ctx.generations.later_than(Sequence::ZERO).iter().map(|next| next.stable.sequence()).collect()
+    pub(crate) fn membership_changes(&self) -> Vec<Sequence> {
+        self.ctx.configurations.later_than(Sequence::ZERO).iter().map(|next| next.stable.sequence()).collect()
     }
 
     /// The replicas against which this one holds evidence, including former members. Used by the simulator.

@@ -3,7 +3,7 @@
 use consensusctl_core::{NodeId, Pressure};
 
 use super::Replica;
-use crate::evidence::Scope;
+use crate::evidence::Retained;
 use crate::message::{Batch, Commit, FetchBatch, PrePrepare, Prepare, Sequence, Signed};
 use crate::state::context::{Handled, Out};
 use crate::state::observers::Symptom;
@@ -98,8 +98,8 @@ impl Replica {
     pub(super) fn try_prepare(&mut self, sequence: Sequence, out: &mut Out) {
         let prepared = self.ordering.new_certificate(sequence, &self.position(), &self.ctx);
         let Some(prepared) = prepared else { return };
-        let scope = Scope { views: &self.views, remembered: self.remembered() };
-        self.detector.observe_certificate(&prepared, &scope, &mut self.ctx, out);
+        let retained = Retained { views: &self.views, remembered: self.remembered() };
+        self.detector.observe_certificate(&prepared, &retained, &mut self.ctx, out);
         self.ordering.commit(prepared, &mut self.ctx, out);
     }
 

@@ -8,9 +8,11 @@ use consensusctl_core::{ClientSetup, Lsn, RecoverError, Recovered, Setup};
 use super::Replica;
 use crate::client::Client;
 use crate::evidence::{Detector, Evidence, EvidencePool, SignedStatement};
-use crate::message::{Checkpoint, NewView, Sequence, Signed, Stable, Succession, View, ViewChange};
+use crate::message::{
+    Checkpoint, ConfigurationCertificate, NewView, Sequence, Signed, Stable, View, ViewChange,
+};
 use crate::options::Options;
-use crate::proof::Generations;
+use crate::proof::ConfigurationChain;
 use crate::state::checkpoints::Checkpoints;
 use crate::state::context::{Context, Position};
 use crate::state::disk::Disk;
@@ -36,7 +38,7 @@ pub(super) struct LogReplay {
     /// The first statement of a piece of evidence whose second is in the next record, unless the crash came in between.
     half: Option<SignedStatement>,
     /// The changes of the members, with their records.
-    pub(super) successions: Vec<(Succession, Lsn)>,
+    pub(super) certificates: Vec<(ConfigurationCertificate, Lsn)>,
 }
 
 impl LogReplay {
@@ -83,7 +85,7 @@ impl LogReplay {
                 (self.view_change, self.new_view) = (None, Some((new_view, lsn)));
             }
             Record::Evidence { statement, more } => self.read_evidence(half, statement, more),
-            Record::Members(succession) => self.successions.push((succession, lsn)),
+            Record::Members(certificate) => self.certificates.push((certificate, lsn)),
         }
         Ok(())
     }
@@ -102,17 +104,17 @@ impl LogReplay {
 
     /// The members over time, and the record with which the present ones took over. What former members have ordered or
     /// signed above their last slot is void.
-    fn members(&mut self, bootstrap: Generations) -> (Generations, Lsn) {
+    fn members(&mut self, bootstrap: ConfigurationChain) -> (ConfigurationChain, Lsn) {
         let mut began = Lsn::ZERO;
         // The records are written again before the log is truncated, so it may begin with a later change than the first.
-        self.successions.sort_by_key(|(succession, _)| succession.configuration.index);
-        for (succession, lsn) in std::mem::take(&mut self.successions) {
-            if succession.configuration.index > bootstrap.latest().configuration.index {
+        self.certificates.sort_by_key(|(certificate, _)| certificate.configuration.index);
+        for (certificate, lsn) in std::mem::take(&mut self.certificates) {
+            if certificate.configuration.index > bootstrap.latest().configuration.index {
                 // The crash may have come before the checkpoint got a record of its own.
-                if succession.stable.sequence() > self.stable.sequence() {
-                    self.stable = succession.stable.clone();
+                if certificate.stable.sequence() > self.stable.sequence() {
+                    self.stable = certificate.stable.clone();
                 }
-                bootstrap.add(succession);
+                bootstrap.add(certificate);
                 began = lsn;
             }
         }
@@ -152,9 +154,10 @@ impl Replica {
         }
         let executed = snapshot.as_ref().map_or(Sequence::ZERO, |meta| meta.index.into());
         disk.saved(executed);
-        let bootstrap = Generations::new(setup.cluster_id, setup.configuration.clone(), setup.keys.clone());
-        let (generations, began) = replay.members(bootstrap);
-        let mut ctx = Context::new(setup, generations, disk);
+        let bootstrap =
+            ConfigurationChain::new(setup.cluster_id, setup.configuration.clone(), setup.keys.clone());
+        let (configurations, began) = replay.members(bootstrap);
+        let mut ctx = Context::new(setup, configurations, disk);
         ctx.choose_checkpoint();
         // The saved state may have reached the disk before the record that the next members took over.
         let next = snapshot.as_ref().map(|meta| &meta.configuration);
@@ -176,7 +179,7 @@ impl Replica {
         if executed > Sequence::ZERO {
             pool.note_gap();
         }
-        let evidence = EvidencePool::new(ctx.generations.clone());
+        let evidence = EvidencePool::new(ctx.configurations.clone());
         Ok(Self {
             peers: Peers::new(&ctx),
             client: client(setup, &ctx),
@@ -207,5 +210,5 @@ fn client(setup: &Setup<Options>, ctx: &Context) -> Client {
         retry: setup.options.client_retry(),
         request_timeout: setup.request_timeout,
     };
-    Client::within(client, &setup.options, ctx.generations.clone())
+    Client::within(client, &setup.options, ctx.configurations.clone())
 }

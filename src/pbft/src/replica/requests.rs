@@ -108,7 +108,7 @@ impl Replica {
         let client = request.body.client;
         // It may have been checked before the members changed. The others would refuse it, and the proposal that contains it.
         if self.ctx.now.since(self.ctx.members_since) < IN_TRANSIT
-            && !self.ctx.generations.latest().verifier.verify_once(&request)
+            && !self.ctx.configurations.latest().verifier.verify_once(&request)
         {
             return Err("its client is no longer known");
         }
@@ -130,14 +130,18 @@ impl Replica {
 
     /// Handles the store's report about requests: repeats the answers of those that were executed, and keeps the
     /// others.
-    pub(super) fn on_recalled(&mut self, request_statuses: Vec<(RequestId, RequestStatus)>, out: &mut Out) {
+    pub(super) fn on_request_status(
+        &mut self,
+        request_statuses: Vec<(RequestId, RequestStatus)>,
+        out: &mut Out,
+    ) {
         for (id, request_status) in request_statuses {
             let executed = match request_status {
                 RequestStatus::NotExecuted => None,
                 RequestStatus::Executed(outcome) => Some(outcome),
             };
             self.settle_disputes(id, executed.as_ref().and_then(Outcome::answer));
-            for settled in self.pool.on_recalled(id, executed.as_ref(), self.ctx.now) {
+            for settled in self.pool.on_request_status(id, executed.as_ref(), self.ctx.now) {
                 let Settled { name, client, incarnation, results, waits } = settled;
                 self.reply(client, incarnation, results, out);
                 if waits {
@@ -195,12 +199,12 @@ impl Replica {
     /// Sends a client the outcomes of its commands, in messages of bounded size. They name the last view that was
     /// installed here, because the primary of an unfinished view cannot serve requests.
     fn reply(&mut self, client: NodeId, incarnation: u64, results: Results, out: &mut Out) {
-        let is_known = self.ctx.generations.latest().verifier.knows(client);
+        let is_known = self.ctx.configurations.latest().verifier.knows(client);
         if results.is_empty() || !is_known || !self.ctx.is_voter() {
             return;
         }
         let view = self.views.installed_view();
-        let Some(members) = self.ctx.generations.of_view(view) else { return };
+        let Some(members) = self.ctx.configurations.of_view(view) else { return };
         for results in pieces(results) {
             let (replica, history) = (self.ctx.id, members.checkpoint().digest);
             let body = Reply { view, client, incarnation, results, replica, history };

@@ -22,21 +22,21 @@ use consensusctl_core::{
 };
 
 use super::recover::LogReplay;
-use crate::message::{Batch, Prepared, Sequence, Stable, Succession};
-use crate::proof::{Generation, Generations, encode_chain};
+use crate::message::{Batch, ConfigurationCertificate, Prepared, Sequence, Stable};
+use crate::proof::{ConfigurationChain, VerifiedConfiguration, encode_chain};
 use crate::state::ordering::{Slot, committed};
 use crate::state::record::Record;
 
 /// The log of a replica. Its records have been moved from `remains` to `replay`.
-struct Log {
+struct SalvagedLog {
     remains: Remains<Record>,
     replay: LogReplay,
 }
 
-impl Log {
+impl SalvagedLog {
     /// Its changes of the members, in order. Each may have been written several times.
-    fn chain(&self) -> Vec<Succession> {
-        let mut chain: Vec<_> = self.replay.successions.iter().map(|(next, _)| next.clone()).collect();
+    fn chain(&self) -> Vec<ConfigurationCertificate> {
+        let mut chain: Vec<_> = self.replay.certificates.iter().map(|(next, _)| next.clone()).collect();
         chain.sort_by_key(|next| next.configuration.index);
         chain.dedup_by_key(|next| next.configuration.index);
         chain
@@ -45,9 +45,9 @@ impl Log {
 
 /// All logs that do not contradict themselves.
 struct Logs<'a> {
-    all: Vec<&'a Log>,
+    all: Vec<&'a SalvagedLog>,
     /// The members over time, as far as any log proves them. Only the founders if no log leads to the trusted checkpoint.
-    proven: Generations,
+    proven: ConfigurationChain,
 }
 
 /// See [`consensusctl_core::Protocol::salvage`].
@@ -60,31 +60,33 @@ pub(crate) fn salvage(
         for (lsn, record) in std::mem::take(&mut remains.records) {
             replay.read(lsn, record)?;
         }
-        Ok(Log { remains, replay })
+        Ok(SalvagedLog { remains, replay })
     };
-    let read: Vec<Result<Log, RecoverError>> = remains.into_iter().map(read).collect();
+    let read: Vec<Result<SalvagedLog, RecoverError>> = remains.into_iter().map(read).collect();
     let logs = Logs::new(trusted, read.iter().flatten().collect());
     read.iter().map(|log| log.as_ref().map(|own| logs.after_snapshot_of(own)).map_err(Clone::clone)).collect()
 }
 
 impl<'a> Logs<'a> {
-    fn new(trusted: &TrustedCluster, all: Vec<&'a Log>) -> Self {
-        let chains =
-            all.iter().filter_map(|log| Generations::proven(trusted, &encode_chain(&log.chain())).ok());
+    fn new(trusted: &TrustedCluster, all: Vec<&'a SalvagedLog>) -> Self {
+        let chains = all
+            .iter()
+            .filter_map(|log| ConfigurationChain::proven(trusted, &encode_chain(&log.chain())).ok());
         let admitted = chains.filter(|chain| chain.admits(&chain.latest()));
         let proven = admitted.max_by_key(|chain| chain.latest().after()).unwrap_or_else(|| {
             let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
-            Generations::new(trusted.cluster_id, bootstrap, trusted.keys.clone())
+            ConfigurationChain::new(trusted.cluster_id, bootstrap, trusted.keys.clone())
         });
         Self { all, proven }
     }
 
-    fn after_snapshot_of(&self, own: &Log) -> Salvaged {
-        let generations = self.proven.detached();
+    fn after_snapshot_of(&self, own: &SalvagedLog) -> Salvaged {
+        let configurations = self.proven.detached();
         // The cluster may have stopped before the next members were proved.
         let follow = |next: &Configuration| {
-            if next.index > generations.latest().configuration.index {
-                generations.add(Succession { configuration: next.clone(), stable: Stable::default() });
+            if next.index > configurations.latest().configuration.index {
+                configurations
+                    .add(ConfigurationCertificate { configuration: next.clone(), stable: Stable::default() });
             }
         };
         let snapshot = own.remains.snapshot.as_ref();
@@ -97,7 +99,7 @@ impl<'a> Logs<'a> {
         let newest = self.proven.latest();
         let mut incomplete = (!self.proven.admits(&newest)).then_some(Incomplete::UnprovenMembers);
         while let Some(sequence) = last.0.checked_add(1).map(Sequence) {
-            let members = generations.of_slot(sequence);
+            let members = configurations.of_slot(sequence);
             let decision = own.replay.slots.get(&sequence).and_then(|slot| slot.decided);
             if decision.is_none() {
                 if !self.proven.admits(&members) {
@@ -116,7 +118,7 @@ impl<'a> Logs<'a> {
                 incomplete = incomplete.or(Some(Incomplete::After(last.into())));
                 break;
             };
-            let configuration = generations.configuration_after(sequence, &batch);
+            let configuration = configurations.configuration_after(sequence, &batch);
             if let Some(next) = &configuration {
                 follow(next);
             }
@@ -134,12 +136,12 @@ impl<'a> Logs<'a> {
     }
 
     /// The digest in the valid certificate from the highest view of these members.
-    fn prepared(&self, sequence: Sequence, members: &Generation) -> Option<Digest> {
+    fn prepared(&self, sequence: Sequence, members: &VerifiedConfiguration) -> Option<Digest> {
         let mut certificates: Vec<_> =
             self.slots(sequence).filter_map(|slot| slot.prepared.as_ref()).collect();
         certificates.sort_by_key(|prepared| Reverse(prepared.view()));
         let is_valid = |prepared: &&Prepared| {
-            prepared.view().generation() == members.after()
+            prepared.view().config_index() == members.after()
                 && prepared.check(&members.quorum).is_ok()
                 && prepared.verify(&members.verifier)
         };
@@ -153,7 +155,7 @@ impl<'a> Logs<'a> {
     }
 
     /// A replica that has another key than these members know has forgotten what it promised them.
-    fn lacks_quorum(&self, members: &Generation) -> Option<Incomplete> {
+    fn lacks_quorum(&self, members: &VerifiedConfiguration) -> Option<Incomplete> {
         let counts = |Remains { id, intact, key, .. }: &Remains<Record>| {
             intact.is_some() && members.quorum.contains(*id) && key.as_ref() == members.verifier.key(*id)
         };

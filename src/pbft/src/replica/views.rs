@@ -66,10 +66,10 @@ impl Replica {
     }
 
     /// Leaves the view if another replica did so on its own and has waited for long enough.
-    pub(super) fn follow_deserters(&mut self, out: &mut Out) {
+    pub(super) fn follow_lone_view_change(&mut self, out: &mut Out) {
         let (peers, evidence, ctx) = (&self.peers, self.detector.evidence(), &self.ctx);
         let may_follow = |id| peers.hears(id, ctx) && !evidence.convicted().any(|convicted| convicted == id);
-        if self.views.follows_deserter(ctx, may_follow) {
+        if self.views.follows_lone_view_change(ctx, may_follow) {
             self.start_view_change(self.view().next(), "follows a replica that left on its own", out);
         }
     }

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Configuration, Digest, NodeId};
 
-use super::electorates::Electorates;
 use super::promises::{Fact, Promises};
+use super::voter_sets::VoterSets;
 use crate::message::{NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
 
 /// The certificates so far, and the batches that must survive view changes.
 #[derive(Debug)]
 pub(super) struct Certificates {
-    electorates: Electorates,
+    voter_sets: VoterSets,
     adversaries: BTreeSet<NodeId>,
     /// By view and sequence number: the digest that has a certificate.
     prepared: BTreeMap<(View, Sequence), Digest>,
@@ -26,7 +26,7 @@ pub(super) struct Certificates {
 impl Certificates {
     pub(super) fn new(members: &[NodeId], adversaries: &[NodeId]) -> Self {
         Self {
-            electorates: Electorates::new(members),
+            voter_sets: VoterSets::new(members),
             adversaries: adversaries.iter().copied().collect(),
             prepared: BTreeMap::new(),
             holders: BTreeMap::new(),
@@ -35,8 +35,8 @@ impl Certificates {
     }
 
     /// The members change after this slot. Nothing that the former ones have ordered above it has to survive.
-    pub(super) fn begin_generation(&mut self, configuration: &Configuration) {
-        if self.electorates.begin(configuration) {
+    pub(super) fn reconfigure(&mut self, configuration: &Configuration) {
+        if self.voter_sets.begin(configuration) {
             drop(self.locked.split_off(&Sequence::from(configuration.index).next()));
         }
     }
@@ -68,8 +68,8 @@ impl Certificates {
             let body: &crate::message::Prepare = &vote.body;
             (body.view, body.sequence, body.digest) == (view, sequence, digest)
         };
-        let thresholds = self.electorates.thresholds(view);
-        let Some(primary) = self.electorates.primary(view) else {
+        let thresholds = self.voter_sets.thresholds(view);
+        let Some(primary) = self.voter_sets.primary(view) else {
             return Err(not_a_quorum(
                 node,
                 &format!("has a certificate in view {view}, which nobody can have"),
@@ -105,7 +105,7 @@ impl Certificates {
 
     /// A replica that restarts knows all changes of the members up to its last one, so that it can prove them to others.
     pub(super) fn restarted(&self, node: NodeId, changes: &[Sequence]) -> CheckResult {
-        let mut earlier = changes.iter().map(|change| self.electorates.ordering(*change));
+        let mut earlier = changes.iter().map(|change| self.voter_sets.ordering(*change));
         let Some(lost) = earlier.find(|change| *change > Sequence::ZERO && !changes.contains(change)) else {
             return Ok(());
         };
@@ -125,8 +125,8 @@ impl Certificates {
     ) -> CheckResult {
         let holders = self.holders.entry((sequence, digest)).or_default().entry(view).or_default();
         holders.insert(node);
-        let is_void = self.electorates.ordering(sequence) != view.generation();
-        if is_void || holders.len() < self.electorates.thresholds(view).honest() {
+        let is_void = self.voter_sets.ordering(sequence) != view.config_index();
+        if is_void || holders.len() < self.voter_sets.thresholds(view).honest() {
             return Ok(());
         }
         let (earlier, locked) = *self.locked.entry(sequence).or_insert((view, digest));
@@ -144,9 +144,9 @@ impl Certificates {
     /// A slot is decided only when the honest replicas that have its certificate on disk form a quorum together with
     /// the liars.
     pub(super) fn committed(&self, node: NodeId, sequence: Sequence, digest: Digest) -> CheckResult {
-        let ordering = self.electorates.ordering(sequence);
+        let ordering = self.voter_sets.ordering(sequence);
         let views = self.holders.get(&(sequence, digest)).into_iter().flatten();
-        let (valid, void): (Vec<_>, Vec<_>) = views.partition(|(view, _)| view.generation() == ordering);
+        let (valid, void): (Vec<_>, Vec<_>) = views.partition(|(view, _)| view.config_index() == ordering);
         if valid.is_empty() && !void.is_empty() {
             let detail = format!(
                 "node {node} considers {} at {sequence} committed, which only former members have ordered",
@@ -156,9 +156,9 @@ impl Certificates {
         }
         let most = valid.into_iter().map(|(_, holders)| holders.len()).max().unwrap_or(0);
         let first = View::first_after(ordering);
-        let voters = self.electorates.of_view(first);
+        let voters = self.voter_sets.of_view(first);
         let adversaries = voters.iter().filter(|id| self.adversaries.contains(id)).count();
-        if most + adversaries >= self.electorates.thresholds(first).quorum {
+        if most + adversaries >= self.voter_sets.thresholds(first).quorum {
             return Ok(());
         }
         Err(not_a_quorum(
@@ -183,8 +183,8 @@ impl Certificates {
         let made_up = voters.iter().find(|voter| {
             self.is_honest(**voter) && !promises.had_memory_error(**voter) && !promises.holds(**voter, &fact)
         });
-        let ordering = View::first_after(self.electorates.ordering(stable.sequence()));
-        if voters.len() >= self.electorates.thresholds(ordering).quorum && made_up.is_none() {
+        let ordering = View::first_after(self.voter_sets.ordering(stable.sequence()));
+        if voters.len() >= self.voter_sets.thresholds(ordering).quorum && made_up.is_none() {
             return Ok(());
         }
         let detail = format!(
@@ -205,9 +205,9 @@ impl Certificates {
         let stable = view_change.stable.sequence();
         let included: BTreeMap<Sequence, View> =
             view_change.prepared.iter().map(|prepared| (prepared.sequence(), prepared.view())).collect();
-        let generation = view_change.view.generation();
+        let config_index = view_change.view.config_index();
         let held = promises.certificates_above(node, stable);
-        let mut held = held.filter(|(view, ..)| view.generation() == generation);
+        let mut held = held.filter(|(view, ..)| view.config_index() == config_index);
         let missing =
             held.find(|(view, sequence, _)| included.get(sequence).is_none_or(|in_view| in_view < view));
         let Some((view, sequence, digest)) = missing else { return Ok(()) };

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Committed, Configuration, Digest, NodeId, RequestId, Time};
 
-use super::electorates::Electorates;
+use super::voter_sets::VoterSets;
 use crate::message::{Batch, Message, Sequence, Status, View};
 use crate::replica::Replica;
 use crate::state::record::Record;
@@ -31,7 +31,7 @@ const SLOW_SLOTS: usize = 4;
 /// The requests that each honest replica knows, and the views that the others have asked for.
 #[derive(Debug)]
 pub(super) struct Departures {
-    electorates: Electorates,
+    voter_sets: VoterSets,
     adversaries: BTreeSet<NodeId>,
     /// The sequence number at which each request was committed first.
     committed: BTreeMap<RequestId, Sequence>,
@@ -62,18 +62,18 @@ struct NodeState {
     /// When the reports of f + 1 honest replicas first showed that the replica has something to catch up with.
     informed: Option<Time>,
     /// When each other replica started to wait for a later view, and how often it was followed.
-    deserters: BTreeMap<NodeId, (Option<Time>, u32)>,
+    lone_view_changes: BTreeMap<NodeId, (Option<Time>, u32)>,
     /// What happened in the current step, whose time is not known yet.
     arrived: Vec<RequestId>,
     statuses: Vec<Status>,
-    records: Vec<Step>,
+    records: Vec<ViewEvent>,
     /// Whether the operator has asked it to hand over.
     is_dismissed: bool,
 }
 
 /// A record that concerns the view.
 #[derive(Debug)]
-enum Step {
+enum ViewEvent {
     /// The replica asks for this view.
     Left(View),
     /// The view starts.
@@ -85,7 +85,7 @@ enum Step {
 impl Departures {
     pub(super) fn new(members: &[NodeId], adversaries: &[NodeId]) -> Self {
         Self {
-            electorates: Electorates::new(members),
+            voter_sets: VoterSets::new(members),
             adversaries: adversaries.iter().copied().collect(),
             committed: BTreeMap::new(),
             batches: BTreeMap::new(),
@@ -94,8 +94,8 @@ impl Departures {
     }
 
     /// The members change.
-    pub(super) fn begin_generation(&mut self, configuration: &Configuration) {
-        self.electorates.begin(configuration);
+    pub(super) fn reconfigure(&mut self, configuration: &Configuration) {
+        self.voter_sets.begin(configuration);
     }
 
     fn node(&mut self, node: NodeId) -> &mut NodeState {
@@ -133,15 +133,15 @@ impl Departures {
 
     pub(super) fn wrote(&mut self, node: NodeId, record: &Record) {
         let step = match record {
-            Record::ViewChange(signed) => Step::Left(signed.body.view),
-            Record::NewView(signed) => Step::Entered(signed.body.view),
-            Record::Members(next) => Step::Entered(View::first_after(next.stable.sequence())),
+            Record::ViewChange(signed) => ViewEvent::Left(signed.body.view),
+            Record::NewView(signed) => ViewEvent::Entered(signed.body.view),
+            Record::Members(next) => ViewEvent::Entered(View::first_after(next.stable.sequence())),
             Record::PrePrepare { pre_prepare, batch } => {
                 let digest = pre_prepare.body.digest;
                 if let Some(batch) = batch {
                     self.batches.entry(digest).or_insert_with(|| ids(batch));
                 }
-                Step::Accepted(digest)
+                ViewEvent::Accepted(digest)
             }
             _ => return,
         };
@@ -167,7 +167,7 @@ impl Departures {
         }
         for step in std::mem::take(&mut state.records) {
             match step {
-                Step::Accepted(digest) => {
+                ViewEvent::Accepted(digest) => {
                     let ids = self.batches.get(&digest).map_or(&[][..], Vec::as_slice);
                     let waited =
                         ids.iter().filter_map(|id| state.known.get(id)).map(|since| now.since(*since));
@@ -175,15 +175,15 @@ impl Departures {
                         usize::from(waited.max() > Some(replica.context().options.slow_primary()));
                 }
                 // When the log drops old records, it repeats the last one about the view.
-                Step::Left(view) if view == state.view => {}
-                Step::Entered(view) if view < state.view || view == state.view && state.active => {}
-                Step::Left(view) => {
+                ViewEvent::Left(view) if view == state.view => {}
+                ViewEvent::Entered(view) if view < state.view || view == state.view && state.active => {}
+                ViewEvent::Left(view) => {
                     if !self.may_leave(&state, view, replica) && !may_follow(&mut state, view, replica) {
                         return Err(without_reason(node, &state, view));
                     }
                     state.enter(view, false, now);
                 }
-                Step::Entered(view) => state.enter(view, true, now),
+                ViewEvent::Entered(view) => state.enter(view, true, now),
             }
         }
         (state.executed, state.is_dismissed) = (replica.executed(), false);
@@ -199,7 +199,7 @@ impl Departures {
 
     fn note_status(&self, state: &mut NodeState, status: Status, now: Time) {
         let waits = !status.active && status.view > state.view;
-        let (since, _) = state.deserters.entry(status.replica).or_default();
+        let (since, _) = state.lone_view_changes.entry(status.replica).or_default();
         *since = waits.then(|| since.unwrap_or(now));
         if !self.adversaries.contains(&status.replica) {
             state.reported.insert(status.replica, status.committed);
@@ -213,7 +213,7 @@ impl Departures {
     fn settled(&self, executed: impl Iterator<Item = Sequence>, view: View) -> Sequence {
         let mut executed: Vec<Sequence> = executed.collect();
         executed.sort_unstable();
-        executed.into_iter().nth_back(self.electorates.thresholds(view).f).unwrap_or_default()
+        executed.into_iter().nth_back(self.voter_sets.thresholds(view).f).unwrap_or_default()
     }
 
     /// Whether there is a reason to ask for `view`.
@@ -232,7 +232,7 @@ impl Departures {
 
     /// Whether the primary has asked for the next view, or is this replica and was told to.
     fn has_primary_resigned(&self, state: &NodeState, replica: &Replica) -> bool {
-        self.electorates.primary(state.view).is_some_and(|primary| {
+        self.voter_sets.primary(state.view).is_some_and(|primary| {
             state.wanted.get(&primary) == Some(&state.view.next())
                 || primary == replica.context().id && state.is_dismissed
         })
@@ -254,14 +254,14 @@ impl Departures {
     fn is_new_view_late(&self, state: &NodeState, replica: &Replica) -> bool {
         let wanting = state.wanted.values().filter(|wanted| **wanted >= state.view).count() + 1;
         let waited = replica.context().now.since(state.since);
-        wanting >= self.electorates.thresholds(state.view).quorum
+        wanting >= self.voter_sets.thresholds(state.view).quorum
             && waited >= replica.context().options.view_change_timer()
     }
 
     /// A replica joins if f + 1 others, one of them honest, want later views. It asks for the lowest of these.
     fn may_join(&self, state: &NodeState, view: View) -> bool {
         let later: BTreeMap<_, _> = state.wanted.iter().filter(|(_, wanted)| **wanted > state.view).collect();
-        later.len() > self.electorates.thresholds(state.view).f
+        later.len() > self.voter_sets.thresholds(state.view).f
             && later.keys().any(|id| !self.adversaries.contains(id))
             && later.values().min() == Some(&&view)
     }
@@ -270,7 +270,7 @@ impl Departures {
     fn may_leave_convicted(&self, state: &NodeState, view: View, replica: &Replica) -> bool {
         let convicted: BTreeSet<NodeId> = replica.convicted().collect();
         let is_convicted = |view: u64| {
-            self.electorates.primary(View(view)).is_some_and(|primary| convicted.contains(&primary))
+            self.voter_sets.primary(View(view)).is_some_and(|primary| convicted.contains(&primary))
         };
         (state.view.0..view.0).all(is_convicted) && !is_convicted(view.0)
     }
@@ -317,7 +317,7 @@ fn may_follow(state: &mut NodeState, view: View, replica: &Replica) -> bool {
     if !state.active || view != state.view.next() {
         return false;
     }
-    let Some((since, followed)) = state.deserters.values_mut().find(has_waited) else { return false };
+    let Some((since, followed)) = state.lone_view_changes.values_mut().find(has_waited) else { return false };
     (*since, *followed) = (None, *followed + 1);
     true
 }

@@ -3,7 +3,9 @@
 use consensusctl_core::{Digest, Member, NodeId, RequestId};
 
 use crate::evidence::SignedStatement;
-use crate::message::{Batch, Message, Prepared, Reply, Sequence, Signed, Succession, View, ViewChange};
+use crate::message::{
+    Batch, ConfigurationCertificate, Message, Prepared, Reply, Sequence, Signed, View, ViewChange,
+};
 use crate::state::record::Record;
 
 pub(super) fn message(message: &Message) -> String {
@@ -94,8 +96,8 @@ pub(super) fn record(record: &Record) -> String {
     }
 }
 
-fn members(successors: &[Succession]) -> String {
-    let of = |Succession { configuration, .. }: &Succession| {
+fn members(successors: &[ConfigurationCertificate]) -> String {
+    let of = |ConfigurationCertificate { configuration, .. }: &ConfigurationCertificate| {
         let member = |(id, member): (NodeId, &Member)| {
             if member.votes() { id.to_string() } else { format!("{id} (learner)") }
         };

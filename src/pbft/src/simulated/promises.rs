@@ -206,10 +206,11 @@ impl Promises {
     }
 
     /// The replica's disk is replaced, while this generation is the newest.
-    pub(super) fn lost(&mut self, node: NodeId, generation: Sequence) {
+    pub(super) fn lost(&mut self, node: NodeId, config_index: Sequence) {
         let NodeState { mut lost, mut durable, sent, .. } = self.nodes.remove(&node).unwrap_or_default();
         lost.append(&mut durable);
-        self.nodes.insert(node, NodeState { lost, lost_in: Some(generation), sent, ..NodeState::default() });
+        self.nodes
+            .insert(node, NodeState { lost, lost_in: Some(config_index), sent, ..NodeState::default() });
     }
 
     /// Whether the fact is on the replica's disk, or was before the disk was replaced.
@@ -241,7 +242,7 @@ impl Promises {
         let had_memory_error = self.had_memory_error(node);
         let state = self.nodes.entry(node).or_default();
         if let Fact::Accepted(view, ..) | Fact::Prepared(view, ..) | Fact::ViewChange(view, _) = fact
-            && state.lost_in.is_some_and(|generation| view.generation() <= generation)
+            && state.lost_in.is_some_and(|config_index| view.config_index() <= config_index)
         {
             let detail =
                 format!("node {node} sends {fact:?}, but has forgotten what it promised to these members");

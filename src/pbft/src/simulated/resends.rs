@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Configuration, NodeId};
 
-use super::electorates::Electorates;
+use super::voter_sets::VoterSets;
 use crate::message::{Message, Sequence, Status, ViewChange};
 use crate::proof::Quorum;
 
@@ -20,12 +20,12 @@ const MOST_KNOWN: u32 = 20;
 /// What each replica has sent to each other one.
 #[derive(Debug)]
 pub(super) struct Resends {
-    electorates: Electorates,
-    links: BTreeMap<(NodeId, NodeId), Link>,
+    voter_sets: VoterSets,
+    links: BTreeMap<(NodeId, NodeId), LinkHistory>,
 }
 
 #[derive(Debug, Default)]
-struct Link {
+struct LinkHistory {
     /// The progress that the receiver has last reported to the sender.
     committed: Sequence,
     /// The last slot for which the sender has sent its own COMMIT.
@@ -42,12 +42,12 @@ struct Link {
 
 impl Resends {
     pub(super) fn new(members: &[NodeId]) -> Self {
-        Self { electorates: Electorates::new(members), links: BTreeMap::new() }
+        Self { voter_sets: VoterSets::new(members), links: BTreeMap::new() }
     }
 
     /// The members change.
-    pub(super) fn begin_generation(&mut self, configuration: &Configuration) {
-        self.electorates.begin(configuration);
+    pub(super) fn reconfigure(&mut self, configuration: &Configuration) {
+        self.voter_sets.begin(configuration);
     }
 
     /// A message has reached a replica.
@@ -89,7 +89,7 @@ impl Resends {
         let link = self.links.entry((node, to)).or_default();
         let received =
             link.status.filter(|status| status.view == sent.view).map_or(0, |status| status.view_changes);
-        if received & Quorum::new(self.electorates.of_view(sent.view)).bit(sent.replica) == 0 {
+        if received & Quorum::new(self.voter_sets.of_view(sent.view)).bit(sent.replica) == 0 {
             return Ok(());
         }
         link.known += 1;

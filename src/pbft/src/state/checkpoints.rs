@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{Digest, Index, Lsn, NodeId, Release, SnapshotMeta, TraceEvent};
 
-use super::context::{Context, Out, Vote};
+use super::context::{Context, Out, OwnVote};
 use super::record::Record;
 use crate::message::{Checkpoint, Message, Sequence, Signed, Stable, Status};
 
@@ -161,7 +161,7 @@ impl Checkpoints {
         let lsn = ctx.write(Record::Checkpoint(checkpoint), out);
         self.signed.insert(sequence, (checkpoint, lsn));
         ctx.broadcast(&Message::Checkpoint(checkpoint), lsn, out);
-        ctx.count_once_durable(lsn, Vote::Checkpoint(sequence));
+        ctx.count_once_durable(lsn, OwnVote::Checkpoint(sequence));
     }
 
     /// Returns the proof of a stable checkpoint if the others have confirmed this replica's own state. Those that do not vote
@@ -173,7 +173,7 @@ impl Checkpoints {
     }
 
     /// The members have changed after this slot. What the former ones said about later slots is void.
-    pub(crate) fn begin_generation(&mut self, after: Sequence) {
+    pub(crate) fn reconfigure(&mut self, after: Sequence) {
         drop(self.signed.split_off(&after.next()));
         for of in self.votes.values_mut() {
             drop(of.split_off(&after.next()));
@@ -232,8 +232,8 @@ impl Checkpoints {
 
     /// Writes the proofs again, including those of all changes of the members, so that truncating the log does not remove them.
     pub(crate) fn write_again(&self, ctx: &mut Context, out: &mut Out) {
-        for succession in ctx.generations.later_than(Sequence::ZERO) {
-            ctx.write_again(Record::Members(succession), out);
+        for certificate in ctx.configurations.later_than(Sequence::ZERO) {
+            ctx.write_again(Record::Members(certificate), out);
         }
         if self.low_water_mark() > Sequence::ZERO {
             ctx.write_again(Record::Stable(self.stable.clone()), out);

@@ -9,9 +9,11 @@ use consensusctl_core::{
 
 use super::disk::Disk;
 use super::record::Record;
-use crate::message::{Commit, Message, PrePrepare, Prepare, Sequence, Signed, Succession, View};
+use crate::message::{
+    Commit, ConfigurationCertificate, Message, PrePrepare, Prepare, Sequence, Signed, View,
+};
 use crate::options::Options;
-use crate::proof::{Generation, Generations, Quorum, Signer, digest_of};
+use crate::proof::{ConfigurationChain, Quorum, Signer, VerifiedConfiguration, digest_of};
 
 /// The actions that a replica requests.
 pub(crate) type Out = Output<Message, Record>;
@@ -28,7 +30,7 @@ pub(crate) struct Context {
     /// All members: those that vote, and learners.
     pub(crate) configuration: Arc<Configuration>,
     /// The members over time, up to these.
-    pub(crate) generations: Generations,
+    pub(crate) configurations: ConfigurationChain,
     /// Whether the present members know this replica's key. If not, they take it for the one that had its id before.
     has_known_key: bool,
     /// Whether this replica has forgotten some of what it signed with its key.
@@ -44,12 +46,12 @@ pub(crate) struct Context {
     pub(crate) now: Time,
     pub(crate) disk: Disk,
     /// This replica's own votes that count once their records are durable.
-    votes: VecDeque<(Lsn, Vote)>,
+    votes: VecDeque<(Lsn, OwnVote)>,
 }
 
 /// One of this replica's own votes, whose record is still being written.
 #[derive(Clone, Debug)]
-pub(crate) enum Vote {
+pub(crate) enum OwnVote {
     /// The primary's PRE-PREPARE for a slot.
     PrePrepare(Sequence),
     /// A backup's PREPARE for a PRE-PREPARE that it accepted.
@@ -97,20 +99,20 @@ impl Position {
 }
 
 /// Whether the members know the key with which `id` signs.
-fn knows_owner(members: &Generation, id: NodeId, keys: &Keys) -> bool {
+fn knows_owner(members: &VerifiedConfiguration, id: NodeId, keys: &Keys) -> bool {
     let own = keys.secret().map(SecretKey::public);
     own.is_some() && members.verifier.key(id).copied() == own
 }
 
 impl Context {
     /// Starts with all records on disk durable.
-    pub(crate) fn new(setup: &Setup<Options>, generations: Generations, disk: Disk) -> Self {
-        let latest = generations.latest();
+    pub(crate) fn new(setup: &Setup<Options>, configurations: ConfigurationChain, disk: Disk) -> Self {
+        let latest = configurations.latest();
         Self {
             id: setup.id,
             quorum: latest.quorum.clone(),
             configuration: Arc::clone(&latest.configuration),
-            generations,
+            configurations,
             successor: None,
             has_known_key: knows_owner(&latest, setup.id, &setup.keys),
             key_is_spent: setup.key_is_spent,
@@ -129,8 +131,8 @@ impl Context {
     /// its vote to complete the last one. No replica has a least f: it follows whatever the operator has signed.
     pub(crate) fn choose_checkpoint(&self) {
         let given =
-            if self.has_known_key { TrustedCheckpoint::default() } else { self.generations.trusted() };
-        self.generations.trust(TrustedCheckpoint { min_faults: 0, ..given });
+            if self.has_known_key { TrustedCheckpoint::default() } else { self.configurations.trusted() };
+        self.configurations.trust(TrustedCheckpoint { min_faults: 0, ..given });
     }
 
     /// Writes a record. Whatever depends on it must wait for the returned number.
@@ -186,7 +188,7 @@ impl Context {
 
     /// Whether this replica had its present key in a view.
     pub(crate) fn has_key_of(&self, view: View) -> bool {
-        self.generations.of_view(view).is_some_and(|members| knows_owner(&members, self.id, &self.keys))
+        self.configurations.of_view(view).is_some_and(|members| knows_owner(&members, self.id, &self.keys))
     }
 
     /// The PREPARE that follows from an accepted PRE-PREPARE. It has the same bytes each time.
@@ -212,8 +214,8 @@ impl Context {
     }
 
     /// The next members are proved: they take over.
-    pub(crate) fn begin_generation(&mut self, next: Succession) {
-        let latest = self.generations.add(next);
+    pub(crate) fn reconfigure(&mut self, next: ConfigurationCertificate) {
+        let latest = self.configurations.add(next);
         (self.quorum, self.configuration) = (latest.quorum.clone(), Arc::clone(&latest.configuration));
         (self.successor, self.members_since) = (None, self.now);
         self.has_known_key = knows_owner(&latest, self.id, &self.keys);
@@ -224,17 +226,17 @@ impl Context {
     pub(crate) fn configuration_digest(&self, sequence: Sequence) -> Digest {
         match &self.successor {
             Some(next) if sequence == next.index.into() => digest_of(next),
-            _ => self.generations.of_slot(sequence.next()).digest,
+            _ => self.configurations.of_slot(sequence.next()).digest,
         }
     }
 
     /// Keeps one of this replica's own votes until its record is durable.
-    pub(crate) fn count_once_durable(&mut self, lsn: Lsn, vote: Vote) {
+    pub(crate) fn count_once_durable(&mut self, lsn: Lsn, vote: OwnVote) {
         self.votes.push_back((lsn, vote));
     }
 
     /// The next of this replica's own votes whose record is durable.
-    pub(crate) fn next_durable_vote(&mut self) -> Option<Vote> {
+    pub(crate) fn next_durable_vote(&mut self) -> Option<OwnVote> {
         self.votes.pop_front_if(|(needed, _)| self.disk.is_durable(*needed)).map(|(_, vote)| vote)
     }
 }

@@ -137,7 +137,7 @@ impl Peers {
     }
 
     /// The members have changed. Nothing is known about the `new` ones yet.
-    pub(crate) fn begin_generation(&mut self, new: &[NodeId], ctx: &Context) {
+    pub(crate) fn reconfigure(&mut self, new: &[NodeId], ctx: &Context) {
         self.others.retain(|id, _| ctx.is_peer(*id));
         self.others.extend(new.iter().map(|member| (*member, Peer::new(ctx.now))));
     }

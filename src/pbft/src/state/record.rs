@@ -7,8 +7,8 @@ use consensusctl_core::{Decode, Digest, Encode};
 
 use crate::evidence::SignedStatement;
 use crate::message::{
-    Batch, Checkpoint, NewView, PrePrepare, Prepared, Sequence, Signed, Stable, Succession, ViewChange,
-    new_view_size, statement_size, succession_size, view_change_size,
+    Batch, Checkpoint, ConfigurationCertificate, NewView, PrePrepare, Prepared, Sequence, Signed, Stable,
+    ViewChange, config_certificate_size, new_view_size, statement_size, view_change_size,
 };
 
 /// A record of the log on disk.
@@ -51,7 +51,7 @@ pub enum Record {
         more: bool,
     },
     /// The members have changed.
-    Members(Succession),
+    Members(ConfigurationCertificate),
 }
 
 impl Record {
@@ -85,7 +85,7 @@ impl Record {
                 Self::ViewChange(view_change) => view_change_size(&view_change.body),
                 Self::NewView(new_view) => new_view_size(&new_view.body),
                 Self::Evidence { statement, .. } => statement_size(statement),
-                Self::Members(succession) => succession_size(succession),
+                Self::Members(certificate) => config_certificate_size(certificate),
             }
     }
 }

@@ -41,7 +41,7 @@ const GAP_PART: u64 = 8;
 
 /// What happens to the pieces that the store already has when another replica is asked.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Progress {
+enum StoredPieces {
     /// They are kept, because each was checked on arrival.
     Kept,
     /// They are discarded, and the transfer starts again.
@@ -167,7 +167,7 @@ impl Transfer {
         let meta = SnapshotMeta {
             index: Index(self.sequence.0),
             epoch: crate::EPOCH,
-            configuration: Configuration::clone(&ctx.generations.configuration_at(self.sequence)),
+            configuration: Configuration::clone(&ctx.configurations.configuration_at(self.sequence)),
             digest: self.digest,
             pieces,
         };
@@ -295,19 +295,19 @@ impl StateTransfer {
         let repair = transfer.repair;
         match at.digest {
             Some(digest) if is_older => self.begin(digest, repair, at, ctx, out),
-            _ => self.ask_next_source(Progress::Kept, ctx, out),
+            _ => self.ask_next_source(StoredPieces::Kept, ctx, out),
         }
     }
 
     /// Asks the next replica for the missing pieces, or for all of them.
-    fn ask_next_source(&mut self, progress: Progress, ctx: &Context, out: &mut Out) -> Next {
+    fn ask_next_source(&mut self, progress: StoredPieces, ctx: &Context, out: &mut Out) -> Next {
         let Some(transfer) = &mut self.current else { return Next::Wait };
         let source = ctx.next_peer(transfer.source);
         transfer.deadline = after(transfer.patience, ctx);
         if source == ctx.id {
             return Next::Wait; // A cluster of one has no other replica to ask.
         }
-        let restart = progress == Progress::Lost || transfer.handed == 0;
+        let restart = progress == StoredPieces::Lost || transfer.handed == 0;
         transfer.source = source;
         if restart {
             (transfer.pieces, transfer.handed) = (None, 0);
@@ -375,7 +375,7 @@ impl StateTransfer {
         let Some(transfer) = &mut self.current else { return Next::Wait };
         transfer.refusals += 1;
         if !transfer.refusals.is_multiple_of(ctx.others().count().max(1)) {
-            return self.ask_next_source(Progress::Kept, ctx, out);
+            return self.ask_next_source(StoredPieces::Kept, ctx, out);
         }
         transfer.deadline = after(1, ctx);
         let repair = transfer.repair;
@@ -387,14 +387,14 @@ impl StateTransfer {
 
     /// The source sends invalid pieces: fetches the whole state from the next replica.
     pub(crate) fn on_invalid(&mut self, ctx: &Context, out: &mut Out) -> Next {
-        self.ask_next_source(Progress::Lost, ctx, out)
+        self.ask_next_source(StoredPieces::Lost, ctx, out)
     }
 
     /// The store has stored pieces, and expects `next`. If it has lost them, the transfer starts again.
     pub(crate) fn on_stored(&mut self, sequence: Sequence, next: u32, ctx: &Context, out: &mut Out) -> Next {
         let lost = |transfer: &Transfer| transfer.sequence == sequence && next < transfer.handed && next == 0;
         if self.current.as_ref().is_some_and(lost) {
-            return self.ask_next_source(Progress::Lost, ctx, out);
+            return self.ask_next_source(StoredPieces::Lost, ctx, out);
         }
         Next::Wait
     }

@@ -10,7 +10,7 @@ use crate::testing::Signers;
 
 const A: Digest = Digest([1; 32]);
 const B: Digest = Digest([2; 32]);
-const LIAR: u64 = 4;
+const BYZANTINE: u64 = 4;
 
 fn commit(
     signers: &Signers,
@@ -27,8 +27,8 @@ fn convicted(cluster: &Cluster, id: u64) -> Vec<Conviction> {
 
 fn inject_votes(cluster: &mut Cluster, to: u64, number: u64) {
     for digest in [A, B] {
-        let vote = cluster.signers.prepare(LIAR, view(0), at(number), digest);
-        cluster.inject(LIAR, to, Message::Prepare(vote));
+        let vote = cluster.signers.prepare(BYZANTINE, view(0), at(number), digest);
+        cluster.inject(BYZANTINE, to, Message::Prepare(vote));
     }
     cluster.settle();
 }
@@ -37,13 +37,14 @@ fn inject_votes(cluster: &mut Cluster, to: u64, number: u64) {
 fn evidence_reaches_all_other_replicas_and_survives_restarts() {
     let mut cluster = Cluster::new(4);
     inject_votes(&mut cluster, 2, 3);
-    let wanted = Conviction { id: LIAR, pieces: 1, newest: "two PREPAREs for view 0, sequence 3".to_owned() };
+    let wanted =
+        Conviction { id: BYZANTINE, pieces: 1, newest: "two PREPAREs for view 0, sequence 3".to_owned() };
     for id in 1..=3 {
         assert_eq!(convicted(&cluster, id), std::slice::from_ref(&wanted), "n{id}");
         cluster.restart(id);
         assert_eq!(convicted(&cluster, id), std::slice::from_ref(&wanted), "n{id} after a restart");
     }
-    assert_eq!(convicted(&cluster, LIAR), [], "a replica keeps no evidence against itself");
+    assert_eq!(convicted(&cluster, BYZANTINE), [], "a replica keeps no evidence against itself");
 }
 
 #[test]
@@ -59,7 +60,7 @@ fn evidence_survives_the_truncation_of_the_log() {
 }
 
 #[test]
-fn the_evidence_against_one_liar_is_limited_and_has_no_duplicates() {
+fn the_evidence_against_one_replica_is_limited_and_has_no_duplicates() {
     let mut cluster = Cluster::new(4);
     for number in 1..=8 {
         inject_votes(&mut cluster, 2, number);
@@ -88,14 +89,14 @@ fn contradictions_inside_other_replicas_messages_count() {
 fn a_commit_and_a_view_change_that_hides_it_convict_in_either_order() {
     for commit_first in [true, false] {
         let mut cluster = Cluster::new(4);
-        let vote = Message::Commit(commit(&cluster.signers, LIAR, (view(0), at(2)), A));
-        let change = cluster.signers.view_change(LIAR, view(1), Stable::default(), Vec::new());
+        let vote = Message::Commit(commit(&cluster.signers, BYZANTINE, (view(0), at(2)), A));
+        let change = cluster.signers.view_change(BYZANTINE, view(1), Stable::default(), Vec::new());
         let mut both = vec![vote, Message::ViewChange(change)];
         if !commit_first {
             both.reverse();
         }
         for message in both {
-            cluster.inject(LIAR, 2, message);
+            cluster.inject(BYZANTINE, 2, message);
         }
         cluster.settle();
         let held = convicted(&cluster, 2);
@@ -109,8 +110,8 @@ fn a_refused_new_view_convicts_its_signer_and_is_not_entered() {
     let all = [1, 2, 4].map(|id| cluster.signers.view_change(id, view(3), Stable::default(), Vec::new()));
     let mut body = cluster.signers.new_view(view(3), all.to_vec()).body;
     body.pre_prepares.push(cluster.signers.pre_prepare(view(3), at(1), A));
-    let wrong = cluster.signers.signer(LIAR).sign(body);
-    cluster.inject(LIAR, 2, Message::NewView(wrong));
+    let wrong = cluster.signers.signer(BYZANTINE).sign(body);
+    cluster.inject(BYZANTINE, 2, Message::NewView(wrong));
     cluster.settle();
     assert_eq!(cluster.view(2), 0);
     assert_eq!(convicted(&cluster, 3)[0].newest, "a NEW-VIEW for view 3 whose O does not follow from its V");
@@ -122,28 +123,28 @@ fn votes_for_many_views_push_out_only_votes_of_the_same_signer() {
     let vote = |cluster: &Cluster, id, v, digest| {
         Message::Prepare(cluster.signers.prepare(id, view(v), at(2), digest))
     };
-    for message in [vote(&cluster, 3, 0, A), vote(&cluster, LIAR, 1, A)] {
-        cluster.inject(LIAR, 2, message);
+    for message in [vote(&cluster, 3, 0, A), vote(&cluster, BYZANTINE, 1, A)] {
+        cluster.inject(BYZANTINE, 2, message);
     }
     for v in (100..400).filter(|v| v % 4 != 3) {
-        let far = vote(&cluster, LIAR, v, A);
-        cluster.inject(LIAR, 2, far);
+        let far = vote(&cluster, BYZANTINE, v, A);
+        cluster.inject(BYZANTINE, 2, far);
     }
     cluster.settle();
-    for message in [vote(&cluster, 3, 0, B), vote(&cluster, LIAR, 1, B)] {
-        cluster.inject(LIAR, 2, message);
+    for message in [vote(&cluster, 3, 0, B), vote(&cluster, BYZANTINE, 1, B)] {
+        cluster.inject(BYZANTINE, 2, message);
     }
     cluster.settle();
     let ids: Vec<u64> = convicted(&cluster, 2).iter().map(|conviction| conviction.id).collect();
-    assert_eq!(ids, [3, LIAR], "the votes for distant views were dropped first");
+    assert_eq!(ids, [3, BYZANTINE], "the votes for distant views were dropped first");
 }
 
 #[test]
 fn two_different_checkpoints_for_one_number_convict() {
     let mut cluster = Cluster::new(4);
     for digest in [A, B] {
-        let checkpoint: Signed<Checkpoint> = cluster.signers.checkpoint(LIAR, at(4), digest);
-        cluster.inject(LIAR, 2, Message::Checkpoint(checkpoint));
+        let checkpoint: Signed<Checkpoint> = cluster.signers.checkpoint(BYZANTINE, at(4), digest);
+        cluster.inject(BYZANTINE, 2, Message::Checkpoint(checkpoint));
     }
     cluster.settle();
     assert_eq!(convicted(&cluster, 2)[0].newest, "two CHECKPOINTs for sequence 4");
@@ -173,11 +174,11 @@ fn a_replica_that_has_repaired_its_state_keeps_its_first_checkpoint() {
     }
 }
 
-/// Sends replica `to` two contradictory COMMITs of `liar` for view 0.
-fn convict(cluster: &mut Cluster, liar: u64, to: u64) {
+/// Sends replica `to` two contradictory COMMITs of `byzantine` for view 0.
+fn convict(cluster: &mut Cluster, byzantine: u64, to: u64) {
     for digest in [A, B] {
-        let vote = commit(&cluster.signers, liar, (view(0), at(3)), digest);
-        cluster.inject(liar, to, Message::Commit(vote));
+        let vote = commit(&cluster.signers, byzantine, (view(0), at(3)), digest);
+        cluster.inject(byzantine, to, Message::Commit(vote));
     }
 }
 
@@ -225,8 +226,8 @@ fn views_of_convicted_primaries_are_skipped() {
 #[test]
 fn with_more_than_f_convicted_replicas_the_view_changes_stop() {
     let mut cluster = Cluster::new(4);
-    for liar in [1, 2, 4] {
-        convict(&mut cluster, liar, 3);
+    for byzantine in [1, 2, 4] {
+        convict(&mut cluster, byzantine, 3);
     }
     cluster.advance(5_000);
     assert!(cluster.view(3) <= 3, "{}", cluster.view(3));

@@ -64,7 +64,7 @@ fn slots_that_no_log_has_decided_come_from_the_latest_certificates_of_all_logs()
 }
 
 #[test]
-fn a_liars_log_adds_nothing_to_the_results_of_others() {
+fn a_byzantine_log_adds_nothing_to_the_results_of_others() {
     let (honest, mut forged) = (prepared(view(0), 1, batch(1)), prepared(view(1), 1, batch(7)));
     let Record::Prepared(certificate) = &mut forged[1] else { unreachable!() };
     certificate.prepares[0].signature.0[0] ^= 1;
@@ -99,7 +99,8 @@ fn a_result_is_incomplete_if_another_log_proves_that_the_cluster_got_further() {
 
 #[test]
 fn the_members_change_with_their_slot_and_what_former_members_ordered_above_it_is_void() {
-    let members = vec![Record::Members(Signers::new(4).succession([1, 2, 3], &[1, 2, 3, 4], sequence(1)))];
+    let members =
+        vec![Record::Members(Signers::new(4).config_certificate([1, 2, 3], &[1, 2, 3, 4], sequence(1)))];
     let salvaged = salvage(vec![
         log(1, &[decided(1, batch(1))]),
         log(2, &[members, prepared(View::first_after(sequence(1)), 2, batch(2))]),
@@ -111,10 +112,10 @@ fn the_members_change_with_their_slot_and_what_former_members_ordered_above_it_i
 
 /// Node 1 founds the cluster alone, and three others join it after slot 2.
 #[test]
-fn a_founder_that_once_was_alone_forges_neither_members_nor_slots() {
+fn a_bootstrap_member_that_once_was_alone_forges_neither_members_nor_slots() {
     let (alone, all) = (Signers::new(1), Signers::new(4));
-    let grown = all.succession([1], &[1, 2, 3, 4], sequence(2));
-    let checkpoint = alone.generations().add(grown.clone()).checkpoint();
+    let grown = all.config_certificate([1], &[1, 2, 3, 4], sequence(2));
+    let checkpoint = alone.configurations().add(grown.clone()).checkpoint();
     let salvage = |checkpoint: TrustedCheckpoint, logs| {
         let keys = Keys::public_only(alone.public.clone()).trusting(checkpoint);
         let trusted = TrustedCluster { cluster_id: CLUSTER, members: vec![NodeId(1)], keys };
@@ -128,20 +129,20 @@ fn a_founder_that_once_was_alone_forges_neither_members_nor_slots() {
             Record::Prepared(prepared),
         ]
     };
-    let members = vec![Record::Members(all.succession([1], &[1], sequence(1)))];
-    let liar = log(1, &[members, forged(view(0), 2), forged(View::first_after(sequence(1)), 3)]);
+    let members = vec![Record::Members(all.config_certificate([1], &[1], sequence(1)))];
+    let byzantine = log(1, &[members, forged(view(0), 2), forged(View::first_after(sequence(1)), 3)]);
     let honest = [decided(1, batch(1)), vec![Record::Members(grown)], decided(2, batch(2))];
 
-    let logs = vec![log(2, &honest), log(3, &honest), liar.clone()];
+    let logs = vec![log(2, &honest), log(3, &honest), byzantine.clone()];
     assert_eq!(salvage(checkpoint, logs), (vec![1, 2], None));
-    let behind = vec![log(2, &honest[..2]), log(3, &honest), liar.clone()];
+    let behind = vec![log(2, &honest[..2]), log(3, &honest), byzantine.clone()];
     assert_eq!(salvage(checkpoint, behind), (vec![1], Some(Incomplete::After(Index(1)))));
-    assert_eq!(salvage(checkpoint, vec![liar]), (vec![], Some(Incomplete::UnprovenMembers)));
+    assert_eq!(salvage(checkpoint, vec![byzantine]), (vec![], Some(Incomplete::UnprovenMembers)));
 }
 
 #[test]
 fn the_members_in_a_snapshot_do_not_make_it_complete() {
-    let configuration = Signers::new(4).succession([1], &[1], sequence(8)).configuration;
+    let configuration = Signers::new(4).config_certificate([1], &[1], sequence(8)).configuration;
     let meta = SnapshotMeta {
         index: Index(8),
         epoch: Epoch::ZERO,

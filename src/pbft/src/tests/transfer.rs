@@ -115,9 +115,9 @@ fn only_a_limited_number_of_queries_is_answered() {
 
 #[test]
 fn a_source_that_sends_wrong_pieces_is_replaced() {
-    for liar in 1..=3 {
+    for byzantine in 1..=3 {
         let mut cluster = left_behind();
-        cluster.node_mut(liar).lies = true;
+        cluster.node_mut(byzantine).lies = true;
         cluster.wait_executed(&["x"; 14]);
     }
 }
@@ -282,7 +282,7 @@ fn whoever_lacks_many_changes_of_the_members_is_sent_all_of_them_at_once() {
     const CHANGES: u64 = 300;
     let mut cluster = Cluster::new(4);
     let signers = Signers::new(4);
-    let change = |number| signers.succession([1, 2, 3], &[1, 2, 3, 4], Sequence(number));
+    let change = |number| signers.config_certificate([1, 2, 3], &[1, 2, 3, 4], Sequence(number));
     for number in 1..=CHANGES {
         cluster.inject(2, 1, Message::Successors(vec![change(number)]));
         cluster.sync(1);

@@ -409,7 +409,7 @@ fn a_batch_from_an_earlier_view_is_kept_for_later_views() {
 }
 
 #[test]
-fn a_liar_cannot_fill_the_memory_with_proposals_for_later_views() {
+fn an_adversary_cannot_fill_the_memory_with_proposals_for_later_views() {
     let mut cluster = Cluster::new(4);
     for counter in 1..200 {
         let request = cluster.sign(counter, "junk");

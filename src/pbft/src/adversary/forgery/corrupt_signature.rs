@@ -2,7 +2,7 @@
 
 use consensusctl_core::{NodeId, Outgoing, Signature};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::{Message, Signed, Statement};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -15,7 +15,7 @@ const BIT: u64 = 3;
 #[derive(Debug)]
 pub(crate) struct CorruptSignature;
 
-impl AttackContext for CorruptSignature {
+impl AttackStrategy for CorruptSignature {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, mut message, after } = outgoing;
         if let Some((kind, signature)) = own_signature(me.id(), &mut message) {

@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use consensusctl_core::{Digest, MemberSpec, MembershipChange, NodeId, Outcome, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
-use crate::message::{Checkpoint, Message, Reply, Request, Sequence, Stable, Succession, View};
-use crate::proof::{Generations, digest_of, extend_history};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
+use crate::message::{Checkpoint, ConfigurationCertificate, Message, Reply, Request, Sequence, Stable, View};
+use crate::proof::{ConfigurationChain, digest_of, extend_history};
 
 /// Shows a false history of the members to whoever asks, and answers clients at once and alone, as a member of its last
 /// generation. The answer is one that was right for an earlier command.
 #[derive(Debug)]
 pub(crate) struct FalseMembers {
-    history: fn(&FaultyReplica) -> Vec<Succession>,
+    history: fn(&FaultyReplica) -> Vec<ConfigurationCertificate>,
     answer: Bytes,
 }
 
@@ -26,7 +26,7 @@ impl FalseMembers {
         Self { history: stale, ..Self::forged() }
     }
 
-    fn reply(&self, me: &FaultyReplica, request: &Request, history: &[Succession]) -> Message {
+    fn reply(&self, me: &FaultyReplica, request: &Request, history: &[ConfigurationCertificate]) -> Message {
         let view = View::first_after(history.last().map_or(Sequence::ZERO, |last| last.stable.sequence()));
         let results =
             request.commands.iter().map(|(counter, _)| (*counter, Outcome::Answered(self.answer.clone())));
@@ -45,13 +45,13 @@ impl FalseMembers {
 }
 
 /// The true history, up to the last of the smallest generations in which the replica voted.
-fn stale(me: &FaultyReplica) -> Vec<Succession> {
-    let Some(generations) = &me.generations else { return Vec::new() };
-    let mut history = generations.later_than(Sequence::ZERO);
+fn stale(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
+    let Some(configurations) = &me.configurations else { return Vec::new() };
+    let mut history = configurations.later_than(Sequence::ZERO);
     let starts = [Sequence::ZERO].into_iter().chain(history.iter().map(|next| next.stable.sequence()));
     let own = starts
         .rev()
-        .filter_map(|start| generations.beginning_after(start))
+        .filter_map(|start| configurations.beginning_after(start))
         .filter(|it| it.quorum.contains(me.id()));
     let weakest =
         own.min_by_key(|members| members.quorum.n()).map_or(Sequence::ZERO, |members| members.after());
@@ -61,20 +61,20 @@ fn stale(me: &FaultyReplica) -> Vec<Succession> {
 
 /// The [`stale`] history, and then the present members, all with the replica's key, under its signature alone. That is a valid
 /// proof if it once was the only voter.
-fn forged(me: &FaultyReplica) -> Vec<Succession> {
-    let Some(present) = me.generations.as_ref().map(Generations::latest) else { return Vec::new() };
+fn forged(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
+    let Some(current) = me.configurations.as_ref().map(ConfigurationChain::latest) else { return Vec::new() };
     let mut history = stale(me);
     let after = history.last().map_or(Sequence::ZERO, |last| last.stable.sequence());
     // If it can, it uses the present index, which the other nodes confirm.
-    let sequence = present.after().max(after.next());
-    let key = present.verifier.key(me.id()).copied();
-    let seats = present
+    let sequence = current.after().max(after.next());
+    let key = current.verifier.key(me.id()).copied();
+    let specs = current
         .configuration
         .members()
         .map(|(id, member)| (id, MemberSpec { address: member.address.clone(), votes: id == me.id(), key }));
-    let mut configuration = present
+    let mut configuration = current
         .configuration
-        .after(&MembershipChange::new(present.configuration.index, seats.collect()), sequence.into());
+        .after(&MembershipChange::new(current.configuration.index, specs.collect()), sequence.into());
     configuration.previous = after.into();
     let checkpoint = Checkpoint {
         sequence,
@@ -82,11 +82,14 @@ fn forged(me: &FaultyReplica) -> Vec<Succession> {
         configuration: digest_of(&configuration),
         replica: me.id(),
     };
-    history.push(Succession { configuration, stable: Stable { checkpoints: vec![me.sign(checkpoint)] } });
+    history.push(ConfigurationCertificate {
+        configuration,
+        stable: Stable { checkpoints: vec![me.sign(checkpoint)] },
+    });
     history
 }
 
-impl AttackContext for FalseMembers {
+impl AttackStrategy for FalseMembers {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         match &outgoing.message {
             Message::Members(_) => {}
@@ -114,7 +117,7 @@ impl AttackContext for FalseMembers {
         out.extend(members.into_iter().chain(reply).map(|message| immediate(from, message)));
     }
 
-    fn history(&self, me: &FaultyReplica) -> Option<Vec<Succession>> {
+    fn history(&self, me: &FaultyReplica) -> Option<Vec<ConfigurationCertificate>> {
         Some((self.history)(me))
     }
 }

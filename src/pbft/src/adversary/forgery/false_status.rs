@@ -1,9 +1,9 @@
 //! A replica that lies only to the operator.
 
-use crate::adversary::attack::AttackContext;
+use crate::adversary::attack::AttackStrategy;
 
 /// Follows the protocol. Its node falsifies the status: see [`AttackKind::FALSE_STATUS`](consensusctl_core::AttackKind::FALSE_STATUS).
 #[derive(Debug)]
 pub(crate) struct FalseStatus;
 
-impl AttackContext for FalseStatus {}
+impl AttackStrategy for FalseStatus {}

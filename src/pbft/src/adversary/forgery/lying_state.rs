@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::{NodeId, Outgoing, Time};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::{FetchState, Message, Sequence, State};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -38,7 +38,7 @@ pub(crate) struct LyingState {
 
 /// A way to sabotage a state transfer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fault {
+enum TransferFault {
     /// One bit is flipped in half of the pieces, and sometimes in the manifest.
     Wrong,
     /// There are always more pieces, and each is made up.
@@ -51,7 +51,7 @@ enum Fault {
     Late,
 }
 
-impl Fault {
+impl TransferFault {
     fn of(me: &FaultyReplica, sequence: u64, to: NodeId) -> Self {
         match me.choose(8, &[FAULT, sequence, to.0]) {
             0 => Self::Endless,
@@ -63,21 +63,23 @@ impl Fault {
     }
 }
 
-impl AttackContext for LyingState {
+impl AttackStrategy for LyingState {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
-            Message::State(state) => match Fault::of(me, state.sequence.0, to) {
-                Fault::Wrong => Message::State(corrupted(me, state)),
-                Fault::Gone => Message::State(State { data: None, ..state }),
-                Fault::Endless => Message::State(State { pieces: ENDLESS, ..state }),
-                Fault::Padded => {
+            Message::State(state) => match TransferFault::of(me, state.sequence.0, to) {
+                TransferFault::Wrong => Message::State(corrupted(me, state)),
+                TransferFault::Gone => Message::State(State { data: None, ..state }),
+                TransferFault::Endless => Message::State(State { pieces: ENDLESS, ..state }),
+                TransferFault::Padded => {
                     if let Some(data) = &state.data {
                         self.last = Some((state.sequence, state.pieces, data.clone()));
                     }
                     Message::State(State { pieces: ENDLESS, ..state })
                 }
-                Fault::Late => return self.hold(me, Outgoing { to, message: Message::State(state), after }),
+                TransferFault::Late => {
+                    return self.hold(me, Outgoing { to, message: Message::State(state), after });
+                }
             },
             Message::Batch { sequence, mut batch } => {
                 batch.0.pop();
@@ -92,9 +94,9 @@ impl AttackContext for LyingState {
     fn observe(&mut self, me: &FaultyReplica, from: NodeId, message: &Message, out: &mut Outbox) {
         let Message::FetchState(FetchState { sequence, number }) = *message else { return };
         let beyond = |(at, pieces, _): &&(Sequence, u32, Bytes)| *at == sequence && number >= *pieces;
-        let data = match Fault::of(me, sequence.0, from) {
-            Fault::Endless if number > 0 => Bytes::from(vec![0; MADE_UP]),
-            Fault::Padded => match self.last.as_ref().filter(beyond) {
+        let data = match TransferFault::of(me, sequence.0, from) {
+            TransferFault::Endless if number > 0 => Bytes::from(vec![0; MADE_UP]),
+            TransferFault::Padded => match self.last.as_ref().filter(beyond) {
                 Some((.., last)) => last.clone(),
                 None => return,
             },

@@ -2,10 +2,10 @@
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, Vote};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, Vote};
 use crate::message::{
-    Batch, Checkpoint, Commit, FetchBatch, FetchState, Message, NewView, PrePrepare, Prepare, Reply,
-    Sequence, Signed, State, Statement, Status, Succession, View, ViewChange,
+    Batch, Checkpoint, Commit, ConfigurationCertificate, FetchBatch, FetchState, Message, NewView,
+    PrePrepare, Prepare, Reply, Sequence, Signed, State, Statement, Status, View, ViewChange,
 };
 
 /// One in this many messages is changed.
@@ -28,25 +28,25 @@ pub(crate) struct Mutate {
 
 /// A change to one field.
 #[derive(Clone, Copy)]
-pub(super) enum Change {
+pub(super) enum Mutation {
     View(i64),
     Sequence(i64),
     Digest(Digest),
     Signer(NodeId),
 }
 
-impl AttackContext for Mutate {
+impl AttackStrategy for Mutate {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         self.sent += 1;
         let about = |word| [word, me.view.0, self.sent, to.0];
         let change = match me.choose(6, &about(CHANGE)) {
-            0 => Change::View(1),
-            1 => Change::View(-1),
-            2 => Change::Sequence(1),
-            3 => Change::Sequence(-1),
-            4 => Change::Digest(self.last_digest),
-            _ => Change::Signer(next(me)),
+            0 => Mutation::View(1),
+            1 => Mutation::View(-1),
+            2 => Mutation::Sequence(1),
+            3 => Mutation::Sequence(-1),
+            4 => Mutation::Digest(self.last_digest),
+            _ => Mutation::Signer(next(me)),
         };
         self.last_digest = digest(&message).unwrap_or(self.last_digest);
         let changes = me.choose(ONE_IN, &about(IS_CHANGED)) == 0;
@@ -69,7 +69,7 @@ fn digest(message: &Message) -> Option<Digest> {
     }
 }
 
-impl Change {
+impl Mutation {
     /// Applies the change to a message. Messages that others signed stay the same.
     fn apply_to(self, me: &FaultyReplica, message: Message) -> Message {
         match message {
@@ -115,8 +115,8 @@ impl Change {
     }
 
     /// The same members, but from another slot on.
-    fn successors(self, mut successors: Vec<Succession>) -> Vec<Succession> {
-        for Succession { configuration, .. } in &mut successors {
+    fn successors(self, mut successors: Vec<ConfigurationCertificate>) -> Vec<ConfigurationCertificate> {
+        for ConfigurationCertificate { configuration, .. } in &mut successors {
             configuration.index = self.sequence(configuration.index.into()).into();
         }
         successors
@@ -149,15 +149,15 @@ impl Change {
     }
 }
 
-/// A statement to which a [`Change`] can be applied. Changes to fields that it does not have are ignored.
+/// A statement to which a [`Mutation`] can be applied. Changes to fields that it does not have are ignored.
 pub(super) trait Mutable: Statement {
-    fn change(&mut self, change: Change);
+    fn change(&mut self, change: Mutation);
 }
 
 macro_rules! mutable {
     ($($name:ident: $($field:ident by $how:ident),+;)+) => {$(
         impl Mutable for $name {
-            fn change(&mut self, change: Change) {
+            fn change(&mut self, change: Mutation) {
                 $(self.$field = change.$how(self.$field);)+
             }
         }

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use super::mutate::{Change, Mutable as _};
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
+use super::mutate::{Mutable as _, Mutation};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::{Message, Prepared, Signed, State, View, ViewChange};
 
 /// The number of votes of other replicas that it remembers.
@@ -39,7 +39,7 @@ pub(crate) struct Recombine {
     seen: u64,
 }
 
-impl AttackContext for Recombine {
+impl AttackStrategy for Recombine {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
@@ -127,12 +127,12 @@ fn relabel(prepared: &mut Prepared, view: View) {
 /// Changes one field of a vote. The signature stays the same.
 fn mutated(me: &FaultyReplica, seen: u64, peers: &[NodeId], mut vote: Message) -> Message {
     let change = match me.choose(6, &[CHANGE, seen]) {
-        0 => Change::View(1),
-        1 => Change::View(-1),
-        2 => Change::Sequence(1),
-        3 => Change::Sequence(-1),
-        4 => Change::Digest(me.other(Digest::default())),
-        _ => Change::Signer(peers[seen as usize % peers.len()]),
+        0 => Mutation::View(1),
+        1 => Mutation::View(-1),
+        2 => Mutation::Sequence(1),
+        3 => Mutation::Sequence(-1),
+        4 => Mutation::Digest(me.other(Digest::default())),
+        _ => Mutation::Signer(peers[seen as usize % peers.len()]),
     };
     match &mut vote {
         Message::Prepare(signed) => signed.body.change(change),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use consensusctl_core::{Time, WallTime};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::{Message, Request};
 
 /// The incarnation in which it signs requests, different from those of its replica's own client and of `flood`.
@@ -25,7 +25,7 @@ pub(crate) struct Usurp {
     sent: u64,
 }
 
-impl AttackContext for Usurp {
+impl AttackStrategy for Usurp {
     fn deadline(&self) -> Option<Time> {
         Some(self.next)
     }

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::{Outcome, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::{Message, Reply, Signed};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -15,7 +15,7 @@ const BIT: u64 = 2;
 #[derive(Debug)]
 pub(crate) struct WrongReply;
 
-impl AttackContext for WrongReply {
+impl AttackStrategy for WrongReply {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, Slot, Vote, immediate};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, SlotId, Vote, immediate};
 use crate::message::{Batch, Message, PrePrepare, Signed};
 
 /// The number of slots for which it remembers both sides: more than the widest window.
@@ -20,9 +20,9 @@ const KIND: u64 = 3;
 /// some replicas, and for another digest to the others.
 #[derive(Debug, Default)]
 pub(crate) struct Equivocate {
-    equivocations: BTreeMap<Slot, Equivocation>,
+    equivocations: BTreeMap<SlotId, Equivocation>,
     /// The last batch that was proposed, and its slot.
-    last: Option<(Slot, Batch)>,
+    last: Option<(SlotId, Batch)>,
     /// The batch before it. It is sometimes proposed again, because honest replicas must not execute it twice.
     earlier: Option<Batch>,
 }
@@ -35,7 +35,7 @@ struct Equivocation {
     batch: Batch,
 }
 
-impl AttackContext for Equivocate {
+impl AttackStrategy for Equivocate {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
@@ -74,7 +74,7 @@ impl Equivocate {
     }
 
     /// Creates the second batch of a slot, if this is the first message about the slot.
-    fn remember(&mut self, me: &FaultyReplica, slot: Slot, truth: Digest, batch: &Batch) {
+    fn remember(&mut self, me: &FaultyReplica, slot: SlotId, truth: Digest, batch: &Batch) {
         if self.equivocations.contains_key(&slot) || batch.digest() != truth {
             return;
         }
@@ -93,7 +93,7 @@ impl Equivocate {
     }
 
     /// A batch that an honest primary might have proposed instead: it contains only valid requests, or none.
-    fn other_batch(&self, me: &FaultyReplica, slot: Slot, batch: &Batch) -> Batch {
+    fn other_batch(&self, me: &FaultyReplica, slot: SlotId, batch: &Batch) -> Batch {
         let requests = &batch.0;
         match (me.choose(4, &[KIND, slot.0.0, slot.1.0]), &self.earlier) {
             (0, _) if requests.len() > 1 => Batch(requests.iter().rev().cloned().collect()),
@@ -117,7 +117,7 @@ impl Equivocate {
 }
 
 /// Whether `to` is on the side that receives the lie about a slot. Neither side is empty.
-fn is_lied_to(me: &FaultyReplica, (view, sequence): Slot, to: NodeId) -> bool {
+fn is_lied_to(me: &FaultyReplica, (view, sequence): SlotId, to: NodeId) -> bool {
     let rank = |id: NodeId| me.choose(u64::MAX, &[ORDER, view.0, sequence.0, id.0]);
     let before = me.peers().filter(|id| rank(*id) < rank(to)).count() as u64;
     let others = me.peers().count() as u64;

@@ -2,7 +2,7 @@
 
 use consensusctl_core::Outgoing;
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::{Message, Sequence};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -17,7 +17,7 @@ const SKIPS: [u64; 6] = [1, 4, 12, 40, 1000, 1 << 40];
 #[derive(Debug)]
 pub(crate) struct SkipAhead;
 
-impl AttackContext for SkipAhead {
+impl AttackStrategy for SkipAhead {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {

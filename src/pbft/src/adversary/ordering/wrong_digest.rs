@@ -2,7 +2,7 @@
 
 use consensusctl_core::Outgoing;
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, Vote};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, Vote};
 use crate::message::{Batch, Message};
 
 /// Replaces the digest in its PREPAREs, COMMITs, CHECKPOINTs and PRE-PREPAREs, with valid signatures. Half of the
@@ -11,7 +11,7 @@ use crate::message::{Batch, Message};
 #[derive(Debug)]
 pub(crate) struct WrongDigest;
 
-impl AttackContext for WrongDigest {
+impl AttackStrategy for WrongDigest {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {

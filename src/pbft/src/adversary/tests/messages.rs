@@ -39,10 +39,10 @@ fn corrupt_signatures_are_refused() {
     let (mut refused, mut passed) = (0, 0);
     // Leaves out the views in which replica 1 is the primary, because a primary sends no PREPAREs.
     for view in (1..26).filter(|view| view % 4 != 0) {
-        let mut liar = adversary("corrupt-signature", 4);
-        liar.update(Time::ZERO, View(view));
+        let mut byzantine = adversary("corrupt-signature", 4);
+        byzantine.update(Time::ZERO, View(view));
         for message in [prepare(1, view, digest), commit(1, view, digest), status(view), reply(view)] {
-            let [left] = tampered(&mut liar, vec![to(2, message.clone())]).try_into().unwrap();
+            let [left] = tampered(&mut byzantine, vec![to(2, message.clone())]).try_into().unwrap();
             if left.message == message {
                 passed += 1;
             } else {
@@ -59,12 +59,12 @@ fn corrupt_signatures_are_refused() {
 #[test]
 fn signatures_of_others_do_not_fit_what_they_are_used_for() {
     let (checker, digest) = (checker(2), Digest([5; 32]));
-    let mut liar = adversary("recombine", 4);
+    let mut byzantine = adversary("recombine", 4);
     let votes: Vec<_> = (1..200).filter(|view| view % 4 != 2).map(|view| prepare(3, view, digest)).collect();
     let mut sent = Vec::new();
     for vote in &votes {
         checker.check(NodeId(3), vote.clone()).unwrap();
-        liar.observe(NodeId(3), vote, &mut sent);
+        byzantine.observe(NodeId(3), vote, &mut sent);
     }
     // Some changes choose the value that the field already has.
     sent.retain(|sent| !votes.contains(&sent.message));
@@ -76,12 +76,12 @@ fn signatures_of_others_do_not_fit_what_they_are_used_for() {
 
 #[test]
 fn old_messages_are_replayed_unchanged() {
-    let mut liar = adversary("replay", 4);
+    let mut byzantine = adversary("replay", 4);
     let (mut arrived, mut sent) = (Vec::new(), Vec::new());
     for number in 0..2000 {
         let message = prepare(2 + number % 3, number + 1, Digest([5; 32]));
         arrived.push(message.clone());
-        liar.observe(NodeId(2), &message, &mut sent);
+        byzantine.observe(NodeId(2), &message, &mut sent);
     }
     assert!((400..600).contains(&sent.len()), "a fourth of 2000: {}", sent.len());
     assert!(sent.iter().all(|outgoing| arrived.contains(&outgoing.message) && outgoing.to != NodeId(1)));
@@ -89,7 +89,7 @@ fn old_messages_are_replayed_unchanged() {
     let late = sent.iter().skip(300).map(view);
     assert!(late.clone().any(|view| view < 500), "some are very old");
     let own = to(3, commit(1, 1, Digest([5; 32])));
-    assert_eq!(tampered(&mut liar, vec![own.clone()]), [own]);
+    assert_eq!(tampered(&mut byzantine, vec![own.clone()]), [own]);
 }
 
 #[test]
@@ -110,11 +110,12 @@ fn a_wrong_reply_has_a_valid_signature() {
 #[test]
 fn some_mutated_messages_pass_the_check() {
     let (checker, digest) = (checker(2), Digest([5; 32]));
-    let mut liar = adversary("mutate", 4);
+    let mut byzantine = adversary("mutate", 4);
     let (mut same, mut accepted, mut refused) = (0, 0, 0);
     for view in 1..200 {
         for message in [commit(1, view, digest), checkpoint(1, digest), status(view)] {
-            let [left] = tampered(&mut liar, vec![to(2 + view % 3, message.clone())]).try_into().unwrap();
+            let [left] =
+                tampered(&mut byzantine, vec![to(2 + view % 3, message.clone())]).try_into().unwrap();
             assert_eq!(left.message.kind(), message.kind());
             if left.message == message {
                 same += 1;
@@ -133,10 +134,10 @@ fn some_mutated_messages_pass_the_check() {
 
 #[test]
 fn messages_of_others_are_not_mutated() {
-    let mut liar = adversary("mutate", 4);
+    let mut byzantine = adversary("mutate", 4);
     for view in 1..40 {
         let relayed = to(2, commit(3, view, Digest([5; 32])));
-        assert_eq!(tampered(&mut liar, vec![relayed.clone()]), [relayed]);
+        assert_eq!(tampered(&mut byzantine, vec![relayed.clone()]), [relayed]);
     }
 }
 
@@ -150,15 +151,15 @@ fn a_state_is_wrong_endless_late_or_gone() {
     };
     let (mut gone, mut endless, mut late) = (0, 0, 0);
     for sequence in 1..60 {
-        let mut liar = adversary("lying-state", 4);
-        let sent = tampered(&mut liar, vec![to(2, Message::State(honest(sequence)))]);
+        let mut byzantine = adversary("lying-state", 4);
+        let sent = tampered(&mut byzantine, vec![to(2, Message::State(honest(sequence)))]);
         let Some(Outgoing { message: Message::State(state), .. }) = sent.first() else {
-            let deadline = liar.deadline().expect("a held piece has a deadline");
-            liar.update(deadline, View(0));
+            let deadline = byzantine.deadline().expect("a held piece has a deadline");
+            byzantine.update(deadline, View(0));
             let mut released = Vec::new();
-            liar.on_timeout(&mut released);
+            byzantine.on_timeout(&mut released);
             assert_eq!(released, [to(2, Message::State(honest(sequence)))]);
-            assert_eq!(liar.deadline(), None);
+            assert_eq!(byzantine.deadline(), None);
             late += 1;
             continue;
         };
@@ -167,7 +168,7 @@ fn a_state_is_wrong_endless_late_or_gone() {
             endless += 1;
             let mut answers = Vec::new();
             let fetch = FetchState { sequence: Sequence(sequence), number: 777 };
-            liar.observe(NodeId(2), &Message::FetchState(fetch), &mut answers);
+            byzantine.observe(NodeId(2), &Message::FetchState(fetch), &mut answers);
             assert!(matches!(
                 &answers[..],
                 [Outgoing { message: Message::State(State { number: 777, .. }), .. }]

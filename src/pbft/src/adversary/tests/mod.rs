@@ -13,7 +13,7 @@ use crate::message::{
     Batch, Checkpoint, Commit, Message, NewView, PrePrepare, Prepare, Request, Sequence, Signed, State, View,
     ViewChange,
 };
-use crate::proof::{Checker, Generations};
+use crate::proof::{Checker, ConfigurationChain};
 
 fn keys(of: u64, n: u64) -> Keys {
     let secret = |id: u64| SecretKey::from_seed(Scheme::Tag, [id as u8; 32]);
@@ -22,14 +22,14 @@ fn keys(of: u64, n: u64) -> Keys {
 
 /// Replica 1 of n, with this behaviour on every occasion.
 fn adversary(attack_kind: &str, n: u64) -> Adversary {
-    with_misbehaviour(&Attack::new(attack_kind, 7), n).unwrap()
+    with_attack(&Attack::new(attack_kind, 7), n).unwrap()
 }
 
 /// Replica 1 of n, with this misbehaviour.
-fn with_misbehaviour(misbehaviour: &Attack, n: u64) -> Result<Adversary, String> {
+fn with_attack(attack: &Attack, n: u64) -> Result<Adversary, String> {
     let members: Vec<_> = (1..=n).map(NodeId).collect();
     let signer = Signer::new(NodeId(1), 1, &keys(1, n));
-    Adversary::new(misbehaviour, signer, Quorum::new(&members), Options::default())
+    Adversary::new(attack, signer, Quorum::new(&members), Options::default())
 }
 
 fn signer(id: u64) -> Signer {
@@ -39,7 +39,7 @@ fn signer(id: u64) -> Signer {
 /// The checker of one of four replicas.
 fn checker(id: u64) -> Checker {
     let bootstrap = Configuration::without_addresses([1, 2, 3, 4].map(NodeId));
-    Checker::new(Generations::new(1, bootstrap, keys(id, 4)), &Options::default())
+    Checker::new(ConfigurationChain::new(1, bootstrap, keys(id, 4)), &Options::default())
 }
 
 fn to(id: u64, message: Message) -> Outgoing<Message> {
@@ -87,10 +87,10 @@ fn tampered(adversary: &mut Adversary, honest: Vec<Outgoing<Message>>) -> Vec<Ou
 }
 
 #[test]
-fn an_unknown_behaviour_or_an_unexpected_aim_is_refused() {
-    let refused = with_misbehaviour(&Attack::new("honest", 1), 4).unwrap_err();
+fn an_unknown_attack_or_an_unexpected_aim_is_refused() {
+    let refused = with_attack(&Attack::new("honest", 1), 4).unwrap_err();
     assert!(refused.contains("no behaviour `honest`") && refused.contains("wrong-digest"), "{refused}");
-    let aimed = with_misbehaviour(&Attack::new("silent", 1).aimed_at("client=1"), 4).unwrap_err();
+    let aimed = with_attack(&Attack::new("silent", 1).aimed_at("client=1"), 4).unwrap_err();
     assert!(aimed.contains("cannot be aimed"), "{aimed}");
 }
 
@@ -99,37 +99,40 @@ fn it_lies_with_the_given_probability_and_decides_once_per_slot() {
     let half = Attack { per_mille: 500, ..Attack::new("silent", 7) };
     let honest: Vec<_> =
         (1..=200).map(|sequence| to(2, pre_prepare(sequence, &batch(&[sequence])))).collect();
-    let left = tampered(&mut with_misbehaviour(&half, 4).unwrap(), honest.clone());
+    let left = tampered(&mut with_attack(&half, 4).unwrap(), honest.clone());
     assert!((70..130).contains(&left.len()), "{} of 200", left.len());
-    let restarted = tampered(&mut with_misbehaviour(&half, 4).unwrap(), honest);
+    let restarted = tampered(&mut with_attack(&half, 4).unwrap(), honest);
     assert_eq!(left, restarted);
-    let liar = with_misbehaviour(&half, 4).unwrap();
+    let byzantine = with_attack(&half, 4).unwrap();
     let digest = Digest([5; 32]);
     for view in 0..20 {
-        assert_eq!(liar.lies_about(&prepare(1, view, digest)), liar.lies_about(&commit(1, view, digest)));
+        assert_eq!(
+            byzantine.lies_about(&prepare(1, view, digest)),
+            byzantine.lies_about(&commit(1, view, digest))
+        );
     }
 }
 
 #[test]
 fn it_is_honest_before_its_first_view() {
     let later = Attack { from_epoch: 3, ..Attack::new("silent", 7) };
-    let mut liar = with_misbehaviour(&later, 4).unwrap();
+    let mut byzantine = with_attack(&later, 4).unwrap();
     for view in 0..5 {
-        liar.update(Time::ZERO, View(view));
-        let left = tampered(&mut liar, vec![to(2, prepare(1, view, Digest([5; 32])))]);
+        byzantine.update(Time::ZERO, View(view));
+        let left = tampered(&mut byzantine, vec![to(2, prepare(1, view, Digest([5; 32])))]);
         assert_eq!(left.is_empty(), view >= 3, "view {view}");
     }
 }
 
 #[test]
-fn any_switches_between_behaviours() {
+fn any_switches_between_attacks() {
     let sent_after = |seconds| {
-        let mut liar = adversary("any", 4);
-        liar.update(Time::from_origin(std::time::Duration::from_secs(seconds)), View(1));
+        let mut byzantine = adversary("any", 4);
+        byzantine.update(Time::from_origin(std::time::Duration::from_secs(seconds)), View(1));
         let digest = Digest([5; 32]);
         let honest = [prepare(1, 1, digest), pre_prepare(3, &batch(&[1])), checkpoint(1, digest)];
         tampered(
-            &mut liar,
+            &mut byzantine,
             honest.into_iter().flat_map(|message| [2, 3].map(|id| to(id, message.clone()))).collect(),
         )
     };
@@ -196,19 +199,19 @@ fn proposed(sent: &[Outgoing<Message>]) -> BTreeMap<NodeId, (Digest, Digest, usi
 
 #[test]
 fn an_equivocating_primary_sends_each_side_a_batch_and_a_matching_commit() {
-    let mut liar = adversary("equivocate", 4);
+    let mut byzantine = adversary("equivocate", 4);
     let mut again = adversary("equivocate", 4);
     let mut splits = std::collections::BTreeSet::new();
     for sequence in 1..40 {
         let message = pre_prepare(sequence, &batch(&[sequence * 10, sequence * 10 + 1]));
         let honest: Vec<_> = (2..=4).map(|id| to(id, message.clone())).collect();
-        let proposals = proposed(&tampered(&mut liar, honest.clone()));
+        let proposals = proposed(&tampered(&mut byzantine, honest.clone()));
         assert!(proposals.values().all(|(proposed, committed, _)| proposed == committed));
         let digests: Vec<_> = proposals.values().map(|(digest, ..)| *digest).collect();
         let both = digests.iter().any(|digest| *digest != digests[0]);
         assert!(both, "sequence {sequence}: neither side is empty");
         splits.insert(digests.iter().map(|digest| *digest == digests[0]).collect::<Vec<_>>());
-        let later = proposed(&tampered(&mut liar, honest.clone()));
+        let later = proposed(&tampered(&mut byzantine, honest.clone()));
         assert_eq!(proposals, later, "the same when it is sent again");
         let restarted = proposed(&tampered(&mut again, honest));
         assert_eq!(proposals, restarted, "and after a restart");
@@ -219,8 +222,8 @@ fn an_equivocating_primary_sends_each_side_a_batch_and_a_matching_commit() {
 #[test]
 fn an_equivocating_backup_sends_different_votes_to_different_replicas() {
     let digest = Digest([5; 32]);
-    let mut liar = adversary("equivocate", 4);
-    let sent = tampered(&mut liar, (2..=4).map(|id| to(id, prepare(1, 1, digest))).collect());
+    let mut byzantine = adversary("equivocate", 4);
+    let sent = tampered(&mut byzantine, (2..=4).map(|id| to(id, prepare(1, 1, digest))).collect());
     let digests: Vec<_> = sent
         .iter()
         .filter_map(|outgoing| attack::Vote::of(&outgoing.message))
@@ -232,12 +235,12 @@ fn an_equivocating_backup_sends_different_votes_to_different_replicas() {
 #[test]
 fn an_accomplice_votes_for_the_digest_that_the_receiver_votes_for() {
     let (one, two) = (Digest([1; 32]), Digest([2; 32]));
-    let mut liar = adversary("accomplice", 4);
+    let mut byzantine = adversary("accomplice", 4);
     // The replica's own vote is withheld.
-    assert_eq!(tampered(&mut liar, vec![to(3, prepare(1, 1, one))]), []);
+    assert_eq!(tampered(&mut byzantine, vec![to(3, prepare(1, 1, one))]), []);
     let mut sent = Vec::new();
-    liar.observe(NodeId(3), &prepare(3, 1, one), &mut sent);
-    liar.observe(NodeId(4), &prepare(4, 1, two), &mut sent);
+    byzantine.observe(NodeId(3), &prepare(3, 1, one), &mut sent);
+    byzantine.observe(NodeId(4), &prepare(4, 1, two), &mut sent);
     let votes: Vec<_> = sent
         .iter()
         .map(|outgoing| (outgoing.to.0, attack::Vote::of(&outgoing.message).unwrap().digest))
@@ -245,19 +248,19 @@ fn an_accomplice_votes_for_the_digest_that_the_receiver_votes_for() {
     assert_eq!(votes, [(3, one), (3, one), (4, two), (4, two)]);
     // A known vote is not answered again. The replica's own vote is changed to match it.
     sent.clear();
-    liar.observe(NodeId(4), &commit(4, 1, two), &mut sent);
+    byzantine.observe(NodeId(4), &commit(4, 1, two), &mut sent);
     assert_eq!(sent, []);
-    let changed = tampered(&mut liar, vec![to(4, commit(1, 1, one))]);
+    let changed = tampered(&mut byzantine, vec![to(4, commit(1, 1, one))]);
     assert_eq!(attack::Vote::of(&changed[0].message).unwrap().digest, two);
 }
 
 #[test]
 fn skipped_numbers_are_the_same_for_all_receivers() {
-    let mut liar = adversary("skip-ahead", 4);
+    let mut byzantine = adversary("skip-ahead", 4);
     let mut skipped = 0;
     for sequence in 1..40 {
         let message = pre_prepare(sequence, &batch(&[sequence]));
-        let sent = tampered(&mut liar, vec![to(2, message.clone()), to(3, message.clone())]);
+        let sent = tampered(&mut byzantine, vec![to(2, message.clone()), to(3, message.clone())]);
         assert_eq!(sent[0].message, sent[1].message);
         skipped += usize::from(sent[0].message != message);
     }
@@ -281,26 +284,26 @@ fn wrong_pieces_differ_by_one_bit() {
 
 #[test]
 fn delayed_proposals_stay_in_order_and_below_the_request_timer() {
-    let mut liar = adversary("delay", 4);
+    let mut byzantine = adversary("delay", 4);
     let one = to(2, pre_prepare(1, &batch(&[1])));
     let two = to(2, pre_prepare(2, &batch(&[2])));
-    assert_eq!(tampered(&mut liar, vec![one.clone(), two.clone()]), []);
+    assert_eq!(tampered(&mut byzantine, vec![one.clone(), two.clone()]), []);
     let timer = Options::default().request_timer();
-    let due = liar.deadline().unwrap().since(Time::ZERO);
+    let due = byzantine.deadline().unwrap().since(Time::ZERO);
     assert!(timer / 2 < due && due < timer);
     let mut sent = Vec::new();
-    liar.on_timeout(&mut sent);
+    byzantine.on_timeout(&mut sent);
     assert!(sent.is_empty());
-    liar.update(Time::from_origin(due), View(0));
-    liar.on_timeout(&mut sent);
+    byzantine.update(Time::from_origin(due), View(0));
+    byzantine.on_timeout(&mut sent);
     assert_eq!(sent, [one, two]);
-    assert_eq!(liar.deadline(), None);
+    assert_eq!(byzantine.deadline(), None);
 }
 
-fn delivers(liar: &mut Adversary, message: Message) -> bool {
+fn delivers(byzantine: &mut Adversary, message: Message) -> bool {
     let checker = checker(1);
     let message = Checked::new::<Pbft>(&checker, NodeId(4), message).unwrap();
-    liar.delivers(&Input::Message { from: NodeId(4), message })
+    byzantine.delivers(&Input::Message { from: NodeId(4), message })
 }
 
 #[test]
@@ -323,29 +326,29 @@ fn a_censored_client_is_neither_heard_nor_answered() {
     for (aim, victim) in
         [(None, true), (Some("client=4"), true), (Some("client=3"), false), (Some("key=pu"), true)]
     {
-        let misbehaviour = Attack { aim: aim.map(str::to_owned), ..Attack::new("censor", 7) };
-        let mut liar = with_misbehaviour(&misbehaviour, 4).unwrap();
-        assert_eq!(!delivers(&mut liar, Message::Request(request(1))), victim, "{aim:?}");
-        assert_eq!(tampered(&mut liar, vec![reply(1)]).is_empty(), victim, "{aim:?}");
+        let attack = Attack { aim: aim.map(str::to_owned), ..Attack::new("censor", 7) };
+        let mut byzantine = with_attack(&attack, 4).unwrap();
+        assert_eq!(!delivers(&mut byzantine, Message::Request(request(1))), victim, "{aim:?}");
+        assert_eq!(tampered(&mut byzantine, vec![reply(1)]).is_empty(), victim, "{aim:?}");
     }
     for aim in ["", "client=me", "key=", "node=1"] {
-        assert!(with_misbehaviour(&Attack::new("censor", 1).aimed_at(aim), 4).is_err(), "{aim}");
+        assert!(with_attack(&Attack::new("censor", 1).aimed_at(aim), 4).is_err(), "{aim}");
     }
 }
 
 #[test]
 fn a_flood_comes_in_equal_bursts_of_valid_and_invalid_messages() {
-    let mut liar = adversary("flood", 4);
+    let mut byzantine = adversary("flood", 4);
     let mut sent = Vec::new();
-    liar.on_timeout(&mut sent);
+    byzantine.on_timeout(&mut sent);
     let burst = sent.len();
     assert!(burst > 40 && burst.is_multiple_of(3), "{burst}");
     let checker = checker(2);
     let valid = sent.iter().filter(|sent| checker.check(NodeId(1), sent.message.clone()).is_ok()).count();
     assert!(burst / 2 < valid && valid < burst);
-    liar.on_timeout(&mut sent);
+    byzantine.on_timeout(&mut sent);
     assert_eq!(sent.len(), burst, "not before the deadline");
-    liar.update(liar.deadline().unwrap(), View(0));
-    liar.on_timeout(&mut sent);
+    byzantine.update(byzantine.deadline().unwrap(), View(0));
+    byzantine.on_timeout(&mut sent);
     assert_eq!(sent.len(), burst * 2);
 }

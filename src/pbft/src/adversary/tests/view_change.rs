@@ -7,13 +7,13 @@ use crate::message::Status;
 use crate::testing::Signers;
 
 /// Replica 1 of four, which attacks the view change.
-fn liar(signers: &Signers) -> Adversary {
-    with_behaviour("bad-view-change", signers)
+fn byzantine(signers: &Signers) -> Adversary {
+    with_attack_kind("bad-view-change", signers)
 }
 
-fn with_behaviour(name: &str, signers: &Signers) -> Adversary {
-    let misbehaviour = Attack::new(name, 7);
-    Adversary::new(&misbehaviour, signers.signer(1), signers.quorum.clone(), Options::default()).unwrap()
+fn with_attack_kind(name: &str, signers: &Signers) -> Adversary {
+    let attack = Attack::new(name, 7);
+    Adversary::new(&attack, signers.signer(1), signers.quorum.clone(), Options::default()).unwrap()
 }
 
 /// An honest VIEW-CHANGE of replica `of`, with a stable checkpoint and two prepared slots above it.
@@ -27,7 +27,7 @@ fn view_change(signers: &Signers, of: u64, view: u64) -> Signed<ViewChange> {
 
 fn refusal(signers: &Signers, body: &ViewChange) -> Option<&'static str> {
     let window = Options::default().window;
-    let members = signers.generations().latest();
+    let members = signers.configurations().latest();
     let refused = body.check(&members, window).err();
     refused.or_else(|| (!body.verify_proofs(&members)).then_some("forged"))
 }
@@ -38,12 +38,12 @@ fn its_view_changes_are_refused_or_harmless() {
     let verifier = signers.verifier();
     let mut refusals = BTreeSet::new();
     let mut accepted = 0;
-    let mut liar = liar(&signers);
+    let mut byzantine = byzantine(&signers);
     for view in 2..60 {
         let honest = view_change(&signers, 1, view);
         assert_eq!(refusal(&signers, &honest.body), None);
         let honest = Message::ViewChange(honest);
-        let sent = tampered(&mut liar, vec![to(2, honest.clone()), to(3, honest)]);
+        let sent = tampered(&mut byzantine, vec![to(2, honest.clone()), to(3, honest)]);
         let [Message::ViewChange(one), Message::ViewChange(other)] = [&sent[0].message, &sent[1].message]
         else {
             panic!("{sent:?}")
@@ -79,14 +79,15 @@ fn all_its_new_views_are_refused() {
         });
         let pre_prepares = pre_prepares.collect();
         let body = NewView { view: View(view), view_changes, pre_prepares, replica: NodeId(1) };
-        assert_eq!(body.check(&signers.generations().latest(), window), Ok(()));
+        assert_eq!(body.check(&signers.configurations().latest(), window), Ok(()));
         let honest = Message::NewView(signers.signer(1).sign(body));
-        let sent = tampered(&mut liar(&signers), vec![to(2, honest)]);
+        let sent = tampered(&mut byzantine(&signers), vec![to(2, honest)]);
         let [Outgoing { message: Message::NewView(corrupted), .. }] = &sent[..] else { panic!("{sent:?}") };
         assert!(verifier.verify(corrupted));
-        let refused = corrupted.body.check(&signers.generations().latest(), window).err();
-        let refused = refused
-            .or_else(|| (!corrupted.body.verify_proofs(&signers.generations().latest())).then_some("forged"));
+        let refused = corrupted.body.check(&signers.configurations().latest(), window).err();
+        let refused = refused.or_else(|| {
+            (!corrupted.body.verify_proofs(&signers.configurations().latest())).then_some("forged")
+        });
         refusals.insert(refused.expect("no backup enters such a view"));
     }
     let expected = [
@@ -101,7 +102,7 @@ fn all_its_new_views_are_refused() {
 #[test]
 fn with_each_status_it_asks_for_a_higher_view() {
     let signers = Signers::new(4);
-    let mut liar = liar(&signers);
+    let mut byzantine = byzantine(&signers);
     let body = Status {
         view: View(1),
         active: true,
@@ -113,7 +114,7 @@ fn with_each_status_it_asks_for_a_higher_view() {
     };
     let mut last = View(1);
     for _ in 0..20 {
-        let sent = tampered(&mut liar, vec![to(2, Message::Status(signers.signer(1).sign(body)))]);
+        let sent = tampered(&mut byzantine, vec![to(2, Message::Status(signers.signer(1).sign(body)))]);
         let [
             Outgoing { message: Message::ViewChange(asked), .. },
             Outgoing { message: Message::Status(_), .. },
@@ -130,14 +131,14 @@ fn with_each_status_it_asks_for_a_higher_view() {
 #[test]
 fn a_replica_that_lies_only_as_primary_leaves_its_view_changes_alone() {
     let signers = Signers::new(4);
-    let mut liar = with_behaviour("bad-new-view", &signers);
+    let mut byzantine = with_attack_kind("bad-new-view", &signers);
     let honest = vec![to(2, Message::ViewChange(view_change(&signers, 1, 2)))];
-    assert_eq!(tampered(&mut liar, honest.clone()), honest);
+    assert_eq!(tampered(&mut byzantine, honest.clone()), honest);
 
     let view_changes = (1..=3).map(|of| view_change(&signers, of, 4)).collect();
     let new_view = signers.new_view(View(4), view_changes);
-    assert_eq!(new_view.body.check(&signers.generations().latest(), Options::default().window), Ok(()));
-    let sent = tampered(&mut liar, vec![to(2, Message::NewView(new_view.clone()))]);
+    assert_eq!(new_view.body.check(&signers.configurations().latest(), Options::default().window), Ok(()));
+    let sent = tampered(&mut byzantine, vec![to(2, Message::NewView(new_view.clone()))]);
     let [Outgoing { message: Message::NewView(corrupted), .. }] = &sent[..] else { panic!("{sent:?}") };
     assert!(signers.verifier().verify(corrupted) && *corrupted != new_view);
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use consensusctl_core::{NodeId, Outgoing, RequestId};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::{Message, Reply, Request, Signed};
 
 /// The number of censored commands that it remembers, to withhold their answers as well.
@@ -15,13 +15,13 @@ const MAX_REMEMBERED: usize = 4096;
 /// propose them.
 #[derive(Debug)]
 pub(crate) struct Censor {
-    target: Target,
+    target: CensorTarget,
     /// The commands that contain the key.
     with_key: BTreeSet<RequestId>,
 }
 
 #[derive(Debug)]
-enum Target {
+enum CensorTarget {
     /// The first client that sends a request. This replica's own callers do not count.
     First,
     Client(NodeId),
@@ -33,11 +33,11 @@ impl Censor {
     /// Parses `client=ID` or `key=TEXT`. Without an aim, the target is the first client.
     pub(crate) fn new(aim: Option<&str>) -> Result<Self, String> {
         let target = match aim.map(|aim| aim.split_once('=').unwrap_or((aim, ""))) {
-            None => Target::First,
-            Some(("client", id)) => Target::Client(NodeId(
+            None => CensorTarget::First,
+            Some(("client", id)) => CensorTarget::Client(NodeId(
                 id.parse().map_err(|_| format!("`{id}` is not a client's id, which is a number"))?,
             )),
-            Some(("key", text)) if !text.is_empty() => Target::Key(text.as_bytes().to_vec()),
+            Some(("key", text)) if !text.is_empty() => CensorTarget::Key(text.as_bytes().to_vec()),
             Some((aim, _)) => {
                 return Err(format!("`censor` takes client=ID or key=TEXT as its aim, not `{aim}`"));
             }
@@ -47,13 +47,13 @@ impl Censor {
 
     fn is_censored(&mut self, me: &FaultyReplica, request: &Request) -> bool {
         match &self.target {
-            Target::First if request.client == me.id() => false,
-            Target::First => {
-                self.target = Target::Client(request.client);
+            CensorTarget::First if request.client == me.id() => false,
+            CensorTarget::First => {
+                self.target = CensorTarget::Client(request.client);
                 true
             }
-            Target::Client(client) => *client == request.client,
-            Target::Key(key) => {
+            CensorTarget::Client(client) => *client == request.client,
+            CensorTarget::Key(key) => {
                 let contains = |bytes: &[u8]| bytes.windows(key.len()).any(|part| part == key);
                 let censored = request.commands.iter().any(|(_, command)| contains(command));
                 if censored {
@@ -70,7 +70,7 @@ impl Censor {
     /// Removes the answers to censored commands from a REPLY. `None` if nothing is left.
     fn without_censored(&self, me: &FaultyReplica, reply: Signed<Reply>) -> Option<Signed<Reply>> {
         let body = &reply.body;
-        if matches!(self.target, Target::Client(client) if client == body.client) {
+        if matches!(self.target, CensorTarget::Client(client) if client == body.client) {
             return None;
         }
         let id = |counter| RequestId { origin: body.client, incarnation: body.incarnation, counter };
@@ -84,7 +84,7 @@ impl Censor {
     }
 }
 
-impl AttackContext for Censor {
+impl AttackStrategy for Censor {
     fn delivers(&mut self, me: &FaultyReplica, _: NodeId, message: &Message) -> bool {
         match message {
             Message::Request(request) => !self.is_censored(me, &request.body),

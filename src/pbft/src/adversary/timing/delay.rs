@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use consensusctl_core::{Outgoing, Time};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, Vote};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, Vote};
 use crate::message::Message;
 
 /// How long it holds messages back, in tenths of the request timer. The rest is the time that a busy machine needs to
@@ -21,7 +21,7 @@ pub(crate) struct Delay {
     held: VecDeque<(Time, Outgoing<Message>)>,
 }
 
-impl AttackContext for Delay {
+impl AttackStrategy for Delay {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         if !is_held(me, &outgoing.message) {
             return out.push(outgoing);

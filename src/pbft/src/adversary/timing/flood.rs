@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use consensusctl_core::{Digest, NodeId, Signature, Time, WallTime};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::{Commit, FetchBatch, FetchState, Message, Prepare, Request, Sequence, Signed, Status};
 
 /// The number of bursts in a status interval.
@@ -14,7 +14,7 @@ const MESSAGES: usize = 48;
 /// Domain separators for [`FaultyReplica::choose`].
 const SEQUENCE: u64 = 1;
 /// The life in which it signs requests, different from that of its replica's own client.
-const LIFE: u64 = 1 << 40;
+const INCARNATION: u64 = 1 << 40;
 /// The highest sequence number that it votes for.
 const FAR: u64 = 4096;
 
@@ -26,7 +26,7 @@ pub(crate) struct Flood {
     sent: u64,
 }
 
-impl AttackContext for Flood {
+impl AttackStrategy for Flood {
     fn deadline(&self) -> Option<Time> {
         Some(self.next)
     }
@@ -48,7 +48,7 @@ impl Flood {
         match self.sent % 8 {
             0 => {
                 let commands = vec![(self.sent, Bytes::from_static(b"flood"))];
-                let (time, incarnation) = (WallTime(0), LIFE);
+                let (time, incarnation) = (WallTime(0), INCARNATION);
                 Message::Request(me.sign(Request { client: replica, incarnation, time, commands }))
             }
             1 => Message::FetchBatch(FetchBatch { sequence, digest }),

@@ -2,7 +2,7 @@
 
 use consensusctl_core::{Message as _, NodeId, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::Message;
 
 /// The maximum number of messages that it remembers.
@@ -29,7 +29,7 @@ pub(crate) struct Replay {
     seen: u64,
 }
 
-impl AttackContext for Replay {
+impl AttackStrategy for Replay {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         self.remember(me, &outgoing.message);
         out.push(outgoing);

@@ -2,13 +2,13 @@
 
 use consensusctl_core::Outgoing;
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::Message;
 
 /// Sends nothing.
 #[derive(Debug)]
 pub(crate) struct Silent;
 
-impl AttackContext for Silent {
+impl AttackStrategy for Silent {
     fn tamper(&mut self, _: &FaultyReplica, _: Outgoing<Message>, _: &mut Outbox) {}
 }

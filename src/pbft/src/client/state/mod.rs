@@ -13,10 +13,10 @@ use consensusctl_core::{
 
 use super::limits::REQUEST_SPAN;
 use super::queue::Queue;
-use super::votes::{Views, Votes};
-use crate::message::{FetchMembers, Message, Reply, Request, Signed, Succession, View};
+use super::votes::{ReportedViews, Votes};
+use crate::message::{ConfigurationCertificate, FetchMembers, Message, Reply, Request, Signed, View};
 use crate::options::Options;
-use crate::proof::{Checker, Generation, Generations, Signer, digest_of};
+use crate::proof::{Checker, ConfigurationChain, Signer, VerifiedConfiguration, digest_of};
 
 /// The interval at which a request is sent to all replicas, so that the backups see how long the primary takes to order
 /// it (see `observers::pace`). This is often enough to judge the primary within seconds, and cheap under load.
@@ -37,7 +37,7 @@ pub struct Client {
     id: NodeId,
     incarnation: u64,
     /// The members that answer.
-    members: Arc<Generation>,
+    members: Arc<VerifiedConfiguration>,
     /// Set once it has seen proof that it cannot follow the cluster.
     stopped: Option<Distrust>,
     options: Options,
@@ -59,7 +59,7 @@ pub struct Client {
     retries: BTreeSet<(Time, u64)>,
     /// When each command times out, whether it was sent or not.
     deadlines: BTreeSet<(Time, u64)>,
-    views: Views,
+    views: ReportedViews,
     /// When a request was last sent to all replicas.
     last_broadcast: Option<Time>,
     /// When a reply of each replica was last disputed.
@@ -93,14 +93,14 @@ impl Client {
     /// A client with the limits of `options`.
     pub fn with_options(setup: ClientSetup, options: &Options) -> Self {
         let ClientSetup { cluster_id, bootstrap, keys, .. } = &setup;
-        let generations = Generations::new(*cluster_id, bootstrap.clone(), keys.clone());
-        Self::within(setup, options, generations)
+        let configurations = ConfigurationChain::new(*cluster_id, bootstrap.clone(), keys.clone());
+        Self::within(setup, options, configurations)
     }
 
-    /// A client that learns about the members from `generations`. A replica uses this for its own callers.
-    pub(crate) fn within(setup: ClientSetup, options: &Options, generations: Generations) -> Self {
+    /// A client that learns about the members from `configurations`. A replica uses this for its own callers.
+    pub(crate) fn within(setup: ClientSetup, options: &Options, configurations: ConfigurationChain) -> Self {
         let ClientSetup { id, incarnation, cluster_id, contacts, keys, retry, request_timeout, .. } = setup;
-        let (signer, checker) = (Signer::new(id, cluster_id, &keys), Checker::new(generations, options));
+        let (signer, checker) = (Signer::new(id, cluster_id, &keys), Checker::new(configurations, options));
         Self { contacts, ..Self::start(signer, incarnation, (retry, request_timeout), options, checker) }
     }
 
@@ -115,7 +115,7 @@ impl Client {
         Self {
             id: signer.id(),
             incarnation,
-            members: checker.generations().latest(),
+            members: checker.configurations().latest(),
             stopped: None,
             options: options.clone(),
             contacts: Vec::new(),
@@ -129,7 +129,7 @@ impl Client {
             requests: BTreeMap::new(),
             retries: BTreeSet::new(),
             deadlines: BTreeSet::new(),
-            views: Views::default(),
+            views: ReportedViews::default(),
             last_broadcast: None,
             disputed: BTreeMap::new(),
             next_request: 0,
@@ -154,7 +154,13 @@ impl Client {
     }
 
     /// A replica has sent later members, or only shown that there are some.
-    fn on_successors(&mut self, now: Time, from: NodeId, successors: Vec<Succession>, out: &mut Out) {
+    fn on_successors(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        successors: Vec<ConfigurationCertificate>,
+        out: &mut Out,
+    ) {
         if successors.is_empty() {
             if self.asked_members.is_none_or(|asked| now.since(asked) >= FETCH_INTERVAL) {
                 self.asked_members = Some(now);
@@ -167,21 +173,21 @@ impl Client {
             self.stopped = Some(conflict);
         }
         // Checked again, because the checkpoint or the newest generation may have changed since the message was checked.
-        let generations = self.checker.generations();
-        let (Ok(new), None) = (generations.check_chain(&successors), self.stopped) else { return };
-        let (trusted, known) = (generations.trusted(), generations.latest().configuration.index);
+        let configurations = self.checker.configurations();
+        let (Ok(new), None) = (configurations.check_chain(&successors), self.stopped) else { return };
+        let (trusted, known) = (configurations.trusted(), configurations.latest().configuration.index);
         let unknown = successors.into_iter().filter(|next| next.configuration.index > known);
-        let is_weak = |members: &Generation| {
+        let is_weak = |members: &VerifiedConfiguration| {
             trusted.admits(&members.checkpoint()).err().filter(|why| matches!(why, Distrust::TooWeak { .. }))
         };
-        let mut weak = is_weak(&generations.latest());
-        for (next, generation) in unknown.zip(new) {
+        let mut weak = is_weak(&configurations.latest());
+        for (next, verified) in unknown.zip(new) {
             // The checkpoint vouches for the generations that lead to it, however weak they are.
-            weak = weak.or(is_weak(&generation));
+            weak = weak.or(is_weak(&verified));
             if weak.is_some() {
                 break;
             }
-            generations.add(next);
+            configurations.add(next);
         }
         self.follow_members(now, out);
         self.stopped = weak;
@@ -189,11 +195,11 @@ impl Client {
 
     /// Looks for another successor of the generation before the present one. It is no cause for alarm if that generation was
     /// weaker, or if the checkpoint has settled the matter.
-    fn conflict_in(&self, successors: &[Succession]) -> Option<Distrust> {
-        let generations = self.checker.generations();
-        let before = generations.of_slot(self.members.after());
+    fn conflict_in(&self, successors: &[ConfigurationCertificate]) -> Option<Distrust> {
+        let configurations = self.checker.configurations();
+        let before = configurations.of_slot(self.members.after());
         let is_strong = before.quorum.f() >= self.members.quorum.f();
-        if self.members.configuration.index <= generations.trusted().index || !is_strong {
+        if self.members.configuration.index <= configurations.trusted().index || !is_strong {
             return None;
         }
         let next = successors.iter().find(|next| next.configuration.index > before.configuration.index)?;
@@ -202,20 +208,21 @@ impl Client {
     }
 
     /// Whether the replies of this generation count (invariant 5).
-    fn trusts(&self, members: &Generation) -> bool {
-        self.stopped.is_none() && self.checker.generations().trusted().admits(&members.checkpoint()).is_ok()
+    fn trusts(&self, members: &VerifiedConfiguration) -> bool {
+        self.stopped.is_none()
+            && self.checker.configurations().trusted().admits(&members.checkpoint()).is_ok()
     }
 
     /// The members may have changed. The new ones must answer everything that is outstanding: answers of former members and
     /// new ones do not count together, because more than f of these may lie.
     pub(crate) fn follow_members(&mut self, now: Time, out: &mut Out) {
-        let latest = self.checker.generations().latest();
+        let latest = self.checker.configurations().latest();
         if latest.after() <= self.members.after() || !self.trusts(&latest) {
             return;
         }
         self.contacts = latest.quorum.members().to_vec();
         self.members = latest;
-        self.views = Views::default();
+        self.views = ReportedViews::default();
         self.commands.values_mut().for_each(|command| command.votes = Votes::default());
         for number in self.requests.keys().copied().collect::<Vec<_>>() {
             self.send_again(now, number, out);
@@ -308,7 +315,8 @@ impl Client {
     pub(crate) fn on_reply(&mut self, now: Time, reply: Signed<Reply>, out: &mut Out) {
         let reply = Arc::new(reply);
         let Reply { view, client, incarnation, ref results, replica, .. } = reply.body;
-        if (client, incarnation) != (self.id, self.incarnation) || view.generation() != self.members.after() {
+        if (client, incarnation) != (self.id, self.incarnation) || view.config_index() != self.members.after()
+        {
             return;
         }
         if !self.trusts(&self.members) {

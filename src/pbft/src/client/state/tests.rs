@@ -174,7 +174,7 @@ fn f_plus_1_equal_results_are_an_answer_and_fewer_are_not() {
 }
 
 #[test]
-fn f_liars_can_neither_cause_nor_prevent_an_answer() {
+fn f_adversaries_can_neither_cause_nor_prevent_an_answer() {
     let mut harness = Harness::new(7);
     harness.propose([1]);
     for _ in 0..3 {
@@ -225,7 +225,7 @@ fn replicas_that_have_forgotten_a_result_do_not_end_the_wait_for_it() {
 }
 
 #[test]
-fn replies_to_another_life_do_not_count() {
+fn replies_to_another_incarnation_do_not_count() {
     let mut harness = Harness::new(4);
     harness.propose([1]);
     for replica in 1..=4 {
@@ -355,7 +355,7 @@ fn only_commands_that_were_never_sent_time_out_as_never_executed() {
 }
 
 #[test]
-fn a_life_has_ended_when_f_plus_1_replicas_name_the_same_newest_one() {
+fn an_incarnation_has_ended_when_f_plus_1_replicas_name_the_same_newest_one() {
     let mut harness = Harness::new(4);
     harness.propose([1]);
     harness.outcomes(4, 0, vec![(1, Outcome::IncarnationEnded { newest: u64::MAX })]);

@@ -32,7 +32,7 @@ impl VotingClient for Client {
     }
 
     fn checkpoint(&self) -> TrustedCheckpoint {
-        let (given, verified) = (self.checker.generations().trusted(), self.members.checkpoint());
+        let (given, verified) = (self.checker.configurations().trusted(), self.members.checkpoint());
         if verified.index > given.index {
             TrustedCheckpoint { min_faults: given.min_faults, ..verified }
         } else {
@@ -41,8 +41,8 @@ impl VotingClient for Client {
     }
 
     fn trust(&mut self, now: Time, given: TrustedCheckpoint, contacts: Vec<NodeId>, out: &mut Out) {
-        let (own, generations) = (self.checkpoint(), self.checker.generations());
-        let known = generations.beginning_after(given.index.into()).map(|known| known.checkpoint().digest);
+        let (own, configurations) = (self.checkpoint(), self.checker.configurations());
+        let known = configurations.beginning_after(given.index.into()).map(|known| known.checkpoint().digest);
         if given.index <= self.members.configuration.index && known != Some(given.digest) {
             self.stopped = Some(Distrust::Conflict { index: given.index });
         }
@@ -53,7 +53,7 @@ impl VotingClient for Client {
             TrustedCheckpoint { min_faults: given.min_faults, ..own }
         };
         if next != own {
-            generations.trust(next);
+            configurations.trust(next);
             self.stopped.take_if(|why| matches!(why, Distrust::TooWeak { .. }));
             self.ask_for_members(now, out);
             self.follow_members(now, out);

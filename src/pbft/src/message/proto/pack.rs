@@ -6,8 +6,8 @@ use consensusctl_core::{Digest, Encode as _, Outcome, Signature};
 use super::pb;
 use crate::evidence::Evidence;
 use crate::message::{
-    Batch, Checkpoint, Commit, FetchBatch, FetchMembers, FetchState, NewView, PrePrepare, Prepare, Prepared,
-    Reply, Request, Sequence, Signed, Stable, State, Status, Succession, ViewChange,
+    Batch, Checkpoint, Commit, ConfigurationCertificate, FetchBatch, FetchMembers, FetchState, NewView,
+    PrePrepare, Prepare, Prepared, Reply, Request, Sequence, Signed, Stable, State, Status, ViewChange,
 };
 
 fn digest(digest: &Digest) -> Bytes {
@@ -168,11 +168,11 @@ pub(super) fn fetch_members(fetch: FetchMembers) -> pb::MembersRequest {
     pb::MembersRequest { what: Some(pb::members_request::What::After(fetch.after.0)) }
 }
 
-pub(super) fn successors(successors: &[Succession]) -> pb::MembersRequest {
+pub(super) fn successors(successors: &[ConfigurationCertificate]) -> pb::MembersRequest {
     pb::MembersRequest { what: Some(pb::members_request::What::Successors(successors.to_bytes())) }
 }
 
-pub(super) fn members(successors: &[Succession]) -> pb::MembersResponse {
+pub(super) fn members(successors: &[ConfigurationCertificate]) -> pb::MembersResponse {
     pb::MembersResponse { successors: successors.to_bytes() }
 }
 

@@ -56,7 +56,7 @@ fn signatures_are_still_valid_after_decoding() {
         panic!("not a VIEW-CHANGE")
     };
     assert!(
-        signers.verifier().verify(&arrived) && arrived.body.verify_proofs(&signers.generations().latest())
+        signers.verifier().verify(&arrived) && arrived.body.verify_proofs(&signers.configurations().latest())
     );
     assert_eq!(arrived, change);
 }

@@ -8,8 +8,9 @@ use consensusctl_core::{Decode as _, Digest, NodeId, Outcome, Signature, WallTim
 use super::pb;
 use crate::evidence::Evidence;
 use crate::message::{
-    Batch, Checkpoint, Commit, FetchBatch, FetchMembers, FetchState, Message, NewView, PrePrepare, Prepare,
-    Prepared, Reply, Request, Sequence, Signed, Stable, State, Status, Succession, View, ViewChange,
+    Batch, Checkpoint, Commit, ConfigurationCertificate, FetchBatch, FetchMembers, FetchState, Message,
+    NewView, PrePrepare, Prepare, Prepared, Reply, Request, Sequence, Signed, Stable, State, Status, View,
+    ViewChange,
 };
 
 fn digest(bytes: &Bytes) -> Result<Digest, Malformed> {
@@ -175,7 +176,7 @@ pub(super) fn state(message: pb::FetchStateResponse) -> State {
     State { sequence: Sequence(sequence), pieces, number, data }
 }
 
-pub(super) fn successors(bytes: Bytes) -> Result<Vec<Succession>, Malformed> {
+pub(super) fn successors(bytes: Bytes) -> Result<Vec<ConfigurationCertificate>, Malformed> {
     Vec::from_bytes(bytes).map_err(|error| Malformed::Field { field: "successors", error })
 }
 

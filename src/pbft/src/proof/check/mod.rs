@@ -11,7 +11,7 @@ use std::sync::Arc;
 use consensusctl_core::{Message as _, NodeId, Refused};
 
 use super::certificate::{check_pre_prepare, check_slot, require};
-use super::configuration::{Generation, Generations};
+use super::configuration::{ConfigurationChain, VerifiedConfiguration};
 use crate::client::{MAX_COMMANDS, REQUEST_BYTES};
 use crate::evidence::{Evidence, SignedStatement, UNKNOWN_MEMBERS};
 use crate::message::{
@@ -23,7 +23,7 @@ use crate::options::Options;
 /// Checks messages, for replicas and clients. Can be used from any thread. All clones know the same generations of members.
 #[derive(Clone, Debug)]
 pub struct Checker {
-    generations: Generations,
+    configurations: ConfigurationChain,
     options: Options,
 }
 
@@ -48,13 +48,13 @@ impl From<&'static str> for Unaccepted {
 
 impl Checker {
     /// A checker for a member or client of the cluster.
-    pub(crate) fn new(generations: Generations, options: &Options) -> Self {
-        Self { generations, options: options.clone() }
+    pub(crate) fn new(configurations: ConfigurationChain, options: &Options) -> Self {
+        Self { configurations, options: options.clone() }
     }
 
     /// The members over time.
-    pub(crate) fn generations(&self) -> &Generations {
-        &self.generations
+    pub(crate) fn configurations(&self) -> &ConfigurationChain {
+        &self.configurations
     }
 
     /// Checks a message from `from`: a member, or a client that sends a request of its own or disputes a reply. A message
@@ -79,14 +79,15 @@ impl Checker {
         let proves_itself = matches!(message, Message::Members(_) | Message::Successors(_));
         // One liar may have been a quorum of the members before the trusted checkpoint, so nothing is checked against them. This
         // cannot be left to the replica, which may know later members by the time it gets the message. Clients judge replies.
-        let is_behind = || self.generations.latest().configuration.index < self.generations.trusted().index;
+        let is_behind =
+            || self.configurations.latest().configuration.index < self.configurations.trusted().index;
         if !proves_itself && !matches!(message, Message::Reply(_)) && is_behind() {
             return Err(Unaccepted::Later);
         }
-        if proves_itself || self.generations.has_member(from) {
+        if proves_itself || self.configurations.has_member(from) {
             return Ok(());
         }
-        if !self.generations.latest().verifier.knows(from) {
+        if !self.configurations.latest().verifier.knows(from) {
             // Whoever is neither a member nor a client is not let in, so it must be a new member.
             return Err(Unaccepted::Later);
         }
@@ -101,11 +102,11 @@ impl Checker {
     }
 
     /// The members whose view this is.
-    fn of_view(&self, view: View) -> Result<Arc<Generation>, Unaccepted> {
+    fn of_view(&self, view: View) -> Result<Arc<VerifiedConfiguration>, Unaccepted> {
         require(view.0 < NUMBERS_END, "its view is too high")?;
-        match self.generations.of_view(view) {
+        match self.configurations.of_view(view) {
             Some(members) => Ok(members),
-            None if view.generation() > self.generations.latest().after() => Err(Unaccepted::Later),
+            None if view.config_index() > self.configurations.latest().after() => Err(Unaccepted::Later),
             None => Err(Unaccepted::Refused("no members ever had its view")),
         }
     }
@@ -113,7 +114,7 @@ impl Checker {
     fn check_content(&self, from: NodeId, message: &Message) -> Result<(), Unaccepted> {
         match message {
             Message::Request(request) => {
-                let members = self.generations.latest();
+                let members = self.configurations.latest();
                 if !members.verifier.knows(request.body.client) {
                     return Err(Unaccepted::Later); // It may be that of a new member.
                 }
@@ -132,14 +133,14 @@ impl Checker {
             }
             Message::Checkpoint(checkpoint) => {
                 check_slot(checkpoint.body.sequence)?;
-                let members = self.generations.of_slot(checkpoint.body.sequence);
+                let members = self.configurations.of_slot(checkpoint.body.sequence);
                 let verdict = check_checkpoint(checkpoint, &members);
                 self.unless_later(verdict, &checkpoint.body, &members)?;
             }
             Message::Stable(stable) => {
                 let first = stable.checkpoints.first().ok_or("a proof does not have Q CHECKPOINTs")?.body;
                 check_slot(first.sequence)?;
-                let members = self.generations.of_slot(first.sequence);
+                let members = self.configurations.of_slot(first.sequence);
                 self.unless_later(check_stable(stable, &members), &first, &members)?;
             }
             Message::ViewChange(view_change) => {
@@ -168,7 +169,7 @@ impl Checker {
             },
             Message::FetchMembers(_) => {}
             Message::Members(successors) | Message::Successors(successors) => {
-                self.generations.check_chain(successors)?;
+                self.configurations.check_chain(successors)?;
             }
         }
         Ok(())
@@ -179,9 +180,9 @@ impl Checker {
         &self,
         verdict: Result<(), &'static str>,
         checkpoint: &Checkpoint,
-        members: &Generation,
+        members: &VerifiedConfiguration,
     ) -> Result<(), Unaccepted> {
-        let is_latest = members.after() == self.generations.latest().after();
+        let is_latest = members.after() == self.configurations.latest().after();
         match verdict {
             Err(_) if is_latest && checkpoint.configuration != members.digest => Err(Unaccepted::Later),
             verdict => Ok(verdict?),
@@ -190,10 +191,14 @@ impl Checker {
 
     /// Checks that the evidence convicts a replica.
     fn proves(&self, evidence: &Evidence) -> Result<(), &'static str> {
-        evidence.judge(&self.generations).map(drop)
+        evidence.judge(&self.configurations).map(drop)
     }
 
-    fn check_request(&self, request: &Signed<Request>, members: &Generation) -> Result<(), &'static str> {
+    fn check_request(
+        &self,
+        request: &Signed<Request>,
+        members: &VerifiedConfiguration,
+    ) -> Result<(), &'static str> {
         let Request { client, commands, .. } = &request.body;
         require(members.verifier.knows(*client), "its client is unknown")?;
         require(!commands.is_empty(), "a request has no commands")?;
@@ -207,7 +212,7 @@ impl Checker {
         check_signature_once(request, members)
     }
 
-    fn check_batch(&self, batch: &Batch, members: &Generation) -> Result<(), &'static str> {
+    fn check_batch(&self, batch: &Batch, members: &VerifiedConfiguration) -> Result<(), &'static str> {
         let bytes: usize = batch.0.iter().map(|request| request.body.command_bytes()).sum();
         let fits =
             batch.commands() <= self.options.max_batch_requests && bytes <= self.options.max_batch_bytes;
@@ -217,9 +222,9 @@ impl Checker {
 
     /// Checks a batch that was requested. If the members have changed since, it may be void, but its sender is not to blame.
     fn check_fetched(&self, sequence: Sequence, batch: &Batch) -> Result<(), Unaccepted> {
-        let members = self.generations.of_slot(sequence);
+        let members = self.configurations.of_slot(sequence);
         self.check_batch(batch, &members).map_err(|why| {
-            let former = || self.generations.of_slot(members.after());
+            let former = || self.configurations.of_slot(members.after());
             let was_valid = members.after() > Sequence::ZERO && self.check_batch(batch, &former()).is_ok();
             if was_valid { Unaccepted::Later } else { why.into() }
         })
@@ -230,7 +235,7 @@ impl Checker {
         &self,
         pre_prepare: &Signed<PrePrepare>,
         batch: &Batch,
-        members: &Generation,
+        members: &VerifiedConfiguration,
     ) -> Result<(), &'static str> {
         check_pre_prepare(&members.quorum, &pre_prepare.body)?;
         check_signature_once(pre_prepare, members)?;
@@ -240,19 +245,25 @@ impl Checker {
     }
 }
 
-fn check_signature<T: Statement>(signed: &Signed<T>, members: &Generation) -> Result<(), &'static str> {
+fn check_signature<T: Statement>(
+    signed: &Signed<T>,
+    members: &VerifiedConfiguration,
+) -> Result<(), &'static str> {
     require(members.verifier.verify(signed), FORGED)
 }
 
-fn check_signature_once<T: Statement>(signed: &Signed<T>, members: &Generation) -> Result<(), &'static str> {
+fn check_signature_once<T: Statement>(
+    signed: &Signed<T>,
+    members: &VerifiedConfiguration,
+) -> Result<(), &'static str> {
     require(members.verifier.verify_once(signed), FORGED)
 }
 
-fn check_member(replica: NodeId, members: &Generation) -> Result<(), &'static str> {
+fn check_member(replica: NodeId, members: &VerifiedConfiguration) -> Result<(), &'static str> {
     require(members.quorum.contains(replica), "its signer is not a member")
 }
 
-fn check_prepare(prepare: &Signed<Prepare>, members: &Generation) -> Result<(), &'static str> {
+fn check_prepare(prepare: &Signed<Prepare>, members: &VerifiedConfiguration) -> Result<(), &'static str> {
     let Prepare { view, sequence, replica, .. } = prepare.body;
     check_member(replica, members)?;
     check_slot(sequence)?;
@@ -260,18 +271,21 @@ fn check_prepare(prepare: &Signed<Prepare>, members: &Generation) -> Result<(), 
     check_signature_once(prepare, members)
 }
 
-fn check_commit(commit: &Signed<Commit>, members: &Generation) -> Result<(), &'static str> {
+fn check_commit(commit: &Signed<Commit>, members: &VerifiedConfiguration) -> Result<(), &'static str> {
     check_member(commit.body.replica, members)?;
     check_slot(commit.body.sequence)?;
     check_signature(commit, members)
 }
 
-fn check_checkpoint(checkpoint: &Signed<Checkpoint>, members: &Generation) -> Result<(), &'static str> {
+fn check_checkpoint(
+    checkpoint: &Signed<Checkpoint>,
+    members: &VerifiedConfiguration,
+) -> Result<(), &'static str> {
     check_member(checkpoint.body.replica, members)?;
     check_signature_once(checkpoint, members)
 }
 
-fn check_reply(reply: &Signed<Reply>, members: &Generation) -> Result<(), &'static str> {
+fn check_reply(reply: &Signed<Reply>, members: &VerifiedConfiguration) -> Result<(), &'static str> {
     let Reply { results, replica, .. } = &reply.body;
     check_member(*replica, members)?;
     require(
@@ -285,14 +299,18 @@ fn check_reply(reply: &Signed<Reply>, members: &Generation) -> Result<(), &'stat
 }
 
 /// Checks a proof of a stable checkpoint.
-fn check_stable(stable: &Stable, members: &Generation) -> Result<(), &'static str> {
+fn check_stable(stable: &Stable, members: &VerifiedConfiguration) -> Result<(), &'static str> {
     stable.check(&members.quorum)?;
     require(stable.verify(&members.verifier), FORGED)
 }
 
 /// Checks a STATUS. It must come from its signer: one that was passed on would be answered to the wrong replica. Learners
 /// send it, too.
-fn check_status(from: NodeId, status: &Signed<Status>, members: &Generation) -> Result<(), &'static str> {
+fn check_status(
+    from: NodeId,
+    status: &Signed<Status>,
+    members: &VerifiedConfiguration,
+) -> Result<(), &'static str> {
     let Status { stable, committed, fetching, replica, .. } = status.body;
     require(replica == from, "a STATUS is not from its sender")?;
     require(

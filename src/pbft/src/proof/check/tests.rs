@@ -9,7 +9,7 @@ use crate::testing::{CLIENT, Signers};
 
 fn checker(signers: &Signers) -> Checker {
     let options = Options { max_batch_requests: 4, max_batch_bytes: 20, window: 16, ..Options::default() };
-    Checker::new(signers.generations(), &options)
+    Checker::new(signers.configurations(), &options)
 }
 
 fn verdict(from: u64, message: Message) -> Result<(), &'static str> {
@@ -258,7 +258,7 @@ fn only_the_new_signatures_of_a_new_view_are_checked() {
     let fresh = checker(&signers);
     assert!(fresh.check(NodeId(2), new_view.clone()).is_ok());
     assert_eq!(
-        fresh.generations().latest().verifier.checks(),
+        fresh.configurations().latest().verifier.checks(),
         seen + new,
         "each signature is checked once, however often it occurs"
     );
@@ -267,7 +267,7 @@ fn only_the_new_signatures_of_a_new_view_are_checked() {
     for change in changes {
         assert!(checker.check(NodeId(4), Message::ViewChange(change)).is_ok());
     }
-    assert_eq!(checker.generations().latest().verifier.checks(), seen);
+    assert_eq!(checker.configurations().latest().verifier.checks(), seen);
     assert!(checker.clone().check(NodeId(2), new_view).is_ok());
-    assert_eq!(checker.generations().latest().verifier.checks(), seen + new);
+    assert_eq!(checker.configurations().latest().verifier.checks(), seen + new);
 }

@@ -1,4 +1,4 @@
-//! [`Generations`]: the members over time, and how one generation proves the next.
+//! [`ConfigurationChain`]: the members over time, and how one generation proves the next.
 //!
 //! A change of the members ends a *generation* and begins the next one: with other members, keys and views. The old
 //! members prove it. The CHECKPOINT of the last slot of a generation names the new configuration, and Q old members sign
@@ -21,7 +21,7 @@ use sha2::{Digest as _, Sha256};
 use super::certificate::require;
 use super::quorum::Quorum;
 use super::signing::Verifier;
-use crate::message::{Batch, Sequence, Stable, Succession, View};
+use crate::message::{Batch, ConfigurationCertificate, Sequence, Stable, View};
 
 /// The prefix of the digest of a configuration.
 const CONFIGURATION_DOMAIN: &[u8] = b"consensusctl pbft configuration 1";
@@ -31,7 +31,7 @@ const HISTORY_DOMAIN: &[u8] = b"consensusctl pbft history 1";
 
 /// The members of a period, and what it takes to check their statements.
 #[derive(Debug)]
-pub(crate) struct Generation {
+pub(crate) struct VerifiedConfiguration {
     /// All members: those that vote, and learners.
     pub(crate) configuration: Arc<Configuration>,
     /// The members that vote.
@@ -46,7 +46,7 @@ pub(crate) struct Generation {
     history: Digest,
 }
 
-impl Generation {
+impl VerifiedConfiguration {
     /// `earlier` is the history of the generation before it.
     fn new(configuration: Configuration, verifier: Verifier, start: Option<Stable>, earlier: Digest) -> Self {
         let voters: Vec<_> =
@@ -72,8 +72,8 @@ impl Generation {
     }
 
     /// Checks that this generation has named `next` as its successor.
-    pub(crate) fn proves(&self, next: &Succession) -> Result<(), &'static str> {
-        let Succession { configuration, stable } = next;
+    pub(crate) fn proves(&self, next: &ConfigurationCertificate) -> Result<(), &'static str> {
+        let ConfigurationCertificate { configuration, stable } = next;
         require(configuration.index > self.configuration.index, "the generation is known")?;
         let follows = [Index::ZERO, self.configuration.index].contains(&configuration.previous);
         require(follows, "a generation before it is missing")?;
@@ -117,21 +117,21 @@ pub(crate) fn digest_of(configuration: &Configuration) -> Digest {
 
 /// All generations that a replica or client knows, in order. Cheap to clone. All clones know the same ones.
 #[derive(Clone, Debug)]
-pub(crate) struct Generations {
+pub(crate) struct ConfigurationChain {
     cluster_id: u64,
     /// The keys that the cluster started with.
     keys: Keys,
     /// Never empty. Locked only for a look-up, and to add one.
-    known: Arc<RwLock<Vec<Arc<Generation>>>>,
+    known: Arc<RwLock<Vec<Arc<VerifiedConfiguration>>>>,
     /// The checkpoint that was given. The newest generation may be later.
     trusted: Arc<RwLock<TrustedCheckpoint>>,
 }
 
-impl Generations {
+impl ConfigurationChain {
     /// Starts with the founding members, and with the checkpoint of their keys.
     pub(crate) fn new(cluster_id: u64, bootstrap: Configuration, keys: Keys) -> Self {
         let verifier = Verifier::new(cluster_id, keys.clone());
-        let bootstrap = Arc::new(Generation::new(bootstrap, verifier, None, Digest::default()));
+        let bootstrap = Arc::new(VerifiedConfiguration::new(bootstrap, verifier, None, Digest::default()));
         let trusted = Arc::new(RwLock::new(keys.checkpoint()));
         Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![bootstrap])), trusted }
     }
@@ -140,20 +140,20 @@ impl Generations {
     /// a predecessor that is strong enough. They may end before the checkpoint, as those in an old backup do.
     pub(crate) fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
         let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
-        let generations = Self::new(trusted.cluster_id, bootstrap, trusted.keys.clone());
-        let TrustedCheckpoint { index: trusted_index, min_faults, .. } = generations.trusted();
+        let configurations = Self::new(trusted.cluster_id, bootstrap, trusted.keys.clone());
+        let TrustedCheckpoint { index: trusted_index, min_faults, .. } = configurations.trusted();
         let (mut reader, mut weak_link) = (Reader::new(later.clone()), None);
         while reader.remaining() > 0 {
-            let next = Succession::decode(&mut reader).map_err(|error| error.to_string())?;
-            let before = generations.latest();
+            let next = ConfigurationCertificate::decode(&mut reader).map_err(|error| error.to_string())?;
+            let before = configurations.latest();
             if before.quorum.f() < min_faults {
                 weak_link = weak_link.or(Some(before.configuration.index));
             }
-            if generations.check_and_add(next)?.configuration.index == trusted_index {
+            if configurations.check_and_add(next)?.configuration.index == trusted_index {
                 weak_link = None;
             }
         }
-        weak_link.map_or(Ok(generations), |index| Err(Distrust::TooWeak { index, min_faults }.to_string()))
+        weak_link.map_or(Ok(configurations), |index| Err(Distrust::TooWeak { index, min_faults }.to_string()))
     }
 
     /// The checkpoint that was given.
@@ -162,7 +162,7 @@ impl Generations {
     }
 
     /// Whether that checkpoint lets these members speak for the cluster.
-    pub(crate) fn admits(&self, members: &Generation) -> bool {
+    pub(crate) fn admits(&self, members: &VerifiedConfiguration) -> bool {
         self.trusted().admits(&members.checkpoint()).is_ok()
     }
 
@@ -171,29 +171,29 @@ impl Generations {
         *self.trusted.write().unwrap_or_else(PoisonError::into_inner) = checkpoint;
     }
 
-    fn find(&self, wanted: impl Fn(&Generation) -> bool) -> Option<Arc<Generation>> {
+    fn find(&self, wanted: impl Fn(&VerifiedConfiguration) -> bool) -> Option<Arc<VerifiedConfiguration>> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        known.iter().rev().find(|generation| wanted(generation)).cloned()
+        known.iter().rev().find(|verified| wanted(verified)).cloned()
     }
 
     /// The newest one.
-    pub(crate) fn latest(&self) -> Arc<Generation> {
+    pub(crate) fn latest(&self) -> Arc<VerifiedConfiguration> {
         self.find(|_| true).expect("the founding members are always known")
     }
 
     /// The one with this view. `None` if it is not known yet, or does not exist.
-    pub(crate) fn of_view(&self, view: View) -> Option<Arc<Generation>> {
-        self.find(|generation| generation.after() == view.generation())
+    pub(crate) fn of_view(&self, view: View) -> Option<Arc<VerifiedConfiguration>> {
+        self.find(|verified| verified.after() == view.config_index())
     }
 
     /// The one that orders this slot, as far as it is known.
-    pub(crate) fn of_slot(&self, sequence: Sequence) -> Arc<Generation> {
-        self.find(|generation| generation.after() < sequence).unwrap_or_else(|| self.latest())
+    pub(crate) fn of_slot(&self, sequence: Sequence) -> Arc<VerifiedConfiguration> {
+        self.find(|verified| verified.after() < sequence).unwrap_or_else(|| self.latest())
     }
 
     /// The one that begins after this slot.
-    pub(crate) fn beginning_after(&self, sequence: Sequence) -> Option<Arc<Generation>> {
-        self.find(|generation| generation.after() == sequence)
+    pub(crate) fn beginning_after(&self, sequence: Sequence) -> Option<Arc<VerifiedConfiguration>> {
+        self.find(|verified| verified.after() == sequence)
     }
 
     /// The configuration in the state after this slot.
@@ -203,7 +203,7 @@ impl Generations {
 
     /// Whether a replica is or was a member, with or without a vote.
     pub(crate) fn has_member(&self, id: NodeId) -> bool {
-        self.find(|generation| generation.configuration.get(id).is_some()).is_some()
+        self.find(|verified| verified.configuration.get(id).is_some()).is_some()
     }
 
     /// The same generations, to which others can be added without effect on these.
@@ -215,14 +215,14 @@ impl Generations {
     }
 
     /// The generations that begin after a later slot than this one, with their proofs.
-    pub(crate) fn later_than(&self, sequence: Sequence) -> Vec<Succession> {
+    pub(crate) fn later_than(&self, sequence: Sequence) -> Vec<ConfigurationCertificate> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        let later = known.iter().filter(|generation| generation.after() > sequence);
-        let succession = |generation: &Arc<Generation>| Succession {
-            configuration: Configuration::clone(&generation.configuration),
-            stable: generation.start.clone().unwrap_or_default(),
+        let later = known.iter().filter(|verified| verified.after() > sequence);
+        let certificate = |verified: &Arc<VerifiedConfiguration>| ConfigurationCertificate {
+            configuration: Configuration::clone(&verified.configuration),
+            stable: verified.start.clone().unwrap_or_default(),
         };
-        later.map(succession).collect()
+        later.map(certificate).collect()
     }
 
     /// All generations but the first, with their proofs, for [`proven`](Self::proven). Empty if there are none.
@@ -232,18 +232,24 @@ impl Generations {
 
     /// Checks that each generation in the list is proved by the one before it, and that the list leads through the trusted
     /// checkpoint. Returns those that are not known yet, without adding them.
-    pub(crate) fn check_chain(&self, chain: &[Succession]) -> Result<Vec<Arc<Generation>>, &'static str> {
+    pub(crate) fn check_chain(
+        &self,
+        chain: &[ConfigurationCertificate],
+    ) -> Result<Vec<Arc<VerifiedConfiguration>>, &'static str> {
         let apart = self.detached();
         let known = apart.latest().configuration.index;
         let new = chain.iter().filter(|next| next.configuration.index > known);
         let new: Vec<_> = new.map(|next| apart.check_and_add(next.clone())).collect::<Result<_, _>>()?;
-        let reaches = |last: &Arc<Generation>| last.configuration.index >= apart.trusted().index;
+        let reaches = |last: &Arc<VerifiedConfiguration>| last.configuration.index >= apart.trusted().index;
         require(new.last().is_none_or(reaches), "the generations end before the trusted checkpoint")?;
         Ok(new)
     }
 
     /// Adds the next generation if the newest one proves it. After an error, these generations must not be used.
-    fn check_and_add(&self, next: Succession) -> Result<Arc<Generation>, &'static str> {
+    fn check_and_add(
+        &self,
+        next: ConfigurationCertificate,
+    ) -> Result<Arc<VerifiedConfiguration>, &'static str> {
         let (before, trusted) = (self.latest(), self.trusted());
         before.proves(&next)?;
         let added = self.add(next);
@@ -257,26 +263,30 @@ impl Generations {
     }
 
     /// Adds the next generation, which must have been checked.
-    pub(crate) fn add(&self, next: Succession) -> Arc<Generation> {
-        let Succession { configuration, stable } = next;
-        let bootstrap = self.find(|generation| generation.after() == Sequence::ZERO);
+    pub(crate) fn add(&self, next: ConfigurationCertificate) -> Arc<VerifiedConfiguration> {
+        let ConfigurationCertificate { configuration, stable } = next;
+        let bootstrap = self.find(|verified| verified.after() == Sequence::ZERO);
         let bootstrap =
             bootstrap.iter().flat_map(|bootstrap| bootstrap.configuration.ids()).map(|id| (id, None));
         let members = configuration.members().map(|(id, member)| (id, member.key));
         let changes = bootstrap.chain(members).chain(configuration.keys.clone()).collect();
         let verifier = Verifier::new(self.cluster_id, self.keys.with(&changes));
-        let generation =
-            Arc::new(Generation::new(configuration, verifier, Some(stable), self.latest().history));
+        let verified = Arc::new(VerifiedConfiguration::new(
+            configuration,
+            verifier,
+            Some(stable),
+            self.latest().history,
+        ));
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let before = known.last().map_or(Sequence::ZERO, |latest| latest.after());
-        assert!(before < generation.after(), "generations are added in order");
-        known.push(Arc::clone(&generation));
-        generation
+        assert!(before < verified.after(), "generations are added in order");
+        known.push(Arc::clone(&verified));
+        verified
     }
 }
 
 /// Membership changes in the order.
-impl Generations {
+impl ConfigurationChain {
     /// The configuration that begins after a slot with this batch, if the members change there.
     pub(crate) fn configuration_after(
         &self,
@@ -286,36 +296,36 @@ impl Generations {
         if let Some(known) = self.beginning_after(sequence) {
             return Some(Arc::clone(&known.configuration));
         }
-        let present = self.latest();
-        let is_last = sequence > present.after();
+        let current = self.latest();
+        let is_last = sequence > current.after();
         let mut commands = batch.0.iter().flat_map(|request| &request.body.commands).filter(|_| is_last);
         let change = commands.find_map(|(_, command)| {
             MembershipChange::in_command(command).filter(|change| self.accepts(change))
         })?;
-        Some(Arc::new(present.configuration.after(&change, Index(sequence.0))))
+        Some(Arc::new(current.configuration.after(&change, Index(sequence.0))))
     }
 
     /// Whether the present members are changed by this. Each replica comes to the same result.
     fn accepts(&self, change: &MembershipChange) -> bool {
-        let present = self.latest();
-        let operator = present.verifier.key(NodeId::OPERATOR);
-        change.base == present.configuration.index
-            && change.members.values().any(|seat| seat.votes)
-            && change.members.values().all(|seat| seat.key.is_some())
-            && !present.configuration.would_reuse_id(change)
+        let current = self.latest();
+        let operator = current.verifier.key(NodeId::OPERATOR);
+        change.base == current.configuration.index
+            && change.members.values().any(|spec| spec.votes)
+            && change.members.values().all(|spec| spec.key.is_some())
+            && !current.configuration.would_reuse_id(change)
             && change.keys.keys().all(|id| *id >= NodeId::FIRST_CLIENT)
             && change.keys.get(&NodeId::OPERATOR) != Some(&None)
             // The next members may need the data that these have.
-            && present.quorum.members().iter().all(|id| change.members.contains_key(id))
+            && current.quorum.members().iter().all(|id| change.members.contains_key(id))
             && operator.is_some_and(|operator| change.is_signed(self.cluster_id, operator))
     }
 }
 
-/// Encodes generations with their proofs, for [`Generations::proven`].
-pub(crate) fn encode_chain(chain: &[Succession]) -> Bytes {
+/// Encodes generations with their proofs, for [`ConfigurationChain::proven`].
+pub(crate) fn encode_chain(chain: &[ConfigurationCertificate]) -> Bytes {
     let mut buf = BytesMut::new();
-    for succession in chain {
-        succession.encode(&mut buf);
+    for certificate in chain {
+        certificate.encode(&mut buf);
     }
     buf.freeze()
 }

@@ -11,62 +11,62 @@ const FIRST: [u64; 4] = [1, 2, 3, 4];
 const SECOND: [u64; 4] = [2, 3, 4, 5];
 const THIRD: [u64; 4] = [3, 4, 5, 6];
 
-fn founded(signers: &Signers) -> Generations {
+fn founded(signers: &Signers) -> ConfigurationChain {
     let bootstrap = Configuration::without_addresses(FIRST.map(NodeId));
-    Generations::new(CLUSTER, bootstrap, Keys::public_only(signers.public.clone()))
+    ConfigurationChain::new(CLUSTER, bootstrap, Keys::public_only(signers.public.clone()))
 }
 
 #[test]
 fn only_a_quorum_of_the_latest_members_can_name_the_next_ones() {
     let signers = Signers::new(6);
-    let generations = founded(&signers);
-    let second = signers.succession([1, 2, 3], &SECOND, Sequence(8));
+    let configurations = founded(&signers);
+    let second = signers.config_certificate([1, 2, 3], &SECOND, Sequence(8));
     assert!(
-        generations.latest().proves(&signers.succession([2, 3, 5], &SECOND, Sequence(8))).is_err(),
+        configurations.latest().proves(&signers.config_certificate([2, 3, 5], &SECOND, Sequence(8))).is_err(),
         "node 5 is no member yet"
     );
-    let other = signers.succession([1, 2, 3], &THIRD, Sequence(8));
-    let mixed = Succession { configuration: other.configuration, ..second.clone() };
-    assert!(generations.latest().proves(&mixed).is_err(), "the proof names other members");
-    generations.latest().proves(&second).unwrap();
-    generations.add(second.clone());
-    assert!(generations.latest().proves(&second).is_err(), "it is known");
+    let other = signers.config_certificate([1, 2, 3], &THIRD, Sequence(8));
+    let mixed = ConfigurationCertificate { configuration: other.configuration, ..second.clone() };
+    assert!(configurations.latest().proves(&mixed).is_err(), "the proof names other members");
+    configurations.latest().proves(&second).unwrap();
+    configurations.add(second.clone());
+    assert!(configurations.latest().proves(&second).is_err(), "it is known");
     assert!(
-        generations.latest().proves(&signers.succession([1, 2, 3], &THIRD, Sequence(20))).is_err(),
+        configurations.latest().proves(&signers.config_certificate([1, 2, 3], &THIRD, Sequence(20))).is_err(),
         "node 1 has left"
     );
-    generations.latest().proves(&signers.succession([2, 3, 5], &THIRD, Sequence(20))).unwrap();
+    configurations.latest().proves(&signers.config_certificate([2, 3, 5], &THIRD, Sequence(20))).unwrap();
 }
 
 #[test]
 fn each_slot_and_view_has_its_own_members_and_keys() {
     let signers = Signers::new(6);
-    let generations = founded(&signers);
-    generations.add(signers.succession([1, 2, 3], &SECOND, Sequence(8)));
-    let members = |generation: Arc<Generation>| generation.quorum.members().to_vec();
-    assert_eq!(members(generations.of_slot(Sequence(8))), FIRST.map(NodeId));
-    assert_eq!(members(generations.of_slot(Sequence(9))), SECOND.map(NodeId));
-    assert_eq!(members(generations.of_view(View(3)).unwrap()), FIRST.map(NodeId));
-    assert_eq!(members(generations.of_view(View::first_after(Sequence(8))).unwrap()), SECOND.map(NodeId));
-    assert!(generations.of_view(View::first_after(Sequence(9))).is_none());
-    assert!(generations.latest().verifier.key(NodeId(1)).is_none(), "the key of a former member is void");
+    let configurations = founded(&signers);
+    configurations.add(signers.config_certificate([1, 2, 3], &SECOND, Sequence(8)));
+    let members = |config_index: Arc<VerifiedConfiguration>| config_index.quorum.members().to_vec();
+    assert_eq!(members(configurations.of_slot(Sequence(8))), FIRST.map(NodeId));
+    assert_eq!(members(configurations.of_slot(Sequence(9))), SECOND.map(NodeId));
+    assert_eq!(members(configurations.of_view(View(3)).unwrap()), FIRST.map(NodeId));
+    assert_eq!(members(configurations.of_view(View::first_after(Sequence(8))).unwrap()), SECOND.map(NodeId));
+    assert!(configurations.of_view(View::first_after(Sequence(9))).is_none());
+    assert!(configurations.latest().verifier.key(NodeId(1)).is_none(), "the key of a former member is void");
 }
 
 #[test]
 fn all_changes_can_be_learnt_from_a_stranger_who_cannot_change_a_bit_of_them() {
     let signers = Signers::new(6);
-    let generations = founded(&signers);
-    generations.add(signers.succession([1, 2, 3], &SECOND, Sequence(8)));
-    generations.add(signers.succession([2, 3, 5], &THIRD, Sequence(20)));
-    let bytes = generations.to_bytes();
+    let configurations = founded(&signers);
+    configurations.add(signers.config_certificate([1, 2, 3], &SECOND, Sequence(8)));
+    configurations.add(signers.config_certificate([2, 3, 5], &THIRD, Sequence(20)));
+    let bytes = configurations.to_bytes();
     let trusted = trusting(&signers, TrustedCheckpoint::default());
-    let learnt = Generations::proven(&trusted, &bytes).unwrap();
+    let learnt = ConfigurationChain::proven(&trusted, &bytes).unwrap();
     assert_eq!(learnt.to_bytes(), bytes);
     assert_eq!(learnt.latest().quorum.members(), THIRD.map(NodeId));
     for bit in 0..bytes.len() * 8 {
         let mut changed = bytes.to_vec();
         changed[bit / 8] ^= 1 << (bit % 8);
-        assert!(Generations::proven(&trusted, &changed.into()).is_err(), "bit {bit}");
+        assert!(ConfigurationChain::proven(&trusted, &changed.into()).is_err(), "bit {bit}");
     }
 }
 
@@ -78,23 +78,23 @@ fn trusting(signers: &Signers, checkpoint: TrustedCheckpoint) -> TrustedCluster 
 #[test]
 fn a_replica_that_once_was_the_only_voter_proves_nothing_but_the_checkpoint() {
     let signers = Signers::new(6);
-    let alone = signers.succession([1, 2, 3], &[1], Sequence(8));
-    let genuine = [alone.clone(), signers.succession([1], &SECOND, Sequence(20))];
-    let proven = |chain: &[Succession], checkpoint| {
-        Generations::proven(&trusting(&signers, checkpoint), &encode_chain(chain))
+    let alone = signers.config_certificate([1, 2, 3], &[1], Sequence(8));
+    let genuine = [alone.clone(), signers.config_certificate([1], &SECOND, Sequence(20))];
+    let proven = |chain: &[ConfigurationCertificate], checkpoint| {
+        ConfigurationChain::proven(&trusting(&signers, checkpoint), &encode_chain(chain))
     };
     let checkpoint = proven(&genuine, TrustedCheckpoint::default()).unwrap().latest().checkpoint();
     assert_eq!((checkpoint.index, checkpoint.min_faults), (Index(20), 1));
-    let joiner = signers.generations();
-    let joiner = Generations::new(
+    let joiner = signers.configurations();
+    let joiner = ConfigurationChain::new(
         CLUSTER,
         Configuration::without_addresses(FIRST.map(NodeId)),
         joiner.keys.trusting(checkpoint),
     );
     assert!(proven(&genuine, checkpoint).is_ok() && joiner.check_chain(&genuine).is_ok());
 
-    let forged = |sequence| vec![alone.clone(), signers.succession([1], &THIRD, Sequence(sequence))];
-    let detour = vec![alone.clone(), signers.succession([1], &[1], Sequence(9)), genuine[1].clone()];
+    let forged = |sequence| vec![alone.clone(), signers.config_certificate([1], &THIRD, Sequence(sequence))];
+    let detour = vec![alone.clone(), signers.config_certificate([1], &[1], Sequence(9)), genuine[1].clone()];
     for chain in [forged(19), forged(20), forged(21), detour] {
         assert!(proven(&chain, checkpoint).is_err() && joiner.check_chain(&chain).is_err(), "{chain:?}");
     }
@@ -106,9 +106,9 @@ fn a_replica_that_once_was_the_only_voter_proves_nothing_but_the_checkpoint() {
 #[test]
 fn a_replica_that_joins_takes_nothing_but_the_chain_from_members_before_its_checkpoint() {
     let alone = Signers::new(1);
-    let grown = Signers::new(4).succession([1], &FIRST, Sequence(8));
-    let joiner = alone.generations();
-    joiner.trust(alone.generations().add(grown.clone()).checkpoint());
+    let grown = Signers::new(4).config_certificate([1], &FIRST, Sequence(8));
+    let joiner = alone.configurations();
+    joiner.trust(alone.configurations().add(grown.clone()).checkpoint());
     let checker = Checker::new(joiner.clone(), &Options::default());
     let check = |message| checker.check(NodeId(1), message).unwrap();
 

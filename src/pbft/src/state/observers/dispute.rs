@@ -17,11 +17,11 @@ const MAX_CLAIMS: usize = 1024;
 
 /// The disputed results that have not been compared with the store yet.
 #[derive(Debug, Default)]
-pub(crate) struct Disputes(Vec<Claim>);
+pub(crate) struct Disputes(Vec<DisputedResult>);
 
 /// A result, as a replica reported it.
 #[derive(Debug)]
-struct Claim {
+struct DisputedResult {
     replica: NodeId,
     id: RequestId,
     result: Digest,
@@ -34,7 +34,7 @@ impl Disputes {
         let room = MAX_CLAIMS - self.0.len();
         let claims = results.iter().filter_map(|(counter, result)| {
             let id = RequestId { origin: *origin, incarnation: *incarnation, counter: *counter };
-            Some(Claim { replica: *replica, id, result: result_digest(result.answer()?) })
+            Some(DisputedResult { replica: *replica, id, result: result_digest(result.answer()?) })
         });
         let before = self.0.len();
         self.0.extend(claims.take(room));
@@ -47,7 +47,7 @@ impl Disputes {
         if self.0.is_empty() {
             return Vec::new();
         }
-        let settled: Vec<Claim> = self.0.extract_if(.., |claim| claim.id == id).collect();
+        let settled: Vec<DisputedResult> = self.0.extract_if(.., |claim| claim.id == id).collect();
         let Some(correct) = executed.map(result_digest) else { return Vec::new() };
         settled.iter().filter(|claim| claim.result != correct).map(|claim| claim.replica).collect()
     }

@@ -10,11 +10,11 @@ use crate::state::context::{Context, Out};
 /// The batches that are being fetched: at most one per slot of the window.
 #[derive(Debug, Default)]
 pub(super) struct Fetches {
-    wanted: BTreeMap<Sequence, Wanted>,
+    wanted: BTreeMap<Sequence, PendingFetch>,
 }
 
 #[derive(Debug)]
-struct Wanted {
+struct PendingFetch {
     digest: Digest,
     /// The replica that was asked last, and when.
     asked: NodeId,
@@ -36,7 +36,7 @@ impl Fetches {
         if known || asked == ctx.id {
             return;
         }
-        self.wanted.insert(sequence, Wanted { digest, asked, at: ctx.now });
+        self.wanted.insert(sequence, PendingFetch { digest, asked, at: ctx.now });
         // While the disk is behind, the batch could not be written. The timer requests it once the disk has caught up.
         if !ctx.disk.is_behind() {
             ctx.send(asked, Message::FetchBatch(FetchBatch { sequence, digest }), Lsn::ZERO, out);

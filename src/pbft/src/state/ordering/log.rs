@@ -7,7 +7,7 @@ use consensusctl_core::{Digest, Lsn, NodeId};
 use super::fetch::Fetches;
 use super::slot::{Accepted, Slot};
 use crate::message::{Batch, NewView, Prepared, Sequence, View};
-use crate::state::context::{Context, Out, Position, Vote};
+use crate::state::context::{Context, Out, OwnVote, Position};
 
 /// The maximum size in bytes of the batches kept below the second-to-last stable checkpoint, for replicas that are
 /// fetching the state before these batches or are executing them. A replica for which this is not enough fetches a
@@ -105,7 +105,7 @@ impl Ordering {
 
     /// The members have changed after this slot. What the former ones have ordered above it is void. Returns the batches that
     /// this replica had accepted there.
-    pub(crate) fn begin_generation(&mut self, after: Sequence) -> Vec<Batch> {
+    pub(crate) fn reconfigure(&mut self, after: Sequence) -> Vec<Batch> {
         let void = self.slots.split_off(&after.next());
         self.proposed = after;
         void.values().filter_map(Slot::accepted_batch).cloned().collect()
@@ -240,15 +240,15 @@ impl Ordering {
         for (sequence, slot) in &mut self.slots {
             if let Some(Accepted { pre_prepare, .. }) = slot.accepted_in(view) {
                 let vote = if pre_prepare.body.replica == ctx.id {
-                    Vote::PrePrepare(*sequence)
+                    OwnVote::PrePrepare(*sequence)
                 } else {
-                    Vote::Prepare(ctx.own_prepare(&pre_prepare.body))
+                    OwnVote::Prepare(ctx.own_prepare(&pre_prepare.body))
                 };
                 ctx.count_once_durable(Lsn::ZERO, vote);
             }
             if let Some(prepared) = &slot.prepared {
                 let commit = ctx.own_commit(prepared.view(), *sequence, prepared.digest());
-                ctx.count_once_durable(Lsn::ZERO, Vote::Commit(commit));
+                ctx.count_once_durable(Lsn::ZERO, OwnVote::Commit(commit));
             }
             slot.keep_null_batch();
         }

@@ -13,7 +13,7 @@ use consensusctl_core::{Committed, Digest, Index, NodeId, Proposal, RequestId, T
 use super::log::Ordering;
 use super::slot::{Accepted, Slot};
 use crate::message::{Batch, Commit, Message, PrePrepare, Prepare, Prepared, Sequence, Signed};
-use crate::state::context::{Context, Handled, Out, Position, Vote};
+use crate::state::context::{Context, Handled, Out, OwnVote, Position};
 use crate::state::record::Record;
 
 const OUTSIDE: &str = "its slot is outside the water marks";
@@ -30,7 +30,7 @@ pub(crate) struct CommitFaults {
 
 /// A slot that was handed to the store.
 #[derive(Debug)]
-pub(crate) struct Execution {
+pub(crate) struct ExecutedSlot {
     pub(crate) sequence: Sequence,
     pub(crate) batch: Batch,
     /// Whether the primary of this view proposed it, and it is not the null request.
@@ -232,11 +232,11 @@ impl Ordering {
         let lsn = ctx.write(Record::PrePrepare { pre_prepare, batch: logged }, out);
         slot.accept(Accepted { pre_prepare, lsn });
         if body.replica == ctx.id {
-            ctx.count_once_durable(lsn, Vote::PrePrepare(body.sequence));
+            ctx.count_once_durable(lsn, OwnVote::PrePrepare(body.sequence));
             ctx.broadcast(&Message::PrePrepare { pre_prepare, batch }, lsn, out);
         } else if ctx.is_voter() {
             let prepare = ctx.own_prepare(&body);
-            ctx.count_once_durable(lsn, Vote::Prepare(prepare));
+            ctx.count_once_durable(lsn, OwnVote::Prepare(prepare));
             ctx.broadcast(&Message::Prepare(prepare), lsn, out);
         }
         (body.sequence > self.executed).then_some(body.sequence)
@@ -280,7 +280,7 @@ impl Ordering {
         (slot.prepared, slot.prepared_lsn) = (Some(prepared), lsn);
         let commit = ctx.own_commit(view, sequence, digest);
         ctx.broadcast(&Message::Commit(commit), lsn, out);
-        ctx.count_once_durable(lsn, Vote::Commit(commit));
+        ctx.count_once_durable(lsn, OwnVote::Commit(commit));
     }
 
     /// The certificate of this replica's own COMMIT is durable. Returns whether it counts.
@@ -302,7 +302,7 @@ impl Ordering {
         ctx: &Context,
     ) -> Result<CommitFaults, &'static str> {
         let (body, patience) = (commit.body, ctx.options.request_timer() / 2);
-        if ctx.generations.of_slot(body.sequence).after() != body.view.generation() {
+        if ctx.configurations.of_slot(body.sequence).after() != body.view.config_index() {
             return Err("its view is one of former members, who do not order this slot");
         }
         let slot = self.slot_to_decide(body.sequence, at).ok_or(OUTSIDE)?;
@@ -322,7 +322,7 @@ impl Ordering {
         out: &mut Out,
     ) -> Option<Vec<NodeId>> {
         let slot = self.slots.get_mut(&sequence).filter(|slot| slot.decided.is_none())?;
-        let digest = slot.decision(&ctx.generations.of_slot(sequence).quorum)?;
+        let digest = slot.decision(&ctx.configurations.of_slot(sequence).quorum)?;
         if slot.batch(&digest).is_none() && digest == Batch::default().digest() {
             slot.keep_batch(digest, Batch::default());
         }
@@ -348,7 +348,7 @@ impl Ordering {
         at: &Position,
         ctx: &mut Context,
         out: &mut Out,
-    ) -> Option<Execution> {
+    ) -> Option<ExecutedSlot> {
         if ctx.successor.is_some() {
             return None; // The present members have ended with the last slot.
         }
@@ -366,7 +366,7 @@ impl Ordering {
         self.executed = sequence;
         let is_progress = at.active && !batch.is_null() && slot.accepted_in(at.view).is_some();
         let displaced = slot.accepted_batch().filter(|other| **other != batch).cloned();
-        let configuration = ctx.generations.configuration_after(sequence, &batch);
+        let configuration = ctx.configurations.configuration_after(sequence, &batch);
         let ends = configuration.as_ref().is_some_and(|next| next.index > ctx.configuration.index);
         ctx.successor = configuration.clone().filter(|_| ends);
         // New members start from this state, even if the slot is only executed again after a restart.
@@ -377,7 +377,7 @@ impl Ordering {
             out.checkpoint = Some(Index(sequence.0));
             self.more = true;
         }
-        Some(Execution { sequence, batch, is_progress, displaced })
+        Some(ExecutedSlot { sequence, batch, is_progress, displaced })
     }
 
     /// Starts to hand slots to the store.

@@ -1,4 +1,4 @@
-//! [`Executed`]: what a replica knows about the commands that were executed.
+//! [`ExecutedCommands`]: what a replica knows about the commands that were executed.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,11 @@ use crate::client::REQUEST_SPAN;
 use crate::message::Request;
 
 /// For how many lives of each client the last executed command is remembered. The store keeps the answers of as many.
-const MAX_LIVES: usize = 32;
+const MAX_INCARNATIONS: usize = 32;
 
 /// The executed commands that this replica has seen since it started, or since it installed a state.
 #[derive(Debug, Default)]
-pub(super) struct Executed {
+pub(super) struct ExecutedCommands {
     /// By client and life.
     seen: BTreeMap<NodeId, BTreeMap<u64, Seen>>,
     /// Whether the store may have executed commands that this replica has not seen.
@@ -28,7 +28,7 @@ struct Seen {
     last: u64,
 }
 
-impl Executed {
+impl ExecutedCommands {
     /// Whether the store may have executed commands that this replica has not seen.
     pub(super) fn has_gap(&self) -> bool {
         self.has_gap
@@ -38,7 +38,8 @@ impl Executed {
     /// What a state brought was executed while the first command seen after it was outstanding, so its counters are less
     /// than [`REQUEST_SPAN`] above that one.
     pub(super) fn is_before(&self, request: &Request) -> bool {
-        let seen = self.seen.get(&request.client).and_then(|lives| lives.get(&request.incarnation));
+        let seen =
+            self.seen.get(&request.client).and_then(|incarnations| incarnations.get(&request.incarnation));
         let first = request.commands.first().map(|(counter, _)| *counter);
         seen.is_some_and(|seen| {
             first > Some(seen.last) && (!self.has_gap || seen.last >= seen.first.saturating_add(REQUEST_SPAN))
@@ -54,11 +55,11 @@ impl Executed {
 
     /// Notes that a command was executed.
     pub(super) fn note(&mut self, id: RequestId) {
-        let lives = self.seen.entry(id.origin).or_default();
-        let seen = lives.entry(id.incarnation).or_insert(Seen { first: id.counter, last: id.counter });
+        let incarnations = self.seen.entry(id.origin).or_default();
+        let seen = incarnations.entry(id.incarnation).or_insert(Seen { first: id.counter, last: id.counter });
         seen.last = id.counter.max(seen.last);
-        if lives.len() > MAX_LIVES {
-            lives.pop_first();
+        if incarnations.len() > MAX_INCARNATIONS {
+            incarnations.pop_first();
         }
     }
 }
@@ -68,11 +69,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limited_number_of_lives_per_client_is_remembered() {
-        let mut executed = Executed::default();
+    fn a_limited_number_of_incarnations_per_client_is_remembered() {
+        let mut executed = ExecutedCommands::default();
         for incarnation in 1..=1000 {
             executed.note(RequestId { origin: NodeId(7), incarnation, counter: u64::MAX });
         }
-        assert_eq!(executed.seen[&NodeId(7)].len(), MAX_LIVES);
+        assert_eq!(executed.seen[&NodeId(7)].len(), MAX_INCARNATIONS);
     }
 }

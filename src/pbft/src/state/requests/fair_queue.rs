@@ -12,14 +12,14 @@ use consensusctl_core::NodeId;
 
 /// A request's position: its start and, for equal starts, the order of arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Turn {
+pub(super) struct StartTag {
     start: u64,
     number: u64,
 }
 
 /// Assigns the turns.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(super) struct FairQueue {
     /// The position up to which requests have been served.
     served: u64,
     /// The end of each client's last request. Only clients with keys have one, so there are few.
@@ -27,18 +27,18 @@ pub(super) struct Turns {
     numbers: u64,
 }
 
-impl Turns {
+impl FairQueue {
     /// The turn of a new request.
-    pub(super) fn next(&mut self, client: NodeId, bytes: usize) -> Turn {
+    pub(super) fn next(&mut self, client: NodeId, bytes: usize) -> StartTag {
         self.numbers += 1;
         let end = self.ends.entry(client).or_default();
         let start = self.served.max(*end);
         *end = start + bytes as u64;
-        Turn { start, number: self.numbers }
+        StartTag { start, number: self.numbers }
     }
 
     /// Notes that a request has been ordered.
-    pub(super) fn reached(&mut self, turn: Turn) {
-        self.served = self.served.max(turn.start);
+    pub(super) fn reached(&mut self, tag: StartTag) {
+        self.served = self.served.max(tag.start);
     }
 }

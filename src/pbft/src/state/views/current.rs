@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use consensusctl_core::{Lsn, NodeId, Role, Time, TraceEvent};
 
-use super::deserters::Deserters;
+use super::lone_view_changes::LoneViewChanges;
 use super::new_view::Plan;
 use super::view_changes::ViewChanges;
 use crate::message::{Message, NewView, PrePrepare, Sequence, Signed, Status, View, ViewChange};
 use crate::options::Options;
-use crate::state::context::{Context, Handled, Out, Vote};
+use crate::state::context::{Context, Handled, Out, OwnVote};
 use crate::state::record::Record;
 
 /// The view of a replica, and the messages of the view change.
@@ -23,7 +23,7 @@ pub(crate) struct Views {
     changes: ViewChanges,
     /// The NEW-VIEW of the last installed view and its record, for replicas that missed it. `None` in the first view.
     new_view: Option<(Signed<NewView>, Lsn)>,
-    deserters: Deserters,
+    lone_view_changes: LoneViewChanges,
 }
 
 impl Views {
@@ -37,11 +37,11 @@ impl Views {
     ) -> Self {
         let active = own.is_none();
         let changes = own.map_or_else(ViewChanges::default, |(own, lsn)| ViewChanges::recover(own, lsn));
-        Self { view, active, first, changes, new_view, deserters: Deserters::default() }
+        Self { view, active, first, changes, new_view, lone_view_changes: LoneViewChanges::default() }
     }
 
     /// The members have changed. They start in a view of their own.
-    pub(crate) fn begin_generation(
+    pub(crate) fn reconfigure(
         &mut self,
         first: (View, Lsn),
         why: &'static str,
@@ -178,12 +178,18 @@ impl Views {
 impl Views {
     /// Notes from its STATUS whether a replica is waiting for a later view.
     pub(crate) fn note_status(&mut self, status: &Status, ctx: &Context) {
-        self.deserters.note(status, self.view, ctx.now);
+        self.lone_view_changes.note(status, self.view, ctx.now);
     }
 
     /// Whether this replica should leave its view because another one did so on its own, and has waited for long enough.
-    pub(crate) fn follows_deserter(&mut self, ctx: &Context, may_follow: impl Fn(NodeId) -> bool) -> bool {
-        self.active && !ctx.disk.is_behind() && self.deserters.follow(ctx.now, &ctx.options, may_follow)
+    pub(crate) fn follows_lone_view_change(
+        &mut self,
+        ctx: &Context,
+        may_follow: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        self.active
+            && !ctx.disk.is_behind()
+            && self.lone_view_changes.follow(ctx.now, &ctx.options, may_follow)
     }
 }
 
@@ -199,7 +205,7 @@ impl Views {
         let lsn = ctx.write(Record::ViewChange(view_change.clone()), out);
         self.changes.leave(view_change.clone(), lsn);
         ctx.broadcast(&Message::ViewChange(view_change), lsn, out);
-        ctx.count_once_durable(lsn, Vote::ViewChange(self.view));
+        ctx.count_once_durable(lsn, OwnVote::ViewChange(self.view));
     }
 
     /// This replica's own VIEW-CHANGE is durable. Returns whether it counts.

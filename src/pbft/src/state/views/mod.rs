@@ -8,7 +8,7 @@
 //! carries out what a NEW-VIEW proposes.
 
 mod current;
-mod deserters;
+mod lone_view_changes;
 mod new_view;
 mod view_changes;
 

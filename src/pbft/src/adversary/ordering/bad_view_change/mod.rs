@@ -5,7 +5,7 @@ mod new_view;
 
 use consensusctl_core::{NodeId, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, Outbox, immediate};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::{Message, Signed, Stable, View, ViewChange};
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -26,7 +26,7 @@ pub(crate) struct BadViewChange {
     asked: View,
 }
 
-impl AttackContext for BadViewChange {
+impl AttackStrategy for BadViewChange {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
@@ -52,7 +52,7 @@ impl AttackContext for BadViewChange {
 #[derive(Debug)]
 pub(crate) struct BadNewView;
 
-impl AttackContext for BadNewView {
+impl AttackStrategy for BadNewView {
     fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {

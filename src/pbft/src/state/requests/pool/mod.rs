@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use consensusctl_core::{Backoff, NodeId, Outcome, RequestId, Signature, Time};
 
-use super::executed::Executed;
-use super::fair_queue::{Turn, Turns};
+use super::executed::ExecutedCommands;
+use super::fair_queue::{FairQueue, StartTag};
 use crate::message::{Request, Sequence, Signed};
 use crate::options::Options;
 
@@ -42,9 +42,9 @@ pub(crate) struct Pool {
     /// time them.
     timed: BTreeMap<u64, Signature>,
     /// Those of them that are in no slot of this view, in the order in which a primary takes them.
-    unordered: BTreeMap<Turn, Signature>,
+    unordered: BTreeMap<StartTag, Signature>,
     tickets: u64,
-    turns: Turns,
+    fair_queue: FairQueue,
     /// For how long in total the primary had room for another slot while this replica could judge it: see
     /// `observers::pace`.
     room: Duration,
@@ -55,7 +55,7 @@ pub(crate) struct Pool {
     /// Requests that the store has been handed but has not reported as executed. The primary is not responsible for
     /// this time. Bounded by the window.
     executing: BTreeMap<Signature, Sequence>,
-    executed: Executed,
+    executed: ExecutedCommands,
 }
 
 /// A waiting request.
@@ -71,7 +71,7 @@ struct Waiting {
     /// Its position among the timed requests.
     ticket: Option<u64>,
     /// Its position among the unordered requests.
-    turn: Turn,
+    tag: StartTag,
     /// When its timer started in this view.
     since: Time,
     /// The value of [`Pool::room`] at that time.
@@ -156,12 +156,11 @@ impl Pool {
         let open: BTreeSet<u64> = ids.iter().map(|id| id.counter).collect();
         let asked = if is_new { BTreeSet::new() } else { open.clone() };
         let results = Results::new();
-        let turn = self.turns.next(request.body.client, request.size());
+        let tag = self.fair_queue.next(request.body.client, request.size());
         let (ticket, since, relayed, room) = (None, now, (0, now), self.room);
         let certainty =
             if is_new && self.executed.has_gap() { Certainty::Likely } else { Certainty::Certain };
-        let waiting =
-            Waiting { request, open, asked, results, ticket, turn, since, room, relayed, certainty };
+        let waiting = Waiting { request, open, asked, results, ticket, tag, since, room, relayed, certainty };
         self.waiting.insert(name, waiting);
         if is_new {
             self.make_ready(&name, now);
@@ -197,13 +196,13 @@ impl Pool {
         waiting.ticket = Some(ticket);
         self.timed.insert(ticket, *name);
         if !self.ordered.contains_key(name) {
-            self.unordered.insert(waiting.turn, *name);
+            self.unordered.insert(waiting.tag, *name);
         }
     }
 
     /// The store reports whether it has executed a command, and with which outcome. Returns the requests about which it
     /// has now answered everything.
-    pub(crate) fn on_recalled(
+    pub(crate) fn on_request_status(
         &mut self,
         id: RequestId,
         executed: Option<&Outcome>,
@@ -272,7 +271,7 @@ impl Pool {
         self.bytes -= footprint(&waiting.request);
         if let Some(ticket) = waiting.ticket {
             self.timed.remove(&ticket);
-            self.unordered.remove(&waiting.turn);
+            self.unordered.remove(&waiting.tag);
         }
         let client = waiting.request.body.client;
         if let Some((count, bytes)) = self.clients.get_mut(&client) {
@@ -314,7 +313,7 @@ impl Pool {
         (waiting.ticket, waiting.certainty) = (None, Certainty::Checking { ticket });
         waiting.asked.clone_from(&waiting.open);
         self.timed.remove(&ticket);
-        self.unordered.remove(&waiting.turn);
+        self.unordered.remove(&waiting.tag);
         let ids: Vec<_> =
             waiting.request.body.ids().filter(|id| waiting.open.contains(&id.counter)).collect();
         self.asking.extend(&ids);
@@ -345,7 +344,7 @@ impl Pool {
     pub(crate) fn relay(&mut self, name: &Signature, now: Time, pause: Duration) -> Option<Signed<Request>> {
         let waiting = self.waiting.get_mut(name)?;
         let (times, due) = waiting.relayed;
-        if !self.unordered.contains_key(&waiting.turn) || now < due {
+        if !self.unordered.contains_key(&waiting.tag) || now < due {
             return None;
         }
         let backoff = Backoff { first: pause, limit: pause.saturating_mul(MAX_RELAY_FACTOR) };
@@ -363,7 +362,7 @@ impl Pool {
         let oldest = self.timed.values().take(count).copied();
         let neglected = |name: &Signature| {
             let waits = |waiting: &Waiting| {
-                self.unordered.contains_key(&waiting.turn) && now.since(waiting.since) >= long
+                self.unordered.contains_key(&waiting.tag) && now.since(waiting.since) >= long
             };
             self.waiting.get(name).is_some_and(waits)
         };

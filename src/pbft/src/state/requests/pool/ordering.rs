@@ -44,8 +44,8 @@ impl Pool {
         for request in &batch.0 {
             self.ordered.insert(request.signature, sequence);
             let Some(waiting) = self.waiting.get(&request.signature) else { continue };
-            if self.unordered.remove(&waiting.turn).is_some() {
-                self.turns.reached(waiting.turn);
+            if self.unordered.remove(&waiting.tag).is_some() {
+                self.fair_queue.reached(waiting.tag);
                 let since = waiting.room.max(self.room_at_full_slot);
                 neglected = neglected.max(Some(self.room.saturating_sub(since)));
             }
@@ -77,7 +77,7 @@ impl Pool {
                 && let Some(ticket) = waiting.ticket.take()
             {
                 self.timed.remove(&ticket);
-                self.unordered.remove(&waiting.turn);
+                self.unordered.remove(&waiting.tag);
             }
         }
     }
@@ -94,7 +94,7 @@ impl Pool {
             if let Some(waiting) = self.waiting.get(&request.signature)
                 && waiting.ticket.is_some()
             {
-                self.unordered.insert(waiting.turn, request.signature);
+                self.unordered.insert(waiting.tag, request.signature);
             }
         }
     }
@@ -106,7 +106,7 @@ impl Pool {
         for (name, waiting) in &mut self.waiting {
             (waiting.since, waiting.room, waiting.relayed) = (now, self.room, (0, now));
             if waiting.ticket.is_some() {
-                self.unordered.insert(waiting.turn, *name);
+                self.unordered.insert(waiting.tag, *name);
             }
         }
     }

@@ -49,8 +49,8 @@ fn the_store_is_asked_about_commands_that_it_may_have_executed() {
     let admitted = pool.admit(signers.request([1, 2]), Time::ZERO, &options);
     assert_eq!(admitted, Admission::Ask(vec![id(1), id(2)]));
     assert!(pool.next_batch(&options).is_null() && pool.oldest().is_none(), "it is not timed yet");
-    assert!(pool.on_recalled(id(1), Some(&Outcome::Forgotten), Time::ZERO).is_empty());
-    let settled = pool.on_recalled(id(2), None, Time::ZERO);
+    assert!(pool.on_request_status(id(1), Some(&Outcome::Forgotten), Time::ZERO).is_empty());
+    let settled = pool.on_request_status(id(2), None, Time::ZERO);
     assert_eq!(settled.len(), 1);
     assert!(settled[0].waits);
     assert_eq!(settled[0].results, Results::from([(1, Outcome::Forgotten)]));
@@ -116,7 +116,7 @@ fn the_store_is_asked_once_about_a_command_that_many_requests_name() {
     assert_eq!(asked, [1, 2].into_iter().chain(10..30).collect::<Vec<_>>());
     let settle = |pool: &mut Pool, counter| {
         let id = RequestId { incarnation: 7, ..id(counter) };
-        pool.on_recalled(id, None, Time::ZERO).len()
+        pool.on_request_status(id, None, Time::ZERO).len()
     };
     assert_eq!([1, 2].map(|counter| settle(&mut pool, counter)), [0, 0]);
     assert_eq!(
@@ -164,7 +164,7 @@ fn clients_take_turns_however_many_requests_each_has() {
     let first = pool.next_batch(&options);
     pool.note_ordered(&first, Sequence(1), &options);
     pool.admit(of(3), Time::ZERO, &options);
-    pool.on_recalled(RequestId { origin: NodeId(3), incarnation: 1, counter: 1 }, None, Time::ZERO);
+    pool.on_request_status(RequestId { origin: NodeId(3), incarnation: 1, counter: 1 }, None, Time::ZERO);
     let clients: Vec<u64> = pool.next_batch(&options).0.iter().map(|request| request.body.client.0).collect();
     assert!(clients[..2].contains(&3), "it does not wait for the 94 earlier requests: {clients:?}");
 }
@@ -183,8 +183,8 @@ fn requests_handed_to_the_store_are_no_longer_timed() {
     assert_eq!(pool.oldest(), Some(Time::ZERO), "the slot may not be decided this way");
     pool.forget_ordered(&batch, Sequence(1));
     assert_eq!((pool.oldest(), pool.len()), (None, 2));
-    assert!(pool.on_recalled(id(1), Some(&Outcome::Forgotten), Time::ZERO).is_empty());
-    let settled = pool.on_recalled(id(3), None, Time::ZERO);
+    assert!(pool.on_request_status(id(1), Some(&Outcome::Forgotten), Time::ZERO).is_empty());
+    let settled = pool.on_request_status(id(3), None, Time::ZERO);
     assert_eq!(settled[0].results, Results::from([(1, Outcome::Forgotten)]), "the known outcome is returned");
     pool.restart(Time::ZERO);
     assert!(pool.oldest().is_none() && pool.next_batch(&options).is_null(), "not in the next view, either");
@@ -205,9 +205,9 @@ fn requests_are_not_timed_before_it_is_known_whether_a_fetched_state_includes_th
     pool.on_executed(id(3));
     assert_eq!(pool.on_installed(Sequence(5)), [id(2), id(4)]);
     assert!(pool.oldest().is_none() && pool.next_batch(&options).is_null());
-    let settled = pool.on_recalled(id(2), Some(&Outcome::Forgotten), Time::ZERO);
+    let settled = pool.on_request_status(id(2), Some(&Outcome::Forgotten), Time::ZERO);
     assert_eq!((settled.len(), settled[0].waits, pool.oldest()), (1, false, None));
-    assert!(pool.on_recalled(id(4), None, Time::ZERO)[0].waits);
+    assert!(pool.on_request_status(id(4), None, Time::ZERO)[0].waits);
     assert!(pool.oldest().is_some() && pool.len() == 1);
 }
 
@@ -225,10 +225,10 @@ fn the_store_is_asked_before_a_primary_is_blamed_for_a_request_that_only_looks_n
     let (first, second) = (id(2 + REQUEST_SPAN), id(3 + REQUEST_SPAN));
     let later = Time::ZERO + Duration::from_millis(7);
     assert_eq!(pool.doubt_oldest(), [first]);
-    assert!(!pool.on_recalled(first, Some(&Outcome::Forgotten), later)[0].waits);
+    assert!(!pool.on_request_status(first, Some(&Outcome::Forgotten), later)[0].waits);
     assert_eq!(pool.doubt_oldest(), [second]);
     assert!(pool.oldest().is_none());
-    assert!(pool.on_recalled(second, None, later)[0].waits);
+    assert!(pool.on_request_status(second, None, later)[0].waits);
     assert_eq!(pool.oldest(), Some(Time::ZERO), "it has been waiting all the time");
     assert!(pool.doubt_oldest().is_empty(), "now it is certain");
 }
@@ -245,7 +245,7 @@ fn a_request_that_the_store_was_asked_about_is_still_the_oldest() {
     let doubted = pool.doubt_oldest();
     assert_eq!(doubted, [id(2 + REQUEST_SPAN)]);
     assert_eq!(pool.oldest(), Some(later), "it is not timed until the store has answered");
-    assert!(pool.on_recalled(doubted[0], None, later)[0].waits);
+    assert!(pool.on_request_status(doubted[0], None, later)[0].waits);
     assert_eq!(pool.oldest(), Some(Time::ZERO));
 }
 
@@ -258,7 +258,7 @@ fn a_view_that_starts_while_the_store_is_asked_restarts_the_timer() {
     pool.admit(signers.request([2 + REQUEST_SPAN]), Time::ZERO, &Options::default());
     let (doubted, later) = (pool.doubt_oldest(), Time::ZERO + Duration::from_millis(7));
     pool.restart(later);
-    assert!(pool.on_recalled(doubted[0], None, later)[0].waits);
+    assert!(pool.on_request_status(doubted[0], None, later)[0].waits);
     assert_eq!(pool.oldest(), Some(later));
 }
 
@@ -270,7 +270,7 @@ fn requests_missing_in_a_fetched_state_wait_again() {
     pool.note_ordered(&batch, Sequence(1), &Options::default());
     pool.forget_ordered(&batch, Sequence(1));
     assert_eq!(pool.on_installed(Sequence::ZERO), [id(2)]);
-    assert!(pool.on_recalled(id(2), None, Time::ZERO)[0].waits);
+    assert!(pool.on_request_status(id(2), None, Time::ZERO)[0].waits);
     assert_eq!((pool.oldest(), pool.next_batch(&Options::default())), (Some(Time::ZERO), batch));
 }
 

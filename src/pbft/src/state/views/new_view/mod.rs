@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use consensusctl_core::Digest;
 
 use crate::message::{Batch, NUMBERS_END, NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
-use crate::proof::{Generation, are_distinct_members, check_pre_prepare, require};
+use crate::proof::{VerifiedConfiguration, are_distinct_members, check_pre_prepare, require};
 
 /// How a new view starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ fn fill(min: Sequence, chosen: &BTreeMap<Sequence, (View, Digest)>) -> Vec<(Sequ
 impl ViewChange {
     /// Checks the structure of the VIEW-CHANGE: a stable checkpoint with its proof, and above it certificates from
     /// earlier views of the same members, within the window and in ascending order.
-    pub(crate) fn check(&self, members: &Generation, window: u64) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, members: &VerifiedConfiguration, window: u64) -> Result<(), &'static str> {
         let quorum = &members.quorum;
         require(quorum.contains(self.replica), "a VIEW-CHANGE is not from a member")?;
         require(self.view.number() > 0, "there is no view change to the first view")?;
@@ -79,7 +79,7 @@ impl ViewChange {
             require(prepared.sequence().0 <= end, "a VIEW-CHANGE's certificate is above the window")?;
             require(prepared.view() < self.view, "a VIEW-CHANGE's certificate is not from an earlier view")?;
             require(
-                prepared.view().generation() == self.view.generation(),
+                prepared.view().config_index() == self.view.config_index(),
                 "a VIEW-CHANGE's certificate is from earlier members",
             )?;
             prepared.check(quorum)?;
@@ -89,7 +89,7 @@ impl ViewChange {
     }
 
     /// Whether all signatures in its proofs are valid.
-    pub(crate) fn verify_proofs(&self, members: &Generation) -> bool {
+    pub(crate) fn verify_proofs(&self, members: &VerifiedConfiguration) -> bool {
         members.verify_stable(&self.stable)
             && self.prepared.iter().all(|prepared: &Prepared| prepared.verify(&members.verifier))
     }
@@ -98,7 +98,7 @@ impl ViewChange {
 impl NewView {
     /// Checks the structure of the NEW-VIEW: it must come from the primary of its view, and contain VIEW-CHANGEs for
     /// that view from Q different replicas, and the O that follows from them.
-    pub(crate) fn check(&self, members: &Generation, window: u64) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, members: &VerifiedConfiguration, window: u64) -> Result<(), &'static str> {
         let quorum = &members.quorum;
         require(self.view.number() > 0, "there is no view change to the first view")?;
         require(self.view.0 < NUMBERS_END, "its view is too high")?;
@@ -115,7 +115,7 @@ impl NewView {
     }
 
     /// Checks that O is exactly what follows from V.
-    pub(crate) fn check_pre_prepares(&self, members: &Generation) -> Result<(), &'static str> {
+    pub(crate) fn check_pre_prepares(&self, members: &VerifiedConfiguration) -> Result<(), &'static str> {
         const WRONG: &str = "a NEW-VIEW's O does not follow from its V";
         let plan = Plan::of(&self.view_changes);
         require(plan.pre_prepares.len() == self.pre_prepares.len(), WRONG)?;
@@ -128,7 +128,7 @@ impl NewView {
     }
 
     /// Whether all signatures in it are valid, not counting that of the NEW-VIEW itself.
-    pub(crate) fn verify_proofs(&self, members: &Generation) -> bool {
+    pub(crate) fn verify_proofs(&self, members: &VerifiedConfiguration) -> bool {
         let verifier = &members.verifier;
         self.pre_prepares.iter().all(|pre_prepare| verifier.verify_once(pre_prepare))
             && self.view_changes.iter().all(|view_change| verifier.verify_once(view_change))

@@ -25,7 +25,11 @@ fn view_changes(signers: &Signers, slots: &[(u64, u64, u8)]) -> Vec<Signed<ViewC
 }
 
 /// Checks a NEW-VIEW completely, as a `Checker` does.
-fn validate(new_view: &Signed<NewView>, members: &Generation, window: u64) -> Result<(), &'static str> {
+fn validate(
+    new_view: &Signed<NewView>,
+    members: &VerifiedConfiguration,
+    window: u64,
+) -> Result<(), &'static str> {
     new_view.body.check(members, window)?;
     let signed = members.verifier.verify(new_view) && new_view.body.verify_proofs(members);
     require(signed, "a NEW-VIEW has an invalid signature")
@@ -72,7 +76,7 @@ fn a_view_change_has_certificates_of_earlier_views_within_its_window() {
     let signers = Signers::new(4);
     let verdict = |view: u64, stable: &Stable, slots: &[(u64, u64, u8)]| {
         let change = signers.view_change(1, View(view), stable.clone(), prepared(&signers, slots));
-        change.body.check(&signers.generations().latest(), WINDOW)
+        change.body.check(&signers.configurations().latest(), WINDOW)
     };
     let (none, at_8) = (Stable::default(), signers.stable(Sequence(8), digest(88)));
     assert_eq!(verdict(2, &none, &[(0, 1, 1), (1, 16, 2)]), Ok(()));
@@ -101,7 +105,7 @@ fn a_correct_new_view_is_accepted_for_every_number_of_replicas() {
             |replica| signers.view_change(replica, View(2), Stable::default(), prepared(&signers, slots));
         let new_view = signers.new_view(View(2), senders.map(change).collect());
         assert_eq!(new_view.body.pre_prepares.len(), 4);
-        assert_eq!(validate(&new_view, &signers.generations().latest(), WINDOW), Ok(()), "n = {n}");
+        assert_eq!(validate(&new_view, &signers.configurations().latest(), WINDOW), Ok(()), "n = {n}");
     }
 }
 
@@ -111,7 +115,7 @@ fn verdict_on(corrupt: impl FnOnce(&Signers, &mut NewView)) -> Result<(), &'stat
     let mut body = signers.new_view(View(2), view_changes(&signers, &[(0, 1, 1), (1, 3, 3)])).body;
     corrupt(&signers, &mut body);
     let signed = signers.signer(body.replica.0).sign(body);
-    validate(&signed, &signers.generations().latest(), WINDOW)
+    validate(&signed, &signers.configurations().latest(), WINDOW)
 }
 
 #[test]

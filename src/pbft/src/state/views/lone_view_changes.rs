@@ -1,4 +1,4 @@
-//! [`Deserters`]: replicas that left the view on their own.
+//! [`LoneViewChanges`]: replicas that left the view on their own.
 //!
 //! A single honest replica may leave the view, for example because its machine was slow for a moment, or because only
 //! this replica lost messages. Its VIEW-CHANGE promises that it no longer votes in that view, so it can vote again only
@@ -23,19 +23,19 @@ const LONGEST_WAIT: Duration = Duration::from_hours(1);
 
 /// How long replicas have been waiting for a view that the others have not joined.
 #[derive(Debug, Default)]
-pub(super) struct Deserters {
-    of: BTreeMap<NodeId, Deserter>,
+pub(super) struct LoneViewChanges {
+    of: BTreeMap<NodeId, LoneViewChange>,
 }
 
 #[derive(Debug, Default)]
-struct Deserter {
+struct LoneViewChange {
     /// `None` if it is in this replica's view.
     since: Option<Time>,
     /// How often it has been followed.
     followed: u32,
 }
 
-impl Deserter {
+impl LoneViewChange {
     fn has_waited(&self, now: Time, options: &Options) -> bool {
         let first = options.request_timer().saturating_mul(FIRST_WAIT);
         let wait = Backoff { first, limit: LONGEST_WAIT }.delay(self.followed);
@@ -43,12 +43,12 @@ impl Deserter {
     }
 }
 
-impl Deserters {
+impl LoneViewChanges {
     /// Notes from its STATUS whether a replica is waiting for a later view than `view`.
     pub(super) fn note(&mut self, status: &Status, view: View, now: Time) {
-        let deserter = self.of.entry(status.replica).or_default();
+        let lone = self.of.entry(status.replica).or_default();
         let waits = !status.active && status.view > view;
-        deserter.since = waits.then(|| deserter.since.unwrap_or(now));
+        lone.since = waits.then(|| lone.since.unwrap_or(now));
     }
 
     /// Whether one of the replicas has waited for long enough to be followed. It then has to wait longer next time.
@@ -59,9 +59,9 @@ impl Deserters {
         may_follow: impl Fn(NodeId) -> bool,
     ) -> bool {
         let waited =
-            |(id, deserter): &(&NodeId, &mut Deserter)| deserter.has_waited(now, options) && may_follow(**id);
-        let Some((_, deserter)) = self.of.iter_mut().find(waited) else { return false };
-        (deserter.since, deserter.followed) = (None, deserter.followed.saturating_add(1));
+            |(id, lone): &(&NodeId, &mut LoneViewChange)| lone.has_waited(now, options) && may_follow(**id);
+        let Some((_, lone)) = self.of.iter_mut().find(waited) else { return false };
+        (lone.since, lone.followed) = (None, lone.followed.saturating_add(1));
         true
     }
 }

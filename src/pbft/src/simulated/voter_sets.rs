@@ -29,9 +29,9 @@ impl Thresholds {
 
 /// The voters of each generation, by the slot after which it begins.
 #[derive(Clone, Debug)]
-pub(super) struct Electorates(BTreeMap<Sequence, Vec<NodeId>>);
+pub(super) struct VoterSets(BTreeMap<Sequence, Vec<NodeId>>);
 
-impl Electorates {
+impl VoterSets {
     pub(super) fn new(bootstrap: &[NodeId]) -> Self {
         Self(BTreeMap::from([(Sequence::ZERO, bootstrap.to_vec())]))
     }
@@ -42,13 +42,13 @@ impl Electorates {
         self.0.insert(configuration.index.into(), voters.collect()).is_none()
     }
 
-    fn of(&self, generation: Sequence) -> &[NodeId] {
-        self.0.get(&generation).map_or(&[], Vec::as_slice)
+    fn of(&self, config_index: Sequence) -> &[NodeId] {
+        self.0.get(&config_index).map_or(&[], Vec::as_slice)
     }
 
     /// Those who vote in this view.
     pub(super) fn of_view(&self, view: View) -> &[NodeId] {
-        self.of(view.generation())
+        self.of(view.config_index())
     }
 
     /// The thresholds in this view.

@@ -9,10 +9,10 @@ use super::accusations::Accusations;
 use super::certificates::Certificates;
 use super::defences::Defences;
 use super::departures::Departures;
-use super::electorates::Thresholds;
 use super::execution::Execution;
 use super::promises::{Fact, Promises};
 use super::resends::Resends;
+use super::voter_sets::Thresholds;
 use crate::Pbft;
 use crate::message::{Message, Prepared, Sequence, View};
 use crate::replica::Replica;
@@ -23,7 +23,7 @@ use crate::state::record::Record;
 pub struct PbftInvariants {
     adversaries: BTreeSet<NodeId>,
     /// Whether there are more liars than are tolerated. Then most invariants are not checked.
-    too_many_liars: bool,
+    beyond_fault_model: bool,
     promises: Promises,
     certificates: Certificates,
     execution: Execution,
@@ -36,7 +36,7 @@ pub struct PbftInvariants {
     /// All views that any honest replica has entered.
     entered: BTreeSet<View>,
     /// The newest generation of members.
-    generation: Sequence,
+    config_index: Sequence,
 }
 
 impl PbftInvariants {
@@ -67,7 +67,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     fn new(nodes: &[NodeId], bootstrap: usize, adversaries: &[NodeId]) -> Self {
         let members = &nodes[..bootstrap];
         Self {
-            too_many_liars: adversaries.len() > Thresholds::of(members.len()).f,
+            beyond_fault_model: adversaries.len() > Thresholds::of(members.len()).f,
             adversaries: adversaries.iter().copied().collect(),
             promises: Promises::default(),
             certificates: Certificates::new(members, adversaries),
@@ -78,12 +78,12 @@ impl InvariantChecker<Pbft> for PbftInvariants {
             resends: Resends::new(members),
             views: BTreeMap::new(),
             entered: BTreeSet::new(),
-            generation: Sequence::ZERO,
+            config_index: Sequence::ZERO,
         }
     }
 
     fn wrote(&mut self, node: NodeId, lsn: Lsn, record: Record) -> CheckResult {
-        if self.too_many_liars {
+        if self.beyond_fault_model {
             return Ok(());
         }
         self.departures.wrote(node, &record);
@@ -114,7 +114,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     }
 
     fn emptied(&mut self, node: NodeId, _data: DataId) {
-        self.promises.lost(node, self.generation);
+        self.promises.lost(node, self.config_index);
         self.accusations.lost(node);
         self.departures.lost(node);
         self.defences.restarted(node);
@@ -137,19 +137,19 @@ impl InvariantChecker<Pbft> for PbftInvariants {
 
     fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         self.resends.sent(node, to, message)?;
-        if self.too_many_liars { Ok(()) } else { self.promises.sent(node, message) }
+        if self.beyond_fault_model { Ok(()) } else { self.promises.sent(node, message) }
     }
 
     fn committed(&mut self, node: NodeId, slot: &Committed) -> CheckResult {
         if let Some(configuration) = &slot.configuration {
-            self.generation = self.generation.max(configuration.index.into());
-            self.certificates.begin_generation(configuration);
-            self.departures.begin_generation(configuration);
-            self.resends.begin_generation(configuration);
+            self.config_index = self.config_index.max(configuration.index.into());
+            self.certificates.reconfigure(configuration);
+            self.departures.reconfigure(configuration);
+            self.resends.reconfigure(configuration);
         }
         self.departures.committed(slot);
         self.execution.agreement(node, slot)?;
-        if !self.too_many_liars {
+        if !self.beyond_fault_model {
             self.promises.executes(node, slot.index)?;
         }
         self.execution.validity(node, slot, |origin| !self.adversaries.contains(&origin))
@@ -167,7 +167,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     }
 
     fn executed(&mut self, node: NodeId, outcomes: &[(RequestId, Outcome)]) -> CheckResult {
-        if self.too_many_liars { Ok(()) } else { self.execution.answered(node, outcomes) }
+        if self.beyond_fault_model { Ok(()) } else { self.execution.answered(node, outcomes) }
     }
 
     fn memory_error(&mut self, node: NodeId) {
@@ -175,7 +175,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     }
 
     fn stepped(&mut self, node: NodeId, replica: &Pbft) -> CheckResult {
-        if !self.too_many_liars {
+        if !self.beyond_fault_model {
             self.accusations.stepped(node, replica.replica())?;
             self.departures.stepped(node, replica.replica())?;
         }
@@ -203,12 +203,12 @@ impl InvariantChecker<Pbft> for PbftInvariants {
         self.departures.restarted(node, replica.replica());
         let (durable, view) = (self.promises.view(node), replica.view());
         self.views.insert(node, view);
-        if self.too_many_liars {
+        if self.beyond_fault_model {
             return Ok(());
         }
-        self.certificates.restarted(node, &replica.replica().changes_of_members())?;
+        self.certificates.restarted(node, &replica.replica().membership_changes())?;
         void_votes_are_forgotten(node, replica.replica())?;
-        let (first, stable) = (view.generation(), replica.replica().low_water_mark());
+        let (first, stable) = (view.config_index(), replica.replica().low_water_mark());
         if stable < first {
             let detail = format!(
                 "node {node} restarts with the members since {first}, but with the checkpoint {stable}"
@@ -231,11 +231,11 @@ impl InvariantChecker<Pbft> for PbftInvariants {
 /// The log still has a replica's votes for slots that a change of the members has made void. After a restart, it must not stand
 /// by any of them. Such a vote decides a slot only in the rarest schedules, so this does not wait for one.
 fn void_votes_are_forgotten(node: NodeId, replica: &Replica) -> CheckResult {
-    let changes = replica.changes_of_members();
+    let changes = replica.membership_changes();
     for (sequence, slot) in replica.slots() {
         let accepted = slot.accepted.map(|accepted| accepted.pre_prepare.body.view);
         let mut views = accepted.into_iter().chain(slot.prepared.as_ref().map(Prepared::view));
-        let is_void = |view: &View| changes.iter().any(|last| view.generation() < *last && last < sequence);
+        let is_void = |view: &View| changes.iter().any(|last| view.config_index() < *last && last < sequence);
         if let Some(view) = views.find(is_void) {
             let detail = format!(
                 "node {node} restarts with a vote for {sequence} in view {view}, whose members had ended before"

@@ -4,7 +4,7 @@ use consensusctl_core::{Attack, AttackKind, Proof};
 
 use super::accomplice::Accomplice;
 use super::any::Any;
-use super::attack::AttackContext;
+use super::attack::AttackStrategy;
 use super::forgery::corrupt_signature::CorruptSignature;
 use super::forgery::false_members::FalseMembers;
 use super::forgery::false_status::FalseStatus;
@@ -49,7 +49,7 @@ const CONSTRUCTORS: [Constructor; ATTACKS.len()] = [
 ];
 
 /// Creates a behaviour from its aim, which is `None` if it has none. Refuses an invalid aim.
-type Constructor = fn(Option<&str>) -> Result<Box<dyn AttackContext>, String>;
+type Constructor = fn(Option<&str>) -> Result<Box<dyn AttackStrategy>, String>;
 
 /// The supported behaviours, and whether each leaves proof. `docs/pbft.md` has the same summaries.
 ///
@@ -184,10 +184,10 @@ pub(crate) const TOLERATED: &[&str] = &[
 ];
 
 /// Creates the attack for a misbehaviour. Refuses one that is not supported.
-pub(super) fn create_attack(misbehaviour: &Attack) -> Result<Box<dyn AttackContext>, String> {
-    misbehaviour.check(ATTACKS)?;
+pub(super) fn create_attack(attack: &Attack) -> Result<Box<dyn AttackStrategy>, String> {
+    attack.check(ATTACKS)?;
     let mut constructors = ATTACKS.iter().zip(CONSTRUCTORS);
-    let found = constructors.find(|(attack_kind, _)| attack_kind.name == misbehaviour.attack_kind);
+    let found = constructors.find(|(attack_kind, _)| attack_kind.name == attack.attack_kind);
     let (_, create) = found.ok_or("the protocol does not support this behaviour")?;
-    create(misbehaviour.aim.as_deref())
+    create(attack.aim.as_deref())
 }
