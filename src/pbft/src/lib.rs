@@ -2,7 +2,8 @@
 //! Tolerance and Proactive Recovery" (TOCS 2002), in the variant with public-key signatures, with the same names.
 //! `docs/pbft.md` describes the protocol for users and shows it on a running cluster.
 //!
-//! A cluster of one replica takes a command through the three phases. The caller plays the clock, the store and the disk:
+//! A cluster of one replica takes a command through the three phases. The caller plays the clock, the store and the
+//! disk:
 //!
 //! ```
 //! use consensusctl_core::*;
@@ -21,7 +22,7 @@
 //! pbft.handle(Time::ZERO, Input::Propose(vec![proposal]), &mut out);
 //! // It asks the store whether the request was executed before.
 //! let request_statuses = out.request_status.drain(..).map(|id| (id, RequestStatus::NotExecuted)).collect();
-//! pbft.handle(Time::ZERO, Input::Recalled(recalled), &mut out);
+//! pbft.handle(Time::ZERO, Input::RequestStatuses(request_statuses), &mut out);
 //! // Its own votes count only once they are durable.
 //! while let Some((lsn, _)) = std::mem::take(&mut out.records).pop() {
 //!     pbft.handle(Time::ZERO, Input::Durable(lsn), &mut out);
@@ -52,7 +53,8 @@
 //!
 //! # The parts
 //!
-//! `replica` consists of parts. Each owns its state, and sees of the others only what the replica passes to it.
+//! `replica` consists of parts, which are in `state`, except for `evidence`. Each owns its state, and sees of the
+//! others only what the replica passes to it.
 //!
 //! | part | state | source |
 //! |---|---|---|
@@ -60,10 +62,10 @@
 //! | `checkpoints` | checkpoints, the low water mark, wrong states | TOCS §4.4 |
 //! | `views` | the view, view changes and their timer | OSDI'99 §4.4, TOCS §4.5 |
 //! | `transfer` | the state that is being fetched | TOCS §4.6 |
-//! | `requests` | the requests that wait here, and the turns of their clients | TOCS §4.2 |
+//! | `requests` | the requests that wait here, in a fair queue | TOCS §4.2 |
 //! | `peers` | the other replicas: their last STATUS, and what they may still be sent | TOCS §5.2 |
 //! | `observers` | signs that a replica is faulty, without proof; the minimum speed of a primary | Aardvark §4, Prime §V |
-//! | `evidence` | proof of lies | |
+//! | `evidence` | proof of Byzantine faults | |
 //! | `context` | what all parts share: identity, settings, time, disk, members | TOCS §4.1 |
 //!
 //! The other files:
@@ -72,24 +74,28 @@
 //! |---|---|---|
 //! | the dispatch of a replica's inputs, and the connections between its parts | `replica` | TOCS §4.1 |
 //! | the client's side, for programs and for a node's own callers | `client` | TOCS §4.2 |
-//! | messages, their canonical encoding, and their protobuf form | `message`, `wire` | OSDI'99 §4 |
+//! | messages, their canonical encoding, and their protobuf form | `message` | OSDI'99 §4 |
 //! | thresholds, certificates and signatures, and the check of everything that arrives | `proof` | TOCS §4.1 |
 //! | how the members change | `replica::members`, `proof::config_index` | |
-//! | the records on disk | `record`, `disk` | TOCS §4.1 |
+//! | the records on disk | `state::record`, `state::disk` | TOCS §4.1 |
 //! | settings | `options` | |
-//! | misbehaviour for test clusters, wrapped around the honest replica | `protocol`, `adversary` | TOCS §2 |
+//! | attacks for test clusters, wrapped around the honest replica | `protocol`, `adversary` | TOCS §2 |
 //! | the invariants that the simulator checks | `simulated` | |
+//!
+//! `message`, `proof`, `evidence` and `state` import each other, because their subjects nest: evidence consists of
+//! messages and is itself a message and a record, and checking a NEW-VIEW means recomputing it as a primary does.
 //!
 //! # Invariants
 //!
-//! Between honest replicas, with at most f liars, checked by the simulator and the tests (`simulated` has their names):
+//! Between honest replicas, with at most f Byzantine replicas, checked by the simulator and the tests (`simulated` has
+//! their names):
 //!
 //! - A. No two replicas execute different batches under one number.
 //! - B. Only requests that a client signed are executed, and none of them twice.
 //! - C. No two certificates for the same view and number are for different batches.
 //! - D. Whatever prepared at Q replicas is in any Q VIEW-CHANGEs for later views, so every NEW-VIEW keeps it.
-//! - E. Each generation of members ends at one slot, with one state and one next generation. No slot above it is executed
-//!   unless the next members have ordered it.
+//! - E. Each configuration ends at one slot, with one state and one successor. No slot above it is executed unless the
+//!   successor has ordered it.
 //!
 //! Within one honest replica:
 //!
@@ -113,12 +119,12 @@
 //!
 //! - A slot is committed at a replica once Q replicas have sent COMMITs for one digest in one view, whether or not the
 //!   slot prepared there, and whatever view the replica is in: f + 1 honest replicas hold the certificate. So a replica
-//!   that left a view on its own, or that got lies from the primary, still executes what the others do. It can fetch
+//!   that left a view on its own, or whose primary equivocated, still executes what the others do. It can fetch
 //!   the batch from any replica, by its digest.
 //! - A certificate has exactly Q signatures: those of Q CHECKPOINTs, or of a PRE-PREPARE and Q - 1 PREPAREs, in
 //!   ascending order of replicas. More would not prove more, and this bounds the size of messages.
 //! - A batch does not belong to a view, because replicas may learn in different views that it is committed. So the
-//!   epoch of a slot, as the contract calls it, is always zero.
+//!   epoch of a slot, as `Protocol` calls it, is always zero.
 //! - Slots are kept until the *next* checkpoint is stable, for replicas that are slightly behind.
 //!
 //! Views:
@@ -127,7 +133,8 @@
 //!   counted, replicas that lost each other's messages could wait for them forever.
 //! - A replica does not hold delays against the primary while it cannot judge them: while it does not hear a quorum,
 //!   and while it is catching up. So a replica that was stopped or cut off does not leave the view because of that.
-//! - If a single replica has left the view on its own, the others follow it after a while: see `views::lone_view_changes`.
+//! - If a single replica has left the view on its own, the others follow it after a while: see
+//!   `views::lone_view_changes`.
 //! - Each request has its own timer, which starts when this replica starts to wait for the request (TOCS has one timer
 //!   for all). So a primary cannot make up for ignoring some requests by ordering others. Like the view change timer,
 //!   this timer doubles with each view change.
@@ -135,7 +142,8 @@
 //!   waiting any more, or the view has lasted for a while and no request has waited for long. The papers reset them
 //!   immediately. On a machine that is too slow for them, the view changes would then never end, with a little progress
 //!   in each view.
-//! - Replicas leave a primary as soon as there is proof against it, and skip its later views: see `replica::conviction`.
+//! - Replicas leave a primary as soon as there is proof against it, and skip its later views: see
+//!   `replica::conviction`.
 //! - A NEW-VIEW contains complete VIEW-CHANGEs, so it proves itself, and any replica in an earlier view can follow it.
 //!
 //! Requests and answers:
@@ -185,7 +193,7 @@ pub use options::Options;
 pub use proof::Signer;
 pub use protocol::Pbft;
 
-/// The epoch of every slot, as the contract calls it: a batch does not belong to a view, because replicas may decide it
+/// The epoch of every slot, as `Protocol` calls it: a batch does not belong to a view, because replicas may decide it
 /// in different views.
 const EPOCH: consensusctl_core::Epoch = consensusctl_core::Epoch::ZERO;
 

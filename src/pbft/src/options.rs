@@ -68,8 +68,8 @@ impl Default for Options {
             status_interval_ms: 100,
             max_batch_requests: 1024,
             max_batch_bytes: MIB,
-            // While one batch is being agreed on, the next one fills. With more, batches are smaller, and each has its own
-            // signatures and syncs. That pays off only if round trips take longer than these.
+            // While one batch is being agreed on, the next one fills. With more, batches are smaller, and each has its
+            // own signatures and syncs. That pays off only if round trips take longer than these.
             max_in_flight: 1,
             // The store's limit for a request, 1.5 MiB, and some room for its encoding.
             max_request_bytes: 1536 * KIB + 64 * KIB,
@@ -171,7 +171,6 @@ impl Options {
         Ok(())
     }
 
-    /// [`request_timer_ms`](Self::request_timer_ms).
     pub(crate) fn request_timer(&self) -> Duration {
         Duration::from_millis(self.request_timer_ms)
     }
@@ -182,22 +181,18 @@ impl Options {
         Duration::from_millis(self.slow_primary_ms).min(self.request_timer() / 2)
     }
 
-    /// [`view_change_timer_ms`](Self::view_change_timer_ms).
     pub(crate) fn view_change_timer(&self) -> Duration {
         Duration::from_millis(self.view_change_timer_ms)
     }
 
-    /// [`max_timer_ms`](Self::max_timer_ms).
     pub(crate) fn max_timer(&self) -> Duration {
         Duration::from_millis(self.max_timer_ms)
     }
 
-    /// [`client_retry_ms`](Self::client_retry_ms).
     pub(crate) fn client_retry(&self) -> Duration {
         Duration::from_millis(self.client_retry_ms)
     }
 
-    /// [`status_interval_ms`](Self::status_interval_ms).
     pub(crate) fn status_interval(&self) -> Duration {
         Duration::from_millis(self.status_interval_ms)
     }

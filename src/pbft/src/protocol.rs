@@ -1,5 +1,4 @@
-//! [`Pbft`]: the protocol as the rest of the crate sees it. It consists of the honest replica and, if it was told to
-//! misbehave, the adversary around it.
+//! [`Pbft`]: the protocol as the engine and the simulator see it. It consists of the honest replica and, if it was told to attack, the adversary around it.
 
 use std::sync::Arc;
 
@@ -20,7 +19,7 @@ use crate::replica::Replica;
 use crate::state::context::Context;
 use crate::state::record::Record;
 
-/// A PBFT replica, which can be made to lie.
+/// A PBFT replica, which can be made Byzantine for tests.
 #[derive(Debug)]
 pub struct Pbft {
     replica: Replica,
@@ -28,7 +27,6 @@ pub struct Pbft {
 }
 
 impl Pbft {
-    /// The honest replica.
     pub(crate) fn replica(&self) -> &Replica {
         &self.replica
     }

@@ -42,7 +42,7 @@ impl Signers {
         Verifier::new(CLUSTER, Keys::public_only(self.public.clone()))
     }
 
-    /// The founding members.
+    /// The bootstrap members.
     pub(crate) fn configurations(&self) -> ConfigurationChain {
         let bootstrap = Configuration::without_addresses(self.quorum.members().iter().copied());
         ConfigurationChain::new(CLUSTER, bootstrap, Keys::public_only(self.public.clone()))

@@ -1,28 +1,28 @@
-//! A replica that switches between the tolerated behaviours.
+//! A replica that switches between the tolerated attacks.
 
 use consensusctl_core::{Attack, NodeId, Outgoing, Time};
 
 use super::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::Message;
 
-/// The duration of each behaviour, in request timers: short enough to show all of them within minutes, and long enough
+/// The duration of each attack, in request timers: short enough to show all of them within minutes, and long enough
 /// for each to cause a view change if it can.
 const TIMERS: u32 = 8;
 
 /// A domain separator for [`FaultyReplica::choose`].
 const ATTACK: u64 = 1;
 
-/// Creates the attack for a misbehaviour.
+/// Creates the strategy of an attack.
 type Create = fn(&Attack) -> Result<Box<dyn AttackStrategy>, String>;
 
-/// Divides time into periods of equal length, and draws a behaviour for each. Everything that a behaviour remembered or
+/// Divides time into periods of equal length, and draws an attack for each. Everything that an attack remembered or
 /// held back is lost when its period ends.
 #[derive(Debug)]
 pub(super) struct Any {
-    /// The behaviours to draw from.
+    /// The attacks to draw from.
     names: &'static [&'static str],
     create: Create,
-    /// The number of the current period, and its behaviour.
+    /// The number of the current period, and its attack.
     current: Option<(u64, Box<dyn AttackStrategy>)>,
 }
 
@@ -60,7 +60,7 @@ impl Any {
         Self { names, create, current: None }
     }
 
-    /// The behaviour of the current period. Creates it if the period has just begun.
+    /// The attack of the current period. Creates it if the period has just begun.
     fn current(&mut self, me: &FaultyReplica) -> Option<&mut Box<dyn AttackStrategy>> {
         let length = me.options.request_timer() * TIMERS;
         let period = me.now.since_origin().as_micros() / length.as_micros().max(1);

@@ -1,4 +1,4 @@
-//! [`AttackStrategy`], the interface of all behaviours, and [`FaultyReplica`], what they have in common.
+//! [`AttackStrategy`], the interface of all attacks, and [`FaultyReplica`], what they have in common.
 
 use std::fmt::Debug;
 
@@ -15,9 +15,10 @@ use crate::proof::{ConfigurationChain, Quorum, Signer};
 /// The messages that a Byzantine replica sends.
 pub(super) type Outbox = Vec<Outgoing<Message>>;
 
-/// A way to misbehave. It stands between an honest replica and the network, and never affects the replica's own state.
+/// The implementation of an attack. It stands between an honest replica and the network, and never affects the
+/// replica's own state.
 pub(super) trait AttackStrategy: Debug + Send {
-    /// The replica wants to send `outgoing`. Adds what is sent instead to `out`.
+    /// The replica wants to send `outgoing`. Adds what is sent instead to `out`: by default, the same message.
     fn tamper(&mut self, _me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         out.push(outgoing);
     }
@@ -31,7 +32,7 @@ pub(super) trait AttackStrategy: Debug + Send {
         true
     }
 
-    /// The history of the members that it shows to the operator, if not the true one.
+    /// The configuration chain that it shows to the operator, if not the true one.
     fn history(&self, _me: &FaultyReplica) -> Option<Vec<ConfigurationCertificate>> {
         None
     }
@@ -53,7 +54,7 @@ pub(super) type SlotId = (View, Sequence);
 pub(super) struct FaultyReplica {
     signer: Signer,
     pub(super) quorum: Quorum,
-    /// The members over time, as the honest replica knows them.
+    /// The configuration chain, as the honest replica knows them.
     pub(super) configurations: Option<ConfigurationChain>,
     pub(super) options: Options,
     seed: u64,

@@ -1,4 +1,4 @@
-//! The behaviours by name.
+//! The attacks by name.
 
 use consensusctl_core::{Attack, AttackKind, Proof};
 
@@ -48,10 +48,10 @@ const CONSTRUCTORS: [Constructor; ATTACKS.len()] = [
     |_| Ok(Box::new(Accomplice::default())),
 ];
 
-/// Creates a behaviour from its aim, which is `None` if it has none. Refuses an invalid aim.
+/// Creates an attack from its aim, which is `None` if it has none. Refuses an invalid aim.
 type Constructor = fn(Option<&str>) -> Result<Box<dyn AttackStrategy>, String>;
 
-/// The supported behaviours, and whether each leaves proof. `docs/pbft.md` has the same summaries.
+/// The supported attacks, and whether each leaves proof. `docs/pbft.md` has the same summaries.
 ///
 /// Proof is due for:
 ///
@@ -74,7 +74,7 @@ pub(crate) const ATTACKS: &[AttackKind] = &[
     AttackKind::new(
         "any",
         Proof::Possible,
-        "switches between the tolerated behaviours, each for eight request timers, in an order that depends on its \
+        "switches between the tolerated attacks, each for eight request timers, in an order that depends on its \
          seed",
     ),
     AttackKind::new(
@@ -162,9 +162,9 @@ pub(crate) const ATTACKS: &[AttackKind] = &[
     ),
 ];
 
-/// The behaviours of which f replicas are tolerated. A run of the simulator uses one of them, and `any` switches
-/// between them. `accomplice` is tolerated, too, but does nothing without another liar. So are the lies about the
-/// members and the status, and `usurp`, whose victims the simulator does not run.
+/// The attacks that a cluster tolerates from f replicas. A run of the simulator uses one of them, and `any` switches
+/// between them. `accomplice` is tolerated, too, but does nothing without another Byzantine replica. So are the attacks
+/// on the membership and the status, and `usurp`, whose victims the simulator does not run.
 pub(crate) const TOLERATED: &[&str] = &[
     "wrong-digest",
     "equivocate",
@@ -183,11 +183,11 @@ pub(crate) const TOLERATED: &[&str] = &[
     "flood",
 ];
 
-/// Creates the attack for a misbehaviour. Refuses one that is not supported.
+/// Creates the strategy of an attack. Refuses one that is not supported.
 pub(super) fn create_attack(attack: &Attack) -> Result<Box<dyn AttackStrategy>, String> {
     attack.check(ATTACKS)?;
     let mut constructors = ATTACKS.iter().zip(CONSTRUCTORS);
     let found = constructors.find(|(attack_kind, _)| attack_kind.name == attack.attack_kind);
-    let (_, create) = found.ok_or("the protocol does not support this behaviour")?;
+    let (_, create) = found.ok_or("the protocol does not support this attack")?;
     create(attack.aim.as_deref())
 }

@@ -1,24 +1,24 @@
-//! The adversary: makes a replica lie on request.
+//! The adversary: makes a replica Byzantine on request.
 //!
 //! Nodes and the simulator run [`Pbft`](crate::Pbft). It consists of the honest [`Replica`](crate::replica::Replica)
-//! and, while the replica is told to misbehave, an [`Adversary`] around it, which sees all incoming messages and alters
+//! and, while the replica is told to attack, an [`Adversary`] around it, which sees all incoming messages and alters
 //! the outgoing ones. The honest code knows nothing about it.
 //!
 //! # What it can do
 //!
 //! Everything that a faulty replica can do in the papers (TOCS §2). It has its own replica's private key and no other,
 //! and all messages that the replica has ever received. It does not alter the replica's messages to itself, its log or
-//! its store, so the replica's own state stays correct. This makes the lies more effective, because the replica follows
-//! the protocol wherever it does not lie.
+//! its store, so the replica's own state stays correct. This makes the attacks more effective, because the replica
+//! follows the protocol in all other respects.
 //!
-//! # Behaviours
+//! # Attacks
 //!
-//! Each behaviour is a small type in its own file that implements [`AttackStrategy`], and an entry in [`ATTACKS`], which
-//! gives it its name. Random choices depend only on the seed of the misbehaviour and on what is chosen, so they are the
+//! Each attack is a small type in its own file that implements [`AttackStrategy`], and an entry in [`ATTACKS`], which
+//! gives it its name. Random choices depend only on the seed of the attack and on what is chosen, so they are the
 //! same after a restart. The [`Adversary`] decides on which occasions ([`Attack::per_mille`]) and from which view
-//! on ([`Attack::from_epoch`]) it applies the behaviour.
+//! on ([`Attack::from_epoch`]) it applies the attack.
 //!
-//! A cluster tolerates f replicas with any of these behaviours. `accomplice` shows what happens with more than f.
+//! A cluster tolerates f replicas with any of these attacks. `accomplice` shows what happens with more than f.
 
 mod accomplice;
 mod any;
@@ -50,7 +50,7 @@ pub(crate) struct Adversary {
     from_view: View,
 }
 
-/// Refuses a misbehaviour that is not supported.
+/// Refuses an attack that is not supported.
 pub(crate) fn check(attack: &Attack) -> Result<(), String> {
     catalog::create_attack(attack).map(|_| ())
 }
@@ -69,13 +69,13 @@ impl Adversary {
         Ok(Self { me, strategy, per_mille: attack.per_mille, from_view })
     }
 
-    /// Lets it see the members over time.
+    /// Gives it the configuration chain.
     pub(crate) fn knowing(mut self, configurations: ConfigurationChain) -> Self {
         self.me.configurations = Some(configurations);
         self
     }
 
-    /// The history of the members that it shows to the operator, if not the true one.
+    /// The configuration chain that it shows to the operator, if not the true one.
     pub(crate) fn history(&self) -> Option<Vec<ConfigurationCertificate>> {
         self.strategy.history(&self.me).filter(|_| self.me.view >= self.from_view)
     }
@@ -86,7 +86,7 @@ impl Adversary {
         self.me.view = view;
     }
 
-    /// The members may have changed: these vote now.
+    /// Sets the current voters.
     pub(crate) fn set_members(&mut self, voters: &Quorum) {
         self.me.quorum = voters.clone();
     }
@@ -100,7 +100,7 @@ impl Adversary {
         }
     }
 
-    /// Whether the replica receives an input. Some behaviours withhold messages from it.
+    /// Whether the replica receives an input. Some attacks withhold messages from it.
     pub(crate) fn delivers(&mut self, input: &Input<Message>) -> bool {
         let Input::Message { from, message } = input else { return true };
         !self.lies_about(message.get()) || self.strategy.delivers(&self.me, *from, message.get())
@@ -133,7 +133,7 @@ impl Adversary {
         }
     }
 
-    /// Whether a message is an occasion to lie. The answer is the same for all messages about one slot, and after a
+    /// Whether a message is an occasion to attack. The answer is the same for all messages about one slot, and after a
     /// restart.
     fn lies_about(&self, message: &Message) -> bool {
         let always = self.per_mille == Attack::ALWAYS;

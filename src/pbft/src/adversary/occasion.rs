@@ -1,11 +1,11 @@
-//! Occasions to lie: messages about the same subject form one occasion.
+//! Occasions to attack: messages about the same subject form one occasion.
 
 use consensusctl_core::Attack;
 
 use super::attack::FaultyReplica;
 use crate::message::{Message, Signed};
 
-/// A domain separator that keeps these choices apart from those of the behaviours, see [`FaultyReplica::choose`].
+/// A domain separator that keeps these choices apart from those of the attacks, see [`FaultyReplica::choose`].
 const OCCASION: u64 = 0x0CCA_5104;
 
 /// The kinds of subjects.

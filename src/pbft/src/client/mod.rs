@@ -6,13 +6,14 @@
 //!
 //! # Invariants
 //!
-//! 1. The word of a single replica is never trusted: neither its answer nor its view.
+//! 1. A single replica is never trusted: neither its answer nor its view.
 //! 2. The counters of outstanding commands lie within [`REQUEST_SPAN`], because the store keeps this many answers for
-//!    each life of a client. So nothing is executed twice, and the answer to an outstanding command is never dropped.
+//!    each incarnation of a client. So nothing is executed twice, and the answer to an outstanding command is never
+//!    dropped.
 //! 3. A request that is sent again is identical, byte for byte.
 //! 4. Each command is answered or rejected exactly once.
-//! 5. Replies count only from the newest known generation, and only if the
-//!    [trusted checkpoint](consensusctl_core::TrustedCheckpoint) admits it. All incarnations share the generations.
+//! 5. Replies count only from the newest known configuration, and only if the
+//!    [trusted checkpoint](consensusctl_core::TrustedCheckpoint) admits it. All incarnations share the configurations.
 //!
 //! # Deviations from the paper
 //!

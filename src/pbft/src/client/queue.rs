@@ -28,7 +28,6 @@ impl Queue {
         }
     }
 
-    /// Whether a command is waiting.
     pub(super) fn has_any(&self) -> bool {
         !self.waiting.is_empty()
     }

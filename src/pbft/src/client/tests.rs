@@ -55,7 +55,8 @@ impl Process {
         self.receive(1, Message::Members(chain.to_vec()));
     }
 
-    /// Whether it accepts the answer that these replicas give to a new command, as members of the generation `after`.
+    /// Whether it accepts the answer that these replicas give to a new command, as members of the configuration
+    /// `after`.
     fn believes(&mut self, replicas: &[u64], after: u64) -> bool {
         let known = self.links.configurations().beginning_after(Sequence(after));
         self.believes_in(

@@ -11,8 +11,8 @@ use crate::state::observers::result_digest;
 /// The size of the largest REPLY that is kept until its commands are answered, in bytes.
 const MAX_KEPT_BYTES: usize = 16 * 1024;
 
-/// The results of one command, by replica. Only their digests and short REPLYs are kept, so that a liar's long REPLYs
-/// take no memory.
+/// The results of one command, by replica. Only their digests and short REPLYs are kept, so that a Byzantine replica's
+/// long REPLYs take no memory.
 #[derive(Debug, Default)]
 pub(super) struct Votes(BTreeMap<NodeId, ReplyVote>);
 

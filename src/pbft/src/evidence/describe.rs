@@ -13,7 +13,7 @@ use crate::proof::ConfigurationChain;
 /// The maximum number of members of a cluster whose evidence is checked. The list of members comes from a file.
 const MAX_MEMBERS: usize = 1024;
 
-/// Decodes, checks and describes a piece of evidence. `members` are the encoded changes of the members.
+/// Decodes, checks and describes a piece of evidence. `members` are the encoded configuration certificates.
 pub(crate) fn judge_bytes(
     trusted: &TrustedCluster,
     members: &Bytes,

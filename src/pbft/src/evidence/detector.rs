@@ -48,7 +48,7 @@ impl Detector {
         self.memory.forget(horizon);
     }
 
-    /// The members have changed after this slot. What the former ones said about later slots contradicts nothing.
+    /// A configuration begins after this slot. Earlier statements about later slots contradict nothing.
     pub(crate) fn reconfigure(&mut self, after: Sequence) {
         self.memory.forget_above(after);
     }

@@ -39,7 +39,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Whether it proves something only if at most f replicas lie.
+    /// Whether it proves something only if at most f replicas are Byzantine.
     pub(crate) fn depends_on_fault_model(self) -> bool {
         self == Self::Uncertified
     }
@@ -71,7 +71,8 @@ impl Evidence {
         contradiction(one, other, &*self.members(configurations).ok()?).ok()
     }
 
-    /// The members at the time of the statements. Statements of different generations never contradict each other.
+    /// The configuration at the time of the statements. Statements of different configurations never contradict each
+    /// other.
     pub(super) fn members(
         &self,
         configurations: &ConfigurationChain,
@@ -90,7 +91,7 @@ impl Evidence {
         let same = |other: Option<Arc<VerifiedConfiguration>>| {
             other.is_some_and(|other| other.after() == first.after())
         };
-        require(all.all(same), "its statements are from different generations of members")?;
+        require(all.all(same), "its statements are from different configurations")?;
         Ok(first)
     }
 }

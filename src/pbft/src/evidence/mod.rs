@@ -1,4 +1,4 @@
-//! Evidence: signed messages that prove that a replica lied. Anyone who has the public keys can check them.
+//! Evidence: signed messages that prove that a replica is Byzantine. Anyone who has the public keys can check them.
 //!
 //! # The idea
 //!
@@ -18,12 +18,12 @@
 //! | a COMMIT, and a VIEW-CHANGE for a later view that starts below the COMMIT's sequence number but has no certificate for it from the COMMIT's view or a later one | it sends a COMMIT only when the certificate is on disk. Every VIEW-CHANGE contains the newest certificate of each number above its stable checkpoint, which never goes back | `Kind::Hidden` |
 //! | a VIEW-CHANGE with invalid proofs: too few votes, votes that do not match, or invalid signatures | it includes only what it has checked | `Kind::InvalidProofs` |
 //! | a NEW-VIEW whose O does not follow from its V, or whose V is invalid | it computes O from V, and V contains only what it has checked | `Kind::WrongNewView` |
-//! | a COMMIT, and a prepared certificate for the same view and sequence number with another digest | its COMMIT requires a certificate, and there cannot be two with different digests in one view (C) **as long as at most f replicas lie** | `Kind::Uncertified` |
+//! | a COMMIT, and a prepared certificate for the same view and sequence number with another digest | its COMMIT requires a certificate, and there cannot be two with different digests in one view (C) **as long as at most f replicas are Byzantine** | `Kind::Uncertified` |
 //!
 //! The last row convicts a replica that votes for a different digest than all others, but sends the same vote to
-//! everyone. It is the only one that depends on the fault model, and verifiers are told so. With more than f liars it
-//! may accuse an honest replica. But then there are two conflicting certificates, and the replicas that signed both are
-//! convicted by their votes alone.
+//! everyone. It is the only one that depends on the fault model, and verifiers are told so. With more than f Byzantine
+//! replicas it may accuse an honest replica. But then there are two conflicting certificates, and the replicas that
+//! signed both are convicted by their votes alone.
 //!
 //! # What does not convict a replica
 //!

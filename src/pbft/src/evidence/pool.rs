@@ -20,7 +20,7 @@ pub(crate) struct EvidencePool {
     pieces: BTreeMap<Culprit, Vec<Piece>>,
 }
 
-/// A replica is known by its key: one that gets a new key is another one, which has not lied.
+/// A replica is identified by its key: with a new key, it starts without convictions.
 type Culprit = (NodeId, [u8; 32]);
 
 #[derive(Debug)]
@@ -53,8 +53,8 @@ impl EvidencePool {
 
     /// Adds a piece. Fails if it proves nothing.
     pub(super) fn add(&mut self, evidence: &Evidence) -> Result<Added, &'static str> {
-        // Checking signatures is expensive, so a replica that keeps lying must not cause such checks for pieces that
-        // would not be kept.
+        // Checking signatures is expensive, so a replica that keeps equivocating must not cause such checks for pieces
+        // that would not be kept.
         let members = evidence.members(&self.configurations)?;
         let culprit = |verdict: &Verdict| {
             let key = members.verifier.key(verdict.accused).map_or([0; 32], PublicKey::to_bytes);
@@ -119,7 +119,6 @@ impl EvidencePool {
         !self.against(id).is_empty()
     }
 
-    /// The first piece against this replica.
     pub(crate) fn first_against(&self, id: NodeId) -> Option<&Evidence> {
         self.against(id).first().map(|piece| &piece.evidence)
     }

@@ -10,25 +10,20 @@ use crate::proof::Verifier;
 
 /// A signed statement that can prove something, alone or together with another one.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[expect(missing_docs, reason = "the variants are named after their messages")]
 pub enum SignedStatement {
-    /// See [`PrePrepare`].
     #[codec(tag = 1)]
     PrePrepare(Signed<PrePrepare>),
-    /// See [`Prepare`].
     Prepare(Signed<Prepare>),
-    /// See [`Commit`].
     Commit(Signed<Commit>),
-    /// See [`Checkpoint`].
     Checkpoint(Signed<Checkpoint>),
-    /// See [`ViewChange`].
     ViewChange(Box<Signed<ViewChange>>),
-    /// See [`NewView`].
     NewView(Box<Signed<NewView>>),
     /// A certificate from other replicas that the accused contradicts.
     Certificate(Prepared),
 }
 
-/// One or two signed statements that no honest replica signs. The module documentation lists them.
+/// One or two signed statements that no honest replica signs. `docs/evidence.md` lists them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evidence {
     statements: Vec<SignedStatement>,

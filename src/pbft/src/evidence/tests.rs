@@ -49,7 +49,7 @@ fn proves(
 #[test]
 fn two_different_votes_for_one_slot_convict_whatever_their_kinds() {
     let signers = Signers::new(4);
-    let slot = (view(3), at(7)); // The liar is the primary of this view.
+    let slot = (view(3), at(7)); // The Byzantine replica is the primary of this view.
     let votes = |digest| {
         [
             SignedStatement::PrePrepare(signers.pre_prepare(slot.0, slot.1, digest)),
@@ -208,7 +208,7 @@ fn forged_sequence_numbers_in_a_new_view_are_cheap_to_refuse() {
     assert_eq!(judged(&signers, &evidence), Ok((BYZANTINE, Kind::WrongNewView)));
 }
 
-/// A cluster with Ed25519 keys, and evidence against the liar.
+/// A cluster with Ed25519 keys, and evidence against the Byzantine replica.
 fn real_evidence() -> (TrustedCluster, Vec<u8>) {
     let key = |id: u64| SecretKey::from_seed(Scheme::Ed25519, [id as u8; 32]);
     let public: std::collections::BTreeMap<NodeId, PublicKey> =

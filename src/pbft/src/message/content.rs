@@ -5,20 +5,19 @@ use consensusctl_core::{
     Configuration, Decode, Digest, Encode, NodeId, Outcome, RequestId, Signature, WallTime,
 };
 
-/// A view, which determines the primary (TOCS §4.1). Each [generation](crate::proof::ConfigurationChain) of members has
+/// A view, which determines the primary (TOCS §4.1). Each configuration has
 /// views of its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
 pub struct View(pub u64);
 
-/// A sequence number: a position in the order of execution. Zero is before the first one. The contract calls it the
+/// A sequence number: a position in the order of execution. Zero is before the first one. `Protocol` calls it the
 /// index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
 pub struct Sequence(pub u64);
 
-/// A content with the signature of the replica or client that the content names.
+/// A statement with the signature of the replica or client that it names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Signed<T> {
-    /// The signed content.
     pub body: T,
     /// The signature of the domain, the cluster's id, the kind of message and the body's canonical encoding.
     pub signature: Signature,
@@ -39,7 +38,7 @@ pub trait Statement: Encode {
 pub struct Request {
     /// c: the client.
     pub client: NodeId,
-    /// The life of the client: a number for one run of it.
+    /// The client's incarnation, which changes with each restart.
     pub incarnation: u64,
     /// The client's wall-clock time, for display.
     pub time: WallTime,
@@ -48,7 +47,6 @@ pub struct Request {
 }
 
 impl Request {
-    /// The ids of its commands.
     pub fn ids(&self) -> impl Iterator<Item = RequestId> + '_ {
         let (origin, incarnation) = (self.client, self.incarnation);
         self.commands.iter().map(move |(counter, _)| RequestId { origin, incarnation, counter: *counter })
@@ -63,9 +61,7 @@ pub struct Batch(pub Vec<Signed<Request>>);
 /// <PRE-PREPARE, v, n, d> from the primary (TOCS §4.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PrePrepare {
-    /// v.
     pub view: View,
-    /// n.
     pub sequence: Sequence,
     /// d: the digest of the batch.
     pub digest: Digest,
@@ -76,26 +72,22 @@ pub struct PrePrepare {
 /// <PREPARE, v, n, d, i> from a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Prepare {
-    /// v.
+    /// v: the view of the PRE-PREPARE.
     pub view: View,
-    /// n.
+    /// n: the sequence number that the primary assigned.
     pub sequence: Sequence,
-    /// d.
+    /// d: the digest of the batch.
     pub digest: Digest,
-    /// i.
+    /// i: the backup that signs.
     pub replica: NodeId,
 }
 
 /// <COMMIT, v, n, d, i>.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Commit {
-    /// v.
     pub view: View,
-    /// n.
     pub sequence: Sequence,
-    /// d.
     pub digest: Digest,
-    /// i.
     pub replica: NodeId,
 }
 
@@ -106,9 +98,8 @@ pub struct Checkpoint {
     pub sequence: Sequence,
     /// d: the digest of the state.
     pub digest: Digest,
-    /// The digest of the configuration that applies after n; zero for the founding members.
+    /// The digest of the configuration that applies after n; zero for the bootstrap members.
     pub configuration: Digest,
-    /// i.
     pub replica: NodeId,
 }
 
@@ -130,13 +121,11 @@ pub struct Stable {
     pub checkpoints: Vec<Signed<Checkpoint>>,
 }
 
-/// The next generation of members, with the proof by the one before it: the stable checkpoint at which that one ended, and
-/// which names the configuration.
+/// A configuration, certified by its predecessor: the stable checkpoint at which the predecessor ended names it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ConfigurationCertificate {
     /// The new members. Its index is the sequence number of the checkpoint.
     pub configuration: Configuration,
-    /// The proof.
     pub stable: Stable,
 }
 
@@ -150,14 +139,12 @@ pub struct ViewChange {
     /// P: for each sequence number above n that prepared at the replica, the certificate from the highest view. In
     /// ascending order of sequence numbers.
     pub prepared: Vec<Prepared>,
-    /// i.
     pub replica: NodeId,
 }
 
 /// <NEW-VIEW, v, V, O> from the primary of v.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NewView {
-    /// v.
     pub view: View,
     /// V: VIEW-CHANGEs for v from Q different replicas, in ascending order of replicas.
     pub view_changes: Vec<Signed<ViewChange>>,
@@ -172,15 +159,12 @@ pub struct NewView {
 pub struct Reply {
     /// v: shows the client who the primary is. Not compared.
     pub view: View,
-    /// c.
     pub client: NodeId,
-    /// The life of the client.
     pub incarnation: u64,
     /// t and r: the counters and the outcomes, in ascending order.
     pub results: Vec<(u64, Outcome)>,
-    /// i.
     pub replica: NodeId,
-    /// The digest of the generations up to that of v. An honest replica that was shown a forged one does not count.
+    /// The digest of the configurations up to that of v. An honest replica that was shown a forged one does not count.
     pub history: Digest,
 }
 
@@ -199,14 +183,13 @@ pub struct Status {
     pub committed: Sequence,
     /// The stable checkpoint whose state it is fetching, so that the others keep this state; 0 if there is none.
     pub fetching: Sequence,
-    /// i.
     pub replica: NodeId,
 }
 
-/// Requests the generations of members that begin after a later slot than this one.
+/// Requests the configurations that begin after a later slot than this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchMembers {
-    /// The slot after which the newest generation that the sender knows begins.
+    /// The slot after which the newest configuration that the sender knows begins.
     pub after: Sequence,
 }
 
@@ -215,14 +198,12 @@ pub struct FetchMembers {
 pub struct FetchBatch {
     /// The sequence number under which it is ordered.
     pub sequence: Sequence,
-    /// Its digest.
     pub digest: Digest,
 }
 
 /// Requests a piece of the state at a stable checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchState {
-    /// The checkpoint.
     pub sequence: Sequence,
     /// The number of the piece, from 0, which is the manifest.
     pub number: u32,
@@ -231,11 +212,9 @@ pub struct FetchState {
 /// A piece of the state. It is not signed, because its digest proves it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct State {
-    /// The checkpoint.
     pub sequence: Sequence,
     /// The number of pieces into which the sender divides the state.
     pub pieces: u32,
-    /// The number of this piece.
     pub number: u32,
     /// `None` if the sender no longer keeps that state.
     pub data: Option<Bytes>,

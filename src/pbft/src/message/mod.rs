@@ -4,8 +4,8 @@
 //! has it, no matter who passed it on. That is why it names its signer itself. The link over which it arrived only
 //! shows where to send an answer.
 //!
-//! The canonical encoding of a message is what gets signed and hashed, and what the log on disk contains. Each value has
-//! exactly one encoding. So a decoded message, encoded again, has the bytes that its signer signed.
+//! The canonical encoding of a message is what gets signed and hashed, and what the log on disk contains. Each value
+//! has exactly one encoding. So a decoded message, encoded again, has the bytes that its signer signed.
 
 mod content;
 mod kinds;

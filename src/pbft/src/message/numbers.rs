@@ -10,24 +10,24 @@ use super::content::{Sequence, View};
 /// that orders a million batches a second gets there in 290,000 years.
 pub(crate) const NUMBERS_END: u64 = u64::MAX / 2;
 
-/// The views of a generation of members are consecutive, and those of the next generation begin at a multiple of this: the
-/// sequence number after which it begins, times this number. So the views of a cluster never go back. A cluster that changes
-/// its view every second uses them up in eleven days, and then needs a new generation. Honest replicas stop far earlier,
-/// because they wait longer each time.
+/// The views of a configuration are consecutive, and those of the next configuration begin at a multiple of this: the
+/// sequence number after which it begins, times this number. So the views of a cluster never go back. A cluster that
+/// changes its view every second uses them up in eleven days, and then needs a new configuration. Honest replicas stop
+/// far earlier, because they wait longer each time.
 const VIEWS: u64 = 1_000_000;
 
 impl View {
-    /// The first view of the generation that begins after this slot.
+    /// The first view of the configuration that begins after this slot.
     pub(crate) const fn first_after(sequence: Sequence) -> Self {
         Self(sequence.0.saturating_mul(VIEWS))
     }
 
-    /// The slot after which the view's generation begins.
+    /// The index of the view's configuration: the slot after which it begins.
     pub const fn config_index(self) -> Sequence {
         Sequence(self.0 / VIEWS)
     }
 
-    /// Its number among the views of its generation, from 0.
+    /// Its number among the views of its configuration, from 0.
     pub const fn number(self) -> u64 {
         self.0 % VIEWS
     }
@@ -66,7 +66,8 @@ macro_rules! number {
     };
 }
 
-/// The number of the view among those of its members, such as `2`, or `2@128` for the members that took over after slot 128.
+/// The number of the view within its configuration, such as `2`, or `2@128` in the configuration that begins after slot
+/// 128.
 impl fmt::Display for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.config_index() {

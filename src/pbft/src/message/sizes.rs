@@ -35,7 +35,6 @@ impl Batch {
         self.0.iter().map(Signed::<Request>::size).sum()
     }
 
-    /// The number of commands in the batch.
     pub fn commands(&self) -> usize {
         self.0.iter().map(|request| request.body.commands.len()).sum()
     }
@@ -49,7 +48,7 @@ fn stable_size(stable: &Stable) -> usize {
     STATEMENT_BYTES * stable.checkpoints.len()
 }
 
-/// The approximate size in bytes of a new generation of members with its proof.
+/// The approximate size in bytes of a configuration certificate.
 pub(crate) fn config_certificate_size(certificate: &ConfigurationCertificate) -> usize {
     certificate.configuration.size() + stable_size(&certificate.stable)
 }

@@ -1,5 +1,4 @@
-//! What proves a statement: signatures, thresholds and certificates (TOCS §4.1), and the check of everything that
-//! arrives.
+//! Signatures, quorums and certificates (TOCS §4.1), the configuration chain, and the validation of incoming messages.
 
 mod certificate;
 mod check;

@@ -1,4 +1,4 @@
-//! The members, and how many of them each step takes.
+//! [`Quorum`]: the voters, and the thresholds of each phase.
 
 use std::sync::Arc;
 
@@ -29,7 +29,6 @@ impl Quorum {
         &self.members
     }
 
-    /// Whether `id` is a member.
     pub(crate) fn contains(&self, id: NodeId) -> bool {
         self.members.binary_search(&id).is_ok()
     }
@@ -122,7 +121,7 @@ mod tests {
         assert_eq!(
             [next, next.next()].map(|view| members.primary(view).0),
             [2, 3],
-            "each generation starts anew"
+            "each configuration starts anew"
         );
         assert!(members.contains(NodeId(5)) && !members.contains(NodeId(4)));
     }

@@ -1,6 +1,6 @@
 //! The consequence of evidence: replicas leave a convicted primary.
 //!
-//! Otherwise, a primary that lies about a few numbers and orders the others well would stay, because requests are
+//! Otherwise, a primary that equivocates on a few numbers and orders the others well would stay, because requests are
 //! ordered in time and no timer expires. A replica that holds evidence against the primary of its view asks for the
 //! next view whose primary is not convicted. It does so even while it is waiting for a NEW-VIEW.
 //!
@@ -13,8 +13,8 @@
 //!    of a convicted primary, it is sent the evidence again. Replicas without the evidence join once f + 1 others have
 //!    sent VIEW-CHANGEs.
 //!
-//! Votes and VIEW-CHANGEs of a convicted replica still count: quorums already allow for f liars, and a replica that has
-//! been repaired is useful.
+//! Votes and VIEW-CHANGEs of a convicted replica still count: quorums already allow for f Byzantine replicas, and a
+//! replica that has been repaired is useful.
 
 use consensusctl_core::{Lsn, NodeId};
 

@@ -19,9 +19,10 @@ impl Replica {
     /// know whether the primary does its work: it would leave the view on its own for nothing, and its requests may
     /// already be executed. If its disk is far behind, it can neither judge nor vote. If its window is full of decided
     /// slots that its store has not executed, it waits for the store and not for the primary. But a replica that merely
-    /// lacks messages does judge: a lying primary may be withholding them, and the view change needs its vote. It only
-    /// catches up once before: the others may have executed the request that it is waiting for. It also judges after
-    /// the last slot of its members: some of them may need a view change to get there, and so to prove who the next ones are.
+    /// lacks messages does judge: a Byzantine primary may be withholding them, and the view change needs its vote. It
+    /// only catches up once before: the others may have executed the request that it is waiting for. It also judges
+    /// after the last slot of its configuration: some members may need a view change to get there and certify the next
+    /// one.
     pub(super) fn update_judgement(&mut self) {
         let executed = self.ordering.executed();
         let can = self.views.is_active()

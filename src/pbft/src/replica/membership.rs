@@ -1,23 +1,24 @@
-//! Changes of the members: how one generation follows another.
+//! Reconfiguration: how one configuration follows another.
 //!
-//! An ordered command changes the members, if the operator has signed it ([`configuration_after`]). The slot that
-//! contains it is the last one of the present members: replicas execute nothing after it until a quorum of them has signed
-//! the state there, together with the new configuration. This is the proof with which the next generation begins. It starts
-//! in a view of its own, with the state at that slot and nothing else.
+//! An ordered command changes the membership, if the operator has signed it ([`configuration_after`]). The slot that
+//! contains it is the last one of the current members: replicas execute nothing after it until a quorum of them has
+//! signed the state there, together with the new configuration. This is the configuration certificate with which the
+//! next one begins. It starts in a view of its own, with the state at that slot and nothing else.
 //!
-//! [`configuration_after`]: crate::proof::Generations::configuration_after
+//! [`configuration_after`]: crate::proof::Configurations::configuration_after
 //!
 //! # Invariants
 //!
-//! 1. All honest replicas end a generation at the same slot with the same state and the same next members. The slot has
-//!    only one batch, and each replica judges the command in it in the same way.
+//! 1. All honest replicas end a configuration at the same slot with the same state and the same next members. The slot
+//!    has only one batch, and each replica judges the command in it in the same way.
 //! 2. No replica executes a slot above that one unless the next members have ordered it. What the former members have
 //!    ordered there is void, even if it was committed.
-//! 3. Two generations never work at the same time on what comes next: an honest replica votes in the next one only with the
-//!    proof, and from then on no longer in the former one.
+//! 3. Two configurations are never active at the same time: an honest replica votes in the next one only with its
+//!    certificate, and from then on no longer in the former one.
 //!
 //! A replica that missed the change is told about it, with all proofs since the last members that it knows. It needs no
-//! other information, and cannot be deceived about them unless more than f former members of a generation lie.
+//! other information, and cannot be deceived about them unless more than f members of a former configuration are
+//! Byzantine.
 
 use consensusctl_core::{ClientOutput, Configuration, Index, Lsn, NodeId, TraceEvent};
 
@@ -28,11 +29,11 @@ use crate::message::{
 use crate::state::context::{Handled, Out};
 
 /// The approximate maximum size of the changes in one message: thousands of them. They must travel together, because
-/// whoever knows only a part of them may know only members that are gone, and could not ask for the rest.
+/// a receiver with only some of them may know only members that are gone, and could not ask for the rest.
 const CHANGES_BYTES: usize = 32 * 1024 * 1024;
 
 impl Replica {
-    /// The present members have ended with a stable checkpoint: the next ones take over.
+    /// The current members have ended with a stable checkpoint: the next ones take over.
     pub(super) fn follow_successor(&mut self, stable: &Stable, out: &mut Out) {
         let ends = |next: &Configuration| stable.sequence() == next.index.into();
         if let Some(next) = self.ctx.successor.as_deref().filter(|next| ends(next)) {
@@ -46,9 +47,9 @@ impl Replica {
         let former = self.ctx.configurations.latest();
         let lsn = self.ctx.write(crate::state::record::Record::Members(next.clone()), out);
         self.ctx.reconfigure(next);
-        out.trace.push(TraceEvent::Noted { what: "the members have changed", index: Index(after.0) });
+        out.trace.push(TraceEvent::Noted { what: "the membership has changed", index: Index(after.0) });
         let first = (View::first_after(after), lsn);
-        self.views.reconfigure(first, "the members have changed", &self.ctx, out);
+        self.views.reconfigure(first, "the membership has changed", &self.ctx, out);
         for void in self.ordering.reconfigure(after) {
             self.pool.take_back(&void);
         }
@@ -60,7 +61,7 @@ impl Replica {
         self.peers.reconfigure(&new, &self.ctx);
         self.pace.on_left(self.ctx.quorum.weak());
         self.detector.reconfigure(after);
-        // The former members know whom they have invited.
+        // The former members introduce themselves to the new ones.
         for id in new.into_iter().filter(|_| former.quorum.contains(self.ctx.id)) {
             self.introduce_members(id, Index::ZERO, out);
         }
@@ -72,7 +73,7 @@ impl Replica {
         self.relay_all(out);
     }
 
-    /// Another replica has sent later generations, or only shown that there are some: then this one asks for them.
+    /// Another replica has sent later configurations, or only shown that there are some: then this one asks for them.
     pub(super) fn on_successors(
         &mut self,
         from: NodeId,
@@ -100,7 +101,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Sends the generations that a replica or client lacks.
+    /// Sends the configurations that a replica or client lacks.
     pub(super) fn on_fetch_members(&mut self, from: NodeId, fetch: FetchMembers, out: &mut Out) -> Handled {
         let later = self.changes_after(fetch.after);
         if later.is_empty() {
@@ -132,12 +133,12 @@ impl Replica {
         }
     }
 
-    /// Tells a replica about the present members if its STATUS shows that it does not know them.
+    /// Tells a replica about the current members if its STATUS shows that it does not know them.
     pub(super) fn help_with_members(&self, status: &Status, out: &mut Out) {
         self.introduce_members(status.replica, status.view.config_index().into(), out);
     }
 
-    /// Tells the members that were never heard about the present generation: a new one may know nobody.
+    /// Sends the chain to the members that this replica has never heard from: a new one may know nobody.
     pub(super) fn invite_silent_members(&self, out: &mut Out) {
         if self.ctx.configuration.index > Index::ZERO && !self.ctx.is_recovering() {
             let silent = self.peers.all().filter(|(_, status, _)| status.is_none());

@@ -1,7 +1,8 @@
 //! [`Replica`]: its parts, and the dispatch of its inputs.
 //!
 //! Each part owns its state and sees only what the replica passes to it. The files in this folder connect the parts: a
-//! handler asks one part what a message leads to, and passes the answer on to the others.
+//! handler asks one part what a message leads to, and passes the answer on to the others. Each file is an `impl` block
+//! of [`Replica`], so they import this module and call each other.
 
 mod checkpoints;
 mod conviction;
@@ -247,7 +248,6 @@ impl Replica {
         }
     }
 
-    /// The primary of the current view.
     fn primary(&self) -> NodeId {
         self.ctx.quorum.primary(self.views.view())
     }
@@ -287,7 +287,7 @@ impl Replica {
         self.detector.evidence().all()
     }
 
-    /// The slots after which the members have changed. Used by the simulator.
+    /// The slots after which a new configuration begins. Used by the simulator.
     pub(crate) fn membership_changes(&self) -> Vec<Sequence> {
         self.ctx.configurations.later_than(Sequence::ZERO).iter().map(|next| next.stable.sequence()).collect()
     }

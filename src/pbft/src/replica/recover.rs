@@ -37,7 +37,7 @@ pub(super) struct LogReplay {
     evidence: Vec<Evidence>,
     /// The first statement of a piece of evidence whose second is in the next record, unless the crash came in between.
     half: Option<SignedStatement>,
-    /// The changes of the members, with their records.
+    /// The configuration certificates, with their records.
     pub(super) certificates: Vec<(ConfigurationCertificate, Lsn)>,
 }
 
@@ -102,11 +102,12 @@ impl LogReplay {
         self.evidence.push(piece);
     }
 
-    /// The members over time, and the record with which the present ones took over. What former members have ordered or
-    /// signed above their last slot is void.
+    /// The configuration chain, and the record with which the current configuration began. What former members have
+    /// ordered or signed above their last slot is void.
     fn members(&mut self, bootstrap: ConfigurationChain) -> (ConfigurationChain, Lsn) {
         let mut began = Lsn::ZERO;
-        // The records are written again before the log is truncated, so it may begin with a later change than the first.
+        // The records are written again before the log is truncated, so it may begin with a later change than the
+        // first.
         self.certificates.sort_by_key(|(certificate, _)| certificate.configuration.index);
         for (certificate, lsn) in std::mem::take(&mut self.certificates) {
             if certificate.configuration.index > bootstrap.latest().configuration.index {

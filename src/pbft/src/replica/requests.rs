@@ -1,9 +1,10 @@
 //! Clients' requests: accepting, timing and answering them (TOCS §4.2).
 //!
 //! If a request may have been executed before, the replica first looks it up in the store
-//! ([`Output::request_status`](consensusctl_core::Output::request_status)) and repeats the earlier answer, which may have been lost. The
-//! other requests wait here until they are executed. A backup relays each request to the primary and gives it a timer
-//! *of its own*: a primary that ignores one request cannot make up for it by ordering others (Aardvark, NSDI'09).
+//! ([`Output::request_status`](consensusctl_core::Output::request_status)) and repeats the earlier answer, which may
+//! have been lost. The other requests wait here until they are executed. A backup relays each request to the primary
+//! and gives it a timer *of its own*: a primary that ignores one request cannot make up for it by ordering others
+//! (Aardvark, NSDI'09).
 //!
 //! The paper times a request until it is executed. Here the timer ends when the request is decided together with
 //! everything before it, and is handed to the store. The execution time depends on the command, and another primary
@@ -57,7 +58,8 @@ impl Replica {
         out.rejected.extend(proposals.into_iter().map(|proposal| (proposal.id, rejection.clone())));
     }
 
-    /// Rejects reads. They never arrive here, because they are ordered (see [`consensusctl_core::FaultModel::Byzantine`]).
+    /// Rejects reads. They never arrive here, because they are ordered (see
+    /// [`consensusctl_core::FaultModel::Byzantine`]).
     pub(super) fn on_read(ids: &[ReadId], out: &mut Out) {
         let rejection = Rejection { reason: RejectReason::TimedOut, never_executed: true, leader: None };
         out.reads.extend(ids.iter().map(|id| (*id, Err(rejection.clone()))));
@@ -106,7 +108,8 @@ impl Replica {
     /// Handles a request from a client, or from a replica that considers this one the primary.
     pub(super) fn on_request(&mut self, from: NodeId, request: Signed<Request>, out: &mut Out) -> Handled {
         let client = request.body.client;
-        // It may have been checked before the members changed. The others would refuse it, and the proposal that contains it.
+        // It may have been checked before a membership change. The others would refuse it, and the proposal that
+        // contains it.
         if self.ctx.now.since(self.ctx.members_since) < IN_TRANSIT
             && !self.ctx.configurations.latest().verifier.verify_once(&request)
         {
@@ -180,7 +183,7 @@ impl Replica {
 
 /// Answers.
 impl Replica {
-    /// The store has executed slots. Each client gets one REPLY for all its commands from one life.
+    /// The store has executed slots. Each client gets one REPLY for all commands of one incarnation.
     pub(super) fn on_applied(&mut self, index: Index, outcomes: Vec<(RequestId, Outcome)>, out: &mut Out) {
         let applied = index.into();
         self.ordering.on_applied(applied);

@@ -46,7 +46,7 @@ impl Replica {
         }
     }
 
-    /// This replica's STATUS, unless it is no member, whom nobody would answer.
+    /// This replica's STATUS, unless it is not a member: nobody would answer it.
     fn report(&mut self) -> Option<Message> {
         let status = Status {
             view: self.views.view(),

@@ -1,19 +1,20 @@
-//! Disaster recovery: the order, from the logs of replicas that do not run.
+//! Disaster recovery: rebuilds the order of requests from the logs of stopped replicas.
 //!
-//! A replica answers before its record of the decision is durable, so an acknowledged slot may be decided in no log. But it
-//! has prepared durably at Q replicas, and any Q logs include an honest one of these. So the logs are combined as a view
-//! change combines VIEW-CHANGEs (OSDI'99 §4.4): a slot gets the batch of the certificate from the highest view.
+//! A replica answers before its record of the decision is durable, so an acknowledged slot may be decided in no log.
+//! But it has prepared durably at Q replicas, and any Q logs include an honest one of these. So the logs are combined
+//! as a view change combines VIEW-CHANGEs (OSDI'99 §4.4): a slot gets the batch of the certificate from the highest
+//! view.
 //!
 //! # Invariants
 //!
-//! 1. A log may be a liar's. Its snapshot and its decisions, which have no proof, affect only its own result. Other
-//!    results use only what has valid signatures.
-//! 2. The members change by the same rule as in a running replica, and what former members have ordered is void.
-//! 3. A result is complete only if every slot that it takes from a certificate, and the slot after its last one, was looked
-//!    up in the intact logs of a quorum of that slot's members. If these are not proved, it also takes a quorum of the
-//!    last ones that are.
+//! 1. A log may come from a Byzantine replica. Its snapshot and its decisions, which have no proof, affect only its own
+//!    result. Other results use only what has valid signatures.
+//! 2. The membership changes by the same rule as in a running replica, and what former members have ordered is void.
+//! 3. A result is complete only if every slot that it takes from a certificate, and the slot after its last one, was
+//!    looked up in the intact logs of a quorum of that slot's members. If these are not proved, it also takes a quorum
+//!    of the last ones that are.
 //! 4. The members are those of one log's chain, which leads through the trusted checkpoint. No certificate counts from
-//!    members that the checkpoint does not admit: a single liar may have been a quorum of them.
+//!    members that the checkpoint does not admit: a single Byzantine replica may have been a quorum of them.
 
 use std::cmp::Reverse;
 
@@ -34,7 +35,7 @@ struct SalvagedLog {
 }
 
 impl SalvagedLog {
-    /// Its changes of the members, in order. Each may have been written several times.
+    /// Its configuration certificates, in order. Each may have been written several times.
     fn chain(&self) -> Vec<ConfigurationCertificate> {
         let mut chain: Vec<_> = self.replay.certificates.iter().map(|(next, _)| next.clone()).collect();
         chain.sort_by_key(|next| next.configuration.index);
@@ -46,7 +47,8 @@ impl SalvagedLog {
 /// All logs that do not contradict themselves.
 struct Logs<'a> {
     all: Vec<&'a SalvagedLog>,
-    /// The members over time, as far as any log proves them. Only the founders if no log leads to the trusted checkpoint.
+    /// The configuration chain, as far as any log proves them. Only the bootstrap members if no log leads to the
+    /// trusted checkpoint.
     proven: ConfigurationChain,
 }
 
@@ -90,7 +92,7 @@ impl<'a> Logs<'a> {
             }
         };
         let snapshot = own.remains.snapshot.as_ref();
-        // A liar's snapshot may have no voters.
+        // A Byzantine replica's snapshot may have no voters.
         if let Some(meta) = snapshot.filter(|meta| meta.configuration.members().any(|(_, it)| it.votes())) {
             follow(&meta.configuration);
         }
@@ -154,7 +156,7 @@ impl<'a> Logs<'a> {
         logged.chain([Batch::default()]).find(|batch| batch.digest() == *digest)
     }
 
-    /// A replica that has another key than these members know has forgotten what it promised them.
+    /// A replica whose key differs from the one in this configuration does not count: it has lost its promises.
     fn lacks_quorum(&self, members: &VerifiedConfiguration) -> Option<Incomplete> {
         let counts = |Remains { id, intact, key, .. }: &Remains<Record>| {
             intact.is_some() && members.quorum.contains(*id) && key.as_ref() == members.verifier.key(*id)

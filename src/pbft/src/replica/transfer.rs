@@ -97,7 +97,6 @@ impl Replica {
 
 /// The pieces of this replica's own state.
 impl Replica {
-    /// Handles the request for a piece of the state.
     pub(super) fn on_fetch_state(&mut self, from: NodeId, fetch: FetchState, out: &mut Out) -> Handled {
         let FetchState { sequence, number } = fetch;
         if !self.checkpoints.holds(sequence) {

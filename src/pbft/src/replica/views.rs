@@ -25,7 +25,8 @@ impl Replica {
         self.settle_view_change(out);
     }
 
-    /// The operator wants another primary. A primary cannot choose its successor, or two liars could take turns forever.
+    /// The operator wants another primary. A primary cannot choose its successor, or two Byzantine replicas could take
+    /// turns forever.
     pub(super) fn resign(&mut self, successor: Option<NodeId>, out: &mut Out) {
         let next = self.view().next();
         if self.is_primary() && successor.is_none_or(|id| id == self.ctx.quorum.primary(next)) {

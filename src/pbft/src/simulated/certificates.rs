@@ -34,7 +34,7 @@ impl Certificates {
         }
     }
 
-    /// The members change after this slot. Nothing that the former ones have ordered above it has to survive.
+    /// A configuration begins. Nothing that the former members have ordered above its index has to survive.
     pub(super) fn reconfigure(&mut self, configuration: &Configuration) {
         if self.voter_sets.begin(configuration) {
             drop(self.locked.split_off(&Sequence::from(configuration.index).next()));
@@ -103,15 +103,14 @@ impl Certificates {
         }
     }
 
-    /// A replica that restarts knows all changes of the members up to its last one, so that it can prove them to others.
+    /// A replica that restarts knows all membership changes up to its last one, so that it can prove them to others.
     pub(super) fn restarted(&self, node: NodeId, changes: &[Sequence]) -> CheckResult {
         let mut earlier = changes.iter().map(|change| self.voter_sets.ordering(*change));
         let Some(lost) = earlier.find(|change| *change > Sequence::ZERO && !changes.contains(change)) else {
             return Ok(());
         };
-        let detail = format!(
-            "node {node} restarts without the change of the members at {lost}, but knows a later one"
-        );
+        let detail =
+            format!("node {node} restarts without the membership change at {lost}, but knows a later one");
         Err(Violation::new("generations-survive", detail))
     }
 
@@ -142,7 +141,7 @@ impl Certificates {
     }
 
     /// A slot is decided only when the honest replicas that have its certificate on disk form a quorum together with
-    /// the liars.
+    /// the Byzantine replicas.
     pub(super) fn committed(&self, node: NodeId, sequence: Sequence, digest: Digest) -> CheckResult {
         let ordering = self.voter_sets.ordering(sequence);
         let views = self.holders.get(&(sequence, digest)).into_iter().flatten();

@@ -153,9 +153,9 @@ fn votes_bounded(node: NodeId, replica: &Replica) -> CheckResult {
     }
 }
 
-/// The number of undecided slots and its limit, if it is exceeded. A replica keeps them in its window, in the two windows
-/// before it, and among the next slots to execute. Decided slots stay until they are executed, after a restart all those
-/// since the last snapshot.
+/// The number of undecided slots and its limit, if it is exceeded. A replica keeps them in its window, in the two
+/// windows before it, and among the next slots to execute. Decided slots stay until they are executed, after a restart
+/// all those since the last snapshot.
 fn too_many_slots(replica: &Replica) -> Option<(usize, usize)> {
     let most = 4 * replica.context().options.window as usize;
     if replica.slots().len() <= most {

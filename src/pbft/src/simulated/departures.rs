@@ -93,7 +93,6 @@ impl Departures {
         }
     }
 
-    /// The members change.
     pub(super) fn reconfigure(&mut self, configuration: &Configuration) {
         self.voter_sets.begin(configuration);
     }

@@ -36,7 +36,7 @@ impl Execution {
         Err(Violation::new("agreement", detail))
     }
 
-    /// Only requests that a client sent are executed. Requests from a liar's own client are not checked.
+    /// Only requests that a client sent are executed. Requests from a Byzantine replica's own client are not checked.
     pub(super) fn validity(
         &self,
         node: NodeId,

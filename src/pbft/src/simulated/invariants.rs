@@ -22,7 +22,7 @@ use crate::state::record::Record;
 #[derive(Debug)]
 pub struct PbftInvariants {
     adversaries: BTreeSet<NodeId>,
-    /// Whether there are more liars than are tolerated. Then most invariants are not checked.
+    /// Whether there are more Byzantine replicas than are tolerated. Then most invariants are not checked.
     beyond_fault_model: bool,
     promises: Promises,
     certificates: Certificates,
@@ -35,7 +35,7 @@ pub struct PbftInvariants {
     views: BTreeMap<NodeId, View>,
     /// All views that any honest replica has entered.
     entered: BTreeSet<View>,
-    /// The newest generation of members.
+    /// The newest configuration.
     config_index: Sequence,
 }
 
@@ -228,8 +228,8 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     }
 }
 
-/// The log still has a replica's votes for slots that a change of the members has made void. After a restart, it must not stand
-/// by any of them. Such a vote decides a slot only in the rarest schedules, so this does not wait for one.
+/// The log still has a replica's votes for slots that a membership change has made void. After a restart, it must not
+/// stand by any of them. Such a vote decides a slot only in the rarest schedules, so this does not wait for one.
 fn void_votes_are_forgotten(node: NodeId, replica: &Replica) -> CheckResult {
     let changes = replica.membership_changes();
     for (sequence, slot) in replica.slots() {

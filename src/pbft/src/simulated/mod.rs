@@ -1,8 +1,8 @@
 //! PBFT in the simulator: its settings, descriptions for traces, and the invariants over all honest replicas.
 //!
-//! The watch tracks the records that honest replicas write and sync, the messages that they send, and the slots that
-//! they execute. It computes the thresholds itself, so a quorum is judged by what is on the voters' disks, and not by
-//! what a replica has counted. Of the liars it knows only the ids.
+//! The invariant checker tracks the records that honest replicas write and sync, the messages that they send, and the
+//! slots that they execute. It computes the thresholds itself, so a quorum is judged by what is on the voters' disks,
+//! and not by what a replica has counted. It knows only the ids of the Byzantine replicas.
 //!
 //! | invariant | guarantee | where |
 //! |---|---|---|
@@ -28,12 +28,12 @@
 //! | `timers-are-reset` | once a view has served requests in time for a while, the timers have their initial values again | `defences` |
 //! | `views-left-for-a-reason` | a replica asks for another view only because of its primary, because f + 1 others did, or because a single one did a long time ago; slow execution is no reason, nor is a request that was executed while the replica was down | `departures` |
 //! | `former-orders-are-void` | no replica executes what former members have ordered after their last slot | `certificates` |
-//! | `configurations-survive` | after a restart, a replica knows all changes of the members up to its last one | `certificates` |
-//! | `spent-keys-are-unused` | a replica that has lost data does not vote again before the members have changed | `promises` |
+//! | `configurations-survive` | after a restart, a replica knows all membership changes up to its last one | `certificates` |
+//! | `spent-keys-are-unused` | a replica that has lost data does not vote again before the next membership change | `promises` |
 //! | `views-monotonic` | views never go back, even after a restart | `promises` |
 //!
-//! With more than f liars, only agreement, validity and the clients' view are checked: the others depend on the fault
-//! model.
+//! With more than f Byzantine replicas, only agreement, validity and the clients' view are checked: the others depend
+//! on the fault model.
 
 mod accusations;
 mod certificates;
@@ -85,7 +85,7 @@ impl Simulated for Pbft {
         usual * (USUAL_UP_TO * USUAL_UP_TO) as u64 / nodes.max(USUAL_UP_TO).pow(2) as u64
     }
 
-    // Here a checkpoint is taken every few slots, and each one is work for the archive.
+    // Here a checkpoint is taken every few slots, and each one is work for the snapshot store.
     const SLOW_PIECE_US: u64 = 20_000;
 
     // A slot takes three syncs in a row.
@@ -128,7 +128,7 @@ impl Simulated for Pbft {
         largest_record(options, nodes) as u64
     }
 
-    // Liars are replaced as primaries, and so are honest ones whose disk or network is slow.
+    // Byzantine replicas are replaced as primaries, and so are honest ones whose disk or network is slow.
     const MOST_ELECTIONS: Option<u64> = Some(16);
 
     // One for each of the three phases, and one or two for checkpoints.
@@ -157,7 +157,8 @@ impl Simulated for Pbft {
             max_client_requests: *rng.pick(&[4, 100]),
             snapshot_bytes: *rng.pick(&[2, 8, 32, 128]) * KIB,
             // Well below the time within which all clients must be served. With longer timers, a crashed primary, a
-            // liar, and two honest replicas whose timers differ would look like a failure, although they are only slow.
+            // Byzantine replica, and two honest replicas whose timers differ would look like a failure, although they
+            // are only slow.
             max_timer_ms: 5_000,
             max_undurable_bytes: 32 * KIB,
             ..Options::default()

@@ -26,7 +26,7 @@ pub(super) enum Fact {
     ViewChange(View, u64),
     /// It entered the view with the NEW-VIEW that has this fingerprint.
     NewView(View, u64),
-    /// It knows the members who have this first view.
+    /// It knows the configuration with this first view.
     Members(View, u64),
 }
 
@@ -104,7 +104,7 @@ fn fingerprint(body: &impl Encode) -> u64 {
     fingerprint.value()
 }
 
-/// What the watch knows about a replica. Facts are stored by subject.
+/// What the invariant checker knows about a replica. Facts are stored by subject.
 #[derive(Debug, Default)]
 struct NodeState {
     /// The facts that were on disk when the replica started, and those that it has written since.
@@ -113,7 +113,7 @@ struct NodeState {
     durable: BTreeSet<Fact>,
     /// The facts that were on a disk that it has lost.
     lost: BTreeSet<Fact>,
-    /// The newest generation at the time of that loss.
+    /// The newest configuration at the time of that loss.
     lost_in: Option<Sequence>,
     pending: VecDeque<(Lsn, Fact)>,
     /// The facts in all messages that it has ever sent. Later messages must not contradict them.
@@ -205,7 +205,7 @@ impl Promises {
         state.damaged = None;
     }
 
-    /// The replica's disk is replaced, while this generation is the newest.
+    /// The replica's disk is replaced, while this configuration is the newest.
     pub(super) fn lost(&mut self, node: NodeId, config_index: Sequence) {
         let NodeState { mut lost, mut durable, sent, .. } = self.nodes.remove(&node).unwrap_or_default();
         lost.append(&mut durable);

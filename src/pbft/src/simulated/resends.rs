@@ -9,12 +9,12 @@ use super::voter_sets::VoterSets;
 use crate::message::{Message, Sequence, Status, ViewChange};
 use crate::proof::Quorum;
 
-/// How many STATUS messages with the same progress may be answered with COMMITs that were sent before. A replica that does
-/// not use what it gets is helped about every 16 status intervals, which is 40 times in a minute.
+/// How many STATUS messages with the same progress may be answered with COMMITs that were sent before. A replica that
+/// does not use what it gets is helped about every 16 status intervals, which is 40 times in a minute.
 const MOST_REPEATS: u32 = 100;
 
-/// How many VIEW-CHANGEs one replica may send to another one that has reported to have them. This happens only if messages
-/// cross.
+/// How many VIEW-CHANGEs one replica may send to another one that has reported to have them. This happens only if
+/// messages cross.
 const MOST_KNOWN: u32 = 20;
 
 /// What each replica has sent to each other one.
@@ -45,12 +45,10 @@ impl Resends {
         Self { voter_sets: VoterSets::new(members), links: BTreeMap::new() }
     }
 
-    /// The members change.
     pub(super) fn reconfigure(&mut self, configuration: &Configuration) {
         self.voter_sets.begin(configuration);
     }
 
-    /// A message has reached a replica.
     pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
         let Message::Status(status) = message else { return };
         let link = self.links.entry((node, from)).or_default();
@@ -60,7 +58,6 @@ impl Resends {
         }
     }
 
-    /// A replica sends a message.
     pub(super) fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         if let Message::ViewChange(view_change) = message {
             return self.sent_view_change(node, to, &view_change.body);

@@ -1,4 +1,4 @@
-//! The members that vote in each generation, as observed from what the replicas execute.
+//! The voters of each configuration, as observed from what the replicas execute.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ impl Thresholds {
     }
 }
 
-/// The voters of each generation, by the slot after which it begins.
+/// The voters of each configuration, by the slot after which it begins.
 #[derive(Clone, Debug)]
 pub(super) struct VoterSets(BTreeMap<Sequence, Vec<NodeId>>);
 
@@ -36,7 +36,7 @@ impl VoterSets {
         Self(BTreeMap::from([(Sequence::ZERO, bootstrap.to_vec())]))
     }
 
-    /// The members change. Returns whether this was not known yet.
+    /// Adds a configuration. Returns whether it is new.
     pub(super) fn begin(&mut self, configuration: &Configuration) -> bool {
         let voters = configuration.members().filter(|(_, member)| member.votes()).map(|(id, _)| id);
         self.0.insert(configuration.index.into(), voters.collect()).is_none()
@@ -46,23 +46,21 @@ impl VoterSets {
         self.0.get(&config_index).map_or(&[], Vec::as_slice)
     }
 
-    /// Those who vote in this view.
+    /// The voters in this view.
     pub(super) fn of_view(&self, view: View) -> &[NodeId] {
         self.of(view.config_index())
     }
 
-    /// The thresholds in this view.
     pub(super) fn thresholds(&self, view: View) -> Thresholds {
         Thresholds::of(self.of_view(view).len())
     }
 
-    /// The primary of this view.
     pub(super) fn primary(&self, view: View) -> Option<NodeId> {
         let voters = self.of_view(view);
         voters.get(view.number() as usize % voters.len().max(1)).copied()
     }
 
-    /// The generation that orders this slot.
+    /// The configuration that orders this slot.
     pub(super) fn ordering(&self, sequence: Sequence) -> Sequence {
         self.0.range(..sequence).next_back().map_or(Sequence::ZERO, |(after, _)| *after)
     }

@@ -25,8 +25,8 @@ pub(crate) struct Checkpoints {
     /// The stable checkpoint since which states and ordered batches are kept, for replicas that are behind: the
     /// second-to-last one, or an older one that a replica needs.
     kept: Sequence,
-    /// The states below the last stable checkpoint that are kept: the one of the second-to-last, and those that replicas
-    /// need.
+    /// The states below the last stable checkpoint that are kept: the one of the second-to-last, and those that
+    /// replicas need.
     needed: Vec<Index>,
     /// The digests of this replica's own states that are still kept.
     own: BTreeMap<Sequence, Digest>,
@@ -164,15 +164,15 @@ impl Checkpoints {
         ctx.count_once_durable(lsn, OwnVote::Checkpoint(sequence));
     }
 
-    /// Returns the proof of a stable checkpoint if the others have confirmed this replica's own state. Those that do not vote
-    /// have no CHECKPOINT that would complete it.
+    /// Returns the proof of a stable checkpoint if the others have confirmed this replica's own state. Learners have no
+    /// CHECKPOINT that would complete it.
     pub(crate) fn confirmed(&self, sequence: Sequence, ctx: &Context) -> Option<Stable> {
         let (digest, configuration) = (*self.own.get(&sequence)?, ctx.configuration_digest(sequence));
         let own = Checkpoint { sequence, digest, configuration, replica: ctx.id };
         if sequence > self.low_water_mark() { Stable::of(&ctx.quorum, self.matching(own)) } else { None }
     }
 
-    /// The members have changed after this slot. What the former ones said about later slots is void.
+    /// A configuration begins after this slot. Earlier CHECKPOINTs for later slots are void.
     pub(crate) fn reconfigure(&mut self, after: Sequence) {
         drop(self.signed.split_off(&after.next()));
         for of in self.votes.values_mut() {
@@ -230,7 +230,8 @@ impl Checkpoints {
         true
     }
 
-    /// Writes the proofs again, including those of all changes of the members, so that truncating the log does not remove them.
+    /// Writes the proofs again, including those of all membership changes, so that truncating the log does not remove
+    /// them.
     pub(crate) fn write_again(&self, ctx: &mut Context, out: &mut Out) {
         for certificate in ctx.configurations.later_than(Sequence::ZERO) {
             ctx.write_again(Record::Members(certificate), out);

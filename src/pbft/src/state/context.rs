@@ -1,4 +1,4 @@
-//! What all parts of a replica share: its identity and settings, the time, its disk, and the way to the other replicas.
+//! What all parts of a replica share: its identity and settings, the time, its disk, and sending to other replicas.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,15 +29,15 @@ pub(crate) struct Context {
     pub(crate) quorum: Quorum,
     /// All members: those that vote, and learners.
     pub(crate) configuration: Arc<Configuration>,
-    /// The members over time, up to these.
+    /// The configuration chain, up to the current one.
     pub(crate) configurations: ConfigurationChain,
-    /// Whether the present members know this replica's key. If not, they take it for the one that had its id before.
+    /// Whether the current members know this replica's key. If not, they take it for the one that had its id before.
     has_known_key: bool,
     /// Whether this replica has forgotten some of what it signed with its key.
     pub(crate) key_is_spent: bool,
-    /// When this replica learned about the present members.
+    /// When this replica learned about the current members.
     pub(crate) members_since: Time,
-    /// The next members, once this replica has executed the last slot of the present ones, until that is proved.
+    /// The next members, once this replica has executed the last slot of the current ones, until that is proved.
     pub(crate) successor: Option<Arc<Configuration>>,
     pub(crate) options: Options,
     pub(crate) signer: Signer,
@@ -58,9 +58,7 @@ pub(crate) enum OwnVote {
     Prepare(Signed<Prepare>),
     /// A COMMIT for a certificate.
     Commit(Signed<Commit>),
-    /// A CHECKPOINT.
     Checkpoint(Sequence),
-    /// A VIEW-CHANGE.
     ViewChange(View),
 }
 
@@ -126,9 +124,10 @@ impl Context {
         }
     }
 
-    /// Decides what a replica that starts takes from the checkpoint in its configuration file. One that joins must be led
-    /// through it. A member trusts its own log instead, and catches up one generation at a time, because the others may need
-    /// its vote to complete the last one. No replica has a least f: it follows whatever the operator has signed.
+    /// Decides whether a starting replica uses the trusted checkpoint from its cluster file. The chain of a joining
+    /// replica must pass through it. A member trusts its own log instead, and catches up one configuration at a time,
+    /// because the others may need its vote to complete the last one. A replica requires no minimum f: it follows
+    /// whatever the operator has signed.
     pub(crate) fn choose_checkpoint(&self) {
         let given =
             if self.has_known_key { TrustedCheckpoint::default() } else { self.configurations.trusted() };
@@ -145,7 +144,6 @@ impl Context {
         self.disk.write_again(self.now, record, &mut out.records);
     }
 
-    /// Sends to one replica or client.
     pub(crate) fn send(&self, to: NodeId, message: Message, after: Lsn, out: &mut Out) {
         out.messages.push(Outgoing { to, message, after: self.disk.after(after) });
     }
@@ -158,7 +156,7 @@ impl Context {
         }
     }
 
-    /// Sends to all other replicas, including those that only learn.
+    /// Sends to all other replicas, including learners.
     pub(crate) fn broadcast(&self, message: &Message, after: Lsn, out: &mut Out) {
         for to in self.others() {
             self.send(to, message.clone(), after, out);
@@ -180,13 +178,13 @@ impl Context {
         self.quorum.contains(self.id) && !self.is_recovering()
     }
 
-    /// Whether this replica has the id of a member, but cannot keep that member's promises. Then it does nothing but wait
-    /// for members that know a new key of it.
+    /// Whether this replica has the id of a member, but cannot keep that member's promises. Then it does nothing but
+    /// wait for members that know a new key of it.
     pub(crate) fn is_recovering(&self) -> bool {
         self.key_is_spent || !self.has_known_key && self.configuration.get(self.id).is_some()
     }
 
-    /// Whether this replica had its present key in a view.
+    /// Whether this replica had its current key in a view.
     pub(crate) fn has_key_of(&self, view: View) -> bool {
         self.configurations.of_view(view).is_some_and(|members| knows_owner(&members, self.id, &self.keys))
     }

@@ -104,7 +104,6 @@ impl Disk {
         if self.reported == Pressure::Ok && self.is_behind() { Pressure::Slow } else { self.reported }
     }
 
-    /// Whether a record is on disk.
     pub(crate) fn is_durable(&self, lsn: Lsn) -> bool {
         lsn <= self.durable
     }

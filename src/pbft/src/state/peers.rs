@@ -87,9 +87,10 @@ impl Peer {
 }
 
 /// Limits the slots that are sent to a replica. If it reports the same progress again and again, it does not use what
-/// it gets, because its disk has stalled for example, or it lies. So it gets half as many slots each time. The next slot
-/// is enough for it to continue, so finally it gets only that, at longer and longer intervals. Otherwise it would keep
-/// all others sending large batches forever, and a few liars could cause most of the traffic of a large cluster.
+/// it gets, because its disk has stalled for example, or it lies. So it gets half as many slots each time. The next
+/// slot is enough for it to continue, so finally it gets only that, at longer and longer intervals. Otherwise it would
+/// keep all others sending large batches forever, and a few Byzantine replicas could cause most of the traffic of a
+/// large cluster.
 #[derive(Clone, Copy, Debug)]
 struct SlotLimit {
     /// The highest progress that it has reported.
@@ -136,7 +137,7 @@ impl Peers {
         Self { others, status_due: ctx.now, reported: Sequence::ZERO, asked: ctx.id }
     }
 
-    /// The members have changed. Nothing is known about the `new` ones yet.
+    /// A configuration begins. Nothing is known about its `new` members yet.
     pub(crate) fn reconfigure(&mut self, new: &[NodeId], ctx: &Context) {
         self.others.retain(|id, _| ctx.is_peer(*id));
         self.others.extend(new.iter().map(|member| (*member, Peer::new(ctx.now))));
@@ -211,8 +212,8 @@ impl Peers {
         needs.filter(|need| range.contains(need)).collect()
     }
 
-    /// Keeps a STATUS. Returns what to send to its sender, or `None` if it was sent what it lacks a moment ago. `stable`
-    /// and `executed` are this replica's own.
+    /// Keeps a STATUS. Returns what to send to its sender, or `None` if it was sent what it lacks a moment ago.
+    /// `stable` and `executed` are this replica's own.
     pub(crate) fn on_status(
         &mut self,
         status: Status,
@@ -224,8 +225,9 @@ impl Peers {
         let before = peer.status.replace(status);
         // After it has fetched a state, it still needs the slots that follow.
         peer.catches_up = status.fetching > Sequence::ZERO || peer.catches_up && status.committed < stable;
-        // A flood of STATUS messages costs no more than a few of them. Only a replica that has executed all slots that it
-        // was sent, and is further than ever, gets the next ones at once. If it lies about that, it gets each slot once.
+        // A flood of STATUS messages costs no more than a few of them. Only a replica that has executed all slots that
+        // it was sent, and is further than ever, gets the next ones at once. If it lies about that, it gets each slot
+        // once.
         let pause = ctx.options.status_interval() / 2;
         let everything = peer.helped.is_none_or(|helped| ctx.now.since(helped) >= pause);
         let is_further = status.committed > peer.slot_limit.furthest;

@@ -17,23 +17,11 @@ pub enum Record {
     /// The replica accepted a PRE-PREPARE in its view, or made it. A backup's PREPARE follows from it. Includes the
     /// batch, unless an earlier record has it.
     #[codec(tag = 1)]
-    PrePrepare {
-        /// The signed statement.
-        pre_prepare: Signed<PrePrepare>,
-        /// The batch.
-        batch: Option<Batch>,
-    },
+    PrePrepare { pre_prepare: Signed<PrePrepare>, batch: Option<Batch> },
     /// A certificate. The replica's COMMIT follows from it.
     Prepared(Prepared),
     /// The slot is decided. Includes the batch, unless an earlier record has it.
-    Committed {
-        /// The slot.
-        sequence: Sequence,
-        /// The digest of its batch.
-        digest: Digest,
-        /// The batch.
-        batch: Option<Batch>,
-    },
+    Committed { sequence: Sequence, digest: Digest, batch: Option<Batch> },
     /// The replica's own CHECKPOINT.
     Checkpoint(Signed<Checkpoint>),
     /// A checkpoint is stable.
@@ -45,12 +33,11 @@ pub enum Record {
     /// A statement that is part of the evidence against another replica. The records of one piece of evidence are
     /// consecutive.
     Evidence {
-        /// The statement.
         statement: SignedStatement,
         /// Whether the next record has another statement of the same piece.
         more: bool,
     },
-    /// The members have changed.
+    /// A new configuration has begun.
     Members(ConfigurationCertificate),
 }
 

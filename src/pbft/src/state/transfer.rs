@@ -30,13 +30,13 @@ pub(crate) const PIECES_PER_REPLICA: usize = 2 * PIECES_AT_ONCE as usize;
 const MAX_PIECES: u32 = 1 << 20;
 /// Status intervals without a piece after which another replica is asked, at first.
 const PATIENCE_INTERVALS: u32 = 10;
-/// Status intervals after which another replica is asked in any case, so that a liar that sends an occasional piece
-/// cannot delay the transfer for longer.
+/// Status intervals after which another replica is asked in any case, so that a Byzantine replica that sends an
+/// occasional piece cannot delay the transfer for longer.
 const TURN_INTERVALS: u32 = 50;
 /// Status intervals to wait for messages that may fill the gap. The wait starts again if they have filled enough of it.
 const GAP_INTERVALS: u32 = 4;
-/// The part of the gap that messages must fill during each wait. If a liar sends one slot after another, this replica
-/// fetches the state instead.
+/// The part of the gap that messages must fill during each wait. If a Byzantine replica sends one slot after another,
+/// this replica fetches the state instead.
 const GAP_PART: u64 = 8;
 
 /// What happens to the pieces that the store already has when another replica is asked.
@@ -73,7 +73,6 @@ impl Situation {
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Nothing.
     Wait,
     /// Send a STATUS, so that the others keep the state from now on, and then request the pieces.
     Announce,
@@ -149,8 +148,8 @@ impl Transfer {
     }
 
     /// The source's turn is over. If most replicas are too slow, all of them get twice the time, up to a whole turn.
-    /// Otherwise, if the disks are slow or a liar keeps them busy, each replica would send its pieces just after the next
-    /// one was asked.
+    /// Otherwise, if the disks are slow or a Byzantine replica keeps them busy, each replica would send its pieces just
+    /// after the next one was asked.
     fn end_turn(&mut self, ctx: &Context) {
         if self.turn <= ctx.now {
             self.too_slow = self.too_slow.saturating_sub(1);

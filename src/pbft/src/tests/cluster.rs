@@ -388,7 +388,7 @@ impl Cluster {
         self.handle(id, Input::Piece(SnapshotPiece { peer: to, meta, number, data }));
     }
 
-    /// Works like the archive: the first piece starts a new transfer, and each piece is checked separately.
+    /// Works like the snapshot store: the first piece starts a new transfer, and each piece is checked separately.
     fn store_piece(&mut self, id: u64, install: Install) {
         let Install { piece: SnapshotPiece { meta, number, data, .. }, repair } = install;
         let index = meta.index;
@@ -688,7 +688,7 @@ impl Cluster {
         answers.len()
     }
 
-    /// Delivers a message from a liar, or an old one.
+    /// Delivers a message from a Byzantine replica, or an old one.
     pub(super) fn inject(&mut self, from: u64, to: u64, message: Message) {
         self.deliver(Envelope { from, to, message });
     }

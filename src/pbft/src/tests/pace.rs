@@ -252,7 +252,7 @@ fn claim(cluster: &mut Cluster, committed: u64, millis: u64) -> usize {
     answers
 }
 
-/// The STATUS messages of a liar must not make the others send it the same messages forever.
+/// The STATUS messages of a Byzantine replica must not make the others send it the same messages forever.
 #[test]
 fn a_replica_that_keeps_claiming_to_have_nothing_is_sent_less_and_less() {
     let mut cluster = with_forty_slots();

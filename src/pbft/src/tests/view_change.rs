@@ -247,7 +247,7 @@ fn timers_double_until_something_is_executed() {
 #[test]
 fn a_replica_that_has_left_its_view_alone_still_executes_the_others_batches() {
     let mut cluster = Cluster::new(4);
-    // Two liars make replica 4 leave the view. The others stay.
+    // Two Byzantine replicas make replica 4 leave the view. The others stay.
     let request = cluster.sign(1, "a");
     let one = cluster.signers.view_change(3, view(1), Stable::default(), Vec::new());
     let other = cluster.signers.view_change(2, view(1), Stable::default(), Vec::new());
@@ -369,8 +369,9 @@ fn a_replica_that_left_on_its_own_is_followed_after_a_while() {
 
 #[test]
 fn a_batch_from_an_earlier_view_is_kept_for_later_views() {
-    // Replicas 2 and 3 accepted a batch in view 0, but only the liar 4 has its certificate. View 1 proposes a null
-    // request instead. View 5 uses the liar's certificate, and the liar does not send the batch to anyone.
+    // Replicas 2 and 3 accepted a batch in view 0, but only the Byzantine replica 4 has its certificate. View 1
+    // proposes a null request instead. View 5 uses the Byzantine replica's certificate, and the Byzantine replica does
+    // not send the batch to anyone.
     let mut cluster = Cluster::new(4);
     cluster.crash(4);
     cluster.crash(1);

@@ -1,4 +1,4 @@
-//! A replica that deceives others about the members, so that its word alone counts.
+//! A replica that presents a false configuration chain, so that it is a quorum on its own.
 
 use bytes::Bytes;
 use consensusctl_core::{Digest, MemberSpec, MembershipChange, NodeId, Outcome, Outgoing};
@@ -7,8 +7,8 @@ use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate}
 use crate::message::{Checkpoint, ConfigurationCertificate, Message, Reply, Request, Sequence, Stable, View};
 use crate::proof::{ConfigurationChain, digest_of, extend_history};
 
-/// Shows a false history of the members to whoever asks, and answers clients at once and alone, as a member of its last
-/// generation. The answer is one that was right for an earlier command.
+/// Shows a false configuration chain to anyone who asks, and answers clients at once and alone, as a member of its last
+/// configuration. The answer is one that was right for an earlier command.
 #[derive(Debug)]
 pub(crate) struct FalseMembers {
     history: fn(&FaultyReplica) -> Vec<ConfigurationCertificate>,
@@ -16,12 +16,12 @@ pub(crate) struct FalseMembers {
 }
 
 impl FalseMembers {
-    /// Makes up a generation in which it is the only voter.
+    /// Makes up a configuration in which it is the only voter.
     pub(crate) fn forged() -> Self {
         Self { history: forged, answer: Bytes::from_static(b"made up") }
     }
 
-    /// Hides the generations after the weakest one in which it voted.
+    /// Hides the configurations after the weakest one in which it voted.
     pub(crate) fn stale() -> Self {
         Self { history: stale, ..Self::forged() }
     }
@@ -44,7 +44,7 @@ impl FalseMembers {
     }
 }
 
-/// The true history, up to the last of the smallest generations in which the replica voted.
+/// The true history, up to the last of the smallest configurations in which the replica voted.
 fn stale(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
     let Some(configurations) = &me.configurations else { return Vec::new() };
     let mut history = configurations.later_than(Sequence::ZERO);
@@ -59,13 +59,13 @@ fn stale(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
     history
 }
 
-/// The [`stale`] history, and then the present members, all with the replica's key, under its signature alone. That is a valid
-/// proof if it once was the only voter.
+/// The [`stale`] history, and then the current members, all with the replica's key, under its signature alone. That is
+/// a valid proof if it once was the only voter.
 fn forged(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
     let Some(current) = me.configurations.as_ref().map(ConfigurationChain::latest) else { return Vec::new() };
     let mut history = stale(me);
     let after = history.last().map_or(Sequence::ZERO, |last| last.stable.sequence());
-    // If it can, it uses the present index, which the other nodes confirm.
+    // If it can, it uses the current index, which the other nodes confirm.
     let sequence = current.after().max(after.next());
     let key = current.verifier.key(me.id()).copied();
     let specs = current

@@ -29,7 +29,7 @@ const IS_MIXED: u64 = 6;
 /// it moves votes between certificates, and shows certificates as if they were from a later view. It answers some
 /// requests for a piece of a state with a piece of another state.
 ///
-/// Each signature is valid by itself, so only replicas that check what exactly was signed notice these lies.
+/// Each signature is valid by itself, so only replicas that check what exactly was signed notice this attack.
 #[derive(Debug, Default)]
 pub(crate) struct Recombine {
     /// PREPAREs, COMMITs and CHECKPOINTs of other replicas.

@@ -9,7 +9,8 @@ use crate::message::{Message, Request};
 /// The incarnation in which it signs requests, different from those of its replica's own client and of `flood`.
 const INCARNATION: u64 = (1 << 40) + 1;
 
-/// Its commands, in the store's encoding, which a protocol does not know otherwise. A test in `kv/payload.rs` pins them.
+/// Its commands, in the store's encoding, which a protocol does not know otherwise. A test in `consensusctl-kv` pins
+/// them.
 const COMMANDS: [&[u8]; 5] = [
     b"\x03\x04\0\0\0root\0\x09\x01",
     b"\x04\x01\xff\xff\xff\xff\xff\xff\xff\x7f",
@@ -18,7 +19,7 @@ const COMMANDS: [&[u8]; 5] = [
     b"\x04\x05\xff\xff\xff\xff\xff\xff\xff\xff",
 ];
 
-/// Follows the protocol, and has commands of its own ordered in each status interval.
+/// Follows the protocol, and submits commands of its own in each status interval.
 #[derive(Debug, Default)]
 pub(crate) struct Usurp {
     next: Time,

@@ -1,4 +1,4 @@
-//! Behaviours that corrupt, replay or change messages, answers and states.
+//! Attacks that corrupt, replay or change messages, answers and states.
 
 use bytes::Bytes;
 use consensusctl_core::{Message as _, Outcome, Time};

@@ -1,4 +1,4 @@
-//! The messages that each behaviour sends.
+//! The messages that each attack sends.
 
 mod messages;
 mod view_change;
@@ -20,12 +20,12 @@ fn keys(of: u64, n: u64) -> Keys {
     Keys::new(secret(of), (1..=n).map(|id| (NodeId(id), secret(id).public())).collect())
 }
 
-/// Replica 1 of n, with this behaviour on every occasion.
+/// Replica 1 of n, with this attack on every occasion.
 fn adversary(attack_kind: &str, n: u64) -> Adversary {
     with_attack(&Attack::new(attack_kind, 7), n).unwrap()
 }
 
-/// Replica 1 of n, with this misbehaviour.
+/// Replica 1 of n, with this attack.
 fn with_attack(attack: &Attack, n: u64) -> Result<Adversary, String> {
     let members: Vec<_> = (1..=n).map(NodeId).collect();
     let signer = Signer::new(NodeId(1), 1, &keys(1, n));

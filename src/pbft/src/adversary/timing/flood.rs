@@ -13,7 +13,7 @@ const BURSTS: u32 = 10;
 const MESSAGES: usize = 48;
 /// Domain separators for [`FaultyReplica::choose`].
 const SEQUENCE: u64 = 1;
-/// The life in which it signs requests, different from that of its replica's own client.
+/// The incarnation in which it signs requests, different from that of its replica's own client.
 const INCARNATION: u64 = 1 << 40;
 /// The highest sequence number that it votes for.
 const FAR: u64 = 4096;

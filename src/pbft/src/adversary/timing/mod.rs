@@ -1,4 +1,4 @@
-//! Attacks that withhold, delay or repeat messages without changing them.
+//! Attacks that withhold, delay or repeat messages, or flood the network.
 
 pub(crate) mod censor;
 pub(crate) mod delay;

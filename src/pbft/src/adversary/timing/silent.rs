@@ -5,7 +5,6 @@ use consensusctl_core::Outgoing;
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::Message;
 
-/// Sends nothing.
 #[derive(Debug)]
 pub(crate) struct Silent;
 

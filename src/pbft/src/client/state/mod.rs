@@ -36,12 +36,12 @@ const MAX_RETRY_FACTOR: u32 = 8;
 pub struct Client {
     id: NodeId,
     incarnation: u64,
-    /// The members that answer.
+    /// The configuration whose replies count.
     members: Arc<VerifiedConfiguration>,
     /// Set once it has seen proof that it cannot follow the cluster.
     stopped: Option<Distrust>,
     options: Options,
-    /// Whom it has asked for later members, at first: everyone that it can reach.
+    /// The replicas to ask for later configurations; initially all that it can reach.
     contacts: Vec<NodeId>,
     /// When it last asked for later members.
     asked_members: Option<Time>,
@@ -77,7 +77,6 @@ struct SentCommand {
     votes: Votes,
 }
 
-/// A request that was sent.
 #[derive(Debug)]
 struct SentRequest {
     request: Signed<Request>,
@@ -146,7 +145,7 @@ impl Client {
         self.views.confirmed(self.members.quorum.weak())
     }
 
-    /// Asks everyone who can be reached for later members.
+    /// Asks all contacts for later members.
     fn ask_for_members(&mut self, now: Time, out: &mut Out) {
         self.asked_members = Some(now);
         let fetch = FetchMembers { after: self.members.after() };
@@ -172,7 +171,8 @@ impl Client {
         if let Some(conflict) = self.conflict_in(&successors) {
             self.stopped = Some(conflict);
         }
-        // Checked again, because the checkpoint or the newest generation may have changed since the message was checked.
+        // Checked again, because the checkpoint or the newest configuration may have changed since the message was
+        // checked.
         let configurations = self.checker.configurations();
         let (Ok(new), None) = (configurations.check_chain(&successors), self.stopped) else { return };
         let (trusted, known) = (configurations.trusted(), configurations.latest().configuration.index);
@@ -182,7 +182,7 @@ impl Client {
         };
         let mut weak = is_weak(&configurations.latest());
         for (next, verified) in unknown.zip(new) {
-            // The checkpoint vouches for the generations that lead to it, however weak they are.
+            // The checkpoint vouches for the configurations that lead to it, however weak they are.
             weak = weak.or(is_weak(&verified));
             if weak.is_some() {
                 break;
@@ -193,8 +193,8 @@ impl Client {
         self.stopped = weak;
     }
 
-    /// Looks for another successor of the generation before the present one. It is no cause for alarm if that generation was
-    /// weaker, or if the checkpoint has settled the matter.
+    /// Looks for another successor of the configuration before the current one. It is no cause for alarm if that
+    /// configuration was weaker, or if the checkpoint has settled the matter.
     fn conflict_in(&self, successors: &[ConfigurationCertificate]) -> Option<Distrust> {
         let configurations = self.checker.configurations();
         let before = configurations.of_slot(self.members.after());
@@ -207,14 +207,14 @@ impl Client {
         conflicts.then_some(Distrust::Conflict { index: next.configuration.index })
     }
 
-    /// Whether the replies of this generation count (invariant 5).
+    /// Whether the replies of this configuration count (invariant 5).
     fn trusts(&self, members: &VerifiedConfiguration) -> bool {
         self.stopped.is_none()
             && self.checker.configurations().trusted().admits(&members.checkpoint()).is_ok()
     }
 
-    /// The members may have changed. The new ones must answer everything that is outstanding: answers of former members and
-    /// new ones do not count together, because more than f of these may lie.
+    /// Switches to the latest configuration, if that is new. Its members must answer everything that is outstanding:
+    /// answers of former members and new ones do not count together, because more than f of these may be Byzantine.
     pub(crate) fn follow_members(&mut self, now: Time, out: &mut Out) {
         let latest = self.checker.configurations().latest();
         if latest.after() <= self.members.after() || !self.trusts(&latest) {

@@ -34,7 +34,6 @@ impl Prepared {
         (prepares.len() == wanted).then_some(Self { pre_prepare, prepares })
     }
 
-    /// The slot's sequence number.
     pub(crate) fn sequence(&self) -> Sequence {
         self.pre_prepare.body.sequence
     }
@@ -86,7 +85,6 @@ pub(crate) fn check_pre_prepare(quorum: &Quorum, pre_prepare: &PrePrepare) -> Re
     check_slot(pre_prepare.sequence)
 }
 
-/// Checks that a sequence number is valid.
 pub(crate) fn check_slot(sequence: Sequence) -> Result<(), &'static str> {
     require(sequence > Sequence::ZERO, "sequence numbers start at 1")?;
     require(sequence.0 < NUMBERS_END, "its sequence number is too high")

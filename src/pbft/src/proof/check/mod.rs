@@ -3,7 +3,7 @@
 //!
 //! This includes everything that is nested in a message, such as the requests in a batch and the certificates in a view
 //! change. So the code that handles a message can rely on all of it. Cheap checks come before signatures. The result
-//! depends only on the message and on the generations of members that are known.
+//! depends only on the message and on the configurations that are known.
 //! [`Verifier`](super::Verifier) remembers earlier signatures only to save work.
 
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::message::{
 };
 use crate::options::Options;
 
-/// Checks messages, for replicas and clients. Can be used from any thread. All clones know the same generations of members.
+/// Checks messages, for replicas and clients. Can be used from any thread. All clones know the same configurations.
 #[derive(Clone, Debug)]
 pub struct Checker {
     configurations: ConfigurationChain,
@@ -52,19 +52,19 @@ impl Checker {
         Self { configurations, options: options.clone() }
     }
 
-    /// The members over time.
+    /// The configuration chain.
     pub(crate) fn configurations(&self) -> &ConfigurationChain {
         &self.configurations
     }
 
-    /// Checks a message from `from`: a member, or a client that sends a request of its own or disputes a reply. A message
-    /// from members that are not known here yet arrives as an empty list of successors, so that the receiver asks its sender
-    /// for them.
+    /// Checks a message from `from`: a member, or a client that sends a request of its own or disputes a reply. A
+    /// message from members that are not known here yet arrives as an empty list of successors, so that the receiver
+    /// asks its sender for them.
     pub(crate) fn check(&self, from: NodeId, message: Message) -> Result<Message, Refused> {
         match self.check_sender(from, &message).and_then(|()| self.check_content(from, &message)) {
             Ok(()) => Ok(message),
             Err(Unaccepted::Later) => Ok(Message::Successors(Vec::new())),
-            // The message is refused, but it may prove that its signer lied.
+            // The message is refused, but it may prove that its signer is Byzantine.
             Err(Unaccepted::Refused(why)) => {
                 match evidence_in(&message).filter(|evidence| self.proves(evidence).is_ok()) {
                     Some(evidence) => Ok(Message::Evidence(evidence)),
@@ -75,10 +75,11 @@ impl Checker {
     }
 
     fn check_sender(&self, from: NodeId, message: &Message) -> Result<(), Unaccepted> {
-        // Changes of the members prove themselves. Whoever lacks many of them may know nobody who has them.
+        // Configuration certificates prove themselves. A replica that lacks many may know none of their senders.
         let proves_itself = matches!(message, Message::Members(_) | Message::Successors(_));
-        // One liar may have been a quorum of the members before the trusted checkpoint, so nothing is checked against them. This
-        // cannot be left to the replica, which may know later members by the time it gets the message. Clients judge replies.
+        // One Byzantine replica may have been a quorum of the members before the trusted checkpoint, so nothing is
+        // checked against them. This cannot be left to the replica, which may know later members by the time it gets
+        // the message. Clients judge replies.
         let is_behind =
             || self.configurations.latest().configuration.index < self.configurations.trusted().index;
         if !proves_itself && !matches!(message, Message::Reply(_)) && is_behind() {
@@ -88,7 +89,7 @@ impl Checker {
             return Ok(());
         }
         if !self.configurations.latest().verifier.knows(from) {
-            // Whoever is neither a member nor a client is not let in, so it must be a new member.
+            // The transport admits only members and clients, so the sender must be a new member.
             return Err(Unaccepted::Later);
         }
         match message {
@@ -101,7 +102,7 @@ impl Checker {
         Ok(())
     }
 
-    /// The members whose view this is.
+    /// The configuration of a view.
     fn of_view(&self, view: View) -> Result<Arc<VerifiedConfiguration>, Unaccepted> {
         require(view.0 < NUMBERS_END, "its view is too high")?;
         match self.configurations.of_view(view) {
@@ -220,7 +221,8 @@ impl Checker {
         batch.0.iter().try_for_each(|request| self.check_request(request, members))
     }
 
-    /// Checks a batch that was requested. If the members have changed since, it may be void, but its sender is not to blame.
+    /// Checks a batch that was requested. If the membership has changed since, it may be void, but its sender is not to
+    /// blame.
     fn check_fetched(&self, sequence: Sequence, batch: &Batch) -> Result<(), Unaccepted> {
         let members = self.configurations.of_slot(sequence);
         self.check_batch(batch, &members).map_err(|why| {
@@ -290,7 +292,7 @@ fn check_reply(reply: &Signed<Reply>, members: &VerifiedConfiguration) -> Result
     check_member(*replica, members)?;
     require(
         reply.body.history == members.checkpoint().digest,
-        "a REPLY is from another history of the members",
+        "a REPLY is from another configuration chain",
     )?;
     require(!results.is_empty(), "a REPLY has no results")?;
     require(results.len() <= MAX_RESULTS, "a REPLY has too many results")?;
@@ -298,14 +300,13 @@ fn check_reply(reply: &Signed<Reply>, members: &VerifiedConfiguration) -> Result
     check_signature(reply, members)
 }
 
-/// Checks a proof of a stable checkpoint.
 fn check_stable(stable: &Stable, members: &VerifiedConfiguration) -> Result<(), &'static str> {
     stable.check(&members.quorum)?;
     require(stable.verify(&members.verifier), FORGED)
 }
 
-/// Checks a STATUS. It must come from its signer: one that was passed on would be answered to the wrong replica. Learners
-/// send it, too.
+/// Checks a STATUS. It must come from its signer: one that was passed on would be answered to the wrong replica.
+/// Learners send it, too.
 fn check_status(
     from: NodeId,
     status: &Signed<Status>,
@@ -325,7 +326,8 @@ fn check_state(state: &State) -> Result<(), &'static str> {
     require(state.data.is_none() || state.number < state.pieces, "there is no such piece")
 }
 
-/// The possible evidence in a message that was refused: the message itself, if it can prove something against its signer.
+/// The possible evidence in a message that was refused: the message itself, if it can prove something against its
+/// signer.
 fn evidence_in(message: &Message) -> Option<Evidence> {
     let statement = match message {
         Message::ViewChange(signed) => SignedStatement::ViewChange(Box::new(signed.clone())),

@@ -1,13 +1,14 @@
-//! [`ConfigurationChain`]: the members over time, and how one generation proves the next.
+//! [`ConfigurationChain`]: all configurations of a cluster, each certified by its predecessor.
 //!
-//! A change of the members ends a *generation* and begins the next one: with other members, keys and views. The old
-//! members prove it. The CHECKPOINT of the last slot of a generation names the new configuration, and Q old members sign
-//! it. So whoever knows one generation can check all later ones, and need not trust whoever sends them. A
-//! [`TrustedCheckpoint`] limits the harm that a weak generation can do to this chain.
+//! A membership change ends a *configuration* and begins the next one: with other members, keys and views. The old
+//! members prove it. The CHECKPOINT of the last slot of a configuration names the new configuration, and Q old members
+//! sign it. So anyone who knows one configuration can check all later ones without trusting their sender. A
+//! [`TrustedCheckpoint`] limits the harm that a weak configuration can do to this chain.
 //!
-//! A generation is identified by the sequence number after which it begins, 0 for the founding members. Each statement
-//! belongs to one generation, which follows from its view, or from its sequence number if it has no view. Only the keys of
-//! that generation count. So the keys of former members are void for everything that is decided later.
+//! A configuration is identified by the sequence number after which it begins, 0 for the bootstrap members. Each
+//! statement belongs to one configuration, which follows from its view, or from its sequence number if it has no view.
+//! Only the keys of that configuration count. So the keys of former members are void for everything that is decided
+//! later.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -29,7 +30,7 @@ const CONFIGURATION_DOMAIN: &[u8] = b"consensusctl pbft configuration 1";
 /// The prefix of the digest of a chain of configurations.
 const HISTORY_DOMAIN: &[u8] = b"consensusctl pbft history 1";
 
-/// The members of a period, and what it takes to check their statements.
+/// A configuration of the chain, with the quorum and the keys that check its statements.
 #[derive(Debug)]
 pub(crate) struct VerifiedConfiguration {
     /// All members: those that vote, and learners.
@@ -38,16 +39,16 @@ pub(crate) struct VerifiedConfiguration {
     pub(crate) quorum: Quorum,
     /// Knows the keys of the members and of all clients.
     pub(crate) verifier: Verifier,
-    /// Names the configuration in CHECKPOINTs. Zero for the founding members.
+    /// Names the configuration in CHECKPOINTs. Zero for the bootstrap members.
     pub(crate) digest: Digest,
-    /// The proof of the state with which it begins. `None` for the founding members.
+    /// The proof of the state with which it begins. `None` for the bootstrap members.
     start: Option<Stable>,
     /// See [`TrustedCheckpoint::digest`].
     history: Digest,
 }
 
 impl VerifiedConfiguration {
-    /// `earlier` is the history of the generation before it.
+    /// `earlier` is the history of the configuration before it.
     fn new(configuration: Configuration, verifier: Verifier, start: Option<Stable>, earlier: Digest) -> Self {
         let voters: Vec<_> =
             configuration.members().filter(|(_, member)| member.votes()).map(|(id, _)| id).collect();
@@ -57,12 +58,12 @@ impl VerifiedConfiguration {
         Self { configuration, quorum, verifier, digest, start, history }
     }
 
-    /// The last slot of the generation before it.
+    /// The last slot of the configuration before it.
     pub(crate) fn after(&self) -> Sequence {
         self.configuration.index.into()
     }
 
-    /// The checkpoint that names this generation, and accepts no weaker one.
+    /// The checkpoint that names this configuration, and accepts no weaker one.
     pub(crate) fn checkpoint(&self) -> TrustedCheckpoint {
         TrustedCheckpoint {
             index: self.configuration.index,
@@ -71,13 +72,16 @@ impl VerifiedConfiguration {
         }
     }
 
-    /// Checks that this generation has named `next` as its successor.
+    /// Checks that this configuration has named `next` as its successor.
     pub(crate) fn proves(&self, next: &ConfigurationCertificate) -> Result<(), &'static str> {
         let ConfigurationCertificate { configuration, stable } = next;
-        require(configuration.index > self.configuration.index, "the generation is known")?;
+        require(configuration.index > self.configuration.index, "the configuration is already known")?;
         let follows = [Index::ZERO, self.configuration.index].contains(&configuration.previous);
-        require(follows, "a generation before it is missing")?;
-        require(configuration.members().any(|(_, member)| member.votes()), "nobody votes in the generation")?;
+        require(follows, "an earlier configuration is missing")?;
+        require(
+            configuration.members().any(|(_, member)| member.votes()),
+            "the configuration has no voters",
+        )?;
         require(stable.sequence() == configuration.index.into(), "the proof is for another checkpoint")?;
         require(
             stable.configuration() == Some(digest_of(configuration)),
@@ -87,8 +91,8 @@ impl VerifiedConfiguration {
         require(stable.verify(&self.verifier), "a signature is invalid")
     }
 
-    /// Checks the structure of a proof that a member of this generation presents: for one of its own checkpoints, or for
-    /// the state with which it begins.
+    /// Checks the structure of a proof that a member of this configuration presents: for one of its own checkpoints, or
+    /// for the state with which it begins.
     pub(crate) fn check_stable(&self, stable: &Stable) -> Result<(), &'static str> {
         let start = self.start.as_ref().map_or((Sequence::ZERO, None), |it| (it.sequence(), it.digest()));
         if (stable.sequence(), stable.digest()) == start {
@@ -100,13 +104,13 @@ impl VerifiedConfiguration {
 
     /// Whether all signatures in such a proof are valid.
     pub(crate) fn verify_stable(&self, stable: &Stable) -> bool {
-        // That of the first state was checked when the generation became known.
+        // That of the first state was checked when the configuration became known.
         stable.sequence() == self.after() || stable.verify(&self.verifier)
     }
 }
 
-/// The name of a configuration in CHECKPOINTs. The founding members need none: their addresses may differ from file to
-/// file.
+/// The name of a configuration in CHECKPOINTs. The bootstrap configuration needs none: its addresses may differ from
+/// file to file.
 pub(crate) fn digest_of(configuration: &Configuration) -> Digest {
     if configuration.index == Index::ZERO {
         return Digest::default();
@@ -115,20 +119,20 @@ pub(crate) fn digest_of(configuration: &Configuration) -> Digest {
     Digest(hash.finalize().into())
 }
 
-/// All generations that a replica or client knows, in order. Cheap to clone. All clones know the same ones.
+/// All configurations that a replica or client knows, in order. Cheap to clone. All clones know the same ones.
 #[derive(Clone, Debug)]
 pub(crate) struct ConfigurationChain {
     cluster_id: u64,
     /// The keys that the cluster started with.
     keys: Keys,
-    /// Never empty. Locked only for a look-up, and to add one.
+    /// Never empty. Locked only to look up or add one.
     known: Arc<RwLock<Vec<Arc<VerifiedConfiguration>>>>,
-    /// The checkpoint that was given. The newest generation may be later.
+    /// The checkpoint that the operator provided. The newest configuration may be later.
     trusted: Arc<RwLock<TrustedCheckpoint>>,
 }
 
 impl ConfigurationChain {
-    /// Starts with the founding members, and with the checkpoint of their keys.
+    /// Starts with the bootstrap members, and with the checkpoint of their keys.
     pub(crate) fn new(cluster_id: u64, bootstrap: Configuration, keys: Keys) -> Self {
         let verifier = Verifier::new(cluster_id, keys.clone());
         let bootstrap = Arc::new(VerifiedConfiguration::new(bootstrap, verifier, None, Digest::default()));
@@ -136,8 +140,9 @@ impl ConfigurationChain {
         Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![bootstrap])), trusted }
     }
 
-    /// The founding members of a cluster, and the encoded later ones if they are proved: each by the trusted checkpoint, or by
-    /// a predecessor that is strong enough. They may end before the checkpoint, as those in an old backup do.
+    /// The bootstrap members of a cluster, and the encoded later ones if they are proved: each by the trusted
+    /// checkpoint, or by a predecessor that is strong enough. They may end before the checkpoint, as those in an old
+    /// backup do.
     pub(crate) fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
         let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
         let configurations = Self::new(trusted.cluster_id, bootstrap, trusted.keys.clone());
@@ -156,17 +161,17 @@ impl ConfigurationChain {
         weak_link.map_or(Ok(configurations), |index| Err(Distrust::TooWeak { index, min_faults }.to_string()))
     }
 
-    /// The checkpoint that was given.
+    /// The checkpoint that the operator provided.
     pub(crate) fn trusted(&self) -> TrustedCheckpoint {
         *self.trusted.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether that checkpoint lets these members speak for the cluster.
+    /// Whether the trusted checkpoint admits this configuration.
     pub(crate) fn admits(&self, members: &VerifiedConfiguration) -> bool {
         self.trusted().admits(&members.checkpoint()).is_ok()
     }
 
-    /// Replaces it, for all clones.
+    /// Replaces the trusted checkpoint, for all clones.
     pub(crate) fn trust(&self, checkpoint: TrustedCheckpoint) {
         *self.trusted.write().unwrap_or_else(PoisonError::into_inner) = checkpoint;
     }
@@ -176,22 +181,22 @@ impl ConfigurationChain {
         known.iter().rev().find(|verified| wanted(verified)).cloned()
     }
 
-    /// The newest one.
+    /// The newest known configuration.
     pub(crate) fn latest(&self) -> Arc<VerifiedConfiguration> {
-        self.find(|_| true).expect("the founding members are always known")
+        self.find(|_| true).expect("the bootstrap members are always known")
     }
 
-    /// The one with this view. `None` if it is not known yet, or does not exist.
+    /// The configuration of this view. `None` if it is not known yet, or does not exist.
     pub(crate) fn of_view(&self, view: View) -> Option<Arc<VerifiedConfiguration>> {
         self.find(|verified| verified.after() == view.config_index())
     }
 
-    /// The one that orders this slot, as far as it is known.
+    /// The configuration that orders this slot, as far as it is known.
     pub(crate) fn of_slot(&self, sequence: Sequence) -> Arc<VerifiedConfiguration> {
         self.find(|verified| verified.after() < sequence).unwrap_or_else(|| self.latest())
     }
 
-    /// The one that begins after this slot.
+    /// The configuration that begins after this slot.
     pub(crate) fn beginning_after(&self, sequence: Sequence) -> Option<Arc<VerifiedConfiguration>> {
         self.find(|verified| verified.after() == sequence)
     }
@@ -206,7 +211,7 @@ impl ConfigurationChain {
         self.find(|verified| verified.configuration.get(id).is_some()).is_some()
     }
 
-    /// The same generations, to which others can be added without effect on these.
+    /// The same configurations, to which others can be added without effect on these.
     #[must_use]
     pub(crate) fn detached(&self) -> Self {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner).clone();
@@ -214,7 +219,7 @@ impl ConfigurationChain {
         Self { known: Arc::new(RwLock::new(known)), keys: self.keys.clone(), trusted, ..*self }
     }
 
-    /// The generations that begin after a later slot than this one, with their proofs.
+    /// The configurations that begin after a later slot than this one, with their proofs.
     pub(crate) fn later_than(&self, sequence: Sequence) -> Vec<ConfigurationCertificate> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         let later = known.iter().filter(|verified| verified.after() > sequence);
@@ -225,13 +230,13 @@ impl ConfigurationChain {
         later.map(certificate).collect()
     }
 
-    /// All generations but the first, with their proofs, for [`proven`](Self::proven). Empty if there are none.
+    /// All configurations but the first, with their proofs, for [`proven`](Self::proven). Empty if there are none.
     pub(crate) fn to_bytes(&self) -> Bytes {
         encode_chain(&self.later_than(Sequence::ZERO))
     }
 
-    /// Checks that each generation in the list is proved by the one before it, and that the list leads through the trusted
-    /// checkpoint. Returns those that are not known yet, without adding them.
+    /// Checks that each configuration in the list is proved by the one before it, and that the list leads through the
+    /// trusted checkpoint. Returns those that are not known yet, without adding them.
     pub(crate) fn check_chain(
         &self,
         chain: &[ConfigurationCertificate],
@@ -241,11 +246,11 @@ impl ConfigurationChain {
         let new = chain.iter().filter(|next| next.configuration.index > known);
         let new: Vec<_> = new.map(|next| apart.check_and_add(next.clone())).collect::<Result<_, _>>()?;
         let reaches = |last: &Arc<VerifiedConfiguration>| last.configuration.index >= apart.trusted().index;
-        require(new.last().is_none_or(reaches), "the generations end before the trusted checkpoint")?;
+        require(new.last().is_none_or(reaches), "the configurations  end before the trusted checkpoint")?;
         Ok(new)
     }
 
-    /// Adds the next generation if the newest one proves it. After an error, these generations must not be used.
+    /// Adds the next configuration if the newest one proves it. After an error, these configurations must not be used.
     fn check_and_add(
         &self,
         next: ConfigurationCertificate,
@@ -257,12 +262,12 @@ impl ConfigurationChain {
             before.configuration.index < trusted.index && trusted.index <= added.configuration.index;
         require(
             !arrives || added.history == trusted.digest,
-            "the generations contradict the trusted checkpoint",
+            "the configurations  contradict the trusted checkpoint",
         )?;
         Ok(added)
     }
 
-    /// Adds the next generation, which must have been checked.
+    /// Adds the next configuration, which must have been checked.
     pub(crate) fn add(&self, next: ConfigurationCertificate) -> Arc<VerifiedConfiguration> {
         let ConfigurationCertificate { configuration, stable } = next;
         let bootstrap = self.find(|verified| verified.after() == Sequence::ZERO);
@@ -279,7 +284,7 @@ impl ConfigurationChain {
         ));
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let before = known.last().map_or(Sequence::ZERO, |latest| latest.after());
-        assert!(before < verified.after(), "generations are added in order");
+        assert!(before < verified.after(), "configurations are added in order");
         known.push(Arc::clone(&verified));
         verified
     }
@@ -287,7 +292,7 @@ impl ConfigurationChain {
 
 /// Membership changes in the order.
 impl ConfigurationChain {
-    /// The configuration that begins after a slot with this batch, if the members change there.
+    /// The configuration that begins after a slot with this batch, if the batch changes the membership.
     pub(crate) fn configuration_after(
         &self,
         sequence: Sequence,
@@ -305,7 +310,7 @@ impl ConfigurationChain {
         Some(Arc::new(current.configuration.after(&change, Index(sequence.0))))
     }
 
-    /// Whether the present members are changed by this. Each replica comes to the same result.
+    /// Whether this change is valid in the current configuration. Each replica comes to the same result.
     fn accepts(&self, change: &MembershipChange) -> bool {
         let current = self.latest();
         let operator = current.verifier.key(NodeId::OPERATOR);
@@ -321,7 +326,7 @@ impl ConfigurationChain {
     }
 }
 
-/// Encodes generations with their proofs, for [`ConfigurationChain::proven`].
+/// Encodes configurations with their proofs, for [`ConfigurationChain::proven`].
 pub(crate) fn encode_chain(chain: &[ConfigurationCertificate]) -> Bytes {
     let mut buf = BytesMut::new();
     for certificate in chain {
@@ -330,8 +335,8 @@ pub(crate) fn encode_chain(chain: &[ConfigurationCertificate]) -> Bytes {
     buf.freeze()
 }
 
-/// The digest of the generations up to one that follows `earlier`, without the signatures, of which each replica may hold another
-/// quorum.
+/// The digest of the configurations up to one that follows `earlier`, without the signatures, of which each replica may
+/// hold another quorum.
 pub(crate) fn extend_history(earlier: Digest, configuration: &Configuration, start: &Stable) -> Digest {
     start.digest().map_or(earlier, |state| {
         Digest(

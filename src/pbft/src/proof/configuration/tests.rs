@@ -6,7 +6,7 @@ use crate::options::Options;
 use crate::proof::Checker;
 use crate::testing::{CLUSTER, Signers};
 
-/// The members over time: node 5 takes the place of node 1, and then node 6 that of node 2.
+/// The configuration chain: node 5 takes the place of node 1, and then node 6 that of node 2.
 const FIRST: [u64; 4] = [1, 2, 3, 4];
 const SECOND: [u64; 4] = [2, 3, 4, 5];
 const THIRD: [u64; 4] = [3, 4, 5, 6];

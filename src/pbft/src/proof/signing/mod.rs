@@ -45,8 +45,8 @@ statements! {
     Status = 9 by replica,
 }
 
-/// A statement that is longer than this is hashed before it is signed. Ed25519 hashes what it signs as well, and does so
-/// twice, with a function that takes several times as long.
+/// A statement that is longer than this is hashed before it is signed. Ed25519 hashes what it signs as well, and does
+/// so twice, with a function that takes several times as long.
 const LONG: usize = 1024;
 
 /// Marks the kind of a long statement, of which the hash follows.
@@ -109,7 +109,6 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    /// Checks with the public keys of `keys`.
     pub(crate) fn new(cluster_id: u64, keys: Keys) -> Self {
         Self { cluster_id, keys, verified: Verified::default() }
     }
@@ -119,7 +118,6 @@ impl Verifier {
         self.keys.public(id).is_some()
     }
 
-    /// The public key of a replica or client.
     pub(crate) fn key(&self, id: NodeId) -> Option<&PublicKey> {
         self.keys.public(id)
     }

@@ -5,11 +5,11 @@
 //!
 //! An honest primary proposes all waiting requests as soon as it has room for another slot, or as many as fit into it.
 //! So a backup measures for each slot how long one of its requests was known *while there was room*. The primary is
-//! responsible for this wait, whereas waiting for room is caused by load. So is waiting behind a long queue: only the time
-//! since the last slot that was full counts.
+//! responsible for this wait, whereas waiting for room is caused by load. So is waiting behind a long queue: only the
+//! time since the last slot that was full counts.
 //!
-//! The limit is the highest of these values, of which the first two are measured on the same machines and under the same
-//! load:
+//! The limit is the highest of these values, of which the first two are measured on the same machines and under the
+//! same load:
 //!
 //! - A multiple of the time that the replicas take to agree on a slot once it is proposed. The agreement takes two
 //!   rounds of messages and two disk writes, and a request's way through the primary takes one of each. Both take
@@ -157,7 +157,6 @@ impl Pace {
         self.decided.is_some_and(|decided| decided > since)
     }
 
-    /// A slot was decided.
     pub(crate) fn on_decided(&mut self, sequence: Sequence, now: Time) {
         self.decided = Some(now);
         if let Some(proposed) = self.under_way.remove(&sequence) {

@@ -57,7 +57,6 @@ impl Ordering {
         &self.slots
     }
 
-    /// The first slot that is kept.
     pub(crate) fn first(&self) -> Option<Sequence> {
         self.slots.keys().next().copied()
     }
@@ -103,8 +102,8 @@ impl Ordering {
         self.proposed = self.proposed.max(sequence);
     }
 
-    /// The members have changed after this slot. What the former ones have ordered above it is void. Returns the batches that
-    /// this replica had accepted there.
+    /// A configuration begins after this slot. What the former members have ordered above it is void. Returns the
+    /// batches that this replica had accepted there.
     pub(crate) fn reconfigure(&mut self, after: Sequence) -> Vec<Batch> {
         let void = self.slots.split_off(&after.next());
         self.proposed = after;
@@ -197,7 +196,7 @@ impl Ordering {
     }
 
     /// Whether a slot needs this batch and does not have it. A decided slot needs only the decided batch, so that a
-    /// liar's proposal cannot take its place. Batches of later views are not needed yet.
+    /// Byzantine replica's proposal cannot take its place. Batches of later views are not needed yet.
     pub(super) fn lacks(&self, sequence: Sequence, digest: &Digest, view: View) -> bool {
         self.slots.get(&sequence).is_some_and(|slot| {
             let early = slot.early.filter(|early| early.body.view == view);
@@ -210,10 +209,10 @@ impl Ordering {
 /// Recovery after a crash.
 impl Ordering {
     /// Starts with the slots that the records on disk describe. Drops those that the saved state covers, and those that
-    /// the window has left behind: while there is no room for a newer snapshot, the log keeps the records of all of them.
-    /// This replica's own votes are durable, so they count again with the first input. The saved state may be ahead of the last stable checkpoint in
-    /// the log, because either of them can reach the disk first. The replica votes in all slots above the low water
-    /// mark, so it must know its earlier votes there.
+    /// the window has left behind: while there is no room for a newer snapshot, the log keeps the records of all of
+    /// them. This replica's own votes are durable, so they count again with the first input. The saved state may be
+    /// ahead of the last stable checkpoint in the log, because either of them can reach the disk first. The replica
+    /// votes in all slots above the low water mark, so it must know its earlier votes there.
     pub(crate) fn recover(
         slots: BTreeMap<Sequence, Slot>,
         executed: Sequence,

@@ -100,8 +100,8 @@ impl Ordering {
             return Ok(self.accept_known(pre_prepare, at, ctx, out));
         }
         // Its view has not started here, or its batch is missing. In the current view the first PRE-PREPARE is kept,
-        // because a second one is a lie. Of later views, the one that arrived first is kept. The others are sent again
-        // when they are needed.
+        // because a second one is an equivocation. Of later views, the one that arrived first is kept. The others are
+        // sent again when they are needed.
         let kept = slot.early.as_ref().map(|early| early.body.view);
         if kept.is_none_or(|kept| kept < at.view || in_view && kept > at.view) {
             slot.early = Some(pre_prepare);
@@ -221,7 +221,7 @@ impl Ordering {
         assert!(at.active && body.view == at.view, "a PRE-PREPARE is accepted in its own view");
         let slot = self.slot_mut(body.sequence, at)?;
         if slot.decided.is_some_and(|decided| decided != body.digest) {
-            // This takes more than f liars. This replica must not become another one.
+            // This takes more than f Byzantine replicas. This replica must not become another one.
             let why = "another batch was decided for the slot";
             out.trace.push(TraceEvent::Ignored { from: body.replica, kind: "PrePrepare", why });
             return None;
@@ -250,7 +250,6 @@ impl Ordering {
         slot.map(|slot| slot.keep_prepare(prepare)).is_some()
     }
 
-    /// Keeps a PREPARE from another replica.
     pub(crate) fn on_prepare(&mut self, prepare: &Signed<Prepare>, at: &Position) -> Handled {
         self.slot_mut(prepare.body.sequence, at).ok_or(OUTSIDE)?.keep_prepare(prepare);
         Ok(())
@@ -350,7 +349,7 @@ impl Ordering {
         out: &mut Out,
     ) -> Option<ExecutedSlot> {
         if ctx.successor.is_some() {
-            return None; // The present members have ended with the last slot.
+            return None; // The current configuration has ended with the last slot.
         }
         let sequence = self.executed.next();
         let slot = self.slots.get_mut(&sequence)?;

@@ -49,8 +49,9 @@ impl Ordering {
     }
 }
 
-/// Sends the COMMITs of other replicas that decided the slot here. Their signers may not send them: a liar may have sent
-/// the receiver another one, or none, and a replica that decided without having prepared has none of its own.
+/// Sends the COMMITs of other replicas that decided the slot here. Their signers may not send them: a Byzantine replica
+/// may have sent the receiver another one, or none, and a replica that decided without having prepared has none of its
+/// own.
 fn pass_on_decision(to: NodeId, slot: &Slot, ctx: &Context, out: &mut Out) {
     let of_others = slot.commits.values().filter(|commit| ![to, ctx.id].contains(&commit.body.replica));
     for commit in of_others.filter(|commit| slot.decided == Some(commit.body.digest)) {

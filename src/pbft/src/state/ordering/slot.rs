@@ -9,8 +9,8 @@ use crate::message::{Batch, Commit, PrePrepare, Prepare, Prepared, Signed, View}
 use crate::proof::Quorum;
 
 /// How many batches that this replica accepted in earlier views a slot remembers, in addition to the one that prepared
-/// here. A liar may hold the only certificate of such a batch, present it in a later view, and withhold the batch. Each
-/// of these batches takes a primary that lied about this slot.
+/// here. A Byzantine replica may hold the only certificate of such a batch, present it in a later view, and withhold
+/// the batch. Each of these batches takes a primary that equivocated on this slot.
 const MAX_ACCEPTED_BEFORE: usize = 4;
 
 /// The slot of a sequence number. It keeps one PREPARE and one COMMIT per replica, from the latest view, so that no
@@ -40,7 +40,6 @@ pub(crate) struct Slot {
     batches: BTreeMap<Digest, Stored>,
 }
 
-/// An accepted PRE-PREPARE.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Accepted {
     pub(crate) pre_prepare: Signed<PrePrepare>,
@@ -79,7 +78,8 @@ impl Slot {
     }
 
     /// Keeps a COMMIT, unless there is one of a later view from the same replica. Within a view the last one counts: if
-    /// a liar sent this replica a different COMMIT from the one it sent the others, they can still pass on theirs.
+    /// a Byzantine replica sent this replica a different COMMIT from the one it sent the others, they can still pass on
+    /// theirs.
     pub(crate) fn keep_commit(&mut self, commit: &Signed<Commit>) {
         let kept = self.commits.get(&commit.body.replica);
         if kept.is_none_or(|kept| kept.body.view <= commit.body.view) {
@@ -87,7 +87,6 @@ impl Slot {
         }
     }
 
-    /// Accepts a PRE-PREPARE.
     pub(crate) fn accept(&mut self, accepted: Accepted) {
         let body = accepted.pre_prepare.body;
         if let Some(before) = self.accepted.replace(accepted) {
@@ -148,12 +147,10 @@ impl Slot {
         votes.into_iter().find(|(_, count)| *count >= quorum.quorum()).map(|((_, digest), _)| digest)
     }
 
-    /// The batch with this digest.
     pub(crate) fn batch(&self, digest: &Digest) -> Option<&Batch> {
         self.batches.get(digest).map(|stored| &stored.batch)
     }
 
-    /// Keeps a batch.
     pub(crate) fn keep_batch(&mut self, digest: Digest, batch: Batch) {
         self.batches.entry(digest).or_insert(Stored { batch, logged: false });
     }
@@ -181,7 +178,6 @@ impl Slot {
         (!std::mem::replace(&mut stored.logged, true)).then(|| stored.batch.clone())
     }
 
-    /// The number of batches that are kept.
     #[cfg(test)]
     pub(crate) fn batches_kept(&self) -> usize {
         self.batches.len()

@@ -7,19 +7,20 @@ use consensusctl_core::{NodeId, RequestId};
 use crate::client::REQUEST_SPAN;
 use crate::message::Request;
 
-/// For how many lives of each client the last executed command is remembered. The store keeps the answers of as many.
+/// For how many incarnations of each client the last executed command is remembered. The store keeps the answers of as
+/// many.
 const MAX_INCARNATIONS: usize = 32;
 
 /// The executed commands that this replica has seen since it started, or since it installed a state.
 #[derive(Debug, Default)]
 pub(super) struct ExecutedCommands {
-    /// By client and life.
+    /// By client and incarnation.
     seen: BTreeMap<NodeId, BTreeMap<u64, Seen>>,
     /// Whether the store may have executed commands that this replica has not seen.
     has_gap: bool,
 }
 
-/// The commands of a client's life whose execution was seen.
+/// The commands of a client's incarnation whose execution was seen.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     /// The counter of the first one.
@@ -34,9 +35,9 @@ impl ExecutedCommands {
         self.has_gap
     }
 
-    /// Whether all commands of a request certainly come after everything that was executed from this life of the client.
-    /// What a state brought was executed while the first command seen after it was outstanding, so its counters are less
-    /// than [`REQUEST_SPAN`] above that one.
+    /// Whether all commands of a request certainly come after everything that was executed from this incarnation of the
+    /// client. The commands in an installed state were executed while the first command seen after it was outstanding,
+    /// so its counters are less than [`REQUEST_SPAN`] above that one.
     pub(super) fn is_before(&self, request: &Request) -> bool {
         let seen =
             self.seen.get(&request.client).and_then(|incarnations| incarnations.get(&request.incarnation));
@@ -46,14 +47,13 @@ impl ExecutedCommands {
         })
     }
 
-    /// The store has executed commands that this replica did not see. A late copy of their requests must not be taken for
-    /// a new one, which the primary would seem to ignore.
+    /// The store has executed commands that this replica did not see. A late copy of their requests must not be taken
+    /// for a new one, which the primary would seem to ignore.
     pub(super) fn note_gap(&mut self) {
         self.seen.clear();
         self.has_gap = true;
     }
 
-    /// Notes that a command was executed.
     pub(super) fn note(&mut self, id: RequestId) {
         let incarnations = self.seen.entry(id.origin).or_default();
         let seen = incarnations.entry(id.incarnation).or_insert(Seen { first: id.counter, last: id.counter });

@@ -1,4 +1,4 @@
-//! Fairness between clients: they take turns.
+//! [`FairQueue`]: fairness between clients.
 //!
 //! This is start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM'96). Each request gets a start position on a virtual
 //! line of bytes: the end of its client's previous request, or the position up to which requests have been served if
@@ -17,7 +17,7 @@ pub(super) struct StartTag {
     number: u64,
 }
 
-/// Assigns the turns.
+/// Assigns the start tags.
 #[derive(Debug, Default)]
 pub(super) struct FairQueue {
     /// The position up to which requests have been served.
@@ -28,7 +28,7 @@ pub(super) struct FairQueue {
 }
 
 impl FairQueue {
-    /// The turn of a new request.
+    /// The start tag of a new request.
     pub(super) fn next(&mut self, client: NodeId, bytes: usize) -> StartTag {
         self.numbers += 1;
         let end = self.ends.entry(client).or_default();

@@ -1,4 +1,4 @@
-//! The requests that wait to be executed (TOCS §4.2), and the turns that their clients take.
+//! The requests that wait to be executed (TOCS §4.2), in a queue that is fair to all clients.
 
 mod executed;
 mod fair_queue;

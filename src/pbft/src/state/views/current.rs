@@ -18,7 +18,7 @@ pub(crate) struct Views {
     view: View,
     /// Whether the view is installed. If not, the replica has left the previous one and waits for the NEW-VIEW.
     active: bool,
-    /// The first view of these members, which needs no NEW-VIEW, and the record with which they took over.
+    /// The first view of this configuration, which needs no NEW-VIEW, and the record of its certificate.
     first: (View, Lsn),
     changes: ViewChanges,
     /// The NEW-VIEW of the last installed view and its record, for replicas that missed it. `None` in the first view.
@@ -40,7 +40,7 @@ impl Views {
         Self { view, active, first, changes, new_view, lone_view_changes: LoneViewChanges::default() }
     }
 
-    /// The members have changed. They start in a view of their own.
+    /// Enters the first view of a new configuration.
     pub(crate) fn reconfigure(
         &mut self,
         first: (View, Lsn),
@@ -181,7 +181,8 @@ impl Views {
         self.lone_view_changes.note(status, self.view, ctx.now);
     }
 
-    /// Whether this replica should leave its view because another one did so on its own, and has waited for long enough.
+    /// Whether this replica should leave its view because another one did so on its own, and has waited for long
+    /// enough.
     pub(crate) fn follows_lone_view_change(
         &mut self,
         ctx: &Context,
@@ -214,7 +215,6 @@ impl Views {
         own.map(|own| self.changes.keep(own, view)).is_some()
     }
 
-    /// Keeps a VIEW-CHANGE from another replica.
     pub(crate) fn on_view_change(&mut self, view_change: Signed<ViewChange>) -> Handled {
         let view = view_change.body.view;
         if view < self.view || self.active && view == self.view {
@@ -226,15 +226,16 @@ impl Views {
     }
 
     /// The view to join, if f + 1 others want views above the current one. One of them is honest, so this replica need
-    /// not wait for its own timer. It chooses the lowest of their views, because the higher ones may come from liars.
+    /// not wait for its own timer. It chooses the lowest of their views, because the higher ones may come from
+    /// Byzantine replicas.
     pub(crate) fn view_to_join(&self, ctx: &Context) -> Option<View> {
         let others = self.changes.wanted().filter(|(id, _)| *id != ctx.id);
         let above: Vec<View> = others.map(|(_, view)| view).filter(|view| *view > self.view).collect();
         above.iter().copied().min().filter(|_| above.len() >= ctx.quorum.weak())
     }
 
-    /// Whether the primary itself asks for the next view. Its word is enough, because it could also end its view by doing
-    /// nothing.
+    /// Whether the primary itself asks for the next view. Its VIEW-CHANGE alone is enough, because it could also end
+    /// its view by doing nothing.
     pub(crate) fn has_primary_resigned(&self, ctx: &Context) -> bool {
         let resignation = (ctx.quorum.primary(self.view), self.view.next());
         self.active && self.changes.wanted().any(|wanted| wanted == resignation)
@@ -287,7 +288,6 @@ impl Views {
         Ok(ctx.write(Record::NewView(new_view.clone()), out))
     }
 
-    /// Installs a view.
     pub(crate) fn enter(&mut self, new_view: Signed<NewView>, lsn: Lsn, ctx: &Context, out: &mut Out) {
         self.view = new_view.body.view;
         self.active = true;

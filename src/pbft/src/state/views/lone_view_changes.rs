@@ -5,8 +5,8 @@
 //! in a later one. It executes what the others do, but the cluster tolerates one fewer fault in the meantime. So the
 //! others follow it after a while, even if no request is waiting.
 //!
-//! They do not follow it immediately, because liars could then keep the cluster busy with view changes. Each time a
-//! replica is followed, its next wait doubles.
+//! They do not follow it immediately, because Byzantine replicas could then keep the cluster busy with view changes.
+//! Each time a replica is followed, its next wait doubles.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -39,7 +39,6 @@ impl ViewChanges {
         Self { of, own: Some((own, lsn)), deadline: None, changes_since_reset: 1, ..Self::default() }
     }
 
-    /// This replica's own VIEW-CHANGE.
     pub(super) fn own(&self) -> Option<&Signed<ViewChange>> {
         self.own.as_ref().map(|(view_change, _)| view_change)
     }
@@ -64,7 +63,6 @@ impl ViewChanges {
         }
     }
 
-    /// Starts the timer again.
     pub(super) fn restart_timer(&mut self, now: Time, options: &Options) {
         self.deadline = Some(now + self.with_backoff(options.view_change_timer(), options));
     }
@@ -110,7 +108,8 @@ impl ViewChanges {
         Backoff { first: timer, limit: options.max_timer() }.delay(self.changes_since_reset.saturating_sub(1))
     }
 
-    /// Keeps a VIEW-CHANGE, unless the replica has already sent one for the same view. `current` is this replica's view.
+    /// Keeps a VIEW-CHANGE, unless the replica has already sent one for the same view. `current` is this replica's
+    /// view.
     ///
     /// Later ones never displace the one that is needed next. Otherwise, a replica that once asked for views far ahead
     /// could never take part in a view change again, even after it was repaired.
@@ -129,7 +128,6 @@ impl ViewChanges {
         self.of.values().map(BTreeMap::len).max().unwrap_or_default()
     }
 
-    /// The VIEW-CHANGEs of one replica.
     pub(super) fn all_of(&self, id: NodeId) -> impl Iterator<Item = &Signed<ViewChange>> + '_ {
         self.of.get(&id).into_iter().flat_map(BTreeMap::values)
     }

@@ -58,7 +58,6 @@ pub(crate) struct Pool {
     executed: ExecutedCommands,
 }
 
-/// A waiting request.
 #[derive(Debug)]
 struct Waiting {
     request: Signed<Request>,
@@ -136,7 +135,6 @@ impl Pool {
         self.room += time;
     }
 
-    /// Adds a request.
     pub(crate) fn admit(&mut self, request: Signed<Request>, now: Time, options: &Options) -> Admission {
         let name = request.signature;
         if self.waiting.contains_key(&name) {
@@ -258,7 +256,7 @@ impl Pool {
         }
     }
 
-    /// Drops the requests of clients that `is_known` no longer holds for, because no replica would accept them.
+    /// Drops the requests of clients that fail `is_known`, because no replica would accept them.
     pub(crate) fn retain_clients(&mut self, is_known: impl Fn(NodeId) -> bool) {
         let unknown = self.waiting.iter().filter(|(_, waiting)| !is_known(waiting.request.body.client));
         for name in unknown.map(|(name, _)| *name).collect::<Vec<_>>() {
@@ -320,7 +318,6 @@ impl Pool {
         ids
     }
 
-    /// The ticket of the oldest request.
     pub(crate) fn oldest_ticket(&self) -> Option<u64> {
         self.timed.keys().next().copied()
     }
@@ -333,14 +330,14 @@ impl Pool {
         of_one || bytes || self.waiting.len() > options.max_pending_requests
     }
 
-    /// The number of waiting requests.
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()
     }
 
     /// Returns a request that should be relayed to the primary, unless a slot holds it or it was relayed recently. The
-    /// first pause between two relays is `pause`, and each one is twice as long as the one before: a replica that cannot
-    /// follow the cluster, because its disk has stalled for example, would otherwise send the same requests all the time.
+    /// first pause between two relays is `pause`, and each one is twice as long as the one before: a replica that
+    /// cannot follow the cluster, because its disk has stalled for example, would otherwise send the same requests all
+    /// the time.
     pub(crate) fn relay(&mut self, name: &Signature, now: Time, pause: Duration) -> Option<Signed<Request>> {
         let waiting = self.waiting.get_mut(name)?;
         let (times, due) = waiting.relayed;

@@ -14,9 +14,9 @@ fn fits(commands: usize, bytes: usize, options: &Options) -> bool {
 }
 
 impl Pool {
-    /// Returns the next waiting requests as a batch, or the null request if there are none (TOCS §5.1.4). The clients
-    /// take turns, weighted by bytes, so that a client with a thousand requests does not keep the others waiting for
-    /// all of them. The limits apply unless a single request exceeds them.
+    /// Returns the next waiting requests as a batch, or the null request if there are none (TOCS §5.1.4). The queue is
+    /// fair by bytes, so that a client with a thousand requests does not keep the others waiting for all of them. The
+    /// limits apply unless a single request exceeds them.
     pub(crate) fn next_batch(&self, options: &Options) -> Batch {
         let (mut batch, mut commands, mut bytes) = (Batch::default(), 0, 0);
         for name in self.unordered.values() {
@@ -32,8 +32,9 @@ impl Pool {
         batch
     }
 
-    /// Notes that a slot of this view holds these requests. Returns the longest time for which one of them was known here
-    /// while the primary had room for it, since the last slot that was too full for it; `None` if none of them was known.
+    /// Notes that a slot of this view holds these requests. Returns the longest time for which one of them was known
+    /// here while the primary had room for it, since the last slot that was too full for it; `None` if none of them was
+    /// known.
     pub(crate) fn note_ordered(
         &mut self,
         batch: &Batch,

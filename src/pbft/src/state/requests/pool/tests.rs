@@ -106,7 +106,7 @@ fn the_store_is_asked_once_about_a_command_that_many_requests_name() {
     let (mut pool, signers) = pool();
     let mut asked = Vec::new();
     for last in 10..30 {
-        // Nothing is known about this life, and all requests have two commands in common.
+        // Nothing is known about this incarnation, and all requests have two commands in common.
         let body = Request { incarnation: 7, ..signers.request([1, 2, last]).body };
         match pool.admit(signers.signer(CLIENT).sign(body), Time::ZERO, &Options::default()) {
             Admission::Ask(ids) => asked.extend(ids.into_iter().map(|id| id.counter)),
