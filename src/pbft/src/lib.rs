@@ -76,7 +76,7 @@
 //! | the client's side, for programs and for a node's own callers | `client` | TOCS §4.2 |
 //! | messages, their canonical encoding, and their protobuf form | `message` | OSDI'99 §4 |
 //! | thresholds, certificates and signatures, and the check of everything that arrives | `proof` | TOCS §4.1 |
-//! | how the members change | `replica::members`, `proof::config_index` | |
+//! | reconfiguration | `replica::membership`, `proof::configuration` | |
 //! | the records on disk | `state::record`, `state::disk` | TOCS §4.1 |
 //! | settings | `options` | |
 //! | attacks for test clusters, wrapped around the honest replica | `protocol`, `adversary` | TOCS §2 |

@@ -1,4 +1,5 @@
-//! [`Pbft`]: the protocol as the engine and the simulator see it. It consists of the honest replica and, if it was told to attack, the adversary around it.
+//! [`Pbft`]: the protocol as the engine and the simulator see it. It consists of the honest replica and, if it was told
+//! to attack, the adversary around it.
 
 use std::sync::Arc;
 

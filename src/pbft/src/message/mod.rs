@@ -19,7 +19,7 @@ mod sizes;
 mod tests;
 
 pub use content::*;
-pub use kinds::Message;
+pub(crate) use kinds::Message;
 pub(crate) use numbers::NUMBERS_END;
 pub(crate) use sizes::{
     config_certificate_size, largest_record, new_view_size, reply_size, statement_size, view_change_size,

@@ -11,7 +11,6 @@ use proptest::prelude::*;
 
 use crate::evidence::{Evidence, SignedStatement};
 use crate::message::*;
-use crate::state::record::Record;
 
 pub(crate) fn view() -> impl Strategy<Value = View> {
     any::<u64>().prop_map(View)

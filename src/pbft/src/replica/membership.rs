@@ -5,7 +5,7 @@
 //! signed the state there, together with the new configuration. This is the configuration certificate with which the
 //! next one begins. It starts in a view of its own, with the state at that slot and nothing else.
 //!
-//! [`configuration_after`]: crate::proof::Configurations::configuration_after
+//! [`configuration_after`]: crate::proof::ConfigurationChain::configuration_after
 //!
 //! # Invariants
 //!

@@ -191,7 +191,7 @@ fn a_replica_that_was_lied_to_receives_the_votes_that_decided() {
     assert_eq!(
         (cluster.applied(3), cluster.applied(4)),
         (1, 0),
-        "it has two votes, and the liar's vote for the other batch"
+        "it has two votes, and the Byzantine replica's vote for the other batch"
     );
     // There are no other requests, and the others do not learn of the evidence.
     cluster.lose_kind("Evidence");

@@ -355,7 +355,7 @@ fn a_replica_that_left_on_its_own_is_followed_after_a_while() {
     let mut cluster = Cluster::new(4);
     leave_alone(&mut cluster, 1);
     cluster.advance(9000);
-    assert!((1..=3).all(|id| cluster.view(id) == 0), "not at once, because it could be a liar");
+    assert!((1..=3).all(|id| cluster.view(id) == 0), "not at once, because it could be a Byzantine replica");
     cluster.wait_until("all to meet", |cluster| {
         (1..=4).all(|id| cluster.view(id) == 1 && cluster.is_active(id))
     });

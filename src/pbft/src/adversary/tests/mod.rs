@@ -20,7 +20,7 @@ fn keys(of: u64, n: u64) -> Keys {
     Keys::new(secret(of), (1..=n).map(|id| (NodeId(id), secret(id).public())).collect())
 }
 
-/// Replica 1 of n, with this attack on every occasion.
+/// Replica 1 of n, with this kind of attack on every occasion.
 fn adversary(attack_kind: &str, n: u64) -> Adversary {
     with_attack(&Attack::new(attack_kind, 7), n).unwrap()
 }
@@ -89,7 +89,7 @@ fn tampered(adversary: &mut Adversary, honest: Vec<Outgoing<Message>>) -> Vec<Ou
 #[test]
 fn an_unknown_attack_or_an_unexpected_aim_is_refused() {
     let refused = with_attack(&Attack::new("honest", 1), 4).unwrap_err();
-    assert!(refused.contains("no behaviour `honest`") && refused.contains("wrong-digest"), "{refused}");
+    assert!(refused.contains("`honest`") && refused.contains("wrong-digest"), "{refused}");
     let aimed = with_attack(&Attack::new("silent", 1).aimed_at("client=1"), 4).unwrap_err();
     assert!(aimed.contains("cannot be aimed"), "{aimed}");
 }

@@ -426,7 +426,7 @@ fn a_contradicted_reply_is_sent_to_the_other_replicas_once_per_interval() {
         harness.replies([2, 3], counter, "yes");
         harness.disputed.drain(..).map(|(to, reply)| (to, reply.body.replica.0)).collect::<Vec<_>>()
     };
-    assert_eq!(receivers(Duration::ZERO, 1), [(1, 4), (2, 4), (3, 4)], "not to the liar itself");
+    assert_eq!(receivers(Duration::ZERO, 1), [(1, 4), (2, 4), (3, 4)], "not to the Byzantine replica itself");
     assert_eq!(receivers(DISPUTE_INTERVAL / 2, 2), []);
     assert_eq!(receivers(DISPUTE_INTERVAL / 2, 3).len(), 3);
     harness.wait(DISPUTE_INTERVAL);

@@ -1,6 +1,7 @@
 //! Signatures are valid only for what was signed.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use bytes::Bytes;
 use consensusctl_core::{Decode, Scheme, SecretKey, WallTime};
