@@ -13,7 +13,7 @@ use consensusctl_core::{
 use crate::adversary;
 use crate::adversary::{ATTACKS, Adversary};
 use crate::evidence::judge_bytes;
-use crate::message::{Checkpoint, Message, Stable, View, largest_record};
+use crate::message::{Checkpoint, Message, Sequence, Stable, View, largest_record};
 use crate::options::Options;
 use crate::proof::{Checker, ConfigurationChain, Quorum, Signer, encode_chain};
 use crate::replica::Replica;
@@ -170,12 +170,10 @@ impl Protocol for Pbft {
 
     fn evidence(&self) -> Proofs {
         let pieces = self.replica.evidence().map(Encode::to_bytes).collect();
-        let lie = self.adversary.as_ref().and_then(Adversary::history);
-        let members = lie.map_or_else(
-            || self.replica.context().configurations.to_bytes(),
-            |history| encode_chain(&history),
-        );
-        Proofs { pieces, members }
+        let forged = self.adversary.as_ref().and_then(Adversary::history);
+        let chain =
+            forged.unwrap_or_else(|| self.replica.context().configurations.later_than(Sequence::ZERO));
+        Proofs { pieces, members: encode_chain(&chain) }
     }
 
     fn proven_members(trusted: &TrustedCluster, members: &Bytes) -> Result<ProvenMembers, String> {

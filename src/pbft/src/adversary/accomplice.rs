@@ -25,10 +25,12 @@ impl AttackStrategy for Accomplice {
         let Outgoing { to, message, after } = outgoing;
         // The primary need not wait, because all replicas have its proposal.
         let message = match Vote::of(&message).filter(|vote| vote.replica == me.id()) {
-            Some(vote) => self.vote_of(to, (vote.sequence, vote.view)).map_or_else(
-                || vote.view.is_none_or(|view| me.is_primary(view)).then(|| message.clone()),
-                |digest| me.vote_for(&message, digest),
-            ),
+            Some(vote) => {
+                match self.votes.get(&(vote.sequence, vote.view)).and_then(|votes| votes.get(&to)) {
+                    Some(digest) => me.vote_for(&message, *digest),
+                    None => vote.view.is_none_or(|view| me.is_primary(view)).then_some(message),
+                }
+            }
             None => Some(message),
         };
         out.extend(message.map(|message| Outgoing { to, message, after }));
@@ -68,11 +70,5 @@ impl AttackStrategy for Accomplice {
             out.push(immediate(from, me.prepare((view, sequence), digest)));
         }
         out.push(immediate(from, me.commit((view, sequence), digest)));
-    }
-}
-
-impl Accomplice {
-    fn vote_of(&self, replica: NodeId, about: (Sequence, Option<View>)) -> Option<Digest> {
-        self.votes.get(&about)?.get(&replica).copied()
     }
 }

@@ -33,7 +33,7 @@ impl Detector {
     /// Starts with the evidence that was written before a restart.
     pub(crate) fn recover(mut pool: EvidencePool, evidence: &[Evidence]) -> Self {
         for piece in evidence {
-            pool.recover(piece);
+            let _ = pool.add(piece); // An invalid piece is ignored.
         }
         Self { memory: Memory::default(), pool }
     }

@@ -6,7 +6,7 @@ use consensusctl_core::{Encode as _, NodeId};
 
 use super::statement::{Evidence, SignedStatement};
 use crate::message::{Commit, NUMBERS_END, NewView, Prepared, Sequence, Signed, View, ViewChange};
-use crate::proof::{ConfigurationChain, VerifiedConfiguration, are_distinct_members, require};
+use crate::proof::{ConfigurationChain, Validated, VerifiedConfiguration, are_distinct_members, require};
 
 /// Why evidence cannot be judged yet.
 pub(crate) const UNKNOWN_MEMBERS: &str = "the members at that time are not known";
@@ -47,7 +47,7 @@ impl Kind {
 
 impl Evidence {
     /// Returns what this proves, given only the members and their keys. Fails if it proves nothing.
-    pub(crate) fn judge(&self, configurations: &ConfigurationChain) -> Result<Verdict, &'static str> {
+    pub(crate) fn judge(&self, configurations: &ConfigurationChain) -> Validated<Verdict> {
         let members = &*self.members(configurations)?;
         let verdict = match self.statements() {
             [SignedStatement::ViewChange(signed)] => invalid_proofs(signed, members)?,
@@ -76,7 +76,7 @@ impl Evidence {
     pub(super) fn members(
         &self,
         configurations: &ConfigurationChain,
-    ) -> Result<Arc<VerifiedConfiguration>, &'static str> {
+    ) -> Validated<Arc<VerifiedConfiguration>> {
         let of = |statement: &SignedStatement| match statement {
             SignedStatement::Checkpoint(signed) => Some(configurations.of_slot(signed.body.sequence)),
             SignedStatement::ViewChange(signed) => configurations.of_view(signed.body.view),
@@ -102,7 +102,7 @@ fn contradiction(
     one: &SignedStatement,
     other: &SignedStatement,
     members: &VerifiedConfiguration,
-) -> Result<Verdict, &'static str> {
+) -> Validated<Verdict> {
     if let (SignedStatement::Commit(commit), SignedStatement::Certificate(certificate)) = (one, other) {
         return uncertified(commit, certificate, members);
     }
@@ -136,7 +136,7 @@ fn about_view(accused: NodeId, kind: Kind, view: View, charge: String) -> Verdic
     Verdict { accused, kind, view, sequence: Sequence::ZERO, charge }
 }
 
-fn votes(one: &SignedStatement, other: &SignedStatement) -> Result<Verdict, &'static str> {
+fn votes(one: &SignedStatement, other: &SignedStatement) -> Validated<Verdict> {
     let (first, second) = (one.vote().ok_or(NO_CONTRADICTION)?, other.vote().ok_or(NO_CONTRADICTION)?);
     let (view, sequence, accused) = (first.view, first.sequence, first.replica);
     require((second.view, second.sequence) == (view, sequence), "its statements are about different slots")?;
@@ -161,7 +161,7 @@ pub(super) fn hides(commit: &Commit, view_change: &ViewChange) -> bool {
         && !view_change.prepared.iter().any(includes)
 }
 
-fn hidden(commit: &Signed<Commit>, view_change: &Signed<ViewChange>) -> Result<Verdict, &'static str> {
+fn hidden(commit: &Signed<Commit>, view_change: &Signed<ViewChange>) -> Validated<Verdict> {
     let Commit { view, sequence, replica: accused, .. } = commit.body;
     require(hides(&commit.body, &view_change.body), NO_CONTRADICTION)?;
     let next = view_change.body.view;
@@ -174,7 +174,7 @@ fn uncertified(
     commit: &Signed<Commit>,
     certificate: &Prepared,
     members: &VerifiedConfiguration,
-) -> Result<Verdict, &'static str> {
+) -> Validated<Verdict> {
     let Commit { view, sequence, digest, replica: accused } = commit.body;
     certificate.check(&members.quorum)?;
     let same_slot = (certificate.view(), certificate.sequence()) == (view, sequence);
@@ -185,10 +185,7 @@ fn uncertified(
 }
 
 /// Checks for a VIEW-CHANGE that an honest replica would not have sent. Ignores the window, because that is a setting.
-fn invalid_proofs(
-    signed: &Signed<ViewChange>,
-    members: &VerifiedConfiguration,
-) -> Result<Verdict, &'static str> {
+fn invalid_proofs(signed: &Signed<ViewChange>, members: &VerifiedConfiguration) -> Validated<Verdict> {
     let body = &signed.body;
     let valid = body.check(members, NUMBERS_END).is_ok() && body.verify_proofs(members);
     require(!valid, "the VIEW-CHANGE is valid")?;
@@ -197,10 +194,7 @@ fn invalid_proofs(
 }
 
 /// Checks for a NEW-VIEW that an honest primary would not have sent.
-fn wrong_new_view(
-    signed: &Signed<NewView>,
-    members: &VerifiedConfiguration,
-) -> Result<Verdict, &'static str> {
+fn wrong_new_view(signed: &Signed<NewView>, members: &VerifiedConfiguration) -> Validated<Verdict> {
     let body = &signed.body;
     let valid_v = has_valid_v(body, members) && body.verify_proofs(members);
     let follows = valid_v && has_the_right_length(body) && body.check_pre_prepares(members).is_ok();

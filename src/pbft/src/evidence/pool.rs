@@ -81,11 +81,6 @@ impl EvidencePool {
             && pieces.iter().all(|piece| subject(&piece.verdict) != subject(verdict))
     }
 
-    /// Adds a piece that was written before a restart. Ignores it if it is invalid.
-    pub(crate) fn recover(&mut self, evidence: &Evidence) {
-        let _ = self.add(evidence);
-    }
-
     /// Whether another piece of this kind against this replica would be kept, so that it is worth looking for one.
     pub(super) fn wants(&self, culprit: NodeId, kind: Kind) -> bool {
         has_room_for_kind(self.against(culprit), kind)

@@ -261,7 +261,8 @@ fn evidence_against_a_later_member_needs_the_proof_that_it_is_one() {
     let first = View::first_after(at(8));
     let vote = |digest| SignedStatement::Prepare(signers.prepare(5, first, at(9), digest));
     let piece = Evidence::pair(vote(A), vote(B)).to_bytes();
-    let judgement = judge_bytes(&trusted, &configurations.to_bytes(), &piece).unwrap();
+    let chain = crate::proof::encode_chain(&configurations.later_than(Sequence::ZERO));
+    let judgement = judge_bytes(&trusted, &chain, &piece).unwrap();
     assert_eq!(judgement.accused, NodeId(5));
     assert!(judge_bytes(&trusted, &Bytes::new(), &piece).unwrap_err().contains("not known"));
 }

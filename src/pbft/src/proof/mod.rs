@@ -7,7 +7,7 @@ mod quorum;
 mod signing;
 mod verified;
 
-pub(crate) use certificate::{are_distinct_members, check_pre_prepare, require};
+pub(crate) use certificate::{Validated, are_distinct_members, check_pre_prepare, require};
 pub(crate) use check::Checker;
 pub(crate) use configuration::{
     ConfigurationChain, VerifiedConfiguration, digest_of, encode_chain, extend_history,

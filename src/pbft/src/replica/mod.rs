@@ -108,39 +108,30 @@ impl Replica {
 
     fn dispatch(&mut self, from: NodeId, message: Checked<Message>, out: &mut Out) -> Handled {
         match message.into_inner() {
-            Message::Request(request) => self.on_request(from, request, out),
-            Message::PrePrepare { pre_prepare, batch } => self.on_pre_prepare(from, pre_prepare, batch, out),
-            Message::Prepare(prepare) => self.on_prepare(&prepare, out),
-            Message::Commit(commit) => self.on_commit(from, &commit, out),
-            Message::Checkpoint(checkpoint) => {
-                self.on_checkpoint(checkpoint, out);
-                Ok(())
+            Message::Request(request) => self.on_request(from, request, out)?,
+            Message::PrePrepare { pre_prepare, batch } => {
+                self.on_pre_prepare(from, pre_prepare, batch, out)?;
             }
-            Message::Stable(stable) => {
-                self.follow_stable(stable, out);
-                Ok(())
-            }
-            Message::ViewChange(view_change) => self.on_view_change(view_change, out),
-            Message::NewView(new_view) => self.on_new_view(new_view, out),
-            Message::Status(status) => {
-                self.on_status(from, status.body, out);
-                Ok(())
-            }
-            Message::FetchBatch(fetch) => self.on_fetch_batch(from, fetch, out),
-            Message::Batch { sequence, batch } => self.on_batch(sequence, batch, out),
-            Message::FetchState(fetch) => self.on_fetch_state(from, fetch, out),
-            Message::State(state) => self.on_state(from, state, out),
-            Message::Disputed(reply) => self.on_disputed(&reply.body, out),
-            Message::Evidence(evidence) => self.detector.add(from, &evidence, &mut self.ctx, out),
-            Message::FetchMembers(fetch) => self.on_fetch_members(from, fetch, out),
+            Message::Prepare(prepare) => self.on_prepare(&prepare, out)?,
+            Message::Commit(commit) => self.on_commit(from, &commit, out)?,
+            Message::Checkpoint(checkpoint) => self.on_checkpoint(checkpoint, out),
+            Message::Stable(stable) => self.follow_stable(stable, out),
+            Message::ViewChange(view_change) => self.on_view_change(view_change, out)?,
+            Message::NewView(new_view) => self.on_new_view(new_view, out)?,
+            Message::Status(status) => self.on_status(from, status.body, out),
+            Message::FetchBatch(fetch) => self.on_fetch_batch(from, fetch, out)?,
+            Message::Batch { sequence, batch } => self.on_batch(sequence, batch, out)?,
+            Message::FetchState(fetch) => self.on_fetch_state(from, fetch, out)?,
+            Message::State(state) => self.on_state(from, state, out)?,
+            Message::Disputed(reply) => self.on_disputed(&reply.body, out)?,
+            Message::Evidence(evidence) => self.detector.add(from, &evidence, &mut self.ctx, out)?,
+            Message::FetchMembers(fetch) => self.on_fetch_members(from, fetch, out)?,
             Message::Members(successors) | Message::Successors(successors) => {
-                self.on_successors(from, successors, out)
+                self.on_successors(from, successors, out)?;
             }
-            Message::Reply(reply) => {
-                self.on_reply(reply, out);
-                Ok(())
-            }
+            Message::Reply(reply) => self.on_reply(reply, out),
         }
+        Ok(())
     }
 
     fn count_durable_votes(&mut self, out: &mut Out) {
@@ -327,7 +318,7 @@ impl Replica {
             "invariant 3: a replica in a view has its NEW-VIEW"
         );
         assert!(
-            self.ordering.first().is_none_or(|first| first > self.floor()),
+            self.slots().keys().next().is_none_or(|first| *first > self.floor()),
             "invariant 7: executed slots that no replica needs are dropped"
         );
     }

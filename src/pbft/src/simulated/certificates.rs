@@ -70,10 +70,8 @@ impl Certificates {
         };
         let thresholds = self.voter_sets.thresholds(view);
         let Some(primary) = self.voter_sets.primary(view) else {
-            return Err(not_a_quorum(
-                node,
-                &format!("has a certificate in view {view}, which nobody can have"),
-            ));
+            let what = format!("has a certificate in view {view}, which nobody can have");
+            return Err(not_a_quorum(node, &what));
         };
         let voters: BTreeSet<NodeId> =
             certificate.prepares.iter().filter(|vote| matches(vote)).map(|vote| vote.body.replica).collect();
@@ -160,13 +158,11 @@ impl Certificates {
         if most + adversaries >= self.voter_sets.thresholds(first).quorum {
             return Ok(());
         }
-        Err(not_a_quorum(
-            node,
-            &format!(
-                "considers {} at {sequence} committed, but only {most} honest replicas have its certificate on disk",
-                digest.short()
-            ),
-        ))
+        let what = format!(
+            "considers {} at {sequence} committed, but only {most} honest replicas have its certificate on disk",
+            digest.short()
+        );
+        Err(not_a_quorum(node, &what))
     }
 
     /// A stable checkpoint has the CHECKPOINTs of a quorum, and the honest replicas among them did send these.

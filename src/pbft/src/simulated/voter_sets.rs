@@ -42,13 +42,9 @@ impl VoterSets {
         self.0.insert(configuration.index.into(), voters.collect()).is_none()
     }
 
-    fn of(&self, config_index: Sequence) -> &[NodeId] {
-        self.0.get(&config_index).map_or(&[], Vec::as_slice)
-    }
-
     /// The voters in this view.
     pub(super) fn of_view(&self, view: View) -> &[NodeId] {
-        self.of(view.config_index())
+        self.0.get(&view.config_index()).map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn thresholds(&self, view: View) -> Thresholds {

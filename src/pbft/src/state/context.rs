@@ -19,7 +19,7 @@ use crate::proof::{ConfigurationChain, Quorum, Signer, VerifiedConfiguration, di
 pub(crate) type Out = Output<Message, Record>;
 
 /// Whether a message had an effect. The error is the reason why it was ignored.
-pub(crate) type Handled = Result<(), &'static str>;
+pub(crate) type Handled<T = ()> = Result<T, &'static str>;
 
 /// What all parts of a replica share. Only the replica itself changes the time.
 #[derive(Debug)]

@@ -166,7 +166,9 @@ impl Transfer {
         let meta = SnapshotMeta {
             index: Index(self.sequence.0),
             epoch: crate::EPOCH,
-            configuration: Configuration::clone(&ctx.configurations.configuration_at(self.sequence)),
+            configuration: Configuration::clone(
+                &ctx.configurations.of_slot(self.sequence.next()).configuration,
+            ),
             digest: self.digest,
             pieces,
         };

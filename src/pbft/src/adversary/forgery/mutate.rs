@@ -57,8 +57,7 @@ impl AttackStrategy for Mutate {
 
 /// The replica after this one.
 fn next(me: &FaultyReplica) -> NodeId {
-    let mut peers = me.peers();
-    let first = peers.next().unwrap_or(me.id());
+    let first = me.peers().next().unwrap_or(me.id());
     me.peers().find(|id| *id > me.id()).unwrap_or(first)
 }
 

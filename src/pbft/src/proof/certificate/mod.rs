@@ -11,8 +11,11 @@ use crate::message::{
     Checkpoint, NUMBERS_END, PrePrepare, Prepare, Prepared, Sequence, Signed, Stable, View,
 };
 
+/// The result of a validation. The error is the reason for the refusal.
+pub(crate) type Validated<T = ()> = Result<T, &'static str>;
+
 /// Returns the error `why` if the condition does not hold.
-pub(crate) fn require(condition: bool, why: &'static str) -> Result<(), &'static str> {
+pub(crate) fn require(condition: bool, why: &'static str) -> Validated {
     if condition { Ok(()) } else { Err(why) }
 }
 
@@ -50,15 +53,13 @@ impl Prepared {
 
     /// Checks the structure of the certificate (TOCS §4.3): a PRE-PREPARE from the primary of its view, and matching
     /// PREPAREs from Q - 1 different backups.
-    pub(crate) fn check(&self, quorum: &Quorum) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, quorum: &Quorum) -> Validated {
         let pre_prepare = &self.pre_prepare.body;
         check_pre_prepare(quorum, pre_prepare)?;
         require(self.prepares.len() == quorum.quorum() - 1, "a certificate does not have Q - 1 PREPAREs")?;
         let backups = self.prepares.iter().map(|prepare| prepare.body.replica);
-        require(
-            are_distinct_members(quorum, backups),
-            "a certificate's PREPAREs are not from different members",
-        )?;
+        let distinct = are_distinct_members(quorum, backups);
+        require(distinct, "a certificate's PREPAREs are not from different members")?;
         for Signed { body, .. } in &self.prepares {
             require(body.replica != pre_prepare.replica, "a certificate has a PREPARE from the primary")?;
             let same = (body.view, body.sequence, body.digest)
@@ -76,16 +77,14 @@ impl Prepared {
 }
 
 /// Checks that a PRE-PREPARE is from the primary of its view, and that its numbers are valid.
-pub(crate) fn check_pre_prepare(quorum: &Quorum, pre_prepare: &PrePrepare) -> Result<(), &'static str> {
-    require(
-        pre_prepare.replica == quorum.primary(pre_prepare.view),
-        "a PRE-PREPARE is not from the primary of its view",
-    )?;
+pub(crate) fn check_pre_prepare(quorum: &Quorum, pre_prepare: &PrePrepare) -> Validated {
+    let from_primary = pre_prepare.replica == quorum.primary(pre_prepare.view);
+    require(from_primary, "a PRE-PREPARE is not from the primary of its view")?;
     require(pre_prepare.view.0 < NUMBERS_END, "its view is too high")?;
     check_slot(pre_prepare.sequence)
 }
 
-pub(crate) fn check_slot(sequence: Sequence) -> Result<(), &'static str> {
+pub(crate) fn check_slot(sequence: Sequence) -> Validated {
     require(sequence > Sequence::ZERO, "sequence numbers start at 1")?;
     require(sequence.0 < NUMBERS_END, "its sequence number is too high")
 }
@@ -118,20 +117,16 @@ impl Stable {
     }
 
     /// Checks the structure of the proof (TOCS §4.4): empty, or matching CHECKPOINTs from Q different replicas.
-    pub(crate) fn check(&self, quorum: &Quorum) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, quorum: &Quorum) -> Validated {
         let Some(Signed { body: first, .. }) = self.checkpoints.first() else { return Ok(()) };
         check_slot(first.sequence)?;
         require(self.checkpoints.len() == quorum.quorum(), "a proof does not have Q CHECKPOINTs")?;
         let replicas = self.checkpoints.iter().map(|checkpoint| checkpoint.body.replica);
-        require(
-            are_distinct_members(quorum, replicas),
-            "a proof's CHECKPOINTs are not from different members",
-        )?;
+        let distinct = are_distinct_members(quorum, replicas);
+        require(distinct, "a proof's CHECKPOINTs are not from different members")?;
         let content = |checkpoint: &Checkpoint| Checkpoint { replica: first.replica, ..*checkpoint };
-        require(
-            self.checkpoints.iter().all(|checkpoint| content(&checkpoint.body) == *first),
-            "a proof's CHECKPOINTs do not match each other",
-        )
+        let matching = self.checkpoints.iter().all(|checkpoint| content(&checkpoint.body) == *first);
+        require(matching, "a proof's CHECKPOINTs do not match each other")
     }
 
     /// Whether all its signatures are valid.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use consensusctl_core::{Message as _, NodeId, Refused};
 
-use super::certificate::{check_pre_prepare, check_slot, require};
+use super::certificate::{Validated, check_pre_prepare, check_slot, require};
 use super::configuration::{ConfigurationChain, VerifiedConfiguration};
 use crate::client::{MAX_COMMANDS, REQUEST_BYTES};
 use crate::evidence::{Evidence, SignedStatement, UNKNOWN_MEMBERS};
@@ -179,7 +179,7 @@ impl Checker {
     /// A checkpoint that names another configuration may be from later members.
     fn unless_later(
         &self,
-        verdict: Result<(), &'static str>,
+        verdict: Validated,
         checkpoint: &Checkpoint,
         members: &VerifiedConfiguration,
     ) -> Result<(), Unaccepted> {
@@ -191,29 +191,23 @@ impl Checker {
     }
 
     /// Checks that the evidence convicts a replica.
-    fn proves(&self, evidence: &Evidence) -> Result<(), &'static str> {
+    fn proves(&self, evidence: &Evidence) -> Validated {
         evidence.judge(&self.configurations).map(drop)
     }
 
-    fn check_request(
-        &self,
-        request: &Signed<Request>,
-        members: &VerifiedConfiguration,
-    ) -> Result<(), &'static str> {
+    fn check_request(&self, request: &Signed<Request>, members: &VerifiedConfiguration) -> Validated {
         let Request { client, commands, .. } = &request.body;
         require(members.verifier.knows(*client), "its client is unknown")?;
         require(!commands.is_empty(), "a request has no commands")?;
         require(commands.len() <= MAX_COMMANDS, "a request has too many commands")?;
         let max_bytes = self.options.max_request_bytes.max(REQUEST_BYTES);
         require(request.body.command_bytes() <= max_bytes, "a request is too large")?;
-        require(
-            commands.is_sorted_by(|(a, _), (b, _)| a < b),
-            "a request's counters are not in ascending order",
-        )?;
+        let ascending = commands.is_sorted_by(|(a, _), (b, _)| a < b);
+        require(ascending, "a request's counters are not in ascending order")?;
         check_signature_once(request, members)
     }
 
-    fn check_batch(&self, batch: &Batch, members: &VerifiedConfiguration) -> Result<(), &'static str> {
+    fn check_batch(&self, batch: &Batch, members: &VerifiedConfiguration) -> Validated {
         let bytes: usize = batch.0.iter().map(|request| request.body.command_bytes()).sum();
         let fits =
             batch.commands() <= self.options.max_batch_requests && bytes <= self.options.max_batch_bytes;
@@ -238,7 +232,7 @@ impl Checker {
         pre_prepare: &Signed<PrePrepare>,
         batch: &Batch,
         members: &VerifiedConfiguration,
-    ) -> Result<(), &'static str> {
+    ) -> Validated {
         check_pre_prepare(&members.quorum, &pre_prepare.body)?;
         check_signature_once(pre_prepare, members)?;
         self.check_batch(batch, members)?;
@@ -247,25 +241,19 @@ impl Checker {
     }
 }
 
-fn check_signature<T: Statement>(
-    signed: &Signed<T>,
-    members: &VerifiedConfiguration,
-) -> Result<(), &'static str> {
+fn check_signature<T: Statement>(signed: &Signed<T>, members: &VerifiedConfiguration) -> Validated {
     require(members.verifier.verify(signed), FORGED)
 }
 
-fn check_signature_once<T: Statement>(
-    signed: &Signed<T>,
-    members: &VerifiedConfiguration,
-) -> Result<(), &'static str> {
+fn check_signature_once<T: Statement>(signed: &Signed<T>, members: &VerifiedConfiguration) -> Validated {
     require(members.verifier.verify_once(signed), FORGED)
 }
 
-fn check_member(replica: NodeId, members: &VerifiedConfiguration) -> Result<(), &'static str> {
+fn check_member(replica: NodeId, members: &VerifiedConfiguration) -> Validated {
     require(members.quorum.contains(replica), "its signer is not a member")
 }
 
-fn check_prepare(prepare: &Signed<Prepare>, members: &VerifiedConfiguration) -> Result<(), &'static str> {
+fn check_prepare(prepare: &Signed<Prepare>, members: &VerifiedConfiguration) -> Validated {
     let Prepare { view, sequence, replica, .. } = prepare.body;
     check_member(replica, members)?;
     check_slot(sequence)?;
@@ -273,55 +261,44 @@ fn check_prepare(prepare: &Signed<Prepare>, members: &VerifiedConfiguration) -> 
     check_signature_once(prepare, members)
 }
 
-fn check_commit(commit: &Signed<Commit>, members: &VerifiedConfiguration) -> Result<(), &'static str> {
+fn check_commit(commit: &Signed<Commit>, members: &VerifiedConfiguration) -> Validated {
     check_member(commit.body.replica, members)?;
     check_slot(commit.body.sequence)?;
     check_signature(commit, members)
 }
 
-fn check_checkpoint(
-    checkpoint: &Signed<Checkpoint>,
-    members: &VerifiedConfiguration,
-) -> Result<(), &'static str> {
+fn check_checkpoint(checkpoint: &Signed<Checkpoint>, members: &VerifiedConfiguration) -> Validated {
     check_member(checkpoint.body.replica, members)?;
     check_signature_once(checkpoint, members)
 }
 
-fn check_reply(reply: &Signed<Reply>, members: &VerifiedConfiguration) -> Result<(), &'static str> {
+fn check_reply(reply: &Signed<Reply>, members: &VerifiedConfiguration) -> Validated {
     let Reply { results, replica, .. } = &reply.body;
     check_member(*replica, members)?;
-    require(
-        reply.body.history == members.checkpoint().digest,
-        "a REPLY is from another configuration chain",
-    )?;
+    let same_chain = reply.body.history == members.checkpoint().digest;
+    require(same_chain, "a REPLY is from another configuration chain")?;
     require(!results.is_empty(), "a REPLY has no results")?;
     require(results.len() <= MAX_RESULTS, "a REPLY has too many results")?;
     require(results.is_sorted_by(|(a, _), (b, _)| a < b), "a REPLY's counters are not in ascending order")?;
     check_signature(reply, members)
 }
 
-fn check_stable(stable: &Stable, members: &VerifiedConfiguration) -> Result<(), &'static str> {
+fn check_stable(stable: &Stable, members: &VerifiedConfiguration) -> Validated {
     stable.check(&members.quorum)?;
     require(stable.verify(&members.verifier), FORGED)
 }
 
 /// Checks a STATUS. It must come from its signer: one that was passed on would be answered to the wrong replica.
 /// Learners send it, too.
-fn check_status(
-    from: NodeId,
-    status: &Signed<Status>,
-    members: &VerifiedConfiguration,
-) -> Result<(), &'static str> {
+fn check_status(from: NodeId, status: &Signed<Status>, members: &VerifiedConfiguration) -> Validated {
     let Status { stable, committed, fetching, replica, .. } = status.body;
     require(replica == from, "a STATUS is not from its sender")?;
-    require(
-        [stable, committed, fetching].iter().all(|sequence| sequence.0 < NUMBERS_END),
-        "its sequence number is too high",
-    )?;
+    let in_range = [stable, committed, fetching].iter().all(|sequence| sequence.0 < NUMBERS_END);
+    require(in_range, "its sequence number is too high")?;
     check_signature(status, members)
 }
 
-fn check_state(state: &State) -> Result<(), &'static str> {
+fn check_state(state: &State) -> Validated {
     check_slot(state.sequence)?;
     require(state.data.is_none() || state.number < state.pieces, "there is no such piece")
 }

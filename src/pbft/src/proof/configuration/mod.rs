@@ -19,7 +19,7 @@ use consensusctl_core::{
 };
 use sha2::{Digest as _, Sha256};
 
-use super::certificate::require;
+use super::certificate::{Validated, require};
 use super::quorum::Quorum;
 use super::signing::Verifier;
 use crate::message::{Batch, ConfigurationCertificate, Sequence, Stable, View};
@@ -73,27 +73,23 @@ impl VerifiedConfiguration {
     }
 
     /// Checks that this configuration has named `next` as its successor.
-    pub(crate) fn proves(&self, next: &ConfigurationCertificate) -> Result<(), &'static str> {
+    pub(crate) fn proves(&self, next: &ConfigurationCertificate) -> Validated {
         let ConfigurationCertificate { configuration, stable } = next;
         require(configuration.index > self.configuration.index, "the configuration is already known")?;
         let follows = [Index::ZERO, self.configuration.index].contains(&configuration.previous);
         require(follows, "an earlier configuration is missing")?;
-        require(
-            configuration.members().any(|(_, member)| member.votes()),
-            "the configuration has no voters",
-        )?;
+        let has_voters = configuration.members().any(|(_, member)| member.votes());
+        require(has_voters, "the configuration has no voters")?;
         require(stable.sequence() == configuration.index.into(), "the proof is for another checkpoint")?;
-        require(
-            stable.configuration() == Some(digest_of(configuration)),
-            "the proof is for another configuration",
-        )?;
+        let is_named = stable.configuration() == Some(digest_of(configuration));
+        require(is_named, "the proof is for another configuration")?;
         stable.check(&self.quorum)?;
         require(stable.verify(&self.verifier), "a signature is invalid")
     }
 
     /// Checks the structure of a proof that a member of this configuration presents: for one of its own checkpoints, or
     /// for the state with which it begins.
-    pub(crate) fn check_stable(&self, stable: &Stable) -> Result<(), &'static str> {
+    pub(crate) fn check_stable(&self, stable: &Stable) -> Validated {
         let start = self.start.as_ref().map_or((Sequence::ZERO, None), |it| (it.sequence(), it.digest()));
         if (stable.sequence(), stable.digest()) == start {
             return Ok(());
@@ -201,11 +197,6 @@ impl ConfigurationChain {
         self.find(|verified| verified.after() == sequence)
     }
 
-    /// The configuration in the state after this slot.
-    pub(crate) fn configuration_at(&self, sequence: Sequence) -> Arc<Configuration> {
-        Arc::clone(&self.of_slot(sequence.next()).configuration)
-    }
-
     /// Whether a replica is or was a member, with or without a vote.
     pub(crate) fn has_member(&self, id: NodeId) -> bool {
         self.find(|verified| verified.configuration.get(id).is_some()).is_some()
@@ -230,17 +221,12 @@ impl ConfigurationChain {
         later.map(certificate).collect()
     }
 
-    /// All configurations but the first, with their proofs, for [`proven`](Self::proven). Empty if there are none.
-    pub(crate) fn to_bytes(&self) -> Bytes {
-        encode_chain(&self.later_than(Sequence::ZERO))
-    }
-
     /// Checks that each configuration in the list is proved by the one before it, and that the list leads through the
     /// trusted checkpoint. Returns those that are not known yet, without adding them.
     pub(crate) fn check_chain(
         &self,
         chain: &[ConfigurationCertificate],
-    ) -> Result<Vec<Arc<VerifiedConfiguration>>, &'static str> {
+    ) -> Validated<Vec<Arc<VerifiedConfiguration>>> {
         let apart = self.detached();
         let known = apart.latest().configuration.index;
         let new = chain.iter().filter(|next| next.configuration.index > known);
@@ -251,19 +237,14 @@ impl ConfigurationChain {
     }
 
     /// Adds the next configuration if the newest one proves it. After an error, these configurations must not be used.
-    fn check_and_add(
-        &self,
-        next: ConfigurationCertificate,
-    ) -> Result<Arc<VerifiedConfiguration>, &'static str> {
+    fn check_and_add(&self, next: ConfigurationCertificate) -> Validated<Arc<VerifiedConfiguration>> {
         let (before, trusted) = (self.latest(), self.trusted());
         before.proves(&next)?;
         let added = self.add(next);
         let arrives =
             before.configuration.index < trusted.index && trusted.index <= added.configuration.index;
-        require(
-            !arrives || added.history == trusted.digest,
-            "the configurations  contradict the trusted checkpoint",
-        )?;
+        let agrees = !arrives || added.history == trusted.digest;
+        require(agrees, "the configurations  contradict the trusted checkpoint")?;
         Ok(added)
     }
 

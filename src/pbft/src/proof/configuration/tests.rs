@@ -58,10 +58,10 @@ fn all_changes_can_be_learnt_from_a_stranger_who_cannot_change_a_bit_of_them() {
     let configurations = founded(&signers);
     configurations.add(signers.config_certificate([1, 2, 3], &SECOND, Sequence(8)));
     configurations.add(signers.config_certificate([2, 3, 5], &THIRD, Sequence(20)));
-    let bytes = configurations.to_bytes();
+    let bytes = encode_chain(&configurations.later_than(Sequence::ZERO));
     let trusted = trusting(&signers, TrustedCheckpoint::default());
     let learnt = ConfigurationChain::proven(&trusted, &bytes).unwrap();
-    assert_eq!(learnt.to_bytes(), bytes);
+    assert_eq!(encode_chain(&learnt.later_than(Sequence::ZERO)), bytes);
     assert_eq!(learnt.latest().quorum.members(), THIRD.map(NodeId));
     for bit in 0..bytes.len() * 8 {
         let mut changed = bytes.to_vec();

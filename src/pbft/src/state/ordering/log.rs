@@ -57,10 +57,6 @@ impl Ordering {
         &self.slots
     }
 
-    pub(crate) fn first(&self) -> Option<Sequence> {
-        self.slots.keys().next().copied()
-    }
-
     /// The last slot that was accepted or executed.
     pub(crate) fn last(&self) -> Sequence {
         let accepted = self.slots.iter().rev().find(|(_, slot)| slot.accepted.is_some());

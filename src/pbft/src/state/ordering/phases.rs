@@ -68,7 +68,7 @@ impl Ordering {
         at: &Position,
         ctx: &mut Context,
         out: &mut Out,
-    ) -> Result<Option<Sequence>, &'static str> {
+    ) -> Handled<Option<Sequence>> {
         let body = pre_prepare.body;
         if body.view < at.view || body.replica == ctx.id {
             return Ok(self.keep_wanted_batch((body.sequence, body.digest), batch, at, ctx, out));
@@ -166,7 +166,7 @@ impl Ordering {
         at: &Position,
         ctx: &mut Context,
         out: &mut Out,
-    ) -> Result<Option<Sequence>, &'static str> {
+    ) -> Handled<Option<Sequence>> {
         let digest = batch.digest();
         if !self.lacks(sequence, &digest, at.view) {
             return Err("it was not requested");
@@ -299,7 +299,7 @@ impl Ordering {
         commit: &Signed<Commit>,
         at: &Position,
         ctx: &Context,
-    ) -> Result<CommitFaults, &'static str> {
+    ) -> Handled<CommitFaults> {
         let (body, patience) = (commit.body, ctx.options.request_timer() / 2);
         if ctx.configurations.of_slot(body.sequence).after() != body.view.config_index() {
             return Err("its view is one of former members, who do not order this slot");

@@ -103,8 +103,7 @@ impl Slot {
 
     /// Forgets what was accepted and prepared in views before this one.
     pub(crate) fn forget_before(&mut self, first: View) {
-        let is_void = |accepted: &Accepted| accepted.pre_prepare.body.view < first;
-        self.accepted.take_if(|accepted| is_void(accepted));
+        self.accepted.take_if(|accepted| accepted.pre_prepare.body.view < first);
         self.prepared.take_if(|prepared| prepared.view() < first);
         self.accepted_before.clear();
         self.forget_unnamed();

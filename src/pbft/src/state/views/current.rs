@@ -277,7 +277,7 @@ impl Views {
         new_view: &Signed<NewView>,
         ctx: &mut Context,
         out: &mut Out,
-    ) -> Result<Lsn, &'static str> {
+    ) -> Handled<Lsn> {
         let view = new_view.body.view;
         if view < self.view || view == self.view && self.active {
             return Err("its view is not later than the current one");

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use consensusctl_core::Digest;
 
 use crate::message::{Batch, NUMBERS_END, NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
-use crate::proof::{VerifiedConfiguration, are_distinct_members, check_pre_prepare, require};
+use crate::proof::{Validated, VerifiedConfiguration, are_distinct_members, check_pre_prepare, require};
 
 /// How a new view starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,29 +59,26 @@ fn fill(min: Sequence, chosen: &BTreeMap<Sequence, (View, Digest)>) -> Vec<(Sequ
 impl ViewChange {
     /// Checks the structure of the VIEW-CHANGE: a stable checkpoint with its proof, and above it certificates from
     /// earlier views of the same members, within the window and in ascending order.
-    pub(crate) fn check(&self, members: &VerifiedConfiguration, window: u64) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, members: &VerifiedConfiguration, window: u64) -> Validated {
         let quorum = &members.quorum;
         require(quorum.contains(self.replica), "a VIEW-CHANGE is not from a member")?;
         require(self.view.number() > 0, "there is no view change to the first view")?;
         require(self.view.0 < NUMBERS_END, "its view is too high")?;
-        require(
-            self.prepared.len() as u64 <= window,
-            "a VIEW-CHANGE has more certificates than the window allows",
-        )?;
+        let fits = self.prepared.len() as u64 <= window;
+        require(fits, "a VIEW-CHANGE has more certificates than the window allows")?;
         members.check_stable(&self.stable)?;
         let mut before = self.stable.sequence();
         let end = before.0 + window;
         for prepared in &self.prepared {
+            let ascending = prepared.sequence() > before;
             require(
-                prepared.sequence() > before,
+                ascending,
                 "a VIEW-CHANGE's certificates are not in ascending order above its checkpoint",
             )?;
             require(prepared.sequence().0 <= end, "a VIEW-CHANGE's certificate is above the window")?;
             require(prepared.view() < self.view, "a VIEW-CHANGE's certificate is not from an earlier view")?;
-            require(
-                prepared.view().config_index() == self.view.config_index(),
-                "a VIEW-CHANGE's certificate is from earlier members",
-            )?;
+            let is_current = prepared.view().config_index() == self.view.config_index();
+            require(is_current, "a VIEW-CHANGE's certificate is from earlier members")?;
             prepared.check(quorum)?;
             before = prepared.sequence();
         }
@@ -98,7 +95,7 @@ impl ViewChange {
 impl NewView {
     /// Checks the structure of the NEW-VIEW: it must come from the primary of its view, and contain VIEW-CHANGEs for
     /// that view from Q different replicas, and the O that follows from them.
-    pub(crate) fn check(&self, members: &VerifiedConfiguration, window: u64) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, members: &VerifiedConfiguration, window: u64) -> Validated {
         let quorum = &members.quorum;
         require(self.view.number() > 0, "there is no view change to the first view")?;
         require(self.view.0 < NUMBERS_END, "its view is too high")?;
@@ -115,7 +112,7 @@ impl NewView {
     }
 
     /// Checks that O is exactly what follows from V.
-    pub(crate) fn check_pre_prepares(&self, members: &VerifiedConfiguration) -> Result<(), &'static str> {
+    pub(crate) fn check_pre_prepares(&self, members: &VerifiedConfiguration) -> Validated {
         const WRONG: &str = "a NEW-VIEW's O does not follow from its V";
         let plan = Plan::of(&self.view_changes);
         require(plan.pre_prepares.len() == self.pre_prepares.len(), WRONG)?;
