@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::{Digest, NodeId, Outgoing};
 
-use super::attack::{AttackContext, FaultyReplica, Vote, immediate};
+use super::attack::{AttackStrategy, FaultyReplica, Outbox, Vote, immediate};
 use crate::message::{Message, Sequence, View};
 
 /// The number of slots and checkpoints for which it remembers the votes of others: more than the widest window.
@@ -12,34 +12,31 @@ const MAX_SLOTS: usize = 2048;
 
 /// Sends each replica votes for the same digests for which that replica has voted. On its own it does no harm, because
 /// it never contradicts the receiver. Together with an equivocating primary, it gives both sides a quorum: four
-/// replicas do not tolerate two liars.
+/// replicas do not tolerate two Byzantine replicas.
 #[derive(Debug, Default)]
 pub(super) struct Accomplice {
     /// By sequence number and view (`None` for checkpoints): the digest that each replica has voted for.
     votes: BTreeMap<(Sequence, Option<View>), BTreeMap<NodeId, Digest>>,
 }
 
-impl AttackContext for Accomplice {
+impl AttackStrategy for Accomplice {
     /// Withholds the replica's own PREPAREs and COMMITs until the receiver's vote is known.
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
+        // The primary need not wait, because all replicas have its proposal.
         let message = match Vote::of(&message).filter(|vote| vote.replica == me.id()) {
-            Some(vote) => self.vote_of(to, (vote.sequence, vote.view)).map_or_else(
-                || (vote.view.is_none() || leads(me, vote.view)).then(|| message.clone()),
-                |digest| me.vote_for(&message, digest),
-            ),
+            Some(vote) => {
+                match self.votes.get(&(vote.sequence, vote.view)).and_then(|votes| votes.get(&to)) {
+                    Some(digest) => me.vote_for(&message, *digest),
+                    None => vote.view.is_none_or(|view| me.is_primary(view)).then_some(message),
+                }
+            }
             None => Some(message),
         };
         out.extend(message.map(|message| Outgoing { to, message, after }));
     }
 
-    fn observe(
-        &mut self,
-        me: &FaultyReplica,
-        from: NodeId,
-        message: &Message,
-        out: &mut Vec<Outgoing<Message>>,
-    ) {
+    fn observe(&mut self, me: &FaultyReplica, from: NodeId, message: &Message, out: &mut Outbox) {
         let configuration = match message {
             Message::Checkpoint(signed) => signed.body.configuration,
             _ => Digest::default(),
@@ -74,15 +71,4 @@ impl AttackContext for Accomplice {
         }
         out.push(immediate(from, me.commit((view, sequence), digest)));
     }
-}
-
-impl Accomplice {
-    fn vote_of(&self, replica: NodeId, about: (Sequence, Option<View>)) -> Option<Digest> {
-        self.votes.get(&about)?.get(&replica).copied()
-    }
-}
-
-/// Whether it is the primary of a view. Then it need not wait, because all replicas have its proposal.
-fn leads(me: &FaultyReplica, view: Option<View>) -> bool {
-    view.is_some_and(|view| me.is_primary(view))
 }

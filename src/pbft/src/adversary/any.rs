@@ -1,46 +1,40 @@
-//! A replica that switches between the tolerated behaviours.
+//! A replica that switches between the tolerated attacks.
 
 use consensusctl_core::{Attack, NodeId, Outgoing, Time};
 
-use super::attack::{AttackContext, FaultyReplica};
+use super::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::Message;
 
-/// The duration of each behaviour, in request timers: short enough to show all of them within minutes, and long enough
+/// The duration of each attack, in request timers: short enough to show all of them within minutes, and long enough
 /// for each to cause a view change if it can.
 const TIMERS: u32 = 8;
 
 /// A domain separator for [`FaultyReplica::choose`].
-const BEHAVIOUR: u64 = 1;
+const ATTACK: u64 = 1;
 
-/// Creates the attack for a misbehaviour.
-type Create = fn(&Attack) -> Result<Box<dyn AttackContext>, String>;
+/// Creates the strategy of an attack.
+type Create = fn(&Attack) -> Result<Box<dyn AttackStrategy>, String>;
 
-/// Divides time into periods of equal length, and draws a behaviour for each. Everything that a behaviour remembered or
+/// Divides time into periods of equal length, and draws an attack for each. Everything that an attack remembered or
 /// held back is lost when its period ends.
 #[derive(Debug)]
 pub(super) struct Any {
-    /// The behaviours to draw from.
+    /// The attacks to draw from.
     names: &'static [&'static str],
     create: Create,
-    /// The number of the current period, and its behaviour.
-    current: Option<(u64, Box<dyn AttackContext>)>,
+    /// The number of the current period, and its attack.
+    current: Option<(u64, Box<dyn AttackStrategy>)>,
 }
 
-impl AttackContext for Any {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+impl AttackStrategy for Any {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         match self.current(me) {
             Some(attack) => attack.tamper(me, outgoing, out),
             None => out.push(outgoing),
         }
     }
 
-    fn observe(
-        &mut self,
-        me: &FaultyReplica,
-        from: NodeId,
-        message: &Message,
-        out: &mut Vec<Outgoing<Message>>,
-    ) {
+    fn observe(&mut self, me: &FaultyReplica, from: NodeId, message: &Message, out: &mut Outbox) {
         if let Some(attack) = self.current(me) {
             attack.observe(me, from, message, out);
         }
@@ -54,7 +48,7 @@ impl AttackContext for Any {
         self.current.as_ref().and_then(|(_, attack)| attack.deadline())
     }
 
-    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Outbox) {
         if let Some((_, attack)) = &mut self.current {
             attack.on_timeout(me, out);
         }
@@ -66,13 +60,13 @@ impl Any {
         Self { names, create, current: None }
     }
 
-    /// The behaviour of the current period. Creates it if the period has just begun.
-    fn current(&mut self, me: &FaultyReplica) -> Option<&mut Box<dyn AttackContext>> {
-        let length = me.options().request_timer() * TIMERS;
+    /// The attack of the current period. Creates it if the period has just begun.
+    fn current(&mut self, me: &FaultyReplica) -> Option<&mut Box<dyn AttackStrategy>> {
+        let length = me.options.request_timer() * TIMERS;
         let period = me.now.since_origin().as_micros() / length.as_micros().max(1);
         let period = u64::try_from(period).unwrap_or(u64::MAX);
         if self.current.as_ref().is_none_or(|(current, _)| *current != period) {
-            let name = self.names[me.choose(self.names.len() as u64, &[BEHAVIOUR, period]) as usize];
+            let name = self.names[me.choose(self.names.len() as u64, &[ATTACK, period]) as usize];
             let attack = (self.create)(&Attack::new(name, 0));
             self.current = attack.ok().map(|attack| (period, attack));
         }

@@ -1,4 +1,4 @@
-//! [`AttackContext`], the interface of all behaviours, and [`FaultyReplica`], what they have in common.
+//! [`AttackStrategy`], the interface of all attacks, and [`FaultyReplica`], what they have in common.
 
 use std::fmt::Debug;
 
@@ -6,34 +6,34 @@ use consensusctl_core::{Digest, Lsn, NodeId, Outgoing, Time};
 use sha2::{Digest as _, Sha256};
 
 use crate::message::{
-    Checkpoint, Commit, Message, PrePrepare, Prepare, Sequence, Signed, Statement, Succession, View,
+    Checkpoint, Commit, ConfigurationCertificate, Message, PrePrepare, Prepare, Sequence, Signed, Statement,
+    View,
 };
 use crate::options::Options;
-use crate::proof::{Generations, Quorum, Signer};
+use crate::proof::{ConfigurationChain, Quorum, Signer};
 
-/// A way to misbehave. It stands between an honest replica and the network, and never affects the replica's own state.
-pub(super) trait AttackContext: Debug + Send {
-    /// The replica wants to send `outgoing`. Adds what is sent instead to `out`.
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>);
+/// The messages that a Byzantine replica sends.
+pub(super) type Outbox = Vec<Outgoing<Message>>;
+
+/// The implementation of an attack. It stands between an honest replica and the network, and never affects the
+/// replica's own state.
+pub(super) trait AttackStrategy: Debug + Send {
+    /// The replica wants to send `outgoing`. Adds what is sent instead to `out`: by default, the same message.
+    fn tamper(&mut self, _me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
+        out.push(outgoing);
+    }
 
     /// A message arrived. Adds answers that the replica itself would not send to `out`. The caller may drop them, if
     /// the replica is meant to be honest on this occasion.
-    fn observe(
-        &mut self,
-        _me: &FaultyReplica,
-        _from: NodeId,
-        _message: &Message,
-        _out: &mut Vec<Outgoing<Message>>,
-    ) {
-    }
+    fn observe(&mut self, _me: &FaultyReplica, _from: NodeId, _message: &Message, _out: &mut Outbox) {}
 
     /// Whether the replica receives a message that arrived. If not, it is as if the message had been lost.
     fn delivers(&mut self, _me: &FaultyReplica, _from: NodeId, _message: &Message) -> bool {
         true
     }
 
-    /// The history of the members that it shows to the operator, if not the true one.
-    fn history(&self, _me: &FaultyReplica) -> Option<Vec<Succession>> {
+    /// The configuration chain that it shows to the operator, if not the true one.
+    fn history(&self, _me: &FaultyReplica) -> Option<Vec<ConfigurationCertificate>> {
         None
     }
 
@@ -43,20 +43,20 @@ pub(super) trait AttackContext: Debug + Send {
     }
 
     /// The deadline has passed. Adds the messages to send to `out`, and sets the next deadline later than now.
-    fn on_timeout(&mut self, _me: &FaultyReplica, _out: &mut Vec<Outgoing<Message>>) {}
+    fn on_timeout(&mut self, _me: &FaultyReplica, _out: &mut Outbox) {}
 }
 
 /// The view and the sequence number of a PRE-PREPARE.
-pub(super) type Slot = (View, Sequence);
+pub(super) type SlotId = (View, Sequence);
 
 /// The faulty replica: a member that has its own private key and no other.
 #[derive(Clone, Debug)]
 pub(super) struct FaultyReplica {
     signer: Signer,
     pub(super) quorum: Quorum,
-    /// The members over time, as the honest replica knows them.
-    pub(super) generations: Option<Generations>,
-    options: Options,
+    /// The configuration chain, as the honest replica knows them.
+    pub(super) configurations: Option<ConfigurationChain>,
+    pub(super) options: Options,
     seed: u64,
     /// The current time, as the honest replica knows it.
     pub(super) now: Time,
@@ -66,19 +66,11 @@ pub(super) struct FaultyReplica {
 
 impl FaultyReplica {
     pub(super) fn new(signer: Signer, quorum: Quorum, options: Options, seed: u64) -> Self {
-        Self { signer, quorum, generations: None, options, seed, now: Time::ZERO, view: View::ZERO }
-    }
-
-    pub(super) fn options(&self) -> &Options {
-        &self.options
+        Self { signer, quorum, configurations: None, options, seed, now: Time::ZERO, view: View::ZERO }
     }
 
     pub(super) fn id(&self) -> NodeId {
         self.signer.id()
-    }
-
-    pub(super) fn quorum(&self) -> &Quorum {
-        &self.quorum
     }
 
     /// All other replicas.
@@ -112,15 +104,15 @@ impl FaultyReplica {
         Digest(hash.chain_update(self.id().0.to_le_bytes()).finalize().into())
     }
 
-    pub(super) fn pre_prepare(&self, (view, sequence): Slot, digest: Digest) -> Signed<PrePrepare> {
+    pub(super) fn pre_prepare(&self, (view, sequence): SlotId, digest: Digest) -> Signed<PrePrepare> {
         self.sign(PrePrepare { view, sequence, digest, replica: self.id() })
     }
 
-    pub(super) fn prepare(&self, (view, sequence): Slot, digest: Digest) -> Message {
+    pub(super) fn prepare(&self, (view, sequence): SlotId, digest: Digest) -> Message {
         Message::Prepare(self.sign(Prepare { view, sequence, digest, replica: self.id() }))
     }
 
-    pub(super) fn commit(&self, (view, sequence): Slot, digest: Digest) -> Message {
+    pub(super) fn commit(&self, (view, sequence): SlotId, digest: Digest) -> Message {
         Message::Commit(self.sign(Commit { view, sequence, digest, replica: self.id() }))
     }
 

@@ -6,7 +6,7 @@ use consensusctl_core::{Conviction, NodeId, PublicKey};
 
 use super::judge::{Kind, Verdict};
 use super::statement::Evidence;
-use crate::proof::Generations;
+use crate::proof::ConfigurationChain;
 
 /// The maximum number of pieces of one kind that are kept against one culprit. One is enough as proof; a second one
 /// shows that the replica did it again. Together with the number of members, this limits memory and the log.
@@ -15,12 +15,12 @@ pub(crate) const MAX_PIECES_PER_KIND: usize = 2;
 /// Evidence against other replicas, limited for each culprit.
 #[derive(Debug)]
 pub(crate) struct EvidencePool {
-    generations: Generations,
+    configurations: ConfigurationChain,
     /// By culprit, in the order in which the pieces were found.
     pieces: BTreeMap<Culprit, Vec<Piece>>,
 }
 
-/// A replica is known by its key: one that gets a new key is another one, which has not lied.
+/// A replica is identified by its key: with a new key, it starts without convictions.
 type Culprit = (NodeId, [u8; 32]);
 
 #[derive(Debug)]
@@ -41,30 +41,30 @@ pub(super) enum Added {
 }
 
 impl EvidencePool {
-    pub(crate) fn new(generations: Generations) -> Self {
-        Self { generations, pieces: BTreeMap::new() }
+    pub(crate) fn new(configurations: ConfigurationChain) -> Self {
+        Self { configurations, pieces: BTreeMap::new() }
     }
 
     /// The member that currently has this id.
     fn current(&self, id: NodeId) -> Option<Culprit> {
-        let key = self.generations.latest().verifier.key(id).map(PublicKey::to_bytes)?;
+        let key = self.configurations.latest().verifier.key(id).map(PublicKey::to_bytes)?;
         Some((id, key))
     }
 
     /// Adds a piece. Fails if it proves nothing.
     pub(super) fn add(&mut self, evidence: &Evidence) -> Result<Added, &'static str> {
-        // Checking signatures is expensive, so a replica that keeps lying must not cause such checks for pieces that
-        // would not be kept.
-        let members = evidence.members(&self.generations)?;
+        // Checking signatures is expensive, so a replica that keeps equivocating must not cause such checks for pieces
+        // that would not be kept.
+        let members = evidence.members(&self.configurations)?;
         let culprit = |verdict: &Verdict| {
             let key = members.verifier.key(verdict.accused).map_or([0; 32], PublicKey::to_bytes);
             (verdict.accused, key)
         };
-        let unverified = evidence.unverified_verdict(&self.generations);
+        let unverified = evidence.unverified_verdict(&self.configurations);
         if unverified.is_some_and(|verdict| !self.has_room_for(culprit(&verdict), &verdict)) {
             return Ok(Added::Redundant);
         }
-        let verdict = evidence.judge(&self.generations)?;
+        let verdict = evidence.judge(&self.configurations)?;
         if !self.has_room_for(culprit(&verdict), &verdict) {
             return Ok(Added::Redundant);
         }
@@ -79,11 +79,6 @@ impl EvidencePool {
         let pieces = self.pieces.get(&culprit).map_or(&[][..], Vec::as_slice);
         has_room_for_kind(pieces, verdict.kind)
             && pieces.iter().all(|piece| subject(&piece.verdict) != subject(verdict))
-    }
-
-    /// Adds a piece that was written before a restart. Ignores it if it is invalid.
-    pub(crate) fn recover(&mut self, evidence: &Evidence) {
-        let _ = self.add(evidence);
     }
 
     /// Whether another piece of this kind against this replica would be kept, so that it is worth looking for one.
@@ -119,7 +114,6 @@ impl EvidencePool {
         !self.against(id).is_empty()
     }
 
-    /// The first piece against this replica.
     pub(crate) fn first_against(&self, id: NodeId) -> Option<&Evidence> {
         self.against(id).first().map(|piece| &piece.evidence)
     }

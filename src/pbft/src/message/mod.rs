@@ -4,8 +4,8 @@
 //! has it, no matter who passed it on. That is why it names its signer itself. The link over which it arrived only
 //! shows where to send an answer.
 //!
-//! The canonical encoding of a message is what gets signed and hashed, and what the log on disk contains. Each value has
-//! exactly one encoding. So a decoded message, encoded again, has the bytes that its signer signed.
+//! The canonical encoding of a message is what gets signed and hashed, and what the log on disk contains. Each value
+//! has exactly one encoding. So a decoded message, encoded again, has the bytes that its signer signed.
 
 mod content;
 mod kinds;
@@ -19,8 +19,8 @@ mod sizes;
 mod tests;
 
 pub use content::*;
-pub use kinds::Message;
+pub(crate) use kinds::Message;
 pub(crate) use numbers::NUMBERS_END;
 pub(crate) use sizes::{
-    largest_record, new_view_size, reply_size, statement_size, succession_size, view_change_size,
+    config_certificate_size, largest_record, new_view_size, reply_size, statement_size, view_change_size,
 };

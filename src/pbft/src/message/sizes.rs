@@ -2,7 +2,9 @@
 
 use consensusctl_core::{MessageKind, MessagePhase, NodeId, Outcome, Outline};
 
-use super::content::{Batch, NewView, Prepared, Reply, Request, Signed, Stable, Succession, ViewChange};
+use super::content::{
+    Batch, ConfigurationCertificate, NewView, Prepared, Reply, Request, Signed, Stable, ViewChange,
+};
 use super::kinds::Message;
 use crate::evidence::SignedStatement;
 use crate::options::Options;
@@ -33,7 +35,6 @@ impl Batch {
         self.0.iter().map(Signed::<Request>::size).sum()
     }
 
-    /// The number of commands in the batch.
     pub fn commands(&self) -> usize {
         self.0.iter().map(|request| request.body.commands.len()).sum()
     }
@@ -47,9 +48,9 @@ fn stable_size(stable: &Stable) -> usize {
     STATEMENT_BYTES * stable.checkpoints.len()
 }
 
-/// The approximate size in bytes of a new generation of members with its proof.
-pub(crate) fn succession_size(succession: &Succession) -> usize {
-    succession.configuration.size() + stable_size(&succession.stable)
+/// The approximate size in bytes of a configuration certificate.
+pub(crate) fn config_certificate_size(certificate: &ConfigurationCertificate) -> usize {
+    certificate.configuration.size() + stable_size(&certificate.stable)
 }
 
 /// The approximate size of a VIEW-CHANGE in bytes, on disk or on the network.
@@ -153,8 +154,8 @@ impl consensusctl_core::Message for Message {
                 Self::NewView(signed) => new_view_size(&signed.body),
                 Self::State(state) => state.data.as_ref().map_or(0, bytes::Bytes::len),
                 Self::Evidence(evidence) => evidence.statements().iter().map(statement_size).sum(),
-                Self::Members(successions) | Self::Successors(successions) => {
-                    successions.iter().map(succession_size).sum()
+                Self::Members(certificates) | Self::Successors(certificates) => {
+                    certificates.iter().map(config_certificate_size).sum()
                 }
                 Self::Prepare(_)
                 | Self::Commit(_)

@@ -1,5 +1,4 @@
-//! What proves a statement: signatures, thresholds and certificates (TOCS §4.1), and the check of everything that
-//! arrives.
+//! Signatures, quorums and certificates (TOCS §4.1), the configuration chain, and the validation of incoming messages.
 
 mod certificate;
 mod check;
@@ -8,10 +7,11 @@ mod quorum;
 mod signing;
 mod verified;
 
-pub(crate) use certificate::{are_distinct_members, check_pre_prepare, require};
-pub use check::Checker;
-pub(crate) use configuration::digest_of;
-pub use configuration::{Generation, Generations};
-pub(super) use configuration::{encode_chain, extend_history};
-pub use quorum::Quorum;
-pub use signing::{Signer, Verifier};
+pub(crate) use certificate::{Validated, are_distinct_members, check_pre_prepare, require};
+pub(crate) use check::Checker;
+pub(crate) use configuration::{
+    ConfigurationChain, VerifiedConfiguration, digest_of, encode_chain, extend_history,
+};
+pub(crate) use quorum::Quorum;
+pub use signing::Signer;
+pub(crate) use signing::Verifier;

@@ -1,7 +1,8 @@
 //! [`Replica`]: its parts, and the dispatch of its inputs.
 //!
 //! Each part owns its state and sees only what the replica passes to it. The files in this folder connect the parts: a
-//! handler asks one part what a message leads to, and passes the answer on to the others.
+//! handler asks one part what a message leads to, and passes the answer on to the others. Each file is an `impl` block
+//! of [`Replica`], so they import this module and call each other.
 
 mod checkpoints;
 mod conviction;
@@ -20,10 +21,10 @@ use consensusctl_core::{Checked, Input, Message as _, NodeId, Time, TraceEvent};
 pub(crate) use salvage::salvage;
 
 use crate::client::Client;
-use crate::evidence::{Detector, Evidence, Scope};
+use crate::evidence::{Detector, Evidence, Retained};
 use crate::message::{Message, Sequence, View};
 use crate::state::checkpoints::Checkpoints;
-use crate::state::context::{Context, Handled, Out, Position, Vote};
+use crate::state::context::{Context, Handled, Out, OwnVote, Position};
 use crate::state::observers::{Disputes, Pace, Suspicions};
 use crate::state::ordering::Ordering;
 use crate::state::peers::Peers;
@@ -33,7 +34,7 @@ use crate::state::views::Views;
 
 /// An honest PBFT replica.
 #[derive(Debug)]
-pub struct Replica {
+pub(crate) struct Replica {
     ctx: Context,
     views: Views,
     ordering: Ordering,
@@ -70,7 +71,7 @@ impl Replica {
                 }
             }
             Input::Applied { index, outcomes } => self.on_applied(index, outcomes, out),
-            Input::RequestStatuses(request_statuses) => self.on_recalled(request_statuses, out),
+            Input::RequestStatuses(request_statuses) => self.on_request_status(request_statuses, out),
             Input::Checkpointed { index, digest } => self.on_checkpointed(index.into(), digest, out),
             Input::Saved(meta) => self.on_saved(meta, out),
             Input::Piece(piece) => self.on_piece(piece, out),
@@ -94,8 +95,8 @@ impl Replica {
             return;
         }
         self.peers.note_heard(from, &self.ctx);
-        let scope = Scope { views: &self.views, remembered: self.remembered() };
-        self.detector.observe(message.get(), &scope, &mut self.ctx, out);
+        let retained = Retained { views: &self.views, remembered: self.remembered() };
+        self.detector.observe(message.get(), &retained, &mut self.ctx, out);
         let (kind, before) = (message.get().kind(), out.trace.len());
         let handled = self.dispatch(from, message, out);
         if let Err(why) = handled {
@@ -107,39 +108,30 @@ impl Replica {
 
     fn dispatch(&mut self, from: NodeId, message: Checked<Message>, out: &mut Out) -> Handled {
         match message.into_inner() {
-            Message::Request(request) => self.on_request(from, request, out),
-            Message::PrePrepare { pre_prepare, batch } => self.on_pre_prepare(from, pre_prepare, batch, out),
-            Message::Prepare(prepare) => self.on_prepare(&prepare, out),
-            Message::Commit(commit) => self.on_commit(from, &commit, out),
-            Message::Checkpoint(checkpoint) => {
-                self.on_checkpoint(checkpoint, out);
-                Ok(())
+            Message::Request(request) => self.on_request(from, request, out)?,
+            Message::PrePrepare { pre_prepare, batch } => {
+                self.on_pre_prepare(from, pre_prepare, batch, out)?;
             }
-            Message::Stable(stable) => {
-                self.follow_stable(stable, out);
-                Ok(())
-            }
-            Message::ViewChange(view_change) => self.on_view_change(view_change, out),
-            Message::NewView(new_view) => self.on_new_view(new_view, out),
-            Message::Status(status) => {
-                self.on_status(from, status.body, out);
-                Ok(())
-            }
-            Message::FetchBatch(fetch) => self.on_fetch_batch(from, fetch, out),
-            Message::Batch { sequence, batch } => self.on_batch(sequence, batch, out),
-            Message::FetchState(fetch) => self.on_fetch_state(from, fetch, out),
-            Message::State(state) => self.on_state(from, state, out),
-            Message::Disputed(reply) => self.on_disputed(&reply.body, out),
-            Message::Evidence(evidence) => self.detector.add(from, &evidence, &mut self.ctx, out),
-            Message::FetchMembers(fetch) => self.on_fetch_members(from, fetch, out),
+            Message::Prepare(prepare) => self.on_prepare(&prepare, out)?,
+            Message::Commit(commit) => self.on_commit(from, &commit, out)?,
+            Message::Checkpoint(checkpoint) => self.on_checkpoint(checkpoint, out),
+            Message::Stable(stable) => self.follow_stable(stable, out),
+            Message::ViewChange(view_change) => self.on_view_change(view_change, out)?,
+            Message::NewView(new_view) => self.on_new_view(new_view, out)?,
+            Message::Status(status) => self.on_status(from, status.body, out),
+            Message::FetchBatch(fetch) => self.on_fetch_batch(from, fetch, out)?,
+            Message::Batch { sequence, batch } => self.on_batch(sequence, batch, out)?,
+            Message::FetchState(fetch) => self.on_fetch_state(from, fetch, out)?,
+            Message::State(state) => self.on_state(from, state, out)?,
+            Message::Disputed(reply) => self.on_disputed(&reply.body, out)?,
+            Message::Evidence(evidence) => self.detector.add(from, &evidence, &mut self.ctx, out)?,
+            Message::FetchMembers(fetch) => self.on_fetch_members(from, fetch, out)?,
             Message::Members(successors) | Message::Successors(successors) => {
-                self.on_successors(from, successors, out)
+                self.on_successors(from, successors, out)?;
             }
-            Message::Reply(reply) => {
-                self.on_reply(reply, out);
-                Ok(())
-            }
+            Message::Reply(reply) => self.on_reply(reply, out),
         }
+        Ok(())
     }
 
     fn count_durable_votes(&mut self, out: &mut Out) {
@@ -149,25 +141,25 @@ impl Replica {
     }
 
     /// One of this replica's own votes is durable. It must not count earlier (contract invariant 1).
-    fn count_own_vote(&mut self, vote: &Vote, out: &mut Out) {
+    fn count_own_vote(&mut self, vote: &OwnVote, out: &mut Out) {
         match vote {
-            Vote::PrePrepare(sequence) => self.try_prepare(*sequence, out),
-            Vote::Prepare(prepare) => {
+            OwnVote::PrePrepare(sequence) => self.try_prepare(*sequence, out),
+            OwnVote::Prepare(prepare) => {
                 if self.ordering.count_own_prepare(prepare) {
                     self.try_prepare(prepare.body.sequence, out);
                 }
             }
-            Vote::Commit(commit) => {
+            OwnVote::Commit(commit) => {
                 if self.ordering.count_own_commit(commit) {
                     self.try_decide(commit.body.sequence, out);
                 }
             }
-            Vote::Checkpoint(sequence) => {
+            OwnVote::Checkpoint(sequence) => {
                 if let Some(stable) = self.checkpoints.count_own(*sequence, &self.ctx) {
                     self.follow_stable(stable, out);
                 }
             }
-            Vote::ViewChange(view) => {
+            OwnVote::ViewChange(view) => {
                 if self.views.count_own(*view) {
                     self.settle_view_change(out);
                 }
@@ -180,7 +172,7 @@ impl Replica {
         self.update_judgement();
         self.on_request_timer(out);
         self.on_view_change_timer(out);
-        self.follow_deserters(out);
+        self.follow_lone_view_change(out);
         self.on_transfer_timer(out);
         self.on_status_timer(out);
         self.judge_pace(out);
@@ -247,7 +239,6 @@ impl Replica {
         }
     }
 
-    /// The primary of the current view.
     fn primary(&self) -> NodeId {
         self.ctx.quorum.primary(self.views.view())
     }
@@ -287,9 +278,9 @@ impl Replica {
         self.detector.evidence().all()
     }
 
-    /// The slots after which the members have changed. Used by the simulator.
-    pub(crate) fn changes_of_members(&self) -> Vec<Sequence> {
-        self.ctx.generations.later_than(Sequence::ZERO).iter().map(|next| next.stable.sequence()).collect()
+    /// The slots after which a new configuration begins. Used by the simulator.
+    pub(crate) fn membership_changes(&self) -> Vec<Sequence> {
+        self.ctx.configurations.later_than(Sequence::ZERO).iter().map(|next| next.stable.sequence()).collect()
     }
 
     /// The replicas against which this one holds evidence, including former members. Used by the simulator.
@@ -327,7 +318,7 @@ impl Replica {
             "invariant 3: a replica in a view has its NEW-VIEW"
         );
         assert!(
-            self.ordering.first().is_none_or(|first| first > self.floor()),
+            self.slots().keys().next().is_none_or(|first| *first > self.floor()),
             "invariant 7: executed slots that no replica needs are dropped"
         );
     }

@@ -8,9 +8,11 @@ use consensusctl_core::{ClientSetup, Lsn, RecoverError, Recovered, Setup};
 use super::Replica;
 use crate::client::Client;
 use crate::evidence::{Detector, Evidence, EvidencePool, SignedStatement};
-use crate::message::{Checkpoint, NewView, Sequence, Signed, Stable, Succession, View, ViewChange};
+use crate::message::{
+    Checkpoint, ConfigurationCertificate, NewView, Sequence, Signed, Stable, View, ViewChange,
+};
 use crate::options::Options;
-use crate::proof::Generations;
+use crate::proof::ConfigurationChain;
 use crate::state::checkpoints::Checkpoints;
 use crate::state::context::{Context, Position};
 use crate::state::disk::Disk;
@@ -35,8 +37,8 @@ pub(super) struct LogReplay {
     evidence: Vec<Evidence>,
     /// The first statement of a piece of evidence whose second is in the next record, unless the crash came in between.
     half: Option<SignedStatement>,
-    /// The changes of the members, with their records.
-    pub(super) successions: Vec<(Succession, Lsn)>,
+    /// The configuration certificates, with their records.
+    pub(super) certificates: Vec<(ConfigurationCertificate, Lsn)>,
 }
 
 impl LogReplay {
@@ -74,10 +76,16 @@ impl LogReplay {
             Record::Checkpoint(checkpoint) => self.checkpoints.push((checkpoint, lsn)),
             Record::Stable(stable) if stable.sequence() > self.stable.sequence() => self.stable = stable,
             Record::Stable(_) => {}
-            Record::ViewChange(view_change) => self.leave(view_change, lsn)?,
-            Record::NewView(new_view) => self.enter(new_view, lsn)?,
+            Record::ViewChange(view_change) => {
+                self.advance_view(view_change.body.view, lsn)?;
+                self.view_change = Some((view_change, lsn));
+            }
+            Record::NewView(new_view) => {
+                self.advance_view(new_view.body.view, lsn)?;
+                (self.view_change, self.new_view) = (None, Some((new_view, lsn)));
+            }
             Record::Evidence { statement, more } => self.read_evidence(half, statement, more),
-            Record::Members(succession) => self.successions.push((succession, lsn)),
+            Record::Members(certificate) => self.certificates.push((certificate, lsn)),
         }
         Ok(())
     }
@@ -94,19 +102,20 @@ impl LogReplay {
         self.evidence.push(piece);
     }
 
-    /// The members over time, and the record with which the present ones took over. What former members have ordered or
-    /// signed above their last slot is void.
-    fn members(&mut self, bootstrap: Generations) -> (Generations, Lsn) {
+    /// The configuration chain, and the record with which the current configuration began. What former members have
+    /// ordered or signed above their last slot is void.
+    fn members(&mut self, bootstrap: ConfigurationChain) -> (ConfigurationChain, Lsn) {
         let mut began = Lsn::ZERO;
-        // The records are written again before the log is truncated, so it may begin with a later change than the first.
-        self.successions.sort_by_key(|(succession, _)| succession.configuration.index);
-        for (succession, lsn) in std::mem::take(&mut self.successions) {
-            if succession.configuration.index > bootstrap.latest().configuration.index {
+        // The records are written again before the log is truncated, so it may begin with a later change than the
+        // first.
+        self.certificates.sort_by_key(|(certificate, _)| certificate.configuration.index);
+        for (certificate, lsn) in std::mem::take(&mut self.certificates) {
+            if certificate.configuration.index > bootstrap.latest().configuration.index {
                 // The crash may have come before the checkpoint got a record of its own.
-                if succession.stable.sequence() > self.stable.sequence() {
-                    self.stable = succession.stable.clone();
+                if certificate.stable.sequence() > self.stable.sequence() {
+                    self.stable = certificate.stable.clone();
                 }
-                bootstrap.add(succession);
+                bootstrap.add(certificate);
                 began = lsn;
             }
         }
@@ -121,30 +130,12 @@ impl LogReplay {
         (bootstrap, began)
     }
 
-    fn leave(&mut self, view_change: Signed<ViewChange>, lsn: Lsn) -> Result<(), RecoverError> {
-        let view = view_change.body.view;
+    fn advance_view(&mut self, view: View, lsn: Lsn) -> Result<(), RecoverError> {
         if view < self.view {
-            return Err(RecoverError {
-                lsn,
-                why: format!("the view went back from {} to {view}", self.view),
-            });
+            let why = format!("the view went back from {} to {view}", self.view);
+            return Err(RecoverError { lsn, why });
         }
         self.view = view;
-        self.view_change = Some((view_change, lsn));
-        Ok(())
-    }
-
-    fn enter(&mut self, new_view: Signed<NewView>, lsn: Lsn) -> Result<(), RecoverError> {
-        let view = new_view.body.view;
-        if view < self.view {
-            return Err(RecoverError {
-                lsn,
-                why: format!("the view went back from {} to {view}", self.view),
-            });
-        }
-        self.view = view;
-        self.view_change = None;
-        self.new_view = Some((new_view, lsn));
         Ok(())
     }
 }
@@ -164,9 +155,10 @@ impl Replica {
         }
         let executed = snapshot.as_ref().map_or(Sequence::ZERO, |meta| meta.index.into());
         disk.saved(executed);
-        let bootstrap = Generations::new(setup.cluster_id, setup.configuration.clone(), setup.keys.clone());
-        let (generations, began) = replay.members(bootstrap);
-        let mut ctx = Context::new(setup, generations, disk);
+        let bootstrap =
+            ConfigurationChain::new(setup.cluster_id, setup.configuration.clone(), setup.keys.clone());
+        let (configurations, began) = replay.members(bootstrap);
+        let mut ctx = Context::new(setup, configurations, disk);
         ctx.choose_checkpoint();
         // The saved state may have reached the disk before the record that the next members took over.
         let next = snapshot.as_ref().map(|meta| &meta.configuration);
@@ -188,7 +180,7 @@ impl Replica {
         if executed > Sequence::ZERO {
             pool.note_gap();
         }
-        let evidence = EvidencePool::new(ctx.generations.clone());
+        let evidence = EvidencePool::new(ctx.configurations.clone());
         Ok(Self {
             peers: Peers::new(&ctx),
             client: client(setup, &ctx),
@@ -219,5 +211,5 @@ fn client(setup: &Setup<Options>, ctx: &Context) -> Client {
         retry: setup.options.client_retry(),
         request_timeout: setup.request_timeout,
     };
-    Client::within(client, &setup.options, ctx.generations.clone())
+    Client::within(client, &setup.options, ctx.configurations.clone())
 }

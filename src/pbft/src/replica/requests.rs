@@ -1,9 +1,10 @@
 //! Clients' requests: accepting, timing and answering them (TOCS §4.2).
 //!
 //! If a request may have been executed before, the replica first looks it up in the store
-//! ([`Output::request_status`](consensusctl_core::Output::request_status)) and repeats the earlier answer, which may have been lost. The
-//! other requests wait here until they are executed. A backup relays each request to the primary and gives it a timer
-//! *of its own*: a primary that ignores one request cannot make up for it by ordering others (Aardvark, NSDI'09).
+//! ([`Output::request_status`](consensusctl_core::Output::request_status)) and repeats the earlier answer, which may
+//! have been lost. The other requests wait here until they are executed. A backup relays each request to the primary
+//! and gives it a timer *of its own*: a primary that ignores one request cannot make up for it by ordering others
+//! (Aardvark, NSDI'09).
 //!
 //! The paper times a request until it is executed. Here the timer ends when the request is decided together with
 //! everything before it, and is handed to the store. The execution time depends on the command, and another primary
@@ -57,7 +58,8 @@ impl Replica {
         out.rejected.extend(proposals.into_iter().map(|proposal| (proposal.id, rejection.clone())));
     }
 
-    /// Rejects reads. They never arrive here, because they are ordered (see [`consensusctl_core::FaultModel::Byzantine`]).
+    /// Rejects reads. They never arrive here, because they are ordered (see
+    /// [`consensusctl_core::FaultModel::Byzantine`]).
     pub(super) fn on_read(ids: &[ReadId], out: &mut Out) {
         let rejection = Rejection { reason: RejectReason::TimedOut, never_executed: true, leader: None };
         out.reads.extend(ids.iter().map(|id| (*id, Err(rejection.clone()))));
@@ -106,9 +108,10 @@ impl Replica {
     /// Handles a request from a client, or from a replica that considers this one the primary.
     pub(super) fn on_request(&mut self, from: NodeId, request: Signed<Request>, out: &mut Out) -> Handled {
         let client = request.body.client;
-        // It may have been checked before the members changed. The others would refuse it, and the proposal that contains it.
+        // It may have been checked before a membership change. The others would refuse it, and the proposal that
+        // contains it.
         if self.ctx.now.since(self.ctx.members_since) < IN_TRANSIT
-            && !self.ctx.generations.latest().verifier.verify_once(&request)
+            && !self.ctx.configurations.latest().verifier.verify_once(&request)
         {
             return Err("its client is no longer known");
         }
@@ -130,14 +133,18 @@ impl Replica {
 
     /// Handles the store's report about requests: repeats the answers of those that were executed, and keeps the
     /// others.
-    pub(super) fn on_recalled(&mut self, request_statuses: Vec<(RequestId, RequestStatus)>, out: &mut Out) {
+    pub(super) fn on_request_status(
+        &mut self,
+        request_statuses: Vec<(RequestId, RequestStatus)>,
+        out: &mut Out,
+    ) {
         for (id, request_status) in request_statuses {
             let executed = match request_status {
                 RequestStatus::NotExecuted => None,
                 RequestStatus::Executed(outcome) => Some(outcome),
             };
             self.settle_disputes(id, executed.as_ref().and_then(Outcome::answer));
-            for settled in self.pool.on_recalled(id, executed.as_ref(), self.ctx.now) {
+            for settled in self.pool.on_request_status(id, executed.as_ref(), self.ctx.now) {
                 let Settled { name, client, incarnation, results, waits } = settled;
                 self.reply(client, incarnation, results, out);
                 if waits {
@@ -176,7 +183,7 @@ impl Replica {
 
 /// Answers.
 impl Replica {
-    /// The store has executed slots. Each client gets one REPLY for all its commands from one life.
+    /// The store has executed slots. Each client gets one REPLY for all commands of one incarnation.
     pub(super) fn on_applied(&mut self, index: Index, outcomes: Vec<(RequestId, Outcome)>, out: &mut Out) {
         let applied = index.into();
         self.ordering.on_applied(applied);
@@ -195,12 +202,12 @@ impl Replica {
     /// Sends a client the outcomes of its commands, in messages of bounded size. They name the last view that was
     /// installed here, because the primary of an unfinished view cannot serve requests.
     fn reply(&mut self, client: NodeId, incarnation: u64, results: Results, out: &mut Out) {
-        let is_known = self.ctx.generations.latest().verifier.knows(client);
+        let is_known = self.ctx.configurations.latest().verifier.knows(client);
         if results.is_empty() || !is_known || !self.ctx.is_voter() {
             return;
         }
         let view = self.views.installed_view();
-        let Some(members) = self.ctx.generations.of_view(view) else { return };
+        let Some(members) = self.ctx.configurations.of_view(view) else { return };
         for results in pieces(results) {
             let (replica, history) = (self.ctx.id, members.checkpoint().digest);
             let body = Reply { view, client, incarnation, results, replica, history };

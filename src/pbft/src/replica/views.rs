@@ -25,7 +25,8 @@ impl Replica {
         self.settle_view_change(out);
     }
 
-    /// The operator wants another primary. A primary cannot choose its successor, or two liars could take turns forever.
+    /// The operator wants another primary. A primary cannot choose its successor, or two Byzantine replicas could take
+    /// turns forever.
     pub(super) fn resign(&mut self, successor: Option<NodeId>, out: &mut Out) {
         let next = self.view().next();
         if self.is_primary() && successor.is_none_or(|id| id == self.ctx.quorum.primary(next)) {
@@ -66,10 +67,10 @@ impl Replica {
     }
 
     /// Leaves the view if another replica did so on its own and has waited for long enough.
-    pub(super) fn follow_deserters(&mut self, out: &mut Out) {
+    pub(super) fn follow_lone_view_change(&mut self, out: &mut Out) {
         let (peers, evidence, ctx) = (&self.peers, self.detector.evidence(), &self.ctx);
         let may_follow = |id| peers.hears(id, ctx) && !evidence.convicted().any(|convicted| convicted == id);
-        if self.views.follows_deserter(ctx, may_follow) {
+        if self.views.follows_lone_view_change(ctx, may_follow) {
             self.start_view_change(self.view().next(), "follows a replica that left on its own", out);
         }
     }

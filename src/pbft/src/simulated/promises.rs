@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Violation};
-use consensusctl_core::{Digest, Encode as _, Index, Lsn, NodeId};
+use consensusctl_core::{Digest, Encode, Index, Lsn, NodeId};
 
-use crate::message::{Message, PrePrepare, Sequence, Statement, View};
+use crate::message::{Message, PrePrepare, Sequence, Signed, View};
 use crate::state::record::Record;
 
 /// A fact that a record establishes permanently once it is durable.
@@ -26,7 +26,7 @@ pub(super) enum Fact {
     ViewChange(View, u64),
     /// It entered the view with the NEW-VIEW that has this fingerprint.
     NewView(View, u64),
-    /// It knows the members who have this first view.
+    /// It knows the configuration with this first view.
     Members(View, u64),
 }
 
@@ -44,9 +44,7 @@ impl Fact {
             Record::ViewChange(signed) => Self::ViewChange(signed.body.view, fingerprint(&signed.body)),
             Record::NewView(signed) => Self::NewView(signed.body.view, fingerprint(&signed.body)),
             Record::Members(next) => {
-                let mut fingerprint = Fingerprint::default();
-                fingerprint.bytes(&next.configuration.to_bytes());
-                Self::Members(View::first_after(next.stable.sequence()), fingerprint.value())
+                Self::Members(View::first_after(next.stable.sequence()), fingerprint(&next.configuration))
             }
             Record::Evidence { .. } => return None,
         })
@@ -80,12 +78,10 @@ fn promise(message: &Message, node: NodeId) -> Option<Fact> {
         Message::PrePrepare { pre_prepare, .. } if own(pre_prepare.body.replica) => {
             Some(Fact::accepted(&pre_prepare.body))
         }
-        Message::Prepare(signed) if own(signed.body.replica) => {
-            let body = signed.body;
+        Message::Prepare(Signed { body, .. }) if own(body.replica) => {
             Some(Fact::Accepted(body.view, body.sequence, body.digest))
         }
-        Message::Commit(signed) if own(signed.body.replica) => {
-            let body = signed.body;
+        Message::Commit(Signed { body, .. }) if own(body.replica) => {
             Some(Fact::Prepared(body.view, body.sequence, body.digest))
         }
         Message::Checkpoint(signed) if own(signed.body.replica) => {
@@ -102,13 +98,13 @@ fn promise(message: &Message, node: NodeId) -> Option<Fact> {
 }
 
 /// Different statements almost certainly have different fingerprints.
-fn fingerprint<T: Statement>(body: &T) -> u64 {
+fn fingerprint(body: &impl Encode) -> u64 {
     let mut fingerprint = Fingerprint::default();
     fingerprint.bytes(&body.to_bytes());
     fingerprint.value()
 }
 
-/// What the watch knows about a replica. Facts are stored by subject.
+/// What the invariant checker knows about a replica. Facts are stored by subject.
 #[derive(Debug, Default)]
 struct NodeState {
     /// The facts that were on disk when the replica started, and those that it has written since.
@@ -117,7 +113,7 @@ struct NodeState {
     durable: BTreeSet<Fact>,
     /// The facts that were on a disk that it has lost.
     lost: BTreeSet<Fact>,
-    /// The newest generation at the time of that loss.
+    /// The newest configuration at the time of that loss.
     lost_in: Option<Sequence>,
     pending: VecDeque<(Lsn, Fact)>,
     /// The facts in all messages that it has ever sent. Later messages must not contradict them.
@@ -209,11 +205,12 @@ impl Promises {
         state.damaged = None;
     }
 
-    /// The replica's disk is replaced, while this generation is the newest.
-    pub(super) fn lost(&mut self, node: NodeId, generation: Sequence) {
+    /// The replica's disk is replaced, while this configuration is the newest.
+    pub(super) fn lost(&mut self, node: NodeId, config_index: Sequence) {
         let NodeState { mut lost, mut durable, sent, .. } = self.nodes.remove(&node).unwrap_or_default();
         lost.append(&mut durable);
-        self.nodes.insert(node, NodeState { lost, lost_in: Some(generation), sent, ..NodeState::default() });
+        self.nodes
+            .insert(node, NodeState { lost, lost_in: Some(config_index), sent, ..NodeState::default() });
     }
 
     /// Whether the fact is on the replica's disk, or was before the disk was replaced.
@@ -245,7 +242,7 @@ impl Promises {
         let had_memory_error = self.had_memory_error(node);
         let state = self.nodes.entry(node).or_default();
         if let Fact::Accepted(view, ..) | Fact::Prepared(view, ..) | Fact::ViewChange(view, _) = fact
-            && state.lost_in.is_some_and(|generation| view.generation() <= generation)
+            && state.lost_in.is_some_and(|config_index| view.config_index() <= config_index)
         {
             let detail =
                 format!("node {node} sends {fact:?}, but has forgotten what it promised to these members");

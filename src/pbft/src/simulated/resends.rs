@@ -5,27 +5,27 @@ use std::collections::BTreeMap;
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Configuration, NodeId};
 
-use super::electorates::Electorates;
+use super::voter_sets::VoterSets;
 use crate::message::{Message, Sequence, Status, ViewChange};
 use crate::proof::Quorum;
 
-/// How many STATUS messages with the same progress may be answered with COMMITs that were sent before. A replica that does
-/// not use what it gets is helped about every 16 status intervals, which is 40 times in a minute.
+/// How many STATUS messages with the same progress may be answered with COMMITs that were sent before. A replica that
+/// does not use what it gets is helped about every 16 status intervals, which is 40 times in a minute.
 const MOST_REPEATS: u32 = 100;
 
-/// How many VIEW-CHANGEs one replica may send to another one that has reported to have them. This happens only if messages
-/// cross.
+/// How many VIEW-CHANGEs one replica may send to another one that has reported to have them. This happens only if
+/// messages cross.
 const MOST_KNOWN: u32 = 20;
 
 /// What each replica has sent to each other one.
 #[derive(Debug)]
 pub(super) struct Resends {
-    electorates: Electorates,
-    links: BTreeMap<(NodeId, NodeId), Link>,
+    voter_sets: VoterSets,
+    links: BTreeMap<(NodeId, NodeId), LinkHistory>,
 }
 
 #[derive(Debug, Default)]
-struct Link {
+struct LinkHistory {
     /// The progress that the receiver has last reported to the sender.
     committed: Sequence,
     /// The last slot for which the sender has sent its own COMMIT.
@@ -42,15 +42,13 @@ struct Link {
 
 impl Resends {
     pub(super) fn new(members: &[NodeId]) -> Self {
-        Self { electorates: Electorates::new(members), links: BTreeMap::new() }
+        Self { voter_sets: VoterSets::new(members), links: BTreeMap::new() }
     }
 
-    /// The members change.
-    pub(super) fn begin_generation(&mut self, configuration: &Configuration) {
-        self.electorates.begin(configuration);
+    pub(super) fn reconfigure(&mut self, configuration: &Configuration) {
+        self.voter_sets.begin(configuration);
     }
 
-    /// A message has reached a replica.
     pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
         let Message::Status(status) = message else { return };
         let link = self.links.entry((node, from)).or_default();
@@ -60,7 +58,6 @@ impl Resends {
         }
     }
 
-    /// A replica sends a message.
     pub(super) fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         if let Message::ViewChange(view_change) = message {
             return self.sent_view_change(node, to, &view_change.body);
@@ -89,7 +86,7 @@ impl Resends {
         let link = self.links.entry((node, to)).or_default();
         let received =
             link.status.filter(|status| status.view == sent.view).map_or(0, |status| status.view_changes);
-        if received & Quorum::new(self.electorates.of_view(sent.view)).bit(sent.replica) == 0 {
+        if received & Quorum::new(self.voter_sets.of_view(sent.view)).bit(sent.replica) == 0 {
             return Ok(());
         }
         link.known += 1;

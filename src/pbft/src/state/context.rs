@@ -1,4 +1,4 @@
-//! What all parts of a replica share: its identity and settings, the time, its disk, and the way to the other replicas.
+//! What all parts of a replica share: its identity and settings, the time, its disk, and sending to other replicas.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,15 +9,17 @@ use consensusctl_core::{
 
 use super::disk::Disk;
 use super::record::Record;
-use crate::message::{Commit, Message, PrePrepare, Prepare, Sequence, Signed, Succession, View};
+use crate::message::{
+    Commit, ConfigurationCertificate, Message, PrePrepare, Prepare, Sequence, Signed, View,
+};
 use crate::options::Options;
-use crate::proof::{Generation, Generations, Quorum, Signer, digest_of};
+use crate::proof::{ConfigurationChain, Quorum, Signer, VerifiedConfiguration, digest_of};
 
 /// The actions that a replica requests.
 pub(crate) type Out = Output<Message, Record>;
 
 /// Whether a message had an effect. The error is the reason why it was ignored.
-pub(crate) type Handled = Result<(), &'static str>;
+pub(crate) type Handled<T = ()> = Result<T, &'static str>;
 
 /// What all parts of a replica share. Only the replica itself changes the time.
 #[derive(Debug)]
@@ -27,15 +29,15 @@ pub(crate) struct Context {
     pub(crate) quorum: Quorum,
     /// All members: those that vote, and learners.
     pub(crate) configuration: Arc<Configuration>,
-    /// The members over time, up to these.
-    pub(crate) generations: Generations,
-    /// Whether the present members know this replica's key. If not, they take it for the one that had its id before.
+    /// The configuration chain, up to the current one.
+    pub(crate) configurations: ConfigurationChain,
+    /// Whether the current members know this replica's key. If not, they take it for the one that had its id before.
     has_known_key: bool,
     /// Whether this replica has forgotten some of what it signed with its key.
     pub(crate) key_is_spent: bool,
-    /// When this replica learned about the present members.
+    /// When this replica learned about the current members.
     pub(crate) members_since: Time,
-    /// The next members, once this replica has executed the last slot of the present ones, until that is proved.
+    /// The next members, once this replica has executed the last slot of the current ones, until that is proved.
     pub(crate) successor: Option<Arc<Configuration>>,
     pub(crate) options: Options,
     pub(crate) signer: Signer,
@@ -44,21 +46,19 @@ pub(crate) struct Context {
     pub(crate) now: Time,
     pub(crate) disk: Disk,
     /// This replica's own votes that count once their records are durable.
-    votes: VecDeque<(Lsn, Vote)>,
+    votes: VecDeque<(Lsn, OwnVote)>,
 }
 
 /// One of this replica's own votes, whose record is still being written.
 #[derive(Clone, Debug)]
-pub(crate) enum Vote {
+pub(crate) enum OwnVote {
     /// The primary's PRE-PREPARE for a slot.
     PrePrepare(Sequence),
     /// A backup's PREPARE for a PRE-PREPARE that it accepted.
     Prepare(Signed<Prepare>),
     /// A COMMIT for a certificate.
     Commit(Signed<Commit>),
-    /// A CHECKPOINT.
     Checkpoint(Sequence),
-    /// A VIEW-CHANGE.
     ViewChange(View),
 }
 
@@ -97,20 +97,20 @@ impl Position {
 }
 
 /// Whether the members know the key with which `id` signs.
-fn knows_owner(members: &Generation, id: NodeId, keys: &Keys) -> bool {
+fn knows_owner(members: &VerifiedConfiguration, id: NodeId, keys: &Keys) -> bool {
     let own = keys.secret().map(SecretKey::public);
     own.is_some() && members.verifier.key(id).copied() == own
 }
 
 impl Context {
     /// Starts with all records on disk durable.
-    pub(crate) fn new(setup: &Setup<Options>, generations: Generations, disk: Disk) -> Self {
-        let latest = generations.latest();
+    pub(crate) fn new(setup: &Setup<Options>, configurations: ConfigurationChain, disk: Disk) -> Self {
+        let latest = configurations.latest();
         Self {
             id: setup.id,
             quorum: latest.quorum.clone(),
             configuration: Arc::clone(&latest.configuration),
-            generations,
+            configurations,
             successor: None,
             has_known_key: knows_owner(&latest, setup.id, &setup.keys),
             key_is_spent: setup.key_is_spent,
@@ -124,13 +124,14 @@ impl Context {
         }
     }
 
-    /// Decides what a replica that starts takes from the checkpoint in its configuration file. One that joins must be led
-    /// through it. A member trusts its own log instead, and catches up one generation at a time, because the others may need
-    /// its vote to complete the last one. No replica has a least f: it follows whatever the operator has signed.
+    /// Decides whether a starting replica uses the trusted checkpoint from its cluster file. The chain of a joining
+    /// replica must pass through it. A member trusts its own log instead, and catches up one configuration at a time,
+    /// because the others may need its vote to complete the last one. A replica requires no minimum f: it follows
+    /// whatever the operator has signed.
     pub(crate) fn choose_checkpoint(&self) {
         let given =
-            if self.has_known_key { TrustedCheckpoint::default() } else { self.generations.trusted() };
-        self.generations.trust(TrustedCheckpoint { min_faults: 0, ..given });
+            if self.has_known_key { TrustedCheckpoint::default() } else { self.configurations.trusted() };
+        self.configurations.trust(TrustedCheckpoint { min_faults: 0, ..given });
     }
 
     /// Writes a record. Whatever depends on it must wait for the returned number.
@@ -143,7 +144,6 @@ impl Context {
         self.disk.write_again(self.now, record, &mut out.records);
     }
 
-    /// Sends to one replica or client.
     pub(crate) fn send(&self, to: NodeId, message: Message, after: Lsn, out: &mut Out) {
         out.messages.push(Outgoing { to, message, after: self.disk.after(after) });
     }
@@ -156,7 +156,7 @@ impl Context {
         }
     }
 
-    /// Sends to all other replicas, including those that only learn.
+    /// Sends to all other replicas, including learners.
     pub(crate) fn broadcast(&self, message: &Message, after: Lsn, out: &mut Out) {
         for to in self.others() {
             self.send(to, message.clone(), after, out);
@@ -178,15 +178,15 @@ impl Context {
         self.quorum.contains(self.id) && !self.is_recovering()
     }
 
-    /// Whether this replica has the id of a member, but cannot keep that member's promises. Then it does nothing but wait
-    /// for members that know a new key of it.
+    /// Whether this replica has the id of a member, but cannot keep that member's promises. Then it does nothing but
+    /// wait for members that know a new key of it.
     pub(crate) fn is_recovering(&self) -> bool {
         self.key_is_spent || !self.has_known_key && self.configuration.get(self.id).is_some()
     }
 
-    /// Whether this replica had its present key in a view.
+    /// Whether this replica had its current key in a view.
     pub(crate) fn has_key_of(&self, view: View) -> bool {
-        self.generations.of_view(view).is_some_and(|members| knows_owner(&members, self.id, &self.keys))
+        self.configurations.of_view(view).is_some_and(|members| knows_owner(&members, self.id, &self.keys))
     }
 
     /// The PREPARE that follows from an accepted PRE-PREPARE. It has the same bytes each time.
@@ -212,8 +212,8 @@ impl Context {
     }
 
     /// The next members are proved: they take over.
-    pub(crate) fn begin_generation(&mut self, next: Succession) {
-        let latest = self.generations.add(next);
+    pub(crate) fn reconfigure(&mut self, next: ConfigurationCertificate) {
+        let latest = self.configurations.add(next);
         (self.quorum, self.configuration) = (latest.quorum.clone(), Arc::clone(&latest.configuration));
         (self.successor, self.members_since) = (None, self.now);
         self.has_known_key = knows_owner(&latest, self.id, &self.keys);
@@ -224,17 +224,17 @@ impl Context {
     pub(crate) fn configuration_digest(&self, sequence: Sequence) -> Digest {
         match &self.successor {
             Some(next) if sequence == next.index.into() => digest_of(next),
-            _ => self.generations.of_slot(sequence.next()).digest,
+            _ => self.configurations.of_slot(sequence.next()).digest,
         }
     }
 
     /// Keeps one of this replica's own votes until its record is durable.
-    pub(crate) fn count_once_durable(&mut self, lsn: Lsn, vote: Vote) {
+    pub(crate) fn count_once_durable(&mut self, lsn: Lsn, vote: OwnVote) {
         self.votes.push_back((lsn, vote));
     }
 
     /// The next of this replica's own votes whose record is durable.
-    pub(crate) fn next_durable_vote(&mut self) -> Option<Vote> {
+    pub(crate) fn next_durable_vote(&mut self) -> Option<OwnVote> {
         self.votes.pop_front_if(|(needed, _)| self.disk.is_durable(*needed)).map(|(_, vote)| vote)
     }
 }

@@ -7,8 +7,8 @@ use consensusctl_core::{Decode, Digest, Encode};
 
 use crate::evidence::SignedStatement;
 use crate::message::{
-    Batch, Checkpoint, NewView, PrePrepare, Prepared, Sequence, Signed, Stable, Succession, ViewChange,
-    new_view_size, statement_size, succession_size, view_change_size,
+    Batch, Checkpoint, ConfigurationCertificate, NewView, PrePrepare, Prepared, Sequence, Signed, Stable,
+    ViewChange, config_certificate_size, new_view_size, statement_size, view_change_size,
 };
 
 /// A record of the log on disk.
@@ -17,23 +17,11 @@ pub enum Record {
     /// The replica accepted a PRE-PREPARE in its view, or made it. A backup's PREPARE follows from it. Includes the
     /// batch, unless an earlier record has it.
     #[codec(tag = 1)]
-    PrePrepare {
-        /// The signed statement.
-        pre_prepare: Signed<PrePrepare>,
-        /// The batch.
-        batch: Option<Batch>,
-    },
+    PrePrepare { pre_prepare: Signed<PrePrepare>, batch: Option<Batch> },
     /// A certificate. The replica's COMMIT follows from it.
     Prepared(Prepared),
     /// The slot is decided. Includes the batch, unless an earlier record has it.
-    Committed {
-        /// The slot.
-        sequence: Sequence,
-        /// The digest of its batch.
-        digest: Digest,
-        /// The batch.
-        batch: Option<Batch>,
-    },
+    Committed { sequence: Sequence, digest: Digest, batch: Option<Batch> },
     /// The replica's own CHECKPOINT.
     Checkpoint(Signed<Checkpoint>),
     /// A checkpoint is stable.
@@ -45,13 +33,12 @@ pub enum Record {
     /// A statement that is part of the evidence against another replica. The records of one piece of evidence are
     /// consecutive.
     Evidence {
-        /// The statement.
         statement: SignedStatement,
         /// Whether the next record has another statement of the same piece.
         more: bool,
     },
-    /// The members have changed.
-    Members(Succession),
+    /// A new configuration has begun.
+    Members(ConfigurationCertificate),
 }
 
 impl Record {
@@ -85,7 +72,7 @@ impl Record {
                 Self::ViewChange(view_change) => view_change_size(&view_change.body),
                 Self::NewView(new_view) => new_view_size(&new_view.body),
                 Self::Evidence { statement, .. } => statement_size(statement),
-                Self::Members(succession) => succession_size(succession),
+                Self::Members(certificate) => config_certificate_size(certificate),
             }
     }
 }

@@ -30,18 +30,18 @@ pub(crate) const PIECES_PER_REPLICA: usize = 2 * PIECES_AT_ONCE as usize;
 const MAX_PIECES: u32 = 1 << 20;
 /// Status intervals without a piece after which another replica is asked, at first.
 const PATIENCE_INTERVALS: u32 = 10;
-/// Status intervals after which another replica is asked in any case, so that a liar that sends an occasional piece
-/// cannot delay the transfer for longer.
+/// Status intervals after which another replica is asked in any case, so that a Byzantine replica that sends an
+/// occasional piece cannot delay the transfer for longer.
 const TURN_INTERVALS: u32 = 50;
 /// Status intervals to wait for messages that may fill the gap. The wait starts again if they have filled enough of it.
 const GAP_INTERVALS: u32 = 4;
-/// The part of the gap that messages must fill during each wait. If a liar sends one slot after another, this replica
-/// fetches the state instead.
+/// The part of the gap that messages must fill during each wait. If a Byzantine replica sends one slot after another,
+/// this replica fetches the state instead.
 const GAP_PART: u64 = 8;
 
 /// What happens to the pieces that the store already has when another replica is asked.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Progress {
+enum StoredPieces {
     /// They are kept, because each was checked on arrival.
     Kept,
     /// They are discarded, and the transfer starts again.
@@ -73,7 +73,6 @@ impl Situation {
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Nothing.
     Wait,
     /// Send a STATUS, so that the others keep the state from now on, and then request the pieces.
     Announce,
@@ -149,8 +148,8 @@ impl Transfer {
     }
 
     /// The source's turn is over. If most replicas are too slow, all of them get twice the time, up to a whole turn.
-    /// Otherwise, if the disks are slow or a liar keeps them busy, each replica would send its pieces just after the next
-    /// one was asked.
+    /// Otherwise, if the disks are slow or a Byzantine replica keeps them busy, each replica would send its pieces just
+    /// after the next one was asked.
     fn end_turn(&mut self, ctx: &Context) {
         if self.turn <= ctx.now {
             self.too_slow = self.too_slow.saturating_sub(1);
@@ -167,7 +166,9 @@ impl Transfer {
         let meta = SnapshotMeta {
             index: Index(self.sequence.0),
             epoch: crate::EPOCH,
-            configuration: Configuration::clone(&ctx.generations.configuration_at(self.sequence)),
+            configuration: Configuration::clone(
+                &ctx.configurations.of_slot(self.sequence.next()).configuration,
+            ),
             digest: self.digest,
             pieces,
         };
@@ -295,19 +296,19 @@ impl StateTransfer {
         let repair = transfer.repair;
         match at.digest {
             Some(digest) if is_older => self.begin(digest, repair, at, ctx, out),
-            _ => self.ask_next_source(Progress::Kept, ctx, out),
+            _ => self.ask_next_source(StoredPieces::Kept, ctx, out),
         }
     }
 
     /// Asks the next replica for the missing pieces, or for all of them.
-    fn ask_next_source(&mut self, progress: Progress, ctx: &Context, out: &mut Out) -> Next {
+    fn ask_next_source(&mut self, progress: StoredPieces, ctx: &Context, out: &mut Out) -> Next {
         let Some(transfer) = &mut self.current else { return Next::Wait };
         let source = ctx.next_peer(transfer.source);
         transfer.deadline = after(transfer.patience, ctx);
         if source == ctx.id {
             return Next::Wait; // A cluster of one has no other replica to ask.
         }
-        let restart = progress == Progress::Lost || transfer.handed == 0;
+        let restart = progress == StoredPieces::Lost || transfer.handed == 0;
         transfer.source = source;
         if restart {
             (transfer.pieces, transfer.handed) = (None, 0);
@@ -375,7 +376,7 @@ impl StateTransfer {
         let Some(transfer) = &mut self.current else { return Next::Wait };
         transfer.refusals += 1;
         if !transfer.refusals.is_multiple_of(ctx.others().count().max(1)) {
-            return self.ask_next_source(Progress::Kept, ctx, out);
+            return self.ask_next_source(StoredPieces::Kept, ctx, out);
         }
         transfer.deadline = after(1, ctx);
         let repair = transfer.repair;
@@ -387,14 +388,14 @@ impl StateTransfer {
 
     /// The source sends invalid pieces: fetches the whole state from the next replica.
     pub(crate) fn on_invalid(&mut self, ctx: &Context, out: &mut Out) -> Next {
-        self.ask_next_source(Progress::Lost, ctx, out)
+        self.ask_next_source(StoredPieces::Lost, ctx, out)
     }
 
     /// The store has stored pieces, and expects `next`. If it has lost them, the transfer starts again.
     pub(crate) fn on_stored(&mut self, sequence: Sequence, next: u32, ctx: &Context, out: &mut Out) -> Next {
         let lost = |transfer: &Transfer| transfer.sequence == sequence && next < transfer.handed && next == 0;
         if self.current.as_ref().is_some_and(lost) {
-            return self.ask_next_source(Progress::Lost, ctx, out);
+            return self.ask_next_source(StoredPieces::Lost, ctx, out);
         }
         Next::Wait
     }

@@ -13,8 +13,12 @@ use consensusctl_core::{
 
 use super::promises::Promises;
 use super::store::{Store, piece_of};
+use crate::message::{Message, Request, Sequence, Signed, View};
+use crate::options::Options;
+use crate::protocol::Pbft;
+use crate::replica::Replica;
+use crate::state::record::Record;
 use crate::testing::{CLIENT, CLUSTER, Signers};
-use crate::{Message, Options, Pbft, Record, Replica, Request, Sequence, Signed, View};
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -384,7 +388,7 @@ impl Cluster {
         self.handle(id, Input::Piece(SnapshotPiece { peer: to, meta, number, data }));
     }
 
-    /// Works like the archive: the first piece starts a new transfer, and each piece is checked separately.
+    /// Works like the snapshot store: the first piece starts a new transfer, and each piece is checked separately.
     fn store_piece(&mut self, id: u64, install: Install) {
         let Install { piece: SnapshotPiece { meta, number, data, .. }, repair } = install;
         let index = meta.index;
@@ -684,7 +688,7 @@ impl Cluster {
         answers.len()
     }
 
-    /// Delivers a message from a liar, or an old one.
+    /// Delivers a message from a Byzantine replica, or an old one.
     pub(super) fn inject(&mut self, from: u64, to: u64, message: Message) {
         self.deliver(Envelope { from, to, message });
     }

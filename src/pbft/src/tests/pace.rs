@@ -3,7 +3,8 @@
 use consensusctl_core::{NodeId, Signature};
 
 use super::cluster::{Cluster, sequence, view};
-use crate::{Commit, Message, Options, Status};
+use crate::message::{Commit, Message, Status};
+use crate::options::Options;
 
 /// Sends a request to all replicas. It is proposed after `propose_ms`, and decided after another `decide_ms`.
 fn put_slowly(cluster: &mut Cluster, counter: u64, propose_ms: u64, decide_ms: u64) {
@@ -251,7 +252,7 @@ fn claim(cluster: &mut Cluster, committed: u64, millis: u64) -> usize {
     answers
 }
 
-/// The STATUS messages of a liar must not make the others send it the same messages forever.
+/// The STATUS messages of a Byzantine replica must not make the others send it the same messages forever.
 #[test]
 fn a_replica_that_keeps_claiming_to_have_nothing_is_sent_less_and_less() {
     let mut cluster = with_forty_slots();

@@ -1,8 +1,9 @@
 //! View changes (OSDI'99 §4.4, TOCS §4.5).
 
 use super::cluster::{Cluster, sequence, view};
+use crate::message::{Batch, Message, Stable};
 use crate::state::ordering::Slot;
-use crate::{Batch, Message, Record, Stable};
+use crate::state::record::Record;
 
 #[test]
 fn a_silent_primary_is_replaced_and_the_request_executed() {
@@ -246,7 +247,7 @@ fn timers_double_until_something_is_executed() {
 #[test]
 fn a_replica_that_has_left_its_view_alone_still_executes_the_others_batches() {
     let mut cluster = Cluster::new(4);
-    // Two liars make replica 4 leave the view. The others stay.
+    // Two Byzantine replicas make replica 4 leave the view. The others stay.
     let request = cluster.sign(1, "a");
     let one = cluster.signers.view_change(3, view(1), Stable::default(), Vec::new());
     let other = cluster.signers.view_change(2, view(1), Stable::default(), Vec::new());
@@ -354,7 +355,7 @@ fn a_replica_that_left_on_its_own_is_followed_after_a_while() {
     let mut cluster = Cluster::new(4);
     leave_alone(&mut cluster, 1);
     cluster.advance(9000);
-    assert!((1..=3).all(|id| cluster.view(id) == 0), "not at once, because it could be a liar");
+    assert!((1..=3).all(|id| cluster.view(id) == 0), "not at once, because it could be a Byzantine replica");
     cluster.wait_until("all to meet", |cluster| {
         (1..=4).all(|id| cluster.view(id) == 1 && cluster.is_active(id))
     });
@@ -368,8 +369,9 @@ fn a_replica_that_left_on_its_own_is_followed_after_a_while() {
 
 #[test]
 fn a_batch_from_an_earlier_view_is_kept_for_later_views() {
-    // Replicas 2 and 3 accepted a batch in view 0, but only the liar 4 has its certificate. View 1 proposes a null
-    // request instead. View 5 uses the liar's certificate, and the liar does not send the batch to anyone.
+    // Replicas 2 and 3 accepted a batch in view 0, but only the Byzantine replica 4 has its certificate. View 1
+    // proposes a null request instead. View 5 uses the Byzantine replica's certificate, and the Byzantine replica does
+    // not send the batch to anyone.
     let mut cluster = Cluster::new(4);
     cluster.crash(4);
     cluster.crash(1);
@@ -408,7 +410,7 @@ fn a_batch_from_an_earlier_view_is_kept_for_later_views() {
 }
 
 #[test]
-fn a_liar_cannot_fill_the_memory_with_proposals_for_later_views() {
+fn an_adversary_cannot_fill_the_memory_with_proposals_for_later_views() {
     let mut cluster = Cluster::new(4);
     for counter in 1..200 {
         let request = cluster.sign(counter, "junk");

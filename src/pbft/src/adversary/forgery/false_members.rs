@@ -1,32 +1,32 @@
-//! A replica that deceives others about the members, so that its word alone counts.
+//! A replica that presents a false configuration chain, so that it is a quorum on its own.
 
 use bytes::Bytes;
 use consensusctl_core::{Digest, MemberSpec, MembershipChange, NodeId, Outcome, Outgoing};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
-use crate::message::{Checkpoint, Message, Reply, Request, Sequence, Stable, Succession, View};
-use crate::proof::{Generations, digest_of, extend_history};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
+use crate::message::{Checkpoint, ConfigurationCertificate, Message, Reply, Request, Sequence, Stable, View};
+use crate::proof::{ConfigurationChain, digest_of, extend_history};
 
-/// Shows a false history of the members to whoever asks, and answers clients at once and alone, as a member of its last
-/// generation. The answer is one that was right for an earlier command.
+/// Shows a false configuration chain to anyone who asks, and answers clients at once and alone, as a member of its last
+/// configuration. The answer is one that was right for an earlier command.
 #[derive(Debug)]
 pub(crate) struct FalseMembers {
-    history: fn(&FaultyReplica) -> Vec<Succession>,
+    history: fn(&FaultyReplica) -> Vec<ConfigurationCertificate>,
     answer: Bytes,
 }
 
 impl FalseMembers {
-    /// Makes up a generation in which it is the only voter.
+    /// Makes up a configuration in which it is the only voter.
     pub(crate) fn forged() -> Self {
         Self { history: forged, answer: Bytes::from_static(b"made up") }
     }
 
-    /// Hides the generations after the weakest one in which it voted.
+    /// Hides the configurations after the weakest one in which it voted.
     pub(crate) fn stale() -> Self {
         Self { history: stale, ..Self::forged() }
     }
 
-    fn reply(&self, me: &FaultyReplica, request: &Request, history: &[Succession]) -> Message {
+    fn reply(&self, me: &FaultyReplica, request: &Request, history: &[ConfigurationCertificate]) -> Message {
         let view = View::first_after(history.last().map_or(Sequence::ZERO, |last| last.stable.sequence()));
         let results =
             request.commands.iter().map(|(counter, _)| (*counter, Outcome::Answered(self.answer.clone())));
@@ -44,14 +44,14 @@ impl FalseMembers {
     }
 }
 
-/// The true history, up to the last of the smallest generations in which the replica voted.
-fn stale(me: &FaultyReplica) -> Vec<Succession> {
-    let Some(generations) = &me.generations else { return Vec::new() };
-    let mut history = generations.later_than(Sequence::ZERO);
+/// The true history, up to the last of the smallest configurations in which the replica voted.
+fn stale(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
+    let Some(configurations) = &me.configurations else { return Vec::new() };
+    let mut history = configurations.later_than(Sequence::ZERO);
     let starts = [Sequence::ZERO].into_iter().chain(history.iter().map(|next| next.stable.sequence()));
     let own = starts
         .rev()
-        .filter_map(|start| generations.beginning_after(start))
+        .filter_map(|start| configurations.beginning_after(start))
         .filter(|it| it.quorum.contains(me.id()));
     let weakest =
         own.min_by_key(|members| members.quorum.n()).map_or(Sequence::ZERO, |members| members.after());
@@ -59,22 +59,22 @@ fn stale(me: &FaultyReplica) -> Vec<Succession> {
     history
 }
 
-/// The [`stale`] history, and then the present members, all with the replica's key, under its signature alone. That is a valid
-/// proof if it once was the only voter.
-fn forged(me: &FaultyReplica) -> Vec<Succession> {
-    let Some(present) = me.generations.as_ref().map(Generations::latest) else { return Vec::new() };
+/// The [`stale`] history, and then the current members, all with the replica's key, under its signature alone. That is
+/// a valid proof if it once was the only voter.
+fn forged(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
+    let Some(current) = me.configurations.as_ref().map(ConfigurationChain::latest) else { return Vec::new() };
     let mut history = stale(me);
     let after = history.last().map_or(Sequence::ZERO, |last| last.stable.sequence());
-    // If it can, it uses the present index, which the other nodes confirm.
-    let sequence = present.after().max(after.next());
-    let key = present.verifier.key(me.id()).copied();
-    let seats = present
+    // If it can, it uses the current index, which the other nodes confirm.
+    let sequence = current.after().max(after.next());
+    let key = current.verifier.key(me.id()).copied();
+    let specs = current
         .configuration
         .members()
         .map(|(id, member)| (id, MemberSpec { address: member.address.clone(), votes: id == me.id(), key }));
-    let mut configuration = present
+    let mut configuration = current
         .configuration
-        .after(&MembershipChange::new(present.configuration.index, seats.collect()), sequence.into());
+        .after(&MembershipChange::new(current.configuration.index, specs.collect()), sequence.into());
     configuration.previous = after.into();
     let checkpoint = Checkpoint {
         sequence,
@@ -82,12 +82,15 @@ fn forged(me: &FaultyReplica) -> Vec<Succession> {
         configuration: digest_of(&configuration),
         replica: me.id(),
     };
-    history.push(Succession { configuration, stable: Stable { checkpoints: vec![me.sign(checkpoint)] } });
+    history.push(ConfigurationCertificate {
+        configuration,
+        stable: Stable { checkpoints: vec![me.sign(checkpoint)] },
+    });
     history
 }
 
-impl AttackContext for FalseMembers {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+impl AttackStrategy for FalseMembers {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         match &outgoing.message {
             Message::Members(_) => {}
             Message::Successors(_) => {
@@ -102,13 +105,7 @@ impl AttackContext for FalseMembers {
         }
     }
 
-    fn observe(
-        &mut self,
-        me: &FaultyReplica,
-        from: NodeId,
-        message: &Message,
-        out: &mut Vec<Outgoing<Message>>,
-    ) {
+    fn observe(&mut self, me: &FaultyReplica, from: NodeId, message: &Message, out: &mut Outbox) {
         let request = match message {
             Message::FetchMembers(_) => None,
             Message::Request(request) if from >= NodeId::FIRST_CLIENT => Some(&request.body),
@@ -120,7 +117,7 @@ impl AttackContext for FalseMembers {
         out.extend(members.into_iter().chain(reply).map(|message| immediate(from, message)));
     }
 
-    fn history(&self, me: &FaultyReplica) -> Option<Vec<Succession>> {
+    fn history(&self, me: &FaultyReplica) -> Option<Vec<ConfigurationCertificate>> {
         Some((self.history)(me))
     }
 }

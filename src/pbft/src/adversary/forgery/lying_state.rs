@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use consensusctl_core::{NodeId, Outgoing, Time};
 
-use crate::adversary::attack::{AttackContext, FaultyReplica, immediate};
-use crate::message::{Batch, FetchState, Message, Sequence, State};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
+use crate::message::{FetchState, Message, Sequence, State};
 
 /// Domain separators for [`FaultyReplica::choose`].
 const IS_CORRUPTED: u64 = 1;
@@ -38,7 +38,7 @@ pub(crate) struct LyingState {
 
 /// A way to sabotage a state transfer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fault {
+enum TransferFault {
     /// One bit is flipped in half of the pieces, and sometimes in the manifest.
     Wrong,
     /// There are always more pieces, and each is made up.
@@ -51,7 +51,7 @@ enum Fault {
     Late,
 }
 
-impl Fault {
+impl TransferFault {
     fn of(me: &FaultyReplica, sequence: u64, to: NodeId) -> Self {
         match me.choose(8, &[FAULT, sequence, to.0]) {
             0 => Self::Endless,
@@ -63,25 +63,27 @@ impl Fault {
     }
 }
 
-impl AttackContext for LyingState {
-    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Vec<Outgoing<Message>>) {
+impl AttackStrategy for LyingState {
+    fn tamper(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>, out: &mut Outbox) {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
-            Message::State(state) => match Fault::of(me, state.sequence.0, to) {
-                Fault::Wrong => Message::State(corrupted(me, state)),
-                Fault::Gone => Message::State(State { data: None, ..state }),
-                Fault::Endless => Message::State(State { pieces: ENDLESS, ..state }),
-                Fault::Padded => {
+            Message::State(state) => match TransferFault::of(me, state.sequence.0, to) {
+                TransferFault::Wrong => Message::State(corrupted(me, state)),
+                TransferFault::Gone => Message::State(State { data: None, ..state }),
+                TransferFault::Endless => Message::State(State { pieces: ENDLESS, ..state }),
+                TransferFault::Padded => {
                     if let Some(data) = &state.data {
                         self.last = Some((state.sequence, state.pieces, data.clone()));
                     }
                     Message::State(State { pieces: ENDLESS, ..state })
                 }
-                Fault::Late => return self.hold(me, Outgoing { to, message: Message::State(state), after }),
+                TransferFault::Late => {
+                    return self.hold(me, Outgoing { to, message: Message::State(state), after });
+                }
             },
             Message::Batch { sequence, mut batch } => {
                 batch.0.pop();
-                Message::Batch { sequence, batch: Batch(batch.0) }
+                Message::Batch { sequence, batch }
             }
             message => message,
         };
@@ -89,18 +91,12 @@ impl AttackContext for LyingState {
     }
 
     /// Sends pieces that do not exist. The replica itself would not answer these requests.
-    fn observe(
-        &mut self,
-        me: &FaultyReplica,
-        from: NodeId,
-        message: &Message,
-        out: &mut Vec<Outgoing<Message>>,
-    ) {
+    fn observe(&mut self, me: &FaultyReplica, from: NodeId, message: &Message, out: &mut Outbox) {
         let Message::FetchState(FetchState { sequence, number }) = *message else { return };
         let beyond = |(at, pieces, _): &&(Sequence, u32, Bytes)| *at == sequence && number >= *pieces;
-        let data = match Fault::of(me, sequence.0, from) {
-            Fault::Endless if number > 0 => Bytes::from(vec![0; MADE_UP]),
-            Fault::Padded => match self.last.as_ref().filter(beyond) {
+        let data = match TransferFault::of(me, sequence.0, from) {
+            TransferFault::Endless if number > 0 => Bytes::from(vec![0; MADE_UP]),
+            TransferFault::Padded => match self.last.as_ref().filter(beyond) {
                 Some((.., last)) => last.clone(),
                 None => return,
             },
@@ -114,7 +110,7 @@ impl AttackContext for LyingState {
         self.held.front().map(|(until, _)| *until)
     }
 
-    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Vec<Outgoing<Message>>) {
+    fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Outbox) {
         while let Some((_, outgoing)) = self.held.pop_front_if(|(until, _)| *until <= me.now) {
             out.push(outgoing);
         }
@@ -125,7 +121,7 @@ impl LyingState {
     fn hold(&mut self, me: &FaultyReplica, outgoing: Outgoing<Message>) {
         if self.held.len() < MAX_HELD {
             let late = 1 + me.choose(MAX_LATE, &[DELAY, outgoing.to.0, self.held.len() as u64]) as u32;
-            let until = me.now + me.options().request_timer() * late;
+            let until = me.now + me.options.request_timer() * late;
             // Keep the order of the pieces that are held back already.
             let until = self.held.back().map_or(until, |(last, _)| until.max(*last));
             self.held.push_back((until, outgoing));
@@ -142,6 +138,5 @@ fn corrupted(me: &FaultyReplica, state: State) -> State {
     let bit = me.choose(region as u64 * 8, &about(BIT)) as usize;
     let mut changed = BytesMut::from(data.as_ref());
     changed[bit / 8] ^= 1 << (bit % 8);
-    let data: Option<Bytes> = Some(changed.freeze());
-    State { data, ..state }
+    State { data: Some(changed.freeze()), ..state }
 }

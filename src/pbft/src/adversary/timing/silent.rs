@@ -2,13 +2,12 @@
 
 use consensusctl_core::Outgoing;
 
-use crate::adversary::attack::{AttackContext, FaultyReplica};
+use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::Message;
 
-/// Sends nothing.
 #[derive(Debug)]
 pub(crate) struct Silent;
 
-impl AttackContext for Silent {
-    fn tamper(&mut self, _: &FaultyReplica, _: Outgoing<Message>, _: &mut Vec<Outgoing<Message>>) {}
+impl AttackStrategy for Silent {
+    fn tamper(&mut self, _: &FaultyReplica, _: Outgoing<Message>, _: &mut Outbox) {}
 }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use consensusctl_core::{Configuration, Outcome, Signature, WallTime};
 
 use super::*;
+use crate::client::{MAX_COMMANDS, REQUEST_BYTES};
 use crate::testing::{CLIENT, CLUSTER, Signers};
-use crate::{MAX_COMMANDS, REQUEST_BYTES};
 
 const RETRY: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,7 +19,7 @@ struct Harness {
     answers: Vec<(u64, Bytes)>,
     rejected: Vec<(u64, Rejection)>,
     dissenters: Vec<NodeId>,
-    /// The newest life that enough replicas have dropped.
+    /// The newest incarnation that enough replicas have dropped.
     ended: Option<u64>,
     /// The disputed replies, with their receivers.
     disputed: Vec<(u64, Signed<Reply>)>,
@@ -174,7 +174,7 @@ fn f_plus_1_equal_results_are_an_answer_and_fewer_are_not() {
 }
 
 #[test]
-fn f_liars_can_neither_cause_nor_prevent_an_answer() {
+fn f_adversaries_can_neither_cause_nor_prevent_an_answer() {
     let mut harness = Harness::new(7);
     harness.propose([1]);
     for _ in 0..3 {
@@ -225,7 +225,7 @@ fn replicas_that_have_forgotten_a_result_do_not_end_the_wait_for_it() {
 }
 
 #[test]
-fn replies_to_another_life_do_not_count() {
+fn replies_to_another_incarnation_do_not_count() {
     let mut harness = Harness::new(4);
     harness.propose([1]);
     for replica in 1..=4 {
@@ -355,7 +355,7 @@ fn only_commands_that_were_never_sent_time_out_as_never_executed() {
 }
 
 #[test]
-fn a_life_has_ended_when_f_plus_1_replicas_name_the_same_newest_one() {
+fn an_incarnation_has_ended_when_f_plus_1_replicas_name_the_same_newest_one() {
     let mut harness = Harness::new(4);
     harness.propose([1]);
     harness.outcomes(4, 0, vec![(1, Outcome::IncarnationEnded { newest: u64::MAX })]);
@@ -426,7 +426,7 @@ fn a_contradicted_reply_is_sent_to_the_other_replicas_once_per_interval() {
         harness.replies([2, 3], counter, "yes");
         harness.disputed.drain(..).map(|(to, reply)| (to, reply.body.replica.0)).collect::<Vec<_>>()
     };
-    assert_eq!(receivers(Duration::ZERO, 1), [(1, 4), (2, 4), (3, 4)], "not to the liar itself");
+    assert_eq!(receivers(Duration::ZERO, 1), [(1, 4), (2, 4), (3, 4)], "not to the Byzantine replica itself");
     assert_eq!(receivers(DISPUTE_INTERVAL / 2, 2), []);
     assert_eq!(receivers(DISPUTE_INTERVAL / 2, 3).len(), 3);
     harness.wait(DISPUTE_INTERVAL);

@@ -3,15 +3,15 @@
 //!
 //! This includes everything that is nested in a message, such as the requests in a batch and the certificates in a view
 //! change. So the code that handles a message can rely on all of it. Cheap checks come before signatures. The result
-//! depends only on the message and on the generations of members that are known.
+//! depends only on the message and on the configurations that are known.
 //! [`Verifier`](super::Verifier) remembers earlier signatures only to save work.
 
 use std::sync::Arc;
 
 use consensusctl_core::{Message as _, NodeId, Refused};
 
-use super::certificate::{check_pre_prepare, check_slot, require};
-use super::configuration::{Generation, Generations};
+use super::certificate::{Validated, check_pre_prepare, check_slot, require};
+use super::configuration::{ConfigurationChain, VerifiedConfiguration};
 use crate::client::{MAX_COMMANDS, REQUEST_BYTES};
 use crate::evidence::{Evidence, SignedStatement, UNKNOWN_MEMBERS};
 use crate::message::{
@@ -20,17 +20,11 @@ use crate::message::{
 };
 use crate::options::Options;
 
-/// Checks messages, for replicas and clients. Can be used from any thread. All clones know the same generations of members.
+/// Checks messages, for replicas and clients. Can be used from any thread. All clones know the same configurations.
 #[derive(Clone, Debug)]
 pub struct Checker {
-    generations: Generations,
-    window: u64,
-    /// The maximum number of commands in a batch with more than one request.
-    max_batch_commands: usize,
-    /// The maximum size in bytes of the commands in a batch with more than one request.
-    max_batch_bytes: usize,
-    /// The maximum size in bytes of the commands in one request.
-    max_request_bytes: usize,
+    configurations: ConfigurationChain,
+    options: Options,
 }
 
 /// The maximum number of results in one REPLY: those of one slot, which may execute commands from several windows of a
@@ -54,29 +48,23 @@ impl From<&'static str> for Unaccepted {
 
 impl Checker {
     /// A checker for a member or client of the cluster.
-    pub fn new(generations: Generations, options: &Options) -> Self {
-        Self {
-            generations,
-            window: options.window,
-            max_batch_commands: options.max_batch_requests,
-            max_batch_bytes: options.max_batch_bytes,
-            max_request_bytes: options.max_request_bytes.max(REQUEST_BYTES),
-        }
+    pub(crate) fn new(configurations: ConfigurationChain, options: &Options) -> Self {
+        Self { configurations, options: options.clone() }
     }
 
-    /// The members over time.
-    pub(crate) fn generations(&self) -> &Generations {
-        &self.generations
+    /// The configuration chain.
+    pub(crate) fn configurations(&self) -> &ConfigurationChain {
+        &self.configurations
     }
 
-    /// Checks a message from `from`: a member, or a client that sends a request of its own or disputes a reply. A message
-    /// from members that are not known here yet arrives as an empty list of successors, so that the receiver asks its sender
-    /// for them.
-    pub fn check(&self, from: NodeId, message: Message) -> Result<Message, Refused> {
+    /// Checks a message from `from`: a member, or a client that sends a request of its own or disputes a reply. A
+    /// message from members that are not known here yet arrives as an empty list of successors, so that the receiver
+    /// asks its sender for them.
+    pub(crate) fn check(&self, from: NodeId, message: Message) -> Result<Message, Refused> {
         match self.check_sender(from, &message).and_then(|()| self.check_content(from, &message)) {
             Ok(()) => Ok(message),
             Err(Unaccepted::Later) => Ok(Message::Successors(Vec::new())),
-            // The message is refused, but it may prove that its signer lied.
+            // The message is refused, but it may prove that its signer is Byzantine.
             Err(Unaccepted::Refused(why)) => {
                 match evidence_in(&message).filter(|evidence| self.proves(evidence).is_ok()) {
                     Some(evidence) => Ok(Message::Evidence(evidence)),
@@ -87,19 +75,21 @@ impl Checker {
     }
 
     fn check_sender(&self, from: NodeId, message: &Message) -> Result<(), Unaccepted> {
-        // Changes of the members prove themselves. Whoever lacks many of them may know nobody who has them.
+        // Configuration certificates prove themselves. A replica that lacks many may know none of their senders.
         let proves_itself = matches!(message, Message::Members(_) | Message::Successors(_));
-        // One liar may have been a quorum of the members before the trusted checkpoint, so nothing is checked against them. This
-        // cannot be left to the replica, which may know later members by the time it gets the message. Clients judge replies.
-        let is_behind = || self.generations.latest().configuration.index < self.generations.trusted().index;
+        // One Byzantine replica may have been a quorum of the members before the trusted checkpoint, so nothing is
+        // checked against them. This cannot be left to the replica, which may know later members by the time it gets
+        // the message. Clients judge replies.
+        let is_behind =
+            || self.configurations.latest().configuration.index < self.configurations.trusted().index;
         if !proves_itself && !matches!(message, Message::Reply(_)) && is_behind() {
             return Err(Unaccepted::Later);
         }
-        if proves_itself || self.generations.has_member(from) {
+        if proves_itself || self.configurations.has_member(from) {
             return Ok(());
         }
-        if !self.generations.latest().verifier.knows(from) {
-            // Whoever is neither a member nor a client is not let in, so it must be a new member.
+        if !self.configurations.latest().verifier.knows(from) {
+            // The transport admits only members and clients, so the sender must be a new member.
             return Err(Unaccepted::Later);
         }
         match message {
@@ -112,12 +102,12 @@ impl Checker {
         Ok(())
     }
 
-    /// The members whose view this is.
-    fn of_view(&self, view: View) -> Result<Arc<Generation>, Unaccepted> {
+    /// The configuration of a view.
+    fn of_view(&self, view: View) -> Result<Arc<VerifiedConfiguration>, Unaccepted> {
         require(view.0 < NUMBERS_END, "its view is too high")?;
-        match self.generations.of_view(view) {
+        match self.configurations.of_view(view) {
             Some(members) => Ok(members),
-            None if view.generation() > self.generations.latest().after() => Err(Unaccepted::Later),
+            None if view.config_index() > self.configurations.latest().after() => Err(Unaccepted::Later),
             None => Err(Unaccepted::Refused("no members ever had its view")),
         }
     }
@@ -125,7 +115,7 @@ impl Checker {
     fn check_content(&self, from: NodeId, message: &Message) -> Result<(), Unaccepted> {
         match message {
             Message::Request(request) => {
-                let members = self.generations.latest();
+                let members = self.configurations.latest();
                 if !members.verifier.knows(request.body.client) {
                     return Err(Unaccepted::Later); // It may be that of a new member.
                 }
@@ -135,12 +125,8 @@ impl Checker {
                 let members = self.of_view(pre_prepare.body.view)?;
                 self.check_proposal(pre_prepare, batch, &members)?;
             }
-            Message::Prepare(prepare) => {
-                check_prepare(prepare, &*self.of_view(prepare.body.view)?)?;
-            }
-            Message::Commit(commit) => {
-                check_commit(commit, &*self.of_view(commit.body.view)?)?;
-            }
+            Message::Prepare(prepare) => check_prepare(prepare, &*self.of_view(prepare.body.view)?)?,
+            Message::Commit(commit) => check_commit(commit, &*self.of_view(commit.body.view)?)?,
             Message::Reply(reply) => check_reply(reply, &*self.of_view(reply.body.view)?)?,
             Message::Disputed(reply) => {
                 require(reply.body.client == from, "a client may dispute only replies to itself")?;
@@ -148,25 +134,25 @@ impl Checker {
             }
             Message::Checkpoint(checkpoint) => {
                 check_slot(checkpoint.body.sequence)?;
-                let members = self.generations.of_slot(checkpoint.body.sequence);
+                let members = self.configurations.of_slot(checkpoint.body.sequence);
                 let verdict = check_checkpoint(checkpoint, &members);
                 self.unless_later(verdict, &checkpoint.body, &members)?;
             }
             Message::Stable(stable) => {
                 let first = stable.checkpoints.first().ok_or("a proof does not have Q CHECKPOINTs")?.body;
                 check_slot(first.sequence)?;
-                let members = self.generations.of_slot(first.sequence);
+                let members = self.configurations.of_slot(first.sequence);
                 self.unless_later(check_stable(stable, &members), &first, &members)?;
             }
             Message::ViewChange(view_change) => {
                 let members = self.of_view(view_change.body.view)?;
-                view_change.body.check(&members, self.window)?;
+                view_change.body.check(&members, self.options.window)?;
                 check_signature_once(view_change, &members)?;
                 require(view_change.body.verify_proofs(&members), FORGED)?;
             }
             Message::NewView(new_view) => {
                 let members = self.of_view(new_view.body.view)?;
-                new_view.body.check(&members, self.window)?;
+                new_view.body.check(&members, self.options.window)?;
                 check_signature(new_view, &members)?;
                 require(new_view.body.verify_proofs(&members), FORGED)?;
             }
@@ -184,7 +170,7 @@ impl Checker {
             },
             Message::FetchMembers(_) => {}
             Message::Members(successors) | Message::Successors(successors) => {
-                self.generations.check_chain(successors)?;
+                self.configurations.check_chain(successors)?;
             }
         }
         Ok(())
@@ -193,11 +179,11 @@ impl Checker {
     /// A checkpoint that names another configuration may be from later members.
     fn unless_later(
         &self,
-        verdict: Result<(), &'static str>,
+        verdict: Validated,
         checkpoint: &Checkpoint,
-        members: &Generation,
+        members: &VerifiedConfiguration,
     ) -> Result<(), Unaccepted> {
-        let is_latest = members.after() == self.generations.latest().after();
+        let is_latest = members.after() == self.configurations.latest().after();
         match verdict {
             Err(_) if is_latest && checkpoint.configuration != members.digest => Err(Unaccepted::Later),
             verdict => Ok(verdict?),
@@ -205,35 +191,36 @@ impl Checker {
     }
 
     /// Checks that the evidence convicts a replica.
-    fn proves(&self, evidence: &Evidence) -> Result<(), &'static str> {
-        evidence.judge(&self.generations).map(drop)
+    fn proves(&self, evidence: &Evidence) -> Validated {
+        evidence.judge(&self.configurations).map(drop)
     }
 
-    fn check_request(&self, request: &Signed<Request>, members: &Generation) -> Result<(), &'static str> {
+    fn check_request(&self, request: &Signed<Request>, members: &VerifiedConfiguration) -> Validated {
         let Request { client, commands, .. } = &request.body;
         require(members.verifier.knows(*client), "its client is unknown")?;
         require(!commands.is_empty(), "a request has no commands")?;
         require(commands.len() <= MAX_COMMANDS, "a request has too many commands")?;
-        require(request.body.command_bytes() <= self.max_request_bytes, "a request is too large")?;
-        require(
-            commands.is_sorted_by(|(a, _), (b, _)| a < b),
-            "a request's counters are not in ascending order",
-        )?;
+        let max_bytes = self.options.max_request_bytes.max(REQUEST_BYTES);
+        require(request.body.command_bytes() <= max_bytes, "a request is too large")?;
+        let ascending = commands.is_sorted_by(|(a, _), (b, _)| a < b);
+        require(ascending, "a request's counters are not in ascending order")?;
         check_signature_once(request, members)
     }
 
-    fn check_batch(&self, batch: &Batch, members: &Generation) -> Result<(), &'static str> {
+    fn check_batch(&self, batch: &Batch, members: &VerifiedConfiguration) -> Validated {
         let bytes: usize = batch.0.iter().map(|request| request.body.command_bytes()).sum();
-        let fits = batch.commands() <= self.max_batch_commands && bytes <= self.max_batch_bytes;
+        let fits =
+            batch.commands() <= self.options.max_batch_requests && bytes <= self.options.max_batch_bytes;
         require(batch.0.len() <= 1 || fits, "a batch is too large")?;
         batch.0.iter().try_for_each(|request| self.check_request(request, members))
     }
 
-    /// Checks a batch that was requested. If the members have changed since, it may be void, but its sender is not to blame.
+    /// Checks a batch that was requested. If the membership has changed since, it may be void, but its sender is not to
+    /// blame.
     fn check_fetched(&self, sequence: Sequence, batch: &Batch) -> Result<(), Unaccepted> {
-        let members = self.generations.of_slot(sequence);
+        let members = self.configurations.of_slot(sequence);
         self.check_batch(batch, &members).map_err(|why| {
-            let former = || self.generations.of_slot(members.after());
+            let former = || self.configurations.of_slot(members.after());
             let was_valid = members.after() > Sequence::ZERO && self.check_batch(batch, &former()).is_ok();
             if was_valid { Unaccepted::Later } else { why.into() }
         })
@@ -244,8 +231,8 @@ impl Checker {
         &self,
         pre_prepare: &Signed<PrePrepare>,
         batch: &Batch,
-        members: &Generation,
-    ) -> Result<(), &'static str> {
+        members: &VerifiedConfiguration,
+    ) -> Validated {
         check_pre_prepare(&members.quorum, &pre_prepare.body)?;
         check_signature_once(pre_prepare, members)?;
         self.check_batch(batch, members)?;
@@ -254,19 +241,19 @@ impl Checker {
     }
 }
 
-fn check_signature<T: Statement>(signed: &Signed<T>, members: &Generation) -> Result<(), &'static str> {
+fn check_signature<T: Statement>(signed: &Signed<T>, members: &VerifiedConfiguration) -> Validated {
     require(members.verifier.verify(signed), FORGED)
 }
 
-fn check_signature_once<T: Statement>(signed: &Signed<T>, members: &Generation) -> Result<(), &'static str> {
+fn check_signature_once<T: Statement>(signed: &Signed<T>, members: &VerifiedConfiguration) -> Validated {
     require(members.verifier.verify_once(signed), FORGED)
 }
 
-fn check_member(replica: NodeId, members: &Generation) -> Result<(), &'static str> {
+fn check_member(replica: NodeId, members: &VerifiedConfiguration) -> Validated {
     require(members.quorum.contains(replica), "its signer is not a member")
 }
 
-fn check_prepare(prepare: &Signed<Prepare>, members: &Generation) -> Result<(), &'static str> {
+fn check_prepare(prepare: &Signed<Prepare>, members: &VerifiedConfiguration) -> Validated {
     let Prepare { view, sequence, replica, .. } = prepare.body;
     check_member(replica, members)?;
     check_slot(sequence)?;
@@ -274,54 +261,50 @@ fn check_prepare(prepare: &Signed<Prepare>, members: &Generation) -> Result<(), 
     check_signature_once(prepare, members)
 }
 
-fn check_commit(commit: &Signed<Commit>, members: &Generation) -> Result<(), &'static str> {
+fn check_commit(commit: &Signed<Commit>, members: &VerifiedConfiguration) -> Validated {
     check_member(commit.body.replica, members)?;
     check_slot(commit.body.sequence)?;
     check_signature(commit, members)
 }
 
-fn check_checkpoint(checkpoint: &Signed<Checkpoint>, members: &Generation) -> Result<(), &'static str> {
+fn check_checkpoint(checkpoint: &Signed<Checkpoint>, members: &VerifiedConfiguration) -> Validated {
     check_member(checkpoint.body.replica, members)?;
     check_signature_once(checkpoint, members)
 }
 
-fn check_reply(reply: &Signed<Reply>, members: &Generation) -> Result<(), &'static str> {
+fn check_reply(reply: &Signed<Reply>, members: &VerifiedConfiguration) -> Validated {
     let Reply { results, replica, .. } = &reply.body;
     check_member(*replica, members)?;
-    require(
-        reply.body.history == members.checkpoint().digest,
-        "a REPLY is from another history of the members",
-    )?;
+    let same_chain = reply.body.history == members.checkpoint().digest;
+    require(same_chain, "a REPLY is from another configuration chain")?;
     require(!results.is_empty(), "a REPLY has no results")?;
     require(results.len() <= MAX_RESULTS, "a REPLY has too many results")?;
     require(results.is_sorted_by(|(a, _), (b, _)| a < b), "a REPLY's counters are not in ascending order")?;
     check_signature(reply, members)
 }
 
-/// Checks a proof of a stable checkpoint.
-fn check_stable(stable: &Stable, members: &Generation) -> Result<(), &'static str> {
+fn check_stable(stable: &Stable, members: &VerifiedConfiguration) -> Validated {
     stable.check(&members.quorum)?;
     require(stable.verify(&members.verifier), FORGED)
 }
 
-/// Checks a STATUS. It must come from its signer: one that was passed on would be answered to the wrong replica. Learners
-/// send it, too.
-fn check_status(from: NodeId, status: &Signed<Status>, members: &Generation) -> Result<(), &'static str> {
+/// Checks a STATUS. It must come from its signer: one that was passed on would be answered to the wrong replica.
+/// Learners send it, too.
+fn check_status(from: NodeId, status: &Signed<Status>, members: &VerifiedConfiguration) -> Validated {
     let Status { stable, committed, fetching, replica, .. } = status.body;
     require(replica == from, "a STATUS is not from its sender")?;
-    require(
-        [stable, committed, fetching].iter().all(|sequence| sequence.0 < NUMBERS_END),
-        "its sequence number is too high",
-    )?;
+    let in_range = [stable, committed, fetching].iter().all(|sequence| sequence.0 < NUMBERS_END);
+    require(in_range, "its sequence number is too high")?;
     check_signature(status, members)
 }
 
-fn check_state(state: &State) -> Result<(), &'static str> {
+fn check_state(state: &State) -> Validated {
     check_slot(state.sequence)?;
     require(state.data.is_none() || state.number < state.pieces, "there is no such piece")
 }
 
-/// The possible evidence in a message that was refused: the message itself, if it can prove something against its signer.
+/// The possible evidence in a message that was refused: the message itself, if it can prove something against its
+/// signer.
 fn evidence_in(message: &Message) -> Option<Evidence> {
     let statement = match message {
         Message::ViewChange(signed) => SignedStatement::ViewChange(Box::new(signed.clone())),

@@ -5,11 +5,11 @@
 //!
 //! An honest primary proposes all waiting requests as soon as it has room for another slot, or as many as fit into it.
 //! So a backup measures for each slot how long one of its requests was known *while there was room*. The primary is
-//! responsible for this wait, whereas waiting for room is caused by load. So is waiting behind a long queue: only the time
-//! since the last slot that was full counts.
+//! responsible for this wait, whereas waiting for room is caused by load. So is waiting behind a long queue: only the
+//! time since the last slot that was full counts.
 //!
-//! The limit is the highest of these values, of which the first two are measured on the same machines and under the same
-//! load:
+//! The limit is the highest of these values, of which the first two are measured on the same machines and under the
+//! same load:
 //!
 //! - A multiple of the time that the replicas take to agree on a slot once it is proposed. The agreement takes two
 //!   rounds of messages and two disk writes, and a request's way through the primary takes one of each. Both take
@@ -125,7 +125,11 @@ impl Pace {
         ctx: &Context,
     ) -> bool {
         let waited = waited.filter(|_| self.judges_since.is_some());
-        self.on_proposed(sequence, waited, ctx.now);
+        self.under_way.insert(sequence, ctx.now);
+        self.last = self.last.max(sequence);
+        if let Some(waited) = waited {
+            keep(&mut self.waits, waited, WINDOW);
+        }
         let floor = ctx.options.slow_primary();
         let allowed = self.allowed(floor, ctx.quorum.weak());
         !floor.is_zero() && waited.is_some_and(|waited| waited > allowed)
@@ -148,21 +152,11 @@ impl Pace {
         }
     }
 
-    /// Notes that this backup has accepted a slot.
-    fn on_proposed(&mut self, sequence: Sequence, waited: Option<Duration>, now: Time) {
-        self.under_way.insert(sequence, now);
-        self.last = self.last.max(sequence);
-        if let Some(waited) = waited {
-            keep(&mut self.waits, waited, WINDOW);
-        }
-    }
-
     /// Whether a slot that the primary of this view proposed has been decided since then.
     pub(crate) fn decided_since(&self, since: Time) -> bool {
         self.decided.is_some_and(|decided| decided > since)
     }
 
-    /// A slot was decided.
     pub(crate) fn on_decided(&mut self, sequence: Sequence, now: Time) {
         self.decided = Some(now);
         if let Some(proposed) = self.under_way.remove(&sequence) {

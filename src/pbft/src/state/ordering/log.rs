@@ -6,8 +6,8 @@ use consensusctl_core::{Digest, Lsn, NodeId};
 
 use super::fetch::Fetches;
 use super::slot::{Accepted, Slot};
-use crate::message::{Batch, NewView, Prepared, Sequence, Signed, View};
-use crate::state::context::{Context, Out, Position, Vote};
+use crate::message::{Batch, NewView, Prepared, Sequence, View};
+use crate::state::context::{Context, Out, OwnVote, Position};
 
 /// The maximum size in bytes of the batches kept below the second-to-last stable checkpoint, for replicas that are
 /// fetching the state before these batches or are executing them. A replica for which this is not enough fetches a
@@ -57,11 +57,6 @@ impl Ordering {
         &self.slots
     }
 
-    /// The first slot that is kept.
-    pub(crate) fn first(&self) -> Option<Sequence> {
-        self.slots.keys().next().copied()
-    }
-
     /// The last slot that was accepted or executed.
     pub(crate) fn last(&self) -> Sequence {
         let accepted = self.slots.iter().rev().find(|(_, slot)| slot.accepted.is_some());
@@ -103,9 +98,9 @@ impl Ordering {
         self.proposed = self.proposed.max(sequence);
     }
 
-    /// The members have changed after this slot. What the former ones have ordered above it is void. Returns the batches that
-    /// this replica had accepted there.
-    pub(crate) fn begin_generation(&mut self, after: Sequence) -> Vec<Batch> {
+    /// A configuration begins after this slot. What the former members have ordered above it is void. Returns the
+    /// batches that this replica had accepted there.
+    pub(crate) fn reconfigure(&mut self, after: Sequence) -> Vec<Batch> {
         let void = self.slots.split_off(&after.next());
         self.proposed = after;
         void.values().filter_map(Slot::accepted_batch).cloned().collect()
@@ -197,7 +192,7 @@ impl Ordering {
     }
 
     /// Whether a slot needs this batch and does not have it. A decided slot needs only the decided batch, so that a
-    /// liar's proposal cannot take its place. Batches of later views are not needed yet.
+    /// Byzantine replica's proposal cannot take its place. Batches of later views are not needed yet.
     pub(super) fn lacks(&self, sequence: Sequence, digest: &Digest, view: View) -> bool {
         self.slots.get(&sequence).is_some_and(|slot| {
             let early = slot.early.filter(|early| early.body.view == view);
@@ -210,10 +205,10 @@ impl Ordering {
 /// Recovery after a crash.
 impl Ordering {
     /// Starts with the slots that the records on disk describe. Drops those that the saved state covers, and those that
-    /// the window has left behind: while there is no room for a newer snapshot, the log keeps the records of all of them.
-    /// This replica's own votes are durable, so they count again with the first input. The saved state may be ahead of the last stable checkpoint in
-    /// the log, because either of them can reach the disk first. The replica votes in all slots above the low water
-    /// mark, so it must know its earlier votes there.
+    /// the window has left behind: while there is no room for a newer snapshot, the log keeps the records of all of
+    /// them. This replica's own votes are durable, so they count again with the first input. The saved state may be
+    /// ahead of the last stable checkpoint in the log, because either of them can reach the disk first. The replica
+    /// votes in all slots above the low water mark, so it must know its earlier votes there.
     pub(crate) fn recover(
         slots: BTreeMap<Sequence, Slot>,
         executed: Sequence,
@@ -240,15 +235,15 @@ impl Ordering {
         for (sequence, slot) in &mut self.slots {
             if let Some(Accepted { pre_prepare, .. }) = slot.accepted_in(view) {
                 let vote = if pre_prepare.body.replica == ctx.id {
-                    Vote::PrePrepare(*sequence)
+                    OwnVote::PrePrepare(*sequence)
                 } else {
-                    Vote::Prepare(ctx.own_prepare(&pre_prepare.body))
+                    OwnVote::Prepare(ctx.own_prepare(&pre_prepare.body))
                 };
                 ctx.count_once_durable(Lsn::ZERO, vote);
             }
             if let Some(prepared) = &slot.prepared {
                 let commit = ctx.own_commit(prepared.view(), *sequence, prepared.digest());
-                ctx.count_once_durable(Lsn::ZERO, Vote::Commit(commit));
+                ctx.count_once_durable(Lsn::ZERO, OwnVote::Commit(commit));
             }
             slot.keep_null_batch();
         }
@@ -258,8 +253,7 @@ impl Ordering {
     /// or their batch was missing.
     fn resume_new_view(&mut self, new_view: Option<&NewView>, at: &Position) {
         let Some(new_view) = new_view.filter(|_| at.active) else { return };
-        for pre_prepare in &new_view.pre_prepares {
-            let pre_prepare: Signed<_> = *pre_prepare;
+        for &pre_prepare in &new_view.pre_prepares {
             if let Some(slot) = self.slot_mut(pre_prepare.body.sequence, at)
                 && slot.accepted_in(pre_prepare.body.view).is_none()
             {

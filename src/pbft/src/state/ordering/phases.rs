@@ -13,7 +13,7 @@ use consensusctl_core::{Committed, Digest, Index, NodeId, Proposal, RequestId, T
 use super::log::Ordering;
 use super::slot::{Accepted, Slot};
 use crate::message::{Batch, Commit, Message, PrePrepare, Prepare, Prepared, Sequence, Signed};
-use crate::state::context::{Context, Out, Position, Vote};
+use crate::state::context::{Context, Handled, Out, OwnVote, Position};
 use crate::state::record::Record;
 
 const OUTSIDE: &str = "its slot is outside the water marks";
@@ -30,7 +30,7 @@ pub(crate) struct CommitFaults {
 
 /// A slot that was handed to the store.
 #[derive(Debug)]
-pub(crate) struct Execution {
+pub(crate) struct ExecutedSlot {
     pub(crate) sequence: Sequence,
     pub(crate) batch: Batch,
     /// Whether the primary of this view proposed it, and it is not the null request.
@@ -68,7 +68,7 @@ impl Ordering {
         at: &Position,
         ctx: &mut Context,
         out: &mut Out,
-    ) -> Result<Option<Sequence>, &'static str> {
+    ) -> Handled<Option<Sequence>> {
         let body = pre_prepare.body;
         if body.view < at.view || body.replica == ctx.id {
             return Ok(self.keep_wanted_batch((body.sequence, body.digest), batch, at, ctx, out));
@@ -100,8 +100,8 @@ impl Ordering {
             return Ok(self.accept_known(pre_prepare, at, ctx, out));
         }
         // Its view has not started here, or its batch is missing. In the current view the first PRE-PREPARE is kept,
-        // because a second one is a lie. Of later views, the one that arrived first is kept. The others are sent again
-        // when they are needed.
+        // because a second one is an equivocation. Of later views, the one that arrived first is kept. The others are
+        // sent again when they are needed.
         let kept = slot.early.as_ref().map(|early| early.body.view);
         if kept.is_none_or(|kept| kept < at.view || in_view && kept > at.view) {
             slot.early = Some(pre_prepare);
@@ -166,7 +166,7 @@ impl Ordering {
         at: &Position,
         ctx: &mut Context,
         out: &mut Out,
-    ) -> Result<Option<Sequence>, &'static str> {
+    ) -> Handled<Option<Sequence>> {
         let digest = batch.digest();
         if !self.lacks(sequence, &digest, at.view) {
             return Err("it was not requested");
@@ -221,7 +221,7 @@ impl Ordering {
         assert!(at.active && body.view == at.view, "a PRE-PREPARE is accepted in its own view");
         let slot = self.slot_mut(body.sequence, at)?;
         if slot.decided.is_some_and(|decided| decided != body.digest) {
-            // This takes more than f liars. This replica must not become another one.
+            // This takes more than f Byzantine replicas. This replica must not become another one.
             let why = "another batch was decided for the slot";
             out.trace.push(TraceEvent::Ignored { from: body.replica, kind: "PrePrepare", why });
             return None;
@@ -232,11 +232,11 @@ impl Ordering {
         let lsn = ctx.write(Record::PrePrepare { pre_prepare, batch: logged }, out);
         slot.accept(Accepted { pre_prepare, lsn });
         if body.replica == ctx.id {
-            ctx.count_once_durable(lsn, Vote::PrePrepare(body.sequence));
+            ctx.count_once_durable(lsn, OwnVote::PrePrepare(body.sequence));
             ctx.broadcast(&Message::PrePrepare { pre_prepare, batch }, lsn, out);
         } else if ctx.is_voter() {
             let prepare = ctx.own_prepare(&body);
-            ctx.count_once_durable(lsn, Vote::Prepare(prepare));
+            ctx.count_once_durable(lsn, OwnVote::Prepare(prepare));
             ctx.broadcast(&Message::Prepare(prepare), lsn, out);
         }
         (body.sequence > self.executed).then_some(body.sequence)
@@ -250,12 +250,7 @@ impl Ordering {
         slot.map(|slot| slot.keep_prepare(prepare)).is_some()
     }
 
-    /// Keeps a PREPARE from another replica.
-    pub(crate) fn on_prepare(
-        &mut self,
-        prepare: &Signed<Prepare>,
-        at: &Position,
-    ) -> Result<(), &'static str> {
+    pub(crate) fn on_prepare(&mut self, prepare: &Signed<Prepare>, at: &Position) -> Handled {
         self.slot_mut(prepare.body.sequence, at).ok_or(OUTSIDE)?.keep_prepare(prepare);
         Ok(())
     }
@@ -284,7 +279,7 @@ impl Ordering {
         (slot.prepared, slot.prepared_lsn) = (Some(prepared), lsn);
         let commit = ctx.own_commit(view, sequence, digest);
         ctx.broadcast(&Message::Commit(commit), lsn, out);
-        ctx.count_once_durable(lsn, Vote::Commit(commit));
+        ctx.count_once_durable(lsn, OwnVote::Commit(commit));
     }
 
     /// The certificate of this replica's own COMMIT is durable. Returns whether it counts.
@@ -304,9 +299,9 @@ impl Ordering {
         commit: &Signed<Commit>,
         at: &Position,
         ctx: &Context,
-    ) -> Result<CommitFaults, &'static str> {
+    ) -> Handled<CommitFaults> {
         let (body, patience) = (commit.body, ctx.options.request_timer() / 2);
-        if ctx.generations.of_slot(body.sequence).after() != body.view.generation() {
+        if ctx.configurations.of_slot(body.sequence).after() != body.view.config_index() {
             return Err("its view is one of former members, who do not order this slot");
         }
         let slot = self.slot_to_decide(body.sequence, at).ok_or(OUTSIDE)?;
@@ -326,7 +321,7 @@ impl Ordering {
         out: &mut Out,
     ) -> Option<Vec<NodeId>> {
         let slot = self.slots.get_mut(&sequence).filter(|slot| slot.decided.is_none())?;
-        let digest = slot.decision(&ctx.generations.of_slot(sequence).quorum)?;
+        let digest = slot.decision(&ctx.configurations.of_slot(sequence).quorum)?;
         if slot.batch(&digest).is_none() && digest == Batch::default().digest() {
             slot.keep_batch(digest, Batch::default());
         }
@@ -352,13 +347,13 @@ impl Ordering {
         at: &Position,
         ctx: &mut Context,
         out: &mut Out,
-    ) -> Option<Execution> {
+    ) -> Option<ExecutedSlot> {
         if ctx.successor.is_some() {
-            return None; // The present members have ended with the last slot.
+            return None; // The current configuration has ended with the last slot.
         }
         let sequence = self.executed.next();
         let slot = self.slots.get_mut(&sequence)?;
-        let digest: Digest = slot.decided?;
+        let digest = slot.decided?;
         let batch = slot.batch(&digest)?.clone();
         if ctx.disk.is_behind() || ctx.disk.pressure().is_full() && slot.needs_log(&digest) {
             return None;
@@ -370,7 +365,7 @@ impl Ordering {
         self.executed = sequence;
         let is_progress = at.active && !batch.is_null() && slot.accepted_in(at.view).is_some();
         let displaced = slot.accepted_batch().filter(|other| **other != batch).cloned();
-        let configuration = ctx.generations.configuration_after(sequence, &batch);
+        let configuration = ctx.configurations.configuration_after(sequence, &batch);
         let ends = configuration.as_ref().is_some_and(|next| next.index > ctx.configuration.index);
         ctx.successor = configuration.clone().filter(|_| ends);
         // New members start from this state, even if the slot is only executed again after a restart.
@@ -381,7 +376,7 @@ impl Ordering {
             out.checkpoint = Some(Index(sequence.0));
             self.more = true;
         }
-        Some(Execution { sequence, batch, is_progress, displaced })
+        Some(ExecutedSlot { sequence, batch, is_progress, displaced })
     }
 
     /// Starts to hand slots to the store.

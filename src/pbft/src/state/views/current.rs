@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use consensusctl_core::{Lsn, NodeId, Role, Time, TraceEvent};
 
-use super::deserters::Deserters;
+use super::lone_view_changes::LoneViewChanges;
 use super::new_view::Plan;
 use super::view_changes::ViewChanges;
 use crate::message::{Message, NewView, PrePrepare, Sequence, Signed, Status, View, ViewChange};
 use crate::options::Options;
-use crate::state::context::{Context, Handled, Out, Vote};
+use crate::state::context::{Context, Handled, Out, OwnVote};
 use crate::state::record::Record;
 
 /// The view of a replica, and the messages of the view change.
@@ -18,12 +18,12 @@ pub(crate) struct Views {
     view: View,
     /// Whether the view is installed. If not, the replica has left the previous one and waits for the NEW-VIEW.
     active: bool,
-    /// The first view of these members, which needs no NEW-VIEW, and the record with which they took over.
+    /// The first view of this configuration, which needs no NEW-VIEW, and the record of its certificate.
     first: (View, Lsn),
     changes: ViewChanges,
     /// The NEW-VIEW of the last installed view and its record, for replicas that missed it. `None` in the first view.
     new_view: Option<(Signed<NewView>, Lsn)>,
-    deserters: Deserters,
+    lone_view_changes: LoneViewChanges,
 }
 
 impl Views {
@@ -37,11 +37,11 @@ impl Views {
     ) -> Self {
         let active = own.is_none();
         let changes = own.map_or_else(ViewChanges::default, |(own, lsn)| ViewChanges::recover(own, lsn));
-        Self { view, active, first, changes, new_view, deserters: Deserters::default() }
+        Self { view, active, first, changes, new_view, lone_view_changes: LoneViewChanges::default() }
     }
 
-    /// The members have changed. They start in a view of their own.
-    pub(crate) fn begin_generation(
+    /// Enters the first view of a new configuration.
+    pub(crate) fn reconfigure(
         &mut self,
         first: (View, Lsn),
         why: &'static str,
@@ -178,12 +178,19 @@ impl Views {
 impl Views {
     /// Notes from its STATUS whether a replica is waiting for a later view.
     pub(crate) fn note_status(&mut self, status: &Status, ctx: &Context) {
-        self.deserters.note(status, self.view, ctx.now);
+        self.lone_view_changes.note(status, self.view, ctx.now);
     }
 
-    /// Whether this replica should leave its view because another one did so on its own, and has waited for long enough.
-    pub(crate) fn follows_deserter(&mut self, ctx: &Context, may_follow: impl Fn(NodeId) -> bool) -> bool {
-        self.active && !ctx.disk.is_behind() && self.deserters.follow(ctx.now, &ctx.options, may_follow)
+    /// Whether this replica should leave its view because another one did so on its own, and has waited for long
+    /// enough.
+    pub(crate) fn follows_lone_view_change(
+        &mut self,
+        ctx: &Context,
+        may_follow: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        self.active
+            && !ctx.disk.is_behind()
+            && self.lone_view_changes.follow(ctx.now, &ctx.options, may_follow)
     }
 }
 
@@ -199,7 +206,7 @@ impl Views {
         let lsn = ctx.write(Record::ViewChange(view_change.clone()), out);
         self.changes.leave(view_change.clone(), lsn);
         ctx.broadcast(&Message::ViewChange(view_change), lsn, out);
-        ctx.count_once_durable(lsn, Vote::ViewChange(self.view));
+        ctx.count_once_durable(lsn, OwnVote::ViewChange(self.view));
     }
 
     /// This replica's own VIEW-CHANGE is durable. Returns whether it counts.
@@ -208,7 +215,6 @@ impl Views {
         own.map(|own| self.changes.keep(own, view)).is_some()
     }
 
-    /// Keeps a VIEW-CHANGE from another replica.
     pub(crate) fn on_view_change(&mut self, view_change: Signed<ViewChange>) -> Handled {
         let view = view_change.body.view;
         if view < self.view || self.active && view == self.view {
@@ -220,15 +226,16 @@ impl Views {
     }
 
     /// The view to join, if f + 1 others want views above the current one. One of them is honest, so this replica need
-    /// not wait for its own timer. It chooses the lowest of their views, because the higher ones may come from liars.
+    /// not wait for its own timer. It chooses the lowest of their views, because the higher ones may come from
+    /// Byzantine replicas.
     pub(crate) fn view_to_join(&self, ctx: &Context) -> Option<View> {
         let others = self.changes.wanted().filter(|(id, _)| *id != ctx.id);
         let above: Vec<View> = others.map(|(_, view)| view).filter(|view| *view > self.view).collect();
         above.iter().copied().min().filter(|_| above.len() >= ctx.quorum.weak())
     }
 
-    /// Whether the primary itself asks for the next view. Its word is enough, because it could also end its view by doing
-    /// nothing.
+    /// Whether the primary itself asks for the next view. Its VIEW-CHANGE alone is enough, because it could also end
+    /// its view by doing nothing.
     pub(crate) fn has_primary_resigned(&self, ctx: &Context) -> bool {
         let resignation = (ctx.quorum.primary(self.view), self.view.next());
         self.active && self.changes.wanted().any(|wanted| wanted == resignation)
@@ -270,7 +277,7 @@ impl Views {
         new_view: &Signed<NewView>,
         ctx: &mut Context,
         out: &mut Out,
-    ) -> Result<Lsn, &'static str> {
+    ) -> Handled<Lsn> {
         let view = new_view.body.view;
         if view < self.view || view == self.view && self.active {
             return Err("its view is not later than the current one");
@@ -281,7 +288,6 @@ impl Views {
         Ok(ctx.write(Record::NewView(new_view.clone()), out))
     }
 
-    /// Installs a view.
     pub(crate) fn enter(&mut self, new_view: Signed<NewView>, lsn: Lsn, ctx: &Context, out: &mut Out) {
         self.view = new_view.body.view;
         self.active = true;

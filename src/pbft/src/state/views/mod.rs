@@ -8,9 +8,9 @@
 //! carries out what a NEW-VIEW proposes.
 
 mod current;
-mod deserters;
+mod lone_view_changes;
 mod new_view;
 mod view_changes;
 
 pub(crate) use current::Views;
-pub use new_view::{Plan, validate};
+pub(crate) use new_view::Plan;

@@ -14,9 +14,9 @@ fn fits(commands: usize, bytes: usize, options: &Options) -> bool {
 }
 
 impl Pool {
-    /// Returns the next waiting requests as a batch, or the null request if there are none (TOCS §5.1.4). The clients
-    /// take turns, weighted by bytes, so that a client with a thousand requests does not keep the others waiting for
-    /// all of them. The limits apply unless a single request exceeds them.
+    /// Returns the next waiting requests as a batch, or the null request if there are none (TOCS §5.1.4). The queue is
+    /// fair by bytes, so that a client with a thousand requests does not keep the others waiting for all of them. The
+    /// limits apply unless a single request exceeds them.
     pub(crate) fn next_batch(&self, options: &Options) -> Batch {
         let (mut batch, mut commands, mut bytes) = (Batch::default(), 0, 0);
         for name in self.unordered.values() {
@@ -32,8 +32,9 @@ impl Pool {
         batch
     }
 
-    /// Notes that a slot of this view holds these requests. Returns the longest time for which one of them was known here
-    /// while the primary had room for it, since the last slot that was too full for it; `None` if none of them was known.
+    /// Notes that a slot of this view holds these requests. Returns the longest time for which one of them was known
+    /// here while the primary had room for it, since the last slot that was too full for it; `None` if none of them was
+    /// known.
     pub(crate) fn note_ordered(
         &mut self,
         batch: &Batch,
@@ -44,8 +45,8 @@ impl Pool {
         for request in &batch.0 {
             self.ordered.insert(request.signature, sequence);
             let Some(waiting) = self.waiting.get(&request.signature) else { continue };
-            if self.unordered.remove(&waiting.turn).is_some() {
-                self.turns.reached(waiting.turn);
+            if self.unordered.remove(&waiting.tag).is_some() {
+                self.fair_queue.reached(waiting.tag);
                 let since = waiting.room.max(self.room_at_full_slot);
                 neglected = neglected.max(Some(self.room.saturating_sub(since)));
             }
@@ -77,7 +78,7 @@ impl Pool {
                 && let Some(ticket) = waiting.ticket.take()
             {
                 self.timed.remove(&ticket);
-                self.unordered.remove(&waiting.turn);
+                self.unordered.remove(&waiting.tag);
             }
         }
     }
@@ -94,7 +95,7 @@ impl Pool {
             if let Some(waiting) = self.waiting.get(&request.signature)
                 && waiting.ticket.is_some()
             {
-                self.unordered.insert(waiting.turn, request.signature);
+                self.unordered.insert(waiting.tag, request.signature);
             }
         }
     }
@@ -106,7 +107,7 @@ impl Pool {
         for (name, waiting) in &mut self.waiting {
             (waiting.since, waiting.room, waiting.relayed) = (now, self.room, (0, now));
             if waiting.ticket.is_some() {
-                self.unordered.insert(waiting.turn, *name);
+                self.unordered.insert(waiting.tag, *name);
             }
         }
     }

@@ -10,20 +10,20 @@ use std::collections::BTreeMap;
 use consensusctl_core::Digest;
 
 use crate::message::{Batch, NUMBERS_END, NewView, Prepared, Sequence, Signed, Stable, View, ViewChange};
-use crate::proof::{Generation, are_distinct_members, check_pre_prepare, require};
+use crate::proof::{Validated, VerifiedConfiguration, are_distinct_members, check_pre_prepare, require};
 
 /// How a new view starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// The latest stable checkpoint that V proves. Its sequence number is min-s.
-    pub stable: Stable,
+    pub(crate) stable: Stable,
     /// The batches proposed again, from min-s + 1 to max-s without gaps: what prepared there, or the null request.
-    pub pre_prepares: Vec<(Sequence, Digest)>,
+    pub(crate) pre_prepares: Vec<(Sequence, Digest)>,
 }
 
 impl Plan {
     /// Computes the plan from V, which must have been checked.
-    pub fn of(view_changes: &[Signed<ViewChange>]) -> Self {
+    pub(crate) fn of(view_changes: &[Signed<ViewChange>]) -> Self {
         let stables = view_changes.iter().map(|view_change| &view_change.body.stable);
         // If several are equally late, take the first, so that all replicas choose the same one.
         let stable = stables.rev().max_by_key(|stable| stable.sequence()).cloned().unwrap_or_default();
@@ -40,7 +40,7 @@ impl Plan {
     }
 
     /// max-s: the last sequence number that is proposed again, or min-s if there is none.
-    pub fn last(&self) -> Sequence {
+    pub(crate) fn last(&self) -> Sequence {
         self.pre_prepares.last().map_or(self.stable.sequence(), |(sequence, _)| *sequence)
     }
 }
@@ -59,29 +59,26 @@ fn fill(min: Sequence, chosen: &BTreeMap<Sequence, (View, Digest)>) -> Vec<(Sequ
 impl ViewChange {
     /// Checks the structure of the VIEW-CHANGE: a stable checkpoint with its proof, and above it certificates from
     /// earlier views of the same members, within the window and in ascending order.
-    pub fn check(&self, members: &Generation, window: u64) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, members: &VerifiedConfiguration, window: u64) -> Validated {
         let quorum = &members.quorum;
         require(quorum.contains(self.replica), "a VIEW-CHANGE is not from a member")?;
         require(self.view.number() > 0, "there is no view change to the first view")?;
         require(self.view.0 < NUMBERS_END, "its view is too high")?;
-        require(
-            self.prepared.len() as u64 <= window,
-            "a VIEW-CHANGE has more certificates than the window allows",
-        )?;
+        let fits = self.prepared.len() as u64 <= window;
+        require(fits, "a VIEW-CHANGE has more certificates than the window allows")?;
         members.check_stable(&self.stable)?;
         let mut before = self.stable.sequence();
         let end = before.0 + window;
         for prepared in &self.prepared {
+            let ascending = prepared.sequence() > before;
             require(
-                prepared.sequence() > before,
+                ascending,
                 "a VIEW-CHANGE's certificates are not in ascending order above its checkpoint",
             )?;
             require(prepared.sequence().0 <= end, "a VIEW-CHANGE's certificate is above the window")?;
             require(prepared.view() < self.view, "a VIEW-CHANGE's certificate is not from an earlier view")?;
-            require(
-                prepared.view().generation() == self.view.generation(),
-                "a VIEW-CHANGE's certificate is from earlier members",
-            )?;
+            let is_current = prepared.view().config_index() == self.view.config_index();
+            require(is_current, "a VIEW-CHANGE's certificate is from earlier members")?;
             prepared.check(quorum)?;
             before = prepared.sequence();
         }
@@ -89,7 +86,7 @@ impl ViewChange {
     }
 
     /// Whether all signatures in its proofs are valid.
-    pub(crate) fn verify_proofs(&self, members: &Generation) -> bool {
+    pub(crate) fn verify_proofs(&self, members: &VerifiedConfiguration) -> bool {
         members.verify_stable(&self.stable)
             && self.prepared.iter().all(|prepared: &Prepared| prepared.verify(&members.verifier))
     }
@@ -98,7 +95,7 @@ impl ViewChange {
 impl NewView {
     /// Checks the structure of the NEW-VIEW: it must come from the primary of its view, and contain VIEW-CHANGEs for
     /// that view from Q different replicas, and the O that follows from them.
-    pub fn check(&self, members: &Generation, window: u64) -> Result<(), &'static str> {
+    pub(crate) fn check(&self, members: &VerifiedConfiguration, window: u64) -> Validated {
         let quorum = &members.quorum;
         require(self.view.number() > 0, "there is no view change to the first view")?;
         require(self.view.0 < NUMBERS_END, "its view is too high")?;
@@ -115,7 +112,7 @@ impl NewView {
     }
 
     /// Checks that O is exactly what follows from V.
-    pub(crate) fn check_pre_prepares(&self, members: &Generation) -> Result<(), &'static str> {
+    pub(crate) fn check_pre_prepares(&self, members: &VerifiedConfiguration) -> Validated {
         const WRONG: &str = "a NEW-VIEW's O does not follow from its V";
         let plan = Plan::of(&self.view_changes);
         require(plan.pre_prepares.len() == self.pre_prepares.len(), WRONG)?;
@@ -128,19 +125,12 @@ impl NewView {
     }
 
     /// Whether all signatures in it are valid, not counting that of the NEW-VIEW itself.
-    pub(crate) fn verify_proofs(&self, members: &Generation) -> bool {
+    pub(crate) fn verify_proofs(&self, members: &VerifiedConfiguration) -> bool {
         let verifier = &members.verifier;
         self.pre_prepares.iter().all(|pre_prepare| verifier.verify_once(pre_prepare))
             && self.view_changes.iter().all(|view_change| verifier.verify_once(view_change))
             && self.view_changes.iter().all(|view_change| view_change.body.verify_proofs(members))
     }
-}
-
-/// Checks a NEW-VIEW completely, for callers that did not get it from a [`Checker`](crate::Checker).
-pub fn validate(new_view: &Signed<NewView>, members: &Generation, window: u64) -> Result<(), &'static str> {
-    new_view.body.check(members, window)?;
-    let signed = members.verifier.verify(new_view) && new_view.body.verify_proofs(members);
-    require(signed, "a NEW-VIEW has an invalid signature")
 }
 
 #[cfg(test)]
