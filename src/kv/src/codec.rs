@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use consensusctl_core::{Decode, DecodeError, Reader};
 
-use crate::types::request::TxnRequest;
-use crate::types::response::TxnResponse;
+use crate::{TxnRequest, TxnResponse};
 
 /// How deep transactions may nest. Each level uses two of the hundred levels that protobuf decoders accept, and a
 /// gateway or proxy may wrap a transaction in further messages. With this limit, a transaction is accepted either by
@@ -23,17 +22,13 @@ impl Decode for TxnRequest {
 impl Decode for TxnResponse {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         reader.recursive("the depth of a reply", MAX_TXN_DEPTH, |reader| {
-            Ok(Self { revision: i64(reader)?, succeeded: reader.bool()?, responses: reader.list()? })
+            Ok(Self { revision: i64::decode(reader)?, succeeded: reader.bool()?, responses: reader.list()? })
         })
     }
 }
 
 pub(crate) fn invalid(what: &'static str, value: impl Into<u64>) -> DecodeError {
     DecodeError::Invalid { what, value: value.into() }
-}
-
-pub(crate) fn i64(reader: &mut Reader) -> Result<i64, DecodeError> {
-    reader.u64().map(|value| value as i64)
 }
 
 /// Copies `bytes` to its own allocation. A slice would keep the whole message that contains it in memory.

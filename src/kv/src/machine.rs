@@ -8,8 +8,8 @@ use consensusctl_core::{
     Configuration, Decode, Digest, Encode, FaultModel, Index, Proposal, State, StateMachine,
 };
 
-use crate::snapshot::FORMAT;
 use crate::snapshot::restore::Restore;
+use crate::snapshot::{FORMAT, StoreSnapshot};
 use crate::{Command, Payload, Read, Reply, Store};
 
 /// How many slots later a kept state is dropped, if it has not been replaced. A large state takes minutes to download, and
@@ -45,7 +45,7 @@ impl StateMachine for Store {
     }
 
     fn snapshot(state: &mut State<Self>, piece_bytes: usize) -> Arc<dyn Snapshot> {
-        Arc::new(state.machine.freeze(&mut state.clients, piece_bytes))
+        Arc::new(StoreSnapshot::of(&mut state.machine, &mut state.clients, piece_bytes))
     }
 
     fn restore(empty: State<Self>, index: Index, digest: Digest) -> Restore {

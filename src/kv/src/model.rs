@@ -13,19 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_core::NodeId;
 
-use crate::config::StoreConfig;
-use crate::mvcc::lease::{MAX_LEASE_TTL, MIN_LEASE_TTL};
-use crate::types::changes::Change;
-use crate::types::error::KvError;
-use crate::types::request::{
-    Alarm, AlarmKind, AlarmOp, Compare, CompareResult, CompareTarget, DeleteRangeRequest, ExpiryVote,
-    LeaseOp, Op, PutRequest, RangeRequest, SortOrder, SortTarget, TxnOp, TxnRequest,
-};
-use crate::types::response::{
-    AlarmResponse, CompactionResponse, DeleteRangeResponse, KeyValue, LeaseInfo, LeaseResponse, LeaseResult,
-    OpenSessionResponse, PutResponse, RangeResponse, Reply, Response, TxnOpResponse, TxnResponse,
-};
 use crate::types::validate::check;
+use crate::{
+    Alarm, AlarmKind, AlarmOp, AlarmResponse, Change, CompactionResponse, Compare, CompareResult,
+    CompareTarget, DeleteRangeRequest, DeleteRangeResponse, ExpiryVote, KeyValue, KvError, LeaseInfo,
+    LeaseOp, LeaseResponse, LeaseResult, MAX_LEASE_TTL, MIN_LEASE_TTL, Op, OpenSessionResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, Reply, Response, SortOrder, SortTarget, StoreConfig, TxnOp,
+    TxnOpResponse, TxnRequest, TxnResponse,
+};
 
 /// Why an operation of a transaction cannot fail.
 const CHECKED: &str = "a transaction is checked before it is executed";

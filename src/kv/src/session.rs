@@ -11,9 +11,7 @@ use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader};
 use imbl::OrdMap;
 
 use crate::mvcc::hash::{Domain, Hasher};
-use crate::types::error::KvError;
-use crate::types::request::SessionTag;
-use crate::types::response::Reply;
+use crate::{KvError, Reply, SessionTag};
 
 /// How many sessions are usually [kept](crate::StoreConfig::max_sessions).
 pub const MAX_SESSIONS: usize = 10_000;
@@ -157,9 +155,9 @@ impl Sessions {
         buf.put_u32_le(sessions().count() as u32);
         for (id, session) in sessions() {
             buf.put_u64_le(*id);
-            buf.put_u8(session.owner.is_some().into());
-            session.owner.iter().for_each(|owner| owner.encode(buf));
-            session.encode(buf);
+            session.owner.encode(buf);
+            session.last_use.encode(buf);
+            session.replies.encode(buf);
         }
     }
 
@@ -172,8 +170,9 @@ impl Sessions {
         let (mut sessions, mut hasher) = (Vec::new(), Hasher::new(Domain::SessionSection));
         for _ in 0..reader.u32()? {
             let id = reader.u64()?;
-            let owner = if has_owners && reader.bool()? { Some(Digest::decode(reader)?) } else { None };
-            let mut session = Session { owner, ..Session::decode(reader)? };
+            let owner = if has_owners { Owner::decode(reader)? } else { None };
+            let (last_use, replies) = Decode::decode(reader)?;
+            let mut session = Session { owner, last_use, replies, digest: None };
             let digest = session.compute_digest(id);
             session.digest = Some(digest);
             hasher = hasher.digest(&digest);
@@ -222,18 +221,5 @@ impl Session {
     fn compute_digest(&mut self, id: u64) -> Digest {
         let hasher = Hasher::new(Domain::Session).u64(id).u64(self.last_use).digest(&self.replies.digest());
         self.owner.iter().fold(hasher, Hasher::digest).finish()
-    }
-}
-
-impl Encode for Session {
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_u64_le(self.last_use);
-        self.replies.encode(buf);
-    }
-}
-
-impl Decode for Session {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { owner: None, last_use: reader.u64()?, replies: ReplyCache::decode(reader)?, digest: None })
     }
 }

@@ -4,33 +4,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use consensusctl_core::machine::{ClientTable, Context, PIECE_BYTES, Snapshot};
-use consensusctl_core::{Decode, Digest, Encode, Index, NodeId, Proposal, State};
+use consensusctl_core::{Decode, Digest, Encode, Index, NodeId, Proposal};
 
 use crate::apply;
 use crate::apply::txn;
 use crate::auth::Auth;
 use crate::auth::authorize::authorize;
-use crate::auth::request::{AuthOp, AuthResult, AuthStatus, Validity};
 use crate::auth::token::Verifier;
-use crate::config::StoreConfig;
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::votes::{Vote, Votes};
 use crate::mvcc::hash::{Domain, Hasher, digest_of_sections};
 use crate::mvcc::history::Size;
-use crate::mvcc::lease::Leases;
 use crate::mvcc::{Mvcc, Sweep};
 use crate::session::{Admission, Sessions};
 use crate::snapshot::StoreSnapshot;
-use crate::types::changes::{Changes, Compacted};
-use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeyRange};
-use crate::types::payload::{Credential, Maintenance, Payload, Read};
-use crate::types::request::{Alarm, AlarmKind, AlarmOp, Command, Op, RangeRequest};
-use crate::types::response::{
-    AlarmResponse, AuthResponse, Budget, KeyValue, MAX_RESULT_BYTES, MembershipResponse, OpenSessionResponse,
-    PinSnapshotResponse, RangeResponse, Reply, Response,
-};
+use crate::types::response::Budget;
 use crate::types::validate::check;
+use crate::{
+    Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, AuthStatus, Changes, Command,
+    Compacted, Credential, KeyValue, KvError, Leases, MAX_RESULT_BYTES, Maintenance, MembershipResponse, Op,
+    OpenSessionResponse, Payload, PinSnapshotResponse, RangeRequest, RangeResponse, Read, Reply, Response,
+    StoreConfig, Validity,
+};
 
 /// What a value takes in addition to its content, in bytes.
 const VALUE_MEMORY: u64 = 256;
@@ -42,7 +38,7 @@ const SMALL_RESULT_BYTES: usize = 64 << 10;
 ///
 /// A clone shares all its data with the original and takes a few microseconds. After that, a write to either of them
 /// copies only the small part that it changes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Store {
     pub(crate) applied: Index,
     pub(crate) mvcc: Mvcc,
@@ -57,32 +53,15 @@ pub struct Store {
     pub(crate) frozen: Option<Arc<dyn Snapshot>>,
 }
 
-impl Default for Store {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 impl Store {
     /// An empty store at revision 1 with the default rules.
     pub fn new() -> Self {
-        Self::under(StoreConfig::default())
+        Self::default()
     }
 
     /// An empty store at revision 1 of a cluster with these rules.
     pub fn under(rules: StoreConfig) -> Self {
-        Self {
-            applied: Index::ZERO,
-            mvcc: Mvcc::new(),
-            sessions: Sessions::default(),
-            alarms: Alarms::default(),
-            auth: Arc::default(),
-            validity: Validity::default(),
-            votes: Votes::default(),
-            verifier: Verifier::default(),
-            rules,
-            frozen: None,
-        }
+        Self { rules, ..Self::default() }
     }
 
     /// Its settings and members.
@@ -388,7 +367,7 @@ impl Store {
             Op::PinSnapshot => {
                 // Otherwise, each state would keep the one before it.
                 self.frozen = None;
-                let frozen = self.freeze(clients, PIECE_BYTES);
+                let frozen = StoreSnapshot::of(self, clients, PIECE_BYTES);
                 let response = PinSnapshotResponse { revision: self.mvcc.revision, digest: frozen.digest() };
                 self.frozen = Some(Arc::new(frozen));
                 Ok(Response::PinSnapshot(response))
@@ -413,11 +392,6 @@ impl Store {
     /// [tells](Changes::through) where to continue.
     pub fn changes(&self, keys: &KeyRange, from: i64, max_bytes: usize) -> Result<Changes, Compacted> {
         self.mvcc.changes(keys, from, max_bytes)
-    }
-
-    /// Whether there are more than `limit` changes from a revision on.
-    pub(crate) fn changes_exceed(&self, from: i64, limit: usize) -> bool {
-        self.mvcc.writes.exceed(from, limit)
     }
 
     /// Answers an operation from the current state. If it writes, it is answered as if it were executed, but nothing
@@ -466,16 +440,6 @@ impl Store {
             leases: self.mvcc.leases.section_digests(),
         }
     }
-
-    /// The current state, to be written to disk or sent while this store continues. Takes the time of a digest and a clone.
-    pub(crate) fn freeze(&mut self, clients: &mut ClientTable, piece_bytes: usize) -> StoreSnapshot {
-        let digest = self.digest_with(clients);
-        StoreSnapshot::new(
-            State { applied: self.applied, clients: clients.clone(), machine: self.clone() },
-            digest,
-            piece_bytes,
-        )
-    }
 }
 
 /// A number that differs between clusters, from the proposal that opens a session.
@@ -485,8 +449,8 @@ fn session_seed(Proposal { id, time, .. }: &Proposal) -> u64 {
 }
 
 /// The part of the state that is in a snapshot's manifest: counters, and the digests of larger parts, except for the
-/// buckets.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// buckets. The order of the fields is that of the snapshot format.
+#[derive(Clone, Debug, PartialEq, Eq, Encode)]
 pub(crate) struct Summary {
     pub(crate) applied: Index,
     pub(crate) revision: i64,
@@ -494,11 +458,11 @@ pub(crate) struct Summary {
     pub(crate) sweep: Sweep,
     pub(crate) alarms: Alarms,
     pub(crate) auth: Arc<Auth>,
-    pub(crate) validity: Validity,
-    pub(crate) votes: Votes,
     pub(crate) sessions_opened: u64,
     pub(crate) session_uses: u64,
     pub(crate) lease_renewals: u64,
+    pub(crate) validity: Validity,
+    pub(crate) votes: Votes,
     pub(crate) requests: BTreeMap<u32, Digest>,
     pub(crate) sessions: BTreeMap<u64, Digest>,
     pub(crate) leases: BTreeMap<u64, Digest>,

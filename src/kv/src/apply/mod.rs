@@ -2,21 +2,16 @@
 
 pub(crate) mod txn;
 
-use std::cmp::Ordering;
-
 use bytes::Bytes;
 
 use crate::codec::own;
-use crate::config::StoreConfig;
 use crate::mvcc::{Mvcc, Writer};
-use crate::types::error::KvError;
 use crate::types::interval::Interval;
-use crate::types::request::{
-    CompareResult, DeleteRangeRequest, ExpiryVote, LeaseOp, PutRequest, RangeRequest, SortOrder, SortTarget,
-};
-use crate::types::response::{
-    Budget, CompactionResponse, DeleteRangeResponse, KeyValue, LeaseInfo, LeaseResponse, LeaseResult,
-    PutResponse, RangeResponse, Response,
+use crate::types::response::Budget;
+use crate::{
+    CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, ExpiryVote, KeyValue, KvError, LeaseInfo,
+    LeaseOp, LeaseResponse, LeaseResult, PutRequest, PutResponse, RangeRequest, RangeResponse, Response,
+    SortOrder, SortTarget, StoreConfig,
 };
 
 /// Reads while the store is at revision `current`.
@@ -165,9 +160,10 @@ pub(crate) fn expire(
 ) -> Response {
     let mut expired = Vec::new();
     for finding in expiry_votes {
+        let is_agreed = mvcc.leases.found(*finding, place) >= rules.expiry_votes;
         // As in etcd, each lease ends at a revision of its own.
         let mut writer = mvcc.write();
-        if writer.found(*finding, place) >= rules.expiry_votes && writer.revoke(finding.lease) {
+        if is_agreed && writer.revoke(finding.lease) {
             expired.push(finding.lease);
         }
         writer.finish();
@@ -178,14 +174,4 @@ pub(crate) fn expire(
 pub(crate) fn continue_compaction(mvcc: &mut Mvcc, rules: &StoreConfig) -> Response {
     mvcc.continue_compaction(rules.compaction_step);
     Response::Compact(CompactionResponse { revision: mvcc.revision, pending: mvcc.sweep.left > 0 })
-}
-
-/// Whether `ordering`, the result of comparing a property with its target, satisfies the required relation.
-pub(crate) fn holds(result: CompareResult, ordering: Ordering) -> bool {
-    match result {
-        CompareResult::Equal => ordering.is_eq(),
-        CompareResult::NotEqual => ordering.is_ne(),
-        CompareResult::Greater => ordering.is_gt(),
-        CompareResult::Less => ordering.is_lt(),
-    }
 }

@@ -1,14 +1,14 @@
 //! Transactions: all comparisons come first, then all checks, then the writes, so that a refused transaction changes
 //! nothing.
 
-use super::{delete_range, holds, put, range};
+use super::{delete_range, put, range};
 use crate::mvcc::{Mvcc, Writer};
-use crate::types::error::KvError;
 use crate::types::interval::Interval;
-use crate::types::request::{
-    Compare, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, TxnOp, TxnRequest,
-};
 use crate::types::response::{Budget, KeyValue, Response, TxnOpResponse, TxnResponse};
+use crate::{
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, KvError, PutRequest, RangeRequest, TxnOp,
+    TxnRequest,
+};
 
 /// The branch that a transaction takes. It is selected before anything is written.
 struct Branch<'a> {
@@ -78,7 +78,12 @@ fn compares_key(compare: &Compare, kv: &KeyValue) -> bool {
         CompareTarget::Value(value) => kv.value.cmp(value),
         CompareTarget::Lease(lease) => kv.lease.cmp(lease),
     };
-    holds(compare.result, ordering)
+    match compare.result {
+        CompareResult::Equal => ordering.is_eq(),
+        CompareResult::NotEqual => ordering.is_ne(),
+        CompareResult::Greater => ordering.is_gt(),
+        CompareResult::Less => ordering.is_lt(),
+    }
 }
 
 impl Branch<'_> {

@@ -15,11 +15,9 @@ use std::collections::BTreeSet;
 
 use super::Auth;
 use super::request::{Access, Action, AuthOp, ROOT};
-use crate::mvcc::lease::Leases;
-use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeySet};
-use crate::types::request::{
-    AlarmOp, DeleteRangeRequest, LeaseOp, Op, PutRequest, RangeRequest, TxnOp, TxnRequest,
+use crate::{
+    AlarmOp, DeleteRangeRequest, KvError, LeaseOp, Leases, Op, PutRequest, RangeRequest, TxnOp, TxnRequest,
 };
 
 /// Refuses an operation that `user` may not execute. `None` is an anonymous caller.

@@ -5,14 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_core::NodeId;
+use consensusctl_core::{Encode, NodeId};
 
-use crate::config::StoreConfig;
-use crate::types::error::KvError;
-use crate::types::request::{Alarm, AlarmKind, AlarmOp, LeaseOp, Op};
+use crate::{Alarm, AlarmKind, AlarmOp, KvError, LeaseOp, Op, StoreConfig};
 
 /// The alarms that were raised and not yet disarmed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode)]
 pub(crate) struct Alarms(pub(crate) BTreeSet<Alarm>);
 
 impl Alarms {

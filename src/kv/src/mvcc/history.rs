@@ -8,9 +8,8 @@ use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader, put_bytes};
 
 use super::version::{Content, Moment, Version};
 use crate::codec::own;
-use crate::types::changes::Change;
 use crate::types::key::Key;
-use crate::types::response::KeyValue;
+use crate::{Change, KeyValue};
 
 /// How many versions share an allocation once a key has that many.
 const CHUNK: usize = 64;
@@ -177,12 +176,8 @@ impl History {
     /// Drops the oldest `count` versions, but never all of them.
     pub(crate) fn drop_oldest(&mut self, count: usize) {
         let mut rest = Past::default();
-        let older = self.older.take();
-        older
-            .iter()
-            .flat_map(|older| older.iter())
-            .skip(count)
-            .for_each(|version| rest.push(version.clone()));
+        let older = self.older.take().unwrap_or_default();
+        older.iter().skip(count).for_each(|version| rest.push(version.clone()));
         self.older = (rest.len() > 0).then(|| Arc::new(rest));
     }
 

@@ -9,17 +9,15 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
-use consensusctl_core::{DecodeError, Digest, NodeId, Reader};
+use consensusctl_core::{Decode, DecodeError, Digest, Encode, NodeId, Reader};
 use imbl::{OrdMap, Vector};
 
 use super::hash::{Domain, Hasher};
 use super::index::Index;
 use super::leaf::{Entry, Leaf};
-use crate::codec::i64;
-use crate::types::error::KvError;
 use crate::types::interval::Bounds;
 use crate::types::key::Key;
-use crate::types::request::{ExpiryVote, MAX_LEASES};
+use crate::{ExpiryVote, KvError, MAX_LEASES};
 
 /// The shortest time to live, in seconds. A lease with a shorter one gets this one: it must outlast an election. The
 /// same as in etcd with its default settings.
@@ -57,7 +55,7 @@ struct Lease {
 }
 
 /// The part of a lease that is hashed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 struct Terms {
     /// The time to live, in seconds.
     ttl: i64,
@@ -245,10 +243,7 @@ impl Leases {
         let leases = || self.table.iter().filter(|(id, _)| section_of(**id) == number);
         buf.put_u32_le(leases().count() as u32);
         for (id, Lease { terms, .. }) in leases() {
-            buf.put_i64_le(*id);
-            buf.put_i64_le(terms.ttl);
-            buf.put_u64_le(terms.renewal);
-            buf.put_u64_le(terms.found_by);
+            (*id, *terms).encode(buf);
         }
     }
 
@@ -256,8 +251,7 @@ impl Leases {
     pub(crate) fn decode_section(reader: &mut Reader) -> Result<(Section, Digest), DecodeError> {
         let (mut leases, mut hasher) = (Vec::new(), Hasher::new(Domain::LeaseSection));
         for _ in 0..reader.u32()? {
-            let id = i64(reader)?;
-            let terms = Terms { ttl: i64(reader)?, renewal: reader.u64()?, found_by: reader.u64()? };
+            let (id, terms) = (i64::decode(reader)?, Terms::decode(reader)?);
             hasher = terms.hash(id, hasher);
             leases.push((id, terms));
         }

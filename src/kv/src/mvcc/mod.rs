@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bucket::Name;
+use consensusctl_core::{Decode, Encode};
 use history::History;
 use index::Index;
 use leaf::{Deleted, Entry, Leaf};
@@ -22,12 +23,9 @@ use merkle::{BUCKETS, Tree};
 use version::{Content, Moment, Version};
 use writes::Writes;
 
-use crate::types::changes::{Changes, Compacted};
-use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeyRange};
 use crate::types::key::Key;
-use crate::types::request::ExpiryVote;
-use crate::types::response::KeyValue;
+use crate::{Changes, Compacted, KeyValue, KvError};
 
 /// How many writes are examined before a partial result is returned, if few of them are selected.
 const MAX_VISITED: usize = 50_000;
@@ -54,7 +52,7 @@ pub(crate) struct Mvcc {
 /// How far a compaction has come. It takes effect at once, but drops old versions bucket by bucket, a
 /// [step](crate::StoreConfig::compaction_step) at a time, so that it never delays other commands for long. This is part
 /// of the state, because replicas must drop the same versions at the same time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Sweep {
     /// The next bucket to compact.
     pub(crate) next: u32,
@@ -62,8 +60,8 @@ pub(crate) struct Sweep {
     pub(crate) left: u32,
 }
 
-impl Mvcc {
-    pub(crate) fn new() -> Self {
+impl Default for Mvcc {
+    fn default() -> Self {
         Self {
             revision: 1,
             compacted: -1,
@@ -75,7 +73,9 @@ impl Mvcc {
             writes: Writes::default(),
         }
     }
+}
 
+impl Mvcc {
     /// The key as of `revision`.
     pub(crate) fn get(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
         self.tree.get(Name::of(key), key)?.at(revision)
@@ -305,11 +305,6 @@ impl Writer<'_> {
         let deleted = leaves.into_iter().map(record).collect();
         self.mvcc.tree.delete(deleted);
         i64::from(self.changes - before)
-    }
-
-    /// Records a finding of the replica at this position; see [`Leases::found`].
-    pub(crate) fn found(&mut self, finding: ExpiryVote, place: usize) -> usize {
-        self.mvcc.leases.found(finding, place)
     }
 
     /// Ends a lease and deletes its keys. Returns whether there was one.

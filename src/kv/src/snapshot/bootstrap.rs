@@ -5,10 +5,8 @@ use std::collections::BTreeMap;
 use consensusctl_core::Index;
 
 use crate::mvcc::version::{Content, Moment};
-use crate::store::Store;
-use crate::types::error::KvError;
 use crate::types::interval::Interval;
-use crate::types::response::KeyValue;
+use crate::{KeyValue, KvError, Store};
 
 impl Store {
     /// The same data for a new cluster with this id, as its state after the slot `index`. What concerned
@@ -27,12 +25,8 @@ impl Store {
     pub fn begun_anew(&self) -> Self {
         const FIRST_WRITE: i64 = 2;
         let now = self.revision();
-        let kept = self
-            .mvcc
-            .scan(Interval::From(&[]), now)
-            .filter_map(|history| history.at(now))
-            .filter(|kv| kv.lease == 0);
-        let keys = kept.map(|kv| KeyValue {
+        let all = self.mvcc.scan(Interval::From(&[]), now).filter_map(|history| history.at(now));
+        let keys = all.filter(|kv| kv.lease == 0).map(|kv| KeyValue {
             create_revision: FIRST_WRITE,
             mod_revision: FIRST_WRITE,
             version: 1,

@@ -36,21 +36,20 @@ pub(crate) mod restore;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use bytes::{BufMut, Bytes, BytesMut};
-use consensusctl_core::machine::Snapshot;
+use bytes::{Bytes, BytesMut};
+use consensusctl_core::machine::{ClientTable, Snapshot};
 use consensusctl_core::{Decode, DecodeError, Digest, Encode, Index, Reader, State};
 use layout::Layout;
 
 use crate::auth::Auth;
-use crate::auth::request::Validity;
-use crate::codec::{i64, invalid};
+use crate::codec::invalid;
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::votes::Votes;
 use crate::mvcc::Sweep;
 use crate::mvcc::hash::EMPTY;
 use crate::mvcc::merkle::{BUCKETS, digest_from_buckets};
 use crate::store::{Store, Summary};
-use crate::types::request::Alarm;
+use crate::{Alarm, Validity};
 
 /// The version of the piece format.
 pub(crate) const FORMAT: u32 = 8;
@@ -70,22 +69,17 @@ pub(crate) struct StoreSnapshot {
 }
 
 impl StoreSnapshot {
-    /// Wraps a store whose digests are up to date.
-    pub(crate) fn new(store: State<Store>, digest: Digest, piece_bytes: usize) -> Self {
+    /// The current state, to be written to disk or sent while the store continues. Takes the time of a digest and a clone.
+    pub(crate) fn of(store: &mut Store, clients: &mut ClientTable, piece_bytes: usize) -> Self {
+        let digest = store.digest_with(clients);
+        let store = State { applied: store.applied, clients: clients.clone(), machine: store.clone() };
         Self { store, digest, piece_bytes, layout: OnceLock::new() }
     }
 
     fn manifest(&self) -> Manifest {
-        Manifest {
-            summary: self.store.machine.clone().summary(&mut self.store.clients.clone()),
-            buckets: self
-                .store
-                .mvcc
-                .tree
-                .filled_buckets()
-                .map(|(number, bucket)| (number, *bucket.digest()))
-                .collect(),
-        }
+        let summary = self.store.machine.clone().summary(&mut self.store.clients.clone());
+        let buckets = self.store.mvcc.tree.filled_buckets();
+        Manifest { summary, buckets: buckets.map(|(number, bucket)| (number, *bucket.digest())).collect() }
     }
 
     fn layout(&self) -> &Layout {
@@ -136,38 +130,9 @@ impl Manifest {
 
 impl Encode for Manifest {
     fn encode(&self, buf: &mut BytesMut) {
-        let summary = &self.summary;
-        buf.put_u32_le(FORMAT);
-        summary.applied.encode(buf);
-        buf.put_i64_le(summary.revision);
-        buf.put_i64_le(summary.compacted);
-        buf.put_u32_le(summary.sweep.next);
-        buf.put_u32_le(summary.sweep.left);
-        buf.put_u32_le(summary.alarms.0.len() as u32);
-        summary.alarms.0.iter().for_each(|alarm| alarm.encode(buf));
-        summary.auth.encode(buf);
-        buf.put_u64_le(summary.sessions_opened);
-        buf.put_u64_le(summary.session_uses);
-        buf.put_u64_le(summary.lease_renewals);
-        summary.validity.encode(buf);
-        summary.votes.encode(buf);
-        buf.put_u32_le(summary.requests.len() as u32);
-        for (number, digest) in &summary.requests {
-            buf.put_u32_le(*number);
-            digest.encode(buf);
-        }
-        for sections in [&summary.sessions, &summary.leases] {
-            buf.put_u32_le(sections.len() as u32);
-            for (number, digest) in sections {
-                buf.put_u64_le(*number);
-                digest.encode(buf);
-            }
-        }
-        buf.put_u32_le(self.buckets.len() as u32);
-        for (number, digest) in &self.buckets {
-            buf.put_u32_le(*number);
-            digest.encode(buf);
-        }
+        FORMAT.encode(buf);
+        self.summary.encode(buf);
+        self.buckets.encode(buf);
     }
 }
 
@@ -179,8 +144,8 @@ impl Decode for Manifest {
         }
         let summary = Summary {
             applied: Index::decode(reader)?,
-            revision: i64(reader)?,
-            compacted: i64(reader)?,
+            revision: i64::decode(reader)?,
+            compacted: i64::decode(reader)?,
             sweep: sweep(reader)?,
             alarms: alarms(reader)?,
             auth: Arc::new(Auth::decode(reader)?),
@@ -189,12 +154,11 @@ impl Decode for Manifest {
             lease_renewals: reader.u64()?,
             validity: if format == FORMAT { Validity::decode(reader)? } else { Validity::default() },
             votes: if format == FORMAT { Votes::decode(reader)? } else { Votes::default() },
-            requests: numbered(reader, |reader| Ok((reader.u32()?, Digest::decode(reader)?)))?,
-            sessions: numbered(reader, |reader| Ok((reader.u64()?, Digest::decode(reader)?)))?,
-            leases: numbered(reader, |reader| Ok((reader.u64()?, Digest::decode(reader)?)))?,
+            requests: numbered(reader)?,
+            sessions: numbered(reader)?,
+            leases: numbered(reader)?,
         };
-        let buckets: BTreeMap<u32, _> =
-            numbered(reader, |reader| Ok((reader.u32()?, Digest::decode(reader)?)))?;
+        let buckets: BTreeMap<u32, _> = numbered(reader)?;
         match buckets.last_key_value() {
             Some((&number, _)) if number as usize >= BUCKETS => {
                 Err(invalid("the number of a bucket", number))
@@ -205,7 +169,7 @@ impl Decode for Manifest {
 }
 
 fn sweep(reader: &mut Reader) -> Result<Sweep, DecodeError> {
-    let sweep = Sweep { next: reader.u32()?, left: reader.u32()? };
+    let sweep = Sweep::decode(reader)?;
     if sweep.next as usize >= BUCKETS || sweep.left as usize > BUCKETS {
         return Err(invalid("the progress of a compaction", sweep.next.max(sweep.left)));
     }
@@ -225,13 +189,12 @@ fn alarms(reader: &mut Reader) -> Result<Alarms, DecodeError> {
 }
 
 /// Decodes a list of numbered digests. The numbers must ascend, so that each manifest has only one encoding.
-fn numbered<N: Ord + Copy + Into<u64>>(
+fn numbered<N: Decode + Ord + Copy + Into<u64>>(
     reader: &mut Reader,
-    item: impl Fn(&mut Reader) -> Result<(N, Digest), DecodeError>,
 ) -> Result<BTreeMap<N, Digest>, DecodeError> {
     let mut items = BTreeMap::new();
     for _ in 0..reader.u32()? {
-        let (number, digest) = item(reader)?;
+        let (number, digest) = (N::decode(reader)?, Digest::decode(reader)?);
         if digest == EMPTY || items.last_key_value().is_some_and(|(last, _)| *last >= number) {
             return Err(invalid("the number of a section in a manifest", number));
         }

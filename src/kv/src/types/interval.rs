@@ -47,16 +47,7 @@ impl<'a> Interval<'a> {
             Self::Between(..) => None,
         }
     }
-}
 
-/// The first key after an interval.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum End<'a> {
-    Before(Cow<'a, [u8]>),
-    Never,
-}
-
-impl<'a> Interval<'a> {
     fn ends(self) -> (&'a [u8], End<'a>) {
         match self {
             Self::One(key) => (key, End::Before([key, b"\0"].concat().into())),
@@ -64,6 +55,13 @@ impl<'a> Interval<'a> {
             Self::Between(first, end) => (first, End::Before(end.into())),
         }
     }
+}
+
+/// The first key after an interval.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum End<'a> {
+    Before(Cow<'a, [u8]>),
+    Never,
 }
 
 /// A union of intervals, as disjoint ones by their first keys. Each operation takes amortized logarithmic time.
@@ -133,6 +131,16 @@ pub struct KeyRange {
 impl KeyRange {
     /// All keys.
     pub const ALL: Self = Self { key: Bytes::from_static(&[0]), range_end: Bytes::from_static(&[0]) };
+
+    /// The keys that these two fields of a request select.
+    pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
+        Self { key: key.clone(), range_end: range_end.clone() }
+    }
+
+    /// The key, if the range is a single key.
+    pub fn single_key(&self) -> Option<&Bytes> {
+        self.range_end.is_empty().then_some(&self.key)
+    }
 
     /// Whether the range contains a key.
     pub fn contains(&self, key: &[u8]) -> bool {

@@ -69,7 +69,6 @@ pub enum Op {
     /// digest. This is how clients who do not trust a single replica get a whole state.
     #[codec(tag = 12)]
     #[serde(skip)]
-    #[serde(rename = "freeze")]
     PinSnapshot,
 }
 

@@ -45,12 +45,10 @@ pub enum Response {
     /// The answer to [`Op::PinSnapshot`](crate::Op::PinSnapshot).
     #[codec(tag = 10)]
     #[serde(skip)]
-    #[serde(rename = "freeze")]
     PinSnapshot(PinSnapshotResponse),
     /// The answer to [`Payload::MembershipChange`](crate::Payload::MembershipChange).
     #[codec(tag = 9)]
     #[serde(skip)]
-    #[serde(rename = "change")]
     MembershipChange(MembershipResponse),
 }
 
@@ -71,9 +69,7 @@ impl Response {
             Self::MembershipChange(response) => response.revision,
         }
     }
-}
 
-impl Response {
     /// The maximum size of the answer in any encoding, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {

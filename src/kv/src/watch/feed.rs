@@ -32,7 +32,7 @@ impl ChangeFeed {
     }
 
     fn report(&mut self, store: &Store, from: i64) {
-        if store.changes_exceed(from, MAX_REPORTED) {
+        if store.mvcc.writes.exceed(from, MAX_REPORTED) {
             self.updates.push(Update::Jump(store.revision()));
             return;
         }

@@ -161,11 +161,8 @@ impl Watches {
     /// Cancels a watch. An unknown id has no effect, as in etcd.
     pub fn cancel(&mut self, id: i64) {
         if self.remove(id) {
-            self.notices.push_back(WatchResponse {
-                id,
-                revision: self.position,
-                what: WatchResponseKind::Cancelled,
-            });
+            let (revision, what) = (self.position, WatchResponseKind::Cancelled);
+            self.notices.push_back(WatchResponse { id, revision, what });
         }
     }
 
@@ -329,11 +326,8 @@ impl Watches {
             self.behind.push_back(id);
             if changes.is_empty() && self.progress_requested {
                 // Reading can take a long time, and the client should see progress.
-                self.notices.push_back(WatchResponse {
-                    id,
-                    revision: through,
-                    what: WatchResponseKind::Progress,
-                });
+                let (revision, what) = (through, WatchResponseKind::Progress);
+                self.notices.push_back(WatchResponse { id, revision, what });
             }
         }
         self.send(id, through, changes);
