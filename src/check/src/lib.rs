@@ -56,7 +56,7 @@ mod tests;
 
 use consensusctl_kv::Response;
 pub use explain::{Explanation, Rule, Summary, Verdict};
-pub use history::format::{FORMAT_VERSION, FormatError, HistoryWriter};
+pub use history::format::FormatError;
 pub use history::record::{Call, Recorder, Ticket};
 pub use history::{CallOutcome, Consistency, Fact, Header, History, Operation};
 pub use limits::Limits;

@@ -15,9 +15,3 @@ impl Limits<'_> {
         Limits { steps, expired: &|| false }
     }
 }
-
-impl std::fmt::Debug for Limits<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Limits").field("steps", &self.steps).finish_non_exhaustive()
-    }
-}

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use consensusctl_kv::{KeyValue, Op, RangeRequest, RangeResponse, Reply, Response, Store};
 
 use crate::explain::{Explanation, Rule, key_value, name, response, show};
-use crate::search::evidence::{Effect, Footprint};
+use crate::search::evidence::{Effect, Footprint, Observations};
 use crate::search::knowledge::Knowledge;
 use crate::search::run::{Place, PlacedOp, Run};
 
@@ -37,7 +37,8 @@ pub(crate) fn concerned(op: &Op, expected: &Reply, actual: &Response, model: &St
         return Some(vec![key]);
     }
     let footprint = Footprint::of(op);
-    let mut keys: Vec<Bytes> = footprint.spans().map(|span| span.only().cloned()).collect::<Option<_>>()?;
+    let mut keys: Vec<Bytes> =
+        footprint.spans().map(|span| span.single_key().cloned()).collect::<Option<_>>()?;
     keys.sort_unstable();
     keys.dedup();
     Some(keys)
@@ -140,11 +141,8 @@ fn wrong_reply(
 /// The key as shown in the reply.
 fn claimed(run: &Run<'_>, index: usize, key: &Bytes) -> Option<KeyValue> {
     let operation = run.operation(index);
-    let observations = crate::search::evidence::Observations::of(
-        &operation.op,
-        operation.response()?,
-        matches!(run.ops[index].place, Place::Write(_)),
-    );
+    let wrote = matches!(run.ops[index].place, Place::Write(_));
+    let observations = Observations::of(&operation.op, operation.response()?, wrote);
     observations.present.into_iter().map(|seen| seen.kv).find(|kv| kv.key == key)
 }
 
@@ -183,7 +181,7 @@ fn unexplained(run: &Run<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
     let wrote_the_same = |op: &&PlacedOp<'_>| {
         let writes = Footprint::of(&op.operation.op).writes;
         writes.iter().any(|(span, effect)| {
-            span.only() == Some(&kv.key) && matches!(effect, Effect::Put(put) if Some(put) == value)
+            span.single_key() == Some(&kv.key) && matches!(effect, Effect::Put(put) if Some(put) == value)
         })
     };
     // An operation that is known to have been executed, or not to have been, says more than one that may have been.

@@ -1,7 +1,6 @@
 //! Writes and reads histories as JSON lines. `docs/history-format.md` describes the format.
 
 use std::io::{self, BufRead, Read as _, Write};
-use std::sync::{Mutex, PoisonError};
 
 use consensusctl_kv as kv;
 use serde::{Deserialize, Serialize};
@@ -9,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{CallOutcome, Consistency, Fact, Header, History, Operation};
 
 /// The version of the format that this module writes, and the only one it reads.
-pub const FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// The longest line allowed, to avoid reading a file that is not a history into memory.
 const MAX_LINE_BYTES: u64 = 64 << 20;
@@ -53,7 +52,7 @@ struct HeaderLine {
 }
 
 /// Any line after the first: an operation, or a fact (`at` and `fact`).
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -76,71 +75,6 @@ struct Line {
     op: Option<kv::Op>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     outcome: Option<CallOutcome>,
-}
-
-/// Writes a history line by line. Tasks can share it; each line is written as a whole.
-#[derive(Debug)]
-pub struct HistoryWriter<W: Write> {
-    out: Mutex<W>,
-}
-
-impl<W: Write> HistoryWriter<W> {
-    /// Starts a history by writing its first line.
-    pub fn new(mut out: W, header: &Header) -> io::Result<Self> {
-        let line = HeaderLine {
-            history: "consensusctl".to_owned(),
-            version: FORMAT_VERSION,
-            protocol: header.protocol.clone(),
-            source: header.source.clone(),
-            started: header.started.clone(),
-            about: header.about.clone(),
-        };
-        write_line(&mut out, &line)?;
-        Ok(Self { out: Mutex::new(out) })
-    }
-
-    /// Appends an operation. Its `line` is not written, because its position in the file determines it.
-    pub fn operation(&self, operation: &Operation) -> io::Result<()> {
-        self.append(&Line {
-            at: None,
-            fact: None,
-            client: Some(operation.client),
-            session: operation.session,
-            node: operation.node,
-            invoked: Some(operation.invoked),
-            completed: operation.completed,
-            serializable: operation.consistency == Consistency::Serializable,
-            op: Some(operation.op.clone()),
-            outcome: Some(operation.outcome.clone()),
-        })
-    }
-
-    /// Appends a fact.
-    pub fn fact(&self, fact: &Fact) -> io::Result<()> {
-        self.append(&Line {
-            at: Some(fact.at),
-            fact: Some(fact.what.clone()),
-            client: None,
-            session: None,
-            node: None,
-            invoked: None,
-            completed: None,
-            serializable: false,
-            op: None,
-            outcome: None,
-        })
-    }
-
-    fn append(&self, line: &Line) -> io::Result<()> {
-        write_line(&mut *self.out.lock().unwrap_or_else(PoisonError::into_inner), line)
-    }
-
-    /// Flushes the output and returns it.
-    pub fn finish(self) -> io::Result<W> {
-        let mut out = self.out.into_inner().unwrap_or_else(PoisonError::into_inner);
-        out.flush()?;
-        Ok(out)
-    }
 }
 
 fn write_line<W: Write>(out: &mut W, line: &impl Serialize) -> io::Result<()> {
@@ -176,11 +110,30 @@ impl History {
     }
 
     /// Writes the history, facts first.
-    pub fn write<W: Write>(&self, out: W) -> io::Result<W> {
-        let writer = HistoryWriter::new(out, &self.header)?;
-        self.facts.iter().try_for_each(|fact| writer.fact(fact))?;
-        self.operations.iter().try_for_each(|operation| writer.operation(operation))?;
-        writer.finish()
+    pub fn write<W: Write>(&self, mut out: W) -> io::Result<W> {
+        let Header { protocol, source, started, about } = self.header.clone();
+        let (history, version) = ("consensusctl".to_owned(), FORMAT_VERSION);
+        write_line(&mut out, &HeaderLine { history, version, protocol, source, started, about })?;
+        for Fact { at, what } in &self.facts {
+            write_line(&mut out, &Line { at: Some(*at), fact: Some(what.clone()), ..Line::default() })?;
+        }
+        for operation in &self.operations {
+            // Its `line` is not written, because its position in the file determines it.
+            let line = Line {
+                client: Some(operation.client),
+                session: operation.session,
+                node: operation.node,
+                invoked: Some(operation.invoked),
+                completed: operation.completed,
+                serializable: operation.consistency == Consistency::Serializable,
+                op: Some(operation.op.clone()),
+                outcome: Some(operation.outcome.clone()),
+                ..Line::default()
+            };
+            write_line(&mut out, &line)?;
+        }
+        out.flush()?;
+        Ok(out)
     }
 
     fn add(&mut self, number: usize, text: &[u8]) -> Result<(), FormatError> {

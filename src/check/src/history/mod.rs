@@ -87,6 +87,13 @@ pub enum CallOutcome {
     Unknown(String),
 }
 
+impl CallOutcome {
+    /// Whether it leaves open if the operation was executed.
+    pub(crate) fn is_uncertain(&self) -> bool {
+        matches!(self, Self::Unknown(_)) || matches!(self, Self::Error(error) if !error.never_executed())
+    }
+}
+
 /// An event in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fact {

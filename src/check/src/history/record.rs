@@ -76,7 +76,7 @@ impl Recorder {
     pub fn complete(&self, now: u64, ticket: Ticket, node: Option<u64>, outcome: CallOutcome) {
         let mut inner = self.lock();
         if let Some(operation) = inner.open.remove(&ticket.0) {
-            inner.push(Operation { node, completed: Some(now), outcome, ..operation });
+            inner.history.operations.push(Operation { node, completed: Some(now), outcome, ..operation });
         }
     }
 
@@ -88,19 +88,10 @@ impl Recorder {
     /// Ends the recording. Operations that have not returned are recorded as unknown. Line numbers match the file that
     /// [`History::write`] writes.
     pub fn finish(self) -> History {
-        let mut inner = self.inner.into_inner().unwrap_or_else(PoisonError::into_inner);
-        while let Some((_, operation)) = inner.open.pop_first() {
-            inner.push(operation);
-        }
-        let mut history = inner.history;
+        let Inner { mut history, open, .. } = self.inner.into_inner().unwrap_or_else(PoisonError::into_inner);
+        history.operations.extend(open.into_values());
         let first = 2 + history.facts.len();
         history.operations.iter_mut().zip(first..).for_each(|(operation, line)| operation.line = line);
         history
-    }
-}
-
-impl Inner {
-    fn push(&mut self, operation: Operation) {
-        self.history.operations.push(operation);
     }
 }

@@ -95,15 +95,7 @@ fn refusals(run: &Run<'_>, chain: &mut [Compaction]) -> Result<(), Verdict> {
     let maybe: Vec<(u64, i64)> = run
         .ops
         .iter()
-        .filter(|op| {
-            matches!(
-                op.operation.outcome,
-                CallOutcome::Unknown(_)
-                    | CallOutcome::Error(
-                        KvError::SessionReplyLost | KvError::SessionExpired | KvError::SessionSequenceTooOld
-                    )
-            )
-        })
+        .filter(|op| op.operation.outcome.is_uncertain())
         .filter_map(|op| match &op.operation.op {
             Op::Compact(request) => Some((op.invoked, request.revision)),
             _ => None,

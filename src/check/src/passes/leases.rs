@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use consensusctl_kv::{LeaseOp, Op, PutRequest, Reply, Response, Store, TxnOp, TxnRequest};
+use consensusctl_kv::{KeyRange, LeaseOp, Op, PutRequest, Reply, Response, Store, TxnOp, TxnRequest};
 
 use crate::history::{CallOutcome, Consistency, History, Operation};
-use crate::search::evidence::{Effect, Footprint, Span};
+use crate::search::evidence::{Effect, Footprint};
 
 /// The ends of all leases in a history.
 #[derive(Debug, Default)]
@@ -41,7 +41,9 @@ impl LeaseEnds {
         let mut ends = Self::default();
         for operation in &history.operations {
             match &operation.op {
-                Op::Put(put) => ends.attach(operation, put, revision(&operation.outcome)),
+                Op::Put(put) => {
+                    ends.attach(operation, put, operation.response().map_or(0, Response::revision))
+                }
                 Op::Txn(txn) => ends.attach_all(operation, txn, true),
                 _ => {}
             }
@@ -114,7 +116,7 @@ impl LeaseEnds {
     pub(crate) fn footprint(&self, op: &Op) -> Footprint {
         let Op::Lease(LeaseOp::Revoke(lease)) = op else { return Footprint::of(op) };
         let keys = self.leases.get(lease).into_iter().flat_map(|lease| &lease.keys);
-        let spans: Vec<Span> = keys.map(|key| Span::new(key, &Bytes::new())).collect();
+        let spans: Vec<KeyRange> = keys.map(|key| KeyRange::new(key, &Bytes::new())).collect();
         let writes = spans.iter().map(|span| (span.clone(), Effect::Delete)).collect();
         Footprint { writes, compares: spans, ..Footprint::default() }
     }
@@ -138,9 +140,4 @@ pub(crate) fn execute(store: &mut Store, op: &Op) -> Reply {
 fn grant(store: &mut Store, id: i64) {
     // This fails only if there are too many leases. Then the puts fail, too.
     let _ = store.execute(&Op::Lease(LeaseOp::Grant { id, ttl: 1 }));
-}
-
-/// The revision of an answer; 0 if there is none.
-fn revision(outcome: &CallOutcome) -> i64 {
-    if let CallOutcome::Ok(response) = outcome { response.revision() } else { 0 }
 }

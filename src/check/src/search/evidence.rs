@@ -3,34 +3,9 @@
 
 use bytes::Bytes;
 use consensusctl_kv::{
-    KeyValue, Op, RangeRequest, RangeResponse, Response, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
+    KeyRange, KeyValue, Op, RangeRequest, RangeResponse, Response, TxnOp, TxnOpResponse, TxnRequest,
+    TxnResponse,
 };
-
-/// A key or a range of keys, in etcd's notation.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Span {
-    pub(crate) key: Bytes,
-    pub(crate) range_end: Bytes,
-}
-
-impl Span {
-    pub(crate) fn new(key: &Bytes, range_end: &Bytes) -> Self {
-        Self { key: key.clone(), range_end: range_end.clone() }
-    }
-
-    /// The key, if the span is a single key.
-    pub(crate) fn only(&self) -> Option<&Bytes> {
-        self.range_end.is_empty().then_some(&self.key)
-    }
-
-    pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        match &self.range_end[..] {
-            [] => self.key == key,
-            [0] => key >= &self.key[..],
-            end => key >= &self.key[..] && key < end,
-        }
-    }
-}
 
 /// What a write does to its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,11 +22,11 @@ pub(crate) enum Effect {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Footprint {
     /// What it may write, in any branch.
-    pub(crate) writes: Vec<(Span, Effect)>,
+    pub(crate) writes: Vec<(KeyRange, Effect)>,
     /// The keys that decide whether it writes.
-    pub(crate) compares: Vec<Span>,
+    pub(crate) compares: Vec<KeyRange>,
     /// The keys that it reads.
-    pub(crate) reads: Vec<Span>,
+    pub(crate) reads: Vec<KeyRange>,
     /// The lowest revision that it asks for explicitly, if any.
     pub(crate) asks_for: Option<i64>,
 }
@@ -62,7 +37,7 @@ impl Footprint {
         match op {
             Op::Range(request) => footprint.range(request),
             Op::Put(request) => footprint.put(&request.key, &request.value, request.ignore_value),
-            Op::DeleteRange(request) => footprint.delete(Span::new(&request.key, &request.range_end)),
+            Op::DeleteRange(request) => footprint.delete(KeyRange::new(&request.key, &request.range_end)),
             Op::Txn(request) => footprint.txn(request),
             Op::Compact(_)
             | Op::ContinueCompaction
@@ -76,7 +51,7 @@ impl Footprint {
     }
 
     fn range(&mut self, request: &RangeRequest) {
-        self.reads.push(Span::new(&request.key, &request.range_end));
+        self.reads.push(KeyRange::new(&request.key, &request.range_end));
         if request.revision > 0 {
             self.asks_for =
                 Some(self.asks_for.map_or(request.revision, |lowest| lowest.min(request.revision)));
@@ -84,7 +59,7 @@ impl Footprint {
     }
 
     fn put(&mut self, key: &Bytes, value: &Bytes, ignore_value: bool) {
-        let span = Span::new(key, &Bytes::new());
+        let span = KeyRange::new(key, &Bytes::new());
         if ignore_value {
             // This writes the existing value, and fails if there is none.
             self.compares.push(span.clone());
@@ -94,7 +69,7 @@ impl Footprint {
         }
     }
 
-    fn delete(&mut self, span: Span) {
+    fn delete(&mut self, span: KeyRange) {
         // If nothing is deleted, this is not a write.
         self.compares.push(span.clone());
         self.writes.push((span, Effect::Delete));
@@ -102,12 +77,12 @@ impl Footprint {
 
     fn txn(&mut self, request: &TxnRequest) {
         self.compares
-            .extend(request.compare.iter().map(|compare| Span::new(&compare.key, &compare.range_end)));
+            .extend(request.compare.iter().map(|compare| KeyRange::new(&compare.key, &compare.range_end)));
         for op in request.success.iter().chain(&request.failure) {
             match op {
                 TxnOp::Range(request) => self.range(request),
                 TxnOp::Put(request) => self.put(&request.key, &request.value, request.ignore_value),
-                TxnOp::DeleteRange(request) => self.delete(Span::new(&request.key, &request.range_end)),
+                TxnOp::DeleteRange(request) => self.delete(KeyRange::new(&request.key, &request.range_end)),
                 TxnOp::Txn(nested) => self.txn(nested),
             }
         }
@@ -132,7 +107,7 @@ impl Footprint {
     }
 
     /// All keys and ranges that it concerns.
-    pub(crate) fn spans(&self) -> impl Iterator<Item = &Span> {
+    pub(crate) fn spans(&self) -> impl Iterator<Item = &KeyRange> {
         self.writes.iter().map(|(span, _)| span).chain(&self.compares).chain(&self.reads)
     }
 }

@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use consensusctl_kv::KeyRange;
 
-use super::evidence::{Footprint, Observation, Observations, Span};
+use super::evidence::{Footprint, Observation, Observations};
 use super::run::{Place, Run};
 
 /// A key that a reply shows with a revision whose writer is not known.
@@ -174,7 +175,7 @@ impl Knowledge {
         });
         let mut spans = footprint.writes.iter().map(|(span, _)| span);
         // If a range contains an unchanged key, it was not deleted: the key existed, and would have been deleted too.
-        let unchanged = |span: &Span| match span.only() {
+        let unchanged = |span: &KeyRange| match span.single_key() {
             Some(key) => self.is_unchanged(key, gap),
             None => self.unchanged.keys().any(|key| span.contains(key) && self.is_unchanged(key, gap)),
         };

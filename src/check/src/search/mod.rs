@@ -22,8 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consensusctl_core::text::counted;
-use consensusctl_kv::{Op, Response, Store};
-use evidence::Span;
+use consensusctl_kv::{KeyRange, Op, Response, Store};
 use knowledge::Knowledge;
 use run::Run;
 use window::{Window, windows};
@@ -127,14 +126,10 @@ impl Search<'_> {
         let mut revision = 1;
         while revision <= last {
             self.step_within_budget()?;
-            let dead_end = match self.step(revision) {
-                Ok(()) => {
-                    revision += 1;
-                    continue;
-                }
-                Err(dead_end) => dead_end,
+            revision = match self.step(revision) {
+                Ok(()) => revision + 1,
+                Err(dead_end) => self.go_back(revision, dead_end)?,
             };
-            revision = self.go_back(revision, dead_end)?;
         }
         Ok(last)
     }
@@ -286,10 +281,7 @@ impl Search<'_> {
         }
         let before = self.model.clone();
         let choice = Choice { gap, before, candidates, next: 0, chosen: 0, blamed: BTreeSet::new() };
-        match self.fill(choice) {
-            Ok(()) => Ok(()),
-            Err(blamed) => Err(DeadEnd { failure: Box::new(Failure::Gap(gap)), blamed }),
-        }
+        self.fill(choice).map_err(|blamed| DeadEnd { failure: Box::new(Failure::Gap(gap)), blamed })
     }
 
     /// Fills the gap with the next candidate that works; if there is none, returns the earlier gaps that may be the
@@ -411,6 +403,6 @@ impl Search<'_> {
 }
 
 /// The keys, if all spans are single keys.
-fn only_keys(spans: &[Span]) -> Option<Vec<Bytes>> {
-    spans.iter().map(|span| span.only().cloned()).collect()
+fn only_keys(spans: &[KeyRange]) -> Option<Vec<Bytes>> {
+    spans.iter().map(|span| span.single_key().cloned()).collect()
 }

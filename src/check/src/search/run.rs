@@ -187,12 +187,8 @@ fn classify(operation: &Operation) -> PlacedOp<'_> {
 
 /// Whether an operation with an unknown outcome can have created a revision.
 fn may_have_run(operation: &Operation) -> bool {
-    let unknown = match &operation.outcome {
-        CallOutcome::Unknown(_) => true,
-        CallOutcome::Error(error) => !error.never_executed(),
-        CallOutcome::Ok(_) | CallOutcome::Refused(_) => false,
-    };
-    unknown && !matches!(operation.op, Op::Compact(_) | Op::OpenSession) && !operation.op.is_read_only()
+    let may_write = !matches!(operation.op, Op::Compact(_) | Op::OpenSession) && !operation.op.is_read_only();
+    may_write && operation.outcome.is_uncertain()
 }
 
 fn executed_twice(first: &Operation, second: &Operation) -> Explanation {
