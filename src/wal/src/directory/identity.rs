@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
-use consensusctl_core::NodeId;
+use consensusctl_core::{Encode, NodeId};
 use serde::Serialize;
 
 use crate::error::WalError;
 
-/// The owner of a data directory. Every file in it names its owner, and other nodes refuse to read it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+/// The owner of a data directory. Every file in it names its owner, and other nodes refuse to read it. The
+/// order of the fields is that of a snapshot's header.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Serialize)]
 pub struct Identity {
     /// The cluster.
     pub cluster_id: u64,

@@ -107,11 +107,6 @@ impl DataDir {
         self.incarnation
     }
 
-    /// The number of the last run; that of the directory's creation if there was none.
-    pub(crate) fn last_incarnation(&self) -> u64 {
-        self.last_incarnation
-    }
-
     /// The directory's id.
     pub fn data_id(&self) -> DataId {
         self.data_id

@@ -87,7 +87,7 @@ pub struct Run {
 impl Run {
     /// The run that has just opened a directory, whose log ends with `last_lsn`.
     pub fn new(dir: &DataDir, last_lsn: Lsn) -> Self {
-        let found = RollbackMarker { data_id: dir.data_id(), incarnation: dir.last_incarnation(), last_lsn };
+        let found = RollbackMarker { data_id: dir.data_id(), incarnation: dir.last_incarnation, last_lsn };
         Self { incarnation: dir.incarnation(), found }
     }
 

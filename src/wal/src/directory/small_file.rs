@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::disk::{Disk, OpenMode, read_all};
+use crate::disk::{Disk, read_file, write_file};
 use crate::error::{WalError, cannot};
 use crate::log::segment::{UNFINISHED, crc32c};
 
@@ -36,9 +36,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 fn replace_through(disk: &dyn Disk, unfinished: &Path, path: &Path, content: &[u8]) -> Result<(), WalError> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let file = disk.open(unfinished, OpenMode::Create).map_err(cannot("create", unfinished))?;
-    file.write_at(0, content).map_err(cannot("write", unfinished))?;
-    file.sync_data().map_err(cannot("sync", unfinished))?;
+    write_file(disk, unfinished, content)?;
     disk.rename(unfinished, path).map_err(cannot("rename", unfinished))?;
     disk.sync_dir(dir).map_err(cannot("sync", dir))
 }
@@ -66,13 +64,11 @@ impl<'a> ChecksummedFile<'a> {
         if !disk.exists(path).map_err(cannot("access", path))? {
             return Ok(None);
         }
-        let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
-        let content = read_all(&*file).map_err(cannot("read", path))?;
         let damaged = || WalError::Damaged {
             path: path.to_owned(),
             why: "its content does not match its checksum".to_owned(),
         };
-        let mut body = String::from_utf8(content).map_err(|_| damaged())?;
+        let mut body = String::from_utf8(read_file(disk, path)?).map_err(|_| damaged())?;
         let end = body.rfind("crc32c = ").ok_or_else(damaged)?;
         let expected = format!("crc32c = {:08x}\n", crc32c(&[&body.as_bytes()[..end]]));
         if body[end..] != expected {

@@ -31,6 +31,8 @@ pub use faulty::{DiskCounters, FaultyDisk};
 pub use real::RealDisk;
 pub use switch::{DiskFault, DiskFaults};
 
+use crate::error::{WalError, cannot};
+
 /// How to open a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
@@ -105,10 +107,18 @@ pub trait DiskFile: Debug + Send + Sync {
 /// An exclusive lock, held until it is dropped.
 pub trait DiskLock: Debug + Send + Sync {}
 
-/// Reads a whole open file.
-pub(crate) fn read_all(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
-    let mut buf = vec![0; file.len()? as usize];
-    let read = file.read_at(0, &mut buf)?;
+/// Reads a whole file.
+pub(crate) fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, WalError> {
+    let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
+    let mut buf = vec![0; file.len().map_err(cannot("read", path))? as usize];
+    let read = file.read_at(0, &mut buf).map_err(cannot("read", path))?;
     buf.truncate(read);
     Ok(buf)
+}
+
+/// Creates or truncates a file, and makes `content` durable in it. Its name is not durable yet.
+pub(crate) fn write_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> Result<(), WalError> {
+    let file = disk.open(path, OpenMode::Create).map_err(cannot("create", path))?;
+    file.write_at(0, content).map_err(cannot("write", path))?;
+    file.sync_data().map_err(cannot("sync", path))
 }

@@ -6,7 +6,7 @@ pub(crate) mod scan;
 pub(crate) mod segment;
 
 use std::collections::VecDeque;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -89,50 +89,7 @@ pub struct Wal {
     counters: Counters,
 }
 
-/// Where a log continues.
-pub(crate) struct Continuation {
-    /// The segments before the active one, oldest first.
-    pub(crate) full: VecDeque<FullSegment>,
-    pub(crate) active: Segment,
-    /// Empty segments after it, in order.
-    pub(crate) spares: VecDeque<Segment>,
-    pub(crate) next_batch: u64,
-    pub(crate) next_lsn: Lsn,
-}
-
 impl Wal {
-    /// A log that was recovered or created.
-    pub(crate) fn new(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        identity: Identity,
-        options: WalOptions,
-        from: Continuation,
-    ) -> Self {
-        let Continuation { full, active, spares, next_batch, next_lsn } = from;
-        Self {
-            disk,
-            dir: dir.to_owned(),
-            identity,
-            options,
-            full,
-            retired: VecDeque::new(),
-            durable_segment: active.id,
-            active,
-            spares,
-            preparing: false,
-            shortage: None,
-            next_batch,
-            next_lsn,
-            durable: next_lsn.prev(),
-            unsynced: 0,
-            probing: false,
-            buffer: Vec::new(),
-            failed: None,
-            counters: Counters::default(),
-        }
-    }
-
     /// Writes records as one batch, without syncing it. Records that do not fit into one segment are split into several
     /// batches, with a sync between them.
     ///

@@ -9,11 +9,11 @@ use consensusctl_core::Lsn;
 use serde::Serialize;
 
 use super::prepare::{Preparation, Segment};
-use super::scan::{End, SegmentScan, find_end, read_segment, segment_ids};
-use super::segment::{Batch, UNFINISHED, records_of, segment_path};
-use super::{Continuation, FullSegment, Wal};
+use super::scan::{End, SegmentScan, find_end, segment_ids};
+use super::segment::{UNFINISHED, records_of, segment_path};
+use super::{Counters, FullSegment, Wal};
 use crate::directory::identity::Identity;
-use crate::disk::Disk;
+use crate::disk::{Disk, read_file};
 use crate::error::{WalError, cannot};
 use crate::options::WalOptions;
 
@@ -77,20 +77,34 @@ impl Wal {
         let torn = torn_tail(&found.scans, &end);
         let mut segments = found.repair(&*disk, &end)?;
         disk.sync_dir(dir).map_err(cannot("sync", dir))?;
-        let from = Continuation {
+        let active = segments.pop_front().expect("the segment where the log ends was opened");
+        let wal = Self {
+            disk,
+            dir: dir.to_owned(),
+            identity,
+            options,
             full: full_segments(&found.scans[..end.segment]),
-            active: segments.pop_front().expect("the segment where the log ends was opened"),
+            retired: VecDeque::new(),
+            durable_segment: active.id,
+            active,
             spares: segments,
+            preparing: false,
+            shortage: None,
             next_batch: end.next_batch,
             next_lsn: end.next_lsn,
+            durable: end.next_lsn.prev(),
+            unsynced: 0,
+            probing: false,
+            buffer: Vec::new(),
+            failed: None,
+            counters: Counters::default(),
         };
-        let opened = Opened { next_lsn: end.next_lsn, torn, records: found.records };
-        Ok((Self::new(disk, dir, identity, options, from), opened))
+        Ok((wal, Opened { next_lsn: end.next_lsn, torn, records: found.records }))
     }
 }
 
-/// Removes the files that an interrupted preparation left.
-fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+/// Removes the temporary files that a crash left in a directory.
+pub(crate) fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     for name in disk.list(dir).map_err(cannot("list", dir))? {
         if name.ends_with(UNFINISHED) {
             let path = dir.join(name);
@@ -114,7 +128,7 @@ impl LogContents {
         let mut found = Self { scans: Vec::new(), records: Vec::new(), last_batch: Vec::new() };
         for id in segment_ids(disk, dir)? {
             let path = segment_path(dir, id);
-            let buf = read_segment(disk, &path)?;
+            let buf = read_file(disk, &path)?;
             let scan = SegmentScan::of(&path, &buf)?;
             identity.check(&path, &scan.header.identity)?;
             for batch in &scan.batches {
@@ -134,16 +148,13 @@ impl LogContents {
         let mut segments = VecDeque::new();
         for scan in &self.scans[end.segment..] {
             let segment = Segment::open(disk, &scan.path, &scan.header, scan.end)?;
-            let zeros = vec![0; (scan.dirty_end - scan.end) as usize];
-            let mut rewritten = Vec::new();
-            if let Some(Batch { offset, .. }) = scan.batches.last() {
-                rewritten.push((*offset, &self.last_batch));
+            let write =
+                |at, bytes: &[u8]| segment.file.write_at(at, bytes).map_err(cannot("write", &scan.path));
+            if let Some(last) = scan.batches.last() {
+                write(last.offset, &self.last_batch)?;
             }
-            if !zeros.is_empty() {
-                rewritten.push((scan.end, &zeros));
-            }
-            for (offset, bytes) in rewritten {
-                segment.file.write_at(offset, bytes).map_err(cannot("write", &segment.path))?;
+            if !scan.is_blank() {
+                write(scan.end, &vec![0; (scan.dirty_end - scan.end) as usize])?;
             }
             segment.file.sync_data().map_err(cannot("sync", &segment.path))?;
             segments.push_back(segment);
@@ -178,7 +189,7 @@ fn full_segments(scans: &[SegmentScan]) -> VecDeque<FullSegment> {
 pub(crate) fn is_unused(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
     for id in segment_ids(disk, dir)? {
         let path = segment_path(dir, id);
-        let scan = SegmentScan::of(&path, &read_segment(disk, &path)?)?;
+        let scan = SegmentScan::of(&path, &read_file(disk, &path)?)?;
         if id != 1 || !scan.batches.is_empty() {
             return Ok(false);
         }

@@ -8,7 +8,7 @@ use consensusctl_core::Lsn;
 use super::segment::{
     Batch, HEADER_BYTES, Parsed, Salt, SegmentHeader, parse_batch, segment_id, segment_path,
 };
-use crate::disk::{Disk, OpenMode, read_all};
+use crate::disk::Disk;
 use crate::error::{WalError, cannot};
 
 /// Bytes of a segment that are not a batch although a batch follows them.
@@ -86,12 +86,6 @@ fn find_batch(buf: &[u8], range: Range<u64>, salt: Salt, lost: u64) -> Option<u6
     let later =
         |at: &u64| matches!(parse_batch(buf, *at, salt), Parsed::Valid(batch) if batch.sequence > lost);
     range.step_by(8).find(later)
-}
-
-/// Reads a whole segment.
-pub(crate) fn read_segment(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, WalError> {
-    let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
-    read_all(&*file).map_err(cannot("read", path))
 }
 
 /// The ids of a log's segments, in ascending order.

@@ -22,6 +22,7 @@ pub use writer::SnapshotWriter;
 use crate::directory::identity::Identity;
 use crate::disk::Disk;
 use crate::error::{WalError, cannot};
+use crate::log::recovery::remove_unfinished;
 use crate::log::segment::UNFINISHED;
 
 const MAGIC: &[u8; 8] = b"CCTLSNAP";
@@ -53,12 +54,7 @@ impl Snapshots {
             Some(&index) => Some(SnapshotReader::open(&*disk, &snapshot_path(dir, index), &identity)?),
             None => None,
         };
-        for name in disk.list(dir).map_err(cannot("list", dir))? {
-            if name.ends_with(UNFINISHED) {
-                let path = dir.join(name);
-                disk.remove(&path).map_err(cannot("remove", &path))?;
-            }
-        }
+        remove_unfinished(&*disk, dir)?;
         let newest = newest.map(|reader| reader.meta().clone());
         // A crash between a rename and the sync of its directory may have left the new name visible but not durable.
         disk.sync_dir(dir).map_err(cannot("sync", dir))?;

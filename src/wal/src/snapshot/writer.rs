@@ -7,7 +7,6 @@ use bytes::{BufMut, BytesMut};
 use consensusctl_core::{Encode, SnapshotMeta};
 
 use super::{END_MAGIC, FIXED_BYTES, FOOTER_BYTES, MAGIC, Snapshots};
-use crate::directory::identity::Identity;
 use crate::disk::{DiskFile, OpenMode};
 use crate::error::{WalError, cannot};
 use crate::log::segment::{FORMAT, crc32c};
@@ -36,7 +35,9 @@ pub struct SnapshotWriter {
 impl SnapshotWriter {
     pub(super) fn begin(snapshots: Snapshots, path: PathBuf, meta: SnapshotMeta) -> Result<Self, WalError> {
         let file = snapshots.0.disk.open(&path, OpenMode::Create).map_err(cannot("create", &path))?;
-        let body = encode_body(&snapshots.0.identity, &meta);
+        let mut body = BytesMut::new();
+        snapshots.0.identity.encode(&mut body);
+        meta.encode(&mut body);
         let body_crc = crc32c(&[&body]);
         let mut header = BytesMut::with_capacity(FIXED_BYTES as usize + body.len());
         header.put_slice(MAGIC);
@@ -49,11 +50,6 @@ impl SnapshotWriter {
             Self { snapshots, file, path, meta, body_crc, table, end, synced: 0, finished: false };
         writer.append(&header)?;
         Ok(writer)
-    }
-
-    /// The snapshot's metadata.
-    pub fn meta(&self) -> &SnapshotMeta {
-        &self.meta
     }
 
     /// The number of the next piece.
@@ -133,14 +129,4 @@ impl Drop for SnapshotWriter {
             let _ = self.snapshots.0.disk.remove(&self.path);
         }
     }
-}
-
-fn encode_body(identity: &Identity, meta: &SnapshotMeta) -> BytesMut {
-    let mut body = BytesMut::new();
-    body.put_u64_le(identity.cluster_id);
-    identity.node.encode(&mut body);
-    body.put_u32_le(identity.protocol.len() as u32);
-    body.put_slice(identity.protocol.as_bytes());
-    meta.encode(&mut body);
-    body
 }

@@ -284,7 +284,7 @@ fn a_log_that_is_set_aside_stays_on_disk() {
     let dir = open_dir(&disk, true).unwrap();
     append(&mut dir.open_wal().unwrap().0, 10);
     let kept = Path::new(HOME).join(format!("wal/0000000000000001.wal.{}.old", dir.data_id()));
-    let content = |path: &Path| crate::disk::read_all(&*disk.open(path, OpenMode::Read).unwrap()).unwrap();
+    let content = |path: &Path| crate::disk::read_file(&disk, path).unwrap();
     let before = content(&Path::new(HOME).join("wal/0000000000000001.wal"));
     // The second time stands for a repetition after a crash.
     for _ in 0..2 {

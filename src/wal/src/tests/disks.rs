@@ -11,8 +11,7 @@ fn file(disk: &dyn Disk, path: &str) -> Arc<dyn DiskFile> {
 }
 
 fn content(disk: &FaultyDisk, path: &str) -> Vec<u8> {
-    let file = disk.open(Path::new(path), OpenMode::Read).unwrap();
-    disk::read_all(&*file).unwrap()
+    disk::read_file(disk, Path::new(path)).unwrap()
 }
 
 #[test]

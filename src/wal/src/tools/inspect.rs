@@ -7,10 +7,10 @@ use consensusctl_core::Lsn;
 use serde::Serialize;
 
 use crate::directory::LOG;
-use crate::disk::Disk;
+use crate::disk::{Disk, read_file};
 use crate::error::{WalError, cannot};
 use crate::log::recovery::torn_tail;
-use crate::log::scan::{SegmentScan, find_end, read_segment, segment_ids};
+use crate::log::scan::{SegmentScan, find_end, segment_ids};
 use crate::log::segment::{Batch, records_of, segment_path};
 
 /// Formats a record's bytes for people.
@@ -23,13 +23,6 @@ pub struct Inspection<'a> {
     pub from: Lsn,
     /// How to format records; if `None`, records are not shown.
     pub render: Option<Render<'a>>,
-}
-
-impl std::fmt::Debug for Inspection<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let renders = self.render.is_some();
-        f.debug_struct("Inspection").field("from", &self.from).field("renders", &renders).finish()
-    }
 }
 
 /// An entry of a log, in the order in which it is stored.
@@ -125,7 +118,7 @@ pub fn inspect(
     let bad = find_bad(disk, &dir)?;
     for id in segment_ids(disk, &dir)? {
         let path = segment_path(&dir, id);
-        let buf = read_segment(disk, &path)?;
+        let buf = read_file(disk, &path)?;
         let scan = SegmentScan::of(&path, &buf);
         visit(Entry::Segment(report_segment(&path, id, buf.len() as u64, scan.as_ref())));
         let batches = scan.map(|scan| scan.batches).unwrap_or_default();
@@ -184,7 +177,7 @@ fn find_bad(disk: &dyn Disk, dir: &Path) -> Result<Vec<BatchReport>, WalError> {
     for id in segment_ids(disk, dir)? {
         let path = segment_path(dir, id);
         // A segment whose header is damaged is reported as a whole.
-        scans.extend(SegmentScan::of(&path, &read_segment(disk, &path)?).ok());
+        scans.extend(SegmentScan::of(&path, &read_file(disk, &path)?).ok());
     }
     let mut bad = Vec::new();
     for scan in &scans {

@@ -13,9 +13,9 @@ use super::clean::in_use;
 use crate::directory::identity::Identity;
 use crate::directory::rollback_marker::RollbackMarker;
 use crate::directory::{LOG, SNAPSHOTS, lock, read_boots, read_identity, write_boots};
-use crate::disk::{Disk, OpenMode};
+use crate::disk::{Disk, OpenMode, read_file, write_file};
 use crate::error::{WalError, cannot};
-use crate::log::scan::{End, SegmentScan, follow, read_segment, segment_ids};
+use crate::log::scan::{End, SegmentScan, follow, segment_ids};
 use crate::log::segment::{records_of, segment_path};
 use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 
@@ -87,7 +87,7 @@ fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, O
     let ids = segment_ids(disk, dir)?;
     for id in &ids {
         let path = segment_path(dir, *id);
-        let buf = read_segment(disk, &path)?;
+        let buf = read_file(disk, &path)?;
         match SegmentScan::of(&path, &buf) {
             Ok(scan) => {
                 owner.check(&path, &scan.header.identity)?;
@@ -119,7 +119,7 @@ pub fn cut_off(disk: &dyn Disk, dir: &Path, cut: &Cut, data_id: DataId, kept: &P
     let _lock = lock(disk, dir)?;
     disk.create_dir(kept).map_err(cannot("create", kept))?;
     for path in cut.rest.iter().chain([&cut.segment]) {
-        copy(disk, path, &kept.join(path.file_name().unwrap_or_default()))?;
+        write_file(disk, &kept.join(path.file_name().unwrap_or_default()), &read_file(disk, path)?)?;
     }
     for dir in [Some(kept), kept.parent()].into_iter().flatten() {
         disk.sync_dir(dir).map_err(cannot("sync", dir))?;
@@ -138,11 +138,4 @@ pub fn cut_off(disk: &dyn Disk, dir: &Path, cut: &Cut, data_id: DataId, kept: &P
     let zeros = vec![0; bytes.saturating_sub(cut.offset) as usize];
     file.write_at(cut.offset, &zeros).map_err(cannot("write", &cut.segment))?;
     file.sync_data().map_err(cannot("sync", &cut.segment))
-}
-
-fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), WalError> {
-    let content = read_segment(disk, from)?;
-    let file = disk.open(to, OpenMode::Create).map_err(cannot("create", to))?;
-    file.write_at(0, &content).map_err(cannot("write", to))?;
-    file.sync_data().map_err(cannot("sync", to))
 }

@@ -8,15 +8,15 @@ use super::inspect::log_dir;
 use crate::directory::identity::Identity;
 use crate::directory::small_file::ChecksummedFile;
 use crate::directory::{BOOTS, IDENTITY, SNAPSHOTS, read_identity};
-use crate::disk::Disk;
+use crate::disk::{Disk, read_file};
 use crate::error::{WalError, cannot};
 use crate::log::recovery::{TornTail, torn_tail};
-use crate::log::scan::{SegmentScan, find_end, read_segment, segment_ids};
+use crate::log::scan::{SegmentScan, find_end, segment_ids};
 use crate::log::segment::segment_path;
 use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 
 /// The contents of a data directory, and any problems found. The directory is sound if `problems` is empty.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
     /// The data directory.
     pub dir: PathBuf,
@@ -64,19 +64,7 @@ pub struct SnapshotReport {
 /// progress may look torn.
 pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Report, WalError> {
     disk.list(dir).map_err(cannot("list", dir))?;
-    let mut report = Report {
-        dir: dir.to_owned(),
-        identity: None,
-        boots: None,
-        segments: 0,
-        batches: 0,
-        records: 0,
-        first_lsn: None,
-        next_lsn: None,
-        torn: None,
-        snapshots: Vec::new(),
-        problems: Vec::new(),
-    };
+    let mut report = Report { dir: dir.to_owned(), ..Report::default() };
     for check in [check_identity, check_log, check_snapshots] {
         if let Err(error) = check(disk, dir, &mut report) {
             report.problems.push(error.to_string());
@@ -105,7 +93,7 @@ fn check_log(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), Wal
     for id in segment_ids(disk, &dir)? {
         let path = segment_path(&dir, id);
         report.segments += 1;
-        let scan = SegmentScan::of(&path, &read_segment(disk, &path)?)?;
+        let scan = SegmentScan::of(&path, &read_file(disk, &path)?)?;
         if let Some(identity) = &report.identity {
             identity.check(&path, &scan.header.identity)?;
         }
