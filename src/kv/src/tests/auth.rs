@@ -1,13 +1,14 @@
 //! Users, roles and permissions.
 
-use consensusctl_core::machine::*;
+use consensusctl_core::StateMachine as _;
+use consensusctl_core::machine::Restore as _;
 use consensusctl_core::{
     Committed, Decode, Encode, Epoch, FaultModel, Index, NodeId, Proposal, RequestId, Scheme, SecretKey,
     WallTime,
 };
 use consensusctl_engine::ApplyResult;
 
-use super::Store;
+use super::{Store, commit};
 use crate::*;
 
 /// When the tokens are made, in seconds since 1970.
@@ -38,7 +39,7 @@ fn propose(store: &mut Store, origin: u64, payload: &Payload) -> Reply {
     let index = store.applied().next();
     let id = RequestId { origin: NodeId(origin), incarnation: 1, counter: index.0 };
     let proposal = Proposal { id, time: WallTime::default(), command: payload.to_bytes() };
-    match super::apply(store, &Committed::new(index, Epoch(1), vec![proposal])).remove(0).1 {
+    match commit(store, &Committed::new(index, Epoch(1), vec![proposal])).remove(0).1 {
         ApplyResult::Now { reply, .. } => reply,
         before @ ApplyResult::Before(_) => panic!("{before:?}"),
     }
@@ -406,7 +407,7 @@ fn under_bft_the_commands_of_a_slot_share_the_limit_for_results() {
             }
         };
         let reads = (1..).zip(["large", "large", "large", "small"]).map(read).collect();
-        let answers = super::apply(&mut store, &Committed::new(Index(index), Epoch(1), reads));
+        let answers = commit(&mut store, &Committed::new(Index(index), Epoch(1), reads));
         let errors = answers.into_iter().map(|(_, answered)| match answered {
             ApplyResult::Now { reply, .. } => reply.err(),
             ApplyResult::Before(_) => panic!("not executed"),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use consensusctl_core::StateMachine as _;
-use consensusctl_core::machine::*;
+use consensusctl_core::machine::{Restore as _, Snapshot};
 use proptest::prelude::*;
 
 use super::{Store, delete, get, put};

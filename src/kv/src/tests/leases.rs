@@ -1,7 +1,7 @@
 //! Leases: the rules that the model cannot show, because it knows no origins and no limits.
 
 use consensusctl_core::NodeId;
-use consensusctl_core::machine::*;
+use consensusctl_core::machine::MAX_PIECE_BYTES;
 
 use super::{Store, bytes, get, put};
 use crate::*;

@@ -30,7 +30,7 @@ fn store_under(rules: StoreConfig, fault_model: FaultModel) -> Store {
 }
 
 /// Applies a slot as the engine does.
-fn apply(store: &mut Store, slot: &Committed) -> Vec<(RequestId, ApplyResult<Reply>)> {
+fn commit(store: &mut Store, slot: &Committed) -> Vec<(RequestId, ApplyResult<Reply>)> {
     let fault_model = if store.rules.trusts_nodes { FaultModel::Crash } else { FaultModel::Byzantine };
     apply_slot(store, slot, fault_model, &mut ())
 }

@@ -1,7 +1,8 @@
 //! The size that the store reports.
 
 use consensusctl_core::FaultModel;
-use consensusctl_core::machine::*;
+use consensusctl_core::StateMachine as _;
+use consensusctl_core::machine::Restore as _;
 
 use super::Store;
 use crate::*;

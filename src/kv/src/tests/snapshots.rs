@@ -3,13 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use consensusctl_core::machine::*;
+use consensusctl_core::StateMachine as _;
+use consensusctl_core::machine::{
+    INCARNATION_REPLY_BYTES, MAX_INCARNATIONS, MAX_PIECE_BYTES, PIECE_BYTES, Restore as _, RestoreError,
+    Snapshot,
+};
 use consensusctl_core::{
     Committed, Digest, Encode, Epoch, FaultModel, Index, NodeId, Proposal, RequestId, WallTime,
 };
 use proptest::prelude::*;
 
-use super::{Store, generate, put, store_with};
+use super::{Store, commit, generate, put, store_with};
 use crate::*;
 
 /// With these rules, compactions take a few slots.
@@ -39,7 +43,7 @@ fn populated_store(fault_model: FaultModel, ops: &[Op]) -> Store {
 fn commit(store: &mut Store, id: RequestId, command: &Command) {
     let proposal = Proposal { id, time: WallTime::default(), command: command.to_bytes() };
     let index = store.applied().next();
-    super::apply(store, &Committed::new(index, Epoch(1), vec![proposal]));
+    commit(store, &Committed::new(index, Epoch(1), vec![proposal]));
 }
 
 fn pieces(frozen: &Arc<dyn Snapshot>) -> Vec<Bytes> {
