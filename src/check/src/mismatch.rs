@@ -7,13 +7,13 @@ use bytes::Bytes;
 use consensusctl_kv::{KeyValue, Op, RangeRequest, RangeResponse, Reply, Response, Store};
 
 use crate::explain::{Explanation, Rule, key_value, name, response, show};
-use crate::search::evidence::{Effect, Footprint, Observations};
+use crate::search::evidence::{Footprint, Observations, WriteEffect};
 use crate::search::knowledge::Knowledge;
 use crate::search::run::{Place, PlacedOp, Run};
 
 /// Why the replay reached a dead end.
 #[derive(Clone, Debug)]
-pub(crate) enum Failure {
+pub(crate) enum Mismatch {
     /// A reply differs from the model's.
     Reply {
         /// The operation.
@@ -75,7 +75,7 @@ pub(crate) fn get(model: &Store, key: &Bytes, revision: i64) -> Option<KeyValue>
     model.range(&request).ok().and_then(|mut reply| reply.kvs.pop())
 }
 
-impl Failure {
+impl Mismatch {
     /// Explains the failure; `placed` returns the operation that is assumed to have created a revision.
     pub(crate) fn explain(
         &self,
@@ -181,7 +181,8 @@ fn unexplained(run: &Run<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
     let wrote_the_same = |op: &&PlacedOp<'_>| {
         let writes = Footprint::of(&op.operation.op).writes;
         writes.iter().any(|(span, effect)| {
-            span.single_key() == Some(&kv.key) && matches!(effect, Effect::Put(put) if Some(put) == value)
+            span.single_key() == Some(&kv.key)
+                && matches!(effect, WriteEffect::Put(put) if Some(put) == value)
         })
     };
     // An operation that is known to have been executed, or not to have been, says more than one that may have been.

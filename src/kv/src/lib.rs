@@ -117,7 +117,7 @@ pub use types::response::*;
 pub use types::validate::{Limits, validate};
 pub use watch::event_buffer::{EventBuffer, Update};
 pub use watch::feed::ChangeFeed;
-pub use watch::response::{Lacking, WatchError, WatchRequest, WatchResponse, WatchResponseKind};
+pub use watch::response::{CatchUpRead, WatchError, WatchRequest, WatchResponse, WatchResponseKind};
 pub use watch::stream::{WATCH_RESPONSE_BYTES, Watches};
 
 #[cfg(test)]

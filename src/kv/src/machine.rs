@@ -14,7 +14,7 @@ use crate::{Command, Payload, Read, Reply, Store};
 
 /// How many slots later a kept state is dropped, if it has not been replaced. A large state takes minutes to download, and
 /// everything that is overwritten in the meantime stays in memory.
-const FROZEN_SLOTS: u64 = 1_000_000;
+const PINNED_SLOTS: u64 = 1_000_000;
 
 impl StateMachine for Store {
     type Command = Payload;
@@ -54,8 +54,9 @@ impl StateMachine for Store {
 
     /// Under BFT, only voters take part in maintenance, and one of those that report an expired lease must be honest.
     fn reconfigure(&mut self, configuration: &Configuration, fault_model: FaultModel) {
-        self.rules.trusts_nodes = fault_model == FaultModel::Crash;
-        let members = configuration.members().filter(|(_, member)| self.rules.trusts_nodes || member.votes());
+        self.config.trusts_nodes = fault_model == FaultModel::Crash;
+        let members =
+            configuration.members().filter(|(_, member)| self.config.trusts_nodes || member.votes());
         let members: Vec<_> = members.map(|(id, _)| id).collect();
         let expiry_votes = fault_model.max_byzantine(members.len()) + 1;
         self.change_members(members, expiry_votes);
@@ -63,11 +64,11 @@ impl StateMachine for Store {
 
     fn begin_slot(&mut self, index: Index) {
         self.applied = index;
-        self.frozen.take_if(|frozen| frozen.index().0 + FROZEN_SLOTS < index.0);
+        self.pinned.take_if(|pinned| pinned.index().0 + PINNED_SLOTS < index.0);
     }
 
     fn end_slot(&mut self) {
-        self.mvcc.continue_compaction(self.rules.compacted_after_slot());
+        self.mvcc.continue_compaction(self.config.compacted_after_slot());
     }
 
     fn is_slow(read: &Read) -> bool {
@@ -80,7 +81,7 @@ impl StateMachine for Store {
 
     /// Continues large deletions.
     fn do_background_work(&mut self) {
-        self.mvcc.settle(self.rules.compaction_step);
+        self.mvcc.settle(self.config.compaction_step);
     }
 
     /// Hashes everything but the keys first, because clones do not share these digests once they have parted.
@@ -90,7 +91,7 @@ impl StateMachine for Store {
     }
 
     fn prepare_digest(&self) -> bool {
-        self.mvcc.tree.hash_some(self.rules.compaction_step)
+        self.mvcc.tree.hash_some(self.config.compaction_step)
     }
 
     fn describe_command(bytes: Bytes) -> Option<String> {

@@ -25,15 +25,15 @@ use crate::{
 /// Why an operation of a transaction cannot fail.
 const CHECKED: &str = "a transaction is checked before it is executed";
 
-type State = BTreeMap<Bytes, KeyValue>;
+type KeySpace = BTreeMap<Bytes, KeyValue>;
 
 /// The complete state of every revision.
 #[derive(Clone, Debug)]
 pub struct Model {
-    states: BTreeMap<i64, State>,
+    states: BTreeMap<i64, KeySpace>,
     compacted: i64,
     sessions: u64,
-    rules: StoreConfig,
+    config: StoreConfig,
     leases: BTreeMap<i64, ModelLease>,
     /// The number of the latest renewal of any lease.
     renewals: u64,
@@ -46,17 +46,17 @@ pub struct Model {
 struct ModelLease {
     ttl: i64,
     renewal: u64,
-    found_by: BTreeSet<NodeId>,
+    voters: BTreeSet<NodeId>,
 }
 
 /// A transaction in progress.
-struct Work {
+struct PendingTxn {
     base: i64,
-    state: State,
+    state: KeySpace,
     changes: Vec<Change>,
 }
 
-impl Work {
+impl PendingTxn {
     fn revision(&self) -> i64 {
         self.base + i64::from(!self.changes.is_empty())
     }
@@ -74,11 +74,11 @@ fn writes(txn: &TxnRequest) -> (bool, bool) {
 }
 
 /// The keys that are attached to a lease.
-fn attached(work: &Work, id: i64) -> Vec<Bytes> {
+fn attached(work: &PendingTxn, id: i64) -> Vec<Bytes> {
     work.state.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect()
 }
 
-fn select<'a>(state: &'a State, key: &Bytes, end: &Bytes) -> Vec<&'a KeyValue> {
+fn select<'a>(state: &'a KeySpace, key: &Bytes, end: &Bytes) -> Vec<&'a KeyValue> {
     let inside = |candidate: &Bytes| match &end[..] {
         [] => candidate == key,
         [0] => candidate >= key,
@@ -89,12 +89,12 @@ fn select<'a>(state: &'a State, key: &Bytes, end: &Bytes) -> Vec<&'a KeyValue> {
 
 impl Default for Model {
     fn default() -> Self {
-        let states = BTreeMap::from([(1, State::new())]);
+        let states = BTreeMap::from([(1, KeySpace::new())]);
         Self {
             states,
             compacted: -1,
             sessions: 0,
-            rules: StoreConfig::default(),
+            config: StoreConfig::default(),
             leases: BTreeMap::new(),
             renewals: 0,
             alarms: BTreeSet::new(),
@@ -107,14 +107,14 @@ impl Model {
     /// The members of the cluster have changed.
     pub fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
         for lease in self.leases.values_mut() {
-            lease.found_by.retain(|finder| members.contains(finder));
+            lease.voters.retain(|voter| members.contains(voter));
         }
-        (self.rules.members, self.rules.expiry_votes) = (members.into(), expiry_votes);
+        (self.config.members, self.config.expiry_votes) = (members.into(), expiry_votes);
     }
 
     /// A model of the store in a cluster with these rules.
-    pub fn under(rules: StoreConfig) -> Self {
-        Self { rules, ..Self::default() }
+    pub fn under(config: StoreConfig) -> Self {
+        Self { config, ..Self::default() }
     }
 
     /// The number of the last change.
@@ -132,17 +132,17 @@ impl Model {
         &self.last_changes
     }
 
-    fn newest(&self) -> (i64, &State) {
+    fn newest(&self) -> (i64, &KeySpace) {
         let (revision, state) = self.states.last_key_value().expect("the newest state is never removed");
         (*revision, state)
     }
 
-    fn begin(&self) -> Work {
+    fn begin(&self) -> PendingTxn {
         let (base, state) = self.newest();
-        Work { base, state: state.clone(), changes: Vec::new() }
+        PendingTxn { base, state: state.clone(), changes: Vec::new() }
     }
 
-    fn end(&mut self, mut work: Work) -> i64 {
+    fn end(&mut self, mut work: PendingTxn) -> i64 {
         let revision = work.revision();
         let before = self.newest().1;
         for Change { is_deletion, kv, prev_kv } in &mut work.changes {
@@ -207,7 +207,7 @@ impl Model {
                 let revision = self.revision();
                 let alarms = match *op {
                     AlarmOp::Raise(Alarm { member, .. })
-                        if member.0 > 0 && !self.rules.members.contains(&member) =>
+                        if member.0 > 0 && !self.config.members.contains(&member) =>
                     {
                         return Err(KvError::MemberNotFound);
                     }
@@ -234,7 +234,7 @@ impl Model {
     /// Executes a member's report that leases have expired.
     pub fn expire(&mut self, by: NodeId, expiry_votes: &[ExpiryVote]) -> Reply {
         self.last_changes.clear();
-        if !self.rules.members.contains(&by) {
+        if !self.config.members.contains(&by) {
             return Err(KvError::PermissionDenied);
         }
         let mut expired = Vec::new();
@@ -242,8 +242,8 @@ impl Model {
             let Some(lease) = self.leases.get_mut(id).filter(|lease| lease.renewal == *renewal) else {
                 continue;
             };
-            lease.found_by.insert(by);
-            if lease.found_by.len() >= self.rules.expiry_votes {
+            lease.voters.insert(by);
+            if lease.voters.len() >= self.config.expiry_votes {
                 self.leases.remove(id);
                 let mut work = self.begin();
                 let keys = attached(&work, *id);
@@ -278,7 +278,7 @@ impl Model {
         if has(AlarmKind::NoSpace) && adds { Err(KvError::NoSpace) } else { Ok(()) }
     }
 
-    fn lease(&mut self, mut work: Work, op: &LeaseOp) -> Reply {
+    fn lease(&mut self, mut work: PendingTxn, op: &LeaseOp) -> Reply {
         let result = match op {
             LeaseOp::Grant { id, ttl } => {
                 if *id == 0 {
@@ -292,7 +292,7 @@ impl Model {
                 }
                 let ttl = if *ttl < MIN_LEASE_TTL { MIN_LEASE_TTL } else { *ttl };
                 self.renewals += 1;
-                let lease = ModelLease { ttl, renewal: self.renewals, found_by: BTreeSet::new() };
+                let lease = ModelLease { ttl, renewal: self.renewals, voters: BTreeSet::new() };
                 self.leases.insert(*id, lease);
                 LeaseResult::Granted { id: *id, ttl }
             }
@@ -320,7 +320,7 @@ impl Model {
         let Some(lease) = self.leases.get_mut(&id) else { return 0 };
         self.renewals += 1;
         lease.renewal = self.renewals;
-        lease.found_by.clear();
+        lease.voters.clear();
         lease.ttl
     }
 
@@ -329,7 +329,7 @@ impl Model {
         if is_known { Ok(()) } else { Err(KvError::LeaseNotFound) }
     }
 
-    fn range(&self, work: &Work, request: &RangeRequest) -> Result<RangeResponse, KvError> {
+    fn range(&self, work: &PendingTxn, request: &RangeRequest) -> Result<RangeResponse, KvError> {
         let revision = work.revision();
         if request.revision > revision {
             return Err(KvError::FutureRevision);
@@ -390,7 +390,7 @@ impl Model {
         Ok(RangeResponse { revision, kvs, more, count })
     }
 
-    fn put(work: &mut Work, request: &PutRequest) -> Result<PutResponse, KvError> {
+    fn put(work: &mut PendingTxn, request: &PutRequest) -> Result<PutResponse, KvError> {
         let previous = work.state.get(&request.key).cloned();
         if previous.is_none() && (request.ignore_value || request.ignore_lease) {
             return Err(KvError::KeyNotFound);
@@ -416,7 +416,7 @@ impl Model {
         Ok(PutResponse { revision, prev_kv: previous.filter(|_| request.prev_kv) })
     }
 
-    fn delete(work: &mut Work, request: &DeleteRangeRequest) -> DeleteRangeResponse {
+    fn delete(work: &mut PendingTxn, request: &DeleteRangeRequest) -> DeleteRangeResponse {
         let gone: Vec<_> =
             select(&work.state, &request.key, &request.range_end).into_iter().cloned().collect();
         Self::delete_keys(work, gone.iter().map(|kv| kv.key.clone()));
@@ -425,7 +425,7 @@ impl Model {
         DeleteRangeResponse { revision: work.revision(), deleted, prev_kvs }
     }
 
-    fn delete_keys(work: &mut Work, keys: impl IntoIterator<Item = Bytes>) {
+    fn delete_keys(work: &mut PendingTxn, keys: impl IntoIterator<Item = Bytes>) {
         for key in keys {
             work.state.remove(&key);
             let kv = KeyValue { key, mod_revision: work.base + 1, ..KeyValue::default() };
@@ -433,12 +433,12 @@ impl Model {
         }
     }
 
-    fn taken<'a>(state: &State, request: &'a TxnRequest) -> (bool, &'a [TxnOp]) {
+    fn taken<'a>(state: &KeySpace, request: &'a TxnRequest) -> (bool, &'a [TxnOp]) {
         let holds = request.compare.iter().all(|compare| compares(state, compare));
         (holds, if holds { &request.success } else { &request.failure })
     }
 
-    fn check_puts(&self, work: &Work, request: &TxnRequest) -> Result<(), KvError> {
+    fn check_puts(&self, work: &PendingTxn, request: &TxnRequest) -> Result<(), KvError> {
         for op in Self::taken(&work.state, request).1 {
             match op {
                 TxnOp::Put(put) => {
@@ -455,7 +455,7 @@ impl Model {
         Ok(())
     }
 
-    fn check_ranges(&self, work: &Work, request: &TxnRequest) -> Result<(), KvError> {
+    fn check_ranges(&self, work: &PendingTxn, request: &TxnRequest) -> Result<(), KvError> {
         for op in Self::taken(&work.state, request).1 {
             match op {
                 TxnOp::Range(range) if range.revision > work.base => return Err(KvError::FutureRevision),
@@ -469,7 +469,7 @@ impl Model {
         Ok(())
     }
 
-    fn txn(&self, initial: &State, work: &mut Work, request: &TxnRequest) -> TxnResponse {
+    fn txn(&self, initial: &KeySpace, work: &mut PendingTxn, request: &TxnRequest) -> TxnResponse {
         let (succeeded, ops) = Self::taken(initial, request);
         let mut responses = Vec::new();
         for op in ops {
@@ -484,7 +484,7 @@ impl Model {
     }
 }
 
-fn compares(state: &State, compare: &Compare) -> bool {
+fn compares(state: &KeySpace, compare: &Compare) -> bool {
     let found = select(state, &compare.key, &compare.range_end);
     if found.is_empty() && matches!(compare.target, CompareTarget::Value(_)) {
         return false;

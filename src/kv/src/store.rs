@@ -10,7 +10,7 @@ use crate::apply;
 use crate::apply::txn;
 use crate::auth::Auth;
 use crate::auth::authorize::authorize;
-use crate::auth::token::Verifier;
+use crate::auth::token::DelegationVerifier;
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::votes::{Vote, Votes};
 use crate::mvcc::hash::{Domain, Hasher, digest_of_sections};
@@ -47,10 +47,10 @@ pub struct Store {
     pub(crate) auth: Arc<Auth>,
     pub(crate) validity: Validity,
     pub(crate) votes: Votes,
-    pub(crate) rules: StoreConfig,
-    pub(crate) verifier: Verifier,
+    pub(crate) config: StoreConfig,
+    pub(crate) verifier: DelegationVerifier,
     /// The state that the last [`Op::PinSnapshot`] kept. Not part of the state itself.
-    pub(crate) frozen: Option<Arc<dyn Snapshot>>,
+    pub(crate) pinned: Option<Arc<dyn Snapshot>>,
 }
 
 impl Store {
@@ -60,13 +60,13 @@ impl Store {
     }
 
     /// An empty store at revision 1 of a cluster with these rules.
-    pub fn under(rules: StoreConfig) -> Self {
-        Self { rules, ..Self::default() }
+    pub fn under(config: StoreConfig) -> Self {
+        Self { config, ..Self::default() }
     }
 
     /// Its settings and members.
-    pub fn rules(&self) -> &StoreConfig {
-        &self.rules
+    pub fn config(&self) -> &StoreConfig {
+        &self.config
     }
 
     /// The last index that was executed.
@@ -111,7 +111,7 @@ impl Store {
 
     /// Whether this member's requests for maintenance count.
     pub fn has_member(&self, member: NodeId) -> bool {
-        self.rules.members.contains(&member)
+        self.config.members.contains(&member)
     }
 
     /// Whether a compaction still has to drop old versions.
@@ -148,7 +148,7 @@ impl Store {
             }
             Payload::Maintenance(maintenance) => self.maintain(proposal.id.origin, &maintenance),
             // The protocol decides about the change. Under BFT, it accepts only what the operator has signed.
-            Payload::MembershipChange(change) if self.rules.trusts_nodes || change.signature.is_some() => {
+            Payload::MembershipChange(change) if self.config.trusts_nodes || change.signature.is_some() => {
                 Ok(Response::MembershipChange(MembershipResponse { revision: self.mvcc.revision }))
             }
             Payload::MembershipChange(_) => Err(KvError::Malformed),
@@ -189,7 +189,7 @@ impl Store {
         origin: Option<NodeId>,
         op: &Op,
     ) -> Result<Option<&'a str>, KvError> {
-        let is_vouched = || origin.is_none_or(|origin| self.rules.trusts_nodes && self.has_member(origin));
+        let is_vouched = || origin.is_none_or(|origin| self.config.trusts_nodes && self.has_member(origin));
         let user = match credential {
             _ if !self.auth.enabled || op.is_public() => None,
             Credential::Anonymous => None,
@@ -207,18 +207,18 @@ impl Store {
     }
 
     fn open_session(&mut self, owner: Option<Digest>, seed: u64) -> Response {
-        let session = self.sessions.open(owner, seed, self.rules.max_sessions);
+        let session = self.sessions.open(owner, seed, self.config.max_sessions);
         Response::OpenSession(OpenSessionResponse { revision: self.mvcc.revision, session })
     }
 
     /// Executes what a member asks for.
     pub fn maintain(&mut self, member: NodeId, maintenance: &Maintenance) -> Reply {
-        let place = self.rules.members.binary_search(&member).map_err(|_| KvError::PermissionDenied)?;
-        let (needed, revision) = (self.rules.votes(), self.mvcc.revision);
+        let place = self.config.members.binary_search(&member).map_err(|_| KvError::PermissionDenied)?;
+        let (needed, revision) = (self.config.votes(), self.mvcc.revision);
         match *maintenance {
             Maintenance::ExpireLeases(ref expiry_votes) => {
                 let was_settled = self.is_settled();
-                let response = apply::expire(&mut self.mvcc, &self.rules, place, expiry_votes);
+                let response = apply::expire(&mut self.mvcc, &self.config, place, expiry_votes);
                 self.settle_own_deletions(was_settled);
                 Ok(response)
             }
@@ -228,9 +228,9 @@ impl Store {
                 if agreed > self.mvcc.compacted.max(0) {
                     self.compact(agreed)?;
                 }
-                Ok(apply::continue_compaction(&mut self.mvcc, &self.rules))
+                Ok(apply::continue_compaction(&mut self.mvcc, &self.config))
             }
-            Maintenance::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.rules)),
+            Maintenance::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.config)),
             Maintenance::NoSpace => {
                 if !self.votes.cast(member, |vote| &mut vote.no_space, true, needed) {
                     return Ok(Response::Alarm(AlarmResponse { revision, alarms: Vec::new() }));
@@ -238,7 +238,7 @@ impl Store {
                 self.votes.withdraw(|vote| &mut vote.no_space);
                 self.alarm(AlarmOp::Raise(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO }))
             }
-            Maintenance::Raise(alarm) if self.rules.trusts_nodes => self.alarm(AlarmOp::Raise(alarm)),
+            Maintenance::Raise(alarm) if self.config.trusts_nodes => self.alarm(AlarmOp::Raise(alarm)),
             Maintenance::Raise(_) => Err(KvError::PermissionDenied),
             Maintenance::Withdraw => {
                 self.votes.0.remove(&member);
@@ -261,16 +261,16 @@ impl Store {
     }
 
     fn alarm(&mut self, op: AlarmOp) -> Reply {
-        let alarms = self.alarms.execute(&self.rules, op)?;
+        let alarms = self.alarms.execute(&self.config, op)?;
         Ok(Response::Alarm(AlarmResponse { revision: self.mvcc.revision, alarms }))
     }
 
     /// The members of the cluster change: these, in ascending order, can ask for maintenance, and `expiry_votes` of them must report
     /// that a lease has expired.
     pub(crate) fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
-        self.mvcc.leases.change_members(&self.rules.members, &members);
+        self.mvcc.leases.change_members(&self.config.members, &members);
         self.votes.0.retain(|member, _| members.contains(member));
-        (self.rules.members, self.rules.expiry_votes) = (members.into(), expiry_votes);
+        (self.config.members, self.config.expiry_votes) = (members.into(), expiry_votes);
     }
 
     /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does not
@@ -320,7 +320,7 @@ impl Store {
     /// Completes some of a command's deletions, unless others were still pending: it does not pay for those.
     fn settle_own_deletions(&mut self, was_settled: bool) {
         if was_settled {
-            self.mvcc.settle(self.rules.settled_at_once());
+            self.mvcc.settle(self.config.settled_at_once());
         }
     }
 
@@ -342,9 +342,9 @@ impl Store {
             Op::Txn(request) => txn::txn(&mut self.mvcc, request),
             Op::Compact(request) => {
                 self.compact(request.revision)?;
-                Ok(apply::continue_compaction(&mut self.mvcc, &self.rules))
+                Ok(apply::continue_compaction(&mut self.mvcc, &self.config))
             }
-            Op::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.rules)),
+            Op::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.config)),
             Op::OpenSession => Ok(self.open_session(None, 0)),
             Op::Lease(op) => apply::lease(&mut self.mvcc, op),
             Op::Alarm(op) => self.alarm(*op),
@@ -366,18 +366,18 @@ impl Store {
             }
             Op::PinSnapshot => {
                 // Otherwise, each state would keep the one before it.
-                self.frozen = None;
-                let frozen = StoreSnapshot::of(self, clients, PIECE_BYTES);
-                let response = PinSnapshotResponse { revision: self.mvcc.revision, digest: frozen.digest() };
-                self.frozen = Some(Arc::new(frozen));
+                self.pinned = None;
+                let pinned = StoreSnapshot::of(self, clients, PIECE_BYTES);
+                let response = PinSnapshotResponse { revision: self.mvcc.revision, digest: pinned.digest() };
+                self.pinned = Some(Arc::new(pinned));
                 Ok(Response::PinSnapshot(response))
             }
         }
     }
 
     /// The state with this digest, if an [`Op::PinSnapshot`] has kept it.
-    pub fn frozen(&self, digest: &Digest) -> Option<Arc<dyn Snapshot>> {
-        self.frozen.clone().filter(|frozen| frozen.digest() == *digest)
+    pub fn pinned_snapshot(&self, digest: &Digest) -> Option<Arc<dyn Snapshot>> {
+        self.pinned.clone().filter(|pinned| pinned.digest() == *digest)
     }
 
     /// Reads from the current state, without checking any permission.
@@ -422,8 +422,8 @@ impl Store {
 
     /// Everything that the state digest covers in addition to the keys. Hashes only what has changed since the last
     /// call.
-    pub(crate) fn summary(&mut self, clients: &mut ClientTable) -> Summary {
-        Summary {
+    pub(crate) fn summary(&mut self, clients: &mut ClientTable) -> StateSummary {
+        StateSummary {
             applied: self.applied,
             revision: self.mvcc.revision,
             compacted: self.mvcc.compacted,
@@ -451,7 +451,7 @@ fn session_seed(Proposal { id, time, .. }: &Proposal) -> u64 {
 /// The part of the state that is in a snapshot's manifest: counters, and the digests of larger parts, except for the
 /// buckets. The order of the fields is that of the snapshot format.
 #[derive(Clone, Debug, PartialEq, Eq, Encode)]
-pub(crate) struct Summary {
+pub(crate) struct StateSummary {
     pub(crate) applied: Index,
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
@@ -468,7 +468,7 @@ pub(crate) struct Summary {
     pub(crate) leases: BTreeMap<u64, Digest>,
 }
 
-impl Summary {
+impl StateSummary {
     /// Computes the digest of the whole state, given the digest of the tree.
     pub(crate) fn digest(&self, tree: &Digest) -> Digest {
         let alarms = self.alarms.0.iter().fold(Hasher::new(Domain::Alarms), |hasher, alarm| {

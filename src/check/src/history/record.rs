@@ -12,11 +12,11 @@ use super::{CallOutcome, Consistency, Fact, Header, History, Operation};
 /// An operation that never ends is recorded as unknown, because it may still be executed.
 #[derive(Debug, Default)]
 pub struct Recorder {
-    inner: Mutex<Inner>,
+    inner: Mutex<Recording>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct Recording {
     history: History,
     open: BTreeMap<u64, Operation>,
     next: u64,
@@ -43,11 +43,11 @@ pub struct Call {
 impl Recorder {
     /// Starts an empty history.
     pub fn new(header: Header) -> Self {
-        let inner = Inner { history: History { header, ..History::default() }, ..Inner::default() };
+        let inner = Recording { history: History { header, ..History::default() }, ..Recording::default() };
         Self { inner: Mutex::new(inner) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, Recording> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -88,7 +88,8 @@ impl Recorder {
     /// Ends the recording. Operations that have not returned are recorded as unknown. Line numbers match the file that
     /// [`History::write`] writes.
     pub fn finish(self) -> History {
-        let Inner { mut history, open, .. } = self.inner.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let Recording { mut history, open, .. } =
+            self.inner.into_inner().unwrap_or_else(PoisonError::into_inner);
         history.operations.extend(open.into_values());
         let first = 2 + history.facts.len();
         history.operations.iter_mut().zip(first..).for_each(|(operation, line)| operation.line = line);

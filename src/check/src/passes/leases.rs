@@ -10,18 +10,18 @@ use bytes::Bytes;
 use consensusctl_kv::{KeyRange, LeaseOp, Op, PutRequest, Reply, Response, Store, TxnOp, TxnRequest};
 
 use crate::history::{CallOutcome, Consistency, History, Operation};
-use crate::search::evidence::{Effect, Footprint};
+use crate::search::evidence::{Footprint, WriteEffect};
 
 /// The ends of all leases in a history.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseEnds {
     pub(crate) operations: Vec<Operation>,
-    leases: BTreeMap<i64, Lease>,
+    leases: BTreeMap<i64, LeaseUse>,
 }
 
 /// What the history shows about a lease.
 #[derive(Debug)]
-struct Lease {
+struct LeaseUse {
     /// The first call that may attach a key to it.
     invoked: u64,
     /// The keys that may be attached to it.
@@ -30,7 +30,7 @@ struct Lease {
     last: i64,
 }
 
-impl Default for Lease {
+impl Default for LeaseUse {
     fn default() -> Self {
         Self { invoked: u64::MAX, keys: BTreeSet::new(), last: 0 }
     }
@@ -85,7 +85,7 @@ impl LeaseEnds {
     }
 
     fn add_operations(&mut self) {
-        let end = |(id, lease): (&i64, &Lease)| Operation {
+        let end = |(id, lease): (&i64, &LeaseUse)| Operation {
             line: 0,
             client: 0,
             session: None,
@@ -117,7 +117,7 @@ impl LeaseEnds {
         let Op::Lease(LeaseOp::Revoke(lease)) = op else { return Footprint::of(op) };
         let keys = self.leases.get(lease).into_iter().flat_map(|lease| &lease.keys);
         let spans: Vec<KeyRange> = keys.map(|key| KeyRange::new(key, &Bytes::new())).collect();
-        let writes = spans.iter().map(|span| (span.clone(), Effect::Delete)).collect();
+        let writes = spans.iter().map(|span| (span.clone(), WriteEffect::Delete)).collect();
         Footprint { writes, compares: spans, ..Footprint::default() }
     }
 }

@@ -12,7 +12,7 @@ use consensusctl_core::text::counted;
 use consensusctl_kv::Op;
 
 use crate::explain::{Explanation, Rule, Verdict, name, seconds};
-use crate::mismatch::Failure;
+use crate::mismatch::Mismatch;
 use crate::search::knowledge::Knowledge;
 use crate::search::run::{Place, Run};
 
@@ -81,7 +81,7 @@ fn too_many(run: &Run<'_>, index: usize, revision: i64, writes: usize) -> Explan
         let impossible = |gap: &i64| knowledge.candidates(*gap).is_empty();
         let shown = knowledge.proofs.keys().copied().find(impossible);
         if let Some(gap) = shown.or_else(|| knowledge.gaps.iter().copied().find(impossible)) {
-            return Failure::Gap(gap).explain(run, &knowledge, |_| None);
+            return Mismatch::Gap(gap).explain(run, &knowledge, |_| None);
         }
     }
     let operation = run.operation(index);

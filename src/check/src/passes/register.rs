@@ -16,15 +16,15 @@ use crate::{Limits, Summary};
 
 /// What an operation does to a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Action {
+enum RegisterOp {
     Write(Option<Bytes>),
     Read(Option<Bytes>),
 }
 
 /// An operation on one key.
-struct Access<'a> {
+struct RegisterAccess<'a> {
     operation: &'a Operation,
-    action: Action,
+    action: RegisterOp,
     /// When it returned; `u64::MAX` if that is unknown, in which case it may never have been executed.
     completed: u64,
 }
@@ -37,7 +37,7 @@ enum Stop {
 
 /// Checks a history without revisions.
 pub(crate) fn check(history: &History, limits: &Limits<'_>) -> Verdict {
-    let mut keys: BTreeMap<Bytes, Vec<Access<'_>>> = BTreeMap::new();
+    let mut keys: BTreeMap<Bytes, Vec<RegisterAccess<'_>>> = BTreeMap::new();
     let mut unknown = 0;
     for operation in &history.operations {
         match access(operation) {
@@ -66,7 +66,7 @@ pub(crate) fn check(history: &History, limits: &Limits<'_>) -> Verdict {
 }
 
 /// The access that an operation makes to its key; `None` if it cannot have had or shown any effect.
-fn access(operation: &Operation) -> Result<Option<(Bytes, Access<'_>)>, &'static str> {
+fn access(operation: &Operation) -> Result<Option<(Bytes, RegisterAccess<'_>)>, &'static str> {
     let (key, write) = match &operation.op {
         Op::Put(request) if !request.ignore_value => (&request.key, Some(Some(request.value.clone()))),
         Op::DeleteRange(request) if request.range_end.is_empty() => (&request.key, Some(None)),
@@ -78,15 +78,17 @@ fn access(operation: &Operation) -> Result<Option<(Bytes, Access<'_>)>, &'static
         return Err("without revisions, serializable reads cannot be checked");
     }
     let (action, completed) = match (&operation.outcome, write) {
-        (CallOutcome::Ok(_), Some(value)) => (Action::Write(value), operation.completed.unwrap_or(u64::MAX)),
-        (CallOutcome::Unknown(_), Some(value)) => (Action::Write(value), u64::MAX),
+        (CallOutcome::Ok(_), Some(value)) => {
+            (RegisterOp::Write(value), operation.completed.unwrap_or(u64::MAX))
+        }
+        (CallOutcome::Unknown(_), Some(value)) => (RegisterOp::Write(value), u64::MAX),
         (CallOutcome::Ok(Response::Range(reply)), None) => {
             let value = reply.kvs.first().map(|kv| kv.value.clone());
-            (Action::Read(value), operation.completed.unwrap_or(u64::MAX))
+            (RegisterOp::Read(value), operation.completed.unwrap_or(u64::MAX))
         }
         _ => return Ok(None),
     };
-    Ok(Some((key.clone(), Access { operation, action, completed })))
+    Ok(Some((key.clone(), RegisterAccess { operation, action, completed })))
 }
 
 fn is_plain(request: &RangeRequest) -> bool {
@@ -100,7 +102,7 @@ type Bits = Vec<u64>;
 /// Searches for an order of one key's operations, depth first.
 fn search(
     key: &Bytes,
-    mut accesses: Vec<Access<'_>>,
+    mut accesses: Vec<RegisterAccess<'_>>,
     limits: &Limits<'_>,
     steps: &mut u64,
 ) -> Result<(), Stop> {
@@ -151,7 +153,7 @@ const MAX_STATES: usize = 4_000_000;
 /// The next operation that can come now, and the value after it. An operation cannot come now if one that is not placed
 /// yet returned before it was called.
 fn next(
-    accesses: &[Access<'_>],
+    accesses: &[RegisterAccess<'_>],
     done: &Bits,
     value: Option<&Bytes>,
     from: usize,
@@ -168,24 +170,28 @@ fn next(
         .filter(open)
         .take_while(|&index| accesses[index].operation.invoked <= first_return)
         .find_map(|index| match &accesses[index].action {
-            Action::Write(after) => Some((index, after.clone())),
-            Action::Read(read) if read.as_ref() == value => Some((index, read.clone())),
-            Action::Read(_) => None,
+            RegisterOp::Write(after) => Some((index, after.clone())),
+            RegisterOp::Read(read) if read.as_ref() == value => Some((index, read.clone())),
+            RegisterOp::Read(_) => None,
         })
 }
 
 /// Names the operation that could not be placed when most others were, and the one that wrote the value before it.
-fn no_order(key: &Bytes, accesses: &[Access<'_>], furthest: Option<(Bits, Option<Bytes>)>) -> Explanation {
+fn no_order(
+    key: &Bytes,
+    accesses: &[RegisterAccess<'_>],
+    furthest: Option<(Bits, Option<Bytes>)>,
+) -> Explanation {
     let (done, value) = furthest.unwrap_or_default();
     let is_done = |index: usize| done.get(index / 64).is_some_and(|bits| bits >> (index % 64) & 1 == 1);
     let stuck = (0..accesses.len())
-        .filter(|&index| !is_done(index) && matches!(accesses[index].action, Action::Read(_)))
+        .filter(|&index| !is_done(index) && matches!(accesses[index].action, RegisterOp::Read(_)))
         .min_by_key(|&index| accesses[index].completed);
     let writer = accesses
         .iter()
         .enumerate()
         .rev()
-        .find(|(index, access)| is_done(*index) && access.action == Action::Write(value.clone()));
+        .find(|(index, access)| is_done(*index) && access.action == RegisterOp::Write(value.clone()));
     let mut involved: Vec<&Operation> = Vec::new();
     let held = value.as_ref().map_or_else(|| "nothing".to_owned(), |value| show(value));
     let mut story = format!("key {} held {held}", show(key));

@@ -9,7 +9,7 @@ use consensusctl_kv::{
 
 /// What a write does to its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub(crate) enum WriteEffect {
     /// It writes this value.
     Put(Bytes),
     /// It keeps the current value.
@@ -22,7 +22,7 @@ pub(crate) enum Effect {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Footprint {
     /// What it may write, in any branch.
-    pub(crate) writes: Vec<(KeyRange, Effect)>,
+    pub(crate) writes: Vec<(KeyRange, WriteEffect)>,
     /// The keys that decide whether it writes.
     pub(crate) compares: Vec<KeyRange>,
     /// The keys that it reads.
@@ -63,16 +63,16 @@ impl Footprint {
         if ignore_value {
             // This writes the existing value, and fails if there is none.
             self.compares.push(span.clone());
-            self.writes.push((span, Effect::Keep));
+            self.writes.push((span, WriteEffect::Keep));
         } else {
-            self.writes.push((span, Effect::Put(value.clone())));
+            self.writes.push((span, WriteEffect::Put(value.clone())));
         }
     }
 
     fn delete(&mut self, span: KeyRange) {
         // If nothing is deleted, this is not a write.
         self.compares.push(span.clone());
-        self.writes.push((span, Effect::Delete));
+        self.writes.push((span, WriteEffect::Delete));
     }
 
     fn txn(&mut self, request: &TxnRequest) {
@@ -98,10 +98,10 @@ impl Footprint {
         self.writes.iter().any(|(span, effect)| {
             span.contains(key)
                 && match (effect, value) {
-                    (Effect::Put(put), Some(value)) => put == value,
+                    (WriteEffect::Put(put), Some(value)) => put == value,
                     // A put that keeps the value can have left any value.
-                    (Effect::Put(_) | Effect::Keep, _) => true,
-                    (Effect::Delete, _) => false,
+                    (WriteEffect::Put(_) | WriteEffect::Keep, _) => true,
+                    (WriteEffect::Delete, _) => false,
                 }
         })
     }

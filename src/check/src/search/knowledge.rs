@@ -14,7 +14,7 @@ use super::run::{Place, Run};
 
 /// A key that a reply shows with a revision whose writer is not known.
 #[derive(Clone, Debug)]
-pub(crate) struct Proof {
+pub(crate) struct KeyProof {
     /// The key, as the reply shows it.
     pub(crate) observation: Observation,
     /// The operation that got the reply.
@@ -31,7 +31,7 @@ pub(crate) struct Knowledge {
     /// The operations that may have created them, in the order of their calls, with the keys that they may write.
     pub(crate) maybe_writes: BTreeMap<usize, Footprint>,
     /// By gap: the keys that show what it wrote.
-    pub(crate) proofs: BTreeMap<i64, Vec<Proof>>,
+    pub(crate) proofs: BTreeMap<i64, Vec<KeyProof>>,
     /// By gap: the keys that must not have existed after it.
     pub(crate) absent: BTreeMap<i64, BTreeSet<Bytes>>,
     /// By gap: its candidates, the latest call first.
@@ -84,11 +84,15 @@ impl Knowledge {
                 self.lifetimes.entry((created, key)).or_insert_with(|| BTreeMap::from([(1, created)]));
             versions.insert(kv.version, written);
             if created != written && self.gaps.contains(&created) {
-                let proof = Proof { observation: observation.clone(), witness, creation: true };
+                let proof = KeyProof { observation: observation.clone(), witness, creation: true };
                 self.proofs.entry(created).or_default().push(proof);
             }
             if self.gaps.contains(&written) {
-                self.proofs.entry(written).or_default().push(Proof { observation, witness, creation: false });
+                self.proofs.entry(written).or_default().push(KeyProof {
+                    observation,
+                    witness,
+                    creation: false,
+                });
             }
         }
     }
@@ -167,7 +171,7 @@ impl Knowledge {
         self.candidates = all;
     }
 
-    fn can_make(&self, gap: i64, footprint: &Footprint, proofs: &[Proof]) -> bool {
+    fn can_make(&self, gap: i64, footprint: &Footprint, proofs: &[KeyProof]) -> bool {
         let proven = proofs.iter().all(|proof| {
             let value =
                 Some(&proof.observation.kv.value).filter(|_| proof.observation.value && !proof.creation);

@@ -25,11 +25,11 @@ use consensusctl_core::text::counted;
 use consensusctl_kv::{KeyRange, Op, Response, Store};
 use knowledge::Knowledge;
 use run::Run;
-use window::{Window, windows};
+use window::{ErrorWindow, windows};
 use witness::Witness;
 
 use crate::explain::{Explanation, Verdict};
-use crate::mismatch::{Failure, concerned, get};
+use crate::mismatch::{Mismatch, concerned, get};
 use crate::passes::leases;
 use crate::{Limits, Summary};
 
@@ -48,7 +48,7 @@ struct Choice {
 
 /// Why the replay cannot go on.
 struct DeadEnd {
-    failure: Box<Failure>,
+    failure: Box<Mismatch>,
     blamed: BTreeSet<i64>,
 }
 
@@ -69,11 +69,11 @@ struct Search<'a> {
     used: BTreeMap<usize, i64>,
     /// By gap: the candidate to try first.
     preferred: BTreeMap<i64, usize>,
-    windows: Vec<Window>,
+    windows: Vec<ErrorWindow>,
     /// By window: the revision at which the error was explained.
     explained: Vec<Option<i64>>,
     /// The failure at the highest revision so far.
-    deepest: Option<(i64, Failure)>,
+    deepest: Option<(i64, Mismatch)>,
     steps: u64,
     backtracks: u64,
 }
@@ -210,7 +210,7 @@ impl Search<'_> {
         let blamed = self.blame(keys.as_deref(), revision, until);
         let states = keys.unwrap_or_default().into_iter();
         let keys = states.map(|key| (key.clone(), get(&self.model, &key, 0))).collect();
-        DeadEnd { failure: Box::new(Failure::Reply { index, expected, keys }), blamed }
+        DeadEnd { failure: Box::new(Mismatch::Reply { index, expected, keys }), blamed }
     }
 
     /// Checks errors that some state during the operation must explain.
@@ -225,7 +225,7 @@ impl Search<'_> {
                 self.explained[number] = Some(revision);
             } else if revision == window.last {
                 let blamed = self.blame(None, revision, revision);
-                return Err(DeadEnd { failure: Box::new(Failure::Error(window.index)), blamed });
+                return Err(DeadEnd { failure: Box::new(Mismatch::Error(window.index)), blamed });
             }
         }
         Ok(())
@@ -281,7 +281,7 @@ impl Search<'_> {
         }
         let before = self.model.clone();
         let choice = Choice { gap, before, candidates, next: 0, chosen: 0, blamed: BTreeSet::new() };
-        self.fill(choice).map_err(|blamed| DeadEnd { failure: Box::new(Failure::Gap(gap)), blamed })
+        self.fill(choice).map_err(|blamed| DeadEnd { failure: Box::new(Mismatch::Gap(gap)), blamed })
     }
 
     /// Fills the gap with the next candidate that works; if there is none, returns the earlier gaps that may be the
@@ -375,7 +375,7 @@ impl Search<'_> {
                 Err(earlier) => blamed = earlier,
             }
         }
-        let (_, failure) = self.deepest.take().unwrap_or((revision, Failure::Gap(revision)));
+        let (_, failure) = self.deepest.take().unwrap_or((revision, Mismatch::Gap(revision)));
         Err(self.violated(&failure))
     }
 
@@ -393,7 +393,7 @@ impl Search<'_> {
         None
     }
 
-    fn violated(&self, failure: &Failure) -> Stop {
+    fn violated(&self, failure: &Mismatch) -> Stop {
         let placed = |revision: i64| {
             let known = self.run.writers.get(&revision).copied();
             known.or_else(|| self.used.iter().find(|(_, gap)| **gap == revision).map(|(index, _)| *index))

@@ -7,7 +7,7 @@ use crate::history::{CallOutcome, Consistency};
 
 /// The range of revisions at one of which the store must have returned the error.
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(crate) struct ErrorWindow {
     pub(crate) index: usize,
     pub(crate) error: KvError,
     pub(crate) first: i64,
@@ -15,7 +15,7 @@ pub(crate) struct Window {
 }
 
 /// The windows of all errors that depend on the state of keys or on the revision.
-pub(crate) fn windows(run: &Run<'_>) -> Vec<Window> {
+pub(crate) fn windows(run: &Run<'_>) -> Vec<ErrorWindow> {
     // Sorted by return time, the highest revision returned so far; sorted by call time, the lowest revision called from
     // then on.
     let mut returned = Vec::new();
@@ -66,7 +66,7 @@ pub(crate) fn windows(run: &Run<'_>) -> Vec<Window> {
             if last == seen && first_maybe.is_some_and(|invoked| invoked <= op.completed) {
                 return None;
             }
-            Some(Window { index, error, first, last: last.max(first) })
+            Some(ErrorWindow { index, error, first, last: last.max(first) })
         }
         _ => None,
     });

@@ -154,24 +154,24 @@ pub(crate) fn lease(mvcc: &mut Mvcc, op: &LeaseOp) -> Result<Response, KvError> 
 /// Records the findings of the member at this position, and ends the leases that enough members have found expired.
 pub(crate) fn expire(
     mvcc: &mut Mvcc,
-    rules: &StoreConfig,
+    config: &StoreConfig,
     place: usize,
     expiry_votes: &[ExpiryVote],
 ) -> Response {
     let mut expired = Vec::new();
-    for finding in expiry_votes {
-        let is_agreed = mvcc.leases.found(*finding, place) >= rules.expiry_votes;
+    for vote in expiry_votes {
+        let is_agreed = mvcc.leases.record_vote(*vote, place) >= config.expiry_votes;
         // As in etcd, each lease ends at a revision of its own.
         let mut writer = mvcc.write();
-        if is_agreed && writer.revoke(finding.lease) {
-            expired.push(finding.lease);
+        if is_agreed && writer.revoke(vote.lease) {
+            expired.push(vote.lease);
         }
         writer.finish();
     }
     Response::Lease(LeaseResponse { revision: mvcc.revision, result: LeaseResult::Expired(expired) })
 }
 
-pub(crate) fn continue_compaction(mvcc: &mut Mvcc, rules: &StoreConfig) -> Response {
-    mvcc.continue_compaction(rules.compaction_step);
+pub(crate) fn continue_compaction(mvcc: &mut Mvcc, config: &StoreConfig) -> Response {
+    mvcc.continue_compaction(config.compaction_step);
     Response::Compact(CompactionResponse { revision: mvcc.revision, pending: mvcc.sweep.left > 0 })
 }

@@ -26,7 +26,7 @@ pub(crate) struct Auth {
     /// The number of changes, including the one that created this; 1 at first, as in etcd.
     revision: u64,
     users: BTreeMap<String, User>,
-    roles: BTreeMap<String, Role>,
+    roles: BTreeMap<String, RolePermissions>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -37,7 +37,7 @@ struct User {
 }
 
 /// The permissions of a role, by key and end of the range.
-type Role = BTreeMap<KeyRange, Access>;
+type RolePermissions = BTreeMap<KeyRange, Access>;
 
 impl Default for Auth {
     fn default() -> Self {
@@ -147,7 +147,7 @@ impl Auth {
                 if self.roles.contains_key(name) {
                     return Err(KvError::RoleExists);
                 }
-                self.roles.insert(name.clone(), Role::new());
+                self.roles.insert(name.clone(), RolePermissions::new());
             }
             AuthOp::DeleteRole(name) if protects(ROOT, name) => return Err(KvError::InvalidAuthMgmt),
             AuthOp::DeleteRole(name) => {

@@ -152,9 +152,9 @@ impl Delegation {
 /// Checks the signatures of delegations, and remembers the valid ones, because a check takes longer than most commands.
 /// The result does not depend on what is remembered, so this is not part of the state, and all clones of a store share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Verifier(Arc<Mutex<BTreeSet<Digest>>>);
+pub(crate) struct DelegationVerifier(Arc<Mutex<BTreeSet<Digest>>>);
 
-impl Verifier {
+impl DelegationVerifier {
     /// Whether the user with this public key has signed the delegation's certificate, and its key the delegation.
     pub(crate) fn verify(&self, delegation: &Delegation, user_key: &[u8; 32]) -> bool {
         let digest = Hasher::new(Domain::Delegation).bytes(user_key).bytes(&delegation.to_bytes()).finish();

@@ -15,10 +15,10 @@ pub(crate) struct Alarms(pub(crate) BTreeSet<Alarm>);
 
 impl Alarms {
     /// Executes an operation, and returns the alarms that it concerned.
-    pub(crate) fn execute(&mut self, rules: &StoreConfig, op: AlarmOp) -> Result<Vec<Alarm>, KvError> {
+    pub(crate) fn execute(&mut self, config: &StoreConfig, op: AlarmOp) -> Result<Vec<Alarm>, KvError> {
         match op {
             AlarmOp::Raise(alarm) => {
-                let is_known = alarm.member == NodeId::ZERO || rules.members.contains(&alarm.member);
+                let is_known = alarm.member == NodeId::ZERO || config.members.contains(&alarm.member);
                 if !is_known {
                     return Err(KvError::MemberNotFound);
                 }

@@ -12,7 +12,7 @@ use crate::{ExpiryVote, Leases, Renewal};
 const REPEAT: Duration = Duration::from_secs(1);
 
 /// The maximum number of findings returned at once, so that no command takes long.
-const MAX_FINDINGS: usize = 1000;
+const MAX_VOTES: usize = 1000;
 
 /// A replica's measure of the time since each renewal.
 ///
@@ -46,19 +46,19 @@ impl Expiry {
             self.reconcile(now, leases);
         }
         let mut expiry_votes = Vec::new();
-        while expiry_votes.len() < MAX_FINDINGS
+        while expiry_votes.len() < MAX_VOTES
             && let Some((at, lease)) = self.due.first().copied().filter(|(at, _)| *at <= now)
         {
             self.due.remove(&(at, lease));
             let Some((renewal, due)) = self.timers.get_mut(&lease) else { continue };
-            let finding = ExpiryVote { lease, renewal: *renewal };
-            if !leases.is_current(finding) {
+            let vote = ExpiryVote { lease, renewal: *renewal };
+            if !leases.is_current(vote) {
                 self.reconcile(now, leases);
                 continue;
             }
             *due = now + REPEAT;
             self.due.insert((*due, lease));
-            expiry_votes.push(finding);
+            expiry_votes.push(vote);
         }
         expiry_votes
     }
@@ -117,7 +117,7 @@ mod tests {
     }
 
     fn over(expiry: &mut Expiry, seconds: u64, store: &Store) -> Vec<i64> {
-        expiry.check(at(seconds), store.leases()).into_iter().map(|finding| finding.lease).collect()
+        expiry.check(at(seconds), store.leases()).into_iter().map(|vote| vote.lease).collect()
     }
 
     #[test]

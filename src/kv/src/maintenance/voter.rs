@@ -57,7 +57,7 @@ mod tests {
     use crate::{Op, PutRequest, StoreConfig, Vote};
 
     /// A store at revision 21 after members with these numbers of revisions to keep and these quotas have done their upkeep.
-    fn after_upkeep(trusts_nodes: bool, settings: &[(Option<u64>, u64)]) -> Store {
+    fn after_maintenance(trusts_nodes: bool, settings: &[(Option<u64>, u64)]) -> Store {
         let members = (1..=settings.len() as u64).map(NodeId).collect();
         let mut store =
             Store::under(StoreConfig { members, trusts_nodes, expiry_votes: 2, ..StoreConfig::default() });
@@ -65,8 +65,8 @@ mod tests {
             store.execute(&Op::Put(PutRequest { key: "k".into(), ..PutRequest::default() })).unwrap();
         }
         for (member, (revisions, quota)) in (1..).map(NodeId).zip(settings.iter().copied()) {
-            let mut upkeep = MaintenanceVoter::new(member, HistoryLimits { revisions, time: None }, quota);
-            while let Some(maintenance) = upkeep.next(&store, Time::ZERO, WallTime(0), true) {
+            let mut voter = MaintenanceVoter::new(member, HistoryLimits { revisions, time: None }, quota);
+            while let Some(maintenance) = voter.next(&store, Time::ZERO, WallTime(0), true) {
                 store.maintain(member, &maintenance).unwrap();
             }
         }
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn a_member_withdraws_the_votes_of_its_former_settings() {
         for odd in [(Some(1), u64::MAX), (None, 0)] {
-            let mut store = after_upkeep(true, &[odd, (None, u64::MAX), (None, u64::MAX)]);
+            let mut store = after_maintenance(true, &[odd, (None, u64::MAX), (None, u64::MAX)]);
             assert_ne!(store.vote_of(NodeId(1)), Vote::default());
             let mut corrected = MaintenanceVoter::new(NodeId(1), HistoryLimits::default(), u64::MAX);
             let next = corrected.next(&store, Time::ZERO, WallTime(0), true).unwrap();
@@ -91,7 +91,7 @@ mod tests {
         for (trusts_nodes, size) in [(true, 3), (false, 4)] {
             let outcome = |settings: &[_]| {
                 let all: Vec<_> = settings.iter().copied().chain([usual; 4]).take(size).collect();
-                let store = after_upkeep(trusts_nodes, &all);
+                let store = after_maintenance(trusts_nodes, &all);
                 (store.compacted(), store.refusal())
             };
             assert_eq!(outcome(&[odd]), (-1, None));

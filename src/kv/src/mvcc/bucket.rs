@@ -14,14 +14,14 @@ use crate::types::key::Key;
 /// large.
 pub(crate) const BLOCK: usize = 64;
 
-/// The number of bits in a [`Name`] that follow the number of its bucket.
+/// The number of bits in a [`HashPrefix`] that follow the number of its bucket.
 const PLACE_BITS: u32 = 52;
 
 /// The first bytes of a key's hash. They determine its place in the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Name(u64);
+pub(crate) struct HashPrefix(u64);
 
-impl Name {
+impl HashPrefix {
     /// A key's full hash, which is the start of its history's chain.
     pub(crate) fn hash(key: &[u8]) -> Digest {
         Hasher::new(Domain::Key).bytes(key).finish()
@@ -50,7 +50,7 @@ impl Name {
 
 /// What was done to compact a bucket.
 #[derive(Debug)]
-pub(crate) struct Compacted {
+pub(crate) struct Reclaimed {
     /// One for the bucket, one for each key in it, and one for each version of the keys that were compacted.
     pub(crate) work: usize,
     /// The keys that no longer have a history.
@@ -62,24 +62,24 @@ pub(crate) struct Compacted {
 /// A history and its place in the bucket. The name and the chain are copies that avoid reading the key and the history,
 /// which are elsewhere in memory.
 #[derive(Clone, Debug)]
-pub(crate) struct Slot {
-    name: Name,
+pub(crate) struct BucketSlot {
+    name: HashPrefix,
     /// The history's [chain](History::chain).
     pub(crate) chain: Digest,
     pub(crate) history: History,
 }
 
-impl Slot {
+impl BucketSlot {
     /// A history from a snapshot.
     pub(crate) fn new(history: History) -> Self {
-        let hash = Name::hash(history.key());
-        let (name, chain) = (Name::from_hash(&hash), history.chain(&hash));
+        let hash = HashPrefix::hash(history.key());
+        let (name, chain) = (HashPrefix::from_hash(&hash), history.chain(&hash));
         Self { name, chain, history }
     }
 
     /// A history whose chain is known.
     pub(crate) fn with_chain(history: History, chain: Digest) -> Self {
-        Self { name: Name::of(history.key()), chain, history }
+        Self { name: HashPrefix::of(history.key()), chain, history }
     }
 
     fn push(&mut self, content: &Content<&[u8]>) {
@@ -93,7 +93,7 @@ impl Slot {
 pub(crate) struct Bucket {
     /// Computed when it is needed, by whichever clone of the store needs it first.
     digest: OnceLock<Digest>,
-    slots: Vec<Slot>,
+    slots: Vec<BucketSlot>,
 }
 
 impl Bucket {
@@ -102,7 +102,7 @@ impl Bucket {
     }
 
     /// The slots, in the order in which they are hashed.
-    pub(crate) fn slots(&self) -> &[Slot] {
+    pub(crate) fn slots(&self) -> &[BucketSlot] {
         &self.slots
     }
 
@@ -117,7 +117,7 @@ impl Bucket {
         std::iter::once(EMPTY).chain(later).take(blocks).collect()
     }
 
-    pub(crate) fn histories(&self) -> impl ExactSizeIterator<Item = (Name, &History)> {
+    pub(crate) fn histories(&self) -> impl ExactSizeIterator<Item = (HashPrefix, &History)> {
         self.slots.iter().map(|slot| (slot.name, &slot.history))
     }
 
@@ -126,9 +126,9 @@ impl Bucket {
         self.digest.get_or_init(|| digest_of(&self.slots))
     }
 
-    fn find(&self, name: Name, key: &[u8]) -> Result<usize, usize> {
+    fn find(&self, name: HashPrefix, key: &[u8]) -> Result<usize, usize> {
         let Range { start, end } = self.around(name);
-        let order = |slot: &Slot| slot.name.cmp(&name).then_with(|| slot.history.key()[..].cmp(key));
+        let order = |slot: &BucketSlot| slot.name.cmp(&name).then_with(|| slot.history.key()[..].cmp(key));
         self.slots[start..end].binary_search_by(order).map(|at| start + at).map_err(|at| start + at)
     }
 
@@ -136,7 +136,7 @@ impl Bucket {
     ///
     /// In a large store, nearly every step of a binary search would wait for memory. Names are spread evenly, so interpolation
     /// gets close in three steps. If someone has chosen keys whose names are not, the time is still logarithmic.
-    fn around(&self, name: Name) -> Range<usize> {
+    fn around(&self, name: HashPrefix) -> Range<usize> {
         let count = self.slots.len();
         let expected = name.expected_position(count);
         let correct = |at: usize| {
@@ -155,7 +155,7 @@ impl Bucket {
     }
 
     /// The history of a key.
-    pub(crate) fn get(&self, name: Name, key: &[u8]) -> Option<&History> {
+    pub(crate) fn get(&self, name: HashPrefix, key: &[u8]) -> Option<&History> {
         self.find(name, key).ok().map(|at| &self.slots[at].history)
     }
 
@@ -166,7 +166,7 @@ impl Bucket {
 
     /// Inserts slots from a snapshot before the existing ones. Their order is not checked: if it is wrong, so is the
     /// digest.
-    pub(crate) fn restore(&mut self, slots: Vec<Slot>) {
+    pub(crate) fn restore(&mut self, slots: Vec<BucketSlot>) {
         self.digest.take();
         self.make_room(slots.len());
         self.slots.splice(0..0, slots);
@@ -188,7 +188,7 @@ impl Bucket {
         version: impl FnOnce(Option<&Version>) -> Content<&'a [u8]>,
     ) -> (Key, Size) {
         self.digest.take();
-        let name = Name::from_hash(hash);
+        let name = HashPrefix::from_hash(hash);
         match self.find(name, key) {
             Ok(at) => {
                 let slot = &mut self.slots[at];
@@ -201,14 +201,14 @@ impl Bucket {
                 let history = History::new(Version::new(key.clone(), &version));
                 let added = history.size();
                 self.make_room(1);
-                self.slots.insert(at, Slot { name, chain, history });
+                self.slots.insert(at, BucketSlot { name, chain, history });
                 (key, added)
             }
         }
     }
 
     /// Appends a tombstone to the history of a key that exists.
-    pub(crate) fn delete(&mut self, name: Name, key: &[u8], at: Moment) {
+    pub(crate) fn delete(&mut self, name: HashPrefix, key: &[u8], at: Moment) {
         self.digest.take();
         let found = self.find(name, key).expect("a key that exists has a history");
         self.slots[found].push(&Content { at, create: 0, count: 0, value: None, lease: 0 });
@@ -220,10 +220,10 @@ impl Bucket {
     }
 
     /// Drops what is not needed to read the keys at `revision` or later.
-    pub(crate) fn compact(&mut self, revision: i64) -> Compacted {
+    pub(crate) fn compact(&mut self, revision: i64) -> Reclaimed {
         self.digest.take();
         let mut compacted =
-            Compacted { work: 1 + self.slots.len(), removed: Vec::new(), freed: Size::default() };
+            Reclaimed { work: 1 + self.slots.len(), removed: Vec::new(), freed: Size::default() };
         self.slots.retain_mut(|slot| {
             let compaction = slot.history.compaction(revision);
             if compaction == Compaction::Nothing {
@@ -234,7 +234,7 @@ impl Bucket {
             compacted.freed += slot.history.size();
             if let Compaction::Oldest(count) = compaction {
                 slot.history.drop_oldest(count);
-                slot.chain = slot.history.chain(&Name::hash(slot.history.key()));
+                slot.chain = slot.history.chain(&HashPrefix::hash(slot.history.key()));
                 compacted.freed -= slot.history.size();
                 return true;
             }
@@ -248,11 +248,11 @@ impl Bucket {
 /// The digests are hashed in order, not summed, because an attacker who can choose keys could otherwise forge a state
 /// with the same digest. Each block is chained to the ones before it, so that any block can be verified without the
 /// others.
-fn digest_of(slots: &[Slot]) -> Digest {
+fn digest_of(slots: &[BucketSlot]) -> Digest {
     slots.chunks(BLOCK).fold(EMPTY, |before, block| block_digest(&before, chains(block)))
 }
 
-fn chains(slots: &[Slot]) -> impl Iterator<Item = &Digest> {
+fn chains(slots: &[BucketSlot]) -> impl Iterator<Item = &Digest> {
     slots.iter().map(|slot| &slot.chain)
 }
 
@@ -278,9 +278,9 @@ mod tests {
             base in any::<u64>(),
         ) {
             let mut bucket = Bucket::new();
-            let mut expected: Vec<(Name, [u8; 8])> = Vec::new();
+            let mut expected: Vec<(HashPrefix, [u8; 8])> = Vec::new();
             for number in numbers {
-                let (name, key) = (Name(base ^ (number & ((1 << bits) - 1))), number.to_be_bytes());
+                let (name, key) = (HashPrefix(base ^ (number & ((1 << bits) - 1))), number.to_be_bytes());
                 let found = expected.binary_search(&(name, key));
                 prop_assert_eq!(bucket.find(name, &key), found);
                 let Err(at) = found else { continue };

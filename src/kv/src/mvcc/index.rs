@@ -1,4 +1,4 @@
-//! [`Index`]: all keys in order, with fast counts.
+//! [`KeyIndex`]: all keys in order, with fast counts.
 //!
 //! The keys are in leaves, and each leaf knows how many of its keys exist. So a count examines only the keys of two
 //! leaves, and adds up those in between: a million keys take about a tenth of a millisecond.
@@ -13,13 +13,13 @@ use crate::types::key::Key;
 
 /// Keys in order: all that have a history, or those of a lease.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Index {
+pub(crate) struct KeyIndex {
     /// A leaf has the keys from its name on, up to the name of the next one. The first leaf may have a name that is
     /// lower than all keys.
     leaves: OrdMap<Key, Leaf>,
 }
 
-impl Index {
+impl KeyIndex {
     /// The leaves that may have keys within these bounds.
     fn leaves(&self, bounds: Bounds<'_>) -> impl DoubleEndedIterator<Item = &Leaf> {
         self.named_leaves(bounds).map(|(_, leaf)| leaf)
@@ -130,7 +130,7 @@ impl Index {
     }
 }
 
-impl FromIterator<(Entry, bool)> for Index {
+impl FromIterator<(Entry, bool)> for KeyIndex {
     /// Builds the index from entries that are in order, each with whether its key exists.
     fn from_iter<I: IntoIterator<Item = (Entry, bool)>>(entries: I) -> Self {
         let mut entries = entries.into_iter();
@@ -147,7 +147,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::mvcc::bucket::Name;
+    use crate::mvcc::bucket::HashPrefix;
     use crate::types::interval::Interval;
 
     /// Keys that fill several leaves.
@@ -158,7 +158,7 @@ mod tests {
     }
 
     fn entry(number: u16) -> Entry {
-        Entry { key: key(number), name: Name::of(&key(number)), lease: 0 }
+        Entry { key: key(number), name: HashPrefix::of(&key(number)), lease: 0 }
     }
 
     #[derive(Clone, Copy, Debug)]
@@ -185,7 +185,7 @@ mod tests {
             end in 0..KEYS,
         ) {
             let mut expected: BTreeMap<u16, bool> = (0..kept).map(|number| (number, number % 3 > 0)).collect();
-            let mut index: Index = expected.iter().map(|(number, exists)| (entry(*number), *exists)).collect();
+            let mut index: KeyIndex = expected.iter().map(|(number, exists)| (entry(*number), *exists)).collect();
             for step in steps {
                 match step {
                     Step::Insert(number) => {

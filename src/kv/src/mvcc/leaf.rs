@@ -6,7 +6,7 @@
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
-use super::bucket::Name;
+use super::bucket::HashPrefix;
 use super::version::Moment;
 use crate::types::interval::Bounds;
 use crate::types::key::Key;
@@ -25,7 +25,7 @@ const GROWTH: usize = 16;
 pub(crate) struct Entry {
     pub(crate) key: Key,
     /// Where its history is.
-    pub(crate) name: Name,
+    pub(crate) name: HashPrefix,
     /// The lease that it is attached to, while it exists; 0 if there is none.
     pub(crate) lease: i64,
 }

@@ -13,7 +13,7 @@ use consensusctl_core::{Decode, DecodeError, Digest, Encode, NodeId, Reader};
 use imbl::{OrdMap, Vector};
 
 use super::hash::{Domain, Hasher};
-use super::index::Index;
+use super::index::KeyIndex;
 use super::leaf::{Entry, Leaf};
 use crate::types::interval::Bounds;
 use crate::types::key::Key;
@@ -49,20 +49,20 @@ pub struct Leases {
 /// One lease.
 #[derive(Clone, Debug)]
 struct Lease {
-    terms: Terms,
+    terms: LeaseState,
     /// The keys that are attached to it. Not part of the digest, because it follows from the histories.
-    keys: Index,
+    keys: KeyIndex,
 }
 
 /// The part of a lease that is hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-struct Terms {
+struct LeaseState {
     /// The time to live, in seconds.
     ttl: i64,
     /// The number of the latest renewal.
     renewal: u64,
     /// The replicas that have found it expired: a bit for each position among the members.
-    found_by: u64,
+    voters: u64,
 }
 
 /// The latest renewal of a lease.
@@ -88,8 +88,8 @@ impl Leases {
     }
 
     /// Whether this renewal is still the latest of its lease.
-    pub fn is_current(&self, finding: ExpiryVote) -> bool {
-        self.by_renewal.get(&finding.renewal) == Some(&finding.lease)
+    pub fn is_current(&self, vote: ExpiryVote) -> bool {
+        self.by_renewal.get(&vote.renewal) == Some(&vote.lease)
     }
 
     /// The number of the latest renewal of any lease.
@@ -116,7 +116,7 @@ impl Leases {
     }
 
     /// The latest renewal of a lease, and its keys.
-    pub(crate) fn get(&self, id: i64) -> Option<(Renewal, &Index)> {
+    pub(crate) fn get(&self, id: i64) -> Option<(Renewal, &KeyIndex)> {
         let Lease { terms, keys } = self.table.get(&id)?;
         Some((Renewal { number: terms.renewal, lease: id, ttl: terms.ttl }, keys))
     }
@@ -136,8 +136,8 @@ impl Leases {
             return Err(KvError::TooManyLeases);
         }
         let ttl = ttl.max(MIN_LEASE_TTL);
-        let terms = Terms { ttl, renewal: 0, found_by: 0 };
-        self.table.insert(id, Lease { terms, keys: Index::default() });
+        let terms = LeaseState { ttl, renewal: 0, voters: 0 };
+        self.table.insert(id, Lease { terms, keys: KeyIndex::default() });
         self.renew(id);
         Ok(ttl)
     }
@@ -148,38 +148,38 @@ impl Leases {
         self.renewals += 1;
         self.by_renewal.remove(&terms.renewal);
         self.by_renewal.insert(self.renewals, id);
-        (terms.renewal, terms.found_by) = (self.renewals, 0);
+        (terms.renewal, terms.voters) = (self.renewals, 0);
         self.digests.remove(&section_of(id));
         terms.ttl
     }
 
     /// Records that the replica at a position among the members has found a lease expired. Returns how many replicas
     /// have found this; 0 if the lease was renewed since.
-    pub(crate) fn found(&mut self, finding: ExpiryVote, place: usize) -> usize {
-        if !self.is_current(finding) {
+    pub(crate) fn record_vote(&mut self, vote: ExpiryVote, place: usize) -> usize {
+        if !self.is_current(vote) {
             return 0;
         }
-        let Some(Lease { terms, .. }) = self.table.get_mut(&finding.lease) else { return 0 };
-        terms.found_by |= 1 << place;
-        self.digests.remove(&section_of(finding.lease));
-        terms.found_by.count_ones() as usize
+        let Some(Lease { terms, .. }) = self.table.get_mut(&vote.lease) else { return 0 };
+        terms.voters |= 1 << place;
+        self.digests.remove(&section_of(vote.lease));
+        terms.voters.count_ones() as usize
     }
 
     /// The members have changed, and so have their positions. What those found who remain still counts.
     pub(crate) fn change_members(&mut self, before: &[NodeId], now: &[NodeId]) {
         let found: Vec<i64> =
-            self.table.iter().filter(|(_, lease)| lease.terms.found_by != 0).map(|(id, _)| *id).collect();
+            self.table.iter().filter(|(_, lease)| lease.terms.voters != 0).map(|(id, _)| *id).collect();
         for id in found {
             let Some(Lease { terms, .. }) = self.table.get_mut(&id) else { continue };
-            let finders = before.iter().enumerate().filter(|(place, _)| terms.found_by & 1 << place != 0);
-            let places = finders.filter_map(|(_, finder)| now.binary_search(finder).ok());
-            terms.found_by = places.map(|place| 1 << place).sum();
+            let voters = before.iter().enumerate().filter(|(place, _)| terms.voters & 1 << place != 0);
+            let places = voters.filter_map(|(_, voter)| now.binary_search(voter).ok());
+            terms.voters = places.map(|place| 1 << place).sum();
             self.digests.remove(&section_of(id));
         }
     }
 
     /// Removes a lease, and returns the keys that were attached to it.
-    pub(crate) fn remove(&mut self, id: i64) -> Option<Index> {
+    pub(crate) fn remove(&mut self, id: i64) -> Option<KeyIndex> {
         let Lease { terms, keys } = self.table.remove(&id)?;
         self.by_renewal.remove(&terms.renewal);
         self.digests.remove(&section_of(id));
@@ -251,7 +251,7 @@ impl Leases {
     pub(crate) fn decode_section(reader: &mut Reader) -> Result<(Section, Digest), DecodeError> {
         let (mut leases, mut hasher) = (Vec::new(), Hasher::new(Domain::LeaseSection));
         for _ in 0..reader.u32()? {
-            let (id, terms) = (i64::decode(reader)?, Terms::decode(reader)?);
+            let (id, terms) = (i64::decode(reader)?, LeaseState::decode(reader)?);
             hasher = terms.hash(id, hasher);
             leases.push((id, terms));
         }
@@ -262,7 +262,7 @@ impl Leases {
     pub(crate) fn restore_section(&mut self, section: Section) {
         for (id, terms) in section.0 {
             self.by_renewal.insert(terms.renewal, id);
-            self.table.insert(id, Lease { terms, keys: Index::default() });
+            self.table.insert(id, Lease { terms, keys: KeyIndex::default() });
         }
     }
 
@@ -278,14 +278,14 @@ impl Leases {
 
 /// The leases of one section of a snapshot.
 #[derive(Debug)]
-pub(crate) struct Section(Vec<(i64, Terms)>);
+pub(crate) struct Section(Vec<(i64, LeaseState)>);
 
 fn section_of(id: i64) -> u64 {
     id as u64 % SECTIONS
 }
 
-impl Terms {
+impl LeaseState {
     fn hash(&self, id: i64, hasher: Hasher) -> Hasher {
-        hasher.u64(id as u64).u64(self.ttl as u64).u64(self.renewal).u64(self.found_by)
+        hasher.u64(id as u64).u64(self.ttl as u64).u64(self.renewal).u64(self.voters)
     }
 }

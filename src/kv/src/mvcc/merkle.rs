@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use consensusctl_core::Digest;
 
-use super::bucket::{Bucket, Compacted, Name, Slot};
+use super::bucket::{Bucket, BucketSlot, HashPrefix, Reclaimed};
 use super::hash::{Domain, EMPTY, Hasher};
 use super::history::{History, Size};
 use super::leaf::Deleted;
@@ -31,13 +31,13 @@ const HASHED_PER_DELETION: usize = 8;
 /// a second. So the deletions are only noted at first, and carried out [in steps](Tree::settle), or when the bucket is
 /// needed. Whoever uses the bucket cannot tell the difference.
 #[derive(Clone, Debug)]
-struct Place {
+struct LazyBucket {
     bucket: Arc<Bucket>,
-    noted: Option<Arc<Noted>>,
+    pending: Option<Arc<PendingDeletions>>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Noted {
+struct PendingDeletions {
     /// The bucket's part of each command's deletions.
     deletions: Vec<(Arc<Deletions>, Range<usize>)>,
     /// The bucket after the deletions, once somebody has read it.
@@ -73,7 +73,7 @@ impl Deletions {
     }
 }
 
-impl Noted {
+impl PendingDeletions {
     fn count(&self) -> usize {
         self.deletions.iter().map(|(_, part)| part.len()).sum()
     }
@@ -96,33 +96,33 @@ impl Noted {
     }
 }
 
-impl Place {
+impl LazyBucket {
     fn bucket(&self) -> &Bucket {
-        self.noted.as_ref().map_or(&self.bucket, |noted| noted.after(&self.bucket))
+        self.pending.as_ref().map_or(&self.bucket, |pending| pending.after(&self.bucket))
     }
 
     /// Notes the deletion of keys that exist. Returns whether no others are noted.
     fn note(&mut self, deletions: &Arc<Deletions>, part: Range<usize>) -> bool {
-        let noted = Arc::make_mut(self.noted.get_or_insert_default());
-        // Only now, because a clone on another thread may read the bucket as long as it shares `noted`.
-        if let Some(after) = noted.after.take() {
+        let pending = Arc::make_mut(self.pending.get_or_insert_default());
+        // Only now, because a clone on another thread may read the bucket as long as it shares `pending`.
+        if let Some(after) = pending.after.take() {
             self.bucket = after;
-            noted.deletions.clear();
+            pending.deletions.clear();
         }
-        noted.deletions.push((Arc::clone(deletions), part));
-        noted.deletions.len() == 1
+        pending.deletions.push((Arc::clone(deletions), part));
+        pending.deletions.len() == 1
     }
 
     /// Carries out the deletions, and returns their number.
     fn settle(&mut self) -> usize {
-        let Some(noted) = self.noted.take() else { return 0 };
+        let Some(pending) = self.pending.take() else { return 0 };
         // Clones share the result, so that the work is done only once.
-        if noted.after.get().is_some() || Arc::strong_count(&noted) > 1 {
-            self.bucket = Arc::clone(noted.after(&self.bucket));
+        if pending.after.get().is_some() || Arc::strong_count(&pending) > 1 {
+            self.bucket = Arc::clone(pending.after(&self.bucket));
         } else {
-            noted.carry_out(Arc::make_mut(&mut self.bucket));
+            pending.carry_out(Arc::make_mut(&mut self.bucket));
         }
-        noted.count()
+        pending.count()
     }
 
     /// Computes the bucket's digest. Returns how much work that was, counted in deletions.
@@ -132,7 +132,7 @@ impl Place {
             return 0;
         }
         bucket.digest();
-        let deletions = self.noted.as_ref().map_or(0, |noted| noted.count());
+        let deletions = self.pending.as_ref().map_or(0, |pending| pending.count());
         deletions + bucket.slots().len().div_ceil(HASHED_PER_DELETION)
     }
 
@@ -145,7 +145,7 @@ impl Place {
 #[derive(Clone, Debug)]
 struct Group {
     digest: OnceLock<Digest>,
-    places: Vec<Place>,
+    places: Vec<LazyBucket>,
 }
 
 impl Group {
@@ -185,7 +185,7 @@ pub(crate) struct Tree {
 impl Tree {
     pub(crate) fn new() -> Self {
         // All empty nodes are the same allocation until they are written.
-        let place = Place { bucket: Arc::new(Bucket::new()), noted: None };
+        let place = LazyBucket { bucket: Arc::new(Bucket::new()), pending: None };
         let group = Arc::new(Group { digest: EMPTY.into(), places: vec![place; FANOUT] });
         Self { groups: vec![group; FANOUT], size: Size::default(), unsettled: Vec::new() }
     }
@@ -203,37 +203,38 @@ impl Tree {
     pub(crate) fn filled_buckets(&self) -> impl Iterator<Item = (u32, &Bucket)> {
         let groups = (0..).step_by(FANOUT).zip(&self.groups);
         let filled = groups.filter(|(_, group)| group.digest.get() != Some(&EMPTY));
-        let buckets = filled.flat_map(|(first, group)| (first..).zip(group.places.iter().map(Place::bucket)));
+        let buckets =
+            filled.flat_map(|(first, group)| (first..).zip(group.places.iter().map(LazyBucket::bucket)));
         buckets.filter(|(_, bucket)| !bucket.slots().is_empty())
     }
 
     /// Returns a bucket's place for writing, and marks the digests above it as outdated.
-    fn place_mut(&mut self, number: usize) -> &mut Place {
+    fn place_mut(&mut self, number: usize) -> &mut LazyBucket {
         let group = Arc::make_mut(&mut self.groups[number / FANOUT]);
         group.digest.take();
         &mut group.places[number % FANOUT]
     }
 
     /// Inserts slots from a snapshot before the existing ones of a bucket.
-    pub(crate) fn restore(&mut self, number: usize, slots: Vec<Slot>) {
+    pub(crate) fn restore(&mut self, number: usize, slots: Vec<BucketSlot>) {
         for slot in &slots {
             self.size += slot.history.size();
         }
         self.place_mut(number).bucket_mut().restore(slots);
     }
 
-    pub(crate) fn get(&self, name: Name, key: &[u8]) -> Option<&History> {
+    pub(crate) fn get(&self, name: HashPrefix, key: &[u8]) -> Option<&History> {
         self.bucket(name.bucket()).get(name, key)
     }
 
     /// Drops what is not needed to read the keys of a bucket at `revision` or later.
-    pub(crate) fn compact(&mut self, number: usize, revision: i64) -> Compacted {
-        if self.groups[number / FANOUT].places[number % FANOUT].noted.is_some() {
+    pub(crate) fn compact(&mut self, number: usize, revision: i64) -> Reclaimed {
+        if self.groups[number / FANOUT].places[number % FANOUT].pending.is_some() {
             self.place_mut(number).settle();
         }
         let bucket = self.bucket(number);
         if !bucket.can_compact(revision) {
-            return Compacted { work: 1 + bucket.slots().len(), removed: Vec::new(), freed: Size::default() };
+            return Reclaimed { work: 1 + bucket.slots().len(), removed: Vec::new(), freed: Size::default() };
         }
         let compacted = self.place_mut(number).bucket_mut().compact(revision);
         self.size -= compacted.freed;
@@ -246,9 +247,9 @@ impl Tree {
         &mut self,
         key: &[u8],
         version: impl FnOnce(Option<&Version>) -> Content<&'a [u8]>,
-    ) -> (Name, Key) {
-        let hash = Name::hash(key);
-        let name = Name::from_hash(&hash);
+    ) -> (HashPrefix, Key) {
+        let hash = HashPrefix::hash(key);
+        let name = HashPrefix::from_hash(&hash);
         let (key, added) = self.place_mut(name.bucket()).bucket_mut().push(&hash, key, version);
         self.size += added;
         (name, key)

@@ -13,10 +13,10 @@ mod writes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bucket::Name;
+use bucket::HashPrefix;
 use consensusctl_core::{Decode, Encode};
 use history::History;
-use index::Index;
+use index::KeyIndex;
 use leaf::{Deleted, Entry, Leaf};
 use lease::Leases;
 use merkle::{BUCKETS, Tree};
@@ -42,7 +42,7 @@ pub(crate) struct Mvcc {
     /// How far the latest compaction has come.
     pub(crate) sweep: Sweep,
     /// Every key that has a history, in order.
-    index: Index,
+    index: KeyIndex,
     /// The revision of the last write. From there on, the index alone shows which keys exist.
     last_write: i64,
     /// All writes from the compacted revision on. There may be some older ones that were not removed yet.
@@ -68,7 +68,7 @@ impl Default for Mvcc {
             tree: Tree::new(),
             leases: Leases::default(),
             sweep: Sweep::default(),
-            index: Index::default(),
+            index: KeyIndex::default(),
             last_write: 0,
             writes: Writes::default(),
         }
@@ -78,7 +78,7 @@ impl Default for Mvcc {
 impl Mvcc {
     /// The key as of `revision`.
     pub(crate) fn get(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
-        self.tree.get(Name::of(key), key)?.at(revision)
+        self.tree.get(HashPrefix::of(key), key)?.at(revision)
     }
 
     /// The histories of the interval's keys that existed as of `revision`, in the order of keys.
@@ -88,7 +88,7 @@ impl Mvcc {
         revision: i64,
     ) -> impl Iterator<Item = &'a History> {
         let one = match interval {
-            Interval::One(key) => self.tree.get(Name::of(key), key),
+            Interval::One(key) => self.tree.get(HashPrefix::of(key), key),
             Interval::From(_) | Interval::Between(..) => None,
         };
         let many = self.candidates(interval, revision);
@@ -107,7 +107,7 @@ impl Mvcc {
         let later = self.writes.since(revision + 1).map(|(_, key)| key);
         let changed: BTreeSet<&Key> = later.filter(|key| interval.contains(key)).collect();
         let exists_now = changed.iter().filter(|key| self.index.exists(key)).count();
-        let history = |key: &&&Key| self.tree.get(Name::of(key), key);
+        let history = |key: &&&Key| self.tree.get(HashPrefix::of(key), key);
         let existed =
             changed.iter().filter(|key| history(key).is_some_and(|history| history.exists_at(revision)));
         now - exists_now + existed.count()
@@ -119,9 +119,9 @@ impl Mvcc {
             Interval::One(_) => None,
             Interval::From(_) | Interval::Between(..) => interval.bounds(),
         };
-        let is_present = revision >= self.last_write;
+        let is_current = revision >= self.last_write;
         let entries = bounds.into_iter().flat_map(|bounds| self.index.range(bounds));
-        entries.filter(move |(_, exists)| *exists || !is_present).map(|(entry, _)| entry)
+        entries.filter(move |(_, exists)| *exists || !is_current).map(|(entry, _)| entry)
     }
 
     /// The revision that a read at `requested` sees while the store is at `current`.
@@ -157,7 +157,7 @@ impl Mvcc {
         Ok(())
     }
 
-    /// Continues a compaction, if there is one, with about this much work; see [`Compacted::work`](bucket::Compacted).
+    /// Continues a compaction, if there is one, with about this much work; see [`bucket::Reclaimed::work`].
     pub(crate) fn continue_compaction(&mut self, mut work: usize) {
         // This is much less work than anything else.
         self.writes.drop_before(self.compacted, 10 * work);
@@ -188,7 +188,7 @@ impl Mvcc {
             }
             last = at.revision;
             if keys.contains(key) {
-                let history = self.tree.get(Name::of(key), key);
+                let history = self.tree.get(HashPrefix::of(key), key);
                 let change = history.and_then(|history| history.change(at));
                 let change =
                     change.expect("invariant 8: the index of writes contains no write without its version");

@@ -32,11 +32,11 @@ pub(crate) struct Content<V> {
 
 /// A version as the store keeps it: in one allocation with its value, which all clones share.
 #[derive(Clone, Debug)]
-pub(crate) struct Version(ThinArc<Header, u8>);
+pub(crate) struct Version(ThinArc<VersionHeader, u8>);
 
 /// What precedes the value. The moment is taken apart, so that the flag fits into its padding.
 #[derive(Debug)]
-struct Header {
+struct VersionHeader {
     key: Key,
     revision: i64,
     sub: u32,
@@ -59,7 +59,8 @@ impl Version {
     /// Copies the value. A slice would keep the whole message that contains it in memory.
     pub(crate) fn new(key: Key, content: &Content<impl AsRef<[u8]>>) -> Self {
         let Content { at: Moment { revision, sub }, create, count, lease, .. } = *content;
-        let header = Header { key, revision, sub, has_value: content.value.is_some(), create, count, lease };
+        let header =
+            VersionHeader { key, revision, sub, has_value: content.value.is_some(), create, count, lease };
         Self(ThinArc::from_header_and_slice(header, content.bytes()))
     }
 
@@ -68,7 +69,7 @@ impl Version {
     }
 
     pub(crate) fn content(&self) -> Content<&[u8]> {
-        let Header { revision, sub, has_value, create, count, lease, .. } = self.0.header.header;
+        let VersionHeader { revision, sub, has_value, create, count, lease, .. } = self.0.header.header;
         Content {
             at: Moment { revision, sub },
             create,

@@ -16,13 +16,13 @@ pub(crate) struct Writes(Vector<Write>);
 
 #[derive(Clone, Debug)]
 enum Write {
-    Run(Arc<Run>),
+    WriteRun(Arc<WriteRun>),
     Deletions(Arc<Deleted>),
 }
 
 /// Writes that follow each other directly, so that a bit for each is enough to know its moment.
 #[derive(Clone, Debug)]
-struct Run {
+struct WriteRun {
     first: Moment,
     last: Moment,
     /// Which writes begin the next revision. The others belong to the revision of the write before them.
@@ -35,7 +35,7 @@ fn following(at: Moment, is_step: bool) -> Moment {
     if is_step { Moment { revision: at.revision + 1, sub: 0 } } else { Moment { sub: at.sub + 1, ..at } }
 }
 
-impl Run {
+impl WriteRun {
     fn can_take(&self, at: Moment) -> bool {
         self.keys.len() < u64::BITS as usize && at == following(self.last, at.sub == 0)
     }
@@ -60,21 +60,21 @@ impl Write {
     /// The revision of the last key.
     fn revision(&self) -> i64 {
         match self {
-            Self::Run(run) => run.last.revision,
+            Self::WriteRun(run) => run.last.revision,
             Self::Deletions(deleted) => deleted.at.revision,
         }
     }
 
     fn count(&self) -> usize {
         match self {
-            Self::Run(run) => run.keys.len(),
+            Self::WriteRun(run) => run.keys.len(),
             Self::Deletions(deleted) => deleted.keys.count(),
         }
     }
 
     fn keys(&self) -> impl Iterator<Item = (Moment, &Key)> {
         let (run, many) = match self {
-            Self::Run(run) => (Some(run.keys()), None),
+            Self::WriteRun(run) => (Some(run.keys()), None),
             Self::Deletions(deleted) => (None, Some(deleted)),
         };
         let many =
@@ -87,10 +87,10 @@ impl Writes {
     /// Appends a write.
     pub(crate) fn push(&mut self, at: Moment, key: Key) {
         match self.0.back_mut() {
-            Some(Write::Run(run)) if run.can_take(at) => Arc::make_mut(run).push(at, key),
+            Some(Write::WriteRun(run)) if run.can_take(at) => Arc::make_mut(run).push(at, key),
             _ => {
-                let run = Run { first: at, last: at, steps: 0, keys: vec![key] };
-                self.0.push_back(Write::Run(Arc::new(run)));
+                let run = WriteRun { first: at, last: at, steps: 0, keys: vec![key] };
+                self.0.push_back(Write::WriteRun(Arc::new(run)));
             }
         }
     }

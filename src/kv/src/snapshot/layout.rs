@@ -10,7 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_core::machine::TablePartId;
 use consensusctl_core::{Digest, Encode, State, put_bytes};
 
-use crate::mvcc::bucket::{BLOCK, Bucket, Name, Slot};
+use crate::mvcc::bucket::{BLOCK, Bucket, BucketSlot, HashPrefix};
 use crate::mvcc::history::History;
 use crate::mvcc::version::Version;
 use crate::store::Store;
@@ -28,19 +28,19 @@ pub(crate) mod kind {
 
 /// A part of the state that is transferred and checked as a whole.
 #[derive(Debug)]
-enum Node {
+enum PieceNode {
     Clients(TablePartId),
     /// A section of sessions.
     Sessions(u64),
     /// A section of leases.
     Leases(u64),
     /// A block of a bucket with its histories, and the digest of what precedes it.
-    Block(Place, Digest),
+    Block(SlotRange, Digest),
     /// The same with only the chains of the histories. The histories follow as nodes of their own.
-    Outline(Place, Digest),
+    Outline(SlotRange, Digest),
     /// Versions of one key, with the chain of the versions before them; `None` if there are none.
     Run {
-        place: Place,
+        place: SlotRange,
         versions: Range<usize>,
         before: Option<Digest>,
     },
@@ -48,7 +48,7 @@ enum Node {
 
 /// Some slots of a bucket.
 #[derive(Clone, Debug)]
-struct Place {
+struct SlotRange {
     bucket: u32,
     slots: Range<usize>,
 }
@@ -59,7 +59,7 @@ pub(crate) struct Layout(Vec<Piece>);
 
 #[derive(Debug, Default)]
 struct Piece {
-    nodes: Vec<Node>,
+    nodes: Vec<PieceNode>,
     /// Their approximate size.
     bytes: usize,
 }
@@ -70,13 +70,13 @@ impl Layout {
     pub(crate) fn of(store: &State<Store>, bytes: usize) -> Self {
         let mut builder = LayoutBuilder { limit: bytes, pieces: Vec::new(), piece: Piece::default() };
         for (part, weight) in store.clients.parts() {
-            builder.add(Node::Clients(part), weight);
+            builder.add(PieceNode::Clients(part), weight);
         }
         for (number, weight) in store.sessions.weights() {
-            builder.add(Node::Sessions(number), weight);
+            builder.add(PieceNode::Sessions(number), weight);
         }
         for (number, weight) in store.mvcc.leases.weights() {
-            builder.add(Node::Leases(number), weight);
+            builder.add(PieceNode::Leases(number), weight);
         }
         store.mvcc.tree.filled_buckets().for_each(|(number, bucket)| builder.add_bucket(number, bucket));
         builder.finish()
@@ -106,7 +106,7 @@ struct LayoutBuilder {
 }
 
 impl LayoutBuilder {
-    fn add(&mut self, node: Node, weight: usize) {
+    fn add(&mut self, node: PieceNode, weight: usize) {
         if self.piece.bytes + weight > self.limit && !self.piece.nodes.is_empty() {
             self.pieces.push(std::mem::take(&mut self.piece));
         }
@@ -121,27 +121,27 @@ impl LayoutBuilder {
             let slots = first..bucket.slots().len().min(first + BLOCK);
             let content = &bucket.slots()[slots.clone()];
             let weight = 40 + content.iter().map(|slot| slot.history.weight()).sum::<usize>();
-            let place = Place { bucket: number, slots: slots.clone() };
+            let place = SlotRange { bucket: number, slots: slots.clone() };
             if weight <= self.limit {
-                self.add(Node::Block(place, before), weight);
+                self.add(PieceNode::Block(place, before), weight);
                 continue;
             }
-            self.add(Node::Outline(place, before), 40 + 32 * content.len());
+            self.add(PieceNode::Outline(place, before), 40 + 32 * content.len());
             for (at, slot) in slots.zip(content).rev() {
-                self.add_history(&Place { bucket: number, slots: at..at + 1 }, &slot.history);
+                self.add_history(&SlotRange { bucket: number, slots: at..at + 1 }, &slot.history);
             }
         }
     }
 
     /// Adds a key's versions in runs, the newest first.
-    fn add_history(&mut self, place: &Place, history: &History) {
+    fn add_history(&mut self, place: &SlotRange, history: &History) {
         let starts = starts_of_runs(history, self.limit);
         let chains = chains_at(history, &starts);
         let mut end = history.len();
         for (start, before) in starts.into_iter().zip(chains).rev() {
             let weight = (start..end).map(|version| history.version(version).weight()).sum::<usize>();
             let weight = weight + if before.is_some() { 40 } else { 12 + history.key().len() };
-            self.add(Node::Run { place: place.clone(), versions: start..end, before }, weight);
+            self.add(PieceNode::Run { place: place.clone(), versions: start..end, before }, weight);
             end = start;
         }
     }
@@ -173,7 +173,7 @@ fn starts_of_runs(history: &History, limit: usize) -> Vec<usize> {
 
 /// Returns the chain of the versions before each of these; `None` for the first.
 fn chains_at(history: &History, starts: &[usize]) -> Vec<Option<Digest>> {
-    let (mut chain, mut done) = (Name::hash(history.key()), 0);
+    let (mut chain, mut done) = (HashPrefix::hash(history.key()), 0);
     let mut chain_at = |start: usize| {
         chain = (done..start).fold(chain, |chain, number| history.version(number).content().link(&chain));
         done = start;
@@ -182,7 +182,7 @@ fn chains_at(history: &History, starts: &[usize]) -> Vec<Option<Digest>> {
     starts.iter().map(|start| chain_at(*start)).collect()
 }
 
-impl Node {
+impl PieceNode {
     fn encode(&self, store: &State<Store>, buf: &mut BytesMut) {
         match self {
             Self::Clients(part) => store.clients.encode_part(*part, buf),
@@ -211,8 +211,8 @@ impl Node {
     }
 }
 
-impl Place {
-    fn slots<'a>(&self, store: &'a Store) -> &'a [Slot] {
+impl SlotRange {
+    fn slots<'a>(&self, store: &'a Store) -> &'a [BucketSlot] {
         &store.mvcc.tree.bucket(self.bucket as usize).slots()[self.slots.clone()]
     }
 

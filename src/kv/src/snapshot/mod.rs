@@ -48,7 +48,7 @@ use crate::maintenance::votes::Votes;
 use crate::mvcc::Sweep;
 use crate::mvcc::hash::EMPTY;
 use crate::mvcc::merkle::{BUCKETS, digest_from_buckets};
-use crate::store::{Store, Summary};
+use crate::store::{StateSummary, Store};
 use crate::{Alarm, Validity};
 
 /// The version of the piece format.
@@ -112,7 +112,7 @@ impl Snapshot for StoreSnapshot {
 /// The content of piece 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Manifest {
-    pub(crate) summary: Summary,
+    pub(crate) summary: StateSummary,
     /// The digest of each bucket that is not empty.
     pub(crate) buckets: BTreeMap<u32, Digest>,
 }
@@ -142,7 +142,7 @@ impl Decode for Manifest {
         if format != FORMAT && format != PREVIOUS_FORMAT {
             return Err(invalid("the format of a snapshot", format));
         }
-        let summary = Summary {
+        let summary = StateSummary {
             applied: Index::decode(reader)?,
             revision: i64::decode(reader)?,
             compacted: i64::decode(reader)?,

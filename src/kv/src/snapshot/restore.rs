@@ -7,7 +7,7 @@ use consensusctl_core::{Decode, DecodeError, Digest, Index, Reader, State};
 use super::layout::kind;
 use super::{FORMAT, Manifest, PREVIOUS_FORMAT};
 use crate::codec::invalid;
-use crate::mvcc::bucket::{Name, Slot, block_digest};
+use crate::mvcc::bucket::{BucketSlot, HashPrefix, block_digest};
 use crate::mvcc::hash::EMPTY;
 use crate::mvcc::history::History;
 use crate::mvcc::lease::{self, Leases};
@@ -23,14 +23,14 @@ pub struct Restore {
     digest: Digest,
     state: State<Store>,
     /// The missing parts with their digests, the next one last; `None` before the manifest.
-    wanted: Option<Vec<(Wanted, Digest)>>,
+    missing: Option<Vec<(MissingPart, Digest)>>,
     /// The runs of a key's versions received so far, while older ones are missing. The newest run comes first.
     runs: Vec<Vec<Content<Bytes>>>,
 }
 
 /// A missing part whose digest is known.
 #[derive(Clone, Copy, Debug)]
-enum Wanted {
+enum MissingPart {
     Clients(TablePlace),
     Sessions,
     Leases,
@@ -59,7 +59,7 @@ enum Part {
     Clients(TablePart),
     Sessions(session::Section),
     Leases(lease::Section),
-    Block { before: Digest, slots: Vec<Slot> },
+    Block { before: Digest, slots: Vec<BucketSlot> },
     Outline { before: Digest, chains: Vec<Digest> },
     Run { key: Option<Key>, before: Digest, versions: Vec<Content<Bytes>> },
 }
@@ -79,21 +79,21 @@ impl machine::Restore<Store> for Restore {
             Decoded::Manifest(piece) => return self.add_manifest(piece),
             Decoded::Parts(number, parts) => (number, parts),
         };
-        let Some(wanted) = &self.wanted else { return Err(RestoreError::NoManifest { piece: number }) };
-        if wanted.is_empty() {
+        let Some(missing) = &self.missing else { return Err(RestoreError::NoManifest { piece: number }) };
+        if missing.is_empty() {
             return Err(RestoreError::AlreadyComplete { piece: number });
         }
         let parts = parts.map_err(|error| RestoreError::Malformed { piece: number, error })?;
-        let mut wanted = wanted.clone();
+        let mut missing = missing.clone();
         let mut found = Vec::with_capacity(parts.len());
         for (part, digest) in parts {
-            let expected = wanted.pop().filter(|(_, expected)| *expected == digest);
-            let fits = expected.filter(|(wanted, _)| part.is(*wanted));
+            let expected = missing.pop().filter(|(_, expected)| *expected == digest);
+            let fits = expected.filter(|(missing, _)| part.is(*missing));
             let Some((place, _)) = fits else { return Err(RestoreError::WrongPiece { piece: number }) };
-            part.add_wanted(place, &mut wanted);
+            part.add_missing(place, &mut missing);
             found.push((place, part));
         }
-        self.wanted = Some(wanted);
+        self.missing = Some(missing);
         for (place, part) in found {
             self.install(place, part);
         }
@@ -101,9 +101,9 @@ impl machine::Restore<Store> for Restore {
     }
 
     fn finish(mut self) -> Result<State<Store>, RestoreError> {
-        let wanted = self.wanted.ok_or(RestoreError::NoManifest { piece: 1 })?;
-        if !wanted.is_empty() {
-            return Err(RestoreError::Incomplete { parts: wanted.len() });
+        let missing = self.missing.ok_or(RestoreError::NoManifest { piece: 1 })?;
+        if !missing.is_empty() {
+            return Err(RestoreError::Incomplete { parts: missing.len() });
         }
         self.state.mvcc.index_restored_tree();
         let digest = self.state.digest();
@@ -119,7 +119,7 @@ impl machine::Restore<Store> for Restore {
 
 impl Restore {
     pub(crate) fn new(empty: State<Store>, index: Index, digest: Digest) -> Self {
-        Self { index, digest, state: empty, wanted: None, runs: Vec::new() }
+        Self { index, digest, state: empty, missing: None, runs: Vec::new() }
     }
 
     fn add_manifest(&mut self, piece: Bytes) -> Result<(), RestoreError> {
@@ -135,7 +135,7 @@ impl Restore {
             let (expected, expected_index) = (self.digest, self.index);
             return Err(RestoreError::WrongManifest { found, found_index, expected, expected_index });
         }
-        if self.wanted.is_some() {
+        if self.missing.is_some() {
             return Ok(());
         }
         self.state.applied = manifest.summary.applied;
@@ -151,34 +151,37 @@ impl Restore {
         store.sessions.opened = manifest.summary.sessions_opened;
         store.sessions.uses = manifest.summary.session_uses;
         store.mvcc.leases.renewals = manifest.summary.lease_renewals;
-        let requests =
-            manifest.summary.requests.values().map(|digest| (Wanted::Clients(TablePlace::Origin), *digest));
-        let sessions = manifest.summary.sessions.values().map(|digest| (Wanted::Sessions, *digest));
-        let leases = manifest.summary.leases.values().map(|digest| (Wanted::Leases, *digest));
-        let buckets = manifest.buckets.iter().map(|(number, digest)| (Wanted::Bucket(*number), *digest));
-        let mut wanted: Vec<_> = requests.chain(sessions).chain(leases).chain(buckets).collect();
-        wanted.reverse();
-        self.wanted = Some(wanted);
+        let requests = manifest
+            .summary
+            .requests
+            .values()
+            .map(|digest| (MissingPart::Clients(TablePlace::Origin), *digest));
+        let sessions = manifest.summary.sessions.values().map(|digest| (MissingPart::Sessions, *digest));
+        let leases = manifest.summary.leases.values().map(|digest| (MissingPart::Leases, *digest));
+        let buckets = manifest.buckets.iter().map(|(number, digest)| (MissingPart::Bucket(*number), *digest));
+        let mut missing: Vec<_> = requests.chain(sessions).chain(leases).chain(buckets).collect();
+        missing.reverse();
+        self.missing = Some(missing);
         Ok(())
     }
 
     /// Adds a part whose digest was verified.
-    fn install(&mut self, place: Wanted, part: Part) {
+    fn install(&mut self, place: MissingPart, part: Part) {
         let Store { mvcc, sessions, .. } = &mut self.state.machine;
         match (part, place) {
-            (Part::Clients(part), Wanted::Clients(place)) => self.state.clients.restore(place, part),
+            (Part::Clients(part), MissingPart::Clients(place)) => self.state.clients.restore(place, part),
             (Part::Sessions(section), ..) => sessions.restore_section(section),
             (Part::Leases(section), ..) => mvcc.leases.restore_section(section),
-            (Part::Block { slots, .. }, Wanted::Bucket(number)) => {
+            (Part::Block { slots, .. }, MissingPart::Bucket(number)) => {
                 mvcc.tree.restore(number as usize, slots);
             }
-            (Part::Run { key, versions, .. }, Wanted::History { bucket, chain }) => {
+            (Part::Run { key, versions, .. }, MissingPart::History { bucket, chain }) => {
                 self.runs.push(versions);
                 let Some(key) = key else { return };
                 let versions = self.runs.drain(..).rev().flatten();
                 let versions = versions.map(|content| Version::new(key.clone(), &content));
                 let history = History::of(versions).expect("runs are not empty");
-                mvcc.tree.restore(bucket as usize, vec![Slot::with_chain(history, chain)]);
+                mvcc.tree.restore(bucket as usize, vec![BucketSlot::with_chain(history, chain)]);
             }
             _ => {} // An outline contains only digests.
         }
@@ -187,21 +190,21 @@ impl Restore {
 
 impl Part {
     /// Whether the part is of the expected kind.
-    fn is(&self, wanted: Wanted) -> bool {
-        if let (Self::Clients(part), Wanted::Clients(place)) = (self, wanted) {
+    fn is(&self, missing: MissingPart) -> bool {
+        if let (Self::Clients(part), MissingPart::Clients(place)) = (self, missing) {
             return part.fits(place);
         }
         matches!(
-            (self, wanted),
-            (Self::Sessions(_), Wanted::Sessions)
-                | (Self::Leases(_), Wanted::Leases)
-                | (Self::Block { .. } | Self::Outline { .. }, Wanted::Bucket(_))
-                | (Self::Run { .. }, Wanted::History { .. })
+            (self, missing),
+            (Self::Sessions(_), MissingPart::Sessions)
+                | (Self::Leases(_), MissingPart::Leases)
+                | (Self::Block { .. } | Self::Outline { .. }, MissingPart::Bucket(_))
+                | (Self::Run { .. }, MissingPart::History { .. })
         )
     }
 
     /// Adds the parts whose digests this part contains, the next one last.
-    fn add_wanted(&self, place: Wanted, wanted: &mut Vec<(Wanted, Digest)>) {
+    fn add_missing(&self, place: MissingPart, missing: &mut Vec<(MissingPart, Digest)>) {
         let before = match self {
             Self::Block { before, .. } | Self::Outline { before, .. } => {
                 Some(*before).filter(|before| *before != EMPTY)
@@ -209,13 +212,17 @@ impl Part {
             Self::Run { key: None, before, .. } => Some(*before),
             _ => None,
         };
-        wanted.extend(before.map(|before| (place, before)));
+        missing.extend(before.map(|before| (place, before)));
         match (self, place) {
             (Self::Clients(part), _) => {
-                wanted.extend(part.children().rev().map(|(place, digest)| (Wanted::Clients(place), digest)));
+                missing.extend(
+                    part.children().rev().map(|(place, digest)| (MissingPart::Clients(place), digest)),
+                );
             }
-            (Self::Outline { chains, .. }, Wanted::Bucket(bucket)) => {
-                wanted.extend(chains.iter().map(|chain| (Wanted::History { bucket, chain: *chain }, *chain)));
+            (Self::Outline { chains, .. }, MissingPart::Bucket(bucket)) => {
+                missing.extend(
+                    chains.iter().map(|chain| (MissingPart::History { bucket, chain: *chain }, *chain)),
+                );
             }
             _ => {}
         }
@@ -246,7 +253,7 @@ fn decode_part(clients: &ClientTable, reader: &mut Reader) -> Result<(Part, Dige
         }
         kind::BLOCK => {
             let (before, histories) = (Digest::decode(reader)?, reader.list::<History>()?);
-            let slots: Vec<_> = histories.into_iter().map(Slot::new).collect();
+            let slots: Vec<_> = histories.into_iter().map(BucketSlot::new).collect();
             let digest = block_digest(&before, slots.iter().map(|slot| &slot.chain));
             Ok((Part::Block { before, slots }, digest))
         }
@@ -257,7 +264,7 @@ fn decode_part(clients: &ClientTable, reader: &mut Reader) -> Result<(Part, Dige
         }
         kind::FIRST_RUN => {
             let key = Key::from(&reader.bytes()?[..]);
-            let start = Name::hash(&key);
+            let start = HashPrefix::hash(&key);
             decode_run(Some(key), start, reader)
         }
         kind::RUN => {

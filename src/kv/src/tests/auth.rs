@@ -86,8 +86,8 @@ fn role(user: &str, role: &str) -> Op {
 }
 
 /// A store in which `root` has the password 0, and `alice` has the password 1 and the role `shop`.
-fn protected(rules: StoreConfig) -> Store {
-    let mut store = Store::from(crate::Store::under(rules));
+fn protected(config: StoreConfig) -> Store {
+    let mut store = Store::from(crate::Store::under(config));
     assert_eq!(store.execute(&Op::Auth(AuthOp::Enable)), Err(KvError::RootUserMissing));
     store.execute(&add_user(ROOT, 0)).unwrap();
     assert_eq!(store.execute(&Op::Auth(AuthOp::Enable)), Err(KvError::RootRoleMissing));
@@ -282,10 +282,10 @@ fn users_votes_and_the_owners_of_sessions_are_part_of_snapshots() {
     let digest = store.digest();
     store.maintain(NodeId(1), &Maintenance::Time(NOW)).unwrap();
     assert_ne!(store.digest(), digest);
-    let frozen = store.snapshot();
-    let mut restore = crate::Store::restore(Store::default(), frozen.index(), frozen.digest());
-    for number in 0..frozen.pieces() {
-        restore.add(number, frozen.piece(number).unwrap()).unwrap();
+    let snapshot = store.snapshot();
+    let mut restore = crate::Store::restore(Store::default(), snapshot.index(), snapshot.digest());
+    for number in 0..snapshot.pieces() {
+        restore.add(number, snapshot.piece(number).unwrap()).unwrap();
     }
     let mut restored = restore.finish().unwrap();
     assert_eq!(restored.digest(), store.digest());

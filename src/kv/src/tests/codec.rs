@@ -61,7 +61,7 @@ proptest! {
 }
 
 #[test]
-fn protocols_recognise_a_change_of_the_members_and_nothing_else() {
+fn protocols_recognise_a_membership_change_and_nothing_else() {
     let members = [(NodeId(4), MemberSpec::new("localhost:4000".to_owned(), true))].into();
     let change = MembershipChange::new(Index(7), members);
     let command = |op| Command { session: None, op }.to_bytes();

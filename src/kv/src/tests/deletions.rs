@@ -29,9 +29,9 @@ fn commands() -> impl Strategy<Value = Vec<Op>> {
     ]
 }
 
-fn restored(frozen: &Arc<dyn Snapshot>) -> Store {
-    let mut restore = crate::Store::restore(Store::default(), frozen.index(), frozen.digest());
-    (0..frozen.pieces()).for_each(|number| restore.add(number, frozen.piece(number).unwrap()).unwrap());
+fn restored(snapshot: &Arc<dyn Snapshot>) -> Store {
+    let mut restore = crate::Store::restore(Store::default(), snapshot.index(), snapshot.digest());
+    (0..snapshot.pieces()).for_each(|number| restore.add(number, snapshot.piece(number).unwrap()).unwrap());
     restore.finish().unwrap()
 }
 

@@ -82,8 +82,8 @@ fn lease_op() -> impl Strategy<Value = LeaseOp> {
 
 /// The findings of a replica, which may be no member.
 pub(super) fn report() -> impl Strategy<Value = (NodeId, Vec<ExpiryVote>)> {
-    let finding = (-1..3_i64, 0..12_u64).prop_map(|(lease, renewal)| ExpiryVote { lease, renewal });
-    ((1..6_u64).prop_map(NodeId), vec(finding, 0..9))
+    let vote = (-1..3_i64, 0..12_u64).prop_map(|(lease, renewal)| ExpiryVote { lease, renewal });
+    ((1..6_u64).prop_map(NodeId), vec(vote, 0..9))
 }
 
 fn alarm_op() -> impl Strategy<Value = AlarmOp> {
@@ -99,7 +99,7 @@ fn alarm_op() -> impl Strategy<Value = AlarmOp> {
 }
 
 /// The rules of clusters in which one or two replicas must find a lease expired.
-pub(super) fn rules() -> impl Strategy<Value = StoreConfig> {
+pub(super) fn config() -> impl Strategy<Value = StoreConfig> {
     let members = || [1, 2, 3, 4].map(NodeId).into();
     (1..3_usize).prop_map(move |expiry_votes| StoreConfig {
         members: members(),

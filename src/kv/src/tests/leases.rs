@@ -50,7 +50,7 @@ fn a_lease_ends_when_enough_replicas_agree_and_not_when_one_repeats_itself() {
 }
 
 #[test]
-fn a_keep_alive_makes_earlier_findings_void() {
+fn a_keep_alive_makes_earlier_expiry_votes_void() {
     let mut store = store();
     let latest = renewal(&mut store, 7);
     expire(&mut store, 1, 7, latest).unwrap();
@@ -90,6 +90,6 @@ fn the_number_of_leases_is_limited() {
         execute(&mut store, LeaseOp::Grant { id: id * 64, ttl: 10 }).unwrap();
     }
     assert_eq!(execute(&mut store, LeaseOp::Grant { id: 1, ttl: 10 }), Err(KvError::TooManyLeases));
-    let frozen = store.snapshot();
-    assert!((0..frozen.pieces()).all(|number| frozen.piece(number).unwrap().len() <= MAX_PIECE_BYTES));
+    let snapshot = store.snapshot();
+    assert!((0..snapshot.pieces()).all(|number| snapshot.piece(number).unwrap().len() <= MAX_PIECE_BYTES));
 }

@@ -25,13 +25,13 @@ use super::{DeleteRangeRequest, Op, PutRequest, RangeRequest, Reply, StoreConfig
 type Store = State<crate::Store>;
 
 /// An empty store with these rules, and the client table for this fault model.
-fn store_under(rules: StoreConfig, fault_model: FaultModel) -> Store {
-    Store { clients: ClientTable::new(fault_model), ..crate::Store::under(rules).into() }
+fn store_under(config: StoreConfig, fault_model: FaultModel) -> Store {
+    Store { clients: ClientTable::new(fault_model), ..crate::Store::under(config).into() }
 }
 
 /// Applies a slot as the engine does.
 fn commit(store: &mut Store, slot: &Committed) -> Vec<(RequestId, ApplyResult<Reply>)> {
-    let fault_model = if store.rules.trusts_nodes { FaultModel::Crash } else { FaultModel::Byzantine };
+    let fault_model = if store.config.trusts_nodes { FaultModel::Crash } else { FaultModel::Byzantine };
     apply_slot(store, slot, fault_model, &mut ())
 }
 

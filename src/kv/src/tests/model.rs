@@ -19,9 +19,9 @@ proptest! {
     fn the_store_gives_the_same_answers_as_the_model(
         ops in generate::ops(40),
         reports in proptest::collection::vec(proptest::option::weighted(0.2, generate::report()), 40),
-        rules in generate::rules(),
+        config in generate::config(),
     ) {
-        let (mut store, mut model) = (Store::from(crate::Store::under(rules.clone())), Model::under(rules));
+        let (mut store, mut model) = (Store::from(crate::Store::under(config.clone())), Model::under(config));
         let steps = ops.iter().zip(&reports).flat_map(|(op, report)| [Some(Ok(op)), report.as_ref().map(Err)]);
         for op in steps.flatten() {
             let before = store.revision();

@@ -76,7 +76,7 @@ fn an_empty_store_that_keeps_replies_can_be_restored_from_a_snapshot() {
 }
 
 #[test]
-fn two_lives_of_a_client_do_not_affect_each_other() {
+fn two_incarnations_of_a_client_do_not_affect_each_other() {
     let mut store = store();
     let newer = execute(&mut store, id(9, 1));
     let older = execute(&mut store, id(4, 1));
@@ -89,10 +89,10 @@ fn two_lives_of_a_client_do_not_affect_each_other() {
 }
 
 #[test]
-fn one_life_too_many_permanently_ends_the_one_that_was_idle_for_longest() {
+fn one_incarnation_too_many_permanently_ends_the_one_that_was_idle_for_longest() {
     let mut store = store();
-    for life in 1..=MAX_INCARNATIONS as u64 {
-        execute(&mut store, id(10 * life, 1));
+    for incarnation in 1..=MAX_INCARNATIONS as u64 {
+        execute(&mut store, id(10 * incarnation, 1));
     }
     let first = execute(&mut store, id(10, 2));
     execute(&mut store, id(5, 1));
@@ -146,7 +146,7 @@ fn a_reply_that_is_too_large_to_keep_is_returned_only_once() {
 }
 
 #[test]
-fn the_oldest_replies_of_a_life_are_dropped_when_all_exceed_the_limit() {
+fn the_oldest_replies_of_an_incarnation_are_dropped_when_all_exceed_the_limit() {
     let mut store = store();
     let value = "v".repeat(SESSION_REPLY_BYTES / 2);
     apply(&mut store, id(1, 1), Op::Put(put("k", &value)));
@@ -175,14 +175,14 @@ fn kept_replies_are_part_of_the_digest() {
 #[derive(Default)]
 struct Model {
     /// For each life, when it was last used, and its replies.
-    lives: BTreeMap<u64, (usize, BTreeMap<u64, Bytes>)>,
+    incarnations: BTreeMap<u64, (usize, BTreeMap<u64, Bytes>)>,
     floor: u64,
     uses: usize,
 }
 
 impl Model {
     fn expects(&self, id: RequestId) -> RequestStatus {
-        let Some((_, replies)) = self.lives.get(&id.incarnation) else {
+        let Some((_, replies)) = self.incarnations.get(&id.incarnation) else {
             let ended = RequestStatus::Executed(Outcome::IncarnationEnded { newest: self.floor });
             return if id.incarnation > self.floor { RequestStatus::NotExecuted } else { ended };
         };
@@ -196,12 +196,12 @@ impl Model {
 
     fn executed(&mut self, id: RequestId, reply: Bytes) {
         self.uses += 1;
-        let life = self.lives.entry(id.incarnation).or_default();
-        life.0 = self.uses;
-        life.1.insert(id.counter, reply);
-        if self.lives.len() > MAX_INCARNATIONS {
-            let (&oldest, _) = self.lives.iter().min_by_key(|(_, life)| life.0).unwrap();
-            self.lives.remove(&oldest);
+        let incarnation = self.incarnations.entry(id.incarnation).or_default();
+        incarnation.0 = self.uses;
+        incarnation.1.insert(id.counter, reply);
+        if self.incarnations.len() > MAX_INCARNATIONS {
+            let (&oldest, _) = self.incarnations.iter().min_by_key(|(_, incarnation)| incarnation.0).unwrap();
+            self.incarnations.remove(&oldest);
             self.floor = self.floor.max(oldest);
         }
     }
@@ -216,11 +216,11 @@ proptest! {
         snapshot in 0..150_usize,
     ) {
         let (mut store, mut model) = (store(), Model::default());
-        for (at, (life, counter)) in requests.into_iter().enumerate() {
+        for (at, (incarnation, counter)) in requests.into_iter().enumerate() {
             if at == snapshot {
                 store = restored(&mut store);
             }
-            let id = id(life, counter);
+            let id = id(incarnation, counter);
             let expected = model.expects(id);
             prop_assert_eq!(store.clients.request_status(id), expected.clone());
             match expected {

@@ -65,7 +65,7 @@ fn a_request_that_is_ordered_twice_is_executed_and_answered_once() {
 }
 
 #[test]
-fn a_request_of_an_older_life_is_not_executed() {
+fn a_request_of_an_older_incarnation_is_not_executed() {
     let mut store = Store::default();
     assert!(apply(&mut store, id(2, 1), None, Op::Put(put("a", "1"))).is_some());
     assert_eq!(apply(&mut store, id(1, 9), None, Op::Put(put("a", "2"))), None);

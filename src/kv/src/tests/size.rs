@@ -29,14 +29,14 @@ fn the_size_follows_puts_deletes_and_compactions() {
     assert_eq!(store.bytes(), 3 + 4 + 7 + 5 + 1, "a tombstone has no value");
 
     let restored = {
-        let frozen = store.snapshot();
+        let snapshot = store.snapshot();
         let mut restore = crate::Store::restore(
             super::store_under(StoreConfig::default(), FaultModel::Crash),
-            frozen.index(),
-            frozen.digest(),
+            snapshot.index(),
+            snapshot.digest(),
         );
-        for number in 0..frozen.pieces() {
-            restore.add(number, frozen.piece(number).unwrap()).unwrap();
+        for number in 0..snapshot.pieces() {
+            restore.add(number, snapshot.piece(number).unwrap()).unwrap();
         }
         restore.finish().unwrap()
     };

@@ -46,16 +46,16 @@ fn commit(store: &mut Store, id: RequestId, command: &Command) {
     commit(store, &Committed::new(index, Epoch(1), vec![proposal]));
 }
 
-fn pieces(frozen: &Arc<dyn Snapshot>) -> Vec<Bytes> {
-    (0..frozen.pieces()).map(|number| frozen.piece(number).unwrap()).collect()
+fn pieces(snapshot: &Arc<dyn Snapshot>) -> Vec<Bytes> {
+    (0..snapshot.pieces()).map(|number| snapshot.piece(number).unwrap()).collect()
 }
 
 fn restore(
     fault_model: FaultModel,
-    frozen: &Arc<dyn Snapshot>,
+    snapshot: &Arc<dyn Snapshot>,
     pieces: &[Bytes],
 ) -> Result<Store, RestoreError> {
-    let mut restore = crate::Store::restore(slow(fault_model), frozen.index(), frozen.digest());
+    let mut restore = crate::Store::restore(slow(fault_model), snapshot.index(), snapshot.digest());
     for (number, piece) in (0..).zip(pieces) {
         restore.add(number, piece.clone())?;
     }
@@ -80,8 +80,8 @@ proptest! {
         piece_bytes in piece_sizes(),
     ) {
         let mut store = populated_store(fault_model, &before);
-        let frozen = crate::Store::snapshot(&mut store, piece_bytes);
-        let mut restored = restore(fault_model, &frozen, &pieces(&frozen)).unwrap();
+        let snapshot = crate::Store::snapshot(&mut store, piece_bytes);
+        let mut restored = restore(fault_model, &snapshot, &pieces(&snapshot)).unwrap();
         prop_assert_eq!(restored.applied(), store.applied());
         prop_assert_eq!(restored.digest(), store.digest());
         for op in &after {
@@ -98,8 +98,8 @@ proptest! {
         place in any::<prop::sample::Index>(),
         change in 1..=255_u8,
     ) {
-        let frozen = crate::Store::snapshot(&mut populated_store(fault_model, &ops), piece_bytes);
-        let mut pieces = pieces(&frozen);
+        let snapshot = crate::Store::snapshot(&mut populated_store(fault_model, &ops), piece_bytes);
+        let mut pieces = pieces(&snapshot);
         let mut place = place.index(pieces.iter().map(Bytes::len).sum());
         let number = pieces.iter().position(|piece| {
             let here = place < piece.len();
@@ -111,7 +111,7 @@ proptest! {
         damaged[place] ^= change;
         let good = std::mem::replace(&mut pieces[number], damaged.into());
 
-        let mut restore = crate::Store::restore(slow(fault_model), frozen.index(), frozen.digest());
+        let mut restore = crate::Store::restore(slow(fault_model), snapshot.index(), snapshot.digest());
         for (number, piece) in (0..).zip(&pieces[..number]) {
             restore.add(number, piece.clone()).unwrap();
         }
@@ -121,7 +121,7 @@ proptest! {
         for (number, piece) in (0..).zip(&pieces).skip(number + 1) {
             restore.add(number, piece.clone()).unwrap();
         }
-        prop_assert_eq!(restore.finish().unwrap().digest(), frozen.digest());
+        prop_assert_eq!(restore.finish().unwrap().digest(), snapshot.digest());
     }
 
     /// No piece exceeds the limit, unless it contains a single version that does.
@@ -134,20 +134,20 @@ proptest! {
         for (key, bytes) in puts {
             store.execute(&Op::Put(put(&key.to_string(), &"v".repeat(bytes)))).unwrap();
         }
-        let frozen = crate::Store::snapshot(&mut store, limit);
-        let pieces = pieces(&frozen);
+        let snapshot = crate::Store::snapshot(&mut store, limit);
+        let pieces = pieces(&snapshot);
         let longest = pieces.iter().skip(1).map(Bytes::len).max().unwrap_or_default();
         prop_assert!(longest <= limit.max(3_000) + 100, "{longest}");
-        prop_assert_eq!(restore(FaultModel::Crash, &frozen, &pieces).unwrap().digest(), store.digest());
+        prop_assert_eq!(restore(FaultModel::Crash, &snapshot, &pieces).unwrap().digest(), store.digest());
     }
 }
 
 /// Checks that no piece exceeds the maximum size, and that the pieces restore the same store.
 fn assert_bounded(fault_model: FaultModel, store: &mut Store) {
-    let frozen = store.snapshot();
-    let pieces = pieces(&frozen);
+    let snapshot = store.snapshot();
+    let pieces = pieces(&snapshot);
     assert!(pieces.iter().all(|piece| piece.len() <= MAX_PIECE_BYTES));
-    let mut restored = restore(fault_model, &frozen, &pieces).unwrap();
+    let mut restored = restore(fault_model, &snapshot, &pieces).unwrap();
     assert_eq!(restored.digest(), store.digest());
     assert_eq!(restored.bytes(), store.bytes());
 }
@@ -207,23 +207,23 @@ fn the_requests_and_sessions_of_a_client_at_its_limits_are_split() {
 }
 
 #[test]
-fn a_frozen_state_can_be_written_out_by_another_thread() {
+fn a_snapshot_can_be_written_out_by_another_thread() {
     let mut store = store_with(&[("a", "1")]);
-    let frozen = store.snapshot();
-    let writer = std::thread::spawn(move || pieces(&frozen).len());
+    let snapshot = store.snapshot();
+    let writer = std::thread::spawn(move || pieces(&snapshot).len());
     store.execute(&Op::Put(put("a", "2"))).unwrap();
     assert_eq!(writer.join().unwrap(), 2);
 }
 
 #[test]
-fn writes_after_a_freeze_do_not_affect_the_frozen_state() {
+fn later_writes_do_not_affect_a_snapshot() {
     let mut store = store_with(&[("a", "1")]);
-    let frozen = store.snapshot();
+    let snapshot = store.snapshot();
     store.execute(&Op::Put(put("a", "2"))).unwrap();
     store.execute(&Op::Compact(CompactionRequest { revision: 3 })).unwrap();
-    let mut restored = restore(FaultModel::Crash, &frozen, &pieces(&frozen)).unwrap();
+    let mut restored = restore(FaultModel::Crash, &snapshot, &pieces(&snapshot)).unwrap();
     assert_eq!(restored.revision(), 2);
-    assert_eq!(restored.digest(), frozen.digest());
+    assert_eq!(restored.digest(), snapshot.digest());
     assert_ne!(restored.digest(), store.digest());
 }
 
@@ -236,11 +236,11 @@ fn a_small_store_has_at_most_two_pieces_and_a_large_one_has_pieces_of_a_mebibyte
         let op = put(&format!("key-{number}"), &"v".repeat(1000));
         store.execute(&Op::Put(op)).unwrap();
     }
-    let frozen = store.snapshot();
-    assert_eq!(frozen.pieces(), 7);
-    assert!(pieces(&frozen).iter().all(|piece| piece.len() < 1_200_000));
-    assert_eq!(frozen.piece(7), None);
-    let restored = restore(FaultModel::Crash, &frozen, &pieces(&frozen)).unwrap();
+    let snapshot = store.snapshot();
+    assert_eq!(snapshot.pieces(), 7);
+    assert!(pieces(&snapshot).iter().all(|piece| piece.len() < 1_200_000));
+    assert_eq!(snapshot.piece(7), None);
+    let restored = restore(FaultModel::Crash, &snapshot, &pieces(&snapshot)).unwrap();
     assert_eq!(restored.clone().digest(), store.digest());
 }
 
@@ -250,14 +250,14 @@ fn pieces_are_accepted_only_in_order_and_only_once() {
     for number in 0..3_000 {
         store.execute(&Op::Put(put(&number.to_string(), &"v".repeat(1000)))).unwrap();
     }
-    let frozen = store.snapshot();
+    let snapshot = store.snapshot();
     let mut restore = crate::Store::restore(
         super::store_under(StoreConfig::default(), FaultModel::Crash),
-        frozen.index(),
-        frozen.digest(),
+        snapshot.index(),
+        snapshot.digest(),
     );
-    let last = frozen.pieces() - 1;
-    let piece = |number| frozen.piece(number).unwrap();
+    let last = snapshot.pieces() - 1;
+    let piece = |number| snapshot.piece(number).unwrap();
     assert_eq!(restore.add(last, piece(last)), Err(RestoreError::NoManifest { piece: last }));
     for number in [0, 0, 1] {
         restore.add(number, piece(number)).unwrap();
@@ -270,29 +270,29 @@ fn pieces_are_accepted_only_in_order_and_only_once() {
     }
     // If correct pieces were accepted repeatedly, a peer could send them forever.
     assert_eq!(restore.add(last + 1, piece(last)), Err(RestoreError::AlreadyComplete { piece: last + 1 }));
-    assert_eq!(restore.finish().unwrap().digest(), frozen.digest());
+    assert_eq!(restore.finish().unwrap().digest(), snapshot.digest());
 }
 
 #[test]
 fn missing_pieces_and_pieces_of_another_state_are_refused() {
-    let frozen = store_with(&[("a", "1")]).snapshot();
+    let snapshot = store_with(&[("a", "1")]).snapshot();
     let other = store_with(&[("a", "2")]).snapshot();
     let mut restore = crate::Store::restore(
         super::store_under(StoreConfig::default(), FaultModel::Crash),
-        frozen.index(),
-        frozen.digest(),
+        snapshot.index(),
+        snapshot.digest(),
     );
     assert!(matches!(restore.add(0, other.piece(0).unwrap()), Err(RestoreError::WrongManifest { .. })));
-    restore.add(0, frozen.piece(0).unwrap()).unwrap();
+    restore.add(0, snapshot.piece(0).unwrap()).unwrap();
     assert_eq!(restore.add(1, other.piece(1).unwrap()), Err(RestoreError::WrongPiece { piece: 1 }));
     assert_eq!(restore.finish().unwrap_err(), RestoreError::Incomplete { parts: 1 });
 
     let mut at_another_index = crate::Store::restore(
         super::store_under(StoreConfig::default(), FaultModel::Crash),
         Index(5),
-        frozen.digest(),
+        snapshot.digest(),
     );
-    at_another_index.add(0, frozen.piece(0).unwrap()).unwrap_err();
+    at_another_index.add(0, snapshot.piece(0).unwrap()).unwrap_err();
     crate::Store::restore(
         super::store_under(StoreConfig::default(), FaultModel::Crash),
         Index(0),

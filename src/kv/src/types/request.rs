@@ -65,7 +65,7 @@ pub enum Op {
     #[codec(tag = 9)]
     #[serde(skip)]
     Auth(AuthOp),
-    /// Keeps the present state in memory for a while, so that it can be [downloaded](crate::Store::frozen), and returns its
+    /// Keeps the present state in memory for a while, so that it can be [downloaded](crate::Store::pinned_snapshot), and returns its
     /// digest. This is how clients who do not trust a single replica get a whole state.
     #[codec(tag = 12)]
     #[serde(skip)]

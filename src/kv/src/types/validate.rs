@@ -101,12 +101,12 @@ fn scans(txn: &TxnRequest) -> usize {
 }
 
 /// The keys that a list of operations may write.
-struct Writes<'a> {
+struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
     deletes: KeySet<'a>,
 }
 
-impl<'a> Writes<'a> {
+impl<'a> WriteSet<'a> {
     /// Adds the puts of a nested branch. Fails if one of them conflicts with a write of this list. Puts in `exclusive`,
     /// the other branch of the same transaction, do not count, because only one of the branches is executed.
     fn add_puts(&mut self, puts: &BTreeSet<&'a [u8]>, exclusive: &BTreeSet<&'a [u8]>) -> Result<(), KvError> {
@@ -125,12 +125,12 @@ impl<'a> Writes<'a> {
 /// overlap. As in etcd, a put in a nested transaction does not conflict with deletes in later nested transactions.
 ///
 /// Takes O(n log n) time for each level of nesting, of which there are at most [`MAX_TXN_DEPTH`].
-fn check_overlaps(ops: &[TxnOp]) -> Result<Writes<'_>, KvError> {
+fn check_overlaps(ops: &[TxnOp]) -> Result<WriteSet<'_>, KvError> {
     let deletes = ops.iter().filter_map(|op| match op {
         TxnOp::DeleteRange(delete) => Some(Interval::new(&delete.key, &delete.range_end)),
         _ => None,
     });
-    let mut writes = Writes { puts: BTreeSet::new(), deletes: deletes.collect() };
+    let mut writes = WriteSet { puts: BTreeSet::new(), deletes: deletes.collect() };
     for op in ops {
         let TxnOp::Txn(nested) = op else { continue };
         let (success, failure) = (check_overlaps(&nested.success)?, check_overlaps(&nested.failure)?);

@@ -126,39 +126,39 @@ mod tests {
         Update::Changes(Changes { through, changes: revisions.iter().map(change).collect() })
     }
 
-    fn revisions(recent: &EventBuffer, from: i64) -> Vec<i64> {
-        recent.from(from).map(|change| change.revision()).collect()
+    fn revisions(buffer: &EventBuffer, from: i64) -> Vec<i64> {
+        buffer.from(from).map(|change| change.revision()).collect()
     }
 
     #[test]
     fn changes_can_be_read_from_any_revision_that_is_kept() {
-        let mut recent = EventBuffer::default();
-        recent.push(Update::Jump(4));
-        recent.push(update(&[5, 5, 6], &Bytes::new()));
-        recent.push(update(&[7], &Bytes::new()));
-        assert_eq!((revisions(&recent, 5), revisions(&recent, 6)), (vec![5, 5, 6, 7], vec![6, 7]));
-        assert_eq!((revisions(&recent, 8), recent.through()), (vec![], 7));
-        assert!(recent.has_all_from(5) && !recent.has_all_from(4));
+        let mut buffer = EventBuffer::default();
+        buffer.push(Update::Jump(4));
+        buffer.push(update(&[5, 5, 6], &Bytes::new()));
+        buffer.push(update(&[7], &Bytes::new()));
+        assert_eq!((revisions(&buffer, 5), revisions(&buffer, 6)), (vec![5, 5, 6, 7], vec![6, 7]));
+        assert_eq!((revisions(&buffer, 8), buffer.through()), (vec![], 7));
+        assert!(buffer.has_all_from(5) && !buffer.has_all_from(4));
     }
 
     #[test]
     fn after_a_jump_only_new_changes_are_here() {
-        let mut recent = EventBuffer::default();
-        recent.push(update(&[2, 3], &Bytes::new()));
+        let mut buffer = EventBuffer::default();
+        buffer.push(update(&[2, 3], &Bytes::new()));
         for revision in [9, 9, 2] {
-            recent.push(Update::Jump(revision));
-            assert_eq!((revisions(&recent, 0), recent.through()), (vec![], revision));
-            assert!(recent.has_all_from(revision + 1) && !recent.has_all_from(revision));
+            buffer.push(Update::Jump(revision));
+            assert_eq!((revisions(&buffer, 0), buffer.through()), (vec![], revision));
+            assert!(buffer.has_all_from(revision + 1) && !buffer.has_all_from(revision));
         }
     }
 
     #[test]
     fn the_oldest_revisions_are_dropped_as_a_whole() {
-        let mut recent = EventBuffer::default();
+        let mut buffer = EventBuffer::default();
         let value = Bytes::from(vec![0; MAX_BYTES / 4]);
-        recent.push(update(&[2, 2, 3], &value));
-        recent.push(update(&[4, 5], &value));
-        assert_eq!(revisions(&recent, 0), [3, 4, 5]);
-        assert!(recent.has_all_from(3) && !recent.has_all_from(2));
+        buffer.push(update(&[2, 2, 3], &value));
+        buffer.push(update(&[4, 5], &value));
+        assert_eq!(revisions(&buffer, 0), [3, 4, 5]);
+        assert!(buffer.has_all_from(3) && !buffer.has_all_from(2));
     }
 }

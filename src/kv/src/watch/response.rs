@@ -90,7 +90,7 @@ pub enum WatchError {
 
 /// The changes that a watch has to read from the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lacking {
+pub struct CatchUpRead {
     /// The keys.
     pub keys: KeyRange,
     /// The first revision.

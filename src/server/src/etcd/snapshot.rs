@@ -33,7 +33,7 @@ pub(crate) async fn send(
     let mut store = node.store().await.map_err(node_error)?;
     let frozen = wanted.map(|digest| {
         let missing = || Status::not_found(format!("this node does not have the state {digest}"));
-        store.frozen(&digest).ok_or_else(missing)
+        store.pinned_snapshot(&digest).ok_or_else(missing)
     });
     let frozen = frozen.transpose()?;
     let origin = BackupOrigin { cluster_id: node.cluster_id(), protocol: node.protocol().to_owned() };

@@ -185,7 +185,7 @@ impl Handle {
     /// Signs that this node has a state. `None` unless it is the last one that was frozen, and the node has a key.
     pub(crate) async fn sign_state(&self, state: &Digest) -> Result<Option<Attestation>, NodeError> {
         let digest = *state;
-        self.attest(digest, move |store| store.frozen(&digest).is_some()).await
+        self.attest(digest, move |store| store.pinned_snapshot(&digest).is_some()).await
     }
 }
 

@@ -51,7 +51,7 @@ impl PeerMarkers {
         let committed = file.get("committed_epoch").ok().zip(file.get("committed_index").ok());
         Ok(Self {
             of: file.all("peer").filter_map(parse).collect(),
-            runs: Lineage(file.all("run").filter_map(parse_run).collect()),
+            runs: Lineage(file.all("run").filter_map(parse_incarnation).collect()),
             old_copy: file.get("old_copy").ok().map(DataId),
             floor: file.get("floor").ok(),
             committed: committed
@@ -86,7 +86,7 @@ impl PeerMarkers {
     }
 }
 
-fn parse_run(line: &str) -> Option<(u64, Lsn)> {
+fn parse_incarnation(line: &str) -> Option<(u64, Lsn)> {
     let (incarnation, found) = line.split_once(' ')?;
     Some((incarnation.parse().ok()?, Lsn(found.parse().ok()?)))
 }

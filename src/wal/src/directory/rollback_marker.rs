@@ -58,11 +58,11 @@ pub struct Lineage(pub(crate) Vec<(u64, Lsn)>);
 
 impl Lineage {
     /// How many runs are remembered. Of earlier ones, only the length of the log is known.
-    const MAX_RUNS: usize = 1024;
+    const MAX_INCARNATIONS: usize = 1024;
 
     /// Adds a run. This must be durable before the run greets a peer.
     pub fn begin(&mut self, run: &Run) {
-        self.0.drain(..(self.0.len() + 1).saturating_sub(Self::MAX_RUNS));
+        self.0.drain(..(self.0.len() + 1).saturating_sub(Self::MAX_INCARNATIONS));
         self.0.push((run.incarnation, run.found.last_lsn));
     }
 

@@ -1,13 +1,13 @@
-//! [`Change`]: a write to a file that is not durable yet.
+//! [`FileChange`]: a write to a file that is not durable yet.
 
 /// A change to a file's content that is not durable yet.
 #[derive(Clone, Debug)]
-pub(super) enum Change {
+pub(super) enum FileChange {
     Write(u64, Vec<u8>),
     SetLen(u64),
 }
 
-impl Change {
+impl FileChange {
     pub(super) fn apply(&self, content: &mut Vec<u8>) {
         match self {
             Self::Write(offset, data) => write_into(content, *offset, data),

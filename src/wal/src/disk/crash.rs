@@ -3,7 +3,7 @@
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
-use super::change::Change;
+use super::change::FileChange;
 
 /// Disks read and write whole sectors of this many bytes.
 const SECTOR_BYTES: usize = 512;
@@ -25,10 +25,10 @@ pub enum Crash {
 }
 
 /// The random generator of a crash; only [`Crash::Random`] has one.
-pub(super) type Rng = Option<ChaCha8Rng>;
+pub(super) type CrashRng = Option<ChaCha8Rng>;
 
 impl Crash {
-    pub(super) fn rng(&self) -> Rng {
+    pub(super) fn rng(&self) -> CrashRng {
         match self {
             Self::Random(seed) => Some(ChaCha8Rng::seed_from_u64(*seed)),
             _ => None,
@@ -44,7 +44,7 @@ impl Crash {
     }
 
     /// Whether change `number` survives completely.
-    pub(super) fn keeps(&self, number: usize, rng: &mut Rng) -> bool {
+    pub(super) fn keeps(&self, number: usize, rng: &mut CrashRng) -> bool {
         match self {
             Self::Lose => false,
             Self::Keep | Self::Cut(_) => true,
@@ -55,17 +55,17 @@ impl Crash {
 }
 
 /// A random number below `bound`.
-fn below(rng: &mut Rng, bound: usize) -> usize {
+fn below(rng: &mut CrashRng, bound: usize) -> usize {
     rng.as_mut().map_or(0, |rng| (rng.next_u64() % bound as u64) as usize)
 }
 
 /// The content of a file after a crash.
 pub(super) fn survivors(
     durable: &[u8],
-    pending: &[Change],
+    pending: &[FileChange],
     crash: &Crash,
     budget: &mut u64,
-    rng: &mut Rng,
+    rng: &mut CrashRng,
 ) -> Vec<u8> {
     let mut content = durable.to_vec();
     match crash {
@@ -80,14 +80,14 @@ pub(super) fn survivors(
 }
 
 /// Applies as many bytes of a change as the budget allows.
-fn cut(change: &Change, content: &mut Vec<u8>, budget: &mut u64) {
+fn cut(change: &FileChange, content: &mut Vec<u8>, budget: &mut u64) {
     match change {
-        Change::SetLen(_) => change.apply(content),
-        Change::Write(offset, data) => {
+        FileChange::SetLen(_) => change.apply(content),
+        FileChange::Write(offset, data) => {
             let count = data.len().min(*budget as usize);
             *budget -= count as u64;
             if count > 0 {
-                Change::Write(*offset, data[..count].to_vec()).apply(content);
+                FileChange::Write(*offset, data[..count].to_vec()).apply(content);
             }
         }
     }
@@ -95,7 +95,7 @@ fn cut(change: &Change, content: &mut Vec<u8>, budget: &mut u64) {
 
 /// Gives each sector its state after any of the changes, or tears it between two such states: the system writes pages
 /// back in any order, and a disk may lose power in the middle of a sector.
-fn shuffled(durable: &[u8], pending: &[Change], rng: &mut Rng) -> Vec<u8> {
+fn shuffled(durable: &[u8], pending: &[FileChange], rng: &mut CrashRng) -> Vec<u8> {
     let lengths: Vec<usize> = std::iter::once(durable.len())
         .chain(pending.iter().scan(durable.len(), |length, change| {
             *length = change.length_after(*length);
@@ -117,13 +117,13 @@ fn shuffled(durable: &[u8], pending: &[Change], rng: &mut Rng) -> Vec<u8> {
 }
 
 /// Fills `sector`, which begins at `start`, with its content after these changes.
-fn sector_after(durable: &[u8], changes: &[Change], start: usize, sector: &mut [u8]) {
+fn sector_after(durable: &[u8], changes: &[FileChange], start: usize, sector: &mut [u8]) {
     sector.fill(0);
     copy_overlap(durable, 0, start, sector);
     for change in changes {
         match change {
-            Change::Write(offset, data) => copy_overlap(data, *offset as usize, start, sector),
-            Change::SetLen(bytes) => {
+            FileChange::Write(offset, data) => copy_overlap(data, *offset as usize, start, sector),
+            FileChange::SetLen(bytes) => {
                 let kept = (*bytes as usize).saturating_sub(start).min(sector.len());
                 sector[kept..].fill(0);
             }

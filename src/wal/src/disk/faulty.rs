@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::Serialize;
 
-use super::change::Change;
+use super::change::FileChange;
 use super::crash::{Crash, survivors};
 
 /// An in-memory disk. It is deterministic. Clones are handles to the same disk; [`crash`](Self::crash) makes a new disk
 /// from what would be left after a crash.
 #[derive(Clone, Debug, Default)]
-pub struct FaultyDisk(Arc<Mutex<State>>);
+pub struct FaultyDisk(Arc<Mutex<DiskState>>);
 
 /// The operations that a disk has performed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -31,11 +31,11 @@ pub struct DiskCounters {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct DiskState {
     /// The current names.
-    pub(super) names: BTreeMap<PathBuf, Entry>,
+    pub(super) names: BTreeMap<PathBuf, DirEntry>,
     /// The names that would be left after a crash that loses everything it can.
-    pub(super) durable_names: BTreeMap<PathBuf, Entry>,
+    pub(super) durable_names: BTreeMap<PathBuf, DirEntry>,
     /// The changes that lead from the durable names to the current ones, in order.
     pub(super) pending: Vec<NameChange>,
     pub(super) locks: BTreeSet<PathBuf>,
@@ -53,15 +53,15 @@ pub(super) struct Faults {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Entry {
+pub(super) enum DirEntry {
     Dir,
     File(Arc<Mutex<Inode>>),
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum NameChange {
-    Made(PathBuf, Entry),
-    Renamed(PathBuf, PathBuf, Entry),
+    Made(PathBuf, DirEntry),
+    Renamed(PathBuf, PathBuf, DirEntry),
     Removed(PathBuf),
 }
 
@@ -72,7 +72,7 @@ impl NameChange {
         }
     }
 
-    pub(super) fn apply(&self, names: &mut BTreeMap<PathBuf, Entry>) {
+    pub(super) fn apply(&self, names: &mut BTreeMap<PathBuf, DirEntry>) {
         match self {
             Self::Made(path, entry) => drop(names.insert(path.clone(), entry.clone())),
             Self::Renamed(from, to, entry) => {
@@ -88,7 +88,7 @@ impl NameChange {
 pub(super) struct Inode {
     pub(super) content: Vec<u8>,
     pub(super) durable: Vec<u8>,
-    pub(super) pending: Vec<Change>,
+    pub(super) pending: Vec<FileChange>,
 }
 
 impl FaultyDisk {
@@ -116,11 +116,11 @@ impl FaultyDisk {
                 continue;
             }
             let entry = match entry {
-                Entry::Dir => Entry::Dir,
-                Entry::File(inode) => {
+                DirEntry::Dir => DirEntry::Dir,
+                DirEntry::File(inode) => {
                     let inode = lock(inode);
                     let content = survivors(&inode.durable, &inode.pending, crash, &mut budget, &mut rng);
-                    Entry::File(Arc::new(Mutex::new(Inode {
+                    DirEntry::File(Arc::new(Mutex::new(Inode {
                         durable: content.clone(),
                         content,
                         pending: Vec::new(),
@@ -129,7 +129,7 @@ impl FaultyDisk {
             };
             left.insert(path.clone(), entry);
         }
-        let left = State { durable_names: left.clone(), names: left, ..State::default() };
+        let left = DiskState { durable_names: left.clone(), names: left, ..DiskState::default() };
         Self(Arc::new(Mutex::new(left)))
     }
 
@@ -186,13 +186,13 @@ impl FaultyDisk {
 
     pub(super) fn inode(&self, path: &Path) -> io::Result<Arc<Mutex<Inode>>> {
         match self.state().names.get(path) {
-            Some(Entry::File(inode)) => Ok(Arc::clone(inode)),
-            Some(Entry::Dir) => Err(io::ErrorKind::IsADirectory.into()),
+            Some(DirEntry::File(inode)) => Ok(Arc::clone(inode)),
+            Some(DirEntry::Dir) => Err(io::ErrorKind::IsADirectory.into()),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, DiskState> {
         lock(&self.0)
     }
 }
@@ -205,7 +205,7 @@ pub(super) fn is_root(path: &Path) -> bool {
     path.parent().is_none() || path.as_os_str() == "."
 }
 
-impl State {
+impl DiskState {
     /// Counts an operation, or fails if the power is off.
     pub(super) fn count_operation(&mut self) -> io::Result<()> {
         if self.faults.power_off_after.is_some_and(|limit| self.counters.operations >= limit) {
@@ -221,9 +221,9 @@ impl State {
     }
 
     fn used(&self) -> u64 {
-        let bytes = |entry: &Entry| match entry {
-            Entry::Dir => 0,
-            Entry::File(inode) => lock(inode).content.len() as u64,
+        let bytes = |entry: &DirEntry| match entry {
+            DirEntry::Dir => 0,
+            DirEntry::File(inode) => lock(inode).content.len() as u64,
         };
         self.names.values().map(bytes).sum()
     }
@@ -241,9 +241,9 @@ impl State {
     /// Fails if `dir` is not an existing directory.
     pub(super) fn check_dir(&self, dir: &Path) -> io::Result<()> {
         match self.names.get(dir) {
-            Some(Entry::Dir) => Ok(()),
+            Some(DirEntry::Dir) => Ok(()),
             None if is_root(dir) => Ok(()),
-            Some(Entry::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
+            Some(DirEntry::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }

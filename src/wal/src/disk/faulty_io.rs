@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 
 use nix::errno::Errno;
 
-use super::change::Change;
-use super::faulty::{Entry, FaultyDisk, Inode, NameChange, is_root, lock};
+use super::change::FileChange;
+use super::faulty::{DirEntry, FaultyDisk, Inode, NameChange, is_root, lock};
 use super::{Disk, DiskFile, DiskLock, OpenMode};
 
 impl Disk for FaultyDisk {
@@ -21,7 +21,7 @@ impl Disk for FaultyDisk {
                 state.check_dir(path.parent().unwrap_or(Path::new("/")))?;
                 state.count_operation()?;
                 let inode = Arc::new(Mutex::new(Inode::default()));
-                state.change(NameChange::Made(path.to_owned(), Entry::File(Arc::clone(&inode))));
+                state.change(NameChange::Made(path.to_owned(), DirEntry::File(Arc::clone(&inode))));
                 inode
             }
             inode => inode?,
@@ -35,7 +35,7 @@ impl Disk for FaultyDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         assert_eq!(from.parent(), to.parent(), "renames stay within a directory");
-        let entry = Entry::File(self.inode(from)?);
+        let entry = DirEntry::File(self.inode(from)?);
         let mut state = self.state();
         state.count_operation()?;
         state.change(NameChange::Renamed(from.to_owned(), to.to_owned(), entry));
@@ -76,7 +76,7 @@ impl Disk for FaultyDisk {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         state.count_operation()?;
-        state.change(NameChange::Made(dir.to_owned(), Entry::Dir));
+        state.change(NameChange::Made(dir.to_owned(), DirEntry::Dir));
         Ok(())
     }
 
@@ -139,7 +139,7 @@ impl DiskFile for FaultyFile {
         state.counters.writes += 1;
         state.counters.bytes += data.len() as u64;
         let mut inode = lock(&self.inode);
-        let change = Change::Write(offset, data.to_vec());
+        let change = FileChange::Write(offset, data.to_vec());
         change.apply(&mut inode.content);
         inode.pending.push(change);
         if failed { Err(io::Error::other("input/output error (injected)")) } else { Ok(()) }
@@ -174,7 +174,7 @@ impl DiskFile for FaultyFile {
         drop(inode);
         state.check_capacity(grows)?;
         inode = lock(&self.inode);
-        let change = Change::SetLen(bytes);
+        let change = FileChange::SetLen(bytes);
         change.apply(&mut inode.content);
         inode.pending.push(change);
         Ok(())

@@ -30,12 +30,12 @@ pub struct DiskFaults(Arc<Switch>);
 
 #[derive(Debug, Default)]
 struct Switch {
-    state: Mutex<State>,
+    state: Mutex<SwitchState>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SwitchState {
     fault: DiskFault,
     /// How many times the fault changed, so that a waiting sync notices a change even if it was reverted.
     changes: u64,
@@ -65,7 +65,7 @@ impl DiskFaults {
         Arc::new(SwitchedDisk { disk, faults: self.clone() })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SwitchState> {
         // The values behind the lock are plain data, so a panic elsewhere cannot have left them invalid.
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -75,7 +75,7 @@ impl DiskFaults {
         let mut state = self.state();
         loop {
             let changes = state.changes;
-            let unchanged = |state: &mut State| state.changes == changes;
+            let unchanged = |state: &mut SwitchState| state.changes == changes;
             match state.fault {
                 DiskFault::Ok | DiskFault::Full => return Ok(()),
                 DiskFault::Fail => return Err(injected()),

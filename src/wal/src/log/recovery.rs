@@ -9,7 +9,7 @@ use consensusctl_core::Lsn;
 use serde::Serialize;
 
 use super::prepare::{Preparation, Segment};
-use super::scan::{End, SegmentScan, find_end, segment_ids};
+use super::scan::{LogEnd, SegmentScan, find_end, segment_ids};
 use super::segment::{UNFINISHED, records_of, segment_path};
 use super::{Counters, FullSegment, Wal};
 use crate::directory::identity::Identity;
@@ -144,7 +144,7 @@ impl LogContents {
 
     /// Makes the end of the log durable and zeroes everything after it. Returns the last segment and those after it,
     /// open.
-    fn repair(&self, disk: &dyn Disk, end: &End) -> Result<VecDeque<Segment>, WalError> {
+    fn repair(&self, disk: &dyn Disk, end: &LogEnd) -> Result<VecDeque<Segment>, WalError> {
         let mut segments = VecDeque::new();
         for scan in &self.scans[end.segment..] {
             let segment = Segment::open(disk, &scan.path, &scan.header, scan.end)?;
@@ -165,7 +165,7 @@ impl LogContents {
 
 /// The torn batch after the end, if it can be distinguished from the old batches of a recycled segment: either its
 /// header is intact, or the rest of the segment was zero.
-pub(crate) fn torn_tail(scans: &[SegmentScan], end: &End) -> Option<TornTail> {
+pub(crate) fn torn_tail(scans: &[SegmentScan], end: &LogEnd) -> Option<TornTail> {
     let torn = |scan: &&SegmentScan| scan.torn_head || (!scan.is_blank() && !scan.header.recycled);
     scans[end.segment..].iter().find(torn).map(|scan| TornTail {
         file: scan.path.clone(),

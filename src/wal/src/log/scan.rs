@@ -96,7 +96,7 @@ pub(crate) fn segment_ids(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalEr
 
 /// The end of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct End {
+pub(crate) struct LogEnd {
     /// The index, in the list of scans, of the segment with the last batch.
     pub(crate) segment: usize,
     /// Where it ends in that segment.
@@ -112,7 +112,7 @@ pub(crate) struct End {
 ///
 /// A batch is written only after the previous one is durable. So an unreadable batch is a torn write if nothing after
 /// it can be read, and bit rot otherwise.
-pub(crate) fn find_end(dir: &Path, scans: &[SegmentScan]) -> Result<End, WalError> {
+pub(crate) fn find_end(dir: &Path, scans: &[SegmentScan]) -> Result<LogEnd, WalError> {
     let Some(oldest) = scans.first() else { return Err(WalError::LogMissing { dir: dir.to_owned() }) };
     let mut end = None;
     follow(dir, scans, &mut end)?;
@@ -128,10 +128,10 @@ pub(crate) fn find_end(dir: &Path, scans: &[SegmentScan]) -> Result<End, WalErro
 
 /// Follows the batches to the end, or to the first damage. `end` is then where that begins; `None` if there is no batch
 /// before it.
-pub(crate) fn follow(dir: &Path, scans: &[SegmentScan], end: &mut Option<End>) -> Result<(), WalError> {
+pub(crate) fn follow(dir: &Path, scans: &[SegmentScan], end: &mut Option<LogEnd>) -> Result<(), WalError> {
     let Some(oldest) = scans.first() else { return Ok(()) };
     // A log begins with segment 1, batch 1 and record 1; earlier segments that were dropped are not missing.
-    let first = End { segment: 0, offset: HEADER_BYTES, next_batch: 1, next_lsn: Lsn(1) };
+    let first = LogEnd { segment: 0, offset: HEADER_BYTES, next_batch: 1, next_lsn: Lsn(1) };
     *end = (oldest.header.id == 1).then_some(first);
     for (position, scan) in scans.iter().enumerate() {
         check_segment(dir, scans, position)?;
@@ -146,7 +146,7 @@ pub(crate) fn follow(dir: &Path, scans: &[SegmentScan], end: &mut Option<End>) -
                 let (scan, offset) = missing_from(scans, end, position, number);
                 return Err(rot(dir, scan, offset, end.next_batch, batch));
             }
-            *end = Some(End {
+            *end = Some(LogEnd {
                 segment: position,
                 offset: batch.end(),
                 next_batch: batch.sequence.saturating_add(1),
@@ -176,7 +176,7 @@ fn check_segment(dir: &Path, scans: &[SegmentScan], position: usize) -> Result<(
 /// one and no unreadable bytes precede it in its own segment.
 fn missing_from<'a>(
     scans: &'a [SegmentScan],
-    end: &End,
+    end: &LogEnd,
     position: usize,
     number: usize,
 ) -> (&'a SegmentScan, u64) {

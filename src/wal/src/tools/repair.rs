@@ -15,7 +15,7 @@ use crate::directory::rollback_marker::RollbackMarker;
 use crate::directory::{LOG, SNAPSHOTS, lock, read_boots, read_identity, write_boots};
 use crate::disk::{Disk, OpenMode, read_file, write_file};
 use crate::error::{WalError, cannot};
-use crate::log::scan::{End, SegmentScan, follow, segment_ids};
+use crate::log::scan::{LogEnd, SegmentScan, follow, segment_ids};
 use crate::log::segment::{records_of, segment_path};
 use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 
@@ -100,7 +100,7 @@ fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, O
             Err(error) => unreadable = unreadable.or(Some(error)),
         }
     }
-    let mut end: Option<End> = None;
+    let mut end: Option<LogEnd> = None;
     let followed = follow(dir, &scans, &mut end);
     let Some(error) = followed.err().or(unreadable) else { return Ok((records, None)) };
     let first_lost = end.as_ref().map_or(Lsn(1), |end| end.next_lsn);

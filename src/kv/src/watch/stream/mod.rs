@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::event_buffer::EventBuffer;
 use super::response::{
-    Lacking, MAX_WATCHES_PER_STREAM, WatchError, WatchRequest, WatchResponse, WatchResponseKind,
+    CatchUpRead, MAX_WATCHES_PER_STREAM, WatchError, WatchRequest, WatchResponse, WatchResponseKind,
 };
 use crate::{Change, Changes, Compacted, KeyRange};
 
@@ -53,9 +53,9 @@ pub struct Watches {
     is_reading: bool,
     reader: Option<i64>,
     next_id: i64,
-    notices: VecDeque<WatchResponse>,
+    responses: VecDeque<WatchResponse>,
     progress_requested: bool,
-    notice_bytes: usize,
+    response_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -83,8 +83,8 @@ impl Default for Watches {
 }
 
 impl Watches {
-    /// A stream without watches, with notices of about `notice_bytes`.
-    pub fn new(notice_bytes: usize) -> Self {
+    /// A stream without watches, with notices of about `response_bytes`.
+    pub fn new(response_bytes: usize) -> Self {
         Self {
             by_id: BTreeMap::new(),
             by_key: BTreeMap::new(),
@@ -94,21 +94,21 @@ impl Watches {
             is_reading: false,
             reader: None,
             next_id: 0,
-            notices: VecDeque::new(),
+            responses: VecDeque::new(),
             progress_requested: false,
-            notice_bytes,
+            response_bytes,
         }
     }
 
-    /// Creates a watch, and returns its id unless it was refused. `recent` must include everything that the client may
+    /// Creates a watch, and returns its id unless it was refused. `buffer` must include everything that the client may
     /// know about.
-    pub fn create(&mut self, request: WatchRequest, recent: &EventBuffer) -> Option<i64> {
-        let revision = recent.through();
+    pub fn create(&mut self, request: WatchRequest, buffer: &EventBuffer) -> Option<i64> {
+        let revision = buffer.through();
         if self.by_id.is_empty() {
             self.position = revision;
         }
-        let id = self.admit(&request).map_err(|error| self.refuse(error, recent)).ok()?;
-        self.notices.push_back(WatchResponse { id, revision, what: WatchResponseKind::Created });
+        let id = self.admit(&request).map_err(|error| self.refuse(error, buffer)).ok()?;
+        self.responses.push_back(WatchResponse { id, revision, what: WatchResponseKind::Created });
         self.add(id, request, revision);
         Some(id)
     }
@@ -119,9 +119,9 @@ impl Watches {
     }
 
     /// Refuses to create a watch.
-    pub fn refuse(&mut self, error: WatchError, recent: &EventBuffer) {
+    pub fn refuse(&mut self, error: WatchError, buffer: &EventBuffer) {
         let what = WatchResponseKind::Refused(error);
-        self.notices.push_back(WatchResponse { id: ALL_WATCHES, revision: recent.through(), what });
+        self.responses.push_back(WatchResponse { id: ALL_WATCHES, revision: buffer.through(), what });
     }
 
     /// Checks a request, and returns the id of the watch.
@@ -162,7 +162,7 @@ impl Watches {
     pub fn cancel(&mut self, id: i64) {
         if self.remove(id) {
             let (revision, what) = (self.position, WatchResponseKind::Cancelled);
-            self.notices.push_back(WatchResponse { id, revision, what });
+            self.responses.push_back(WatchResponse { id, revision, what });
         }
     }
 
@@ -194,47 +194,47 @@ impl Watches {
             let has_begun = !watch.is_behind && watch.next <= self.position + 1;
             if watch.request.progress_notify && is_quiet && has_begun {
                 let (id, revision) = (*id, self.position);
-                self.notices.push_back(WatchResponse { id, revision, what: WatchResponseKind::Progress });
+                self.responses.push_back(WatchResponse { id, revision, what: WatchResponseKind::Progress });
             }
         }
     }
 
     /// The next notice to send.
     pub fn next_response(&mut self) -> Option<WatchResponse> {
-        self.notices.pop_front()
+        self.responses.pop_front()
     }
 
     /// The changes to read from the store next, if any watch is behind and no read is in progress.
-    pub fn next_read(&mut self) -> Option<Lacking> {
+    pub fn next_read(&mut self) -> Option<CatchUpRead> {
         if self.is_reading {
             return None;
         }
         let id = self.behind.pop_front()?;
         let watch = self.by_id.get(&id)?;
         (self.is_reading, self.reader) = (true, Some(id));
-        Some(Lacking { keys: watch.request.keys.clone(), from: watch.next })
+        Some(CatchUpRead { keys: watch.request.keys.clone(), from: watch.next })
     }
 
     /// Whether the store has gone back to a revision before changes that these watches were sent, because its state was
     /// wrong. If so, the watches must not continue.
-    pub fn are_ahead_of(&self, recent: &EventBuffer) -> bool {
-        self.position > recent.through()
+    pub fn are_ahead_of(&self, buffer: &EventBuffer) -> bool {
+        self.position > buffer.through()
     }
 
     /// Handles the next changes, up to about the size of a notice. Returns whether there are more.
-    pub fn advance(&mut self, recent: &EventBuffer) -> bool {
-        if recent.through() > self.position {
-            if recent.has_all_from(self.position + 1) {
-                self.pass_on(recent);
+    pub fn advance(&mut self, buffer: &EventBuffer) -> bool {
+        if buffer.through() > self.position {
+            if buffer.has_all_from(self.position + 1) {
+                self.pass_on(buffer);
             } else {
-                self.fall_behind(recent);
+                self.fall_behind(buffer);
             }
         }
-        let is_done = recent.through() <= self.position;
+        let is_done = buffer.through() <= self.position;
         if is_done && self.progress_requested && self.is_caught_up() {
             self.progress_requested = false;
             let (id, revision) = (ALL_WATCHES, self.position);
-            self.notices.push_back(WatchResponse { id, revision, what: WatchResponseKind::Progress });
+            self.responses.push_back(WatchResponse { id, revision, what: WatchResponseKind::Progress });
         }
         !is_done
     }
@@ -244,12 +244,12 @@ impl Watches {
     }
 
     /// Passes on the next changes to the watches that are not behind.
-    fn pass_on(&mut self, recent: &EventBuffer) {
+    fn pass_on(&mut self, buffer: &EventBuffer) {
         let mut selected: BTreeMap<i64, Vec<Arc<Change>>> = BTreeMap::new();
         let (mut bytes, mut compared, mut queued) = (0, 0, 0);
-        let mut through = recent.through();
-        for change in recent.from(self.position + 1) {
-            let is_enough = bytes > self.notice_bytes || compared > MAX_COMPARED || queued > MAX_QUEUED;
+        let mut through = buffer.through();
+        for change in buffer.from(self.position + 1) {
+            let is_enough = bytes > self.response_bytes || compared > MAX_COMPARED || queued > MAX_QUEUED;
             if is_enough && change.revision() > through {
                 break; // `through` is complete.
             }
@@ -275,8 +275,8 @@ impl Watches {
                 }
             }
         }
-        if through < recent.through() && recent.from(through + 1).next().is_none() {
-            through = recent.through();
+        if through < buffer.through() && buffer.from(through + 1).next().is_none() {
+            through = buffer.through();
         }
         self.position = through;
         for (id, changes) in selected {
@@ -285,19 +285,19 @@ impl Watches {
     }
 
     /// Marks the watches as behind, because the stream was too slow: the missing changes are now only in the store.
-    fn fall_behind(&mut self, recent: &EventBuffer) {
+    fn fall_behind(&mut self, buffer: &EventBuffer) {
         for (id, watch) in self.by_id.iter_mut().filter(|(_, watch)| !watch.is_behind) {
             watch.next = watch.next.max(self.position + 1);
-            if watch.next <= recent.through() {
+            if watch.next <= buffer.through() {
                 watch.is_behind = true;
                 self.behind.push_back(*id);
             }
         }
-        self.position = recent.through();
+        self.position = buffer.through();
     }
 
     /// Handles the changes that were read from the store for a watch that is behind.
-    pub fn on_read(&mut self, result: Result<Changes, Compacted>, recent: &EventBuffer) {
+    pub fn on_read(&mut self, result: Result<Changes, Compacted>, buffer: &EventBuffer) {
         self.is_reading = false;
         let Some(id) = self.reader.take() else { return };
         let Changes { through, mut changes } = match result {
@@ -310,13 +310,13 @@ impl Watches {
         changes.retain(|change| change.revision() <= through && watch.wants(change));
         let mut changes: Vec<_> = changes.into_iter().map(Arc::new).collect();
         watch.next = watch.next.max(through + 1);
-        if through < self.position && recent.has_all_from(through + 1) {
-            let later = recent.from(through + 1).take_while(|change| change.revision() <= self.position);
+        if through < self.position && buffer.has_all_from(through + 1) {
+            let later = buffer.from(through + 1).take_while(|change| change.revision() <= self.position);
             let wanted =
                 |change: &&Arc<Change>| watch.request.keys.contains(&change.kv.key) && watch.wants(change);
             let later: Vec<_> = later.filter(wanted).cloned().collect();
             // If there are too many for one notice, the watch reads them next.
-            if later.iter().map(|change| change.bytes()).sum::<usize>() <= self.notice_bytes {
+            if later.iter().map(|change| change.bytes()).sum::<usize>() <= self.response_bytes {
                 changes.extend(later);
                 through = self.position;
             }
@@ -327,7 +327,7 @@ impl Watches {
             if changes.is_empty() && self.progress_requested {
                 // Reading can take a long time, and the client should see progress.
                 let (revision, what) = (through, WatchResponseKind::Progress);
-                self.notices.push_back(WatchResponse { id, revision, what });
+                self.responses.push_back(WatchResponse { id, revision, what });
             }
         }
         self.send(id, through, changes);
@@ -343,7 +343,7 @@ impl Watches {
 
     fn end(&mut self, id: i64, why: WatchResponseKind) {
         self.remove(id);
-        self.notices.push_back(WatchResponse { id, revision: self.position, what: why });
+        self.responses.push_back(WatchResponse { id, revision: self.position, what: why });
     }
 
     /// Sends changes, as several notices if they are large and the client wants fragments.
@@ -353,7 +353,7 @@ impl Watches {
         let WatchRequest { prev_kv, fragment, .. } = watch.request;
         if !fragment {
             let what = WatchResponseKind::Changes { changes, prev_kv, more: false };
-            return self.notices.push_back(WatchResponse { id, revision, what });
+            return self.responses.push_back(WatchResponse { id, revision, what });
         }
         let mut parts = vec![Vec::new()];
         let mut bytes = 0;
@@ -368,7 +368,7 @@ impl Watches {
         let last = parts.len() - 1;
         for (number, changes) in parts.into_iter().enumerate() {
             let what = WatchResponseKind::Changes { changes, prev_kv, more: number < last };
-            self.notices.push_back(WatchResponse { id, revision, what });
+            self.responses.push_back(WatchResponse { id, revision, what });
         }
     }
 }

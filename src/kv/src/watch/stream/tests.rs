@@ -11,7 +11,7 @@ const ALL: usize = usize::MAX;
 #[derive(Default)]
 struct Node {
     store: Store,
-    recent: EventBuffer,
+    buffer: EventBuffer,
 }
 
 impl Node {
@@ -19,7 +19,7 @@ impl Node {
         let after = self.store.revision();
         let _ = self.store.execute(op);
         let changes = self.store.changes(&KeyRange::ALL, after + 1, ALL).unwrap();
-        self.recent.push(Update::Changes(changes));
+        self.buffer.push(Update::Changes(changes));
     }
 
     fn put(&mut self, key: &'static str, value: &str) {
@@ -40,21 +40,21 @@ impl Node {
 
     /// As after the installation of a snapshot: the changes in between are not reported.
     fn jump(&mut self) {
-        self.recent.push(Update::Jump(self.store.revision()));
+        self.buffer.push(Update::Jump(self.store.revision()));
     }
 
     /// Runs a stream until it has nothing left to do, and returns its notices.
     fn serve(&self, watches: &mut Watches) -> Vec<WatchResponse> {
-        let mut notices = Vec::new();
+        let mut responses = Vec::new();
         loop {
-            let more = watches.advance(&self.recent);
+            let more = watches.advance(&self.buffer);
             let read = watches.next_read();
-            if let Some(Lacking { keys, from }) = &read {
-                watches.on_read(self.store.changes(keys, *from, 500), &self.recent);
+            if let Some(CatchUpRead { keys, from }) = &read {
+                watches.on_read(self.store.changes(keys, *from, 500), &self.buffer);
             }
-            notices.extend(std::iter::from_fn(|| watches.next_response()));
+            responses.extend(std::iter::from_fn(|| watches.next_response()));
             if !more && read.is_none() {
-                return notices;
+                return responses;
             }
         }
     }
@@ -69,15 +69,15 @@ fn watch(keys: KeyRange, start_revision: i64) -> WatchRequest {
 }
 
 /// The changes in notices as text, such as `5 a=1` for a write and `6 a` for a deletion.
-fn changes(notices: &[WatchResponse]) -> Vec<String> {
-    let texts = |notice: &WatchResponse| match &notice.what {
+fn changes(responses: &[WatchResponse]) -> Vec<String> {
+    let texts = |response: &WatchResponse| match &response.what {
         WatchResponseKind::Changes { changes, .. } => {
-            assert!(changes.iter().all(|change| change.revision() <= notice.revision), "{notice:?}");
+            assert!(changes.iter().all(|change| change.revision() <= response.revision), "{response:?}");
             changes.iter().map(|change| text(change)).collect()
         }
         _ => Vec::new(),
     };
-    notices.iter().flat_map(texts).collect()
+    responses.iter().flat_map(texts).collect()
 }
 
 fn text(change: &Change) -> String {
@@ -90,16 +90,21 @@ fn text(change: &Change) -> String {
 fn a_new_watch_is_sent_what_happens_after_it_was_created() {
     let (mut node, mut watches) = (Node::default(), Watches::default());
     node.put("a", "1");
-    watches.create(watch(keys("a", ""), 0), &node.recent);
-    watches.create(watch(keys("a", "c"), 0), &node.recent);
+    watches.create(watch(keys("a", ""), 0), &node.buffer);
+    watches.create(watch(keys("a", "c"), 0), &node.buffer);
     node.put("a", "2");
     node.put("b", "3");
     node.delete("a");
-    let notices = node.serve(&mut watches);
-    let of = |id| changes(&notices.iter().filter(|notice| notice.id == id).cloned().collect::<Vec<_>>());
+    let responses = node.serve(&mut watches);
+    let of =
+        |id| changes(&responses.iter().filter(|response| response.id == id).cloned().collect::<Vec<_>>());
     assert_eq!(of(0), ["3 a=2", "5 a"]);
     assert_eq!(of(1), ["3 a=2", "4 b=3", "5 a"]);
-    assert!(notices.iter().all(|notice| notice.what != WatchResponseKind::Created || notice.revision == 2));
+    assert!(
+        responses
+            .iter()
+            .all(|response| response.what != WatchResponseKind::Created || response.revision == 2)
+    );
 }
 
 #[test]
@@ -107,9 +112,9 @@ fn a_watch_from_an_earlier_revision_reads_what_it_lacks_and_then_continues_with_
     let (mut node, mut watches) = (Node::default(), Watches::default());
     (0..100).for_each(|number| node.put("a", &number.to_string()));
     node.jump();
-    watches.create(watch(KeyRange::ALL, 2), &node.recent);
-    let notices = node.serve(&mut watches);
-    assert_eq!(changes(&notices).len(), 100);
+    watches.create(watch(KeyRange::ALL, 2), &node.buffer);
+    let responses = node.serve(&mut watches);
+    assert_eq!(changes(&responses).len(), 100);
     node.put("b", "new");
     assert_eq!(changes(&node.serve(&mut watches)), ["102 b=new"]);
 }
@@ -122,25 +127,25 @@ fn a_watch_whose_start_was_compacted_ends_with_the_oldest_revision() {
     node.delete("a");
     node.compact(4);
     for start_revision in [3, 4] {
-        watches.create(watch(keys("a", ""), start_revision), &node.recent);
+        watches.create(watch(keys("a", ""), start_revision), &node.buffer);
     }
-    let notices = node.serve(&mut watches);
+    let responses = node.serve(&mut watches);
     let compacted = WatchResponseKind::Compacted(Compacted { revision: 4 });
-    assert!(notices.contains(&WatchResponse { id: 0, revision: 4, what: compacted }));
-    assert_eq!(changes(&notices), ["4 a"], "the changes of the compacted revision itself are kept");
+    assert!(responses.contains(&WatchResponse { id: 0, revision: 4, what: compacted }));
+    assert_eq!(changes(&responses), ["4 a"], "the changes of the compacted revision itself are kept");
 }
 
 #[test]
 fn ids_are_assigned_unless_the_client_chooses_them() {
     let (node, mut watches) = (Node::default(), Watches::default());
     for id in [0, 2, 0, 0, 2] {
-        watches.create(WatchRequest { id, ..watch(keys("a", ""), 0) }, &node.recent);
+        watches.create(WatchRequest { id, ..watch(keys("a", ""), 0) }, &node.buffer);
     }
-    watches.create(watch(keys("b", "a"), 0), &node.recent);
-    let notices = node.serve(&mut watches);
-    assert_eq!(notices.iter().map(|notice| notice.id).collect::<Vec<_>>(), [0, 2, 1, 3, -1, -1]);
-    assert_eq!(notices[4].what, WatchResponseKind::Refused(WatchError::DuplicateId));
-    assert_eq!(notices[5].what, WatchResponseKind::Refused(WatchError::EmptyRange));
+    watches.create(watch(keys("b", "a"), 0), &node.buffer);
+    let responses = node.serve(&mut watches);
+    assert_eq!(responses.iter().map(|response| response.id).collect::<Vec<_>>(), [0, 2, 1, 3, -1, -1]);
+    assert_eq!(responses[4].what, WatchResponseKind::Refused(WatchError::DuplicateId));
+    assert_eq!(responses[5].what, WatchResponseKind::Refused(WatchError::EmptyRange));
 }
 
 #[test]
@@ -148,11 +153,11 @@ fn a_new_watch_does_not_get_what_was_read_for_a_cancelled_one_with_the_same_id()
     let (mut node, mut watches) = (Node::default(), Watches::default());
     node.put("a", "1");
     node.put("b", "2");
-    watches.create(WatchRequest { id: 7, ..watch(keys("a", ""), 1) }, &node.recent);
+    watches.create(WatchRequest { id: 7, ..watch(keys("a", ""), 1) }, &node.buffer);
     let read = watches.next_read().unwrap();
     watches.cancel(7);
-    watches.create(WatchRequest { id: 7, ..watch(keys("b", ""), 1) }, &node.recent);
-    watches.on_read(node.store.changes(&read.keys, read.from, ALL), &node.recent);
+    watches.create(WatchRequest { id: 7, ..watch(keys("b", ""), 1) }, &node.buffer);
+    watches.on_read(node.store.changes(&read.keys, read.from, ALL), &node.buffer);
     assert_eq!(changes(&node.serve(&mut watches)), ["3 b=2"]);
 }
 
@@ -160,21 +165,21 @@ fn a_new_watch_does_not_get_what_was_read_for_a_cancelled_one_with_the_same_id()
 fn progress_is_reported_only_when_everything_was_sent() {
     let (mut node, mut watches) = (Node::default(), Watches::default());
     node.put("a", "1");
-    watches.create(WatchRequest { progress_notify: true, ..watch(KeyRange::ALL, 1) }, &node.recent);
+    watches.create(WatchRequest { progress_notify: true, ..watch(KeyRange::ALL, 1) }, &node.buffer);
     watches.request_progress();
     watches.notify_progress();
-    assert!(!watches.advance(&node.recent));
-    let kinds = |notices: &[WatchResponse]| {
-        notices.iter().map(|notice| (notice.id, notice.revision)).collect::<Vec<_>>()
+    assert!(!watches.advance(&node.buffer));
+    let kinds = |responses: &[WatchResponse]| {
+        responses.iter().map(|response| (response.id, response.revision)).collect::<Vec<_>>()
     };
     let before: Vec<_> = std::iter::from_fn(|| watches.next_response()).collect();
     assert_eq!(before.len(), 1, "it was only created: {before:?}");
-    let notices = node.serve(&mut watches);
-    assert_eq!(kinds(&notices), [(0, 2), (-1, 2)], "first the change, then the progress");
+    let responses = node.serve(&mut watches);
+    assert_eq!(kinds(&responses), [(0, 2), (-1, 2)], "first the change, then the progress");
     watches.notify_progress();
     watches.notify_progress();
-    let notices = node.serve(&mut watches);
-    assert_eq!(kinds(&notices), [(0, 2)], "not after the interval with the change, but after the next one");
+    let responses = node.serve(&mut watches);
+    assert_eq!(kinds(&responses), [(0, 2)], "not after the interval with the change, but after the next one");
 }
 
 #[test]
@@ -182,16 +187,16 @@ fn a_large_revision_is_split_only_if_the_client_accepts_fragments() {
     use crate::{TxnOp, TxnRequest};
     let (mut node, mut watches) = (Node::default(), Watches::default());
     for fragment in [true, false] {
-        watches.create(WatchRequest { fragment, ..watch(KeyRange::ALL, 0) }, &node.recent);
+        watches.create(WatchRequest { fragment, ..watch(KeyRange::ALL, 0) }, &node.buffer);
     }
     let put = |number: u8| {
         let (key, value) = (Bytes::from(vec![number]), Bytes::from(vec![0; 1 << 20]));
         TxnOp::Put(PutRequest { key, value, ..PutRequest::default() })
     };
     node.execute(&Op::Txn(TxnRequest { success: (0..3).map(put).collect(), ..TxnRequest::default() }));
-    let notices = node.serve(&mut watches);
-    let parts = notices.iter().filter_map(|notice| match &notice.what {
-        WatchResponseKind::Changes { changes, more, .. } => Some((notice.id, changes.len(), *more)),
+    let responses = node.serve(&mut watches);
+    let parts = responses.iter().filter_map(|response| match &response.what {
+        WatchResponseKind::Changes { changes, more, .. } => Some((response.id, changes.len(), *more)),
         _ => None,
     });
     assert_eq!(parts.collect::<Vec<_>>(), [(0, 1, true), (0, 1, true), (0, 1, false), (1, 3, false)]);
@@ -202,18 +207,18 @@ fn a_huge_revision_for_many_watches_is_queued_for_only_some_of_them_at_a_time() 
     use crate::{TxnOp, TxnRequest};
     let (mut node, mut watches) = (Node::default(), Watches::default());
     let ids: Vec<i64> =
-        (0..500).filter_map(|_| watches.create(watch(KeyRange::ALL, 0), &node.recent)).collect();
+        (0..500).filter_map(|_| watches.create(watch(KeyRange::ALL, 0), &node.buffer)).collect();
     std::iter::from_fn(|| watches.next_response()).for_each(drop);
     let put =
         |number: u32| TxnOp::Put(PutRequest { key: number.to_string().into(), ..PutRequest::default() });
     node.execute(&Op::Txn(TxnRequest { success: (0..1000).map(put).collect(), ..TxnRequest::default() }));
-    watches.advance(&node.recent);
+    watches.advance(&node.buffer);
     let mut sent = BTreeMap::new();
-    let mut count = |notices: &[WatchResponse]| {
-        for notice in notices {
-            *sent.entry(notice.id).or_default() += changes(std::slice::from_ref(notice)).len();
+    let mut count = |responses: &[WatchResponse]| {
+        for response in responses {
+            *sent.entry(response.id).or_default() += changes(std::slice::from_ref(response)).len();
         }
-        notices.len()
+        responses.len()
     };
     let at_once: Vec<WatchResponse> = std::iter::from_fn(|| watches.next_response()).collect();
     assert!(count(&at_once) < 200, "{}", at_once.len());
@@ -222,13 +227,16 @@ fn a_huge_revision_for_many_watches_is_queued_for_only_some_of_them_at_a_time() 
 }
 
 #[test]
-fn a_watch_that_joins_the_others_gets_no_notice_above_the_usual_size() {
+fn a_watch_that_joins_the_others_gets_no_response_above_the_usual_size() {
     let (mut node, mut watches) = (Node::default(), Watches::new(1000));
     (0..50).for_each(|number| node.put("a", &number.to_string()));
-    watches.create(watch(KeyRange::ALL, 2), &node.recent);
-    let notices = node.serve(&mut watches);
-    assert_eq!(changes(&notices).len(), 50);
-    assert!(notices.iter().all(|notice| changes(std::slice::from_ref(notice)).len() < 12), "{notices:?}");
+    watches.create(watch(KeyRange::ALL, 2), &node.buffer);
+    let responses = node.serve(&mut watches);
+    assert_eq!(changes(&responses).len(), 50);
+    assert!(
+        responses.iter().all(|response| changes(std::slice::from_ref(response)).len() < 12),
+        "{responses:?}"
+    );
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -260,10 +268,10 @@ proptest! {
     fn each_watch_is_sent_each_change_of_its_keys_once_and_in_order(steps in prop::collection::vec(step(), 1..120)) {
         let (mut node, mut watches) = (Node::default(), Watches::default());
         let (mut all, mut wanted, mut sent) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-        let mut collect = |notices: Vec<WatchResponse>| {
-            for notice in notices {
-                let sent: &mut Vec<WatchResponse> = sent.entry(notice.id).or_default();
-                sent.push(notice);
+        let mut collect = |responses: Vec<WatchResponse>| {
+            for response in responses {
+                let sent: &mut Vec<WatchResponse> = sent.entry(response.id).or_default();
+                sent.push(response);
             }
         };
         for (number, step) in steps.into_iter().enumerate() {
@@ -277,18 +285,18 @@ proptest! {
                 Step::Watch { keys: range, back } => {
                     let (start, keys) = ((before + 1 - back).max(1), keys(RANGES[range].0, RANGES[range].1));
                     wanted.insert(wanted.len() as i64, (start, keys.clone()));
-                    watches.create(watch(keys, start), &node.recent);
+                    watches.create(watch(keys, start), &node.buffer);
                 }
             }
             all.extend(node.store.changes(&KeyRange::ALL, before + 1, ALL).unwrap().changes);
         }
         collect(node.serve(&mut watches));
         for (id, (start, keys)) in wanted {
-            let notices = &sent[&id];
+            let responses = &sent[&id];
             let expected = all.iter().filter(|change| change.revision() >= start && keys.contains(&change.kv.key));
             let expected: Vec<String> = expected.map(text).collect();
-            let changes = changes(notices);
-            if matches!(notices.last().unwrap().what, WatchResponseKind::Compacted(_)) {
+            let changes = changes(responses);
+            if matches!(responses.last().unwrap().what, WatchResponseKind::Compacted(_)) {
                 prop_assert!(expected.starts_with(&changes), "{changes:?} of {expected:?}");
             } else {
                 prop_assert_eq!(changes, expected);

@@ -267,12 +267,12 @@ impl<P: Simulated> World<P, Kv> {
         let bootstrap = Configuration::without_addresses(participants.bootstrap());
         let mut store = State::new(self.workload.machine(), &bootstrap, P::FAULT_MODEL);
         let mut answers =
-            Answers::new(store.rules().clone(), participants.adversaries().into_iter().collect(), history);
+            Answers::new(store.config().clone(), participants.adversaries().into_iter().collect(), history);
         let mut witness = Witness::default();
         for slot in self.observed.agreement.order() {
             let executed = apply_slot(&mut store, slot, P::FAULT_MODEL, &mut ());
             if slot.configuration.is_some() {
-                answers.change_members(store.rules().members.to_vec(), store.rules().expiry_votes);
+                answers.change_members(store.config().members.to_vec(), store.config().expiry_votes);
             }
             for (proposal, (_, answered)) in slot.proposals.iter().zip(executed) {
                 let ApplyResult::Now { reply, .. } = answered else { continue };
