@@ -8,7 +8,7 @@ use consensusctl_core::{
 };
 use consensusctl_engine::ApplyResult;
 
-use super::{Store, commit};
+use super::{Store, apply_committed};
 use crate::*;
 
 /// When the tokens are made, in seconds since 1970.
@@ -39,7 +39,7 @@ fn propose(store: &mut Store, origin: u64, payload: &Payload) -> Reply {
     let index = store.applied().next();
     let id = RequestId { origin: NodeId(origin), incarnation: 1, counter: index.0 };
     let proposal = Proposal { id, time: WallTime::default(), command: payload.to_bytes() };
-    match commit(store, &Committed::new(index, Epoch(1), vec![proposal])).remove(0).1 {
+    match apply_committed(store, &Committed::new(index, Epoch(1), vec![proposal])).remove(0).1 {
         ApplyResult::Now { reply, .. } => reply,
         before @ ApplyResult::Before(_) => panic!("{before:?}"),
     }
@@ -407,7 +407,7 @@ fn under_bft_the_commands_of_a_slot_share_the_limit_for_results() {
             }
         };
         let reads = (1..).zip(["large", "large", "large", "small"]).map(read).collect();
-        let answers = commit(&mut store, &Committed::new(Index(index), Epoch(1), reads));
+        let answers = apply_committed(&mut store, &Committed::new(Index(index), Epoch(1), reads));
         let errors = answers.into_iter().map(|(_, answered)| match answered {
             ApplyResult::Now { reply, .. } => reply.err(),
             ApplyResult::Before(_) => panic!("not executed"),

@@ -7,7 +7,7 @@ use consensusctl_core::{
 };
 use proptest::prelude::*;
 
-use super::{Store, commit, generate, put};
+use super::{Store, apply_committed, generate, put};
 use crate::*;
 
 fn command() -> impl Strategy<Value = Command> {
@@ -48,7 +48,7 @@ proptest! {
                 prop_assert_eq!(&command.to_bytes()[..], &bytes[..], "a command has only one encoding");
             }
             let mut store = Store::default();
-            let replies = commit(&mut store, &slot(bytes.into()));
+            let replies = apply_committed(&mut store, &slot(bytes.into()));
             prop_assert_eq!(replies.len(), 1);
         }
     }
@@ -56,7 +56,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
         Reply::from_bytes(bytes.clone().into()).ok();
-        prop_assert_eq!(commit(&mut Store::default(), &slot(bytes.into())).len(), 1);
+        prop_assert_eq!(apply_committed(&mut Store::default(), &slot(bytes.into())).len(), 1);
     }
 }
 

@@ -153,13 +153,13 @@ fn a_compaction_removes_old_versions_and_deleted_keys() {
     store.execute(&Op::DeleteRange(delete("b", "\0"))).unwrap();
     compact(&mut store, 6).unwrap();
     assert!(
-        store.mvcc.tree.get(crate::mvcc::bucket::Name::of(b"b"), b"b").is_some(),
+        store.mvcc.tree.get(crate::mvcc::bucket::HashPrefix::of(b"b"), b"b").is_some(),
         "a watch may start at 6"
     );
     store.execute(&Op::Put(put("c", "7"))).unwrap();
     compact(&mut store, 7).unwrap();
-    assert_eq!(store.mvcc.tree.get(crate::mvcc::bucket::Name::of(b"b"), b"b").map(|_| ()), None);
-    let history = store.mvcc.tree.get(crate::mvcc::bucket::Name::of(b"a"), b"a").unwrap();
+    assert_eq!(store.mvcc.tree.get(crate::mvcc::bucket::HashPrefix::of(b"b"), b"b").map(|_| ()), None);
+    let history = store.mvcc.tree.get(crate::mvcc::bucket::HashPrefix::of(b"a"), b"a").unwrap();
     assert_eq!(history.versions().count(), 1);
 }
 

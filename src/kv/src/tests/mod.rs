@@ -30,7 +30,7 @@ fn store_under(config: StoreConfig, fault_model: FaultModel) -> Store {
 }
 
 /// Applies a slot as the engine does.
-fn commit(store: &mut Store, slot: &Committed) -> Vec<(RequestId, ApplyResult<Reply>)> {
+fn apply_committed(store: &mut Store, slot: &Committed) -> Vec<(RequestId, ApplyResult<Reply>)> {
     let fault_model = if store.config.trusts_nodes { FaultModel::Crash } else { FaultModel::Byzantine };
     apply_slot(store, slot, fault_model, &mut ())
 }

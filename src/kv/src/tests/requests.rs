@@ -10,7 +10,7 @@ use consensusctl_core::{
 use consensusctl_engine::ApplyResult;
 use proptest::prelude::*;
 
-use super::{Store, commit, get, put};
+use super::{Store, apply_committed, get, put};
 use crate::*;
 
 const CLIENT: NodeId = NodeId(1001);
@@ -27,7 +27,7 @@ fn store() -> Store {
 fn apply(store: &mut Store, id: RequestId, op: Op) -> ApplyResult<Reply> {
     let proposal = Proposal { id, time: WallTime(0), command: Command { session: None, op }.to_bytes() };
     let index = store.applied().next();
-    let mut answered = commit(store, &Committed::new(index, Epoch(1), vec![proposal]));
+    let mut answered = apply_committed(store, &Committed::new(index, Epoch(1), vec![proposal]));
     assert_eq!(answered.len(), 1);
     answered.remove(0).1
 }
@@ -243,7 +243,7 @@ fn an_origin_starts_over_after_the_slot_that_replaces_its_key() {
         configuration.keys.insert(CLIENT, Some(SecretKey::from_seed(Scheme::Tag, [seed; 32]).public()));
         let proposal = |id: &RequestId| Proposal { id: *id, time: WallTime(0), command: Bytes::new() };
         let slot = Committed::new(store.applied().next(), Epoch(1), ids.iter().map(proposal).collect());
-        commit(store, &Committed { configuration: Some(configuration.into()), ..slot });
+        apply_committed(store, &Committed { configuration: Some(configuration.into()), ..slot });
     };
     let mut store = store();
     let stolen: Vec<_> = (0..=MAX_INCARNATIONS as u64).map(|number| id(u64::MAX - number, 1)).collect();

@@ -7,7 +7,7 @@ use consensusctl_core::{Committed, Encode, Epoch, NodeId, Proposal, RequestId, W
 use consensusctl_engine::ApplyResult;
 use proptest::prelude::*;
 
-use super::{Store, commit, get, put, store_with};
+use super::{Store, apply_committed, get, put, store_with};
 use crate::*;
 
 fn id(incarnation: u64, counter: u64) -> RequestId {
@@ -19,7 +19,7 @@ fn apply(store: &mut Store, id: RequestId, session: Option<(u64, u64)>, op: Op) 
     let session = session.map(|(session, sequence)| SessionTag { session, sequence });
     let proposal = Proposal { id, time: WallTime::default(), command: Command { session, op }.to_bytes() };
     let index = store.applied().next();
-    let mut answered = commit(store, &Committed::new(index, Epoch(1), vec![proposal]));
+    let mut answered = apply_committed(store, &Committed::new(index, Epoch(1), vec![proposal]));
     match answered.pop().filter(|(answered, _)| *answered == id) {
         Some((_, ApplyResult::Now { reply, encoded: None })) => Some(reply),
         Some((_, ApplyResult::Before(_))) => None,
@@ -193,7 +193,7 @@ fn sessions_duplicates_and_no_ops_do_not_change_the_revision() {
     let mut store = store_with(&[("a", "1")]);
     let index = store.applied().next();
     let digest = store.digest();
-    assert!(commit(&mut store, &Committed::new(index, Epoch(2), Vec::new())).is_empty());
+    assert!(apply_committed(&mut store, &Committed::new(index, Epoch(2), Vec::new())).is_empty());
     apply(&mut store, id(1, 1), None, Op::OpenSession).unwrap().unwrap();
     assert_eq!(apply(&mut store, id(1, 1), None, Op::OpenSession), None);
     assert_eq!((store.revision(), store.applied().0), (2, 3));
@@ -204,5 +204,5 @@ fn sessions_duplicates_and_no_ops_do_not_change_the_revision() {
 #[should_panic(expected = "invariant 1")]
 fn a_gap_in_the_order_is_not_executed() {
     let mut store = Store::default();
-    commit(&mut store, &Committed::new(consensusctl_core::Index(2), Epoch(1), Vec::new()));
+    apply_committed(&mut store, &Committed::new(consensusctl_core::Index(2), Epoch(1), Vec::new()));
 }

@@ -13,7 +13,7 @@ use consensusctl_core::{
 };
 use proptest::prelude::*;
 
-use super::{Store, commit, generate, put, store_with};
+use super::{Store, apply_committed, generate, put, store_with};
 use crate::*;
 
 /// With these rules, compactions take a few slots.
@@ -43,7 +43,7 @@ fn populated_store(fault_model: FaultModel, ops: &[Op]) -> Store {
 fn commit(store: &mut Store, id: RequestId, command: &Command) {
     let proposal = Proposal { id, time: WallTime::default(), command: command.to_bytes() };
     let index = store.applied().next();
-    commit(store, &Committed::new(index, Epoch(1), vec![proposal]));
+    apply_committed(store, &Committed::new(index, Epoch(1), vec![proposal]));
 }
 
 fn pieces(snapshot: &Arc<dyn Snapshot>) -> Vec<Bytes> {
@@ -170,7 +170,7 @@ fn a_key_with_a_long_history_is_split() {
 /// An attacker who chooses the keys can fill a single bucket.
 #[test]
 fn a_bucket_with_many_keys_is_split() {
-    let hash = |key: &String| crate::mvcc::bucket::Name::of(key.as_bytes()).bucket();
+    let hash = |key: &String| crate::mvcc::bucket::HashPrefix::of(key.as_bytes()).bucket();
     let mut store = Store::default();
     let keys = (0_u32..).map(|number| number.to_string()).filter(|key| hash(key) == 0);
     for key in keys.take(3 * 64 + 1) {
