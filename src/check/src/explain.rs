@@ -238,7 +238,6 @@ fn condition(compare: &Compare) -> String {
     format!("{property}({}) {relation} {target}", keys(&compare.key, &compare.range_end))
 }
 
-/// Formats a reply.
 pub(crate) fn response(response: &Response) -> String {
     let text = match response {
         Response::Range(reply) => found(reply),

@@ -5,6 +5,23 @@
 //! Deciding it is hard in general. Here it is mostly easy, because replies reveal their place in the order: the store
 //! numbers its changes, and every reply carries the revision at which it was given.
 //!
+//! ```
+//! use consensusctl_check::{Call, CallOutcome, Consistency, Limits, Recorder, Rule, Verdict, check};
+//! use consensusctl_kv::{Op, PutRequest, RangeRequest, Store};
+//!
+//! let put = Op::Put(PutRequest { key: "k".into(), value: "v".into(), ..Default::default() });
+//! let get = Op::Range(RangeRequest { key: "k".into(), ..Default::default() });
+//! let recorder = Recorder::default();
+//! for (now, op) in [(0, put), (10, get)] {
+//!     let outcome = CallOutcome::Ok(Store::new().execute(&op)?); // Each call meets an empty store.
+//!     let ticket = recorder.invoke(now, Call { client: 1, session: None, op, consistency: Consistency::Linearizable });
+//!     recorder.complete(now + 5, ticket, None, outcome);
+//! }
+//! let verdict = check(&recorder.finish(), &Limits::steps(1000));
+//! assert!(matches!(verdict, Verdict::Violated(stale_read) if stale_read.rule == Rule::RealTime));
+//! # Ok::<(), consensusctl_kv::KvError>(())
+//! ```
+//!
 //! # How it is decided
 //!
 //! 1. Calls of the same command of a session are merged into one operation; their replies must be equal (`run`).
@@ -65,7 +82,7 @@ use passes::{compaction, order, register};
 use search::run::Run;
 pub use search::witness::Witness;
 
-/// Checks a history.
+/// Decides whether a history is linearizable, within the limits.
 pub fn check(history: &History, limits: &Limits<'_>) -> Verdict {
     check_with(history, &Witness::default(), limits)
 }

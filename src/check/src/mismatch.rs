@@ -16,7 +16,6 @@ use crate::search::run::{Place, PlacedOp, Run};
 pub(crate) enum Mismatch {
     /// A reply differs from the model's.
     Reply {
-        /// The operation.
         index: usize,
         /// The model's reply.
         expected: Reply,

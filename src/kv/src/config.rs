@@ -14,15 +14,15 @@ pub const COMPACTION_STEP: usize = 10_000;
 pub struct StoreConfig {
     /// The replicas, in ascending order: at most 64. Only they can ask for [maintenance](crate::Maintenance).
     pub members: Arc<[NodeId]>,
-    /// How many of them must have reported that a lease has expired before it ends. This is one more than the number of replicas
-    /// that may lie, so that at least one honest clock agrees.
+    /// How many of them must have reported that a lease has expired before it ends. This is one more than the number of
+    /// Byzantine replicas tolerated, so that at least one honest clock agrees.
     pub expiry_votes: usize,
-    /// Whether replicas are trusted to say who makes a request.
+    /// Whether replicas are trusted to vouch for a request's principal.
     pub trusts_nodes: bool,
-    /// How many sessions are kept. If there is one more, one of the user who has the most expires.
+    /// How many sessions are kept. Beyond that, the user with the most sessions loses the least recently used one.
     pub max_sessions: usize,
-    /// How much work a step of a compaction does, as the number of keys and versions that it examines. Large deletions and
-    /// digests take steps of about the same length.
+    /// How much work a step of a compaction does, as the number of keys and versions that it examines. Large deletions
+    /// and digests take steps of about the same length.
     pub compaction_step: usize,
 }
 
@@ -32,8 +32,9 @@ impl StoreConfig {
         if self.trusts_nodes { self.members.len().div_ceil(2) } else { self.expiry_votes }
     }
 
-    /// How much work a compaction does after each slot. This is a small part of a step, because a caller may wait behind
-    /// hundreds of slots. Whole steps are [commands](crate::Op::ContinueCompaction), which take turns with the others.
+    /// How much work a compaction does after each slot. This is a small part of a step, because a caller may wait
+    /// behind hundreds of slots. Whole steps are [commands](crate::Op::ContinueCompaction), which are interleaved with
+    /// the others.
     pub(crate) fn compacted_after_slot(&self) -> usize {
         self.compaction_step.div_ceil(100)
     }
@@ -46,7 +47,7 @@ impl StoreConfig {
 }
 
 impl Default for StoreConfig {
-    /// The rules of a single store.
+    /// The config of a single store.
     fn default() -> Self {
         Self {
             members: Arc::new([NodeId(1)]),

@@ -1,12 +1,34 @@
 //! The deterministic store that the cluster replicates: keys with revisions, transactions, sessions, snapshots, and a
 //! digest that lets replicas compare their states.
 //!
+//! ```
+//! use consensusctl_kv::{Op, PutRequest, RangeRequest, Store};
+//!
+//! let mut store = Store::new();
+//! for value in ["red", "blue"] {
+//!     store.execute(&Op::Put(PutRequest { key: "color".into(), value: value.into(), ..Default::default() }))?;
+//! }
+//! let get = |revision| store.range(&RangeRequest { key: "color".into(), revision, ..Default::default() });
+//! assert_eq!(get(3)?.kvs[0].value, "blue");
+//! assert_eq!(get(2)?.kvs[0].value, "red"); // Old revisions stay readable until they are compacted.
+//! # Ok::<(), consensusctl_kv::KvError>(())
+//! ```
+//!
+//! # The path of a put
+//!
+//! `Store::apply_command` in `store.rs` takes each committed command through these steps, on every replica:
+//!
+//! 1. Authentication: `Store::authenticate_and_authorize` finds the user of the command's [`Credential`].
+//! 2. Authorization: `authorize` in `auth/authorize.rs` decides for every operation, `Permissions::put` for a put.
+//! 3. Deduplication: a retry gets its reply from the session's reply cache (`session.rs`).
+//! 4. Validation (`types/validate.rs`), then execution (`apply::put`), which writes to `mvcc`.
+//!
 //! # The idea
 //!
-//! A [`Store`] is a value. As a [`StateMachine`](consensusctl_core::StateMachine), it executes the commands that a protocol has
-//! ordered, and returns their replies. It uses no clock, disk or random numbers, so equal slots produce equal stores. It behaves like etcd
-//! (revisions, ranges, transactions, compaction, error texts), with its own types that map one to one to etcd's
-//! messages: [`Op`], [`Response`], [`KvError`].
+//! A [`Store`] is a value. As a [`StateMachine`](consensusctl_core::StateMachine), it executes the commands that a
+//! protocol has ordered, and returns their replies. It uses no clock, disk or random numbers, so equal slots produce
+//! equal stores. It behaves like etcd (revisions, ranges, transactions, compaction, error texts), with its own types
+//! that map one to one to etcd's messages: [`Op`], [`Response`], [`KvError`].
 //!
 //! All large data is in persistent structures whose nodes are shared between clones. So a snapshot is a clone
 //! that another thread can write out while the store continues, and a model checker can keep
@@ -15,7 +37,7 @@
 //! ```text
 //! state digest ─┬─ applied index, revision, compacted, progress of the compaction, counters of sessions and leases, alarms
 //!               ├─ users, roles and permissions, the validity of tokens, the votes of the members
-//!               ├─ client table: a section for each origin ── its ids, or its lives ── replies
+//!               ├─ client table: a section for each origin ── its ids, or its incarnations ── replies
 //!               ├─ sections of 64 sessions ── session ── replies
 //!               ├─ 64 sections of leases
 //!               └─ root ── 64 groups ── 64 buckets each: hash chain over blocks of 64 histories
@@ -24,9 +46,9 @@
 //!
 //! # Exactly once
 //!
-//! The engine applies each *proposal* at most once. But a client that retries, perhaps at another node, causes a new proposal for
-//! the same command. Both carry the same [`SessionTag`]. For each session, the store remembers which sequence numbers within
-//! [`SESSION_WINDOW`] were executed and what the replies were, so a retry gets the same reply.
+//! The engine applies each *proposal* at most once. But a client that retries, perhaps at another node, causes a new
+//! proposal for the same command. Both carry the same [`SessionTag`]. For each session, the store remembers which
+//! sequence numbers within [`SESSION_WINDOW`] were executed and what the replies were, so a retry gets the same reply.
 //!
 //! A session is opened by a command of its own, [`Op::OpenSession`], and its id is never used again. If a session began
 //! implicitly with its first command, this would save a command. But then a late retry of the first command of an
@@ -35,19 +57,19 @@
 //! twice because an answer was lost leaves an unused session behind, which eventually expires.
 //!
 //! Sessions expire in log order: if there are more than [`MAX_SESSIONS`], the user who has the most loses the least
-//! recently used one. If a reply is no longer kept (see [`SESSION_REPLY_BYTES`]), a retry gets [`KvError::SessionReplyLost`]: the command was
-//! executed, but its reply is gone.
+//! recently used one. If a reply is no longer kept (see [`SESSION_REPLY_BYTES`]), a retry gets
+//! [`KvError::SessionReplyLost`]: the command was executed, but its reply is gone.
 //!
 //! # Leases
 //!
-//! Time is not part of the state. The replicas measure it, and use commands to [report](Maintenance::ExpireLeases) expired
-//! leases. A lease ends when [enough](StoreConfig::findings) of them agree; see [`Leases`].
+//! Time is not part of the state. The replicas measure it, and use commands to [report](Maintenance::ExpireLeases)
+//! expired leases. A lease ends when [enough](StoreConfig::expiry_votes) of them agree; see [`Leases`].
 //!
-//! # Who may do what
+//! # Authentication and authorization
 //!
-//! A proposal carries a [`Payload`]: the command of a client with its [`Credential`], or the [`Maintenance`] that a member
-//! asks for. The store authenticates and authorizes each command when it executes it, before it looks at its session.
-//! A session belongs to the user who opened it. See also [`Token`], and the table in `authorize.rs`.
+//! A proposal carries a [`Payload`]: the command of a client with its [`Credential`], or the [`Maintenance`] that a
+//! member asks for. The store authenticates and authorizes each command when it executes it, before it looks at its
+//! session. A session belongs to the user who opened it. See also [`Token`].
 //!
 //! # Invariants
 //!
@@ -62,8 +84,8 @@
 //!    digests were computed. Different states have different digests, even if an attacker chooses the keys and values:
 //!    hashes are chained and listed, never summed.
 //! 6. Parts that match a manifest, and a manifest that matches a state digest, form the state with that digest.
-//! 7. No piece of a snapshot is larger than [`MAX_PIECE_BYTES`](consensusctl_core::machine::MAX_PIECE_BYTES), whatever the state, as long as no request exceeds the
-//!    API's size limit.
+//! 7. No piece of a snapshot is larger than [`MAX_PIECE_BYTES`](consensusctl_core::machine::MAX_PIECE_BYTES), whatever
+//!    the state, as long as no request exceeds the API's size limit.
 //! 8. The writes from the compacted revision on are in an index, each with its version in the history of its key. So a
 //!    watch can start at any revision that can be read, on every replica alike, even on one that installed a snapshot.
 //!
@@ -76,8 +98,8 @@
 //!   order.
 //! - A command whose result exceeds [`MAX_RESULT_BYTES`] is refused, and changes nothing ([`KvError::ResultTooLarge`]).
 //!   Under BFT, the commands of a slot share this limit.
-//! - A transaction is refused if it examines more than 384 ranges, or more than a million keys apart from its largest range.
-//!   etcd has no such limit.
+//! - A transaction is refused if it examines more than 384 ranges, or more than a million keys apart from its largest
+//!   range. etcd has no such limit.
 
 mod apply;
 mod auth;

@@ -12,8 +12,8 @@ use crate::snapshot::restore::Restore;
 use crate::snapshot::{FORMAT, StoreSnapshot};
 use crate::{Command, Payload, Read, Reply, Store};
 
-/// How many slots later a kept state is dropped, if it has not been replaced. A large state takes minutes to download, and
-/// everything that is overwritten in the meantime stays in memory.
+/// How many slots later a pinned snapshot is dropped, if it has not been replaced. A large state takes minutes to
+/// download, and everything that is overwritten in the meantime stays in memory.
 const PINNED_SLOTS: u64 = 1_000_000;
 
 impl StateMachine for Store {
@@ -84,7 +84,7 @@ impl StateMachine for Store {
         self.mvcc.settle(self.config.compaction_step);
     }
 
-    /// Hashes everything but the keys first, because clones do not share these digests once they have parted.
+    /// Hashes everything but the keys first, because clones do not share these digests once they have diverged.
     fn clone_for_digest(&mut self) -> Self {
         self.summary(&mut ClientTable::default());
         self.clone()

@@ -41,7 +41,6 @@ pub struct Model {
     last_changes: Vec<Change>,
 }
 
-/// A lease.
 #[derive(Clone, Debug)]
 struct ModelLease {
     ttl: i64,
@@ -104,7 +103,7 @@ impl Default for Model {
 }
 
 impl Model {
-    /// The members of the cluster have changed.
+    /// Applies a membership change.
     pub fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
         for lease in self.leases.values_mut() {
             lease.voters.retain(|voter| members.contains(voter));
@@ -112,7 +111,7 @@ impl Model {
         (self.config.members, self.config.expiry_votes) = (members.into(), expiry_votes);
     }
 
-    /// A model of the store in a cluster with these rules.
+    /// A model of the store in a cluster with this config.
     pub fn under(config: StoreConfig) -> Self {
         Self { config, ..Self::default() }
     }
@@ -258,7 +257,7 @@ impl Model {
         }))
     }
 
-    /// The answer to a compaction. The model does not know how far the store has come with it.
+    /// The answer to a compaction. The model does not know the store's progress with it.
     fn compaction(&self) -> Response {
         Response::Compact(CompactionResponse { revision: self.revision(), pending: false })
     }

@@ -1,7 +1,7 @@
 //! Sessions: the executed commands of clients, with their replies.
 //!
 //! A session belongs to the principal that opened it. For everyone else it does not exist, so they can neither read its
-//! replies nor use up its sequence numbers. Whoever opens too many sessions evicts their own.
+//! replies nor use up its sequence numbers. A user who opens too many sessions evicts their own.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,6 @@ const SECTION: u64 = 64;
 /// The user who opened a session; `None` if auth was not enabled.
 pub(crate) type Owner = Option<Digest>;
 
-/// All sessions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sessions {
     /// The id of the newest session; 0 before the first.
@@ -49,7 +48,6 @@ pub(crate) struct Sessions {
     by_use: OrdMap<Owner, OrdMap<u64, u64>>,
 }
 
-/// One session.
 #[derive(Clone, Debug)]
 struct Session {
     owner: Owner,
@@ -68,8 +66,8 @@ pub(crate) enum Admission {
 }
 
 impl Sessions {
-    /// Opens a session and returns its id. If there are then more than `most` sessions, the owner who had the most loses
-    /// the least recently used one. The log determines the order of uses.
+    /// Opens a session and returns its id. If there are then more than `most` sessions, the owner who had the most
+    /// loses the least recently used one. The log determines the order of uses.
     ///
     /// Ids count on from the `seed` of the first session, so that those of different clusters do not overlap: a client
     /// may outlive a cluster, and meet another one at the same addresses.
@@ -104,7 +102,6 @@ impl Sessions {
         }
     }
 
-    /// The number of sessions.
     pub(crate) fn len(&self) -> usize {
         self.table.len()
     }
@@ -148,7 +145,6 @@ impl Sessions {
         sections.into_iter().map(|(number, hasher)| (number, hasher.finish())).collect()
     }
 
-    /// Encodes one section.
     pub(crate) fn encode_section(&self, number: u64, buf: &mut BytesMut) {
         let first = number * SECTION;
         let sessions = || self.table.range(first..=first + (SECTION - 1));

@@ -34,7 +34,7 @@ const VALUE_MEMORY: u64 = 256;
 /// Results up to this size are possible however large the others of their slot are.
 const SMALL_RESULT_BYTES: usize = 64 << 10;
 
-/// The state that the cluster replicates; see [the module](crate).
+/// The state that the cluster replicates; see [the crate](crate).
 ///
 /// A clone shares all its data with the original and takes a few microseconds. After that, a write to either of them
 /// copies only the small part that it changes.
@@ -49,22 +49,22 @@ pub struct Store {
     pub(crate) votes: Votes,
     pub(crate) config: StoreConfig,
     pub(crate) verifier: DelegationVerifier,
-    /// The state that the last [`Op::PinSnapshot`] kept. Not part of the state itself.
+    /// The snapshot of the last [`Op::PinSnapshot`]. Not part of the state itself.
     pub(crate) pinned: Option<Arc<dyn Snapshot>>,
 }
 
 impl Store {
-    /// An empty store at revision 1 with the default rules.
+    /// An empty store at revision 1 with the default config.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty store at revision 1 of a cluster with these rules.
+    /// An empty store at revision 1 of a cluster with this config.
     pub fn under(config: StoreConfig) -> Self {
         Self { config, ..Self::default() }
     }
 
-    /// Its settings and members.
+    /// The settings and the current members.
     pub fn config(&self) -> &StoreConfig {
         &self.config
     }
@@ -84,7 +84,7 @@ impl Store {
         self.mvcc.compacted
     }
 
-    /// The leases.
+    /// The leases that have been granted and have not ended.
     pub fn leases(&self) -> &Leases {
         &self.mvcc.leases
     }
@@ -99,7 +99,7 @@ impl Store {
         self.alarms.refusal()
     }
 
-    /// Whether permissions are needed.
+    /// Whether auth is enabled.
     pub fn auth_status(&self) -> AuthStatus {
         self.auth.status(self.applied)
     }
@@ -164,8 +164,8 @@ impl Store {
         command: &Command,
         context: &mut Context<'_>,
     ) -> Reply {
-        let owner =
-            self.admit(credential, Some(proposal.id.origin), &command.op)?.map(|user| self.auth.owner(user));
+        let user = self.authenticate_and_authorize(credential, Some(proposal.id.origin), &command.op)?;
+        let owner = user.map(|user| self.auth.owner(user));
         if let Some(tag) = command.session
             && let Admission::Duplicate(reply) = self.sessions.admit(tag, owner)?
         {
@@ -181,9 +181,9 @@ impl Store {
         reply
     }
 
-    /// Authenticates and authorizes the sender of an operation. Returns their user, if auth is enabled and they have one.
-    /// `origin` has proposed the operation; `None` if a node reads its own state.
-    fn admit<'a>(
+    /// Authenticates and authorizes the sender of an operation. Returns their user, if auth is enabled and they have
+    /// one. `origin` has proposed the operation; `None` if a node reads its own state.
+    fn authenticate_and_authorize<'a>(
         &self,
         credential: &'a Credential,
         origin: Option<NodeId>,
@@ -211,7 +211,7 @@ impl Store {
         Response::OpenSession(OpenSessionResponse { revision: self.mvcc.revision, session })
     }
 
-    /// Executes what a member asks for.
+    /// Executes a member's maintenance request.
     pub fn maintain(&mut self, member: NodeId, maintenance: &Maintenance) -> Reply {
         let place = self.config.members.binary_search(&member).map_err(|_| KvError::PermissionDenied)?;
         let (needed, revision) = (self.config.votes(), self.mvcc.revision);
@@ -265,24 +265,24 @@ impl Store {
         Ok(Response::Alarm(AlarmResponse { revision: self.mvcc.revision, alarms }))
     }
 
-    /// The members of the cluster change: these, in ascending order, can ask for maintenance, and `expiry_votes` of them must report
-    /// that a lease has expired.
+    /// Applies a membership change: `members`, in ascending order, can ask for maintenance, and `expiry_votes` of them
+    /// must report that a lease has expired.
     pub(crate) fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
         self.mvcc.leases.change_members(&self.config.members, &members);
         self.votes.0.retain(|member, _| members.contains(member));
         (self.config.members, self.config.expiry_votes) = (members.into(), expiry_votes);
     }
 
-    /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does not
-    /// change.
+    /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does
+    /// not change.
     pub fn execute(&mut self, op: &Op) -> Reply {
-        self.admit(&Credential::Anonymous, None, op)?;
+        self.authenticate_and_authorize(&Credential::Anonymous, None, op)?;
         self.execute_unordered(op)
     }
 
     /// Answers an operation that does not write from the current state.
     pub(crate) fn read(&self, Read { credential, op }: &Read) -> Reply {
-        self.admit(credential, None, op)?;
+        self.authenticate_and_authorize(credential, None, op)?;
         match op {
             Op::Range(range) => self.range(range).map(Response::Range),
             op if op.is_read_only() => self.clone().execute_unordered(op),
@@ -375,7 +375,7 @@ impl Store {
         }
     }
 
-    /// The state with this digest, if an [`Op::PinSnapshot`] has kept it.
+    /// The snapshot with this digest, if an [`Op::PinSnapshot`] has pinned it.
     pub fn pinned_snapshot(&self, digest: &Digest) -> Option<Arc<dyn Snapshot>> {
         self.pinned.clone().filter(|pinned| pinned.digest() == *digest)
     }

@@ -13,177 +13,85 @@ const FROM_SCRATCH: &str = "start the whole cluster from scratch: with `cluster 
 
 /// Why an operation on disk failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum WalError {
-    /// An operation failed. No promise depends on it.
+    /// An operation failed with the system's message `why`. No promise depends on it. `shortage` is the resource that
+    /// ran out, if that was the reason.
     #[error("cannot {action} {path}: {why}")]
-    Io {
-        /// The operation that failed.
-        action: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// The resource that ran out, if that was the reason.
-        shortage: Option<Shortage>,
-        /// The system's error message.
-        why: String,
-    },
+    Io { action: &'static str, path: PathBuf, shortage: Option<Shortage>, why: String },
     /// A write or sync of the live log failed. This is permanent: every later call returns the same error.
     #[error(
         "the log failed permanently: cannot {action} {path}: {why}; anything written since the last sync may be lost, \
          and the node must stop (check the disk, then start the node again)"
     )]
-    Final {
-        /// The operation that failed.
-        action: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// The system's error message.
-        why: String,
-    },
-    /// There is no room for the batch. It was not written; retry after a preparation has succeeded.
+    Final { action: &'static str, path: PathBuf, why: String },
+    /// The batch has `needed` bytes, and only `room` are left. It was not written; retry after a preparation has
+    /// succeeded.
     #[error("the disk is full: the log has {room} bytes left and needs {needed}; free some space")]
-    Full {
-        /// Bytes that the batch needs.
-        needed: u64,
-        /// Bytes that are left.
-        room: u64,
-    },
+    Full { needed: u64, room: u64 },
     /// The next segment is needed now but is still being prepared. Nothing was written: wait for the preparation, pass
     /// its result to [`crate::Wal::prepared`], and write again from [`crate::Wal::next_lsn`] on.
     #[error("the next log segment is still being prepared")]
     Unprepared,
-    /// A record does not fit into a segment. Nothing was written.
+    /// A record is longer than the `limit` that fits into a segment. Nothing was written.
     #[error("record {lsn} has {bytes} bytes, but a log segment can hold at most {limit}")]
-    RecordTooLarge {
-        /// The record.
-        lsn: Lsn,
-        /// Its length.
-        bytes: u64,
-        /// The longest record that fits.
-        limit: u64,
-    },
-    /// The log is damaged in a part that was durable.
+    RecordTooLarge { lsn: Lsn, bytes: u64, limit: u64 },
+    /// The log in `dir` is damaged in a part that was durable, from `offset` of `file` on. `batch` is the first batch
+    /// that cannot be read, and `why` the evidence.
     #[error(
         "the log is damaged: {file} at offset {offset}, batch {batch}: {why}. This is not a torn write: acknowledged \
          records may be lost, so the node does not start. Nothing was changed. Examine the log with `consensusctl wal \
          inspect {}`. To let the node catch up from the others, use `wal repair` or `member recover`",
         shell_path(dir)
     )]
-    Rot {
-        /// The log's directory.
-        dir: PathBuf,
-        /// The damaged file.
-        file: PathBuf,
-        /// Where the damage begins.
-        offset: u64,
-        /// The first batch that cannot be read.
-        batch: u64,
-        /// The evidence of damage.
-        why: String,
-    },
+    Rot { dir: PathBuf, file: PathBuf, offset: u64, batch: u64, why: String },
     /// The log of an initialised data directory has no segments.
     #[error(
         "{dir} contains no log segments, although the data directory was in use before; restore it, or {FROM_SCRATCH}"
     )]
-    LogMissing {
-        /// The log's directory.
-        dir: PathBuf,
-    },
-    /// A file belongs to another cluster, node or protocol.
+    LogMissing { dir: PathBuf },
+    /// A file belongs to another cluster, node or protocol; `what` says which of these differs.
     #[error("{path} belongs to {what} {found}, not {expected}; point the node at its own data directory")]
-    OtherOwner {
-        /// The file.
-        path: PathBuf,
-        /// What differs: cluster, node or protocol.
-        what: &'static str,
-        /// The owner named in the file.
-        found: String,
-        /// The owner that was expected.
-        expected: String,
-    },
+    OtherOwner { path: PathBuf, what: &'static str, found: String, expected: String },
     /// A file was written by a newer version of the program.
     #[error(
         "{path} has format {found}, but this consensusctl reads only format {known}; use a newer version"
     )]
-    NewerFormat {
-        /// The file.
-        path: PathBuf,
-        /// Its format.
-        found: u32,
-        /// The format that this version reads.
-        known: u32,
-    },
+    NewerFormat { path: PathBuf, found: u32, known: u32 },
     /// A file was written by an older version of the program.
     #[error(
         "{path} has format {found}, from an older consensusctl, but this version reads only format {known}; use the \
          older version, or {FROM_SCRATCH}"
     )]
-    OlderFormat {
-        /// The file.
-        path: PathBuf,
-        /// Its format.
-        found: u32,
-        /// The format that this version reads.
-        known: u32,
-    },
+    OlderFormat { path: PathBuf, found: u32, known: u32 },
     /// Another node has the data directory open.
     #[error("{dir} is in use by a running node; stop it first, or choose another data directory")]
-    InUse {
-        /// The data directory.
-        dir: PathBuf,
-    },
+    InUse { dir: PathBuf },
     /// The data directory is missing or empty, and the caller did not ask to create one.
     #[error(
         "{dir} holds no data. In a new cluster, use `node --create`. A node that was in the cluster before has forgotten its \
          promises: bring it back with `member recover` or `node --join`. If the protocol does not allow that, put the \
          directory back exactly as the node left it, or {FROM_SCRATCH}"
     )]
-    Missing {
-        /// The data directory.
-        dir: PathBuf,
-    },
+    Missing { dir: PathBuf },
     /// The directory contains something that no node puts there.
     #[error("{dir} is not a data directory: it holds {entry}; choose an empty or new directory")]
-    NotADataDirectory {
-        /// The directory.
-        dir: PathBuf,
-        /// The entry that does not belong there.
-        entry: String,
-    },
+    NotADataDirectory { dir: PathBuf, entry: String },
     /// The path to remove is a symbolic link.
     #[error("{path} is a symbolic link, which is not followed: remove its target first, then the link")]
-    Link {
-        /// The link.
-        path: PathBuf,
-    },
+    Link { path: PathBuf },
     /// A file other than the log is damaged.
     #[error(
         "{path} is damaged: {why}; nothing was changed. Check the directory with `consensusctl wal verify`, then \
          restore the file, or {FROM_SCRATCH}"
     )]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        why: String,
-    },
+    Damaged { path: PathBuf, why: String },
     /// A snapshot is older than the one on disk.
     #[error("the snapshot at index {index} is older than the one on disk, at index {newest}")]
-    StaleSnapshot {
-        /// The snapshot that was refused.
-        index: Index,
-        /// The one on disk.
-        newest: Index,
-    },
+    StaleSnapshot { index: Index, newest: Index },
     /// A snapshot's piece was written out of order, or does not exist.
     #[error("snapshot at index {index}, piece {number}: {why}")]
-    WrongPiece {
-        /// The snapshot.
-        index: Index,
-        /// The piece.
-        number: u32,
-        /// What is wrong.
-        why: String,
-    },
+    WrongPiece { index: Index, number: u32, why: String },
 }
 
 impl WalError {

@@ -1,8 +1,29 @@
 //! The write-ahead log, the snapshots that bound it, and the data directory that holds both.
 //!
-//! This layer sees a record as numbered bytes ([`Lsn`](consensusctl_core::Lsn)); only the protocol knows what they mean.
-//! It is synchronous and owns no thread or clock: the real node's log thread and the simulator drive the same code,
-//! through a [`Disk`] that separates writing from syncing.
+//! This layer sees a record as numbered bytes ([`Lsn`](consensusctl_core::Lsn)); only the protocol knows what they
+//! mean. It is synchronous and owns no thread or clock: the real node's log thread and the simulator drive the same
+//! code, through a [`Disk`] that separates writing from syncing.
+//!
+//! ```
+//! # use std::sync::Arc;
+//! use consensusctl_core::{DataId, Lsn, NodeId, WallTime};
+//! use consensusctl_wal::{Crash, DataDir, FaultyDisk, Identity, WalOptions};
+//!
+//! let open = |disk: FaultyDisk, create| {
+//!     let owner = Identity { cluster_id: 1, node: NodeId(1), protocol: "raft".to_owned() };
+//!     DataDir::open(Arc::new(disk), "/node".as_ref(), owner, WalOptions::with_segment_bytes(4096), create, WallTime(0))
+//! };
+//! let disk = FaultyDisk::new(); // In memory. A real node uses `RealDisk`.
+//! let dir = open(disk.clone(), Some(DataId::BOOTSTRAP))?;
+//! let (mut wal, _) = dir.open_wal()?;
+//! wal.write(&[(Lsn(1), "durable".into())])?;
+//! wal.sync()?;
+//! wal.write(&[(Lsn(2), "not synced".into())])?;
+//!
+//! let (_, recovered) = open(disk.crash(&Crash::Lose), None)?.open_wal()?;
+//! assert_eq!(recovered.records.len(), 1);
+//! # Ok::<(), consensusctl_wal::WalError>(())
+//! ```
 //!
 //! # The idea
 //!

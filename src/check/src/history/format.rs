@@ -15,25 +15,14 @@ const MAX_LINE_BYTES: u64 = 64 << 20;
 
 /// Why a file could not be read as a history.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum FormatError {
-    /// Reading failed.
+    /// Reading `line`, counted from 1, failed.
     #[error("line {line}: {source}")]
-    Io {
-        /// The line number, counted from 1.
-        line: usize,
-        /// The error.
-        source: io::Error,
-    },
-    /// A line is invalid.
+    Io { line: usize, source: io::Error },
+    /// The text at `line` and `column`, both counted from 1, is invalid.
     #[error("line {line}, column {column}: {why}")]
-    Invalid {
-        /// The line number, counted from 1.
-        line: usize,
-        /// The column, counted from 1.
-        column: usize,
-        /// What is wrong.
-        why: String,
-    },
+    Invalid { line: usize, column: usize, why: String },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -84,7 +73,7 @@ fn write_line<W: Write>(out: &mut W, line: &impl Serialize) -> io::Result<()> {
 }
 
 impl History {
-    /// Reads a history.
+    /// Parses a history file. Blank lines after the header are skipped.
     pub fn read(mut input: impl BufRead) -> Result<Self, FormatError> {
         let mut history = Self::default();
         let mut text = Vec::new();

@@ -39,7 +39,7 @@ pub struct Operation {
     pub client: u64,
     /// The session and sequence number that make it safe to retry, if it has them.
     pub session: Option<SessionTag>,
-    /// The request.
+    /// What the client asked the store to do.
     pub op: Op,
     /// The consistency that a read requested.
     pub consistency: Consistency,
@@ -69,7 +69,7 @@ pub enum Consistency {
     /// The read sees everything that was acknowledged before it began.
     #[default]
     Linearizable,
-    /// The read sees some past or present state: that of one node, which may lag behind.
+    /// The read sees some past or current state: that of one node, which may lag behind.
     Serializable,
 }
 
@@ -88,7 +88,7 @@ pub enum CallOutcome {
 }
 
 impl CallOutcome {
-    /// Whether it leaves open if the operation was executed.
+    /// Whether the operation may or may not have been executed.
     pub(crate) fn is_uncertain(&self) -> bool {
         matches!(self, Self::Unknown(_)) || matches!(self, Self::Error(error) if !error.never_executed())
     }

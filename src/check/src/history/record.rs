@@ -34,7 +34,7 @@ pub struct Call {
     pub client: u64,
     /// The session and sequence number that make it safe to retry. All retries count as one call.
     pub session: Option<SessionTag>,
-    /// The request.
+    /// What the client asked the store to do.
     pub op: Op,
     /// The consistency that a read requests.
     pub consistency: Consistency,

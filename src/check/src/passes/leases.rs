@@ -1,8 +1,8 @@
 //! Adds the ends of leases to a history.
 //!
-//! When a lease ends, the keys that are attached to it are deleted. No client requests this, and no reply shows it. So for
-//! each lease, there is one more operation with an unknown outcome. It deletes the keys at some time after the first call
-//! that attaches a key to the lease, or never.
+//! When a lease ends, the keys that are attached to it are deleted. No client requests this, and no reply shows it. So
+//! for each lease, there is one more operation with an unknown outcome. It deletes the keys at some time after the
+//! first call that attaches a key to the lease, or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,8 +127,8 @@ pub(crate) fn end_of(lease: i64) -> Op {
     Op::Lease(LeaseOp::Revoke(lease))
 }
 
-/// Executes an operation with an unknown outcome. If it ends a lease, the lease exists again afterwards, so that no later
-/// put fails because of it: [`LeaseEnds::allow`] has checked when the lease may have ended.
+/// Executes an operation with an unknown outcome. If it ends a lease, the lease exists again afterwards, so that no
+/// later put fails because of it: [`LeaseEnds::allow`] has checked when the lease may have ended.
 pub(crate) fn execute(store: &mut Store, op: &Op) -> Reply {
     let reply = store.execute(op);
     if let Op::Lease(LeaseOp::Revoke(lease)) = op {

@@ -58,7 +58,6 @@ enum Stop {
     OutOfBudget,
 }
 
-/// The replay's state.
 struct Search<'a> {
     run: &'a Run<'a>,
     knowledge: Knowledge,
@@ -78,7 +77,6 @@ struct Search<'a> {
     backtracks: u64,
 }
 
-/// Replays a run.
 pub(crate) fn replay(run: &Run<'_>, witness: &Witness, limits: &Limits<'_>) -> Verdict {
     let knowledge = Knowledge::new(run);
     let preferred = witness.preferred(run, &knowledge);

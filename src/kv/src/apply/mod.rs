@@ -151,7 +151,7 @@ pub(crate) fn lease(mvcc: &mut Mvcc, op: &LeaseOp) -> Result<Response, KvError> 
     Ok(Response::Lease(LeaseResponse { revision: mvcc.revision, result }))
 }
 
-/// Records the findings of the member at this position, and ends the leases that enough members have found expired.
+/// Records the expiry votes of the member at this position, and ends the leases that enough members have voted for.
 pub(crate) fn expire(
     mvcc: &mut Mvcc,
     config: &StoreConfig,

@@ -1,4 +1,4 @@
-//! [`authorize`]: the one table that decides who may do what while auth is enabled.
+//! [`authorize`]: authorization of every put, read and other operation, while auth is enabled.
 //!
 //! | principal | proves it with | may |
 //! |---|---|---|
@@ -7,8 +7,8 @@
 //! | member | being the origin of a proposal; its TLS certificate | [`Maintenance`](crate::Maintenance); what [`Action::is_open_to`] says |
 //! | operator | its TLS certificate | what [`Action::is_open_to`] says |
 //!
-//! Each `match` is exhaustive and has no default arm, so a new operation does not compile until it has a row. The time that
-//! a check takes is O(n log n) in the size of the request, plus the keys of the leases that it names.
+//! Each `match` is exhaustive and has no default arm, so a new operation does not compile until it has a row. The time
+//! that a check takes is O(n log n) in the size of the request, plus the keys of the leases that it names.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -93,7 +93,7 @@ impl Op {
 pub enum SystemPrincipal {
     /// A current member of a cluster whose nodes are trusted.
     Member,
-    /// The operator.
+    /// A holder of the operator's certificate.
     Operator,
 }
 
@@ -131,6 +131,8 @@ impl Permissions<'_> {
         self.read(&range.key, &range.range_end)
     }
 
+    /// Authorizes a put: the user needs write permission for the key and for all keys of its lease, and read permission
+    /// if the put returns the previous value.
     fn put(&self, put: &PutRequest) -> bool {
         self.write(&put.key, &[]) && (!put.prev_kv || self.read(&put.key, &[])) && self.use_lease(put.lease)
     }
@@ -150,7 +152,7 @@ impl Permissions<'_> {
             })
     }
 
-    /// Whoever renews or revokes a lease decides how long all of its keys exist, so they must be writable.
+    /// A user who renews or revokes a lease decides how long all of its keys exist, so they must be writable.
     fn use_lease(&self, id: i64) -> bool {
         // A refusal ends the whole check, so a lease that was seen before has passed.
         id == 0 || !self.usable_leases.borrow_mut().insert(id) || self.covers_lease(&self.writable, id)

@@ -1,7 +1,7 @@
 //! [`Auth`]: users, roles and permissions, as in etcd.
 //!
-//! Users have roles, and roles have permissions for keys. While this is enabled, every command is checked when it is
-//! executed, so a right that was taken away ends at the same point of the order on every replica.
+//! Users have roles, and roles have permissions for keys. While this is enabled, [`authorize`](authorize::authorize)
+//! checks every command when it is executed, so a revoked permission ends at the same log index on every replica.
 
 pub(crate) mod authorize;
 pub(crate) mod request;
@@ -61,7 +61,7 @@ impl Auth {
         self.users.get(name).map(|user| &user.roles)
     }
 
-    /// The keys to which these roles together give an access.
+    /// The keys for which these roles together grant `access`.
     pub(crate) fn keys_of(&self, roles: &BTreeSet<String>, access: Access) -> KeySet<'_> {
         let permissions = roles.iter().filter_map(|role| self.roles.get(role)).flatten();
         let granted = permissions.filter(|(_, granted)| granted.includes(access));
@@ -88,7 +88,7 @@ impl Auth {
         Ok(AuthResult::Done)
     }
 
-    /// Returns whether anything has changed. As in etcd, the last check that fails first determines the error.
+    /// Returns whether anything has changed. The checks are in etcd's order, so that the first error is the same.
     fn change(&mut self, op: &AuthOp) -> Result<bool, KvError> {
         let enabled = self.enabled;
         let protects = |user: &str, role: &str| enabled && (user, role) == (ROOT, ROOT);
@@ -206,7 +206,8 @@ impl Auth {
             }
             AuthOp::Challenge(_) if !self.enabled => return Err(KvError::AuthNotEnabled),
             AuthOp::Challenge(name) => {
-                // Anyone may ask, so nothing in the answer may depend on a password: it would let them test guesses offline.
+                // Anyone may ask, so nothing in the answer may depend on a password: it would let them test guesses
+                // offline.
                 let salt = self.password_of(name).map_or([0; 16], |known| known.salt);
                 AuthResult::Challenge(Challenge { salt, validity })
             }

@@ -21,7 +21,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Ends all tokens. Clusters that have the same history but different `salt`s get different epochs.
+    /// Invalidates all tokens. Clusters that have the same history but different `salt`s get different epochs.
     pub(crate) fn next_epoch(self, salt: u64) -> Self {
         Self { epoch: Hasher::new(Domain::TokenEpoch).u64(self.epoch).u64(salt).number(), clock: 0 }
     }
@@ -54,48 +54,29 @@ impl Password {
 
 /// What a command does with users, roles and permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum AuthOp {
-    /// From now on, everyone needs the permission for what they do. There must be a user `root` with the role `root`.
+    /// Enables auth: from now on, every request is authorized. There must be a user `root` with the role `root`.
     Enable,
-    /// Everyone may do everything again, and all tokens end.
+    /// Disables auth, and invalidates all tokens.
     Disable,
-    /// Reads whether permissions are needed.
+    /// Reads whether auth is enabled.
     Status,
-    /// Creates a user.
+    /// Creates a user, without a password if they are known only by a certificate.
     #[codec(option_in_tag)]
-    AddUser {
-        /// The name.
-        name: String,
-        /// The password; `None` for a user who is known only by a certificate.
-        password: Option<Password>,
-    },
+    AddUser { name: String, password: Option<Password> },
     /// Deletes a user.
     DeleteUser(String),
     /// Replaces a user's password, which makes all their tokens invalid.
-    SetPassword {
-        /// The user.
-        name: String,
-        /// The new password.
-        password: Password,
-    },
+    SetPassword { name: String, password: Password },
     /// Reads the roles of a user.
     ShowUser(String),
     /// Reads the names of all users.
     ListUsers,
     /// Gives a role to a user.
-    GrantRole {
-        /// The user.
-        user: String,
-        /// The role.
-        role: String,
-    },
-    /// Takes a role from a user.
-    RevokeRole {
-        /// The user.
-        user: String,
-        /// The role.
-        role: String,
-    },
+    GrantRole { user: String, role: String },
+    /// Revokes a user's role.
+    RevokeRole { user: String, role: String },
     /// Creates a role.
     AddRole(String),
     /// Deletes a role, and takes it from all users.
@@ -105,19 +86,9 @@ pub enum AuthOp {
     /// Reads the names of all roles.
     ListRoles,
     /// Gives a permission to a role. Replaces one for the same keys.
-    GrantPermission {
-        /// The role.
-        role: String,
-        /// The permission.
-        permission: Permission,
-    },
-    /// Takes a permission from a role.
-    RevokePermission {
-        /// The role.
-        role: String,
-        /// The keys, exactly as in the permission.
-        keys: KeyRange,
-    },
+    GrantPermission { role: String, permission: Permission },
+    /// Revokes the permission of a role for exactly these keys.
+    RevokePermission { role: String, keys: KeyRange },
     /// Reads what a user needs to log in. There is an answer for every name, so that this does not show who exists.
     Challenge(String),
     /// Checks that the caller may do something that a server does by itself.
@@ -187,7 +158,7 @@ pub enum Access {
     Read,
     /// They may be written and deleted.
     Write,
-    /// Both.
+    /// They may be read, written and deleted.
     ReadWrite,
 }
 
@@ -203,7 +174,7 @@ impl Access {
 pub enum AuthResult {
     /// It is done, or the check has succeeded.
     Done,
-    /// Whether permissions are needed.
+    /// Whether auth is enabled.
     Status(AuthStatus),
     /// The names of users or roles, in order.
     Names(Vec<String>),
@@ -213,19 +184,19 @@ pub enum AuthResult {
     Challenge(Challenge),
 }
 
-/// Whether permissions are needed, as of a slot.
+/// Whether auth is enabled, as of a slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct AuthStatus {
-    /// Whether they are.
+    /// Whether requests are authenticated and authorized.
     pub enabled: bool,
     /// How often users, roles and permissions have changed.
     pub revision: u64,
-    /// The slot.
+    /// The last index that the store had applied.
     pub applied: Index,
 }
 
 impl AuthStatus {
-    /// A number that grows with each change of who may do what. As in etcd, enabling auth does not count as a revision.
+    /// A number that grows with each change of the permissions. As in etcd, enabling auth does not count as a revision.
     pub fn version(&self) -> u64 {
         2 * self.revision + u64::from(self.enabled)
     }

@@ -5,19 +5,20 @@
 //!                                                                       └─► Delegation: that key's signature of an origin
 //! ```
 //!
-//! The store has only the public key of each user. A [`Token`] is a secret between a user and the servers that they call.
-//! A server does not pass it on: it signs a [`Delegation`] to itself, and orders commands with that.
+//! The store has only the public key of each user. A [`Token`] is a secret between a user and the servers that they
+//! call. A server does not pass it on: it signs a [`Delegation`] to itself, and orders commands with that.
 //!
 //! # Invariants
 //!
-//! 1. A delegation is valid only in commands of the origin that it names. Under BFT, a request is signed by its origin, so
-//!    a replica can use none of the delegations in its log but its own.
+//! 1. A delegation is valid only in commands of the origin that it names. Under BFT, a request is signed by its origin,
+//!    so a replica can use none of the delegations in its log but its own.
 //! 2. A token is valid at every server of its cluster, and in no other cluster, not even one restored from a backup.
 //! 3. A token ends with its user's password, with `auth disable`, and when the cluster's clock reaches its expiry. That
 //!    clock is replicated state (see [`Maintenance::Time`](crate::Maintenance::Time)), so all replicas agree.
 //!
-//! A delegation is signed once for each token and origin, not once for each request, which would add a signature check to
-//! the execution of every command. The price: processes that share a client key are one origin, and must trust each other.
+//! A delegation is signed once for each token and origin, not once for each request, which would add a signature check
+//! to the execution of every command. The price: processes that share a client key are one origin, and must trust each
+//! other.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -92,7 +93,7 @@ impl Token {
         Delegation { certificate: self.certificate.clone(), origin, signature }
     }
 
-    /// A proof for replicas that may lie. It names no origin, so it orders no command, and never enters the log. It lets
+    /// A proof for reads under BFT. It names no origin, so it orders no command, and never enters the log. It lets
     /// its holder read, which every replica can do anyway.
     pub fn read_only(&self) -> Delegation {
         self.delegate_to(NodeId::ZERO)
@@ -150,7 +151,8 @@ impl Delegation {
 }
 
 /// Checks the signatures of delegations, and remembers the valid ones, because a check takes longer than most commands.
-/// The result does not depend on what is remembered, so this is not part of the state, and all clones of a store share it.
+/// The result does not depend on what is remembered, so this is not part of the state, and all clones of a store share
+/// it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DelegationVerifier(Arc<Mutex<BTreeSet<Digest>>>);
 

@@ -1,7 +1,7 @@
 //! [`Alarms`]: problems that an operator should know about, as in etcd.
 //!
-//! An alarm that concerns the whole cluster makes the store refuse writes until it is disarmed. One that concerns a single
-//! node refuses nothing, because the others can continue.
+//! An alarm that concerns the whole cluster makes the store refuse writes until it is disarmed. One that concerns a
+//! single node refuses nothing, because the others can continue.
 
 use std::collections::BTreeSet;
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use consensusctl_core::Time;
 
-/// How much of the history is kept. If there are several limits, the history is kept for as long as any of them asks for.
+/// How much of the history is kept. If there are several limits, the history is kept for as long as any of them asks
+/// for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HistoryLimits {
     /// The number of revisions.

@@ -7,11 +7,11 @@ use consensusctl_core::Time;
 
 use crate::{ExpiryVote, Leases, Renewal};
 
-/// How long to wait before a finding is returned again, if its lease still exists: other replicas may not agree yet, or
-/// the report may be lost.
+/// How long to wait before an expiry vote is returned again, if its lease still exists: other replicas may not agree
+/// yet, or the report may be lost.
 const REPEAT: Duration = Duration::from_secs(1);
 
-/// The maximum number of findings returned at once, so that no command takes long.
+/// The maximum number of expiry votes returned at once, so that no command takes long.
 const MAX_VOTES: usize = 1000;
 
 /// A replica's measure of the time since each renewal.

@@ -1,4 +1,4 @@
-//! What members ask of the store by vote: lease expiry, compaction, alarms and the time.
+//! Maintenance, which the members request by vote: lease expiry, compaction, alarms and the time.
 
 pub(crate) mod alarm;
 pub(crate) mod auto_compaction;

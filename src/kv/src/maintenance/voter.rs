@@ -18,17 +18,19 @@ pub struct MaintenanceVoter {
 }
 
 impl MaintenanceVoter {
-    /// The upkeep of a member that keeps this much history, and allows the store `quota` bytes.
+    /// The voter of a member that keeps this much history, and allows the store `quota` bytes.
     pub fn new(member: NodeId, history: HistoryLimits, quota: u64) -> Self {
         Self { member, compaction: AutoCompaction::new(history), quota }
     }
 
-    /// What to ask for now. Must be called regularly. `continues` is whether this member drives compactions to their end.
+    /// What to ask for now. Must be called regularly. `continues` is whether this member drives compactions to their
+    /// end.
     pub fn next(&mut self, store: &Store, now: Time, wall: WallTime, continues: bool) -> Option<Maintenance> {
         let due = self.compaction.check(now, store.revision(), store.compacted());
         let (vote, seconds) = (store.vote_of(self.member), wall.0 / 1000);
         let is_full = store.memory() > self.quota;
-        // Votes from a time when it had other settings, or a wrong clock, must not add up with those of the next odd member.
+        // Votes from a time when it had other settings, or a wrong clock, must not add up with those of another
+        // misconfigured member.
         let is_outdated = vote.compact > due.unwrap_or(0).max(store.compacted())
             || (vote.no_space && !is_full)
             || vote.time >= seconds + TIME_STEP;
@@ -56,7 +58,8 @@ mod tests {
     use super::*;
     use crate::{Op, PutRequest, StoreConfig, Vote};
 
-    /// A store at revision 21 after members with these numbers of revisions to keep and these quotas have done their upkeep.
+    /// A store at revision 21 after members with these numbers of revisions to keep and these quotas have done their
+    /// maintenance.
     fn after_maintenance(trusts_nodes: bool, settings: &[(Option<u64>, u64)]) -> Store {
         let members = (1..=settings.len() as u64).map(NodeId).collect();
         let mut store =

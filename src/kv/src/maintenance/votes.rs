@@ -1,8 +1,8 @@
-//! [`Votes`]: the members' opinions on what depends on a node's own settings or clock.
+//! [`Votes`]: the members' votes on everything that depends on a node's own settings or clock.
 //!
-//! A vote is a bound, such as "the history before revision 90 may go". The bound that takes effect is the highest one that
-//! f + 1 members have voted for. So neither f lying replicas nor one odd configuration file decides for the cluster, and
-//! f members that are down hold nothing up.
+//! A vote is a bound, such as "the history before revision 90 may go". The bound that takes effect is the highest one
+//! that f + 1 members have voted for. So neither f Byzantine replicas nor one misconfigured node decides for the
+//! cluster, and f members that are down hold nothing up.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub struct Vote {
     pub compact: i64,
     /// The store has reached its quota. Withdrawn when the alarm is raised, and by a compaction.
     pub no_space: bool,
-    /// It is at least this late, in seconds since 1970.
+    /// A lower bound of the current time, in seconds since 1970.
     pub time: u64,
 }
 
@@ -24,7 +24,8 @@ pub struct Vote {
 pub(crate) struct Votes(pub(crate) BTreeMap<NodeId, Vote>);
 
 impl Votes {
-    /// Records a member's vote for `value` in one `field`. Returns the highest value that `needed` members have voted for.
+    /// Records a member's vote for `value` in one `field`. Returns the highest value that `needed` members have voted
+    /// for.
     pub(crate) fn cast<T: Ord + Copy + Default>(
         &mut self,
         member: NodeId,

@@ -121,7 +121,6 @@ impl Bucket {
         self.slots.iter().map(|slot| (slot.name, &slot.history))
     }
 
-    /// The bucket's digest.
     pub(crate) fn digest(&self) -> &Digest {
         self.digest.get_or_init(|| digest_of(&self.slots))
     }
@@ -134,8 +133,9 @@ impl Bucket {
 
     /// A few slots, before which all names are lower than this one, and after which all are higher.
     ///
-    /// In a large store, nearly every step of a binary search would wait for memory. Names are spread evenly, so interpolation
-    /// gets close in three steps. If someone has chosen keys whose names are not, the time is still logarithmic.
+    /// In a large store, nearly every step of a binary search would wait for memory. Names are spread evenly, so
+    /// interpolation gets close in three steps. If someone has chosen keys whose names are not, the time is still
+    /// logarithmic.
     fn around(&self, name: HashPrefix) -> Range<usize> {
         let count = self.slots.len();
         let expected = name.expected_position(count);
@@ -172,7 +172,8 @@ impl Bucket {
         self.slots.splice(0..0, slots);
     }
 
-    /// Grows in small steps. All buckets have about the same size, so doubling would waste half of all their memory at once.
+    /// Grows in small steps. All buckets have about the same size, so doubling would waste half of all their memory at
+    /// once.
     fn make_room(&mut self, slots: usize) {
         if self.slots.capacity() - self.slots.len() < slots {
             self.slots.reserve_exact(slots.max(self.slots.len() / 16));

@@ -85,7 +85,6 @@ impl History {
         &self.last
     }
 
-    /// Appends a version.
     pub(crate) fn push(&mut self, version: Version) {
         let previous = std::mem::replace(&mut self.last, version);
         Arc::make_mut(self.older.get_or_insert_default()).push(previous);

@@ -39,7 +39,6 @@ impl KeyIndex {
         self.leaves.values().flat_map(Leaf::existing).map(|(_, entry)| &entry.key)
     }
 
-    /// All leaves.
     pub(crate) fn into_leaves(self) -> impl Iterator<Item = Leaf> {
         self.leaves.into_iter().map(|(_, leaf)| leaf)
     }
@@ -119,7 +118,6 @@ impl KeyIndex {
         names.into_iter().map(cut).collect()
     }
 
-    /// Removes a key.
     pub(crate) fn remove(&mut self, key: &[u8]) {
         let Some((name, leaf)) = self.leaves.get_prev_mut(key) else { return };
         leaf.remove(key);

@@ -2,8 +2,8 @@
 //!
 //! The store has no clock. Each grant and each keep-alive is a *renewal* and gets the next number. Each replica
 //! measures the time since it executed a renewal, and reports the leases that have expired as [`ExpiryVote`]s, in
-//! commands. A lease ends once [enough](crate::StoreConfig::findings) replicas have found that its latest renewal has
-//! expired. So if replicas may lie, no lying replica or fast clock can end a lease alone. A finding that is ordered
+//! commands. A lease ends once [enough](crate::StoreConfig::expiry_votes) replicas have voted that its latest renewal
+//! has expired. So under BFT, no Byzantine replica or fast clock can end a lease alone. An expiry vote that is ordered
 //! after a keep-alive has no effect.
 
 use std::collections::BTreeMap;
@@ -46,7 +46,6 @@ pub struct Leases {
     detached: Vector<Leaf>,
 }
 
-/// One lease.
 #[derive(Clone, Debug)]
 struct Lease {
     terms: LeaseState,
@@ -61,7 +60,7 @@ struct LeaseState {
     ttl: i64,
     /// The number of the latest renewal.
     renewal: u64,
-    /// The replicas that have found it expired: a bit for each position among the members.
+    /// The replicas that have voted that it has expired: a bit for each position among the members.
     voters: u64,
 }
 
@@ -70,7 +69,7 @@ struct LeaseState {
 pub struct Renewal {
     /// The number of the renewal, which is higher than all earlier ones.
     pub number: u64,
-    /// The lease.
+    /// The id of the lease that was renewed.
     pub lease: i64,
     /// How long the renewal lasts, in seconds.
     pub ttl: i64,
@@ -153,8 +152,8 @@ impl Leases {
         terms.ttl
     }
 
-    /// Records that the replica at a position among the members has found a lease expired. Returns how many replicas
-    /// have found this; 0 if the lease was renewed since.
+    /// Records the expiry vote of the replica at a position among the members. Returns how many replicas have voted; 0
+    /// if the lease was renewed since.
     pub(crate) fn record_vote(&mut self, vote: ExpiryVote, place: usize) -> usize {
         if !self.is_current(vote) {
             return 0;
@@ -165,7 +164,7 @@ impl Leases {
         terms.voters.count_ones() as usize
     }
 
-    /// The members have changed, and so have their positions. What those found who remain still counts.
+    /// Applies a membership change, which moves the positions. The votes of the remaining members still count.
     pub(crate) fn change_members(&mut self, before: &[NodeId], now: &[NodeId]) {
         let found: Vec<i64> =
             self.table.iter().filter(|(_, lease)| lease.terms.voters != 0).map(|(id, _)| *id).collect();
@@ -215,7 +214,7 @@ impl Leases {
         self.detached.is_empty()
     }
 
-    /// Drops about as many keys that were detached.
+    /// Drops about `keys` detached keys.
     pub(crate) fn settle(&mut self, mut keys: usize) {
         while keys > 0
             && let Some(leaf) = self.detached.pop_back()
@@ -238,7 +237,6 @@ impl Leases {
         self.digests.iter().map(|(number, digest)| (*number, *digest)).collect()
     }
 
-    /// Encodes one section.
     pub(crate) fn encode_section(&self, number: u64, buf: &mut BytesMut) {
         let leases = || self.table.iter().filter(|(id, _)| section_of(**id) == number);
         buf.put_u32_le(leases().count() as u32);

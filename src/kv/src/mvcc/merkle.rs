@@ -27,9 +27,9 @@ const HASHED_PER_DELETION: usize = 8;
 
 /// A bucket, and deletions that are not in its histories yet.
 ///
-/// A request can delete a million keys. To append as many tombstones, and to hash them, would hold up other commands for
-/// a second. So the deletions are only noted at first, and carried out [in steps](Tree::settle), or when the bucket is
-/// needed. Whoever uses the bucket cannot tell the difference.
+/// A request can delete a million keys. To append as many tombstones, and to hash them, would hold up other commands
+/// for a second. So the deletions are only recorded at first, and carried out [in steps](Tree::settle), or when the
+/// bucket is needed. Readers of the bucket cannot tell the difference.
 #[derive(Clone, Debug)]
 struct LazyBucket {
     bucket: Arc<Bucket>,
@@ -101,7 +101,7 @@ impl LazyBucket {
         self.pending.as_ref().map_or(&self.bucket, |pending| pending.after(&self.bucket))
     }
 
-    /// Notes the deletion of keys that exist. Returns whether no others are noted.
+    /// Records the deletion of keys that exist. Returns whether no others are pending.
     fn note(&mut self, deletions: &Arc<Deletions>, part: Range<usize>) -> bool {
         let pending = Arc::make_mut(self.pending.get_or_insert_default());
         // Only now, because a clone on another thread may read the bucket as long as it shares `pending`.
@@ -178,7 +178,7 @@ pub(crate) struct Tree {
     groups: Vec<Arc<Group>>,
     /// The size of all histories. Not part of the digest, because it follows from them.
     size: Size,
-    /// The buckets with deletions that were noted and not yet carried out. Some may have been carried out since.
+    /// The buckets with deletions that are pending. Some may have been carried out since.
     unsettled: Vec<usize>,
 }
 
@@ -272,7 +272,7 @@ impl Tree {
         self.unsettled.is_empty()
     }
 
-    /// Does the work that deletions have left, up to about as many keys.
+    /// Does the work that deletions have left, for about `keys` keys.
     pub(crate) fn settle(&mut self, mut keys: usize) {
         while keys > 0
             && let Some(number) = self.unsettled.pop()

@@ -39,7 +39,7 @@ pub(crate) struct Mvcc {
     pub(crate) compacted: i64,
     pub(crate) tree: Tree,
     pub(crate) leases: Leases,
-    /// How far the latest compaction has come.
+    /// The progress of the latest compaction.
     pub(crate) sweep: Sweep,
     /// Every key that has a history, in order.
     index: KeyIndex,
@@ -49,7 +49,7 @@ pub(crate) struct Mvcc {
     pub(crate) writes: Writes,
 }
 
-/// How far a compaction has come. It takes effect at once, but drops old versions bucket by bucket, a
+/// The progress of a compaction. It takes effect at once, but drops old versions bucket by bucket, a
 /// [step](crate::StoreConfig::compaction_step) at a time, so that it never delays other commands for long. This is part
 /// of the state, because replicas must drop the same versions at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -170,7 +170,7 @@ impl Mvcc {
         }
     }
 
-    /// Does a part of the work that deletions have left, up to about as many keys.
+    /// Does a part of the work that deletions have left, for about `keys` keys.
     pub(crate) fn settle(&mut self, keys: usize) {
         self.tree.settle(keys);
         self.leases.settle(keys);
@@ -226,8 +226,8 @@ impl Mvcc {
     }
 }
 
-/// The first bytes of a key, as numbers that are in the same order as the keys. If these differ, a sort need not read the
-/// keys themselves, which are all over the memory.
+/// The first bytes of a key, as numbers that are in the same order as the keys. If these differ, a sort need not read
+/// the keys themselves, which are all over the memory.
 fn front(key: &[u8]) -> [u64; 3] {
     let mut words = [[0; 8]; 3];
     words.as_flattened_mut().iter_mut().zip(key).for_each(|(to, from)| *to = *from);

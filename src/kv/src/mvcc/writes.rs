@@ -84,7 +84,6 @@ impl Write {
 }
 
 impl Writes {
-    /// Appends a write.
     pub(crate) fn push(&mut self, at: Moment, key: Key) {
         match self.0.back_mut() {
             Some(Write::WriteRun(run)) if run.can_take(at) => Arc::make_mut(run).push(at, key),
@@ -95,7 +94,6 @@ impl Writes {
         }
     }
 
-    /// Appends deletions.
     pub(crate) fn push_deleted(&mut self, deleted: Arc<Deleted>) {
         let write = Write::Deletions(deleted);
         if write.count() > 1 {

@@ -1,4 +1,4 @@
-//! The first states of new clusters that take over the data of another one.
+//! The bootstrap state of a new cluster that takes over the data of another one.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{KeyValue, KvError, Store};
 impl Store {
     /// The same data for a new cluster with this id, as its state after the slot `index`. What concerned
     /// only the old cluster is left out: its sessions, tokens and alarms, and its members'
-    /// votes and findings.
+    /// votes, also those on leases.
     #[must_use]
     pub fn for_new_cluster(mut self, cluster_id: u64, index: Index) -> Self {
         self.mvcc.leases.change_members(&[], &[]);
@@ -19,8 +19,8 @@ impl Store {
         Self { applied: index, mvcc: self.mvcc, auth: self.auth, validity, ..Self::new() }
     }
 
-    /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys are
-    /// left out.
+    /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys
+    /// are left out.
     #[must_use]
     pub fn begun_anew(&self) -> Self {
         const FIRST_WRITE: i64 = 2;

@@ -1,11 +1,11 @@
 //! [`StoreSnapshot`]: a state split into pieces, and the format of the pieces.
 //!
-//! The state consists of *sections*: the requests of each origin, sessions in groups of 64 ids, leases in 64 groups,
-//! and each nonempty bucket of keys. Piece 0 is the manifest. It lists the digest of each section, and the state digest
-//! follows from it. The other pieces contain the sections, in order. No piece is much larger than was asked for,
-//! whatever the state: a larger section is split into parts, each of which contains the digests of the parts that
-//! follow from it (see [`layout`](layout)). So every piece can be checked when it arrives, whatever its source,
-//! given the pieces before it.
+//! The state consists of *sections*: the client table of each origin, sessions in groups of 64 ids, leases in 64
+//! groups, and each nonempty bucket of keys. Piece 0 is the manifest. It lists the digest of each section, and the
+//! state digest follows from it. The other pieces contain the sections, in order. No piece is much larger than was
+//! asked for, whatever the state: a larger section is split into parts, each of which contains the digests of the parts
+//! that follow from it (see [`layout`]). So every piece can be checked when it arrives, whatever its source, given the
+//! pieces before it.
 //!
 //! ```text
 //! piece 0    u32 format | u64 applied | i64 revision | i64 compacted
@@ -18,8 +18,8 @@
 //!            | buckets: list of (u32 number, digest)
 //! piece n    u32 number of nodes | (u8 kind | content) for each
 //!
-//! kind 0     an origin, whole or with the digest of each of its lives
-//!      1     the next life of that origin
+//! kind 0     an origin, whole or with the digest of each of its incarnations
+//!      1     the next incarnation of that origin
 //!      2     a section of sessions without owners, in format 7
 //!      3     a block of a bucket: digest of the blocks before | list of histories
 //!      4     the same, if it is split: digest of the blocks before | list of chains
@@ -54,8 +54,8 @@ use crate::{Alarm, Validity};
 /// The version of the piece format.
 pub(crate) const FORMAT: u32 = 8;
 
-/// The previous version, which is still read, because backups have it. It lacks the validity of tokens, the votes, and the
-/// owners of sessions. A state without these has the same digest in both.
+/// The previous version, which is still read, because backups have it. It lacks the validity of tokens, the votes, and
+/// the owners of sessions. A state without these has the same digest in both.
 pub(crate) const PREVIOUS_FORMAT: u32 = 7;
 
 /// A state that no longer changes.
@@ -69,7 +69,8 @@ pub(crate) struct StoreSnapshot {
 }
 
 impl StoreSnapshot {
-    /// The current state, to be written to disk or sent while the store continues. Takes the time of a digest and a clone.
+    /// The current state, to be written to disk or sent while the store continues. Takes the time of a digest and a
+    /// clone.
     pub(crate) fn of(store: &mut Store, clients: &mut ClientTable, piece_bytes: usize) -> Self {
         let digest = store.digest_with(clients);
         let store = State { applied: store.applied, clients: clients.clone(), machine: store.clone() };

@@ -43,7 +43,8 @@ enum MissingPart {
     },
 }
 
-/// A piece that was decoded and hashed, but not checked yet. This is most of the work, and needs none of the other pieces.
+/// A piece that was decoded and hashed, but not checked yet. This is most of the work, and needs none of the other
+/// pieces.
 #[derive(Debug)]
 pub struct DecodedPiece(Decoded);
 

@@ -54,7 +54,7 @@ fn by(store: &mut Store, credential: &Credential, op: Op) -> Result<(), KvError>
     from(store, 1, credential, op)
 }
 
-/// The rules of four replicas, of which one may lie.
+/// The config of four replicas, of which one may be Byzantine.
 fn bft() -> StoreConfig {
     StoreConfig {
         members: [1, 2, 3, 4].map(NodeId).into(),

@@ -80,7 +80,7 @@ fn lease_op() -> impl Strategy<Value = LeaseOp> {
     ]
 }
 
-/// The findings of a replica, which may be no member.
+/// The expiry votes of a replica, which may be no member.
 pub(super) fn report() -> impl Strategy<Value = (NodeId, Vec<ExpiryVote>)> {
     let vote = (-1..3_i64, 0..12_u64).prop_map(|(lease, renewal)| ExpiryVote { lease, renewal });
     ((1..6_u64).prop_map(NodeId), vec(vote, 0..9))
@@ -98,7 +98,7 @@ fn alarm_op() -> impl Strategy<Value = AlarmOp> {
     ]
 }
 
-/// The rules of clusters in which one or two replicas must find a lease expired.
+/// The configs of clusters in which one or two replicas must find a lease expired.
 pub(super) fn config() -> impl Strategy<Value = StoreConfig> {
     let members = || [1, 2, 3, 4].map(NodeId).into();
     (1..3_usize).prop_map(move |expiry_votes| StoreConfig {

@@ -27,7 +27,7 @@ fn expire(store: &mut Store, by: u64, lease: i64, renewal: u64) -> Result<LeaseR
     }
 }
 
-/// A store of four replicas, of which one may lie.
+/// A store of four replicas, of which one may be Byzantine.
 fn store() -> Store {
     let members = [1, 2, 3, 4].map(NodeId).into();
     let mut store =

@@ -24,7 +24,7 @@ use super::{DeleteRangeRequest, Op, PutRequest, RangeRequest, Reply, StoreConfig
 /// A store with its client table, as a replica has it.
 type Store = State<crate::Store>;
 
-/// An empty store with these rules, and the client table for this fault model.
+/// An empty store with this config, and the client table for this fault model.
 fn store_under(config: StoreConfig, fault_model: FaultModel) -> Store {
     Store { clients: ClientTable::new(fault_model), ..crate::Store::under(config).into() }
 }

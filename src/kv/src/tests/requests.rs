@@ -96,8 +96,8 @@ fn one_incarnation_too_many_permanently_ends_the_one_that_was_idle_for_longest()
     }
     let first = execute(&mut store, id(10, 2));
     execute(&mut store, id(5, 1));
-    // Life 20 was idle the longest. The store does not know what it executed, nor what other lives up to 20 executed
-    // that are not kept.
+    // Incarnation 20 was idle the longest. The store does not know what it executed, nor what other incarnations up to
+    // 20 executed that are not kept.
     for forgotten in [id(20, 1), id(20, 2), id(20, 9), id(15, 1), id(1, 1)] {
         let ended = Outcome::IncarnationEnded { newest: 20 };
         assert_eq!(
@@ -110,14 +110,14 @@ fn one_incarnation_too_many_permanently_ends_the_one_that_was_idle_for_longest()
     assert_eq!(
         again(&mut store, id(10, 2)),
         ApplyResult::Before(Outcome::Answered(first)),
-        "an older life that is kept is accepted"
+        "an older incarnation that is kept is accepted"
     );
     execute(&mut store, id(5, 2));
     execute(&mut store, id(25, 1));
     let ended = ApplyResult::Before(Outcome::IncarnationEnded { newest: 30 });
     assert_eq!(again(&mut store, id(30, 1)), ended);
     let mut restored = restored(&mut store);
-    assert_eq!(again(&mut restored, id(30, 2)), ended, "a snapshot contains the highest dropped life");
+    assert_eq!(again(&mut restored, id(30, 2)), ended, "a snapshot contains the highest dropped incarnation");
 }
 
 #[test]
@@ -168,13 +168,13 @@ fn kept_replies_are_part_of_the_digest() {
     let op = Op::Put(put("k", &id(1, 1).to_string()));
     apply(&mut other, id(2, 1), op);
     assert_eq!(one.range(&get("k")), other.range(&get("k")));
-    assert_ne!(one.digest(), other.digest(), "executed in another life");
+    assert_ne!(one.digest(), other.digest(), "executed in another incarnation");
 }
 
 /// A simple model of what [`FaultModel::Byzantine`] promises.
 #[derive(Default)]
 struct Model {
-    /// For each life, when it was last used, and its replies.
+    /// For each incarnation, when it was last used, and its replies.
     incarnations: BTreeMap<u64, (usize, BTreeMap<u64, Bytes>)>,
     floor: u64,
     uses: usize,

@@ -16,7 +16,7 @@ use proptest::prelude::*;
 use super::{Store, apply_committed, generate, put, store_with};
 use crate::*;
 
-/// With these rules, compactions take a few slots.
+/// With this config, compactions take a few slots.
 fn slow(fault_model: FaultModel) -> Store {
     super::store_under(StoreConfig { compaction_step: 1000, ..StoreConfig::default() }, fault_model)
 }

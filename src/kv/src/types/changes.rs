@@ -34,7 +34,7 @@ impl Change {
 pub struct Changes {
     /// There are no other changes up to this revision.
     pub through: i64,
-    /// The changes.
+    /// The writes, oldest first.
     pub changes: Vec<Change>,
 }
 

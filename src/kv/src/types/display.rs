@@ -1,4 +1,4 @@
-//! Operations in words, for traces and events.
+//! How operations are displayed, for traces and events.
 
 use std::fmt;
 

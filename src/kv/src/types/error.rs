@@ -105,7 +105,7 @@ pub enum KvError {
     /// The sequence number is behind the session's window.
     #[error("the sequence number is too old for its session: it is unknown whether the command was executed")]
     SessionSequenceTooOld,
-    /// Permissions cannot be required without a user `root`.
+    /// Auth cannot be enabled without a user `root`.
     #[error("etcdserver: root user does not exist")]
     #[codec(tag = 20)]
     #[serde(skip)]
@@ -118,7 +118,7 @@ pub enum KvError {
     #[error("etcdserver: user name already exists")]
     #[serde(skip)]
     UserExists,
-    /// The name of a user is missing, or the caller has not said who they are.
+    /// The name of a user is missing, or the caller is unauthenticated.
     #[error("etcdserver: user name is empty")]
     #[serde(skip)]
     UserEmpty,
@@ -154,15 +154,15 @@ pub enum KvError {
     #[error("etcdserver: permission is not granted to the role")]
     #[serde(skip)]
     PermissionNotGranted,
-    /// Nobody can log in, because everyone may do everything.
+    /// Nobody can log in, because auth is disabled.
     #[error("etcdserver: authentication is not enabled")]
     #[serde(skip)]
     AuthNotEnabled,
-    /// The proof of who makes the request is not valid, for example because the password has changed.
+    /// The credential is not valid, for example because the password has changed.
     #[error("etcdserver: invalid auth token")]
     #[serde(skip)]
     InvalidAuthToken,
-    /// The user `root` and its role cannot be removed while permissions are required.
+    /// The user `root` and its role cannot be removed while auth is enabled.
     #[error("etcdserver: invalid auth management")]
     #[serde(skip)]
     InvalidAuthMgmt,
@@ -187,7 +187,7 @@ pub enum ErrorClass {
     DataLoss,
     /// The request cannot be served in this state, and retrying does not help.
     FailedPrecondition,
-    /// The caller has not proved who they are.
+    /// The caller is not authenticated.
     Unauthenticated,
     /// The caller may not do this.
     PermissionDenied,
@@ -275,8 +275,8 @@ impl KvError {
         }
     }
 
-    /// Whether the caller was refused because of who they are. This is checked before the reply cache, so it says nothing
-    /// about earlier attempts of a command.
+    /// Whether the caller failed authentication or authorization. This is checked before the reply cache, so it says
+    /// nothing about earlier attempts of a command.
     pub fn is_denial(self) -> bool {
         matches!(self, Self::UserEmpty | Self::InvalidAuthToken | Self::PermissionDenied)
     }

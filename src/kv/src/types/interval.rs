@@ -74,8 +74,8 @@ impl<'a> KeySet<'a> {
         other.0.into_iter().for_each(|ends| self.insert(ends));
     }
 
-    /// Two stored keys are compared only if one of them is then dropped. Otherwise, each of many short intervals could cost as
-    /// much as the longest key.
+    /// Two stored keys are compared only if one of them is then dropped. Otherwise, each of many short intervals could
+    /// cost as much as the longest key.
     fn insert(&mut self, (first, given): (&'a [u8], End<'a>)) {
         if given <= End::Before(first.into()) {
             return;

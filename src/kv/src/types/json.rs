@@ -1,7 +1,7 @@
 //! Helpers for the JSON form of requests and responses in a history, which `docs/history-format.md` describes.
 //!
-//! Fields that have their default value are left out. Histories contain no alarms, no users, and no operations on leases,
-//! only the keys that are attached to them, so serde skips those variants.
+//! Fields that have their default value are left out. Histories contain no alarms, no users, and no operations on
+//! leases, only the keys that are attached to them, so serde skips those variants.
 
 use bytes::Bytes;
 use serde::ser::SerializeMap;

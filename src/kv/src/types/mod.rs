@@ -1,4 +1,7 @@
 //! Requests, responses and errors, and the checks that need no state.
+//!
+//! `request`, `response`, `error` and `json` import each other: an error names the limit that was exceeded, and the
+//! JSON helpers serve the types of both directions.
 
 pub(crate) mod changes;
 mod display;

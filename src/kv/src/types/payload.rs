@@ -1,7 +1,8 @@
 //! [`Payload`]: what a proposal carries.
 //!
 //! A client can send only a [`Command`]. The server that receives it adds the [`Credential`], and the commands of the
-//! cluster itself are other types. So no API for clients can carry an internal command, or a claim about who is calling.
+//! cluster itself are other types. So no API for clients can carry an internal command, or a claim about who is
+//! calling.
 //!
 //! ```text
 //! 0 or 1   the command of an anonymous client, which begins with this byte
@@ -24,7 +25,7 @@ use crate::codec::invalid;
 /// What is proposed, ordered and logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// The command of a client, and the proof of who sent it.
+    /// The command of a client, with its credential.
     Client(Credential, Command),
     /// A request of the member that proposes it.
     Maintenance(Maintenance),
@@ -32,7 +33,7 @@ pub enum Payload {
     MembershipChange(MembershipChange),
 }
 
-/// The proof of who makes a request.
+/// The proof of a request's principal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Credential {
     /// Unauthenticated.
@@ -40,7 +41,7 @@ pub enum Credential {
     Anonymous,
     /// A user who has logged in with a password.
     Delegation(Arc<Delegation>),
-    /// The name in a client's TLS certificate, for which the proposing member vouches. Valid only where
+    /// The name in a client's TLS certificate, for which the proposing member vouches. Valid only if
     /// [nodes are trusted](crate::StoreConfig::trusts_nodes).
     Certificate(String),
 }
@@ -48,7 +49,7 @@ pub enum Credential {
 /// A read that a node answers from its own state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
-    /// The proof of who reads.
+    /// The proof of the reader's identity.
     pub credential: Credential,
     /// An operation that does not write.
     pub op: Op,
@@ -58,7 +59,8 @@ pub struct Read {
 /// of these are votes, which take effect once [enough members](crate::StoreConfig::votes) agree.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Maintenance {
-    /// Reports that leases have expired. If [enough members](crate::StoreConfig::findings) agree, they end like revoked ones.
+    /// Reports that leases have expired. If [enough members](crate::StoreConfig::expiry_votes) agree, they end like
+    /// revoked ones.
     ExpireLeases(Vec<ExpiryVote>),
     /// Votes that the history before this revision may be compacted.
     Compact(i64),
@@ -66,9 +68,9 @@ pub enum Maintenance {
     ContinueCompaction,
     /// Votes that the store has reached its quota.
     NoSpace,
-    /// Raises an alarm at once. Only where [nodes are trusted](crate::StoreConfig::trusts_nodes).
+    /// Raises an alarm at once. Only if [nodes are trusted](crate::StoreConfig::trusts_nodes).
     Raise(Alarm),
-    /// Votes that it is at least this late, in seconds since 1970. Tokens expire by the resulting clock.
+    /// Votes for a lower bound of the current time, in seconds since 1970. Tokens expire by the resulting clock.
     Time(u64),
     /// Withdraws all of the member's votes.
     Withdraw,
@@ -141,7 +143,7 @@ mod tests {
     use super::*;
     use crate::{AlarmKind, AuthOp, Op};
 
-    /// That adversary cannot use this module, and would be harmless if its commands could not be decoded.
+    /// The attack `usurp` cannot use this module, and would be harmless if its commands could not be decoded.
     #[test]
     fn the_commands_of_the_adversary_usurp_keep_their_encoding() {
         let disable = Command { session: None, op: Op::Auth(AuthOp::Disable) };

@@ -14,7 +14,7 @@ use crate::auth::request::{Action, AuthOp};
 /// The command of a client. It is ordered as part of a [`Payload`](crate::Payload).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Command {
-    /// Makes the command safe to retry; see [the module](crate).
+    /// Makes the command safe to retry; see [the crate](crate).
     pub session: Option<SessionTag>,
     /// What to do.
     pub op: Op,
@@ -47,8 +47,8 @@ pub enum Op {
     Txn(TxnRequest),
     /// Removes the versions that are not needed to read at a revision or later.
     Compact(CompactionRequest),
-    /// Continues a compaction that is still [pending](crate::CompactionResponse::pending), for a caller who waits until the
-    /// old versions are gone.
+    /// Continues a compaction that is still [pending](crate::CompactionResponse::pending), for a caller who waits until
+    /// the old versions are gone.
     #[codec(tag = 8)]
     #[serde(skip)]
     ContinueCompaction,
@@ -65,8 +65,9 @@ pub enum Op {
     #[codec(tag = 9)]
     #[serde(skip)]
     Auth(AuthOp),
-    /// Keeps the present state in memory for a while, so that it can be [downloaded](crate::Store::pinned_snapshot), and returns its
-    /// digest. This is how clients who do not trust a single replica get a whole state.
+    /// Pins a snapshot of the current state in memory for a while, so that it can be
+    /// [downloaded](crate::Store::pinned_snapshot), and returns its digest. This is how clients who do not trust a
+    /// single replica get a whole state.
     #[codec(tag = 12)]
     #[serde(skip)]
     PinSnapshot,
@@ -117,23 +118,23 @@ impl Op {
     }
 }
 
-/// An alarm.
+/// A problem that needs an operator. It stays until it is disarmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Alarm {
-    /// What is wrong.
+    /// Determines which requests are refused.
     pub kind: AlarmKind,
     /// The node that it concerns; 0 for the whole cluster.
     pub member: NodeId,
 }
 
-/// What is wrong.
+/// The problem that an alarm reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum AlarmKind {
     /// The store has reached its quota, or a node's disk is full. For the whole cluster, everything that adds data is
     /// refused.
     NoSpace,
-    /// A state is not the one that the log leads to. For the whole cluster, all writes are refused, so that nothing more is
-    /// lost.
+    /// A state is not the one that the log leads to. For the whole cluster, all writes are refused, so that nothing
+    /// more is lost.
     Corrupt,
 }
 
@@ -153,26 +154,18 @@ pub const MAX_LEASES: usize = 50_000;
 
 /// What a command does with leases.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum LeaseOp {
-    /// Creates a lease.
-    Grant {
-        /// Its id, which must not be 0 or in use.
-        id: i64,
-        /// Its time to live in seconds; at least [`MIN_LEASE_TTL`](crate::MIN_LEASE_TTL), which replaces lower values.
-        ttl: i64,
-    },
+    /// Creates a lease whose `id` is neither 0 nor in use. `ttl` is its time to live in seconds, and is raised to at
+    /// least [`MIN_LEASE_TTL`](crate::MIN_LEASE_TTL).
+    Grant { id: i64, ttl: i64 },
     /// Ends a lease, and deletes all keys that are attached to it.
     Revoke(i64),
     /// Renews these leases.
     KeepAlive(Vec<i64>),
-    /// Reads a lease.
+    /// Reads the lease `id`, and with `keys` also the keys that are attached to it.
     #[codec(tag = 4)]
-    Show {
-        /// Its id.
-        id: i64,
-        /// Return the keys that are attached to it.
-        keys: bool,
-    },
+    Show { id: i64, keys: bool },
     /// Reads the ids of all leases.
     List,
 }
@@ -183,12 +176,12 @@ impl LeaseOp {
     }
 }
 
-/// A replica's finding that a lease has expired.
+/// A replica's vote that a lease has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct ExpiryVote {
-    /// The lease.
+    /// The id of the lease that has expired.
     pub lease: i64,
-    /// The number of its latest renewal. Once it is renewed again, the finding has no effect.
+    /// The number of its latest renewal. Once it is renewed again, the vote has no effect.
     pub renewal: u64,
 }
 
@@ -261,7 +254,7 @@ pub enum SortOrder {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SortTarget {
-    /// The key.
+    /// The bytes of the key.
     #[default]
     Key,
     /// The number of writes since the key was created.
@@ -270,7 +263,7 @@ pub enum SortTarget {
     Create,
     /// The revision of the last write.
     Mod,
-    /// The value.
+    /// The bytes of the value.
     Value,
 }
 
@@ -278,10 +271,10 @@ pub enum SortTarget {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PutRequest {
-    /// The key.
+    /// The key to write, which must not be empty.
     #[serde(with = "text", skip_serializing_if = "is_default")]
     pub key: Bytes,
-    /// Its new value.
+    /// The new value, which must be empty with `ignore_value`.
     #[serde(with = "text", skip_serializing_if = "is_default")]
     pub value: Bytes,
     /// The lease that the key is attached to from now on; 0 for none.
@@ -399,7 +392,7 @@ pub struct Compare {
     pub range_end: Bytes,
 }
 
-/// A relation.
+/// How a key's property must relate to the target of a [`Compare`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CompareResult {
@@ -424,7 +417,7 @@ pub enum CompareTarget {
     Create(i64),
     /// The revision of the last write.
     Mod(i64),
-    /// The value.
+    /// The bytes of the value.
     #[serde(with = "text")]
     Value(Bytes),
     /// The lease that the key is attached to; 0 if there is none.

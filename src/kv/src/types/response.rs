@@ -112,10 +112,12 @@ impl KeyValue {
     }
 }
 
-/// How many keys a transaction may examine, apart from those of its largest range. About as many fit into the largest result.
+/// How many keys a transaction may examine, apart from those of its largest range. About as many fit into the largest
+/// result.
 const MAX_EXAMINED: usize = 1_000_000;
 
-/// What a command may still cost, so that a result that is too large is never built, and no command scans the store many times.
+/// What a command may still cost, so that a result that is too large is never built, and no command scans the store
+/// many times.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
     /// What is left of [`MAX_RESULT_BYTES`].
@@ -161,7 +163,7 @@ impl Budget {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct KeyValue {
-    /// The key.
+    /// The name under which the value is stored; never empty in a store.
     #[serde(with = "text")]
     pub key: Bytes,
     /// The revision that created the key.
@@ -172,7 +174,7 @@ pub struct KeyValue {
     pub mod_revision: i64,
     /// The number of writes since the key was created, including the first.
     pub version: i64,
-    /// The value.
+    /// Empty if only keys were requested.
     #[serde(with = "text")]
     pub value: Bytes,
     /// The lease that the key is attached to; 0 if there is none.
@@ -265,7 +267,7 @@ pub struct CompactionResponse {
     pub pending: bool,
 }
 
-/// The answer to a request to keep the present state.
+/// The answer to a request to pin a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct PinSnapshotResponse {
     /// The store's revision.
@@ -274,7 +276,7 @@ pub struct PinSnapshotResponse {
     pub digest: Digest,
 }
 
-/// The answer to a change of the members.
+/// The answer to a membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct MembershipResponse {
     /// The store's revision.
@@ -322,14 +324,10 @@ pub struct LeaseResponse {
 
 /// The result of an operation on leases.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum LeaseResult {
-    /// The lease exists now.
-    Granted {
-        /// Its id.
-        id: i64,
-        /// Its time to live, in seconds.
-        ttl: i64,
-    },
+    /// The lease `id` exists now, with a time to live of `ttl` seconds.
+    Granted { id: i64, ttl: i64 },
     /// The lease has ended, and its keys are deleted.
     Revoked,
     /// The time to live of each lease, in seconds; 0 for those that do not exist.

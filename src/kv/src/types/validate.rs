@@ -7,8 +7,8 @@ use super::interval::{Interval, KeySet};
 use super::request::{Op, PutRequest, TxnOp, TxnRequest};
 use crate::codec::MAX_TXN_DEPTH;
 
-/// How many comparisons and operations of a transaction may examine a range of keys, at all levels together: as many as one
-/// without nesting can have in etcd. Each can take time in proportion to the store.
+/// How many comparisons and operations of a transaction may examine a range of keys, at all levels together: as many as
+/// one without nesting can have in etcd. Each can take time in proportion to the store.
 const MAX_SCANS: usize = 3 * 128;
 
 /// The limits for requests to a node. Only the API applies them, before it proposes anything, so nodes can have

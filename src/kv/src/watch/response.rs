@@ -1,4 +1,4 @@
-//! Requests for watches, and the notices that their clients get.
+//! Requests for watches, and the responses that their clients get.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ pub(crate) const MAX_WATCHES_PER_STREAM: usize = 10_000;
 pub struct WatchRequest {
     /// The id that the client has chosen; 0 to have one assigned.
     pub id: i64,
-    /// The keys.
+    /// The key or range that is watched.
     pub keys: KeyRange,
     /// The first revision; 0 for the next one.
     pub start_revision: i64,
@@ -25,23 +25,24 @@ pub struct WatchRequest {
     pub no_delete: bool,
     /// Regularly send the revision if there are no changes.
     pub progress_notify: bool,
-    /// Split notices that are large.
+    /// Split responses that are large.
     pub fragment: bool,
 }
 
 /// A message to a client about a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchResponse {
-    /// The watch.
+    /// The id of the watch; -1 if it concerns no single watch.
     pub id: i64,
     /// All changes up to this revision have been sent.
     pub revision: i64,
-    /// What the notice says.
+    /// What the response says.
     pub what: WatchResponseKind,
 }
 
-/// The kinds of notices.
+/// The kinds of responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum WatchResponseKind {
     /// The watch exists now.
     Created,
@@ -53,16 +54,10 @@ pub enum WatchResponseKind {
     Compacted(Compacted),
     /// The watch has ended, because changes that it has not sent yet cannot be read, for this reason.
     Failed(String),
-    /// Changes.
-    Changes {
-        /// In order.
-        changes: Vec<Arc<Change>>,
-        /// Whether to send the previous key-value pairs, too.
-        prev_kv: bool,
-        /// Whether there are more changes of the same revision.
-        more: bool,
-    },
-    /// There were no changes up to the notice's revision.
+    /// `changes` in order, to be sent with the previous key-value pairs if `prev_kv` is set. With `more`, another
+    /// fragment of the same revision follows.
+    Changes { changes: Vec<Arc<Change>>, prev_kv: bool, more: bool },
+    /// There were no changes up to the response's revision.
     Progress,
 }
 
@@ -91,9 +86,9 @@ pub enum WatchError {
 /// The changes that a watch has to read from the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CatchUpRead {
-    /// The keys.
+    /// The key or range that is watched.
     pub keys: KeyRange,
-    /// The first revision.
+    /// The first revision that the watch has not been sent.
     pub from: i64,
 }
 

@@ -11,9 +11,9 @@ use crate::error::WalError;
 /// order of the fields is that of a snapshot's header.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Serialize)]
 pub struct Identity {
-    /// The cluster.
+    /// The same for all members of a cluster. Shown in hexadecimal.
     pub cluster_id: u64,
-    /// The member.
+    /// The owner's id within the cluster.
     #[serde(serialize_with = "node_as_number")]
     pub node: NodeId,
     /// The protocol's name: [`consensusctl_core::Protocol::NAME`], at most 32 bytes.

@@ -56,8 +56,9 @@ pub fn bytes_on_disk(dir: &Path) -> u64 {
 ///
 /// 1. The identity file is written last: a directory with one is complete, and a directory without one is completed by
 ///    the next open that may create it.
-/// 2. [`incarnation`](Self::incarnation) is larger than in any earlier run, and durable before it is used. Of runs
-///    that the directory does not know, this holds if the time given to [`open`](Self::open) is above their incarnations.
+/// 2. [`incarnation`](Self::incarnation) is larger than any earlier one, and durable before it is used. For
+///    incarnations that the directory does not know, this holds if the time given to [`open`](Self::open) is above
+///    them.
 #[derive(Debug)]
 pub struct DataDir {
     disk: Arc<dyn Disk>,
@@ -65,15 +66,15 @@ pub struct DataDir {
     identity: Identity,
     options: WalOptions,
     incarnation: u64,
-    /// The incarnation of the last run; that of the directory's creation if there was none.
+    /// The previous incarnation; that of the directory's creation if there was none.
     last_incarnation: u64,
     data_id: DataId,
     _lock: Box<dyn DiskLock>,
 }
 
 impl DataDir {
-    /// Opens the data directory at `path`. If it is missing or empty, it is created with the id `create`. Without one, this
-    /// returns [`WalError::Missing`], because a node that was in the cluster before must not forget its promises.
+    /// Opens the data directory at `path`. If it is missing or empty, it is created with the id `create`. Without one,
+    /// this returns [`WalError::Missing`], because a node that was in the cluster before must not forget its promises.
     pub fn open(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -102,12 +103,12 @@ impl DataDir {
         Ok(Self { disk, path, identity, options, incarnation, last_incarnation, data_id, _lock: lock })
     }
 
-    /// The number of this run of the node, which grows with every start.
+    /// The node's current incarnation, which grows with every start.
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    /// The directory's id.
+    /// The id that distinguishes this directory from the node's earlier ones.
     pub fn data_id(&self) -> DataId {
         self.data_id
     }
@@ -117,8 +118,8 @@ impl DataDir {
         self.last_incarnation == self.data_id.first_incarnation()
     }
 
-    /// The directory has turned out to be an older copy, so its promises no longer count. It gets a new id, under which the
-    /// others treat the node like one that has lost its data.
+    /// The directory has turned out to be an older copy, so its promises no longer count. It gets a new id, under which
+    /// the others treat the node like one that has lost its data.
     pub fn renew(&mut self, data_id: DataId) -> Result<(), WalError> {
         let data_id = data_id.above(self.last_incarnation);
         write_boots(&*self.disk, &self.path, 1, data_id)?;
@@ -127,8 +128,9 @@ impl DataDir {
         Ok(())
     }
 
-    /// Leaves the directory with an empty log and without a snapshot. The files stay for the operator, with the directory's id and
-    /// `.old` added to their names. If a crash interrupts this, it must be called again before the log is opened.
+    /// Leaves the directory with an empty log and without a snapshot. The files stay for the operator, with the
+    /// directory's id and `.old` added to their names. If a crash interrupts this, it must be called again before the
+    /// log is opened.
     pub fn set_aside(&self) -> Result<(), WalError> {
         let disk = &*self.disk;
         for dir in [self.path.join(SNAPSHOTS), self.path.join(LOG)] {
@@ -159,18 +161,17 @@ impl DataDir {
         &self.path
     }
 
-    /// Opens the log.
+    /// Opens and recovers the log; see [`Wal::open`].
     pub fn open_wal(&self) -> Result<(Wal, Opened), WalError> {
         Wal::open(Arc::clone(&self.disk), &self.path.join(LOG), self.identity.clone(), self.options)
     }
 
-    /// Opens the snapshots.
+    /// Opens the snapshot directory; see [`Snapshots::open`].
     pub fn open_snapshots(&self) -> Result<Snapshots, WalError> {
         Snapshots::open(Arc::clone(&self.disk), &self.path.join(SNAPSHOTS), self.identity.clone())
     }
 }
 
-/// Locks the directory.
 pub(crate) fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, WalError> {
     let path = dir.join(LOCK);
     disk.lock(&path).map_err(|error| match error.kind() {

@@ -1,4 +1,4 @@
-//! [`PeerMarkers`]: what a node remembers about how far the others were.
+//! [`PeerMarkers`]: the rollback markers that a node keeps for its peers.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,10 +12,10 @@ use super::small_file::{ChecksummedFile, replace_checksummed};
 use crate::disk::Disk;
 use crate::error::WalError;
 
-/// How far a node has said that it is.
+/// A rollback marker that a node has reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SignedMarker {
-    /// What it said.
+    /// The durable position that it reported.
     pub marker: RollbackMarker,
     /// Its signature, if the protocol signs.
     pub signature: Option<Signature>,
@@ -24,15 +24,15 @@ pub struct SignedMarker {
 /// The file `peers` in a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerMarkers {
-    /// The last anchor of each peer.
+    /// The last rollback marker of each peer.
     pub of: BTreeMap<NodeId, SignedMarker>,
-    /// The runs of this directory, against which the node checks what its peers remember.
+    /// The incarnations of this directory, against which the node checks what its peers remember.
     pub runs: Lineage,
     /// The id of this directory, if a peer has shown that it is an older copy.
     pub old_copy: Option<DataId>,
     /// An incarnation of this node that the cluster knows, and that the next one must exceed.
     pub floor: Option<u64>,
-    /// How far the node knew the order to be committed. Its log does not say that.
+    /// The commit point that the node knew. Its log does not record it.
     pub committed: Option<CommitPoint>,
     /// Whether the older copy has taken part in a decision, so that its log must be set aside.
     pub set_aside: bool,

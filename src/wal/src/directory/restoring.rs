@@ -1,8 +1,8 @@
 //! Marks a data directory while a backup is written to it.
 //!
-//! Without its snapshot, such a directory looks like that of a new cluster, and a node would serve an empty store from it. So the
-//! mark is durable before anything else is written, and is renamed last. It goes on naming the backup, because founding members
-//! with different states would agree on every command and still give different answers.
+//! Without its snapshot, such a directory looks like that of a new cluster, and a node would serve an empty store from
+//! it. So the mark is durable before anything else is written, and is renamed last. It still names the backup, because
+//! bootstrap members with different states would agree on every command and still give different answers.
 
 use std::path::Path;
 

@@ -1,7 +1,8 @@
 //! [`RollbackMarker`]: what is known about a data directory outside of it.
 //!
-//! If a data directory is replaced by an older copy, everything in it is consistent, and nobody can tell from the directory
-//! alone that later promises are missing. So the node also writes down, in a file somewhere else, how far it was.
+//! If a data directory is replaced by an older copy, everything in it is consistent, and nobody can tell from the
+//! directory alone that later promises are missing. So the node also records its durable position in a file somewhere
+//! else.
 
 use std::path::Path;
 
@@ -12,7 +13,7 @@ use super::small_file::{ChecksummedFile, replace_checksummed};
 use crate::disk::Disk;
 use crate::error::WalError;
 
-/// How far a node was at some time.
+/// A node's durable position at some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RollbackMarker {
     /// The id of its data directory.
@@ -29,7 +30,7 @@ impl RollbackMarker {
         Self { data_id, incarnation: u64::MAX, last_lsn: Lsn::ZERO }
     }
 
-    /// Reads an anchor; `None` if there is none yet.
+    /// Reads a marker; `None` if there is none yet.
     pub fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Self>, WalError> {
         let Some(file) = ChecksummedFile::read(disk, path)? else { return Ok(None) };
         Ok(Some(Self {
@@ -39,7 +40,7 @@ impl RollbackMarker {
         }))
     }
 
-    /// Durably replaces the anchor at `path`.
+    /// Durably replaces the marker at `path`.
     pub fn write(&self, disk: &dyn Disk, path: &Path) -> Result<(), WalError> {
         let lines = [
             ("directory", self.data_id.to_string()),
@@ -50,23 +51,24 @@ impl RollbackMarker {
     }
 }
 
-/// The runs that have written a directory's log, oldest first: the incarnation of each, and the last record that it found.
+/// The incarnations that have written a directory's log, oldest first, each with the last record that it found.
 ///
-/// The length of a log does not show that it has a given record: a copy can have written other records with the same numbers.
+/// The length of a log does not show that it has a given record: a copy can have written other records with the same
+/// numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage(pub(crate) Vec<(u64, Lsn)>);
 
 impl Lineage {
-    /// How many runs are remembered. Of earlier ones, only the length of the log is known.
+    /// How many incarnations are remembered. Of earlier ones, only the length of the log is known.
     const MAX_INCARNATIONS: usize = 1024;
 
-    /// Adds a run. This must be durable before the run greets a peer.
+    /// Adds an incarnation. This must be durable before its first handshake with a peer.
     pub fn begin(&mut self, run: &Run) {
         self.0.drain(..(self.0.len() + 1).saturating_sub(Self::MAX_INCARNATIONS));
         self.0.push((run.incarnation, run.found.last_lsn));
     }
 
-    /// Whether an earlier run of this directory got as far as `marker`.
+    /// Whether an earlier incarnation of this directory reached `marker`.
     pub fn includes(&self, marker: &RollbackMarker) -> bool {
         let next = self.0.partition_point(|(incarnation, _)| *incarnation <= marker.incarnation);
         let is_known =
@@ -75,23 +77,23 @@ impl Lineage {
     }
 }
 
-/// What a run of a node found in its data directory.
+/// What an incarnation of a node found in its data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Run {
-    /// The number of this run.
+    /// The number of this incarnation, which grows with every start.
     pub incarnation: u64,
-    /// How far the last run had got, according to the directory.
+    /// The durable position of the previous incarnation, according to the directory.
     pub found: RollbackMarker,
 }
 
 impl Run {
-    /// The run that has just opened a directory, whose log ends with `last_lsn`.
+    /// The incarnation that has just opened a directory, whose log ends with `last_lsn`.
     pub fn new(dir: &DataDir, last_lsn: Lsn) -> Self {
         let found = RollbackMarker { data_id: dir.data_id(), incarnation: dir.last_incarnation, last_lsn };
         Self { incarnation: dir.incarnation(), found }
     }
 
-    /// How far the run is, if its log is durable up to `durable`.
+    /// The marker of this incarnation, if its log is durable up to `durable`.
     pub fn marker(&self, durable: Lsn) -> RollbackMarker {
         RollbackMarker {
             incarnation: self.incarnation,
@@ -100,12 +102,12 @@ impl Run {
         }
     }
 
-    /// Whether the directory was created for this run.
+    /// Whether the directory was created for this incarnation.
     pub fn is_first(&self) -> bool {
         self.found.incarnation == self.found.data_id.first_incarnation()
     }
 
-    /// Whether another run has got further than the directory says. Each directory of a node has a higher id than those
+    /// Whether `other` is ahead of what the directory holds. Each directory of a node has a higher id than those
     /// before it.
     pub fn lacks(&self, other: &RollbackMarker) -> bool {
         match other.data_id.cmp(&self.found.data_id) {

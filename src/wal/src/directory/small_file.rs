@@ -1,7 +1,7 @@
 //! Small files that are replaced atomically: lines of `key = value`, with a checksum on the last line.
 //!
-//! A temporary file has a fixed name only if a node's lock on its data directory excludes other writers. Elsewhere, one writer
-//! could give the final name to the half-written file of another.
+//! A temporary file has a fixed name only if a node's lock on its data directory excludes other writers. Elsewhere, one
+//! writer could give the final name to the half-written file of another.
 
 use std::path::{Path, PathBuf};
 

@@ -1,7 +1,8 @@
 //! The key with which the owner of a data directory must not sign any more.
 //!
-//! Only the log knows what a replica has signed. Once a part of the log is lost, each new signature could contradict a forgotten
-//! one, so the key is *spent*. This is recorded before anything else changes, and stays until the node has another key.
+//! Only the log knows what a replica has signed. Once a part of the log is lost, each new signature could contradict a
+//! forgotten one, so the key is *spent*. This is recorded before anything else changes, and stays until the node has
+//! another key.
 
 use std::path::Path;
 

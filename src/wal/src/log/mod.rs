@@ -1,4 +1,4 @@
-//! Writing the log.
+//! The log: [`Wal`] writes it, `prepare` makes segments ready, `recovery` opens it, and `scan` and `segment` parse it.
 
 pub(crate) mod prepare;
 pub(crate) mod recovery;

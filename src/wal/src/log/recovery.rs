@@ -31,7 +31,7 @@ pub struct Opened {
 /// A write that a crash interrupted. It was never durable, so no promise depended on it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct TornTail {
-    /// The segment.
+    /// The file of the segment that has the torn batch.
     pub file: PathBuf,
     /// Where the torn batch begins.
     pub offset: u64,
@@ -63,8 +63,8 @@ impl Wal {
     /// Opens the log in `dir` and returns all records still in it.
     ///
     /// A torn write at the end is cut off. Damage anywhere before the end is [`WalError::Rot`], and nothing is changed.
-    /// Everything found is durable when this returns, even if the last run ended with a failed sync: the last batch is
-    /// written again, because the system may consider a page clean although writing it back failed.
+    /// Everything found is durable when this returns, even if the previous incarnation ended with a failed sync: the
+    /// last batch is written again, because the system may consider a page clean although writing it back failed.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,

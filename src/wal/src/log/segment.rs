@@ -1,4 +1,4 @@
-//! The byte format of a segment: its header and its batches. The [module](crate) documents the layout.
+//! The byte format of a segment: its header and its batches. The [crate](crate) documents the layout.
 
 use std::cmp::Ordering;
 use std::path::{Path, PathBuf};
@@ -15,8 +15,8 @@ pub(crate) const HEADER_BYTES: u64 = 512;
 pub(crate) const BATCH_HEADER_BYTES: u64 = 40;
 /// Length of the field before each record that holds the record's length.
 pub(crate) const RECORD_HEADER_BYTES: u64 = 4;
-/// The format of segments, snapshots and data directories that this version writes and reads. It also changes if the same
-/// log would lead to another state.
+/// The format of segments, snapshots and data directories that this version writes and reads. It also changes if the
+/// same log would lead to another state.
 pub const FORMAT: u32 = 7;
 
 /// Refuses a file with another format.

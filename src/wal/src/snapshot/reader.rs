@@ -58,8 +58,8 @@ impl SnapshotReader {
         &self.meta
     }
 
-    /// Reads all pieces, and passes what `decode` makes of them to `take`, in order. A large snapshot is read and decoded on
-    /// all cores. Ends at the first error.
+    /// Reads all pieces, and passes what `decode` makes of them to `take`, in order. A large snapshot is read and
+    /// decoded on all cores. Ends at the first error.
     pub fn read_all<T: Send, E: From<WalError>>(
         &self,
         decode: impl Fn(u32, Bytes) -> T + Sync,

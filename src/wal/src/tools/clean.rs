@@ -15,22 +15,22 @@ use crate::snapshot::snapshot_index;
 /// The contents of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DataDirContents {
-    /// The data directory.
+    /// The path that was listed.
     pub dir: PathBuf,
     /// The directory's owner, if it can be read.
     pub identity: Option<Identity>,
     /// Its files, in the order in which [`clean`] removes them.
     pub files: Vec<DataDirFile>,
-    /// Their total length.
+    /// Their total length, in bytes.
     pub bytes: u64,
 }
 
 /// A file in a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DataDirFile {
-    /// The file's path.
+    /// The file's path, which begins with that of the data directory.
     pub path: PathBuf,
-    /// Its length.
+    /// Its length, in bytes.
     pub bytes: u64,
 }
 

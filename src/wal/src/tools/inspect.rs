@@ -40,7 +40,7 @@ pub enum Entry {
 /// A segment of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SegmentReport {
-    /// Its file.
+    /// Its path, within the log's directory.
     pub file: PathBuf,
     /// Its id, from the file's name.
     pub id: u64,
@@ -84,18 +84,18 @@ pub struct BatchReport {
     pub first_lsn: Option<u64>,
     /// How many records it has.
     pub records: u32,
-    /// The state of the batch.
+    /// Whether it is intact, torn or damaged.
     pub state: BatchState,
 }
 
 /// A record of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RecordReport {
-    /// Its number.
+    /// Its log sequence number.
     pub lsn: u64,
-    /// Its length.
+    /// Its length in bytes, without framing.
     pub bytes: u64,
-    /// Its formatted content.
+    /// Its content, as formatted by [`Inspection::render`].
     pub text: String,
 }
 

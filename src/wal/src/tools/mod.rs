@@ -1,4 +1,4 @@
-//! Tools for the data directory of a node that does not run: `wal inspect`, `verify`, `repair` and `clean`.
+//! Tools for the data directory of a stopped node: `wal inspect`, `verify`, `repair` and `clean`.
 
 pub(crate) mod clean;
 pub(crate) mod inspect;

@@ -1,4 +1,4 @@
-//! Reading the log of a node that does not run, as far as possible, and cutting it off where it is damaged.
+//! Reading the log of a stopped node, as far as possible, and cutting it off where it is damaged.
 //!
 //! A node whose log was cut has forgotten promises. So the directory first gets a new id, under which the others do not
 //! count the node until it has caught up. A crash at any time leaves a directory that is still refused because it is
@@ -19,12 +19,12 @@ use crate::log::scan::{LogEnd, SegmentScan, follow, segment_ids};
 use crate::log::segment::{records_of, segment_path};
 use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 
-/// What can be read of the data directory of a node that does not run.
+/// What can be read of the data directory of a stopped node.
 #[derive(Debug)]
 pub struct Readable {
     /// The directory's owner.
     pub identity: Identity,
-    /// How far the directory has got, unless the file with its id is damaged.
+    /// The directory's durable position, unless the file with its id is damaged.
     pub reached: Option<RollbackMarker>,
     /// The newest snapshot. Its pieces were not checked.
     pub snapshot: Option<SnapshotReader>,
@@ -41,8 +41,8 @@ pub struct Damage {
     pub error: WalError,
     /// The first record that is lost.
     pub first_lost: Lsn,
-    /// The records behind the damage that can still be read. They are of no use to the node, because others between them are
-    /// missing.
+    /// The records behind the damage that can still be read. They are of no use to the node, because others between
+    /// them are missing.
     pub readable: Vec<(Lsn, Bytes)>,
     /// Where the log can be cut off; `None` if nothing before the damage can be read.
     pub cut: Option<Cut>,
@@ -113,8 +113,8 @@ fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, O
     Ok((records, Some(Damage { error, first_lost, readable, cut })))
 }
 
-/// Cuts a damaged log off where the damage begins, and gives the directory this id. The files that change are first copied
-/// to `kept`, which must not exist.
+/// Cuts a damaged log off where the damage begins, and gives the directory this id. The files that change are first
+/// copied to `kept`, which must not exist.
 pub fn cut_off(disk: &dyn Disk, dir: &Path, cut: &Cut, data_id: DataId, kept: &Path) -> Result<(), WalError> {
     let _lock = lock(disk, dir)?;
     disk.create_dir(kept).map_err(cannot("create", kept))?;

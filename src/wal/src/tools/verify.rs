@@ -18,7 +18,7 @@ use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 /// The contents of a data directory, and any problems found. The directory is sound if `problems` is empty.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// The data directory.
+    /// The path that was checked.
     pub dir: PathBuf,
     /// The directory's owner, if it can be read.
     pub identity: Option<Identity>,
@@ -36,16 +36,16 @@ pub struct Report {
     pub next_lsn: Option<u64>,
     /// A torn write at the end of the log. This is not a problem: opening the log cuts it off.
     pub torn: Option<TornTail>,
-    /// The snapshots.
+    /// The intact snapshots, oldest first.
     pub snapshots: Vec<SnapshotReport>,
     /// What is wrong, where, and what to do about it.
     pub problems: Vec<String>,
 }
 
-/// A snapshot.
+/// A snapshot whose pieces all match their checksums.
 #[derive(Clone, Debug, Serialize)]
 pub struct SnapshotReport {
-    /// Its file.
+    /// Its path, within the data directory.
     pub file: PathBuf,
     /// The last index that it covers.
     pub index: u64,

@@ -1,15 +1,15 @@
 //! [`Watches`]: the watches of one stream, as a state machine without I/O.
 //!
-//! A watch that keeps up gets its changes from [`EventBuffer`], which all streams of a node share. A new watch that starts
-//! at an earlier revision, or one whose client was too slow, first reads the missing changes from the store. The caller
-//! passes on the recent changes, carries out the reads, and sends the notices. It asks for the next notice only when
-//! the last one has been sent, so a client that does not read takes up no more memory than one notice.
+//! A watch that keeps up gets its changes from [`EventBuffer`], which all streams of a node share. A new watch that
+//! starts at an earlier revision, or one whose client was too slow, first reads the missing changes from the store. The
+//! caller passes in the event buffer, carries out the reads, and sends the responses. It asks for the next response
+//! only when the last one has been sent, so a client that does not read takes up no more memory than one response.
 //!
 //! # Invariants
 //!
 //! 1. A watch is sent each change of its keys from its first revision on, once, in order of revision.
-//! 2. The changes of a revision are in one notice, or in consecutive fragments if the client asked for these.
-//! 3. The revision of a notice never exceeds what the watch has been sent.
+//! 2. The changes of a revision are in one response, or in consecutive fragments if the client asked for these.
+//! 3. The revision of a response never exceeds what the watch has been sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use super::response::{
 };
 use crate::{Change, Changes, Compacted, KeyRange};
 
-/// The approximate size of a node's notices, in bytes. A notice is larger only if a single revision is.
+/// The approximate size of a node's responses, in bytes. A response is larger only if a single revision is.
 pub const WATCH_RESPONSE_BYTES: usize = 128 << 10;
 
-/// The size above which a notice is split, if the client accepts fragments, as in etcd.
+/// The size above which a response is split, if the client accepts fragments, as in etcd.
 const FRAGMENT_BYTES: usize = 3 << 19;
 
 /// How many changes may be queued for a stream at a time. A change counts for each watch that gets it.
@@ -35,7 +35,7 @@ const MAX_QUEUED: usize = 50_000;
 /// millisecond.
 const MAX_COMPARED: usize = 20_000;
 
-/// The id in a notice about all watches of a stream.
+/// The id in a response about all watches of a stream.
 const ALL_WATCHES: i64 = -1;
 
 /// The watches of one stream.
@@ -83,7 +83,7 @@ impl Default for Watches {
 }
 
 impl Watches {
-    /// A stream without watches, with notices of about `response_bytes`.
+    /// A stream without watches, with responses of about `response_bytes`.
     pub fn new(response_bytes: usize) -> Self {
         Self {
             by_id: BTreeMap::new(),
@@ -187,7 +187,7 @@ impl Watches {
         self.progress_requested = true;
     }
 
-    /// Sends a progress notice for each watch that asked for them and has been sent nothing since the last call.
+    /// Sends a progress response for each watch that asked for them and has been sent nothing since the last call.
     pub fn notify_progress(&mut self) {
         for (id, watch) in &mut self.by_id {
             let is_quiet = std::mem::replace(&mut watch.is_quiet, true);
@@ -199,7 +199,7 @@ impl Watches {
         }
     }
 
-    /// The next notice to send.
+    /// The next response to send.
     pub fn next_response(&mut self) -> Option<WatchResponse> {
         self.responses.pop_front()
     }
@@ -221,7 +221,7 @@ impl Watches {
         self.position > buffer.through()
     }
 
-    /// Handles the next changes, up to about the size of a notice. Returns whether there are more.
+    /// Handles the next changes, up to about the size of a response. Returns whether there are more.
     pub fn advance(&mut self, buffer: &EventBuffer) -> bool {
         if buffer.through() > self.position {
             if buffer.has_all_from(self.position + 1) {
@@ -315,7 +315,7 @@ impl Watches {
             let wanted =
                 |change: &&Arc<Change>| watch.request.keys.contains(&change.kv.key) && watch.wants(change);
             let later: Vec<_> = later.filter(wanted).cloned().collect();
-            // If there are too many for one notice, the watch reads them next.
+            // If there are too many for one response, the watch reads them next.
             if later.iter().map(|change| change.bytes()).sum::<usize>() <= self.response_bytes {
                 changes.extend(later);
                 through = self.position;
@@ -346,7 +346,7 @@ impl Watches {
         self.responses.push_back(WatchResponse { id, revision: self.position, what: why });
     }
 
-    /// Sends changes, as several notices if they are large and the client wants fragments.
+    /// Sends changes, as several responses if they are large and the client wants fragments.
     fn send(&mut self, id: i64, revision: i64, changes: Vec<Arc<Change>>) {
         let Some(watch) = self.by_id.get_mut(&id).filter(|_| !changes.is_empty()) else { return };
         watch.is_quiet = false;

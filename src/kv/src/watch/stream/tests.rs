@@ -43,7 +43,7 @@ impl Node {
         self.buffer.push(Update::Jump(self.store.revision()));
     }
 
-    /// Runs a stream until it has nothing left to do, and returns its notices.
+    /// Runs a stream until it has nothing left to do, and returns its responses.
     fn serve(&self, watches: &mut Watches) -> Vec<WatchResponse> {
         let mut responses = Vec::new();
         loop {
@@ -68,7 +68,7 @@ fn watch(keys: KeyRange, start_revision: i64) -> WatchRequest {
     WatchRequest { keys, start_revision, ..WatchRequest::default() }
 }
 
-/// The changes in notices as text, such as `5 a=1` for a write and `6 a` for a deletion.
+/// The changes in responses as text, such as `5 a=1` for a write and `6 a` for a deletion.
 fn changes(responses: &[WatchResponse]) -> Vec<String> {
     let texts = |response: &WatchResponse| match &response.what {
         WatchResponseKind::Changes { changes, .. } => {
