@@ -14,7 +14,8 @@
 //! let recorder = Recorder::default();
 //! for (now, op) in [(0, put), (10, get)] {
 //!     let outcome = CallOutcome::Ok(Store::new().execute(&op)?); // Each call meets an empty store.
-//!     let ticket = recorder.invoke(now, Call { client: 1, session: None, op, consistency: Consistency::Linearizable });
+//!     let call = Call { client: 1, session: None, op, consistency: Consistency::Linearizable };
+//!     let ticket = recorder.invoke(now, call);
 //!     recorder.complete(now + 5, ticket, None, outcome);
 //! }
 //! let verdict = check(&recorder.finish(), &Limits::steps(1000));

@@ -11,7 +11,8 @@
 //!
 //! let open = |disk: FaultyDisk, create| {
 //!     let owner = Identity { cluster_id: 1, node: NodeId(1), protocol: "raft".to_owned() };
-//!     DataDir::open(Arc::new(disk), "/node".as_ref(), owner, WalOptions::with_segment_bytes(4096), create, WallTime(0))
+//!     let options = WalOptions::with_segment_bytes(4096);
+//!     DataDir::open(Arc::new(disk), "/node".as_ref(), owner, options, create, WallTime(0))
 //! };
 //! let disk = FaultyDisk::new(); // In memory. A real node uses `RealDisk`.
 //! let dir = open(disk.clone(), Some(DataId::BOOTSTRAP))?;

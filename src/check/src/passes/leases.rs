@@ -42,7 +42,7 @@ impl LeaseEnds {
         for operation in &history.operations {
             match &operation.op {
                 Op::Put(put) => {
-                    ends.attach(operation, put, operation.response().map_or(0, Response::revision))
+                    ends.attach(operation, put, operation.response().map_or(0, Response::revision));
                 }
                 Op::Txn(txn) => ends.attach_all(operation, txn, true),
                 _ => {}
