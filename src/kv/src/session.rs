@@ -1,7 +1,7 @@
 //! Sessions: the executed commands of clients, with their replies.
 //!
 //! A session belongs to the principal that opened it. For everyone else it does not exist, so they can neither read its
-//! replies nor use up its sequence numbers. Whoever opens too many sessions evicts their own.
+//! replies nor use up its sequence numbers. A user who opens too many sessions evicts their own.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,7 @@ use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader};
 use imbl::OrdMap;
 
 use crate::mvcc::hash::{Domain, Hasher};
-use crate::types::error::KvError;
-use crate::types::request::SessionTag;
-use crate::types::response::Reply;
+use crate::{KvError, Reply, SessionTag};
 
 /// How many sessions are usually [kept](crate::StoreConfig::max_sessions).
 pub const MAX_SESSIONS: usize = 10_000;
@@ -39,7 +37,6 @@ const SECTION: u64 = 64;
 /// The user who opened a session; `None` if auth was not enabled.
 pub(crate) type Owner = Option<Digest>;
 
-/// All sessions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sessions {
     /// The id of the newest session; 0 before the first.
@@ -51,7 +48,6 @@ pub(crate) struct Sessions {
     by_use: OrdMap<Owner, OrdMap<u64, u64>>,
 }
 
-/// One session.
 #[derive(Clone, Debug)]
 struct Session {
     owner: Owner,
@@ -70,8 +66,8 @@ pub(crate) enum Admission {
 }
 
 impl Sessions {
-    /// Opens a session and returns its id. If there are then more than `most` sessions, the owner who had the most loses
-    /// the least recently used one. The log determines the order of uses.
+    /// Opens a session and returns its id. If there are then more than `most` sessions, the owner who had the most
+    /// loses the least recently used one. The log determines the order of uses.
     ///
     /// Ids count on from the `seed` of the first session, so that those of different clusters do not overlap: a client
     /// may outlive a cluster, and meet another one at the same addresses.
@@ -106,7 +102,6 @@ impl Sessions {
         }
     }
 
-    /// The number of sessions.
     pub(crate) fn len(&self) -> usize {
         self.table.len()
     }
@@ -150,16 +145,15 @@ impl Sessions {
         sections.into_iter().map(|(number, hasher)| (number, hasher.finish())).collect()
     }
 
-    /// Encodes one section.
     pub(crate) fn encode_section(&self, number: u64, buf: &mut BytesMut) {
         let first = number * SECTION;
         let sessions = || self.table.range(first..=first + (SECTION - 1));
         buf.put_u32_le(sessions().count() as u32);
         for (id, session) in sessions() {
             buf.put_u64_le(*id);
-            buf.put_u8(session.owner.is_some().into());
-            session.owner.iter().for_each(|owner| owner.encode(buf));
-            session.encode(buf);
+            session.owner.encode(buf);
+            session.last_use.encode(buf);
+            session.replies.encode(buf);
         }
     }
 
@@ -172,8 +166,9 @@ impl Sessions {
         let (mut sessions, mut hasher) = (Vec::new(), Hasher::new(Domain::SessionSection));
         for _ in 0..reader.u32()? {
             let id = reader.u64()?;
-            let owner = if has_owners && reader.bool()? { Some(Digest::decode(reader)?) } else { None };
-            let mut session = Session { owner, ..Session::decode(reader)? };
+            let owner = if has_owners { Owner::decode(reader)? } else { None };
+            let (last_use, replies) = Decode::decode(reader)?;
+            let mut session = Session { owner, last_use, replies, digest: None };
             let digest = session.compute_digest(id);
             session.digest = Some(digest);
             hasher = hasher.digest(&digest);
@@ -222,18 +217,5 @@ impl Session {
     fn compute_digest(&mut self, id: u64) -> Digest {
         let hasher = Hasher::new(Domain::Session).u64(id).u64(self.last_use).digest(&self.replies.digest());
         self.owner.iter().fold(hasher, Hasher::digest).finish()
-    }
-}
-
-impl Encode for Session {
-    fn encode(&self, buf: &mut BytesMut) {
-        buf.put_u64_le(self.last_use);
-        self.replies.encode(buf);
-    }
-}
-
-impl Decode for Session {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { owner: None, last_use: reader.u64()?, replies: ReplyCache::decode(reader)?, digest: None })
     }
 }

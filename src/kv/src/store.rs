@@ -4,33 +4,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use consensusctl_core::machine::{ClientTable, Context, PIECE_BYTES, Snapshot};
-use consensusctl_core::{Decode, Digest, Encode, Index, NodeId, Proposal, State};
+use consensusctl_core::{Decode, Digest, Encode, Index, NodeId, Proposal};
 
 use crate::apply;
 use crate::apply::txn;
 use crate::auth::Auth;
 use crate::auth::authorize::authorize;
-use crate::auth::request::{AuthOp, AuthResult, AuthStatus, Validity};
-use crate::auth::token::Verifier;
-use crate::config::StoreConfig;
+use crate::auth::token::DelegationVerifier;
 use crate::maintenance::alarm::Alarms;
 use crate::maintenance::votes::{Vote, Votes};
 use crate::mvcc::hash::{Domain, Hasher, digest_of_sections};
 use crate::mvcc::history::Size;
-use crate::mvcc::lease::Leases;
 use crate::mvcc::{Mvcc, Sweep};
 use crate::session::{Admission, Sessions};
 use crate::snapshot::StoreSnapshot;
-use crate::types::changes::{Changes, Compacted};
-use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeyRange};
-use crate::types::payload::{Credential, Maintenance, Payload, Read};
-use crate::types::request::{Alarm, AlarmKind, AlarmOp, Command, Op, RangeRequest};
-use crate::types::response::{
-    AlarmResponse, AuthResponse, Budget, KeyValue, MAX_RESULT_BYTES, MembershipResponse, OpenSessionResponse,
-    PinSnapshotResponse, RangeResponse, Reply, Response,
-};
+use crate::types::response::Budget;
 use crate::types::validate::check;
+use crate::{
+    Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, AuthStatus, Changes, Command,
+    Compacted, Credential, KeyValue, KvError, Leases, MAX_RESULT_BYTES, Maintenance, MembershipResponse, Op,
+    OpenSessionResponse, Payload, PinSnapshotResponse, RangeRequest, RangeResponse, Read, Reply, Response,
+    StoreConfig, Validity,
+};
 
 /// What a value takes in addition to its content, in bytes.
 const VALUE_MEMORY: u64 = 256;
@@ -38,11 +34,11 @@ const VALUE_MEMORY: u64 = 256;
 /// Results up to this size are possible however large the others of their slot are.
 const SMALL_RESULT_BYTES: usize = 64 << 10;
 
-/// The state that the cluster replicates; see [the module](crate).
+/// The state that the cluster replicates; see [the crate](crate).
 ///
 /// A clone shares all its data with the original and takes a few microseconds. After that, a write to either of them
 /// copies only the small part that it changes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Store {
     pub(crate) applied: Index,
     pub(crate) mvcc: Mvcc,
@@ -51,43 +47,26 @@ pub struct Store {
     pub(crate) auth: Arc<Auth>,
     pub(crate) validity: Validity,
     pub(crate) votes: Votes,
-    pub(crate) rules: StoreConfig,
-    pub(crate) verifier: Verifier,
-    /// The state that the last [`Op::PinSnapshot`] kept. Not part of the state itself.
-    pub(crate) frozen: Option<Arc<dyn Snapshot>>,
-}
-
-impl Default for Store {
-    fn default() -> Self {
-        Self::new()
-    }
+    pub(crate) config: StoreConfig,
+    pub(crate) verifier: DelegationVerifier,
+    /// The snapshot of the last [`Op::PinSnapshot`]. Not part of the state itself.
+    pub(crate) pinned: Option<Arc<dyn Snapshot>>,
 }
 
 impl Store {
-    /// An empty store at revision 1 with the default rules.
+    /// An empty store at revision 1 with the default config.
     pub fn new() -> Self {
-        Self::under(StoreConfig::default())
+        Self::default()
     }
 
-    /// An empty store at revision 1 of a cluster with these rules.
-    pub fn under(rules: StoreConfig) -> Self {
-        Self {
-            applied: Index::ZERO,
-            mvcc: Mvcc::new(),
-            sessions: Sessions::default(),
-            alarms: Alarms::default(),
-            auth: Arc::default(),
-            validity: Validity::default(),
-            votes: Votes::default(),
-            verifier: Verifier::default(),
-            rules,
-            frozen: None,
-        }
+    /// An empty store at revision 1 of a cluster with this config.
+    pub fn under(config: StoreConfig) -> Self {
+        Self { config, ..Self::default() }
     }
 
-    /// Its settings and members.
-    pub fn rules(&self) -> &StoreConfig {
-        &self.rules
+    /// The settings and the current members.
+    pub fn config(&self) -> &StoreConfig {
+        &self.config
     }
 
     /// The last index that was executed.
@@ -105,7 +84,7 @@ impl Store {
         self.mvcc.compacted
     }
 
-    /// The leases.
+    /// The leases that have been granted and have not ended.
     pub fn leases(&self) -> &Leases {
         &self.mvcc.leases
     }
@@ -120,7 +99,7 @@ impl Store {
         self.alarms.refusal()
     }
 
-    /// Whether permissions are needed.
+    /// Whether auth is enabled.
     pub fn auth_status(&self) -> AuthStatus {
         self.auth.status(self.applied)
     }
@@ -132,7 +111,7 @@ impl Store {
 
     /// Whether this member's requests for maintenance count.
     pub fn has_member(&self, member: NodeId) -> bool {
-        self.rules.members.contains(&member)
+        self.config.members.contains(&member)
     }
 
     /// Whether a compaction still has to drop old versions.
@@ -169,7 +148,7 @@ impl Store {
             }
             Payload::Maintenance(maintenance) => self.maintain(proposal.id.origin, &maintenance),
             // The protocol decides about the change. Under BFT, it accepts only what the operator has signed.
-            Payload::MembershipChange(change) if self.rules.trusts_nodes || change.signature.is_some() => {
+            Payload::MembershipChange(change) if self.config.trusts_nodes || change.signature.is_some() => {
                 Ok(Response::MembershipChange(MembershipResponse { revision: self.mvcc.revision }))
             }
             Payload::MembershipChange(_) => Err(KvError::Malformed),
@@ -185,8 +164,8 @@ impl Store {
         command: &Command,
         context: &mut Context<'_>,
     ) -> Reply {
-        let owner =
-            self.admit(credential, Some(proposal.id.origin), &command.op)?.map(|user| self.auth.owner(user));
+        let user = self.authenticate_and_authorize(credential, Some(proposal.id.origin), &command.op)?;
+        let owner = user.map(|user| self.auth.owner(user));
         if let Some(tag) = command.session
             && let Admission::Duplicate(reply) = self.sessions.admit(tag, owner)?
         {
@@ -202,15 +181,15 @@ impl Store {
         reply
     }
 
-    /// Authenticates and authorizes the sender of an operation. Returns their user, if auth is enabled and they have one.
-    /// `origin` has proposed the operation; `None` if a node reads its own state.
-    fn admit<'a>(
+    /// Authenticates and authorizes the sender of an operation. Returns their user, if auth is enabled and they have
+    /// one. `origin` has proposed the operation; `None` if a node reads its own state.
+    fn authenticate_and_authorize<'a>(
         &self,
         credential: &'a Credential,
         origin: Option<NodeId>,
         op: &Op,
     ) -> Result<Option<&'a str>, KvError> {
-        let is_vouched = || origin.is_none_or(|origin| self.rules.trusts_nodes && self.has_member(origin));
+        let is_vouched = || origin.is_none_or(|origin| self.config.trusts_nodes && self.has_member(origin));
         let user = match credential {
             _ if !self.auth.enabled || op.is_public() => None,
             Credential::Anonymous => None,
@@ -228,18 +207,18 @@ impl Store {
     }
 
     fn open_session(&mut self, owner: Option<Digest>, seed: u64) -> Response {
-        let session = self.sessions.open(owner, seed, self.rules.max_sessions);
+        let session = self.sessions.open(owner, seed, self.config.max_sessions);
         Response::OpenSession(OpenSessionResponse { revision: self.mvcc.revision, session })
     }
 
-    /// Executes what a member asks for.
+    /// Executes a member's maintenance request.
     pub fn maintain(&mut self, member: NodeId, maintenance: &Maintenance) -> Reply {
-        let place = self.rules.members.binary_search(&member).map_err(|_| KvError::PermissionDenied)?;
-        let (needed, revision) = (self.rules.votes(), self.mvcc.revision);
+        let place = self.config.members.binary_search(&member).map_err(|_| KvError::PermissionDenied)?;
+        let (needed, revision) = (self.config.votes(), self.mvcc.revision);
         match *maintenance {
             Maintenance::ExpireLeases(ref expiry_votes) => {
                 let was_settled = self.is_settled();
-                let response = apply::expire(&mut self.mvcc, &self.rules, place, expiry_votes);
+                let response = apply::expire(&mut self.mvcc, &self.config, place, expiry_votes);
                 self.settle_own_deletions(was_settled);
                 Ok(response)
             }
@@ -249,9 +228,9 @@ impl Store {
                 if agreed > self.mvcc.compacted.max(0) {
                     self.compact(agreed)?;
                 }
-                Ok(apply::continue_compaction(&mut self.mvcc, &self.rules))
+                Ok(apply::continue_compaction(&mut self.mvcc, &self.config))
             }
-            Maintenance::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.rules)),
+            Maintenance::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.config)),
             Maintenance::NoSpace => {
                 if !self.votes.cast(member, |vote| &mut vote.no_space, true, needed) {
                     return Ok(Response::Alarm(AlarmResponse { revision, alarms: Vec::new() }));
@@ -259,7 +238,7 @@ impl Store {
                 self.votes.withdraw(|vote| &mut vote.no_space);
                 self.alarm(AlarmOp::Raise(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO }))
             }
-            Maintenance::Raise(alarm) if self.rules.trusts_nodes => self.alarm(AlarmOp::Raise(alarm)),
+            Maintenance::Raise(alarm) if self.config.trusts_nodes => self.alarm(AlarmOp::Raise(alarm)),
             Maintenance::Raise(_) => Err(KvError::PermissionDenied),
             Maintenance::Withdraw => {
                 self.votes.0.remove(&member);
@@ -282,28 +261,28 @@ impl Store {
     }
 
     fn alarm(&mut self, op: AlarmOp) -> Reply {
-        let alarms = self.alarms.execute(&self.rules, op)?;
+        let alarms = self.alarms.execute(&self.config, op)?;
         Ok(Response::Alarm(AlarmResponse { revision: self.mvcc.revision, alarms }))
     }
 
-    /// The members of the cluster change: these, in ascending order, can ask for maintenance, and `expiry_votes` of them must report
-    /// that a lease has expired.
+    /// Applies a membership change: `members`, in ascending order, can ask for maintenance, and `expiry_votes` of them
+    /// must report that a lease has expired.
     pub(crate) fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
-        self.mvcc.leases.change_members(&self.rules.members, &members);
+        self.mvcc.leases.change_members(&self.config.members, &members);
         self.votes.0.retain(|member, _| members.contains(member));
-        (self.rules.members, self.rules.expiry_votes) = (members.into(), expiry_votes);
+        (self.config.members, self.config.expiry_votes) = (members.into(), expiry_votes);
     }
 
-    /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does not
-    /// change.
+    /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does
+    /// not change.
     pub fn execute(&mut self, op: &Op) -> Reply {
-        self.admit(&Credential::Anonymous, None, op)?;
+        self.authenticate_and_authorize(&Credential::Anonymous, None, op)?;
         self.execute_unordered(op)
     }
 
     /// Answers an operation that does not write from the current state.
     pub(crate) fn read(&self, Read { credential, op }: &Read) -> Reply {
-        self.admit(credential, None, op)?;
+        self.authenticate_and_authorize(credential, None, op)?;
         match op {
             Op::Range(range) => self.range(range).map(Response::Range),
             op if op.is_read_only() => self.clone().execute_unordered(op),
@@ -341,7 +320,7 @@ impl Store {
     /// Completes some of a command's deletions, unless others were still pending: it does not pay for those.
     fn settle_own_deletions(&mut self, was_settled: bool) {
         if was_settled {
-            self.mvcc.settle(self.rules.settled_at_once());
+            self.mvcc.settle(self.config.settled_at_once());
         }
     }
 
@@ -363,9 +342,9 @@ impl Store {
             Op::Txn(request) => txn::txn(&mut self.mvcc, request),
             Op::Compact(request) => {
                 self.compact(request.revision)?;
-                Ok(apply::continue_compaction(&mut self.mvcc, &self.rules))
+                Ok(apply::continue_compaction(&mut self.mvcc, &self.config))
             }
-            Op::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.rules)),
+            Op::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.config)),
             Op::OpenSession => Ok(self.open_session(None, 0)),
             Op::Lease(op) => apply::lease(&mut self.mvcc, op),
             Op::Alarm(op) => self.alarm(*op),
@@ -387,18 +366,18 @@ impl Store {
             }
             Op::PinSnapshot => {
                 // Otherwise, each state would keep the one before it.
-                self.frozen = None;
-                let frozen = self.freeze(clients, PIECE_BYTES);
-                let response = PinSnapshotResponse { revision: self.mvcc.revision, digest: frozen.digest() };
-                self.frozen = Some(Arc::new(frozen));
+                self.pinned = None;
+                let pinned = StoreSnapshot::of(self, clients, PIECE_BYTES);
+                let response = PinSnapshotResponse { revision: self.mvcc.revision, digest: pinned.digest() };
+                self.pinned = Some(Arc::new(pinned));
                 Ok(Response::PinSnapshot(response))
             }
         }
     }
 
-    /// The state with this digest, if an [`Op::PinSnapshot`] has kept it.
-    pub fn frozen(&self, digest: &Digest) -> Option<Arc<dyn Snapshot>> {
-        self.frozen.clone().filter(|frozen| frozen.digest() == *digest)
+    /// The snapshot with this digest, if an [`Op::PinSnapshot`] has pinned it.
+    pub fn pinned_snapshot(&self, digest: &Digest) -> Option<Arc<dyn Snapshot>> {
+        self.pinned.clone().filter(|pinned| pinned.digest() == *digest)
     }
 
     /// Reads from the current state, without checking any permission.
@@ -413,11 +392,6 @@ impl Store {
     /// [tells](Changes::through) where to continue.
     pub fn changes(&self, keys: &KeyRange, from: i64, max_bytes: usize) -> Result<Changes, Compacted> {
         self.mvcc.changes(keys, from, max_bytes)
-    }
-
-    /// Whether there are more than `limit` changes from a revision on.
-    pub(crate) fn changes_exceed(&self, from: i64, limit: usize) -> bool {
-        self.mvcc.writes.exceed(from, limit)
     }
 
     /// Answers an operation from the current state. If it writes, it is answered as if it were executed, but nothing
@@ -448,8 +422,8 @@ impl Store {
 
     /// Everything that the state digest covers in addition to the keys. Hashes only what has changed since the last
     /// call.
-    pub(crate) fn summary(&mut self, clients: &mut ClientTable) -> Summary {
-        Summary {
+    pub(crate) fn summary(&mut self, clients: &mut ClientTable) -> StateSummary {
+        StateSummary {
             applied: self.applied,
             revision: self.mvcc.revision,
             compacted: self.mvcc.compacted,
@@ -466,16 +440,6 @@ impl Store {
             leases: self.mvcc.leases.section_digests(),
         }
     }
-
-    /// The current state, to be written to disk or sent while this store continues. Takes the time of a digest and a clone.
-    pub(crate) fn freeze(&mut self, clients: &mut ClientTable, piece_bytes: usize) -> StoreSnapshot {
-        let digest = self.digest_with(clients);
-        StoreSnapshot::new(
-            State { applied: self.applied, clients: clients.clone(), machine: self.clone() },
-            digest,
-            piece_bytes,
-        )
-    }
 }
 
 /// A number that differs between clusters, from the proposal that opens a session.
@@ -485,26 +449,26 @@ fn session_seed(Proposal { id, time, .. }: &Proposal) -> u64 {
 }
 
 /// The part of the state that is in a snapshot's manifest: counters, and the digests of larger parts, except for the
-/// buckets.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Summary {
+/// buckets. The order of the fields is that of the snapshot format.
+#[derive(Clone, Debug, PartialEq, Eq, Encode)]
+pub(crate) struct StateSummary {
     pub(crate) applied: Index,
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
     pub(crate) sweep: Sweep,
     pub(crate) alarms: Alarms,
     pub(crate) auth: Arc<Auth>,
-    pub(crate) validity: Validity,
-    pub(crate) votes: Votes,
     pub(crate) sessions_opened: u64,
     pub(crate) session_uses: u64,
     pub(crate) lease_renewals: u64,
+    pub(crate) validity: Validity,
+    pub(crate) votes: Votes,
     pub(crate) requests: BTreeMap<u32, Digest>,
     pub(crate) sessions: BTreeMap<u64, Digest>,
     pub(crate) leases: BTreeMap<u64, Digest>,
 }
 
-impl Summary {
+impl StateSummary {
     /// Computes the digest of the whole state, given the digest of the tree.
     pub(crate) fn digest(&self, tree: &Digest) -> Digest {
         let alarms = self.alarms.0.iter().fold(Hasher::new(Domain::Alarms), |hasher, alarm| {

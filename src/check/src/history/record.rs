@@ -12,11 +12,11 @@ use super::{CallOutcome, Consistency, Fact, Header, History, Operation};
 /// An operation that never ends is recorded as unknown, because it may still be executed.
 #[derive(Debug, Default)]
 pub struct Recorder {
-    inner: Mutex<Inner>,
+    inner: Mutex<Recording>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct Recording {
     history: History,
     open: BTreeMap<u64, Operation>,
     next: u64,
@@ -34,7 +34,7 @@ pub struct Call {
     pub client: u64,
     /// The session and sequence number that make it safe to retry. All retries count as one call.
     pub session: Option<SessionTag>,
-    /// The request.
+    /// What the client asked the store to do.
     pub op: Op,
     /// The consistency that a read requests.
     pub consistency: Consistency,
@@ -43,11 +43,11 @@ pub struct Call {
 impl Recorder {
     /// Starts an empty history.
     pub fn new(header: Header) -> Self {
-        let inner = Inner { history: History { header, ..History::default() }, ..Inner::default() };
+        let inner = Recording { history: History { header, ..History::default() }, ..Recording::default() };
         Self { inner: Mutex::new(inner) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, Recording> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -76,7 +76,7 @@ impl Recorder {
     pub fn complete(&self, now: u64, ticket: Ticket, node: Option<u64>, outcome: CallOutcome) {
         let mut inner = self.lock();
         if let Some(operation) = inner.open.remove(&ticket.0) {
-            inner.push(Operation { node, completed: Some(now), outcome, ..operation });
+            inner.history.operations.push(Operation { node, completed: Some(now), outcome, ..operation });
         }
     }
 
@@ -88,19 +88,11 @@ impl Recorder {
     /// Ends the recording. Operations that have not returned are recorded as unknown. Line numbers match the file that
     /// [`History::write`] writes.
     pub fn finish(self) -> History {
-        let mut inner = self.inner.into_inner().unwrap_or_else(PoisonError::into_inner);
-        while let Some((_, operation)) = inner.open.pop_first() {
-            inner.push(operation);
-        }
-        let mut history = inner.history;
+        let Recording { mut history, open, .. } =
+            self.inner.into_inner().unwrap_or_else(PoisonError::into_inner);
+        history.operations.extend(open.into_values());
         let first = 2 + history.facts.len();
         history.operations.iter_mut().zip(first..).for_each(|(operation, line)| operation.line = line);
         history
-    }
-}
-
-impl Inner {
-    fn push(&mut self, operation: Operation) {
-        self.history.operations.push(operation);
     }
 }

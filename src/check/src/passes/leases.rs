@@ -1,27 +1,27 @@
 //! Adds the ends of leases to a history.
 //!
-//! When a lease ends, the keys that are attached to it are deleted. No client requests this, and no reply shows it. So for
-//! each lease, there is one more operation with an unknown outcome. It deletes the keys at some time after the first call
-//! that attaches a key to the lease, or never.
+//! When a lease ends, the keys that are attached to it are deleted. No client requests this, and no reply shows it. So
+//! for each lease, there is one more operation with an unknown outcome. It deletes the keys at some time after the
+//! first call that attaches a key to the lease, or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use consensusctl_kv::{LeaseOp, Op, PutRequest, Reply, Response, Store, TxnOp, TxnRequest};
+use consensusctl_kv::{KeyRange, LeaseOp, Op, PutRequest, Reply, Response, Store, TxnOp, TxnRequest};
 
 use crate::history::{CallOutcome, Consistency, History, Operation};
-use crate::search::evidence::{Effect, Footprint, Span};
+use crate::search::evidence::{Footprint, WriteEffect};
 
 /// The ends of all leases in a history.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseEnds {
     pub(crate) operations: Vec<Operation>,
-    leases: BTreeMap<i64, Lease>,
+    leases: BTreeMap<i64, LeaseUse>,
 }
 
 /// What the history shows about a lease.
 #[derive(Debug)]
-struct Lease {
+struct LeaseUse {
     /// The first call that may attach a key to it.
     invoked: u64,
     /// The keys that may be attached to it.
@@ -30,7 +30,7 @@ struct Lease {
     last: i64,
 }
 
-impl Default for Lease {
+impl Default for LeaseUse {
     fn default() -> Self {
         Self { invoked: u64::MAX, keys: BTreeSet::new(), last: 0 }
     }
@@ -41,7 +41,9 @@ impl LeaseEnds {
         let mut ends = Self::default();
         for operation in &history.operations {
             match &operation.op {
-                Op::Put(put) => ends.attach(operation, put, revision(&operation.outcome)),
+                Op::Put(put) => {
+                    ends.attach(operation, put, operation.response().map_or(0, Response::revision));
+                }
                 Op::Txn(txn) => ends.attach_all(operation, txn, true),
                 _ => {}
             }
@@ -83,7 +85,7 @@ impl LeaseEnds {
     }
 
     fn add_operations(&mut self) {
-        let end = |(id, lease): (&i64, &Lease)| Operation {
+        let end = |(id, lease): (&i64, &LeaseUse)| Operation {
             line: 0,
             client: 0,
             session: None,
@@ -114,8 +116,8 @@ impl LeaseEnds {
     pub(crate) fn footprint(&self, op: &Op) -> Footprint {
         let Op::Lease(LeaseOp::Revoke(lease)) = op else { return Footprint::of(op) };
         let keys = self.leases.get(lease).into_iter().flat_map(|lease| &lease.keys);
-        let spans: Vec<Span> = keys.map(|key| Span::new(key, &Bytes::new())).collect();
-        let writes = spans.iter().map(|span| (span.clone(), Effect::Delete)).collect();
+        let spans: Vec<KeyRange> = keys.map(|key| KeyRange::new(key, &Bytes::new())).collect();
+        let writes = spans.iter().map(|span| (span.clone(), WriteEffect::Delete)).collect();
         Footprint { writes, compares: spans, ..Footprint::default() }
     }
 }
@@ -125,8 +127,8 @@ pub(crate) fn end_of(lease: i64) -> Op {
     Op::Lease(LeaseOp::Revoke(lease))
 }
 
-/// Executes an operation with an unknown outcome. If it ends a lease, the lease exists again afterwards, so that no later
-/// put fails because of it: [`LeaseEnds::allow`] has checked when the lease may have ended.
+/// Executes an operation with an unknown outcome. If it ends a lease, the lease exists again afterwards, so that no
+/// later put fails because of it: [`LeaseEnds::allow`] has checked when the lease may have ended.
 pub(crate) fn execute(store: &mut Store, op: &Op) -> Reply {
     let reply = store.execute(op);
     if let Op::Lease(LeaseOp::Revoke(lease)) = op {
@@ -138,9 +140,4 @@ pub(crate) fn execute(store: &mut Store, op: &Op) -> Reply {
 fn grant(store: &mut Store, id: i64) {
     // This fails only if there are too many leases. Then the puts fail, too.
     let _ = store.execute(&Op::Lease(LeaseOp::Grant { id, ttl: 1 }));
-}
-
-/// The revision of an answer; 0 if there is none.
-fn revision(outcome: &CallOutcome) -> i64 {
-    if let CallOutcome::Ok(response) = outcome { response.revision() } else { 0 }
 }

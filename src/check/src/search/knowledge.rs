@@ -7,13 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use consensusctl_kv::KeyRange;
 
-use super::evidence::{Footprint, Observation, Observations, Span};
+use super::evidence::{Footprint, Observation, Observations};
 use super::run::{Place, Run};
 
 /// A key that a reply shows with a revision whose writer is not known.
 #[derive(Clone, Debug)]
-pub(crate) struct Proof {
+pub(crate) struct KeyProof {
     /// The key, as the reply shows it.
     pub(crate) observation: Observation,
     /// The operation that got the reply.
@@ -30,7 +31,7 @@ pub(crate) struct Knowledge {
     /// The operations that may have created them, in the order of their calls, with the keys that they may write.
     pub(crate) maybe_writes: BTreeMap<usize, Footprint>,
     /// By gap: the keys that show what it wrote.
-    pub(crate) proofs: BTreeMap<i64, Vec<Proof>>,
+    pub(crate) proofs: BTreeMap<i64, Vec<KeyProof>>,
     /// By gap: the keys that must not have existed after it.
     pub(crate) absent: BTreeMap<i64, BTreeSet<Bytes>>,
     /// By gap: its candidates, the latest call first.
@@ -83,11 +84,15 @@ impl Knowledge {
                 self.lifetimes.entry((created, key)).or_insert_with(|| BTreeMap::from([(1, created)]));
             versions.insert(kv.version, written);
             if created != written && self.gaps.contains(&created) {
-                let proof = Proof { observation: observation.clone(), witness, creation: true };
+                let proof = KeyProof { observation: observation.clone(), witness, creation: true };
                 self.proofs.entry(created).or_default().push(proof);
             }
             if self.gaps.contains(&written) {
-                self.proofs.entry(written).or_default().push(Proof { observation, witness, creation: false });
+                self.proofs.entry(written).or_default().push(KeyProof {
+                    observation,
+                    witness,
+                    creation: false,
+                });
             }
         }
     }
@@ -166,7 +171,7 @@ impl Knowledge {
         self.candidates = all;
     }
 
-    fn can_make(&self, gap: i64, footprint: &Footprint, proofs: &[Proof]) -> bool {
+    fn can_make(&self, gap: i64, footprint: &Footprint, proofs: &[KeyProof]) -> bool {
         let proven = proofs.iter().all(|proof| {
             let value =
                 Some(&proof.observation.kv.value).filter(|_| proof.observation.value && !proof.creation);
@@ -174,7 +179,7 @@ impl Knowledge {
         });
         let mut spans = footprint.writes.iter().map(|(span, _)| span);
         // If a range contains an unchanged key, it was not deleted: the key existed, and would have been deleted too.
-        let unchanged = |span: &Span| match span.only() {
+        let unchanged = |span: &KeyRange| match span.single_key() {
             Some(key) => self.is_unchanged(key, gap),
             None => self.unchanged.keys().any(|key| span.contains(key) && self.is_unchanged(key, gap)),
         };

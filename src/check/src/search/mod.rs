@@ -22,15 +22,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consensusctl_core::text::counted;
-use consensusctl_kv::{Op, Response, Store};
-use evidence::Span;
+use consensusctl_kv::{KeyRange, Op, Response, Store};
 use knowledge::Knowledge;
 use run::Run;
-use window::{Window, windows};
+use window::{ErrorWindow, windows};
 use witness::Witness;
 
 use crate::explain::{Explanation, Verdict};
-use crate::mismatch::{Failure, concerned, get};
+use crate::mismatch::{Mismatch, concerned, get};
 use crate::passes::leases;
 use crate::{Limits, Summary};
 
@@ -49,7 +48,7 @@ struct Choice {
 
 /// Why the replay cannot go on.
 struct DeadEnd {
-    failure: Box<Failure>,
+    failure: Box<Mismatch>,
     blamed: BTreeSet<i64>,
 }
 
@@ -59,7 +58,6 @@ enum Stop {
     OutOfBudget,
 }
 
-/// The replay's state.
 struct Search<'a> {
     run: &'a Run<'a>,
     knowledge: Knowledge,
@@ -70,16 +68,15 @@ struct Search<'a> {
     used: BTreeMap<usize, i64>,
     /// By gap: the candidate to try first.
     preferred: BTreeMap<i64, usize>,
-    windows: Vec<Window>,
+    windows: Vec<ErrorWindow>,
     /// By window: the revision at which the error was explained.
     explained: Vec<Option<i64>>,
     /// The failure at the highest revision so far.
-    deepest: Option<(i64, Failure)>,
+    deepest: Option<(i64, Mismatch)>,
     steps: u64,
     backtracks: u64,
 }
 
-/// Replays a run.
 pub(crate) fn replay(run: &Run<'_>, witness: &Witness, limits: &Limits<'_>) -> Verdict {
     let knowledge = Knowledge::new(run);
     let preferred = witness.preferred(run, &knowledge);
@@ -127,14 +124,10 @@ impl Search<'_> {
         let mut revision = 1;
         while revision <= last {
             self.step_within_budget()?;
-            let dead_end = match self.step(revision) {
-                Ok(()) => {
-                    revision += 1;
-                    continue;
-                }
-                Err(dead_end) => dead_end,
+            revision = match self.step(revision) {
+                Ok(()) => revision + 1,
+                Err(dead_end) => self.go_back(revision, dead_end)?,
             };
-            revision = self.go_back(revision, dead_end)?;
         }
         Ok(last)
     }
@@ -215,7 +208,7 @@ impl Search<'_> {
         let blamed = self.blame(keys.as_deref(), revision, until);
         let states = keys.unwrap_or_default().into_iter();
         let keys = states.map(|key| (key.clone(), get(&self.model, &key, 0))).collect();
-        DeadEnd { failure: Box::new(Failure::Reply { index, expected, keys }), blamed }
+        DeadEnd { failure: Box::new(Mismatch::Reply { index, expected, keys }), blamed }
     }
 
     /// Checks errors that some state during the operation must explain.
@@ -230,7 +223,7 @@ impl Search<'_> {
                 self.explained[number] = Some(revision);
             } else if revision == window.last {
                 let blamed = self.blame(None, revision, revision);
-                return Err(DeadEnd { failure: Box::new(Failure::Error(window.index)), blamed });
+                return Err(DeadEnd { failure: Box::new(Mismatch::Error(window.index)), blamed });
             }
         }
         Ok(())
@@ -286,10 +279,7 @@ impl Search<'_> {
         }
         let before = self.model.clone();
         let choice = Choice { gap, before, candidates, next: 0, chosen: 0, blamed: BTreeSet::new() };
-        match self.fill(choice) {
-            Ok(()) => Ok(()),
-            Err(blamed) => Err(DeadEnd { failure: Box::new(Failure::Gap(gap)), blamed }),
-        }
+        self.fill(choice).map_err(|blamed| DeadEnd { failure: Box::new(Mismatch::Gap(gap)), blamed })
     }
 
     /// Fills the gap with the next candidate that works; if there is none, returns the earlier gaps that may be the
@@ -383,7 +373,7 @@ impl Search<'_> {
                 Err(earlier) => blamed = earlier,
             }
         }
-        let (_, failure) = self.deepest.take().unwrap_or((revision, Failure::Gap(revision)));
+        let (_, failure) = self.deepest.take().unwrap_or((revision, Mismatch::Gap(revision)));
         Err(self.violated(&failure))
     }
 
@@ -401,7 +391,7 @@ impl Search<'_> {
         None
     }
 
-    fn violated(&self, failure: &Failure) -> Stop {
+    fn violated(&self, failure: &Mismatch) -> Stop {
         let placed = |revision: i64| {
             let known = self.run.writers.get(&revision).copied();
             known.or_else(|| self.used.iter().find(|(_, gap)| **gap == revision).map(|(index, _)| *index))
@@ -411,6 +401,6 @@ impl Search<'_> {
 }
 
 /// The keys, if all spans are single keys.
-fn only_keys(spans: &[Span]) -> Option<Vec<Bytes>> {
-    spans.iter().map(|span| span.only().cloned()).collect()
+fn only_keys(spans: &[KeyRange]) -> Option<Vec<Bytes>> {
+    spans.iter().map(|span| span.single_key().cloned()).collect()
 }

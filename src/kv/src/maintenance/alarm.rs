@@ -1,26 +1,24 @@
 //! [`Alarms`]: problems that an operator should know about, as in etcd.
 //!
-//! An alarm that concerns the whole cluster makes the store refuse writes until it is disarmed. One that concerns a single
-//! node refuses nothing, because the others can continue.
+//! An alarm that concerns the whole cluster makes the store refuse writes until it is disarmed. One that concerns a
+//! single node refuses nothing, because the others can continue.
 
 use std::collections::BTreeSet;
 
-use consensusctl_core::NodeId;
+use consensusctl_core::{Encode, NodeId};
 
-use crate::config::StoreConfig;
-use crate::types::error::KvError;
-use crate::types::request::{Alarm, AlarmKind, AlarmOp, LeaseOp, Op};
+use crate::{Alarm, AlarmKind, AlarmOp, KvError, LeaseOp, Op, StoreConfig};
 
 /// The alarms that were raised and not yet disarmed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode)]
 pub(crate) struct Alarms(pub(crate) BTreeSet<Alarm>);
 
 impl Alarms {
     /// Executes an operation, and returns the alarms that it concerned.
-    pub(crate) fn execute(&mut self, rules: &StoreConfig, op: AlarmOp) -> Result<Vec<Alarm>, KvError> {
+    pub(crate) fn execute(&mut self, config: &StoreConfig, op: AlarmOp) -> Result<Vec<Alarm>, KvError> {
         match op {
             AlarmOp::Raise(alarm) => {
-                let is_known = alarm.member == NodeId::ZERO || rules.members.contains(&alarm.member);
+                let is_known = alarm.member == NodeId::ZERO || config.members.contains(&alarm.member);
                 if !is_known {
                     return Err(KvError::MemberNotFound);
                 }

@@ -13,21 +13,19 @@ mod writes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bucket::Name;
+use bucket::HashPrefix;
+use consensusctl_core::{Decode, Encode};
 use history::History;
-use index::Index;
+use index::KeyIndex;
 use leaf::{Deleted, Entry, Leaf};
 use lease::Leases;
 use merkle::{BUCKETS, Tree};
 use version::{Content, Moment, Version};
 use writes::Writes;
 
-use crate::types::changes::{Changes, Compacted};
-use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeyRange};
 use crate::types::key::Key;
-use crate::types::request::ExpiryVote;
-use crate::types::response::KeyValue;
+use crate::{Changes, Compacted, KeyValue, KvError};
 
 /// How many writes are examined before a partial result is returned, if few of them are selected.
 const MAX_VISITED: usize = 50_000;
@@ -41,20 +39,20 @@ pub(crate) struct Mvcc {
     pub(crate) compacted: i64,
     pub(crate) tree: Tree,
     pub(crate) leases: Leases,
-    /// How far the latest compaction has come.
+    /// The progress of the latest compaction.
     pub(crate) sweep: Sweep,
     /// Every key that has a history, in order.
-    index: Index,
+    index: KeyIndex,
     /// The revision of the last write. From there on, the index alone shows which keys exist.
     last_write: i64,
     /// All writes from the compacted revision on. There may be some older ones that were not removed yet.
     pub(crate) writes: Writes,
 }
 
-/// How far a compaction has come. It takes effect at once, but drops old versions bucket by bucket, a
+/// The progress of a compaction. It takes effect at once, but drops old versions bucket by bucket, a
 /// [step](crate::StoreConfig::compaction_step) at a time, so that it never delays other commands for long. This is part
 /// of the state, because replicas must drop the same versions at the same time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Sweep {
     /// The next bucket to compact.
     pub(crate) next: u32,
@@ -62,23 +60,25 @@ pub(crate) struct Sweep {
     pub(crate) left: u32,
 }
 
-impl Mvcc {
-    pub(crate) fn new() -> Self {
+impl Default for Mvcc {
+    fn default() -> Self {
         Self {
             revision: 1,
             compacted: -1,
             tree: Tree::new(),
             leases: Leases::default(),
             sweep: Sweep::default(),
-            index: Index::default(),
+            index: KeyIndex::default(),
             last_write: 0,
             writes: Writes::default(),
         }
     }
+}
 
+impl Mvcc {
     /// The key as of `revision`.
     pub(crate) fn get(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
-        self.tree.get(Name::of(key), key)?.at(revision)
+        self.tree.get(HashPrefix::of(key), key)?.at(revision)
     }
 
     /// The histories of the interval's keys that existed as of `revision`, in the order of keys.
@@ -88,7 +88,7 @@ impl Mvcc {
         revision: i64,
     ) -> impl Iterator<Item = &'a History> {
         let one = match interval {
-            Interval::One(key) => self.tree.get(Name::of(key), key),
+            Interval::One(key) => self.tree.get(HashPrefix::of(key), key),
             Interval::From(_) | Interval::Between(..) => None,
         };
         let many = self.candidates(interval, revision);
@@ -107,7 +107,7 @@ impl Mvcc {
         let later = self.writes.since(revision + 1).map(|(_, key)| key);
         let changed: BTreeSet<&Key> = later.filter(|key| interval.contains(key)).collect();
         let exists_now = changed.iter().filter(|key| self.index.exists(key)).count();
-        let history = |key: &&&Key| self.tree.get(Name::of(key), key);
+        let history = |key: &&&Key| self.tree.get(HashPrefix::of(key), key);
         let existed =
             changed.iter().filter(|key| history(key).is_some_and(|history| history.exists_at(revision)));
         now - exists_now + existed.count()
@@ -119,9 +119,9 @@ impl Mvcc {
             Interval::One(_) => None,
             Interval::From(_) | Interval::Between(..) => interval.bounds(),
         };
-        let is_present = revision >= self.last_write;
+        let is_current = revision >= self.last_write;
         let entries = bounds.into_iter().flat_map(|bounds| self.index.range(bounds));
-        entries.filter(move |(_, exists)| *exists || !is_present).map(|(entry, _)| entry)
+        entries.filter(move |(_, exists)| *exists || !is_current).map(|(entry, _)| entry)
     }
 
     /// The revision that a read at `requested` sees while the store is at `current`.
@@ -157,7 +157,7 @@ impl Mvcc {
         Ok(())
     }
 
-    /// Continues a compaction, if there is one, with about this much work; see [`Compacted::work`](bucket::Compacted).
+    /// Continues a compaction, if there is one, with about this much work; see [`bucket::Reclaimed::work`].
     pub(crate) fn continue_compaction(&mut self, mut work: usize) {
         // This is much less work than anything else.
         self.writes.drop_before(self.compacted, 10 * work);
@@ -170,7 +170,7 @@ impl Mvcc {
         }
     }
 
-    /// Does a part of the work that deletions have left, up to about as many keys.
+    /// Does a part of the work that deletions have left, for about `keys` keys.
     pub(crate) fn settle(&mut self, keys: usize) {
         self.tree.settle(keys);
         self.leases.settle(keys);
@@ -188,7 +188,7 @@ impl Mvcc {
             }
             last = at.revision;
             if keys.contains(key) {
-                let history = self.tree.get(Name::of(key), key);
+                let history = self.tree.get(HashPrefix::of(key), key);
                 let change = history.and_then(|history| history.change(at));
                 let change =
                     change.expect("invariant 8: the index of writes contains no write without its version");
@@ -226,8 +226,8 @@ impl Mvcc {
     }
 }
 
-/// The first bytes of a key, as numbers that are in the same order as the keys. If these differ, a sort need not read the
-/// keys themselves, which are all over the memory.
+/// The first bytes of a key, as numbers that are in the same order as the keys. If these differ, a sort need not read
+/// the keys themselves, which are all over the memory.
 fn front(key: &[u8]) -> [u64; 3] {
     let mut words = [[0; 8]; 3];
     words.as_flattened_mut().iter_mut().zip(key).for_each(|(to, from)| *to = *from);
@@ -305,11 +305,6 @@ impl Writer<'_> {
         let deleted = leaves.into_iter().map(record).collect();
         self.mvcc.tree.delete(deleted);
         i64::from(self.changes - before)
-    }
-
-    /// Records a finding of the replica at this position; see [`Leases::found`].
-    pub(crate) fn found(&mut self, finding: ExpiryVote, place: usize) -> usize {
-        self.mvcc.leases.found(finding, place)
     }
 
     /// Ends a lease and deletes its keys. Returns whether there was one.

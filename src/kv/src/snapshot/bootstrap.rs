@@ -1,19 +1,17 @@
-//! The first states of new clusters that take over the data of another one.
+//! The bootstrap state of a new cluster that takes over the data of another one.
 
 use std::collections::BTreeMap;
 
 use consensusctl_core::Index;
 
 use crate::mvcc::version::{Content, Moment};
-use crate::store::Store;
-use crate::types::error::KvError;
 use crate::types::interval::Interval;
-use crate::types::response::KeyValue;
+use crate::{KeyValue, KvError, Store};
 
 impl Store {
     /// The same data for a new cluster with this id, as its state after the slot `index`. What concerned
     /// only the old cluster is left out: its sessions, tokens and alarms, and its members'
-    /// votes and findings.
+    /// votes, also those on leases.
     #[must_use]
     pub fn for_new_cluster(mut self, cluster_id: u64, index: Index) -> Self {
         self.mvcc.leases.change_members(&[], &[]);
@@ -21,18 +19,14 @@ impl Store {
         Self { applied: index, mvcc: self.mvcc, auth: self.auth, validity, ..Self::new() }
     }
 
-    /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys are
-    /// left out.
+    /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys
+    /// are left out.
     #[must_use]
     pub fn begun_anew(&self) -> Self {
         const FIRST_WRITE: i64 = 2;
         let now = self.revision();
-        let kept = self
-            .mvcc
-            .scan(Interval::From(&[]), now)
-            .filter_map(|history| history.at(now))
-            .filter(|kv| kv.lease == 0);
-        let keys = kept.map(|kv| KeyValue {
+        let all = self.mvcc.scan(Interval::From(&[]), now).filter_map(|history| history.at(now));
+        let keys = all.filter(|kv| kv.lease == 0).map(|kv| KeyValue {
             create_revision: FIRST_WRITE,
             mod_revision: FIRST_WRITE,
             version: 1,

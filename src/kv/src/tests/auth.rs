@@ -1,13 +1,14 @@
 //! Users, roles and permissions.
 
-use consensusctl_core::machine::*;
+use consensusctl_core::StateMachine as _;
+use consensusctl_core::machine::Restore as _;
 use consensusctl_core::{
     Committed, Decode, Encode, Epoch, FaultModel, Index, NodeId, Proposal, RequestId, Scheme, SecretKey,
     WallTime,
 };
 use consensusctl_engine::ApplyResult;
 
-use super::Store;
+use super::{Store, apply_committed};
 use crate::*;
 
 /// When the tokens are made, in seconds since 1970.
@@ -38,7 +39,7 @@ fn propose(store: &mut Store, origin: u64, payload: &Payload) -> Reply {
     let index = store.applied().next();
     let id = RequestId { origin: NodeId(origin), incarnation: 1, counter: index.0 };
     let proposal = Proposal { id, time: WallTime::default(), command: payload.to_bytes() };
-    match super::apply(store, &Committed::new(index, Epoch(1), vec![proposal])).remove(0).1 {
+    match apply_committed(store, &Committed::new(index, Epoch(1), vec![proposal])).remove(0).1 {
         ApplyResult::Now { reply, .. } => reply,
         before @ ApplyResult::Before(_) => panic!("{before:?}"),
     }
@@ -53,7 +54,7 @@ fn by(store: &mut Store, credential: &Credential, op: Op) -> Result<(), KvError>
     from(store, 1, credential, op)
 }
 
-/// The rules of four replicas, of which one may lie.
+/// The config of four replicas, of which one may be Byzantine.
 fn bft() -> StoreConfig {
     StoreConfig {
         members: [1, 2, 3, 4].map(NodeId).into(),
@@ -85,8 +86,8 @@ fn role(user: &str, role: &str) -> Op {
 }
 
 /// A store in which `root` has the password 0, and `alice` has the password 1 and the role `shop`.
-fn protected(rules: StoreConfig) -> Store {
-    let mut store = Store::from(crate::Store::under(rules));
+fn protected(config: StoreConfig) -> Store {
+    let mut store = Store::from(crate::Store::under(config));
     assert_eq!(store.execute(&Op::Auth(AuthOp::Enable)), Err(KvError::RootUserMissing));
     store.execute(&add_user(ROOT, 0)).unwrap();
     assert_eq!(store.execute(&Op::Auth(AuthOp::Enable)), Err(KvError::RootRoleMissing));
@@ -281,10 +282,10 @@ fn users_votes_and_the_owners_of_sessions_are_part_of_snapshots() {
     let digest = store.digest();
     store.maintain(NodeId(1), &Maintenance::Time(NOW)).unwrap();
     assert_ne!(store.digest(), digest);
-    let frozen = store.snapshot();
-    let mut restore = crate::Store::restore(Store::default(), frozen.index(), frozen.digest());
-    for number in 0..frozen.pieces() {
-        restore.add(number, frozen.piece(number).unwrap()).unwrap();
+    let snapshot = store.snapshot();
+    let mut restore = crate::Store::restore(Store::default(), snapshot.index(), snapshot.digest());
+    for number in 0..snapshot.pieces() {
+        restore.add(number, snapshot.piece(number).unwrap()).unwrap();
     }
     let mut restored = restore.finish().unwrap();
     assert_eq!(restored.digest(), store.digest());
@@ -406,7 +407,7 @@ fn under_bft_the_commands_of_a_slot_share_the_limit_for_results() {
             }
         };
         let reads = (1..).zip(["large", "large", "large", "small"]).map(read).collect();
-        let answers = super::apply(&mut store, &Committed::new(Index(index), Epoch(1), reads));
+        let answers = apply_committed(&mut store, &Committed::new(Index(index), Epoch(1), reads));
         let errors = answers.into_iter().map(|(_, answered)| match answered {
             ApplyResult::Now { reply, .. } => reply.err(),
             ApplyResult::Before(_) => panic!("not executed"),

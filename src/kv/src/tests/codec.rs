@@ -7,7 +7,7 @@ use consensusctl_core::{
 };
 use proptest::prelude::*;
 
-use super::{Store, generate, put};
+use super::{Store, apply_committed, generate, put};
 use crate::*;
 
 fn command() -> impl Strategy<Value = Command> {
@@ -48,7 +48,7 @@ proptest! {
                 prop_assert_eq!(&command.to_bytes()[..], &bytes[..], "a command has only one encoding");
             }
             let mut store = Store::default();
-            let replies = super::apply(&mut store, &slot(bytes.into()));
+            let replies = apply_committed(&mut store, &slot(bytes.into()));
             prop_assert_eq!(replies.len(), 1);
         }
     }
@@ -56,12 +56,12 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
         Reply::from_bytes(bytes.clone().into()).ok();
-        prop_assert_eq!(super::apply(&mut Store::default(), &slot(bytes.into())).len(), 1);
+        prop_assert_eq!(apply_committed(&mut Store::default(), &slot(bytes.into())).len(), 1);
     }
 }
 
 #[test]
-fn protocols_recognise_a_change_of_the_members_and_nothing_else() {
+fn protocols_recognise_a_membership_change_and_nothing_else() {
     let members = [(NodeId(4), MemberSpec::new("localhost:4000".to_owned(), true))].into();
     let change = MembershipChange::new(Index(7), members);
     let command = |op| Command { session: None, op }.to_bytes();

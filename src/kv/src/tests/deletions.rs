@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use consensusctl_core::StateMachine as _;
-use consensusctl_core::machine::*;
+use consensusctl_core::machine::{Restore as _, Snapshot};
 use proptest::prelude::*;
 
 use super::{Store, delete, get, put};
@@ -29,9 +29,9 @@ fn commands() -> impl Strategy<Value = Vec<Op>> {
     ]
 }
 
-fn restored(frozen: &Arc<dyn Snapshot>) -> Store {
-    let mut restore = crate::Store::restore(Store::default(), frozen.index(), frozen.digest());
-    (0..frozen.pieces()).for_each(|number| restore.add(number, frozen.piece(number).unwrap()).unwrap());
+fn restored(snapshot: &Arc<dyn Snapshot>) -> Store {
+    let mut restore = crate::Store::restore(Store::default(), snapshot.index(), snapshot.digest());
+    (0..snapshot.pieces()).for_each(|number| restore.add(number, snapshot.piece(number).unwrap()).unwrap());
     restore.finish().unwrap()
 }
 

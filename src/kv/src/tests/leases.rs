@@ -1,7 +1,7 @@
 //! Leases: the rules that the model cannot show, because it knows no origins and no limits.
 
 use consensusctl_core::NodeId;
-use consensusctl_core::machine::*;
+use consensusctl_core::machine::MAX_PIECE_BYTES;
 
 use super::{Store, bytes, get, put};
 use crate::*;
@@ -27,7 +27,7 @@ fn expire(store: &mut Store, by: u64, lease: i64, renewal: u64) -> Result<LeaseR
     }
 }
 
-/// A store of four replicas, of which one may lie.
+/// A store of four replicas, of which one may be Byzantine.
 fn store() -> Store {
     let members = [1, 2, 3, 4].map(NodeId).into();
     let mut store =
@@ -50,7 +50,7 @@ fn a_lease_ends_when_enough_replicas_agree_and_not_when_one_repeats_itself() {
 }
 
 #[test]
-fn a_keep_alive_makes_earlier_findings_void() {
+fn a_keep_alive_makes_earlier_expiry_votes_void() {
     let mut store = store();
     let latest = renewal(&mut store, 7);
     expire(&mut store, 1, 7, latest).unwrap();
@@ -90,6 +90,6 @@ fn the_number_of_leases_is_limited() {
         execute(&mut store, LeaseOp::Grant { id: id * 64, ttl: 10 }).unwrap();
     }
     assert_eq!(execute(&mut store, LeaseOp::Grant { id: 1, ttl: 10 }), Err(KvError::TooManyLeases));
-    let frozen = store.snapshot();
-    assert!((0..frozen.pieces()).all(|number| frozen.piece(number).unwrap().len() <= MAX_PIECE_BYTES));
+    let snapshot = store.snapshot();
+    assert!((0..snapshot.pieces()).all(|number| snapshot.piece(number).unwrap().len() <= MAX_PIECE_BYTES));
 }

@@ -24,14 +24,14 @@ use super::{DeleteRangeRequest, Op, PutRequest, RangeRequest, Reply, StoreConfig
 /// A store with its client table, as a replica has it.
 type Store = State<crate::Store>;
 
-/// An empty store with these rules, and the client table for this fault model.
-fn store_under(rules: StoreConfig, fault_model: FaultModel) -> Store {
-    Store { clients: ClientTable::new(fault_model), ..crate::Store::under(rules).into() }
+/// An empty store with this config, and the client table for this fault model.
+fn store_under(config: StoreConfig, fault_model: FaultModel) -> Store {
+    Store { clients: ClientTable::new(fault_model), ..crate::Store::under(config).into() }
 }
 
 /// Applies a slot as the engine does.
-fn apply(store: &mut Store, slot: &Committed) -> Vec<(RequestId, ApplyResult<Reply>)> {
-    let fault_model = if store.rules.trusts_nodes { FaultModel::Crash } else { FaultModel::Byzantine };
+fn apply_committed(store: &mut Store, slot: &Committed) -> Vec<(RequestId, ApplyResult<Reply>)> {
+    let fault_model = if store.config.trusts_nodes { FaultModel::Crash } else { FaultModel::Byzantine };
     apply_slot(store, slot, fault_model, &mut ())
 }
 

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consensusctl_core::machine::*;
+use consensusctl_core::machine::{INCARNATION_REPLY_BYTES, MAX_INCARNATIONS, REPLY_WINDOW};
 use consensusctl_core::{
     Committed, Encode, Epoch, FaultModel, NodeId, Outcome, Proposal, RequestId, RequestStatus, WallTime,
 };
 use consensusctl_engine::ApplyResult;
 use proptest::prelude::*;
 
-use super::{Store, get, put};
+use super::{Store, apply_committed, get, put};
 use crate::*;
 
 const CLIENT: NodeId = NodeId(1001);
@@ -27,7 +27,7 @@ fn store() -> Store {
 fn apply(store: &mut Store, id: RequestId, op: Op) -> ApplyResult<Reply> {
     let proposal = Proposal { id, time: WallTime(0), command: Command { session: None, op }.to_bytes() };
     let index = store.applied().next();
-    let mut answered = super::apply(store, &Committed::new(index, Epoch(1), vec![proposal]));
+    let mut answered = apply_committed(store, &Committed::new(index, Epoch(1), vec![proposal]));
     assert_eq!(answered.len(), 1);
     answered.remove(0).1
 }
@@ -76,7 +76,7 @@ fn an_empty_store_that_keeps_replies_can_be_restored_from_a_snapshot() {
 }
 
 #[test]
-fn two_lives_of_a_client_do_not_affect_each_other() {
+fn two_incarnations_of_a_client_do_not_affect_each_other() {
     let mut store = store();
     let newer = execute(&mut store, id(9, 1));
     let older = execute(&mut store, id(4, 1));
@@ -89,15 +89,15 @@ fn two_lives_of_a_client_do_not_affect_each_other() {
 }
 
 #[test]
-fn one_life_too_many_permanently_ends_the_one_that_was_idle_for_longest() {
+fn one_incarnation_too_many_permanently_ends_the_one_that_was_idle_for_longest() {
     let mut store = store();
-    for life in 1..=MAX_INCARNATIONS as u64 {
-        execute(&mut store, id(10 * life, 1));
+    for incarnation in 1..=MAX_INCARNATIONS as u64 {
+        execute(&mut store, id(10 * incarnation, 1));
     }
     let first = execute(&mut store, id(10, 2));
     execute(&mut store, id(5, 1));
-    // Life 20 was idle the longest. The store does not know what it executed, nor what other lives up to 20 executed
-    // that are not kept.
+    // Incarnation 20 was idle the longest. The store does not know what it executed, nor what other incarnations up to
+    // 20 executed that are not kept.
     for forgotten in [id(20, 1), id(20, 2), id(20, 9), id(15, 1), id(1, 1)] {
         let ended = Outcome::IncarnationEnded { newest: 20 };
         assert_eq!(
@@ -110,14 +110,14 @@ fn one_life_too_many_permanently_ends_the_one_that_was_idle_for_longest() {
     assert_eq!(
         again(&mut store, id(10, 2)),
         ApplyResult::Before(Outcome::Answered(first)),
-        "an older life that is kept is accepted"
+        "an older incarnation that is kept is accepted"
     );
     execute(&mut store, id(5, 2));
     execute(&mut store, id(25, 1));
     let ended = ApplyResult::Before(Outcome::IncarnationEnded { newest: 30 });
     assert_eq!(again(&mut store, id(30, 1)), ended);
     let mut restored = restored(&mut store);
-    assert_eq!(again(&mut restored, id(30, 2)), ended, "a snapshot contains the highest dropped life");
+    assert_eq!(again(&mut restored, id(30, 2)), ended, "a snapshot contains the highest dropped incarnation");
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn a_reply_that_is_too_large_to_keep_is_returned_only_once() {
 }
 
 #[test]
-fn the_oldest_replies_of_a_life_are_dropped_when_all_exceed_the_limit() {
+fn the_oldest_replies_of_an_incarnation_are_dropped_when_all_exceed_the_limit() {
     let mut store = store();
     let value = "v".repeat(SESSION_REPLY_BYTES / 2);
     apply(&mut store, id(1, 1), Op::Put(put("k", &value)));
@@ -168,21 +168,21 @@ fn kept_replies_are_part_of_the_digest() {
     let op = Op::Put(put("k", &id(1, 1).to_string()));
     apply(&mut other, id(2, 1), op);
     assert_eq!(one.range(&get("k")), other.range(&get("k")));
-    assert_ne!(one.digest(), other.digest(), "executed in another life");
+    assert_ne!(one.digest(), other.digest(), "executed in another incarnation");
 }
 
 /// A simple model of what [`FaultModel::Byzantine`] promises.
 #[derive(Default)]
 struct Model {
-    /// For each life, when it was last used, and its replies.
-    lives: BTreeMap<u64, (usize, BTreeMap<u64, Bytes>)>,
+    /// For each incarnation, when it was last used, and its replies.
+    incarnations: BTreeMap<u64, (usize, BTreeMap<u64, Bytes>)>,
     floor: u64,
     uses: usize,
 }
 
 impl Model {
     fn expects(&self, id: RequestId) -> RequestStatus {
-        let Some((_, replies)) = self.lives.get(&id.incarnation) else {
+        let Some((_, replies)) = self.incarnations.get(&id.incarnation) else {
             let ended = RequestStatus::Executed(Outcome::IncarnationEnded { newest: self.floor });
             return if id.incarnation > self.floor { RequestStatus::NotExecuted } else { ended };
         };
@@ -196,12 +196,12 @@ impl Model {
 
     fn executed(&mut self, id: RequestId, reply: Bytes) {
         self.uses += 1;
-        let life = self.lives.entry(id.incarnation).or_default();
-        life.0 = self.uses;
-        life.1.insert(id.counter, reply);
-        if self.lives.len() > MAX_INCARNATIONS {
-            let (&oldest, _) = self.lives.iter().min_by_key(|(_, life)| life.0).unwrap();
-            self.lives.remove(&oldest);
+        let incarnation = self.incarnations.entry(id.incarnation).or_default();
+        incarnation.0 = self.uses;
+        incarnation.1.insert(id.counter, reply);
+        if self.incarnations.len() > MAX_INCARNATIONS {
+            let (&oldest, _) = self.incarnations.iter().min_by_key(|(_, incarnation)| incarnation.0).unwrap();
+            self.incarnations.remove(&oldest);
             self.floor = self.floor.max(oldest);
         }
     }
@@ -216,11 +216,11 @@ proptest! {
         snapshot in 0..150_usize,
     ) {
         let (mut store, mut model) = (store(), Model::default());
-        for (at, (life, counter)) in requests.into_iter().enumerate() {
+        for (at, (incarnation, counter)) in requests.into_iter().enumerate() {
             if at == snapshot {
                 store = restored(&mut store);
             }
-            let id = id(life, counter);
+            let id = id(incarnation, counter);
             let expected = model.expects(id);
             prop_assert_eq!(store.clients.request_status(id), expected.clone());
             match expected {
@@ -243,7 +243,7 @@ fn an_origin_starts_over_after_the_slot_that_replaces_its_key() {
         configuration.keys.insert(CLIENT, Some(SecretKey::from_seed(Scheme::Tag, [seed; 32]).public()));
         let proposal = |id: &RequestId| Proposal { id: *id, time: WallTime(0), command: Bytes::new() };
         let slot = Committed::new(store.applied().next(), Epoch(1), ids.iter().map(proposal).collect());
-        super::apply(store, &Committed { configuration: Some(configuration.into()), ..slot });
+        apply_committed(store, &Committed { configuration: Some(configuration.into()), ..slot });
     };
     let mut store = store();
     let stolen: Vec<_> = (0..=MAX_INCARNATIONS as u64).map(|number| id(u64::MAX - number, 1)).collect();

@@ -2,17 +2,18 @@
 
 use std::path::Path;
 
-use consensusctl_core::NodeId;
+use consensusctl_core::{Encode, NodeId};
 use serde::Serialize;
 
 use crate::error::WalError;
 
-/// The owner of a data directory. Every file in it names its owner, and other nodes refuse to read it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+/// The owner of a data directory. Every file in it names its owner, and other nodes refuse to read it. The
+/// order of the fields is that of a snapshot's header.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Serialize)]
 pub struct Identity {
-    /// The cluster.
+    /// The same for all members of a cluster. Shown in hexadecimal.
     pub cluster_id: u64,
-    /// The member.
+    /// The owner's id within the cluster.
     #[serde(serialize_with = "node_as_number")]
     pub node: NodeId,
     /// The protocol's name: [`consensusctl_core::Protocol::NAME`], at most 32 bytes.

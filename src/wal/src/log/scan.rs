@@ -8,7 +8,7 @@ use consensusctl_core::Lsn;
 use super::segment::{
     Batch, HEADER_BYTES, Parsed, Salt, SegmentHeader, parse_batch, segment_id, segment_path,
 };
-use crate::disk::{Disk, OpenMode, read_all};
+use crate::disk::Disk;
 use crate::error::{WalError, cannot};
 
 /// Bytes of a segment that are not a batch although a batch follows them.
@@ -88,12 +88,6 @@ fn find_batch(buf: &[u8], range: Range<u64>, salt: Salt, lost: u64) -> Option<u6
     range.step_by(8).find(later)
 }
 
-/// Reads a whole segment.
-pub(crate) fn read_segment(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, WalError> {
-    let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
-    read_all(&*file).map_err(cannot("read", path))
-}
-
 /// The ids of a log's segments, in ascending order.
 pub(crate) fn segment_ids(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalError> {
     let names = disk.list(dir).map_err(cannot("list", dir))?;
@@ -102,7 +96,7 @@ pub(crate) fn segment_ids(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalEr
 
 /// The end of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct End {
+pub(crate) struct LogEnd {
     /// The index, in the list of scans, of the segment with the last batch.
     pub(crate) segment: usize,
     /// Where it ends in that segment.
@@ -118,7 +112,7 @@ pub(crate) struct End {
 ///
 /// A batch is written only after the previous one is durable. So an unreadable batch is a torn write if nothing after
 /// it can be read, and bit rot otherwise.
-pub(crate) fn find_end(dir: &Path, scans: &[SegmentScan]) -> Result<End, WalError> {
+pub(crate) fn find_end(dir: &Path, scans: &[SegmentScan]) -> Result<LogEnd, WalError> {
     let Some(oldest) = scans.first() else { return Err(WalError::LogMissing { dir: dir.to_owned() }) };
     let mut end = None;
     follow(dir, scans, &mut end)?;
@@ -134,10 +128,10 @@ pub(crate) fn find_end(dir: &Path, scans: &[SegmentScan]) -> Result<End, WalErro
 
 /// Follows the batches to the end, or to the first damage. `end` is then where that begins; `None` if there is no batch
 /// before it.
-pub(crate) fn follow(dir: &Path, scans: &[SegmentScan], end: &mut Option<End>) -> Result<(), WalError> {
+pub(crate) fn follow(dir: &Path, scans: &[SegmentScan], end: &mut Option<LogEnd>) -> Result<(), WalError> {
     let Some(oldest) = scans.first() else { return Ok(()) };
     // A log begins with segment 1, batch 1 and record 1; earlier segments that were dropped are not missing.
-    let first = End { segment: 0, offset: HEADER_BYTES, next_batch: 1, next_lsn: Lsn(1) };
+    let first = LogEnd { segment: 0, offset: HEADER_BYTES, next_batch: 1, next_lsn: Lsn(1) };
     *end = (oldest.header.id == 1).then_some(first);
     for (position, scan) in scans.iter().enumerate() {
         check_segment(dir, scans, position)?;
@@ -152,7 +146,7 @@ pub(crate) fn follow(dir: &Path, scans: &[SegmentScan], end: &mut Option<End>) -
                 let (scan, offset) = missing_from(scans, end, position, number);
                 return Err(rot(dir, scan, offset, end.next_batch, batch));
             }
-            *end = Some(End {
+            *end = Some(LogEnd {
                 segment: position,
                 offset: batch.end(),
                 next_batch: batch.sequence.saturating_add(1),
@@ -182,7 +176,7 @@ fn check_segment(dir: &Path, scans: &[SegmentScan], position: usize) -> Result<(
 /// one and no unreadable bytes precede it in its own segment.
 fn missing_from<'a>(
     scans: &'a [SegmentScan],
-    end: &End,
+    end: &LogEnd,
     position: usize,
     number: usize,
 ) -> (&'a SegmentScan, u64) {

@@ -1,4 +1,4 @@
-//! Reading the log of a node that does not run, as far as possible, and cutting it off where it is damaged.
+//! Reading the log of a stopped node, as far as possible, and cutting it off where it is damaged.
 //!
 //! A node whose log was cut has forgotten promises. So the directory first gets a new id, under which the others do not
 //! count the node until it has caught up. A crash at any time leaves a directory that is still refused because it is
@@ -13,18 +13,18 @@ use super::clean::in_use;
 use crate::directory::identity::Identity;
 use crate::directory::rollback_marker::RollbackMarker;
 use crate::directory::{LOG, SNAPSHOTS, lock, read_boots, read_identity, write_boots};
-use crate::disk::{Disk, OpenMode};
+use crate::disk::{Disk, OpenMode, read_file, write_file};
 use crate::error::{WalError, cannot};
-use crate::log::scan::{End, SegmentScan, follow, read_segment, segment_ids};
+use crate::log::scan::{LogEnd, SegmentScan, follow, segment_ids};
 use crate::log::segment::{records_of, segment_path};
 use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 
-/// What can be read of the data directory of a node that does not run.
+/// What can be read of the data directory of a stopped node.
 #[derive(Debug)]
 pub struct Readable {
     /// The directory's owner.
     pub identity: Identity,
-    /// How far the directory has got, unless the file with its id is damaged.
+    /// The directory's durable position, unless the file with its id is damaged.
     pub reached: Option<RollbackMarker>,
     /// The newest snapshot. Its pieces were not checked.
     pub snapshot: Option<SnapshotReader>,
@@ -41,8 +41,8 @@ pub struct Damage {
     pub error: WalError,
     /// The first record that is lost.
     pub first_lost: Lsn,
-    /// The records behind the damage that can still be read. They are of no use to the node, because others between them are
-    /// missing.
+    /// The records behind the damage that can still be read. They are of no use to the node, because others between
+    /// them are missing.
     pub readable: Vec<(Lsn, Bytes)>,
     /// Where the log can be cut off; `None` if nothing before the damage can be read.
     pub cut: Option<Cut>,
@@ -87,7 +87,7 @@ fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, O
     let ids = segment_ids(disk, dir)?;
     for id in &ids {
         let path = segment_path(dir, *id);
-        let buf = read_segment(disk, &path)?;
+        let buf = read_file(disk, &path)?;
         match SegmentScan::of(&path, &buf) {
             Ok(scan) => {
                 owner.check(&path, &scan.header.identity)?;
@@ -100,7 +100,7 @@ fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, O
             Err(error) => unreadable = unreadable.or(Some(error)),
         }
     }
-    let mut end: Option<End> = None;
+    let mut end: Option<LogEnd> = None;
     let followed = follow(dir, &scans, &mut end);
     let Some(error) = followed.err().or(unreadable) else { return Ok((records, None)) };
     let first_lost = end.as_ref().map_or(Lsn(1), |end| end.next_lsn);
@@ -113,13 +113,13 @@ fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, O
     Ok((records, Some(Damage { error, first_lost, readable, cut })))
 }
 
-/// Cuts a damaged log off where the damage begins, and gives the directory this id. The files that change are first copied
-/// to `kept`, which must not exist.
+/// Cuts a damaged log off where the damage begins, and gives the directory this id. The files that change are first
+/// copied to `kept`, which must not exist.
 pub fn cut_off(disk: &dyn Disk, dir: &Path, cut: &Cut, data_id: DataId, kept: &Path) -> Result<(), WalError> {
     let _lock = lock(disk, dir)?;
     disk.create_dir(kept).map_err(cannot("create", kept))?;
     for path in cut.rest.iter().chain([&cut.segment]) {
-        copy(disk, path, &kept.join(path.file_name().unwrap_or_default()))?;
+        write_file(disk, &kept.join(path.file_name().unwrap_or_default()), &read_file(disk, path)?)?;
     }
     for dir in [Some(kept), kept.parent()].into_iter().flatten() {
         disk.sync_dir(dir).map_err(cannot("sync", dir))?;
@@ -138,11 +138,4 @@ pub fn cut_off(disk: &dyn Disk, dir: &Path, cut: &Cut, data_id: DataId, kept: &P
     let zeros = vec![0; bytes.saturating_sub(cut.offset) as usize];
     file.write_at(cut.offset, &zeros).map_err(cannot("write", &cut.segment))?;
     file.sync_data().map_err(cannot("sync", &cut.segment))
-}
-
-fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), WalError> {
-    let content = read_segment(disk, from)?;
-    let file = disk.open(to, OpenMode::Create).map_err(cannot("create", to))?;
-    file.write_at(0, &content).map_err(cannot("write", to))?;
-    file.sync_data().map_err(cannot("sync", to))
 }

@@ -8,17 +8,17 @@ use super::inspect::log_dir;
 use crate::directory::identity::Identity;
 use crate::directory::small_file::ChecksummedFile;
 use crate::directory::{BOOTS, IDENTITY, SNAPSHOTS, read_identity};
-use crate::disk::Disk;
+use crate::disk::{Disk, read_file};
 use crate::error::{WalError, cannot};
 use crate::log::recovery::{TornTail, torn_tail};
-use crate::log::scan::{SegmentScan, find_end, read_segment, segment_ids};
+use crate::log::scan::{SegmentScan, find_end, segment_ids};
 use crate::log::segment::segment_path;
 use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 
 /// The contents of a data directory, and any problems found. The directory is sound if `problems` is empty.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// The data directory.
+    /// The path that was checked.
     pub dir: PathBuf,
     /// The directory's owner, if it can be read.
     pub identity: Option<Identity>,
@@ -36,16 +36,16 @@ pub struct Report {
     pub next_lsn: Option<u64>,
     /// A torn write at the end of the log. This is not a problem: opening the log cuts it off.
     pub torn: Option<TornTail>,
-    /// The snapshots.
+    /// The intact snapshots, oldest first.
     pub snapshots: Vec<SnapshotReport>,
     /// What is wrong, where, and what to do about it.
     pub problems: Vec<String>,
 }
 
-/// A snapshot.
+/// A snapshot whose pieces all match their checksums.
 #[derive(Clone, Debug, Serialize)]
 pub struct SnapshotReport {
-    /// Its file.
+    /// Its path, within the data directory.
     pub file: PathBuf,
     /// The last index that it covers.
     pub index: u64,
@@ -64,19 +64,7 @@ pub struct SnapshotReport {
 /// progress may look torn.
 pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Report, WalError> {
     disk.list(dir).map_err(cannot("list", dir))?;
-    let mut report = Report {
-        dir: dir.to_owned(),
-        identity: None,
-        boots: None,
-        segments: 0,
-        batches: 0,
-        records: 0,
-        first_lsn: None,
-        next_lsn: None,
-        torn: None,
-        snapshots: Vec::new(),
-        problems: Vec::new(),
-    };
+    let mut report = Report { dir: dir.to_owned(), ..Report::default() };
     for check in [check_identity, check_log, check_snapshots] {
         if let Err(error) = check(disk, dir, &mut report) {
             report.problems.push(error.to_string());
@@ -105,7 +93,7 @@ fn check_log(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), Wal
     for id in segment_ids(disk, &dir)? {
         let path = segment_path(&dir, id);
         report.segments += 1;
-        let scan = SegmentScan::of(&path, &read_segment(disk, &path)?)?;
+        let scan = SegmentScan::of(&path, &read_file(disk, &path)?)?;
         if let Some(identity) = &report.identity {
             identity.check(&path, &scan.header.identity)?;
         }
