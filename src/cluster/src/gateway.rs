@@ -13,8 +13,7 @@ use consensusctl_server::GatewayConfig;
 use tokio::net::TcpListener;
 
 use crate::config::{ClusterConfig, FIRST_CLIENT};
-use crate::pki::keys;
-use crate::pki::keys::Claim;
+use crate::pki::keys::{self, Claim};
 use crate::{Access, ClusterDir, Connector, Error, Result};
 
 /// A connector to the cluster of `config` as a client that no other process on this machine uses: the first one whose
@@ -81,7 +80,7 @@ pub async fn serve_gateway(
     let watcher = connector.connect(options).await.map_err(unusable)?;
     // Callers who do not log in must not get the rights of the gateway's own user or certificate.
     let client = watcher.acting_for(None);
-    let known = connector.membership().cloned();
+    let known = connector.known.clone();
     let config = GatewayConfig {
         client,
         watcher,

@@ -78,7 +78,8 @@ pub use observe::status::{ClusterStatus, Condition, ObservedNode, StatusCollecto
 pub use os::files::open_log;
 pub use os::lock::{Attempt, Lock};
 pub use os::paths::{ClusterDir, StateDir};
-pub use os::ports::{FreePorts, check_free, free_ports, holder, is_loopback, listen};
+use os::ports::check_free;
+pub use os::ports::{FreePorts, free_ports, holder, is_loopback, listen, tcp_sockets};
 pub use os::process::{ProcessId, this_program};
 pub use pki::certificates::{
     AUTHORITY_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, is_rotating,
@@ -90,4 +91,5 @@ pub use supervisor::boot::{Boot, run};
 pub use supervisor::plan::{LaunchOptions, reap, remove, wipe};
 pub use supervisor::rpc::{Info, KillSignal, NodeInfo, NodeState, Phase, Reply, Request};
 pub use supervisor::up::{UpOutcome, up};
-pub use supervisor::{ServePage, Supervisor, SupervisorSetup, rpc};
+pub use supervisor::{ServePage, rpc};
+use supervisor::{Supervisor, SupervisorSetup};

@@ -26,7 +26,7 @@ pub async fn collect_attestation(
     state: Digest,
     limit: Duration,
 ) -> Option<Attestation> {
-    let (entry, trusted) = connector.trusted()?;
+    let (entry, trusted) = connector.trusted.as_ref()?;
     let tls = connector.access().store.as_ref();
     let clients = connector.addresses().iter().filter_map(|address| ControlClient::new(address, tls).ok());
     let ask = |client: ControlClient| async move {

@@ -23,7 +23,8 @@ pub struct Draft {
 impl Draft {
     /// Reads and validates the file at `path`. A given `protocol` overrides the one in the file.
     pub fn load(path: &Path, protocol: Option<&'static Entry>) -> Result<Self, ConfigError> {
-        Self::parse(&read(path)?, path, protocol)
+        let unreadable = |error| ConfigError::new(path, format!("cannot be read: {error}"));
+        Self::parse(&std::fs::read_to_string(path).map_err(unreadable)?, path, protocol)
     }
 
     /// Validates the text of the file at `path`. Errors name the path, and key files are relative to it.
@@ -53,13 +54,8 @@ impl Draft {
             "add one with `consensusctl cluster new {}`, then copy the file to every host of the cluster",
             shell_path(&self.file)
         );
-        Err(ConfigError {
-            file: self.file,
-            line: None,
-            message: "has no cluster_id, which distinguishes this cluster from others with the same members"
-                .to_owned(),
-            hint: Some(hint),
-        })
+        let message = "has no cluster_id, which distinguishes this cluster from others with the same members";
+        Err(ConfigError { hint: Some(hint), ..ConfigError::new(&self.file, message.to_owned()) })
     }
 }
 
@@ -79,15 +75,6 @@ pub fn with_cluster_id(text: &str, path: &Path, id: u64) -> Result<String, Confi
         Some(Range { start, end }) => format!("{}{number}{}", &text[..start], &text[end..]),
         // At the top, so that it does not end up in a section.
         None => format!("cluster_id = {number}\n\n{text}"),
-    })
-}
-
-fn read(path: &Path) -> Result<String, ConfigError> {
-    std::fs::read_to_string(path).map_err(|error| ConfigError {
-        file: path.to_owned(),
-        line: None,
-        message: format!("cannot be read: {error}"),
-        hint: None,
     })
 }
 

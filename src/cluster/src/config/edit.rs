@@ -77,12 +77,7 @@ pub fn rewrite(
 }
 
 fn unchanged(path: &Path, why: impl std::fmt::Display) -> ConfigError {
-    ConfigError {
-        file: path.to_owned(),
-        line: None,
-        message: format!("cannot be changed: {why}"),
-        hint: None,
-    }
+    ConfigError::new(path, format!("cannot be changed: {why}"))
 }
 
 /// Leaves exactly these sections under a name.

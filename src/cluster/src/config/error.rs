@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use toml::Spanned;
 
@@ -17,6 +17,12 @@ pub struct ConfigError {
     pub message: String,
     /// How to fix it, if known.
     pub hint: Option<String>,
+}
+
+impl ConfigError {
+    pub(super) fn new(file: &Path, message: String) -> Self {
+        Self { file: file.to_owned(), line: None, message, hint: None }
+    }
 }
 
 impl fmt::Display for ConfigError {

@@ -9,8 +9,7 @@ use std::time::Duration;
 use consensusctl_core::InvalidOption;
 use consensusctl_core::text::counted;
 use consensusctl_net::tls::ClientPolicy;
-use consensusctl_server::registry;
-use consensusctl_server::registry::{Entry, protocols};
+use consensusctl_server::registry::{self, Entry, protocols};
 use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, ValueDeserializer};
@@ -335,18 +334,14 @@ fn listed(sections: &[FileMember], keys: &mut KeyReader) -> Result<Vec<MemberCon
         let owner = format!("member {}", id.get_ref());
         let (public_key, key_file) = keys.key(&owner, public_key.as_ref(), key_file.as_ref())?;
         members.push(MemberConfig {
-            id: *id.get_ref(),
-            address: address.get_ref().clone(),
             public_key,
             key_file,
+            ..MemberConfig::new(*id.get_ref(), address.get_ref())
         });
     }
     if members.len() > MAX_NODES {
-        return Err(ParseError {
-            at: None,
-            message: format!("{} members, but at most {MAX_NODES} are allowed", members.len()),
-            hint: None,
-        });
+        let message = format!("{} members, but at most {MAX_NODES} are allowed", members.len());
+        return Err(ParseError { at: None, message, hint: None });
     }
     members.sort_by_key(|member| member.id);
     Ok(members)

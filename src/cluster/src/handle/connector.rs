@@ -19,15 +19,15 @@ use crate::{Access, ClusterDir, Result};
 const RETRY_OPTION: &str = "client_retry_ms";
 
 /// The addresses of a cluster, and the identity of its clients.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Connector {
     addresses: Vec<String>,
     /// Its id and members, if its configuration is known.
-    known: Option<Membership>,
+    pub(crate) known: Option<Membership>,
     /// For protocols whose clients compare replies.
     voters: Option<(Connect, QuorumConfig)>,
     /// For the same protocols: what it takes to check signatures.
-    trusted: Option<(&'static Entry, TrustedCluster)>,
+    pub(crate) trusted: Option<(&'static Entry, TrustedCluster)>,
     /// For the same protocols: where the client's trusted checkpoint is.
     checkpoints: Option<CheckpointFiles>,
     /// The cluster's directory, if it runs on this machine.
@@ -49,16 +49,7 @@ pub(crate) struct Membership {
 impl Connector {
     /// A connector to any of these nodes. Its clients trust the answer of a single node.
     pub fn to_any_node(addresses: Vec<String>, access: Access) -> Self {
-        Self {
-            addresses,
-            known: None,
-            voters: None,
-            trusted: None,
-            checkpoints: None,
-            local: None,
-            access,
-            user: None,
-        }
+        Self { addresses, access, ..Self::default() }
     }
 
     /// A connector to the cluster in this directory. If the protocol signs, it uses the key of this machine's client.
@@ -167,19 +158,9 @@ impl Connector {
         self.voters.as_ref().map_or(1, |(_, voters)| voters.votes)
     }
 
-    /// The id and members of the cluster, if its configuration is known.
-    pub(crate) fn membership(&self) -> Option<&Membership> {
-        self.known.as_ref()
-    }
-
     /// The id of the cluster, if its configuration is known.
     pub fn cluster_id(&self) -> Option<u64> {
         self.known.as_ref().map(|known| known.cluster_id)
-    }
-
-    /// The protocol and the keys with which the cluster began, if it signs.
-    pub(crate) fn trusted(&self) -> Option<&(&'static Entry, TrustedCluster)> {
-        self.trusted.as_ref()
     }
 
     /// Creates a new client. Must be called within a tokio runtime.

@@ -3,7 +3,7 @@
 use consensusctl_engine::telemetry::NodeStatus;
 
 use crate::config::ClusterConfig;
-use crate::{DiskFault, Info, LinkFault, NodeInfo, NodeState, Partition};
+use crate::{Info, LinkFault, NodeInfo, Partition};
 
 /// The nodes of a cluster, and what is known about them before they are asked. A supervisor knows a lot about its
 /// nodes; of nodes that were started without one, only the addresses are known.
@@ -45,18 +45,7 @@ impl Roster {
         cluster_id: u64,
         members: impl IntoIterator<Item = (u64, String)>,
     ) -> Self {
-        let node = |(id, address)| NodeInfo {
-            id,
-            address,
-            pid: None,
-            state: NodeState::Unknown,
-            since_us: None,
-            why: None,
-            log: None,
-            disk: DiskFault::Ok,
-            malicious: None,
-            attack: None,
-        };
+        let node = |(id, address)| NodeInfo { id, address, ..NodeInfo::default() };
         let mut nodes: Vec<NodeInfo> = members.into_iter().map(node).collect();
         nodes.sort_by_key(|node| node.id);
         let (cluster_id, partition) = (Some(cluster_id), Partition::default());

@@ -1,6 +1,6 @@
 //! [`Cluster`]: a handle to a running cluster, for the command line and scenarios.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -183,20 +183,6 @@ impl Cluster {
     /// Replaces the disk fault of nodes.
     pub async fn disk(&self, ids: BTreeSet<u64>, fault: DiskFault) -> Result<Info> {
         self.call(Request::Disk { ids, fault }, |_| {}).await
-    }
-
-    /// Starts new nodes, which wait until the cluster adds them.
-    pub(crate) async fn add_nodes(
-        &self,
-        nodes: BTreeMap<u64, Option<String>>,
-        progress: impl FnMut(&str),
-    ) -> Result<Info> {
-        self.call(Request::AddNodes { nodes: nodes.into_iter().collect() }, progress).await
-    }
-
-    /// Stops nodes that are no longer members, and deletes their data.
-    pub(crate) async fn remove_nodes(&self, ids: BTreeSet<u64>) -> Result<Info> {
-        self.call(Request::RemoveNodes { ids }, |_| {}).await
     }
 
     /// Restarts a node that has lost its data, with an empty data directory.

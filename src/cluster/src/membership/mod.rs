@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use crate::faults::node_list;
 use crate::supervisor::rpc::entry_of;
-use crate::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Result};
+use crate::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Request, Result};
 
 /// How long to wait for a leader.
 const LEADER: Duration = Duration::from_secs(5);
@@ -154,7 +154,7 @@ impl AnyCluster {
     async fn remove_old(&mut self, left: BTreeSet<u64>, progress: OnProgress<'_>) -> Result<()> {
         let nodes = node_list(&left);
         if let Self::Supervised(cluster) = self {
-            cluster.remove_nodes(left).await?;
+            cluster.call(Request::RemoveNodes { ids: left }, |_| {}).await?;
             progress(ChangeProgress::Done(format!("removed {nodes} with all data")));
             return Ok(());
         }
@@ -244,7 +244,8 @@ async fn start_new(
     let new = change.set.iter().filter(|member| now.get(member.id.0).is_none() && !runs(member.id.0));
     let new: BTreeMap<_, _> = new.map(|member| (member.id.0, member.address.clone())).collect();
     if !new.is_empty() {
-        cluster.add_nodes(new, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
+        let request = Request::AddNodes { nodes: new.into_iter().collect() };
+        cluster.call(request, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
     }
     Ok(())
 }

@@ -29,15 +29,13 @@ use tokio::time::Instant;
 use super::catch_up::CatchUp;
 use super::desired::DesiredMembers;
 use super::proven::{Proven, proven_members};
-use super::{ChangeProgress, OnProgress};
+use super::{ChangeProgress, OnProgress, POLL};
 use crate::config::{ClusterConfig, write_checkpoint};
 use crate::faults::node_list;
 use crate::observe::status::vouched;
 use crate::pki::keys;
 use crate::{AnyCluster, ClusterStatus, Connector, Error, ObservedNode, Result};
 
-/// How often to look how far a change is.
-const POLL: Duration = Duration::from_millis(50);
 /// How long to wait until a step has taken effect. After that, it is taken again, because the members may have changed in the
 /// meantime.
 const EFFECT: Duration = Duration::from_secs(5);

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consensusctl_client as client;
+
 use consensusctl_core::Proofs;
 
 use crate::config::ClusterConfig;
-use crate::{Access, AnyCluster, NodeInfo, Result, VerifiedEvidence};
+use crate::{AnyCluster, Result, VerifiedEvidence};
 
 /// A piece of evidence, and the nodes that hold it.
 #[derive(Clone, Debug)]
@@ -27,9 +27,9 @@ pub async fn collect_evidence(
 ) -> Result<Vec<HeldEvidence>> {
     let mut all: BTreeMap<(u64, Bytes), HeldEvidence> = BTreeMap::new();
     let roster = cluster.roster().await?;
-    let may_run = |node: &&NodeInfo| node.state.may_answer();
-    for node in roster.nodes.iter().filter(may_run) {
-        let Proofs { pieces, members } = match evidence_of(&node.address, cluster.access()).await {
+    for node in roster.nodes.iter().filter(|node| node.state.may_answer()) {
+        let reply = async { cluster.access().control_client(&node.address)?.evidence().await };
+        let Proofs { pieces, members } = match reply.await {
             Ok(proofs) => proofs,
             Err(error) => {
                 warn(format!("skipping node {}: {error}", node.id));
@@ -48,8 +48,4 @@ pub async fn collect_evidence(
         }
     }
     Ok(all.into_values().collect())
-}
-
-async fn evidence_of(address: &str, access: &Access) -> std::result::Result<Proofs, client::Error> {
-    access.control_client(address)?.evidence().await
 }

@@ -189,9 +189,7 @@ impl ClusterDir {
         }
         let hash = Sha256::digest(self.path.as_os_str().as_encoded_bytes());
         // With 128 bits, no two directories get the same name.
-        let mut first = [0; 16];
-        first.copy_from_slice(&hash[..16]);
-        Ok(runtime_dir()?.join(format!("{:032x}.sock", u128::from_be_bytes(first))))
+        Ok(runtime_dir()?.join(format!("{}.sock", hex::encode(&hash[..16]))))
     }
 
     /// Creates the directory. Only its owner can read it, as it contains the clients' data.

@@ -17,7 +17,7 @@ use crate::{Error, Result};
 const FREE_RANGE: std::ops::Range<u16> = 20_000..32_000;
 
 /// Checks that every member can listen on its address. If not, the error names the process that uses it.
-pub fn check_free(members: &[MemberConfig]) -> Result<()> {
+pub(crate) fn check_free(members: &[MemberConfig]) -> Result<()> {
     members.iter().try_for_each(check_member)
 }
 
@@ -105,7 +105,7 @@ fn bind(who: &str, address: &str) -> std::result::Result<TcpListener, Failure> {
 /// processes of other users.
 #[cfg(target_os = "linux")]
 pub fn holder(port: u16) -> Option<String> {
-    let listening = sockets(port).filter(|socket| socket.state == TcpState::Listen);
+    let listening = tcp_sockets(port).filter(|socket| socket.state == TcpState::Listen);
     let inodes: Vec<String> = listening.map(|socket| format!("socket:[{}]", socket.inode)).collect();
     let mut pids =
         fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
@@ -120,13 +120,14 @@ pub fn holder(port: u16) -> Option<String> {
     Some(format!("{} (pid {pid})", name.trim()))
 }
 
-/// The TCP sockets on this machine with this local port. Only Linux lists any.
-fn sockets(port: u16) -> impl Iterator<Item = TcpNetEntry> {
+/// The TCP sockets on this machine with this local port, IPv4 first. Only Linux lists any.
+pub fn tcp_sockets(port: u16) -> impl Iterator<Item = TcpNetEntry> {
     // Only the byte order matters for these tables.
     let is_little_endian = cfg!(target_endian = "little");
     let system =
         ExplicitSystemInfo { is_little_endian, boot_time_secs: 0, ticks_per_second: 0, page_size: 0 };
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|table| TcpNetEntries::from_file(table, &system));
+    let tables =
+        ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(|table| TcpNetEntries::from_file(table, &system));
     tables
         .into_iter()
         .flatten()
@@ -136,7 +137,7 @@ fn sockets(port: u16) -> impl Iterator<Item = TcpNetEntry> {
 
 /// Whether a port is known to be occupied only by closed connections.
 fn is_closing(port: u16) -> bool {
-    let mut sockets = sockets(port).peekable();
+    let mut sockets = tcp_sockets(port).peekable();
     sockets.peek().is_some() && sockets.all(|socket| socket.state == TcpState::TimeWait)
 }
 

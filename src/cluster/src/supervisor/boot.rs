@@ -13,7 +13,7 @@ use super::socket::Socket;
 use super::{metrics, plan};
 use crate::backup::{RestoreTarget, restore};
 use crate::config::ClusterConfig;
-use crate::faults::assignment;
+
 use crate::os::files::{remove_if_there, replace};
 use crate::os::process::keep_inherited_files;
 use crate::pki::certificates::{CertificateTerms, certify};
@@ -21,7 +21,7 @@ use crate::pki::keys;
 use crate::pki::renewal::keep_valid;
 use crate::{
     Adversaries, Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, Result, ServePage, Supervisor,
-    SupervisorSetup, check_free, is_loopback, reap, wipe,
+    SupervisorSetup, check_free, is_loopback, outside_fault_model, reap, wipe,
 };
 
 /// How long the supervisor waits before it exits, so that clients can read its last reply.
@@ -101,20 +101,12 @@ pub async fn run(
     ended.and(taken_down)
 }
 
-/// What to run, decided before anything is changed.
-struct Plan {
-    config: ClusterConfig,
-    adversaries: Adversaries,
-    /// A warning for the user.
-    warning: Option<String>,
-}
-
 impl Boot {
     /// Creates the cluster's directory. Fails before that if the options are invalid or a port is taken, so that
     /// nothing is left behind.
     pub fn create_dir(&self) -> Result<()> {
         if !self.dir.path().exists() {
-            check_free(&self.plan()?.config.members)?;
+            check_free(&self.plan()?.0.members)?;
             self.options.metrics_port.map(metrics::bind).transpose()?;
         }
         self.dir.create()
@@ -131,7 +123,7 @@ impl Boot {
     }
 
     /// Decides what to run. Fails on invalid options, before any data is deleted.
-    fn plan(&self) -> Result<Plan> {
+    fn plan(&self) -> Result<(ClusterConfig, Adversaries)> {
         let Self { dir, options, fresh, .. } = self;
         let existing = if *fresh { None } else { plan::existing(dir)? };
         if existing.is_some() && self.backup.is_some() {
@@ -143,8 +135,7 @@ impl Boot {
         }
         let adversaries = options.adversaries(dir, &config, *fresh)?;
         keys::check(&config, dir, *fresh, &options.fresh_command(dir))?;
-        let warning = exposure(&config);
-        Ok(Plan { config, adversaries, warning })
+        Ok((config, adversaries))
     }
 }
 
@@ -156,9 +147,9 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
         let processes = counted(reaped.len() as u64, "process", "processes");
         progress(format!("killed {processes} left by a killed supervisor"));
     }
-    let Plan { mut config, adversaries, warning } = boot.plan()?;
+    let (mut config, adversaries) = boot.plan()?;
     check_free(&config.members)?;
-    if let Some(warning) = warning {
+    if let Some(warning) = exposure(&config) {
         progress(format!("warning: {warning}"));
     }
     if boot.backup.is_some() && !dir.restoring().exists() && plan::has_data(dir)? {
@@ -188,9 +179,7 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
     replace(&dir.config(), &config.to_toml())?;
     remove_if_there(&dir.restoring())?;
     adversaries.save(dir)?;
-    if let Some(warning) =
-        assignment::outside_fault_model(config.entry(), config.members.len(), adversaries.count())
-    {
+    if let Some(warning) = outside_fault_model(config.entry(), config.members.len(), adversaries.count()) {
         tracing::warn!("{warning}");
     }
     Ok(SupervisorSetup {

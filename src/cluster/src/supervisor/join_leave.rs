@@ -128,7 +128,7 @@ impl Supervisor {
             self.set_members(&config);
         }
         remove_if_there(&self.setup.dir.node_marker(id))?;
-        self.let_join(id);
+        self.state().slots.entry(id).and_modify(|slot| slot.joins = true);
         let failed = self.start(&one).await;
         self.all_started(&failed, 1)?;
         self.has_joined(&one);

@@ -25,7 +25,7 @@ use programs::Programs;
 use tokio::sync::{OnceCell, watch};
 
 use crate::config::{ClusterConfig, MemberConfig};
-use crate::faults::links;
+
 use crate::node_server::{NodeStart, SupervisedNode};
 use crate::os::files::replace;
 use crate::pki::certificates::certificate_file;
@@ -37,21 +37,21 @@ use crate::{
 
 /// What a supervisor runs, and how.
 #[derive(Clone, Debug)]
-pub struct SupervisorSetup {
+pub(crate) struct SupervisorSetup {
     /// The configuration of the cluster.
-    pub config: ClusterConfig,
+    config: ClusterConfig,
     /// The nodes that lie when the cluster comes up.
-    pub adversaries: Adversaries,
+    adversaries: Adversaries,
     /// The cluster's directory.
-    pub dir: ClusterDir,
+    dir: ClusterDir,
     /// Whether nodes run as tasks in the supervisor instead of as processes.
-    pub in_process: bool,
+    in_process: bool,
     /// The program that runs nodes.
-    pub program: PathBuf,
+    program: PathBuf,
     /// The nodes' log filter, if it overrides the configuration's.
-    pub log: Option<String>,
+    log: Option<String>,
     /// Serves the page.
-    pub serve_page: ServePage,
+    serve_page: ServePage,
 }
 
 /// Serves the [page](consensusctl_lab::ui) on behalf of this cluster on this port, or on any if it is 0. Returns its address.
@@ -59,12 +59,12 @@ pub type ServePage = fn(ClusterDir, u16) -> Pin<Box<dyn Future<Output = Result<S
 
 /// Runs the nodes of a cluster and injects faults into them.
 #[derive(Debug)]
-pub struct Supervisor {
-    pub(crate) setup: SupervisorSetup,
+pub(crate) struct Supervisor {
+    setup: SupervisorSetup,
     state: Mutex<State>,
     /// Held by every operation that changes the cluster, so that changes do not overlap. Reading its state does not
     /// need it.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    changing: tokio::sync::Mutex<()>,
     phase: watch::Sender<Phase>,
     page: OnceCell<String>,
 }
@@ -99,7 +99,7 @@ struct Slot {
 
 impl Supervisor {
     /// A supervisor whose nodes are all down.
-    pub fn new(setup: SupervisorSetup) -> Arc<Self> {
+    pub(crate) fn new(setup: SupervisorSetup) -> Arc<Self> {
         let slots = setup.config.members.iter().map(|member| (member.id, Slot::default())).collect();
         let adversaries = setup.adversaries.clone();
         let (members, programs) = (setup.config.members.clone(), Programs::new(setup.program.clone()));
@@ -142,7 +142,7 @@ impl Supervisor {
     }
 
     /// The phase it is in.
-    pub fn phase(&self) -> Phase {
+    pub(crate) fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
 
@@ -158,7 +158,7 @@ impl Supervisor {
     }
 
     /// Requests a shutdown of the cluster.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.phase.send_replace(Phase::Stopping);
     }
 
@@ -173,16 +173,6 @@ impl Supervisor {
         Ok(ClusterConfig::load(&self.setup.dir.config())?)
     }
 
-    /// The programs with which the nodes start.
-    pub(crate) fn programs(&self) -> Programs {
-        self.state().programs.clone()
-    }
-
-    /// Replaces them.
-    pub(crate) fn set_programs(&self, programs: Programs) {
-        self.state().programs = programs;
-    }
-
     /// Has exactly the nodes of this configuration from now on. New ones may join with an empty data directory. Those that
     /// have left are down.
     pub(crate) fn set_members(&self, config: &ClusterConfig) {
@@ -194,13 +184,6 @@ impl Supervisor {
         state.members.clone_from(&config.members);
     }
 
-    /// Lets a node that has lost its data start with an empty directory.
-    pub(crate) fn let_join(&self, id: u64) {
-        if let Some(slot) = self.state().slots.get_mut(&id) {
-            slot.joins = true;
-        }
-    }
-
     /// These nodes have a data directory now, which must not get lost unnoticed.
     pub(crate) fn has_joined(&self, ids: &BTreeSet<u64>) {
         for (_, slot) in self.state().slots.iter_mut().filter(|(id, _)| ids.contains(id)) {
@@ -209,12 +192,12 @@ impl Supervisor {
     }
 
     /// The ids of all members.
-    pub fn ids(&self) -> BTreeSet<u64> {
+    pub(crate) fn ids(&self) -> BTreeSet<u64> {
         self.state().slots.keys().copied().collect()
     }
 
     /// What it knows about the cluster.
-    pub fn info(&self) -> Info {
+    pub(crate) fn info(&self) -> Info {
         let SupervisorSetup { config, dir, in_process, .. } = &self.setup;
         let state = self.state();
         let nodes = state.members.iter().filter_map(|member| {
@@ -375,38 +358,11 @@ impl Supervisor {
         Some(member.watch())
     }
 
-    /// Replaces the partition.
-    pub(crate) fn set_partition(&self, partition: Partition) {
-        self.state().partition = partition;
-    }
-
-    /// Adds a link fault.
-    pub(crate) fn add_link_fault(&self, fault: LinkFault) {
-        links::add(&mut self.state().links, fault);
-    }
-
-    /// Removes all link faults.
-    pub(crate) fn heal_links(&self) {
-        self.state().links.clear();
-    }
-
-    /// The nodes that lie.
-    pub(crate) fn adversaries(&self) -> Adversaries {
-        self.state().adversaries.clone()
-    }
-
     /// Replaces the set of nodes that lie, and saves it for the next `up`.
     pub(crate) fn set_liars(&self, adversaries: Adversaries) -> Result<()> {
         adversaries.save(&self.setup.dir)?;
         self.state().adversaries = adversaries;
         Ok(())
-    }
-
-    /// Replaces the disk fault of a node.
-    pub(crate) fn set_disk(&self, id: u64, fault: DiskFault) {
-        if let Some(slot) = self.state().slots.get_mut(&id) {
-            slot.disk = fault;
-        }
     }
 }
 

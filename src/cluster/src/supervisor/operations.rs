@@ -8,10 +8,9 @@ use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 use consensusctl_net::transport::Rule;
 
-use super::node_handle;
-use super::node_handle::{MemberState, Order};
+use super::node_handle::{self, MemberState, Order};
 use crate::faults::attack::only_crashes;
-use crate::faults::links::rules_of;
+use crate::faults::links::{self, rules_of};
 use crate::faults::node_list;
 use crate::{
     Access, AttackSpec, DiskFault, Error, KillSignal, LinkFault, NodeInfo, NodeState, Partition, Request,
@@ -37,7 +36,9 @@ impl Supervisor {
             let _one_at_a_time = self.changing.lock().await;
             match request {
                 Request::Kill { ids, signal } => self.end(&ids, signal, "stopped by `kill`").await,
-                Request::Pause { ids } => self.pause(&ids).await,
+                Request::Pause { ids } => {
+                    self.order_and_wait(&ids, Order::Pause, &MemberState::Paused, "paused").await
+                }
                 Request::Resume { ids } => self.resume(&ids).await,
                 Request::Restart { ids, rolling: false } => self.restart(&ids, progress).await,
                 Request::Restart { ids, rolling: true } => self.restart_rolling(&ids, progress).await,
@@ -82,10 +83,6 @@ impl Supervisor {
             }
         }
         Ok(())
-    }
-
-    async fn pause(&self, ids: &BTreeSet<u64>) -> Result<()> {
-        self.order_and_wait(ids, Order::Pause, &MemberState::Paused, "paused").await
     }
 
     async fn resume(&self, ids: &BTreeSet<u64>) -> Result<()> {
@@ -211,25 +208,25 @@ impl Supervisor {
     }
 
     async fn partition(&self, partition: Partition) -> Result<()> {
-        self.set_partition(partition);
+        self.state().partition = partition;
         self.hand_out_faults(&self.ids()).await
     }
 
     async fn link(&self, fault: LinkFault) -> Result<()> {
         let ids = self.ids();
         fault.check(self.setup.config.entry(), &ids)?;
-        self.add_link_fault(fault);
+        links::add(&mut self.state().links, fault);
         self.hand_out_faults(&ids).await
     }
 
     async fn links_healed(&self) -> Result<()> {
-        self.heal_links();
+        self.state().links.clear();
         self.hand_out_faults(&self.ids()).await
     }
 
     async fn disk(&self, ids: &BTreeSet<u64>, fault: DiskFault) -> Result<()> {
         for id in ids {
-            self.set_disk(*id, fault);
+            self.state().slots.entry(*id).and_modify(|slot| slot.disk = fault);
         }
         self.hand_out_faults(ids).await
     }
@@ -240,7 +237,7 @@ impl Supervisor {
         if entry.attacks.is_empty() {
             return Err(only_crashes(entry));
         }
-        let before = self.adversaries();
+        let before = self.state().adversaries.clone();
         let mut after = before.clone();
         for id in ids {
             let attack = lie.as_ref().map(|lie| lie.for_node(entry, cluster_id, *id));
@@ -271,7 +268,8 @@ impl Supervisor {
             handed.push((node.id, tokio::spawn(hand_faults(self.access(), node.clone(), blocked, links))));
         }
         for (id, handed) in handed {
-            let handed = handed.await.unwrap_or_else(|error| Err(error.to_string()));
+            let handed = handed.await.map_err(|error| error.to_string());
+            let handed = handed.and_then(|sent| sent.map_err(|error| error.to_string()));
             // A node that has exited in the meantime needs no faults.
             if let Err(error) = handed
                 && self.watch(id).is_some()
@@ -289,11 +287,10 @@ async fn hand_faults(
     node: NodeInfo,
     blocked: Vec<NodeId>,
     links: Vec<Rule>,
-) -> std::result::Result<(), String> {
-    let client = access.control_client(&node.address);
-    let client = client.map_err(|error| error.to_string())?.with_timeout(CONTROL);
-    client.set_partition(&blocked).await.map_err(|error| error.to_string())?;
-    client.set_link_faults(&links).await.map_err(|error| error.to_string())?;
-    client.set_disk_fault(node.disk.into()).await.map_err(|error| error.to_string())?;
-    client.set_misbehaviour(node.attack.as_ref()).await.map_err(|error| error.to_string())
+) -> std::result::Result<(), consensusctl_client::Error> {
+    let client = access.control_client(&node.address)?.with_timeout(CONTROL);
+    client.set_partition(&blocked).await?;
+    client.set_link_faults(&links).await?;
+    client.set_disk_fault(node.disk.into()).await?;
+    client.set_misbehaviour(node.attack.as_ref()).await
 }

@@ -7,8 +7,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use consensusctl_core::Attack;
-use consensusctl_server::registry;
-use consensusctl_server::registry::Entry;
+use consensusctl_server::registry::{self, Entry};
 use serde::{Deserialize, Serialize};
 
 use crate::{AttackSpec, DiskFault, Error, LinkFault, Partition};
@@ -232,7 +231,7 @@ pub(crate) fn entry_of(protocol: &str) -> &'static Entry {
 }
 
 /// The state of a node as seen from outside.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeState {
     /// It is running.
@@ -244,6 +243,7 @@ pub enum NodeState {
     /// It exited by itself, or could not start.
     Failed,
     /// It has no supervisor. Whether it is running is known only if it answers.
+    #[default]
     Unknown,
 }
 
@@ -266,7 +266,7 @@ impl NodeState {
 }
 
 /// What the supervisor knows about a node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// Its id.
     pub id: u64,

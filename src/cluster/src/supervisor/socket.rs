@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use consensusctl_net::log_throttle::RepeatedWarning;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::unix::OwnedWriteHalf;
+
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -73,7 +73,7 @@ async fn answer(stream: UnixStream, supervisor: Arc<Supervisor>, down: watch::Re
     if !read.is_ok_and(|length| length > 0) {
         return;
     }
-    let (replies, outbox) = mpsc::unbounded_channel();
+    let (replies, mut outbox) = mpsc::unbounded_channel();
     // In its own task, so that a request is completed even if the client disconnects.
     tokio::spawn(async move {
         let done = match parse(&line, &supervisor.setup.dir) {
@@ -85,10 +85,7 @@ async fn answer(stream: UnixStream, supervisor: Arc<Supervisor>, down: watch::Re
             Err(error) => Reply::Failed { error },
         });
     });
-    write_all(outbox, &mut write).await;
-}
 
-async fn write_all(mut outbox: mpsc::UnboundedReceiver<Reply>, write: &mut OwnedWriteHalf) {
     while let Some(reply) = outbox.recv().await {
         let mut text = serde_json::to_string(&reply).unwrap_or_default();
         text.push('\n');

@@ -13,8 +13,7 @@ use consensusctl_client::{Consistency, Options};
 use consensusctl_core::text::counted;
 use consensusctl_kv::RangeRequest;
 
-use super::node_handle;
-use super::node_handle::MemberState;
+use super::node_handle::{self, MemberState};
 use super::operations::POLL;
 use crate::{ClusterStatus, Connector, Error, ErrorKind, NodeState, Result, Supervisor};
 

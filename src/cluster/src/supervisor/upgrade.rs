@@ -35,9 +35,10 @@ impl Supervisor {
         let mut order: Vec<u64> = ids.iter().copied().collect();
         order.sort_by_key(|id| status.leader == Some(*id));
         for group in order.chunks(if rolling { 1 } else { order.len().max(1) }) {
-            let before = self.programs();
+            let before = self.state().programs.clone();
             let group: BTreeSet<u64> = group.iter().copied().collect();
-            self.set_programs(before.with(&group, program, &self.ids()));
+            let after = before.with(&group, program, &self.ids());
+            self.state().programs = after;
             let restarted = if rolling {
                 self.restart_rolling(&group, progress).await
             } else {
@@ -45,7 +46,7 @@ impl Supervisor {
             };
             if let Err(error) = restarted {
                 progress(format!("{}; going back to the old program", error.message));
-                self.set_programs(before);
+                self.state().programs = before;
                 self.restart(&group, progress).await?;
                 return Err(error);
             }

@@ -153,12 +153,12 @@ pub async fn compare(
                         () = wait_for_interrupt(&mut interrupt) => return Ok(()),
                     };
                     let run = Run { system: system.name(), nodes: nodes as usize, round, fault: Fault::None };
-                    measure_other(plan, &etcd.target(), &run, &interrupted, &mut on_update).await?;
+                    measure_loads(plan, &etcd.target(), &run, None, &interrupted, &mut on_update).await?;
                 }
                 System::Echo => {
                     let echo = Echo::start().await?;
                     let run = Run { system: system.name(), nodes: 1, round, fault: Fault::None };
-                    measure_other(plan, &echo.target(), &run, &interrupted, &mut on_update).await?;
+                    measure_loads(plan, &echo.target(), &run, None, &interrupted, &mut on_update).await?;
                 }
             }
         }
@@ -174,40 +174,31 @@ struct Run {
     fault: Fault,
 }
 
-/// Measures a system that is not a cluster of this program, with all numbers of callers of the plan.
-async fn measure_other(
+/// Measures a target with each number of callers in the plan. A `cluster` must have a leader before each measurement.
+async fn measure_loads(
     plan: &Plan,
     target: &BenchTarget,
     run: &Run,
-    interrupted: &watch::Receiver<bool>,
-    on_update: &mut impl FnMut(Update<'_>),
-) -> Result<(), Error> {
-    for &concurrency in &plan.concurrency {
-        if *interrupted.borrow() {
-            return Ok(());
-        }
-        measure_load(plan, target, run, concurrency, interrupted, on_update).await?;
-    }
-    Ok(())
-}
-
-/// Makes one measurement.
-async fn measure_load(
-    plan: &Plan,
-    target: &BenchTarget,
-    run: &Run,
-    concurrency: usize,
+    mut cluster: Option<&mut Cluster>,
     interrupted: &watch::Receiver<bool>,
     on_update: &mut impl FnMut(Update<'_>),
 ) -> Result<(), Error> {
     let Run { system, nodes, round, fault } = run;
-    let callers = counted(concurrency as u64, "caller", "callers");
-    on_update(Update::Progress(format!("round {round}: {system}, fault {fault}, {callers}")));
-    let load = Load { concurrency, ..plan.load.clone() };
-    let figures = measure(target, &load, interrupted.clone()).await;
-    let figures = figures.map_err(|error| Error::failed(format!("{system}: {error}")))?;
-    let (protocol, nodes, round, fault) = (system.clone(), *nodes, *round, *fault);
-    on_update(Update::Measured(&Measurement { protocol, nodes, fault, concurrency, round, figures }));
+    for &concurrency in &plan.concurrency {
+        if *interrupted.borrow() {
+            break;
+        }
+        if let Some(cluster) = &mut cluster {
+            cluster.wait(&[Condition::Leader], LEADER_TIMEOUT).await?;
+        }
+        let callers = counted(concurrency as u64, "caller", "callers");
+        on_update(Update::Progress(format!("round {round}: {system}, fault {fault}, {callers}")));
+        let load = Load { concurrency, ..plan.load.clone() };
+        let figures = measure(target, &load, interrupted.clone()).await;
+        let figures = figures.map_err(|error| Error::failed(format!("{system}: {error}")))?;
+        let (protocol, nodes, round, fault) = (system.clone(), *nodes, *round, *fault);
+        on_update(Update::Measured(&Measurement { protocol, nodes, fault, concurrency, round, figures }));
+    }
     Ok(())
 }
 
@@ -265,12 +256,9 @@ async fn measure_cluster(
             processes: running.filter_map(|node| node.pid).collect(),
         };
         let run = Run { system: protocol.name.to_owned(), nodes: nodes.len(), round, fault };
-        for &concurrency in &plan.concurrency {
-            if *interrupted.borrow() {
-                return Ok(());
-            }
-            cluster.wait(&[Condition::Leader], LEADER_TIMEOUT).await?;
-            measure_load(plan, &target, &run, concurrency, interrupted, on_update).await?;
+        measure_loads(plan, &target, &run, Some(&mut cluster), interrupted, on_update).await?;
+        if *interrupted.borrow() {
+            break;
         }
     }
     Ok(())

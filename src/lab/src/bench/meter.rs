@@ -16,7 +16,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the counters of a set of nodes.
 #[derive(Debug)]
-pub struct Meter {
+pub(super) struct Meter {
     nodes: Vec<ControlClient>,
 }
 
@@ -43,7 +43,7 @@ pub struct Costs {
 
 impl Meter {
     /// Creates a meter for the nodes at these addresses. Must be called within a tokio runtime.
-    pub fn new(addresses: &[String], access: &Access) -> Result<Self, Error> {
+    pub(super) fn new(addresses: &[String], access: &Access) -> Result<Self, Error> {
         let client = |address: &String| Ok(access.control_client(address)?.with_timeout(REPORT_TIMEOUT));
         Ok(Self { nodes: addresses.iter().map(client).collect::<Result<_, Error>>()? })
     }

@@ -6,7 +6,7 @@
 //! answered. So a slow cluster gets fewer calls, and if it stalls for a moment, the long latency is counted only once for
 //! each caller. With a [rate](Load::rate), the callers follow a plan instead. If a call has to wait because the one before
 //! it took long, its latency includes this time. [`measure()`] runs a load on a
-//! [`BenchTarget`] and returns the [`Figures`]. The [`Meter`] reads the nodes' own counters before and after. The
+//! [`BenchTarget`] and returns the [`Figures`]. The `Meter` reads the nodes' own counters before and after. The
 //! difference, divided by the number of commands, is what one command costs all nodes together.
 //!
 //! [`compare()`] measures protocols against each other, and against etcd: each on its own [temporary
@@ -44,7 +44,8 @@ pub use compare::{Measurement, Plan, System, Update, compare, count_runs};
 pub use figures::{Arrivals, Errors, Figures, Latency, Spread};
 pub use load::{Api, CALL_TIMEOUT, Load, MAX_CONCURRENCY, MAX_VALUE_BYTES, MIN_WATCHED_BYTES, Operation};
 pub use measure::measure;
-pub use meter::{Costs, Meter};
+pub use meter::Costs;
+use meter::Meter;
 use serde::Serialize;
 pub use summary::{ArrivalsSummary, Ratio, Summary, ratios, summarize};
 pub use system_calls::SystemCalls;

@@ -76,10 +76,7 @@ const FIXED: &[Scenario] = &[
         name: "snapshot-catch-up",
         shows: "a node that was down for longer than the log is kept catches up from a snapshot",
         // A snapshot after about 150 writes of the load.
-        cluster: ClusterSpec {
-            settings: &[("snapshot_log_bytes", 32 * 1024), ("keep_log_bytes", 1024)],
-            ..ANY_PROTOCOL
-        },
+        cluster: ClusterSpec { settings: NEW_NODES_NEED_SNAPSHOTS, ..ANY_PROTOCOL },
         script: |cluster| Box::pin(replication::snapshot_catch_up(cluster)),
     },
     Scenario {

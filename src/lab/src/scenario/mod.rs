@@ -5,7 +5,7 @@
 //! A [`Scenario`] is a script of some ten lines that drives a [`TestCluster`]: kill the leader, wait for a number of
 //! acknowledged writes, restart it. Each scenario gets its own cluster with a supervisor, processes (or tasks), disks
 //! and sockets, on free ports and in a temporary directory. It never touches the user's clusters. While the script
-//! runs, several clients (see [`load`]) write, delete, compare-and-swap and read, and a history records all their calls
+//! runs, several clients (see `load`) write, delete, compare-and-swap and read, and a history records all their calls
 //! and the answers. At the end the cluster must converge, every acknowledged write must be there, and [`consensusctl_check`]
 //! judges the history.
 //!
@@ -31,13 +31,12 @@
 mod byzantine_suite;
 mod catalogue;
 mod diagnostics;
-pub mod load;
+mod load;
 mod report;
 mod run;
 mod scripts;
 mod test_cluster;
 
-use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 

@@ -74,15 +74,8 @@ pub async fn run(
     let result = match cluster {
         Ok(cluster) => {
             let journal = Arc::new(Journal::new(header(scenario, protocol, setup.seed)));
-            let running = run_script(
-                scenario,
-                protocol,
-                setup,
-                cluster,
-                &environment,
-                Arc::clone(&journal),
-                Box::new(on_progress),
-            );
+            let on_progress = Box::new(on_progress);
+            let running = run_script(scenario, protocol, setup, cluster, Arc::clone(&journal), on_progress);
             tokio::select! {
                 result = running => Some((result, journal)),
                 _ = interrupted.wait_for(|interrupted| *interrupted) => None,
@@ -128,11 +121,11 @@ async fn run_script(
     protocol: &'static Entry,
     setup: &TestSetup,
     cluster: cluster::Cluster,
-    environment: &Environment,
+
     journal: Arc<Journal>,
     on_progress: Box<dyn Fn(&str) + Send>,
 ) -> (StepResult, Option<Diagnostics>) {
-    let dir = environment.temporary.dir();
+    let dir = &cluster.dir().clone();
     let started =
         TestCluster::start(cluster, scenario, protocol, Arc::clone(&journal), setup.seed, on_progress).await;
     let mut cluster = match started {

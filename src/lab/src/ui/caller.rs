@@ -4,20 +4,18 @@
 //! browser. So the caller must also be a process of this user, or of root. The check fails closed: a connection whose owner
 //! the system does not name is refused.
 
-use std::fs;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::process::{Command, Stdio};
 
 use axum::extract::connect_info::Connected;
 use axum::serve::IncomingStream;
+use consensusctl_cluster::tcp_sockets;
 use nix::unistd::Uid;
+use procfs_core::net::TcpNetEntry;
 use tokio::net::{TcpListener, TcpStream};
 
 /// How often to look for a connection. A listing can skip a socket while others come and go.
 const ATTEMPTS: usize = 3;
-
-/// How Linux writes an IPv6 address that contains an IPv4 address, up to that address.
-const MAPPED: [u32; 3] = [0, 0, u32::from_ne_bytes([0, 0, 0xff, 0xff])];
 
 /// The other end of a connection to the page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +39,11 @@ impl Caller {
             else {
                 return None;
             };
-            if cfg!(target_os = "linux") { ask_linux(client, server) } else { ask_lsof(client, server) }
+            if cfg!(target_os = "linux") {
+                owner_in_table(tcp_sockets(client.port()), client, server)
+            } else {
+                ask_lsof(client, server)
+            }
         };
         // After a reset, the owner that was found may be that of a new connection from the same port.
         let owner = (0..ATTEMPTS).find_map(look_up).filter(|_| stream.peer_addr().is_ok());
@@ -49,28 +51,19 @@ impl Caller {
     }
 }
 
-fn ask_linux(client: SocketAddrV4, server: SocketAddrV4) -> Option<Uid> {
-    // A client may reach an IPv4 address with an IPv6 socket.
-    [("tcp", &[][..]), ("tcp6", &MAPPED[..])].into_iter().find_map(|(table, prefix)| {
-        let sockets = fs::read_to_string(format!("/proc/self/net/{table}")).ok()?;
-        owner_in_table(&sockets, &name_in_table(prefix, client), &name_in_table(prefix, server))
-    })
-}
-
 /// The user that owns the socket `client`, which is connected to `server`.
-fn owner_in_table(sockets: &str, client: &str, server: &str) -> Option<Uid> {
-    sockets.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let [_, from, to, _, _, _, _, user, _, inode, ..] = fields[..] else { return None };
-        // A socket that its process has closed has no inode, and may be listed as root's.
-        (from == client && to == server && inode != "0").then(|| user.parse().ok().map(Uid::from_raw))?
-    })
-}
-
-fn name_in_table(prefix: &[u32], address: SocketAddrV4) -> String {
-    let words = prefix.iter().copied().chain([u32::from_ne_bytes(address.ip().octets())]);
-    let words: Vec<String> = words.map(|word| format!("{word:08X}")).collect();
-    format!("{}:{:04X}", words.concat(), address.port())
+fn owner_in_table(
+    mut sockets: impl Iterator<Item = TcpNetEntry>,
+    client: SocketAddrV4,
+    server: SocketAddrV4,
+) -> Option<Uid> {
+    // A client may reach an IPv4 address with an IPv6 socket.
+    let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+    let ends = [client, server].map(SocketAddr::V4);
+    // A socket that its process has closed has no inode, and may be listed as root's.
+    let socket =
+        sockets.find(|it| [it.local_address, it.remote_address].map(canonical) == ends && it.inode != 0);
+    socket.map(|socket| Uid::from_raw(socket.uid))
 }
 
 /// For systems without `/proc`, such as macOS.
@@ -89,6 +82,9 @@ fn ask_lsof(client: SocketAddrV4, server: SocketAddrV4) -> Option<Uid> {
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+
+    use procfs_core::net::TcpNetEntries;
+    use procfs_core::{ExplicitSystemInfo, FromReadSI};
 
     use super::*;
 
@@ -131,10 +127,19 @@ mod tests {
     #[test]
     fn the_owner_is_that_of_the_clients_end() {
         let table = "sl local_address rem_address st tx_queue rx_queue tr tm->when retrnsmt uid timeout inode\n\
-                     0: SERVER CLIENT 01 0:0 0:0 0 1000 0 71 1\n\
-                     1: CLIENT SERVER 01 0:0 0:0 0 1001 0 72 1\n\
-                     2: CLOSED SERVER 05 0:0 0:0 0    0 0  0 1\n";
-        let owners = ["CLIENT", "CLOSED", "HIDDEN"].map(|client| owner_in_table(table, client, "SERVER"));
+                     0: 0100007F:0001 0100007F:0002 01 0:0 0:0 0 1000 0 71 1\n\
+                     1: 0100007F:0002 0100007F:0001 01 0:0 0:0 0 1001 0 72 1\n\
+                     2: 0100007F:0003 0100007F:0001 05 0:0 0:0 0    0 0  0 1\n";
+        let system = ExplicitSystemInfo {
+            is_little_endian: true,
+            boot_time_secs: 0,
+            ticks_per_second: 0,
+            page_size: 0,
+        };
+        let sockets = TcpNetEntries::from_read(table.as_bytes(), &system).unwrap().0;
+        let at = |port| SocketAddrV4::new([127, 0, 0, 1].into(), port);
+        // An open socket, a closed one, and one that is not listed.
+        let owners = [2, 3, 4].map(|port| owner_in_table(sockets.iter().cloned(), at(port), at(1)));
         assert_eq!(owners, [Some(Uid::from_raw(1001)), None, None]);
     }
 }

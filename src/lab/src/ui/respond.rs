@@ -11,7 +11,9 @@ use serde_json::json;
 pub(super) fn respond<T: Serialize>(result: Result<T>) -> Response {
     match result {
         Ok(value) => document(&value),
-        Err(error) => refusal(&error),
+        Err(Error { message, hint, .. }) => {
+            (StatusCode::CONFLICT, document(&json!({"error": message, "hint": hint}))).into_response()
+        }
     }
 }
 
@@ -19,9 +21,4 @@ fn document(value: &impl Serialize) -> Response {
     // This cannot fail: there are only strings, numbers, and lists and maps of them.
     let text = serde_json::to_string(value).unwrap_or_default();
     ([(CONTENT_TYPE, "application/json")], text).into_response()
-}
-
-fn refusal(error: &Error) -> Response {
-    let body = document(&json!({"error": error.message, "hint": error.hint}));
-    (StatusCode::CONFLICT, body).into_response()
 }

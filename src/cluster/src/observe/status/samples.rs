@@ -6,7 +6,7 @@ use consensusctl_server::registry::Entry;
 
 use super::{Answer, ClusterStatus, assess, committed};
 use crate::supervisor::rpc::{NodeInfo, NodeState};
-use crate::{DiskFault, Partition, Roster};
+use crate::{Partition, Roster};
 
 /// What is known about a node: its info, and its answer if it was asked.
 pub type Known = (NodeInfo, Option<Answer>);
@@ -18,12 +18,9 @@ pub fn node(id: u64, leader: Option<u64>) -> Known {
         address: format!("127.0.0.1:{}", 5000 + id),
         pid: Some(100 + id as u32),
         state: NodeState::Running,
-        since_us: None,
-        why: None,
+
         log: Some("node.log".into()),
-        disk: DiskFault::Ok,
-        malicious: None,
-        attack: None,
+        ..NodeInfo::default()
     };
     let report = NodeStatus {
         id,

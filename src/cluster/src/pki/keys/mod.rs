@@ -23,9 +23,7 @@ use crate::{ClusterDir, Error, Result};
 
 impl From<KeyFileError> for Error {
     fn from(error: KeyFileError) -> Self {
-        let mut failed = Self::failed(error.to_string());
-        failed.hint = error.hint;
-        failed
+        Self { hint: error.hint.clone(), ..Self::failed(error.to_string()) }
     }
 }
 
@@ -56,7 +54,7 @@ impl ClusterDir {
 }
 
 /// The private key file of a member or client. `dir` is the directory of the configuration.
-pub fn file_of(config: &ClusterConfig, dir: &Path, id: u64) -> PathBuf {
+pub(crate) fn file_of(config: &ClusterConfig, dir: &Path, id: u64) -> PathBuf {
     let members = config.members.iter().map(|member| (member.id, &member.key_file));
     let clients = config.clients.iter().map(|client| (client.id, &client.key_file));
     let named = members.chain(clients).find_map(|(of, file)| file.clone().filter(|_| of == id));

@@ -6,8 +6,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use consensusctl_core::text::{counted, joined, shell_path, shell_word};
-use consensusctl_server::registry;
-use consensusctl_server::registry::Entry;
+use consensusctl_server::registry::{self, Entry};
 use consensusctl_wal::{RealDisk, WalError, clean, final_name, in_use, list_data_dir};
 use serde::{Deserialize, Serialize};
 
@@ -38,9 +37,7 @@ pub struct LaunchOptions {
 
 impl From<ConfigError> for Error {
     fn from(error: ConfigError) -> Self {
-        let mut usage = Self::usage(error.to_string());
-        usage.hint = error.hint;
-        usage
+        Self { hint: error.hint.clone(), ..Self::usage(error.to_string()) }
     }
 }
 
@@ -212,10 +209,7 @@ fn take_history(config: &mut ClusterConfig, existing: &ClusterConfig) {
 /// The configuration of the existing data in `dir`, if there is any.
 pub(crate) fn existing(dir: &ClusterDir) -> Result<Option<ClusterConfig>> {
     let path = dir.config();
-    if !path.exists() {
-        return Ok(None);
-    }
-    Ok(Some(ClusterConfig::load(&path)?))
+    Ok(path.exists().then(|| ClusterConfig::load(&path)).transpose()?)
 }
 
 /// Kills processes left behind by a killed supervisor, and returns them. The caller holds the cluster's lock, so they
@@ -315,12 +309,9 @@ fn is_node(name: &str) -> bool {
 /// Removes a cluster that is not running, with its directory. If the user has put other files there, these and the
 /// directory stay.
 pub async fn remove(dir: &ClusterDir) -> Result<()> {
-    let lock = match Lock::try_take(&dir.lock())? {
-        Attempt::Locked(lock) => lock,
-        Attempt::Held(_) => {
-            return Err(Error::failed(format!("the cluster {} is running", dir.name()))
-                .hint(format!("take it down first: {}", dir.command("cluster down"))));
-        }
+    let Attempt::Locked(lock) = Lock::try_take(&dir.lock())? else {
+        return Err(Error::failed(format!("the cluster {} is running", dir.name()))
+            .hint(format!("take it down first: {}", dir.command("cluster down"))));
     };
     reap(dir).await?;
     wipe(dir)?;

@@ -1,10 +1,9 @@
 //! [`audit()`]: checks the store's final state, independently of the checker.
 
-use bytes::Bytes;
 use consensusctl_client::Consistency;
-use consensusctl_kv::{KeyValue, RangeRequest};
+use consensusctl_kv::KeyValue;
 
-use super::clients::{COUNTER, LEDGER_PREFIX, TALLY, number_in};
+use super::clients::{COUNTER, LEDGER_PREFIX, TALLY, everything, number_in};
 use super::journal::{Increments, Observations};
 use super::leases::GUARDED;
 use super::{Caller, Watcher};
@@ -12,11 +11,8 @@ use crate::scenario::{Failure, StepResult};
 
 /// Reads the whole store once, and compares it with what the clients and watches observed.
 pub(crate) async fn audit(caller: &Caller, watchers: &mut [Watcher]) -> StepResult {
-    // All keys, from the lowest one on.
-    let zero = Bytes::from_static(b"\0");
-    let all = RangeRequest { key: zero.clone(), range_end: zero, ..RangeRequest::default() };
     let found = caller
-        .get(all, Consistency::Linearizable)
+        .get(everything(), Consistency::Linearizable)
         .await
         .map_err(|error| Failure::new("the whole store can be read at the end", error.to_string()))?;
     compare(&caller.journal().observations(), &found.kvs)?;
@@ -72,6 +68,8 @@ fn compare(observations: &Observations, store: &[KeyValue]) -> StepResult {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     fn kv(key: &str, value: &str, version: i64) -> KeyValue {

@@ -1,6 +1,5 @@
 //! [`Caller`]: a client whose calls are recorded.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,11 +19,11 @@ use super::{Journal, Watcher};
 
 /// A node and its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address {
+pub(crate) struct Address {
     /// The node's id.
-    pub id: u64,
+    pub(crate) id: u64,
     /// Its `host:port`.
-    pub address: String,
+    pub(crate) address: String,
 }
 
 /// Long enough to outlast a fault and the election after it, so that few outcomes stay unknown.
@@ -52,7 +51,7 @@ pub(crate) enum RetryPolicy {
 
 /// A client that makes one call at a time and records each in the journal.
 #[derive(Clone, Debug)]
-pub struct Caller {
+pub(crate) struct Caller {
     id: u64,
     /// The node that it uses, if it uses only one.
     node: Option<u64>,
@@ -72,7 +71,7 @@ impl Caller {
     }
 
     /// Creates a client of one node.
-    pub async fn for_node(id: u64, node: &Address, journal: &Arc<Journal>) -> Result<Self, Error> {
+    pub(crate) async fn for_node(id: u64, node: &Address, journal: &Arc<Journal>) -> Result<Self, Error> {
         Self::for_node_with(id, node, journal, RetryPolicy::UpTo(BRIEF.timeout)).await
     }
 
@@ -100,17 +99,21 @@ impl Caller {
     }
 
     /// Its client id in the history.
-    pub fn id(&self) -> u64 {
+    pub(crate) fn id(&self) -> u64 {
         self.id
     }
 
     /// The journal, which all clients share.
-    pub fn journal(&self) -> &Journal {
+    pub(crate) fn journal(&self) -> &Journal {
         &self.journal
     }
 
     /// Reads a key or a range.
-    pub async fn get(&self, range: RangeRequest, consistency: Consistency) -> Result<RangeResponse, Error> {
+    pub(crate) async fn get(
+        &self,
+        range: RangeRequest,
+        consistency: Consistency,
+    ) -> Result<RangeResponse, Error> {
         let recorded = match consistency {
             Consistency::Linearizable => check::Consistency::Linearizable,
             Consistency::Serializable => check::Consistency::Serializable,
@@ -120,44 +123,44 @@ impl Caller {
     }
 
     /// Writes a key.
-    pub async fn put(&self, put: PutRequest) -> Result<PutResponse, Error> {
+    pub(crate) async fn put(&self, put: PutRequest) -> Result<PutResponse, Error> {
         let asked = self.client.put(put.clone());
         self.call(Op::Put(put), check::Consistency::Linearizable, asked, Response::Put).await
     }
 
     /// Deletes a key or a range.
-    pub async fn delete(&self, delete: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
+    pub(crate) async fn delete(&self, delete: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         let asked = self.client.delete(delete.clone());
         let linearizable = check::Consistency::Linearizable;
         self.call(Op::DeleteRange(delete), linearizable, asked, Response::DeleteRange).await
     }
 
     /// Executes a transaction.
-    pub async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
+    pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         let asked = self.client.txn(txn.clone());
         self.call(Op::Txn(txn), check::Consistency::Linearizable, asked, Response::Txn).await
     }
 
     /// Creates a lease.
-    pub async fn grant(&self, ttl: Duration) -> Result<i64, Error> {
+    pub(crate) async fn grant(&self, ttl: Duration) -> Result<i64, Error> {
         let id = rand::random_range(1..=i64::MAX);
         self.client.lease(LeaseOp::Grant { id, ttl: ttl.as_secs() as i64 }).await?;
         Ok(id)
     }
 
     /// Renews a lease. Returns whether it still exists.
-    pub async fn keep_alive(&self, lease: i64) -> Result<bool, Error> {
+    pub(crate) async fn keep_alive(&self, lease: i64) -> Result<bool, Error> {
         let result = self.client.lease(LeaseOp::KeepAlive(vec![lease])).await?;
         Ok(!matches!(result, LeaseResult::KeptAlive(ttls) if ttls == [0]))
     }
 
     /// Ends a lease.
-    pub async fn revoke(&self, lease: i64) -> Result<(), Error> {
+    pub(crate) async fn revoke(&self, lease: i64) -> Result<(), Error> {
         self.client.lease(LeaseOp::Revoke(lease)).await.map(drop)
     }
 
     /// The number of leases.
-    pub async fn leases(&self) -> Result<usize, Error> {
+    pub(crate) async fn leases(&self) -> Result<usize, Error> {
         match self.client.lease(LeaseOp::List).await? {
             LeaseResult::Listed(ids) => Ok(ids.len()),
             _ => Ok(0),
@@ -165,7 +168,7 @@ impl Caller {
     }
 
     /// Waits until this client has the lock, and returns the lock's key, which exists for as long as the lock is held.
-    pub async fn lock(&self, name: &'static str, lease: i64) -> Result<Bytes, Error> {
+    pub(crate) async fn lock(&self, name: &'static str, lease: i64) -> Result<Bytes, Error> {
         let key = Bytes::from(format!("{name}/{}", lease_name(lease)));
         let create = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
         let linearizable = check::Consistency::Linearizable;
@@ -181,7 +184,7 @@ impl Caller {
     }
 
     /// Watches all keys.
-    pub fn watch(&self) -> Watcher {
+    pub(crate) fn watch(&self) -> Watcher {
         Watcher::start(&self.client)
     }
 

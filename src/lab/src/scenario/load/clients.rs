@@ -1,12 +1,12 @@
 //! The clients of the load. Each is a loop of steps.
 
-use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_client::{Consistency, Error};
 use consensusctl_kv::{
-    Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, TxnOp, TxnRequest,
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyRange, PutRequest, RangeRequest, TxnOp,
+    TxnRequest,
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -34,15 +34,17 @@ const MAX_PAUSE_US: u64 = 4_000;
 pub(super) trait LoadClient: Send {
     /// Sends one or two requests. The journal records the results, so an error only ends the step.
     fn step(&mut self, rng: &mut ChaCha8Rng) -> impl Future<Output = Result<(), Error>> + Send;
-
-    /// Its id, which also gives it a random sequence of its own.
-    fn id(&self) -> u64;
 }
 
-/// Runs a client until it is stopped.
-pub(super) async fn run_client(mut client: impl LoadClient, stopped: watch::Receiver<bool>, seed: u64) {
+/// Runs a client until it is stopped. Its `id` gives it a random sequence of its own.
+pub(super) async fn run_client(
+    mut client: impl LoadClient,
+    id: u64,
+    stopped: watch::Receiver<bool>,
+    seed: u64,
+) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    rng.set_stream(client.id());
+    rng.set_stream(id);
     while !*stopped.borrow() {
         // Errors are normal during faults, and the journal records them.
         let _ = client.step(&mut rng).await;
@@ -55,7 +57,13 @@ pub(super) fn number_in(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-pub(super) fn one(key: impl Into<Bytes>) -> RangeRequest {
+/// A range that covers all keys.
+pub(crate) fn everything() -> RangeRequest {
+    let KeyRange { key, range_end } = KeyRange::ALL;
+    RangeRequest { key, range_end, ..RangeRequest::default() }
+}
+
+pub(crate) fn one(key: impl Into<Bytes>) -> RangeRequest {
     RangeRequest { key: key.into(), ..RangeRequest::default() }
 }
 
@@ -124,22 +132,12 @@ impl LoadClient for Writer {
             _ => self.caller.get(one(key), Consistency::Linearizable).await.map(drop),
         }
     }
-
-    fn id(&self) -> u64 {
-        self.caller.id()
-    }
 }
 
 /// Adds rows to the ledger. Each transaction also writes the tally, so the tally's version is the number of rows.
 pub(super) struct LedgerWriter {
-    caller: Caller,
-    rows: u64,
-}
-
-impl LedgerWriter {
-    pub(super) fn new(caller: Caller) -> Self {
-        Self { caller, rows: 0 }
-    }
+    pub(super) caller: Caller,
+    pub(super) rows: u64,
 }
 
 impl LoadClient for LedgerWriter {
@@ -152,10 +150,6 @@ impl LoadClient for LedgerWriter {
         self.caller.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
         self.caller.journal().observations().rows.insert(key, value);
         Ok(())
-    }
-
-    fn id(&self) -> u64 {
-        self.caller.id()
     }
 }
 
@@ -184,10 +178,6 @@ impl LoadClient for Counter {
         }
         Ok(())
     }
-
-    fn id(&self) -> u64 {
-        self.caller.id()
-    }
 }
 
 /// Reads the writers' keys with linearizable reads.
@@ -198,10 +188,6 @@ pub(super) struct LinearizableReader {
 impl LoadClient for LinearizableReader {
     async fn step(&mut self, _: &mut ChaCha8Rng) -> Result<(), Error> {
         self.caller.get(all_shared(), Consistency::Linearizable).await.map(drop)
-    }
-
-    fn id(&self) -> u64 {
-        self.caller.id()
     }
 }
 
@@ -215,9 +201,5 @@ impl LoadClient for SerializableReader {
     async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
         let caller = &self.callers[rng.random_range(0..self.callers.len())];
         caller.get(all_shared(), Consistency::Serializable).await.map(drop)
-    }
-
-    fn id(&self) -> u64 {
-        self.callers.first().map_or(0, Caller::id)
     }
 }

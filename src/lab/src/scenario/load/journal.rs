@@ -1,7 +1,6 @@
 //! [`Journal`]: records what the clients observe, as a history for the checker and as a few sums for the final audit.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -13,7 +12,7 @@ use tokio::time::Instant;
 
 /// The record of all calls. All clients of a test cluster share it.
 #[derive(Debug)]
-pub struct Journal {
+pub(crate) struct Journal {
     recorder: Recorder,
     started: Instant,
     observations: Mutex<Observations>,
@@ -22,9 +21,9 @@ pub struct Journal {
 
 /// What the clients' answers say about the store, for the final audit.
 #[derive(Clone, Debug, Default)]
-pub struct Observations {
+pub(crate) struct Observations {
     /// The rows of the ledger whose writes were acknowledged.
-    pub rows: BTreeMap<Bytes, Bytes>,
+    pub(crate) rows: BTreeMap<Bytes, Bytes>,
     /// How many increments of the counter were acknowledged.
     pub(crate) increments: i64,
     /// How many increments of the counter have an unknown outcome.
@@ -34,7 +33,7 @@ pub struct Observations {
     /// A lease that ended early, or did not end.
     pub(crate) broken_lease: Option<String>,
     /// The error of the last call that failed.
-    pub last_error: Option<String>,
+    pub(crate) last_error: Option<String>,
 }
 
 /// Increments of a number.
@@ -43,12 +42,12 @@ pub(crate) struct Increments {
     /// How many were acknowledged.
     pub(crate) increments: i64,
     /// How many have an unknown outcome.
-    pub unknown: i64,
+    pub(crate) unknown: i64,
 }
 
 impl Journal {
     /// Starts a history, and its clock.
-    pub fn new(header: Header) -> Self {
+    pub(crate) fn new(header: Header) -> Self {
         Self {
             recorder: Recorder::new(header),
             started: Instant::now(),
@@ -62,7 +61,7 @@ impl Journal {
     }
 
     /// Makes a call and records its outcome. `node` is set if only one node is asked.
-    pub async fn call(
+    pub(crate) async fn call(
         &self,
         call: Call,
         node: Option<u64>,
@@ -86,35 +85,35 @@ impl Journal {
     }
 
     /// Records a call whose answer the client does not learn.
-    pub fn attempt(&self, call: Call) {
+    pub(crate) fn attempt(&self, call: Call) {
         // A call that never returns is recorded as unknown.
         let _ = self.recorder.invoke(self.now(), call);
     }
 
     /// Records that something was done to the cluster.
-    pub fn fact(&self, what: &str) {
+    pub(crate) fn fact(&self, what: &str) {
         self.recorder.fact(self.now(), what);
     }
 
     /// The observations, for reading or updating.
-    pub fn observations(&self) -> MutexGuard<'_, Observations> {
+    pub(crate) fn observations(&self) -> MutexGuard<'_, Observations> {
         // A panic elsewhere cannot leave plain sums inconsistent.
         self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The number of writes that were acknowledged so far.
-    pub fn acknowledged(&self) -> u64 {
+    pub(crate) fn acknowledged(&self) -> u64 {
         *self.acknowledged.borrow()
     }
 
     /// Waits until a total of `total` writes have been acknowledged.
-    pub async fn wait_for_writes(&self, total: u64) {
+    pub(crate) async fn wait_for_writes(&self, total: u64) {
         // This cannot fail: `self` owns the sender.
         let _ = self.acknowledged.subscribe().wait_for(|count| *count >= total).await;
     }
 
     /// Ends the recording, and returns the history.
-    pub fn finish(self) -> History {
+    pub(crate) fn finish(self) -> History {
         self.recorder.finish()
     }
 }

@@ -68,10 +68,6 @@ impl LoadClient for LockUser {
         let _ = self.caller.revoke(lease).await;
         done
     }
-
-    fn id(&self) -> u64 {
-        self.caller.id()
-    }
 }
 
 /// Keeps a lease alive until it has ended.
@@ -118,10 +114,6 @@ impl LoadClient for LeaseHolder {
         }
         self.report(format!("a lease of {TTL:?} that nobody kept alive did not end within {STEP_TIMEOUT:?}"));
         Ok(())
-    }
-
-    fn id(&self) -> u64 {
-        self.caller.id()
     }
 }
 

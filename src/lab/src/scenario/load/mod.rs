@@ -27,108 +27,93 @@ mod watcher;
 use std::sync::Arc;
 
 pub(crate) use audit::audit;
-pub(crate) use caller::RetryPolicy;
-pub use caller::{Address, Caller};
+pub(crate) use caller::{Address, Caller, RetryPolicy};
 use clients::{
     Counter, LedgerWriter, LinearizableReader, LoadClient, SerializableReader, Writer, run_client,
 };
+pub(crate) use clients::{everything, one};
 use consensusctl_client::Error;
 use consensusctl_cluster::Connector;
 pub(crate) use journal::Journal;
 use leases::{LeaseHolder, LockUser};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-pub use watcher::Watcher;
+pub(crate) use watcher::Watcher;
 
 /// The number of writers.
 const WRITERS: u64 = 2;
 /// The number of clients that increment the counter.
 const COUNTERS: u64 = 2;
 /// The lowest id for clients that do not belong to the load.
-pub const FIRST_EXTRA_CALLER: u64 = 100;
+pub(crate) const FIRST_EXTRA_CALLER: u64 = 100;
 
 /// The running clients. Dropping this aborts them immediately.
 #[derive(Debug)]
-pub struct Load {
+pub(crate) struct Load {
     clients: JoinSet<()>,
     stop: watch::Sender<bool>,
-    watchers: Vec<Watcher>,
+    pub(crate) watchers: Vec<Watcher>,
 }
 
 impl Load {
     /// Starts all clients. Those that trust a single node use only `honest` ones. `seed` determines the clients'
     /// requests, not their timing.
-    pub async fn start(
+    pub(crate) async fn start(
         journal: &Arc<Journal>,
         connector: &Connector,
         honest: &[Address],
         seed: u64,
     ) -> Result<Self, Error> {
-        let (stop, stopped) = watch::channel(false);
-        let mut clients = JoinSet::new();
+        let mut load =
+            Self { clients: JoinSet::new(), stop: watch::Sender::new(false), watchers: Vec::new() };
         let mut next = 0;
         let mut caller = async || {
             next += 1;
             Caller::for_cluster(next, connector, journal).await
         };
         for _ in 0..WRITERS {
-            let caller = caller().await?;
-            clients.spawn(run_client(Writer::new(caller, seed), stopped.clone(), seed));
+            load.spawn(caller().await?, seed, |caller| Writer::new(caller, seed));
         }
         for _ in 0..COUNTERS {
-            clients.spawn(run_client(Counter { caller: caller().await? }, stopped.clone(), seed));
+            load.spawn(caller().await?, seed, |caller| Counter { caller });
         }
-        clients.spawn(run_client(LedgerWriter::new(caller().await?), stopped.clone(), seed));
-        clients.spawn(run_client(LinearizableReader { caller: caller().await? }, stopped.clone(), seed));
-        let watchers = vec![caller().await?.watch()];
+        load.spawn(caller().await?, seed, |caller| LedgerWriter { caller, rows: 0 });
+        load.spawn(caller().await?, seed, |caller| LinearizableReader { caller });
+        load.watchers.push(caller().await?.watch());
         let id = next + 1;
         let mut callers = Vec::new();
         for node in honest {
             callers.push(Caller::for_node(id, node, journal).await?);
         }
-        clients.spawn(run_client(SerializableReader { callers }, stopped, seed));
-        Ok(Self { clients, stop, watchers })
+        load.clients.spawn(run_client(SerializableReader { callers }, id, load.stop.subscribe(), seed));
+        Ok(load)
     }
 
     /// Adds a client that takes a lock again and again.
     pub(crate) fn add_lock_user(&mut self, caller: Caller) {
-        self.spawn(LockUser { caller });
+        let seed = caller.id();
+        self.spawn(caller, seed, |caller| LockUser { caller });
     }
 
     /// Adds a client that checks how long leases last.
     pub(crate) fn add_lease_holder(&mut self, caller: Caller) {
-        self.spawn(LeaseHolder { caller });
+        let seed = caller.id();
+        self.spawn(caller, seed, |caller| LeaseHolder { caller });
     }
 
-    fn spawn(&mut self, client: impl LoadClient + 'static) {
-        let seed = client.id();
-        self.clients.spawn(run_client(client, self.stop.subscribe(), seed));
-    }
-
-    /// Adds a watcher.
-    pub fn add(&mut self, watcher: Watcher) {
-        self.watchers.push(watcher);
-    }
-
-    /// All watchers, for the audit.
-    pub fn watchers(&mut self) -> &mut [Watcher] {
-        &mut self.watchers
+    fn spawn<C: LoadClient + 'static>(&mut self, caller: Caller, seed: u64, new: impl FnOnce(Caller) -> C) {
+        let id = caller.id();
+        self.clients.spawn(run_client(new(caller), id, self.stop.subscribe(), seed));
     }
 
     /// Stops all clients, and waits until their last calls are answered.
-    pub async fn stop(&mut self) {
+    pub(crate) async fn stop(&mut self) {
         self.stop.send_replace(true);
         while self.clients.join_next().await.is_some() {}
     }
 
-    /// The same, and ends the watches too.
-    pub(crate) async fn dismiss(&mut self) {
-        self.stop().await;
-        self.watchers.clear();
-    }
-
     /// Aborts all clients immediately.
-    pub async fn abort(&mut self) {
+    pub(crate) async fn abort(&mut self) {
         self.clients.shutdown().await;
     }
 }

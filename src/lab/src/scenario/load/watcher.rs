@@ -16,7 +16,7 @@ use crate::scenario::{Failure, STEP_TIMEOUT, StepResult};
 
 /// A watch of all keys since the first revision. Dropping it ends the watch.
 #[derive(Debug)]
-pub struct Watcher {
+pub(crate) struct Watcher {
     copy: watch::Receiver<Copy>,
     _task: JoinSet<()>,
     /// Keeps the watch informed of the members.
@@ -34,7 +34,7 @@ struct Copy {
 
 impl Watcher {
     /// Starts to watch.
-    pub fn start(client: &Client) -> Self {
+    pub(crate) fn start(client: &Client) -> Self {
         let mut changes = client.watch(&KeyRange::ALL, 1);
         let (sender, copy) = watch::channel(Copy::new());
         let mut task = JoinSet::new();
@@ -48,7 +48,7 @@ impl Watcher {
     }
 
     /// Waits for everything up to the revision of `store`, which contains all keys, and compares.
-    pub async fn compare(&mut self, store: &RangeResponse) -> StepResult {
+    pub(crate) async fn compare(&mut self, store: &RangeResponse) -> StepResult {
         let there = |copy: &Copy| copy.error.is_some() || copy.revision >= store.revision;
         // The watch is over if this fails, and the copy says why.
         let _ = timeout(STEP_TIMEOUT, self.copy.wait_for(there)).await;

@@ -11,23 +11,13 @@ use crate::scenario::{StepResult, TestCluster};
 pub(crate) async fn normal_operation(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(300).await?;
     cluster.wait_until_healthy().await?;
-    let nodes = cluster.nodes();
-    cluster.wait_until_caught_up(&nodes).await?;
-    for id in nodes {
-        cluster.read_from(id).await?;
-    }
-    Ok(())
+    cluster.read_from_each(&cluster.nodes()).await
 }
 
 pub(crate) async fn byzantine_tolerance(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_until_liars_are_shown().await?;
     cluster.wait_for_writes(300).await?;
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await?;
-    for id in honest {
-        cluster.read_from(id).await?;
-    }
-    Ok(())
+    cluster.read_from_each(&cluster.honest()).await
 }
 
 pub(crate) async fn lying_primary(cluster: &mut TestCluster) -> StepResult {
@@ -36,8 +26,7 @@ pub(crate) async fn lying_primary(cluster: &mut TestCluster) -> StepResult {
         cluster.wait_for_other_leader(liar).await?;
     }
     cluster.wait_for_writes(200).await?;
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await
+    cluster.wait_until_caught_up(&cluster.honest()).await
 }
 
 pub(crate) async fn primary_killed(cluster: &mut TestCluster) -> StepResult {
@@ -115,8 +104,7 @@ pub(crate) async fn gateway(cluster: &mut TestCluster) -> StepResult {
             format!("the key has version {version}"),
         )?;
     }
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await
+    cluster.wait_until_caught_up(&cluster.honest()).await
 }
 
 pub(crate) async fn two_clients_one_key(cluster: &mut TestCluster) -> StepResult {
@@ -129,11 +117,10 @@ pub(crate) async fn two_clients_one_key(cluster: &mut TestCluster) -> StepResult
 /// The first primary lies from the start. Evidence against it appears while it lies and clients keep sending requests:
 /// when it is the primary, or after the view change, when it is a backup.
 pub(crate) async fn one_behaviour(cluster: &mut TestCluster) -> StepResult {
-    let Some((_, how)) = cluster.initial_liars().first().copied() else { return Ok(()) };
+    let Some((_, how)) = cluster.initial_liars.first().copied() else { return Ok(()) };
     cluster.wait_until_liars_are_shown().await?;
     cluster.wait_for_writes(60).await?;
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await?;
+    cluster.wait_until_caught_up(&cluster.honest()).await?;
     cluster.wait_until_convicted(&cluster.adversaries(), how).await?;
     cluster.make_all_honest().await?;
     let nodes = cluster.nodes();
@@ -149,8 +136,7 @@ pub(crate) async fn one_behaviour(cluster: &mut TestCluster) -> StepResult {
     cluster.make_lie(&[backup], AttackSpec::always(Some(how.to_owned()))).await?;
     cluster.wait_until_liars_are_shown().await?;
     cluster.wait_for_writes(60).await?;
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await?;
+    cluster.wait_until_caught_up(&cluster.honest()).await?;
     cluster.wait_until_convicted(&[backup], how).await?;
     cluster.make_all_honest().await?;
     cluster.wait_for_writes(20).await
@@ -204,8 +190,7 @@ pub(crate) async fn false_members(cluster: &mut TestCluster, attack_kind: &str) 
     cluster.expect(matches!(written, Ok(5)), once, format!("its key's version: {written:?}"))?;
     // The first clients have followed the cluster down to the one voter that now lies.
     cluster.wait_for_writes(20).await?;
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await?;
+    cluster.wait_until_caught_up(&cluster.honest()).await?;
     cluster.make_all_honest().await
 }
 

@@ -49,6 +49,5 @@ pub(crate) async fn liar(cluster: &mut TestCluster) -> StepResult {
         cluster.make_lie(&adversaries, AttackSpec::always(Some(attack_kind.name.to_owned()))).await?;
         cluster.wait_for_locks(TURNS / 2).await?;
     }
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await
+    cluster.wait_until_caught_up(&cluster.honest()).await
 }

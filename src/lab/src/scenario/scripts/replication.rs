@@ -4,12 +4,7 @@ use crate::scenario::{StepResult, TestCluster};
 
 pub(crate) async fn log_replication(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(400).await?;
-    let nodes = cluster.nodes();
-    cluster.wait_until_caught_up(&nodes).await?;
-    for id in nodes {
-        cluster.read_from(id).await?;
-    }
-    Ok(())
+    cluster.read_from_each(&cluster.nodes()).await
 }
 
 pub(crate) async fn wal_persistence(cluster: &mut TestCluster) -> StepResult {

@@ -17,32 +17,31 @@ impl TestCluster {
     /// Kills nodes, as a crash would.
     pub async fn kill(&mut self, ids: &[u64]) -> StepResult {
         let what = self.record_action(&format!("kill nodes {ids:?}"));
-        self::done(&what, self.cluster.kill(set(ids), KillSignal::Kill).await)
+        done(&what, self.cluster.kill(set(ids), KillSignal::Kill).await)
     }
 
     /// Starts nodes. Running ones are stopped first.
     pub async fn restart(&mut self, ids: &[u64]) -> StepResult {
         let what = self.record_action(&format!("restart nodes {ids:?}"));
-        self::done(&what, self.cluster.restart(set(ids), false, |_| {}).await)
+        done(&what, self.cluster.restart(set(ids), false, |_| {}).await)
     }
 
     /// Restarts all nodes one after the other. A leader hands over leadership first.
     pub(crate) async fn rolling_restart(&mut self) -> StepResult {
         let what = self.record_action("restart all nodes, one at a time");
-        self::done(&what, self.cluster.restart(set(&self.nodes()), true, |_| {}).await)
+        done(&what, self.cluster.restart(set(&self.nodes()), true, |_| {}).await)
     }
 
     /// Freezes nodes.
     pub async fn pause(&mut self, ids: &[u64]) -> StepResult {
         let what = self.record_action(&format!("pause nodes {ids:?}"));
-        self::done(&what, self.cluster.pause(set(ids)).await)
+        done(&what, self.cluster.pause(set(ids)).await)
     }
 
     /// Resumes paused nodes.
     pub async fn resume(&mut self, ids: &[u64]) -> StepResult {
         let what = self.record_action(&format!("resume nodes {ids:?}"));
-        let done = retry(async || self.cluster.resume(set(ids)).await).await;
-        self::done(&what, done)
+        done(&what, retry(async || self.cluster.resume(set(ids)).await).await)
     }
 
     /// Resumes a paused node that has linearizable reads pending, so that it handles them first. They may fail. If they
@@ -67,25 +66,21 @@ impl TestCluster {
     pub(crate) async fn connect_only(&mut self, groups: &[Vec<u64>]) -> StepResult {
         let partition = Partition::overlapping(groups.iter().map(|group| set(group)).collect());
         let what = self.record_action(&format!("keep only the links within {partition}"));
-        let done = retry(async || self.cluster.partition(partition.clone()).await).await;
-        self::done(&what, done)
+        done(&what, retry(async || self.cluster.partition(partition.clone()).await).await)
     }
 
     /// Restores all links.
     pub async fn heal(&mut self) -> StepResult {
         let what = self.record_action("restore all links");
-        let done = retry(async || self.cluster.partition(Partition::default()).await).await;
-        self::done(&what, done)?;
-        let done = retry(async || self.cluster.heal_links().await).await;
-        self::done(&what, done)
+        done(&what, retry(async || self.cluster.partition(Partition::default()).await).await)?;
+        done(&what, retry(async || self.cluster.heal_links().await).await)
     }
 
     /// Adds a fault to the links from `from` to `to`. Earlier faults stay.
     pub async fn add_link_fault(&mut self, from: &[u64], to: &[u64], effect: LinkEffect) -> StepResult {
         let fault = LinkFault { from: set(from), to: set(to), kinds: BTreeSet::new(), effect };
         let what = self.record_action(&format!("add a fault to the links {fault}"));
-        let done = retry(async || self.cluster.link(fault.clone()).await).await;
-        self::done(&what, done)
+        done(&what, retry(async || self.cluster.link(fault.clone()).await).await)
     }
 
     /// Makes nodes lie.
@@ -95,26 +90,25 @@ impl TestCluster {
         if may_convict(self.protocol, lie.attack_kind.as_deref()) {
             self.may_be_convicted.extend(ids);
         }
-        let done = retry(async || self.cluster.lie(set(ids), Some(lie.clone())).await).await;
+        let result = retry(async || self.cluster.lie(set(ids), Some(lie.clone())).await).await;
         self.adversaries.retain(|id| !ids.contains(id));
         self.adversaries.extend(ids);
-        self::done(&what, done)
+        done(&what, result)
     }
 
     /// Makes all nodes honest.
     pub(crate) async fn make_all_honest(&mut self) -> StepResult {
         let what = self.record_action("make all nodes honest");
         let ids = self.nodes();
-        let done = retry(async || self.cluster.lie(set(&ids), None).await).await;
+        let result = retry(async || self.cluster.lie(set(&ids), None).await).await;
         self.adversaries.clear();
-        self::done(&what, done)
+        done(&what, result)
     }
 
     /// Sets the fault of a node's disk. [`DiskFault::Ok`] repairs it.
     pub async fn set_disk_fault(&mut self, id: u64, fault: DiskFault) -> StepResult {
         let what = self.record_action(&format!("set the disk of node {id} to {fault}"));
-        let done = retry(async || self.cluster.disk(set(&[id]), fault).await).await;
-        self::done(&what, done)
+        done(&what, retry(async || self.cluster.disk(set(&[id]), fault).await).await)
     }
 }
 

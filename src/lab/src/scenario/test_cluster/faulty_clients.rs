@@ -8,12 +8,12 @@ use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Connector, Error as ClusterError, gateway_connector};
 use consensusctl_core::{Scheme, SecretKey};
-use consensusctl_kv::{Op, PutRequest, RangeRequest, Response, TxnOp, TxnOpResponse, TxnRequest};
+use consensusctl_kv::{Op, PutRequest, Response, TxnOp, TxnOpResponse, TxnRequest};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::{TestCluster, everything};
-use crate::scenario::load::Caller;
+use crate::scenario::load::{Caller, one};
 use crate::scenario::{Failure, STEP_TIMEOUT, StepResult};
 
 /// A client id that is in no scenario's configuration.
@@ -52,7 +52,7 @@ impl TestCluster {
         self.next_caller += 1;
         let honest = Caller::for_cluster(self.next_caller, &self.connector, &self.journal).await;
         let honest = honest.map_err(|error| failed(error.to_string()))?;
-        let read = honest.get(range(key), Wanted::Linearizable).await;
+        let read = honest.get(one(key), Wanted::Linearizable).await;
         let found = read.map_err(|error| failed(error.to_string()))?;
         Ok(found.kvs.first().map_or(0, |kv| kv.version))
     }
@@ -148,15 +148,11 @@ async fn try_forged_writes(connector: &Connector) -> Result<(), Failure> {
     Ok(())
 }
 
-fn range(key: &str) -> RangeRequest {
-    RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() }
-}
-
 /// A write that also returns the new value.
 fn written(key: &str, value: &str) -> TxnRequest {
     let put =
         PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() };
-    let success = vec![TxnOp::Put(put), TxnOp::Range(range(key))];
+    let success = vec![TxnOp::Put(put), TxnOp::Range(one(key.to_owned()))];
     TxnRequest { compare: Vec::new(), success, failure: Vec::new() }
 }
 

@@ -15,11 +15,11 @@ use consensusctl_client::{Consistency, Error as ClientError};
 use consensusctl_cluster::{Cluster, ClusterStatus, Condition, Connector, NodeState, ObservedNode};
 use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_core::{Proof, Role};
-use consensusctl_kv::{PutRequest, RangeRequest};
+use consensusctl_kv::PutRequest;
 use consensusctl_server::registry::Entry;
 use tokio::time::{sleep, timeout};
 
-use super::load::{Address, Caller, FIRST_EXTRA_CALLER, Journal, Load, RetryPolicy, audit};
+use super::load::{Address, Caller, FIRST_EXTRA_CALLER, Journal, Load, RetryPolicy, audit, everything, one};
 use super::{Failure, STEP_TIMEOUT, Scenario, StepResult};
 
 /// How often the status is polled while a script waits: often enough to see most leaders, but no load of its own.
@@ -36,7 +36,7 @@ pub struct TestCluster {
     protocol: &'static Entry,
     faults: u64,
     /// The nodes that lie from the start, with their behaviours.
-    initial_liars: &'static [(u64, &'static str)],
+    pub(super) initial_liars: &'static [(u64, &'static str)],
     /// The nodes that lie now.
     adversaries: Vec<u64>,
     /// The nodes that have ever lied in a way that can leave proof.
@@ -105,11 +105,6 @@ impl TestCluster {
     /// The protocol that the cluster runs.
     pub fn protocol(&self) -> &'static Entry {
         self.protocol
-    }
-
-    /// The nodes that lie from the start, each with its behaviour.
-    pub(crate) fn initial_liars(&self) -> &'static [(u64, &'static str)] {
-        self.initial_liars
     }
 
     /// The ids of the nodes that lie now.
@@ -253,6 +248,15 @@ impl TestCluster {
         Ok(())
     }
 
+    /// Waits until these nodes have caught up, and then reads from each of them.
+    pub(crate) async fn read_from_each(&mut self, ids: &[u64]) -> StepResult {
+        self.wait_until_caught_up(ids).await?;
+        for id in ids {
+            self.read_from(*id).await?;
+        }
+        Ok(())
+    }
+
     /// Waits until the status marks exactly the lying nodes as malicious.
     pub(crate) async fn wait_until_liars_are_shown(&mut self) -> StepResult {
         let adversaries = self.adversaries();
@@ -301,8 +305,7 @@ impl TestCluster {
     pub(crate) async fn client_in_new_incarnation(&mut self) -> Result<Caller, Failure> {
         self.record_action("so many clients come and go that an idle one must begin a new incarnation");
         let read = async |caller: &Caller| {
-            let range = RangeRequest { key: "incarnation".into(), ..RangeRequest::default() };
-            let found = caller.get(range, Consistency::Linearizable).await;
+            let found = caller.get(one("incarnation"), Consistency::Linearizable).await;
             found.map(drop).map_err(|error| Failure::new("a new client reads", error.to_string()))
         };
         let idle = self.new_caller().await?;
@@ -314,18 +317,12 @@ impl TestCluster {
         Ok(idle)
     }
 
-    /// Ends the clients and watchers that have run since the start, before a step that they are not meant to outlast.
-    pub(crate) async fn dismiss_clients(&mut self) {
-        self.progress("waiting for the last answers");
-        self.load.dismiss().await;
-    }
-
     /// Starts clients that each watch all keys from the first revision on. At the end, each must have got every change.
     pub(crate) async fn add_watchers(&mut self, count: usize) -> StepResult {
         self.progress(&format!("{count} more clients watch all keys"));
         for _ in 0..count {
             let watcher = self.new_caller().await?.watch();
-            self.load.add(watcher);
+            self.load.watchers.push(watcher);
         }
         Ok(())
     }
@@ -473,7 +470,7 @@ impl TestCluster {
         self.wait_for_leases_to_end(&caller).await?;
         self.wait_until("all nodes have converged", |status| Condition::Converged.missing(status).is_none())
             .await?;
-        audit(&caller, self.load.watchers()).await
+        audit(&caller, &mut self.load.watchers).await
     }
 
     async fn wait_for_leases_to_end(&self, caller: &Caller) -> StepResult {
@@ -503,15 +500,8 @@ pub(super) async fn write_times(caller: Caller, key: &'static str, times: u64) -
         let value = format!("{key} {time}").into();
         caller.put(PutRequest { key: key.into(), value, ..PutRequest::default() }).await?;
     }
-    let read = RangeRequest { key: key.into(), ..RangeRequest::default() };
-    let found = caller.get(read, Consistency::Linearizable).await?;
+    let found = caller.get(one(key), Consistency::Linearizable).await?;
     Ok(found.kvs.first().map_or(0, |kv| kv.version))
-}
-
-/// A range that covers all keys.
-fn everything() -> RangeRequest {
-    let zero = bytes::Bytes::from_static(b"\0");
-    RangeRequest { key: zero.clone(), range_end: zero, ..RangeRequest::default() }
 }
 
 /// Whether a node that lies in this way can rightly be convicted.

@@ -14,7 +14,9 @@ impl TestCluster {
     /// token expires, no alarm is raised, and no history is compacted. Disables auth again.
     pub(crate) async fn expect_root_unchallenged(&mut self) -> StepResult {
         let failed = |error: Error| Failure::new("root can use the cluster", error.to_string());
-        self.dismiss_clients().await;
+        self.progress("waiting for the last answers");
+        self.load.stop().await;
+        self.load.watchers.clear();
         self.progress("enabling auth");
         let options = Options { timeout: STEP_TIMEOUT, ..Options::DEFAULT };
         let anonymous = self.connector.connect(options.clone()).await.map_err(failed)?;
