@@ -111,6 +111,7 @@ mod tests {
 
     #[test]
     fn members_change_and_comments_stay() {
+        consensusctl_protocols::register();
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("cluster.toml");
         let kept =

@@ -22,6 +22,7 @@ fn client(id: u64, number: u8) -> String {
 }
 
 fn parse(text: &str) -> Result<ClusterConfig, ConfigError> {
+    consensusctl_protocols::register();
     Draft::parse(text, Path::new("cluster.toml"), None).map(Draft::into_new)
 }
 
@@ -157,6 +158,7 @@ fn json_is_refused_with_a_hint_to_write_toml() {
 
 #[test]
 fn a_file_without_an_id_can_only_create_a_new_cluster() {
+    consensusctl_protocols::register();
     let draft = |text: &str| Draft::parse(text, Path::new("lab/cluster.toml"), None).unwrap();
     assert_eq!(draft("").named_id(), None);
     assert_ne!(draft("").into_new().cluster_id, draft("").into_new().cluster_id);
@@ -175,6 +177,7 @@ fn a_file_without_an_id_can_only_create_a_new_cluster() {
 
 #[test]
 fn an_id_is_inserted_or_replaced_without_changing_the_rest_of_the_file() {
+    consensusctl_protocols::register();
     let path = Path::new("cluster.toml");
     let shape = "# Ours.\nname = \"lab\" # and so on\n[raft]\nheartbeat_interval_ms = 60\n";
     let first = with_cluster_id(shape, path, 7).unwrap();

@@ -230,6 +230,7 @@ mod tests {
     use super::*;
 
     fn lesson(step: &str) -> Result<Lesson, String> {
+        consensusctl_protocols::register();
         Lesson::parse(&format!(
             "title = \"t\"\nsummary = \"s\"\nprotocol = \"raft\"\nnodes = 3\n[[step]]\nsay = \"x\"\n{step}"
         ))
@@ -237,6 +238,7 @@ mod tests {
 
     #[test]
     fn all_built_in_lessons_can_be_read() {
+        consensusctl_protocols::register();
         let names: Vec<_> = built_in().map(|(name, _)| name).collect();
         assert_eq!((names.len(), names[0]), (12, "leader-election"));
     }
@@ -268,6 +270,7 @@ mod tests {
 
     #[test]
     fn a_cluster_has_a_sensible_size() {
+        consensusctl_protocols::register();
         let of = |nodes: u64| {
             Lesson::parse(&format!(
                 "title = \"t\"\nsummary = \"s\"\nprotocol = \"raft\"\nnodes = {nodes}\n[[step]]\nsay = \"x\"\nrun = [\"status\"]"

@@ -309,6 +309,7 @@ mod tests {
 
     #[test]
     fn every_scenario_has_a_unique_path_and_a_name_that_is_valid_for_a_cluster() {
+        consensusctl_protocols::register();
         let paths: BTreeSet<String> = SCENARIOS.iter().map(Scenario::path).collect();
         assert_eq!(paths.len(), SCENARIOS.len(), "two scenarios have the same path");
         for scenario in SCENARIOS.iter() {

@@ -8,6 +8,7 @@ fn dir(temp: &Path) -> ClusterDir {
 }
 
 fn options(nodes: Option<usize>, port: Option<u16>) -> LaunchOptions {
+    consensusctl_protocols::register();
     LaunchOptions { nodes, port, ..LaunchOptions::default() }
 }
 
