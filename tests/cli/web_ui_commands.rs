@@ -37,8 +37,11 @@ fn every_command_is_understood_by_the_command_line() {
         disk(DiskFault::Stall),
         disk(DiskFault::Fail),
         disk(DiskFault::Full),
-        Request::SetAttack { ids: ids.clone(), lie: None },
-        Request::SetAttack { ids: ids.clone(), lie: Some(AttackSpec::always(Some("equivocate".to_owned()))) },
+        Request::SetAttack { ids: ids.clone(), attack: None },
+        Request::SetAttack {
+            ids: ids.clone(),
+            attack: Some(AttackSpec::always(Some("equivocate".to_owned()))),
+        },
     ];
     for request in requests {
         let command = dir.command_for(&request).unwrap();

@@ -82,8 +82,7 @@ use os::ports::check_free;
 pub use os::ports::{FreePorts, free_ports, holder, is_loopback, listen, tcp_sockets};
 pub use os::process::{ProcessId, this_program};
 pub use pki::certificates::{
-    AUTHORITY_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, is_rotating,
-    rotate,
+    CA_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, is_rotating, rotate,
 };
 pub use pki::keys;
 pub use pki::renewal::hand_out_certificates;
@@ -91,5 +90,5 @@ pub use supervisor::boot::{Boot, run};
 pub use supervisor::plan::{LaunchOptions, reap, remove, wipe};
 pub use supervisor::rpc::{Info, KillSignal, NodeInfo, NodeState, Phase, Reply, Request};
 pub use supervisor::up::{UpOutcome, up};
-pub use supervisor::{ServePage, rpc};
+pub use supervisor::{ServeWebUi, rpc};
 use supervisor::{Supervisor, SupervisorSetup};

@@ -77,8 +77,8 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         id: NodeId(member.id),
         address: member.address.clone(),
     };
-    // Nodes lie only in a laboratory.
-    let lie = start.malicious.filter(|_| start.laboratory);
+    // Attacks are allowed only in laboratory mode.
+    let attack = start.malicious.filter(|_| start.laboratory);
     let keys = match &start.key_file {
         Some(file) => keys::ring(config, start.id, file)?,
         None => Keys::default(),
@@ -103,7 +103,7 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         blocked: start.blocked.into_iter().map(NodeId).collect(),
         link_rules: rules_of(&start.links, start.id),
         disk_fault: start.disk.into(),
-        attack: lie,
+        attack,
     };
     let quota = config.quota_bytes.unwrap_or_else(default_quota);
     Ok(ServerConfig { node, store: StoreLimits { quota, history: config.history } })

@@ -8,7 +8,7 @@ use clap::Args;
 use consensusctl_cluster::config::{
     ClusterConfig, Draft, is_valid_name, new_cluster_id, rewrite, with_cluster_id, write_checkpoint,
 };
-use consensusctl_cluster::{AUTHORITY_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders};
+use consensusctl_cluster::{CA_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders};
 use consensusctl_core::text::{counted, shell_path};
 use consensusctl_server::registry;
 use serde_json::json;
@@ -174,7 +174,7 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
 /// of both clusters would trust each other.
 fn check_directory(path: &Path) -> CliResult {
     let keys = path.parent().unwrap_or(Path::new("")).join(KEYS);
-    if !keys.join(AUTHORITY_KEY).exists() {
+    if !keys.join(CA_KEY).exists() {
         return Ok(());
     }
     Err(CliError::failed(format!(

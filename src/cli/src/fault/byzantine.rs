@@ -147,7 +147,7 @@ async fn set(context: &mut Context<'_>, args: SetArgs) -> CliResult {
 async fn apply(context: &mut Context<'_>, targets: Vec<Target>, lie: Option<AttackSpec>) -> CliResult {
     let mut cluster = context.cluster().await?;
     let ids = cluster.resolve(&targets).await?;
-    cluster.lie(ids.clone(), lie).await?;
+    cluster.set_attack(ids.clone(), lie).await?;
     let status = cluster.status(false).await?;
     for warning in &status.warnings {
         context.out.warn(warning);

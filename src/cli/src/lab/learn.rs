@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::Args;
 use consensusctl_cluster::{Cluster, this_program};
 use consensusctl_core::text::joined;
-use consensusctl_lab::lessons::{Class, Lesson, Question, Ran, Step, built_in};
+use consensusctl_lab::lessons::{Lesson, LessonRun, Question, Ran, Step, built_in};
 
 use crate::inspect::ui;
 use crate::{CliError, CliResult, Context, Page, Span, Tone, interrupted};
@@ -41,7 +41,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: LearnArgs) -> CliResult
     let lesson = find(name)?;
     let program = this_program()?;
     let interrupted = interrupted()?;
-    let class = Class::new(program, context.state()?)?;
+    let class = LessonRun::new(program, context.state()?)?;
     let taught = tokio::select! {
         taught = teach(context, &class, &lesson, &args) => taught,
         () = interrupted => Ok(()),
@@ -73,7 +73,7 @@ fn find(name: &str) -> CliResult<Lesson> {
     Lesson::parse(&text).map_err(|why| CliError::usage(format!("{name}: {why}")))
 }
 
-async fn teach(context: &mut Context<'_>, class: &Class, lesson: &Lesson, args: &LearnArgs) -> CliResult {
+async fn teach(context: &mut Context<'_>, class: &LessonRun, lesson: &Lesson, args: &LearnArgs) -> CliResult {
     say(context, &format!("{} ({})", lesson.title, lesson.length()), Tone::Good)?;
     say(context, &lesson.summary, Tone::Plain)?;
     let spinner = context.out.spinner("starting a cluster for the lesson");
@@ -95,7 +95,7 @@ async fn teach(context: &mut Context<'_>, class: &Class, lesson: &Lesson, args: 
     say(context, "\nThat was the lesson. Its cluster is removed now.", Tone::Good)
 }
 
-async fn take(context: &mut Context<'_>, class: &Class, step: &Step, is_demo: bool) -> CliResult {
+async fn take(context: &mut Context<'_>, class: &LessonRun, step: &Step, is_demo: bool) -> CliResult {
     say(context, step.say.trim(), Tone::Plain)?;
     let mut printed = Ok(());
     let shown = class.run(step, |Ran { command, output, .. }| {
@@ -117,7 +117,7 @@ async fn take(context: &mut Context<'_>, class: &Class, step: &Step, is_demo: bo
     }
 }
 
-async fn ask(context: &mut Context<'_>, class: &Class, question: &Question, is_demo: bool) -> CliResult {
+async fn ask(context: &mut Context<'_>, class: &LessonRun, question: &Question, is_demo: bool) -> CliResult {
     say(context, &format!("\n{}", question.ask), Tone::Warning)?;
     for (number, choice) in question.choices.iter().enumerate() {
         say(context, &format!("  {}. {choice}", number + 1), Tone::Plain)?;

@@ -8,7 +8,7 @@ use clap::Args;
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::{ClusterConfig, Draft, is_valid_name};
 use consensusctl_cluster::{
-    AUTHORITY_KEY, CertificateTerms, KEYS, Rotation, certificate_file, hand_out_certificates,
+    CA_KEY, CertificateTerms, KEYS, Rotation, certificate_file, hand_out_certificates,
 };
 use consensusctl_core::text::counted;
 use serde_json::json;
@@ -89,7 +89,7 @@ pub(crate) fn certify(context: &mut Context<'_>, CertifyArgs { issue, client }: 
     }
     // A new authority would make the nodes' present certificates useless.
     let mut issued = config.members.iter().map(|member| certificate_file(dir, member.id));
-    if !dir.join(KEYS).join(AUTHORITY_KEY).exists()
+    if !dir.join(KEYS).join(CA_KEY).exists()
         && let Some(issued) = issued.find(|file| file.exists())
     {
         let message = format!("{} exists, but not the key of its authority", issued.display());
@@ -113,8 +113,8 @@ pub(crate) fn certify(context: &mut Context<'_>, CertifyArgs { issue, client }: 
 pub(crate) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliResult {
     let (config, file) = args.load(context)?;
     let (dir, keys) = (dir_of(&file), dir_of(&file).join(KEYS));
-    if !keys.join(AUTHORITY_KEY).exists() {
-        return Err(CliError::usage(format!("there is no {}", keys.join(AUTHORITY_KEY).display()))
+    if !keys.join(CA_KEY).exists() {
+        return Err(CliError::usage(format!("there is no {}", keys.join(CA_KEY).display()))
             .hint("run this where the key of the cluster's authority is"));
     }
     cluster::certify(&config, dir, &args.terms(true))?;

@@ -73,8 +73,8 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
     let ids = |signers: BTreeSet<NodeId>| signers.into_iter().map(|id| id.0).collect();
     // The file vouches for the keys of its own members, whatever the cluster was like when they signed.
     let adversaries = config.entry().adversaries(config.members.len()).max(config.trusted().min_faults);
-    let present = config.members.iter().filter_map(|member| Some((NodeId(member.id), member.public_key?)));
-    let signers = attestation.signers(&statement, &present.collect());
+    let current = config.members.iter().filter_map(|member| Some((NodeId(member.id), member.public_key?)));
+    let signers = attestation.signers(&statement, &current.collect());
     if signers.len() > adversaries {
         return Ok(ids(signers));
     }
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_liar_can_neither_seal_a_state_nor_spoil_a_seal() {
+    fn an_adversary_can_neither_attest_a_state_nor_spoil_an_attestation() {
         let key = |id: u64| SecretKey::from_seed(Scheme::Ed25519, [id as u8; 32]);
         let keys = Keys::public_only((1..=5).map(|id| (NodeId(id), key(id).public())).collect());
         let trusted = TrustedCluster { cluster_id: 7, members: (1..=4).map(NodeId).collect(), keys };

@@ -65,10 +65,10 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
     for RestoreTarget { id, data_dir, key_file } in targets {
         let keys =
             key_file.as_ref().map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, *id, file))?;
-        let founder = BootstrapMember { id: NodeId(*id), cluster_id: config.cluster_id, keys };
+        let member = BootstrapMember { id: NodeId(*id), cluster_id: config.cluster_id, keys };
         let options = WalOptions::with_segment_bytes(config.segment_bytes);
         restore_into(&RealDisk, data_dir, backup.digest, || {
-            (entry.found)(&mut backup, data_dir, (&founder, &bootstrap), options)
+            (entry.found)(&mut backup, data_dir, (&member, &bootstrap), options)
         })?;
     }
     Ok(())

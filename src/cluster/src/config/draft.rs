@@ -30,7 +30,7 @@ impl Draft {
     /// Validates the text of the file at `path`. Errors name the path, and key files are relative to it.
     pub fn parse(text: &str, path: &Path, protocol: Option<&'static Entry>) -> Result<Self, ConfigError> {
         let (mut config, id) = parse(text, protocol).map_err(|error| locate(error, text, path))?;
-        config.anchor_key_files(path.parent().unwrap_or(Path::new("")));
+        config.resolve_key_files(path.parent().unwrap_or(Path::new("")));
         Ok(Self { file: path.to_owned(), config, id })
     }
 

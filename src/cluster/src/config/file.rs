@@ -42,7 +42,7 @@ const NUMBERS: [&str; 8] = [
 /// The settings outside the protocols' sections.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct ConfigFile {
     name: Option<Spanned<String>>,
     cluster_id: Option<Spanned<u64>>,
     protocol: Option<Spanned<String>>,
@@ -166,7 +166,8 @@ pub(super) fn parse(
     check_numbers(document.get_ref())?;
     let span = document.span();
     let rest = Spanned::new(span, DeValue::Table(document.into_inner()));
-    let file = File::deserialize(ValueDeserializer::from(rest)).map_err(|error| not_valid(text, &error))?;
+    let file =
+        ConfigFile::deserialize(ValueDeserializer::from(rest)).map_err(|error| not_valid(text, &error))?;
 
     let entry = match (wanted, &file.protocol) {
         (Some(entry), _) => entry,
@@ -299,7 +300,7 @@ fn position_of(invalid: &InvalidOption, section: &Spanned<DeValue<'_>>) -> Range
     names.into_iter().flatten().find_map(position).unwrap_or_else(|| section.span())
 }
 
-fn members(file: &File, entry: &Entry, keys: &mut KeyReader) -> Result<Vec<MemberConfig>, ParseError> {
+fn members(file: &ConfigFile, entry: &Entry, keys: &mut KeyReader) -> Result<Vec<MemberConfig>, ParseError> {
     if file.member.is_empty() {
         return local_members(file, entry);
     }
@@ -347,7 +348,7 @@ fn listed(sections: &[FileMember], keys: &mut KeyReader) -> Result<Vec<MemberCon
     Ok(members)
 }
 
-fn local_members(file: &File, entry: &Entry) -> Result<Vec<MemberConfig>, ParseError> {
+fn local_members(file: &ConfigFile, entry: &Entry) -> Result<Vec<MemberConfig>, ParseError> {
     let count = file.nodes.as_ref().map_or(entry.default_nodes as usize, |nodes| *nodes.get_ref());
     if let Some(nodes) = &file.nodes
         && !(1..=MAX_NODES).contains(&count)

@@ -151,7 +151,7 @@ pub(super) fn lines(public_key: Option<&PublicKey>, key_file: Option<&Path>) -> 
 
 impl ClusterConfig {
     /// Makes the paths of key files relative to `dir`, the directory of the configuration file.
-    pub(super) fn anchor_key_files(&mut self, dir: &Path) {
+    pub(super) fn resolve_key_files(&mut self, dir: &Path) {
         let members = self.members.iter_mut().filter_map(|member| member.key_file.as_mut());
         let clients = self.clients.iter_mut().filter_map(|client| client.key_file.as_mut());
         members.chain(clients).for_each(|file| *file = dir.join(&*file));

@@ -84,8 +84,8 @@ impl Adversaries {
         }
         let mut adversaries = BTreeMap::new();
         for (id, attack_kind) in nodes {
-            let lie = AttackSpec::always(attack_kind.map(str::to_owned));
-            let attack = lie.for_node(entry, config.cluster_id, id)?;
+            let attack = AttackSpec::always(attack_kind.map(str::to_owned));
+            let attack = attack.for_node(entry, config.cluster_id, id)?;
             if config.member(id).is_none() {
                 return Err(no_such_node(id, config.members.iter().map(|member| member.id)));
             }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn liars_are_named_with_or_without_a_behaviour() {
+    fn adversaries_are_named_with_or_without_an_attack() {
         let adversaries = choose("4,1=silent").unwrap();
         let first = consensusctl_protocols::pbft().attacks[0].name;
         assert_eq!(adversaries.attacks(), [(1, "silent".to_owned()), (4, first.to_owned())].into());
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_nodes_and_behaviours_are_refused_with_the_valid_ones() {
+    fn unknown_nodes_and_attacks_are_refused_with_the_valid_ones() {
         assert!(choose("9").unwrap_err().hint.unwrap().contains("1, 2, 3, 4"));
         let attack_kind = choose("4=rude").unwrap_err();
         assert!(attack_kind.hint.unwrap().contains("silent: "));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn liars_are_saved_until_no_node_lies() {
+    fn adversaries_are_saved_until_no_node_lies() {
         let temp = tempfile::tempdir().unwrap();
         let dir = crate::StateDir::new(Some(temp.path().to_owned())).unwrap().cluster("lab").unwrap();
         dir.create().unwrap();
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn more_liars_than_are_tolerated_are_outside_the_model() {
+    fn more_adversaries_than_are_tolerated_are_outside_the_model() {
         assert_eq!(outside_fault_model(consensusctl_protocols::pbft(), 4, 1), None);
         assert_eq!(
             outside_fault_model(consensusctl_protocols::pbft(), 4, 2).unwrap(),

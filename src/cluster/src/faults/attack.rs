@@ -94,8 +94,8 @@ mod tests {
         };
         assert_eq!(seed(7, 4), seed(7, 4));
         assert!(seed(7, 4) != seed(7, 3) && seed(7, 4) != seed(8, 4));
-        let lie = AttackSpec { seed: Some(5), ..AttackSpec::always(None) };
-        assert_eq!(lie.for_node(consensusctl_protocols::pbft(), 7, 4).unwrap().seed, 5);
+        let attack = AttackSpec { seed: Some(5), ..AttackSpec::always(None) };
+        assert_eq!(attack.for_node(consensusctl_protocols::pbft(), 7, 4).unwrap().seed, 5);
     }
 
     #[test]
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unsupported_behaviour_is_refused_with_a_list_of_alternatives() {
+    fn an_unsupported_attack_is_refused_with_a_list_of_alternatives() {
         let rude = AttackSpec::always(Some("rude".to_owned()))
             .for_node(consensusctl_protocols::pbft(), 1, 1)
             .unwrap_err();

@@ -7,7 +7,7 @@ use consensusctl_net::tls::{ClientPolicy, ClientTls, InvalidCredentials};
 
 use crate::config::ClusterConfig;
 use crate::config::key_file::read_private;
-use crate::pki::certificates::{authority_file, operator_file};
+use crate::pki::certificates::{ca_file, operator_file};
 use crate::{Error, Result};
 
 /// How to connect to a cluster's nodes.
@@ -23,11 +23,11 @@ impl Access {
     /// The access to the cluster of a configuration, with the certificates in the directory `keys` next to it. If the
     /// operator's certificate is not there, nodes refuse what only the operator can do.
     pub fn of(config: &ClusterConfig, dir: &Path) -> Result<Self> {
-        let (operator, authority) = (operator_file(dir), authority_file(dir));
+        let (operator, ca) = (operator_file(dir), ca_file(dir));
         let control = if operator.exists() {
             Some(ClientTls::issued(&read_private(&operator)?).map_err(|error| unusable(&operator, &error))?)
-        } else if authority.exists() {
-            Some(Self::checking(&authority, None)?)
+        } else if ca.exists() {
+            Some(Self::checking(&ca, None)?)
         } else {
             None
         };
@@ -36,7 +36,7 @@ impl Access {
             return Err(Error::usage(format!(
                 "the nodes of {} accept only clients that use TLS, but there is no {}",
                 config.name,
-                authority.display()
+                ca.display()
             ))
             .hint("copy the file from the directory in which `cluster new` has written the configuration, or name it with \
                    --cacert FILE"));
@@ -46,10 +46,10 @@ impl Access {
 
     /// The access with these files: the certificate of the cluster's authority, and a client's private key with its
     /// certificate.
-    pub fn with_files(authority: Option<&Path>, own: Option<&Path>) -> Result<Self> {
-        let tls = match (authority, own) {
+    pub fn with_files(ca: Option<&Path>, own: Option<&Path>) -> Result<Self> {
+        let tls = match (ca, own) {
             (None, None) => None,
-            (Some(authority), own) => Some(Self::checking(authority, own)?),
+            (Some(ca), own) => Some(Self::checking(ca, own)?),
             // A file that the cluster's authority has issued contains the authority's certificate.
             (None, Some(own)) => {
                 Some(ClientTls::issued(&read_private(own)?).map_err(|error| unusable(own, &error))?)
@@ -58,11 +58,11 @@ impl Access {
         Ok(Self { store: tls.clone(), control: tls })
     }
 
-    fn checking(authority: &Path, own: Option<&Path>) -> Result<ClientTls> {
-        let text = std::fs::read_to_string(authority)
-            .map_err(|error| Error::usage(format!("{}: {error}", authority.display())))?;
+    fn checking(ca: &Path, own: Option<&Path>) -> Result<ClientTls> {
+        let text = std::fs::read_to_string(ca)
+            .map_err(|error| Error::usage(format!("{}: {error}", ca.display())))?;
         let private = own.map(read_private).transpose()?;
-        let file = own.unwrap_or(authority);
+        let file = own.unwrap_or(ca);
         ClientTls::new(&text, private.as_ref().map(|text| text.as_str()))
             .map_err(|error| unusable(file, &error))
     }

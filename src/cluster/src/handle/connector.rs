@@ -25,7 +25,7 @@ pub struct Connector {
     /// Its id and members, if its configuration is known.
     pub(crate) known: Option<Membership>,
     /// For protocols whose clients compare replies.
-    voters: Option<(Connect, QuorumConfig)>,
+    quorum: Option<(Connect, QuorumConfig)>,
     /// For the same protocols: what it takes to check signatures.
     pub(crate) trusted: Option<(&'static Entry, TrustedCluster)>,
     /// For the same protocols: where the client's trusted checkpoint is.
@@ -75,7 +75,7 @@ impl Connector {
         let (entry, any_node) = (config.entry(), Self { known, ..Self::to_any_node(addresses, access) });
         let Some(connect) = entry.connect else { return Ok(any_node) };
         let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
-        let voters = QuorumConfig {
+        let quorum = QuorumConfig {
             cluster_id: config.cluster_id,
             members: members.collect(),
             bootstrap: config.bootstrap(),
@@ -86,7 +86,7 @@ impl Connector {
             retry: retry_of(config),
         };
         Ok(Self {
-            voters: Some((connect, voters)),
+            quorum: Some((connect, quorum)),
             trusted: Some((entry, trusted_cluster(config))),
             checkpoints: Some(CheckpointFiles::new(config, file)),
             ..any_node
@@ -111,7 +111,7 @@ impl Connector {
     /// Uses another kind of client. Has no effect if clients do not compare replies.
     #[must_use]
     pub fn with(mut self, kind: Connect) -> Self {
-        if let Some((connect, _)) = &mut self.voters {
+        if let Some((connect, _)) = &mut self.quorum {
             *connect = kind;
         }
         self
@@ -121,7 +121,7 @@ impl Connector {
     /// clients do not sign.
     #[must_use]
     pub fn impersonating(mut self, id: u64, secret: SecretKey) -> Self {
-        if let Some((_, QuorumConfig { id: name, keys, .. })) = &mut self.voters {
+        if let Some((_, QuorumConfig { id: name, keys, .. })) = &mut self.quorum {
             let public = keys.ids().filter_map(|id| Some((id, *keys.public(id)?))).collect();
             (*name, *keys) = (NodeId(id), Keys::new(secret, public));
         }
@@ -145,17 +145,17 @@ impl Connector {
 
     /// Whether clients accept only answers on which enough replicas agree.
     pub fn counts_votes(&self) -> bool {
-        self.voters.is_some()
+        self.quorum.is_some()
     }
 
     /// The id of the client, if clients have ids.
     pub fn client(&self) -> Option<u64> {
-        self.voters.as_ref().map(|(_, voters)| voters.id.0)
+        self.quorum.as_ref().map(|(_, quorum)| quorum.id.0)
     }
 
     /// How many nodes must agree on an answer.
     pub fn votes(&self) -> usize {
-        self.voters.as_ref().map_or(1, |(_, voters)| voters.votes)
+        self.quorum.as_ref().map_or(1, |(_, quorum)| quorum.votes)
     }
 
     /// The id of the cluster, if its configuration is known.
@@ -168,14 +168,14 @@ impl Connector {
         let cluster_id = self.cluster_id();
         let options =
             Options { cluster_id, tls: self.access.store.clone(), user: self.user.clone(), ..options };
-        match &self.voters {
-            Some((connect, voters)) => {
-                let mut voters = voters.clone();
+        match &self.quorum {
+            Some((connect, quorum)) => {
+                let mut quorum = quorum.clone();
                 if let Some(files) = &self.checkpoints {
-                    voters.keys = voters.keys.trusting(files.newest());
-                    voters.checkpoints = Some(Arc::new(files.clone()));
+                    quorum.keys = quorum.keys.trusting(files.newest());
+                    quorum.checkpoints = Some(Arc::new(files.clone()));
                 }
-                connect(&voters, options)?.log_in(self.user.clone()).await
+                connect(&quorum, options)?.log_in(self.user.clone()).await
             }
             None => Client::connect(&self.addresses, options).await,
         }

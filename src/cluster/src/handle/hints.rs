@@ -61,9 +61,9 @@ impl ClusterDir {
                 };
                 format!("disk {} {fault}", list(ids))
             }
-            Request::SetAttack { ids, lie: None } => format!("byzantine clear {}", list(ids)),
-            Request::SetAttack { ids, lie: Some(lie) } => {
-                let attack_kind = lie
+            Request::SetAttack { ids, attack: None } => format!("byzantine clear {}", list(ids)),
+            Request::SetAttack { ids, attack: Some(attack) } => {
+                let attack_kind = attack
                     .attack_kind
                     .as_ref()
                     .map_or_else(String::new, |name| format!(" {}", shell_word(name)));

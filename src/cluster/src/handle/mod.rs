@@ -161,9 +161,9 @@ impl AnyCluster {
     }
 }
 
-type Members = Vec<(u64, String)>;
+type MemberAddresses = Vec<(u64, String)>;
 
-async fn identify(client: &ControlClient) -> std::result::Result<(NodeStatus, Members), String> {
+async fn identify(client: &ControlClient) -> std::result::Result<(NodeStatus, MemberAddresses), String> {
     let explain = |error: ClientError| match error {
         // Something else listens there, such as an etcd.
         ClientError::Refused { message, endpoint, .. } => format!("{endpoint}: {message}"),

@@ -190,10 +190,10 @@ impl Cluster {
         self.call(Request::Recover { id }, progress).await
     }
 
-    /// Makes running nodes lie to the others, or makes nodes honest if `lie` is `None`. This also applies after
+    /// Makes running nodes lie to the others, or makes nodes honest if `attack` is `None`. This also applies after
     /// restarts.
-    pub async fn lie(&self, ids: BTreeSet<u64>, lie: Option<AttackSpec>) -> Result<Info> {
-        self.call(Request::SetAttack { ids, lie }, |_| {}).await
+    pub async fn set_attack(&self, ids: BTreeSet<u64>, attack: Option<AttackSpec>) -> Result<Info> {
+        self.call(Request::SetAttack { ids, attack }, |_| {}).await
     }
 
     /// Takes the cluster down, but keeps its data. Returns when its processes, socket and lock are gone.

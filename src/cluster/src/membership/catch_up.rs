@@ -1,4 +1,4 @@
-//! [`CatchUp`]: how far new members are, and how long they will need.
+//! [`CatchUpEstimator`]: how far new members are, and how long they will need.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ use crate::ObservedNode;
 
 /// Follows nodes that catch up: first with a snapshot, and then with entries.
 #[derive(Debug, Default)]
-pub(crate) struct CatchUp {
+pub(crate) struct CatchUpEstimator {
     /// By node and snapshot: how many pieces or entries were missing at the first look, and when that was.
     first: BTreeMap<(u64, Option<u64>), (u64, Instant)>,
 }
 
-impl CatchUp {
+impl CatchUpEstimator {
     /// What a node still lacks, and how long that will take if it goes on as before.
     pub(crate) fn of(&mut self, node: &ObservedNode) -> Option<String> {
         let behind = node.behind.filter(|behind| *behind > 0)?;
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_and_the_entries_after_it_are_timed_separately() {
-        let (mut catch_up, start) = (CatchUp::default(), Instant::now());
+        let (mut catch_up, start) = (CatchUpEstimator::default(), Instant::now());
         let mut at = |seconds, behind, pieces: Option<u32>| {
             let snapshot = pieces.map(|pieces| Receiving {
                 index: 9,

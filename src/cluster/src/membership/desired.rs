@@ -120,7 +120,7 @@ impl DesiredMembers {
     }
 
     /// Whether a member should get another address.
-    pub(crate) fn moves_someone(&self, now: &ConfigurationReport) -> bool {
+    pub(crate) fn changes_address(&self, now: &ConfigurationReport) -> bool {
         let moves = |member: &MemberReport| matches!(self.members.get(&member.id), Some((Some(address), _)) if *address != member.address);
         now.members.iter().any(moves)
     }
@@ -128,14 +128,14 @@ impl DesiredMembers {
     /// What has to change.
     pub(crate) fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MembershipRequest {
         let before = Self::from(now).members;
-        let differs = |(id, wanted): &(&u64, &(Option<String>, bool))| before.get(id) != Some(wanted);
-        let wanted = |(id, (address, votes)): (&u64, &(Option<String>, bool))| DesiredMember {
+        let differs = |(id, desired): &(&u64, &(Option<String>, bool))| before.get(id) != Some(desired);
+        let desired = |(id, (address, votes)): (&u64, &(Option<String>, bool))| DesiredMember {
             id: NodeId(*id),
             address: address.clone(),
             votes: *votes,
         };
         MembershipRequest {
-            set: self.members.iter().filter(differs).map(wanted).collect(),
+            set: self.members.iter().filter(differs).map(desired).collect(),
             remove: before.keys().filter(|id| !self.members.contains_key(id)).copied().map(NodeId).collect(),
             if_index,
         }
@@ -161,11 +161,11 @@ impl PendingChange {
         config: &Path,
         command: &str,
         now: &ConfigurationReport,
-        wanted: &DesiredMembers,
+        desired: &DesiredMembers,
     ) -> Result<()> {
-        let MembershipRequest { set, remove, .. } = wanted.change(now, None);
+        let MembershipRequest { set, remove, .. } = desired.change(now, None);
         let members = set.into_iter().map(|member| (member.id.0, (member.address, member.votes))).collect();
-        let removed = remove.iter().map(|id| id.0).chain(wanted.removed.iter().copied()).collect();
+        let removed = remove.iter().map(|id| id.0).chain(desired.removed.iter().copied()).collect();
         let pending = Self { command: command.to_owned(), difference: DesiredMembers { members, removed } };
         replace(&Self::file(config), &serde_json::to_string(&pending).unwrap_or_default())
     }
@@ -177,8 +177,8 @@ impl PendingChange {
             (pending.difference, DesiredMembers::from(now).members);
         all.retain(|id, _| !removed.contains(id));
         all.extend(members);
-        let wanted = DesiredMembers { members: all, removed };
-        (pending.command == command && wanted.reused_id(now).is_none()).then_some(wanted)
+        let desired = DesiredMembers { members: all, removed };
+        (pending.command == command && desired.reused_id(now).is_none()).then_some(desired)
     }
 
     /// Notes that the change is complete.
@@ -196,7 +196,7 @@ mod tests {
     use crate::Partition;
     use crate::observe::status::samples as status;
 
-    fn members(standings: &[(u64, &str)]) -> ConfigurationReport {
+    fn members(roles: &[(u64, &str)]) -> ConfigurationReport {
         let member = |(id, standing): &(u64, &str)| MemberReport {
             id: *id,
             address: format!("127.0.0.1:{}", 5000 + id),
@@ -204,7 +204,7 @@ mod tests {
         };
         ConfigurationReport {
             index: 7,
-            members: standings.iter().map(member).collect(),
+            members: roles.iter().map(member).collect(),
             ..ConfigurationReport::default()
         }
     }
@@ -212,30 +212,30 @@ mod tests {
     #[test]
     fn a_change_names_only_what_differs() {
         let now = members(&[(1, "voter"), (2, "leaving"), (3, "voter"), (5, "learner")]);
-        let mut wanted = DesiredMembers::from(&now);
-        assert_eq!(wanted.voters(), BTreeSet::from([1, 3]));
-        assert_eq!(wanted.add(None, None, true, &now).unwrap(), 6);
-        wanted.remove(3).unwrap();
-        let change = wanted.change(&now, None);
+        let mut desired = DesiredMembers::from(&now);
+        assert_eq!(desired.voters(), BTreeSet::from([1, 3]));
+        assert_eq!(desired.add(None, None, true, &now).unwrap(), 6);
+        desired.remove(3).unwrap();
+        let change = desired.change(&now, None);
         let set: Vec<_> = change.set.iter().map(|member| (member.id.0, member.votes)).collect();
         assert_eq!((set, change.remove), (vec![(6, true)], vec![NodeId(3)]));
-        assert!(wanted.add(Some(1), None, true, &now).is_err());
-        assert!(wanted.add(Some(5), None, false, &now).is_err(), "a learner");
-        assert_eq!(wanted.add(Some(5), None, true, &now).unwrap(), 5, "which should vote now");
+        assert!(desired.add(Some(1), None, true, &now).is_err());
+        assert!(desired.add(Some(5), None, false, &now).is_err(), "a learner");
+        assert_eq!(desired.add(Some(5), None, true, &now).unwrap(), 5, "which should vote now");
     }
 
     #[test]
-    fn a_liar_cannot_prevent_its_removal_by_accusing_the_others() {
+    fn an_adversary_cannot_prevent_its_removal_by_accusing_the_others() {
         let now = members(&[1, 2, 3, 4].map(|id| (id, "voter")));
-        let mut wanted = DesiredMembers::from(&now);
-        wanted.remove(4).unwrap();
+        let mut desired = DesiredMembers::from(&now);
+        desired.remove(4).unwrap();
         let is_allowed = |witnesses: &[usize]| {
             let mut nodes: Vec<_> = (1..=4).map(|id| status::node(id, Some(1))).collect();
             for id in witnesses {
                 let conviction = Conviction { id: 2, pieces: 1, newest: String::new() };
                 status::report(&mut nodes[id - 1]).replica.convicted.push(conviction);
             }
-            wanted.check(&status::assessed(pbft(), nodes, Partition::default()), &now, true).is_ok()
+            desired.check(&status::assessed(pbft(), nodes, Partition::default()), &now, true).is_ok()
         };
         assert!(is_allowed(&[4]) && !is_allowed(&[3, 4]));
     }
@@ -244,12 +244,12 @@ mod tests {
     fn an_interrupted_command_adds_the_same_node_again() {
         let temp = tempfile::tempdir().unwrap();
         let (config, before) = (temp.path().join("cluster.toml"), members(&[(1, "voter"), (2, "voter")]));
-        let mut wanted = DesiredMembers::from(&before);
-        wanted.remove(2).unwrap();
-        wanted.add(None, None, true, &before).unwrap();
-        PendingChange::begin(&config, "replace 2", &before, &wanted).unwrap();
+        let mut desired = DesiredMembers::from(&before);
+        desired.remove(2).unwrap();
+        desired.add(None, None, true, &before).unwrap();
+        PendingChange::begin(&config, "replace 2", &before, &desired).unwrap();
         let now = members(&[(1, "voter"), (2, "learner"), (3, "voter")]);
-        assert_eq!(PendingChange::resume(&config, "replace 2", &now).unwrap().members, wanted.members);
+        assert_eq!(PendingChange::resume(&config, "replace 2", &now).unwrap().members, desired.members);
         assert_eq!(PendingChange::resume(&config, "replace 1", &now), None);
         PendingChange::end(&config).unwrap();
         assert_eq!(PendingChange::resume(&config, "replace 2", &now), None);

@@ -12,7 +12,7 @@ mod signed_change;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catch_up::CatchUp;
+use catch_up::CatchUpEstimator;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::Reason;
 use consensusctl_core::{Index, MembershipRequest};
@@ -55,7 +55,7 @@ impl AnyCluster {
         }
         if status.entry().signs {
             // Whatever becomes of the request, the status below says more.
-            let _ = tokio::time::timeout(LEADER, self.read_something()).await;
+            let _ = tokio::time::timeout(LEADER, self.linearizable_read()).await;
         }
         self.wait(&[Condition::Leader], LEADER).await
     }
@@ -87,11 +87,11 @@ impl AnyCluster {
     pub async fn change_members(
         &mut self,
         now: &ConfigurationReport,
-        wanted: &DesiredMembers,
+        desired: &DesiredMembers,
         if_index: Option<Index>,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let change = wanted.change(now, if_index);
+        let change = desired.change(now, if_index);
         if let Some(expected) = if_index.filter(|expected| expected.0 != now.index) {
             let found = now.index;
             return Err(Error::failed(format!(
@@ -99,14 +99,14 @@ impl AnyCluster {
             )));
         }
         let entry = self.status(false).await?.entry();
-        self.prepare_new(now, wanted, progress).await?;
-        let ids: BTreeSet<u64> = wanted.members.keys().copied().collect();
+        self.prepare_new(now, desired, progress).await?;
+        let ids: BTreeSet<u64> = desired.members.keys().copied().collect();
         if entry.signs {
-            self.change_signed(wanted, if_index, progress).await?;
+            self.change_signed(desired, if_index, progress).await?;
         } else {
             let mut index = now.index;
             if !change.set.is_empty() || !change.remove.is_empty() {
-                index = self.begin(change, wanted).await?;
+                index = self.begin(change, desired).await?;
             }
             self.await_members(index, &ids, progress).await?;
         }
@@ -115,7 +115,7 @@ impl AnyCluster {
             nodes.iter().map(|node| node.id).filter(|id| !ids.contains(id)).collect();
         if matches!(self, Self::Unsupervised(_)) {
             // The file may also name nodes that will be added later.
-            left.retain(|id| wanted.removed.contains(id) || now.get(*id).is_some());
+            left.retain(|id| desired.removed.contains(id) || now.get(*id).is_some());
         }
         if left.is_empty() { Ok(()) } else { self.remove_old(left, progress).await }
     }
@@ -124,12 +124,12 @@ impl AnyCluster {
     async fn prepare_new(
         &mut self,
         now: &ConfigurationReport,
-        wanted: &DesiredMembers,
+        desired: &DesiredMembers,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let change = &wanted.change(now, None);
+        let change = &desired.change(now, None);
         if let Self::Supervised(cluster) = self {
-            if wanted.moves_someone(now) {
+            if desired.changes_address(now) {
                 return Err(Error::usage("a node on this machine keeps its address")
                     .hint("start one at another address instead: member replace ID HOST:PORT"));
             }
@@ -169,7 +169,7 @@ impl AnyCluster {
 
     /// Begins a change, and returns the index of the configuration with which it begins. If it remains unclear whether it
     /// has begun, for example because the leader has died, looks at the members again.
-    async fn begin(&mut self, mut change: MembershipRequest, wanted: &DesiredMembers) -> Result<u64> {
+    async fn begin(&mut self, mut change: MembershipRequest, desired: &DesiredMembers) -> Result<u64> {
         let limit = Instant::now() + BEGIN;
         loop {
             let refused = match self.request(change.clone()).await {
@@ -186,7 +186,7 @@ impl AnyCluster {
             }
             tokio::time::sleep(POLL).await;
             let now = self.members().await?;
-            change = wanted.change(&now, change.if_index);
+            change = desired.change(&now, change.if_index);
             if change.set.is_empty() && change.remove.is_empty() {
                 return Ok(now.index);
             }
@@ -214,16 +214,16 @@ impl AnyCluster {
     async fn await_members(
         &mut self,
         index: u64,
-        wanted: &BTreeSet<u64>,
+        desired: &BTreeSet<u64>,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let mut catch_up = CatchUp::default();
+        let mut catch_up = CatchUpEstimator::default();
         loop {
             let status = self.status(false).await?;
             let members = status.configuration.as_ref().filter(|members| members.index >= index);
             let ids =
                 |members: &ConfigurationReport| members.members.iter().map(|member| member.id).collect();
-            if members.is_some_and(|members| members.is_settled() && *wanted == ids(members)) {
+            if members.is_some_and(|members| members.is_settled() && *desired == ids(members)) {
                 return Ok(());
             }
             progress(ChangeProgress::Waits(waits_for(&status, &mut catch_up)));
@@ -262,9 +262,9 @@ impl AnyCluster {
             // The node has forgotten what it signed, so the supervisor has given it a new key.
             let key = self.config()?.0.member(id).and_then(|member| member.public_key);
             self.order_key(id, key).await?;
-            return self.await_everything(id, progress).await;
+            return self.await_caught_up(id, progress).await;
         }
-        let mut catch_up = CatchUp::default();
+        let mut catch_up = CatchUpEstimator::default();
         loop {
             let status = self.status(false).await?;
             let counts =
@@ -304,7 +304,7 @@ impl AnyCluster {
 }
 
 /// What a change is waiting for.
-fn waits_for(status: &ClusterStatus, catch_up: &mut CatchUp) -> String {
+fn waits_for(status: &ClusterStatus, catch_up: &mut CatchUpEstimator) -> String {
     let is_fetching = |node: &ObservedNode| node.replica().is_some_and(|replica| replica.receiving.is_some());
     let waits = status
         .nodes

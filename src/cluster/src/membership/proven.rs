@@ -38,7 +38,7 @@ pub(crate) async fn proven_members(
     let bootstrap = Proven::new(status, (&config.bootstrap()).into(), checkpoint);
     let mut newest = (checkpoint.index == Index::ZERO).then_some(bootstrap);
     let claimed = |node: &ObservedNode| Some(node.report.as_ref()?.configuration.index);
-    let wanted = vouched(entry.adversaries(status.nodes.len()), status.nodes.iter().filter_map(claimed));
+    let desired = vouched(entry.adversaries(status.nodes.len()), status.nodes.iter().filter_map(claimed));
     let ask = |address: String| async move {
         access.control_client(&address)?.with_timeout(ANSWER).member_proofs().await
     };
@@ -46,7 +46,7 @@ pub(crate) async fn proven_members(
     let mut answers: FuturesUnordered<_> = asked.map(|node| ask(node.address.clone())).collect();
     let mut refusal = None;
     // Nobody waits for a node whose claim to be further is the only one.
-    while !newest.as_ref().is_some_and(|it| Some(it.members.index) >= wanted && it.has_quorum(status))
+    while !newest.as_ref().is_some_and(|it| Some(it.members.index) >= desired && it.has_quorum(status))
         && let Some(answer) = answers.next().await
     {
         let Ok(proofs) = answer else { continue };
@@ -62,8 +62,8 @@ pub(crate) async fn proven_members(
             Err(why) => refusal = Some(why),
         }
     }
-    let present = newest.filter(|newest| newest.has_quorum(status));
-    present.ok_or_else(|| match refusal {
+    let current = newest.filter(|newest| newest.has_quorum(status));
+    current.ok_or_else(|| match refusal {
         Some(why) => format!("{}; a node's proof was refused: {why}", status.headline),
         None => status.headline.clone(),
     })

@@ -26,7 +26,7 @@ use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
 use consensusctl_kv::{RangeRequest, RangeResponse};
 use tokio::time::Instant;
 
-use super::catch_up::CatchUp;
+use super::catch_up::CatchUpEstimator;
 use super::desired::DesiredMembers;
 use super::proven::{Proven, proven_members};
 use super::{ChangeProgress, OnProgress, POLL};
@@ -46,7 +46,7 @@ const BEHIND: u64 = 128;
 
 /// What a change needs next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
+enum ChangeStep {
     Done,
     /// Wait until these members have all data.
     Wait(BTreeSet<u64>),
@@ -92,13 +92,13 @@ impl AnyCluster {
     /// Changes the members to the wanted ones, and waits until this is complete. All new nodes run already.
     pub(crate) async fn change_signed(
         &mut self,
-        wanted: &DesiredMembers,
+        desired: &DesiredMembers,
         if_index: Option<Index>,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let voters = wanted.voters();
-        let all: BTreeSet<u64> = wanted.members.keys().copied().collect();
-        let (mut expected, mut catch_up, mut waiting_since) = (if_index, CatchUp::default(), None);
+        let voters = desired.voters();
+        let all: BTreeSet<u64> = desired.members.keys().copied().collect();
+        let (mut expected, mut catch_up, mut waiting_since) = (if_index, CatchUpEstimator::default(), None);
         loop {
             let status = self.status(false).await?;
             let (now, behind) = &match proven_members(&self.config()?.0, self.access(), &status).await {
@@ -117,11 +117,11 @@ impl AnyCluster {
                 return Err(Error::failed(message));
             }
             let quorum = status.entry().quorum(voters.len() as u64) as usize;
-            match next_step(now, (&voters, quorum), &all, |id| has_everything(&status, now, id)) {
-                Step::Done if wanted.moves_someone(now) => {
-                    self.order(change_to(&self.config()?.0, now, &standings(now), wanted)?).await?;
+            match next_step(now, (&voters, quorum), &all, |id| is_caught_up(&status, now, id)) {
+                ChangeStep::Done if desired.changes_address(now) => {
+                    self.order(change_to(&self.config()?.0, now, &roles(now), desired)?).await?;
                 }
-                Step::Done if !behind.is_empty() => {
+                ChangeStep::Done if !behind.is_empty() => {
                     let why = format!(
                         "the cluster tolerates more faults only once the new configuration has reached {}",
                         node_list(behind)
@@ -135,14 +135,14 @@ impl AnyCluster {
                     });
                     tokio::time::sleep(POLL).await;
                 }
-                Step::Done => return Ok(()),
-                Step::Wait(lacking) => {
+                ChangeStep::Done => return Ok(()),
+                ChangeStep::Wait(lacking) => {
                     let each = lacking.iter().map(|id| lag_of(&status, &mut catch_up, *id));
                     progress(ChangeProgress::Waits(each.collect::<Vec<_>>().join("; ")));
                     tokio::time::sleep(POLL).await;
                 }
-                Step::Take(members) => {
-                    let change = change_to(&self.config()?.0, now, &members, wanted)?;
+                ChangeStep::Take(members) => {
+                    let change = change_to(&self.config()?.0, now, &members, desired)?;
                     self.order(change).await?;
                     progress(ChangeProgress::Done(describe(&members)));
                 }
@@ -158,9 +158,9 @@ impl AnyCluster {
             if now.keys.get(&id) == Some(&key.map(|key| key.to_string())) {
                 return Ok(());
             }
-            let mut change = change_to(&self.config()?.0, now, &standings(now), &DesiredMembers::from(now))?;
+            let mut change = change_to(&self.config()?.0, now, &roles(now), &DesiredMembers::from(now))?;
             match change.members.get_mut(&NodeId(id)) {
-                Some(seat) => seat.key = key,
+                Some(spec) => spec.key = key,
                 None => change.keys.extend([(NodeId(id), key)]),
             }
             self.order(change).await?;
@@ -168,11 +168,12 @@ impl AnyCluster {
     }
 
     /// Waits until a member has all data.
-    pub(crate) async fn await_everything(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
-        let (now, mut catch_up) = (self.await_proven(Index::ZERO).await?.members, CatchUp::default());
+    pub(crate) async fn await_caught_up(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
+        let (now, mut catch_up) =
+            (self.await_proven(Index::ZERO).await?.members, CatchUpEstimator::default());
         loop {
             let status = self.status(false).await?;
-            if has_everything(&status, &now, id) {
+            if is_caught_up(&status, &now, id) {
                 return Ok(());
             }
             progress(ChangeProgress::Waits(lag_of(&status, &mut catch_up, id)));
@@ -181,7 +182,7 @@ impl AnyCluster {
     }
 
     /// Has the cluster order a read.
-    pub(crate) async fn read_something(&self) -> Option<RangeResponse> {
+    pub(crate) async fn linearizable_read(&self) -> Option<RangeResponse> {
         let client = self.operator().ok()?.0.connect(Options::default()).await.ok()?;
         let any_key = RangeRequest { key: "leader".into(), count_only: true, ..RangeRequest::default() };
         client.get(any_key, Consistency::Linearizable).await.ok()
@@ -191,7 +192,7 @@ impl AnyCluster {
     async fn order(&mut self, change: MembershipChange) -> Result<()> {
         let (config, secret) = (self.config()?.0, self.operator()?.1);
         let min_faults =
-            config.entry().adversaries(change.members.values().filter(|seat| seat.votes).count());
+            config.entry().adversaries(change.members.values().filter(|spec| spec.votes).count());
         if min_faults < config.trusted().min_faults {
             write_checkpoint(
                 &self.required_file()?,
@@ -234,20 +235,20 @@ impl AnyCluster {
     }
 }
 
-/// The change to these members. Present ones keep their keys, and their addresses unless `wanted` has others, whatever an old copy of the file says.
+/// The change to these members. Present ones keep their keys, and their addresses unless `desired` has others, whatever an old copy of the file says.
 fn change_to(
     config: &ClusterConfig,
     now: &ConfigurationReport,
     members: &BTreeMap<u64, bool>,
-    wanted: &DesiredMembers,
+    desired: &DesiredMembers,
 ) -> Result<MembershipChange> {
-    let seat = |(id, votes): (&u64, &bool)| {
+    let spec = |(id, votes): (&u64, &bool)| {
         let known = config.member(*id).ok_or_else(|| {
             Error::failed(format!("node {id} is a member, but not in the configuration file"))
                 .hint("use the newest copy of the file")
         })?;
-        let present = now.keys.get(id).and_then(|key| PublicKey::from_hex(key.as_ref()?).ok());
-        let moved = wanted.members.get(id).and_then(|(address, _)| address.as_ref());
+        let current = now.keys.get(id).and_then(|key| PublicKey::from_hex(key.as_ref()?).ok());
+        let moved = desired.members.get(id).and_then(|(address, _)| address.as_ref());
         let address =
             moved.or(now.members.iter().find(|member| member.id == *id).map(|member| &member.address));
         Ok((
@@ -255,15 +256,15 @@ fn change_to(
             MemberSpec {
                 address: address.unwrap_or(&known.address).clone(),
                 votes: *votes,
-                key: present.or(known.public_key),
+                key: current.or(known.public_key),
             },
         ))
     };
-    Ok(MembershipChange::new(Index(now.index), members.iter().map(seat).collect::<Result<_>>()?))
+    Ok(MembershipChange::new(Index(now.index), members.iter().map(spec).collect::<Result<_>>()?))
 }
 
 /// The members, and whether each votes.
-fn standings(now: &ConfigurationReport) -> BTreeMap<u64, bool> {
+fn roles(now: &ConfigurationReport) -> BTreeMap<u64, bool> {
     now.members.iter().map(|member| (member.id, votes(member))).collect()
 }
 
@@ -273,7 +274,7 @@ fn votes(member: &MemberReport) -> bool {
 
 /// Whether a node has all data, as far as it matters for its vote: its own progress is compared with what f + 1 voters report.
 /// Its reasons for not being healthy do not count, because they include the cluster's alarms and its links to a liar.
-fn has_everything(status: &ClusterStatus, now: &ConfigurationReport, id: u64) -> bool {
+fn is_caught_up(status: &ClusterStatus, now: &ConfigurationReport, id: u64) -> bool {
     let applied = now.voters().filter_map(|id| status.node(id).and_then(ObservedNode::applied));
     let goal = vouched(status.entry().adversaries(now.voters().count()), applied).unwrap_or_default();
     status.node(id).and_then(|node| node.report.as_ref()).is_some_and(|report| {
@@ -285,7 +286,7 @@ fn has_everything(status: &ClusterStatus, now: &ConfigurationReport, id: u64) ->
 }
 
 /// What a node still lacks, in words.
-fn lag_of(status: &ClusterStatus, catch_up: &mut CatchUp, id: u64) -> String {
+fn lag_of(status: &ClusterStatus, catch_up: &mut CatchUpEstimator, id: u64) -> String {
     let lag = status.node(id).and_then(|node| catch_up.of(node).or_else(|| node.why.first().cloned()));
     format!("node {id}: {}", lag.as_deref().unwrap_or("gets the data"))
 }
@@ -296,28 +297,28 @@ fn next_step(
     now: &ConfigurationReport,
     (voters, quorum): (&BTreeSet<u64>, usize),
     all: &BTreeSet<u64>,
-    has_everything: impl Fn(u64) -> bool,
-) -> Step {
-    let present = standings(now);
-    let new: Vec<u64> = all.iter().copied().filter(|id| !present.contains_key(id)).collect();
+    is_caught_up: impl Fn(u64) -> bool,
+) -> ChangeStep {
+    let current = roles(now);
+    let new: Vec<u64> = all.iter().copied().filter(|id| !current.contains_key(id)).collect();
     if !new.is_empty() {
-        return Step::Take(present.into_iter().chain(new.into_iter().map(|id| (id, false))).collect());
+        return ChangeStep::Take(current.into_iter().chain(new.into_iter().map(|id| (id, false))).collect());
     }
-    let vote_now: BTreeSet<u64> = present.iter().filter(|(_, votes)| **votes).map(|(id, _)| *id).collect();
+    let vote_now: BTreeSet<u64> = current.iter().filter(|(_, votes)| **votes).map(|(id, _)| *id).collect();
     let settled = vote_now == *voters;
-    if settled && present.keys().copied().eq(all.iter().copied()) {
-        return Step::Done;
+    if settled && current.keys().copied().eq(all.iter().copied()) {
+        return ChangeStep::Done;
     }
     // Those who vote already may be down: the others have to do without them in any case.
     let needed = if settled { voters.clone() } else { voters - &vote_now };
-    let mut lacking: BTreeSet<u64> = needed.into_iter().filter(|id| !has_everything(*id)).collect();
+    let mut lacking: BTreeSet<u64> = needed.into_iter().filter(|id| !is_caught_up(*id)).collect();
     if settled && voters.len() - lacking.len() >= quorum {
         lacking.clear();
     }
     match (lacking.is_empty(), settled) {
-        (false, _) => Step::Wait(lacking),
-        (true, false) => Step::Take(present.into_keys().map(|id| (id, voters.contains(&id))).collect()),
-        (true, true) => Step::Take(all.iter().map(|id| (*id, voters.contains(id))).collect()),
+        (false, _) => ChangeStep::Wait(lacking),
+        (true, false) => ChangeStep::Take(current.into_keys().map(|id| (id, voters.contains(&id))).collect()),
+        (true, true) => ChangeStep::Take(all.iter().map(|id| (*id, voters.contains(id))).collect()),
     }
 }
 
@@ -362,7 +363,7 @@ mod tests {
     /// The members after each step, as `VOTERS/LEARNERS`.
     fn steps(mut now: ConfigurationReport, voters: &[u64]) -> Vec<String> {
         let mut steps = Vec::new();
-        while let Step::Take(members) = next_step(&now, (&set(voters), 1), &set(voters), |_| true) {
+        while let ChangeStep::Take(members) = next_step(&now, (&set(voters), 1), &set(voters), |_| true) {
             let with = |votes: bool| -> Vec<u64> {
                 members.iter().filter(|(_, it)| **it == votes).map(|(id, _)| *id).collect()
             };
@@ -396,7 +397,7 @@ mod tests {
             let new = status::report(&mut nodes[4]);
             new.configuration.index = index;
             new.replica.why = vec![ALARM.to_owned(), "the node at d:1 is not trusted".to_owned()];
-            has_everything(&status::assessed(pbft(), nodes, Partition::default()), &now, 5)
+            is_caught_up(&status::assessed(pbft(), nodes, Partition::default()), &now, 5)
         };
         assert!(is_ready(&[], 7) && is_ready(&[1], 7) && is_ready(&[4], 7));
         assert!(!is_ready(&[1, 4], 7), "one of two is honest");
@@ -409,11 +410,11 @@ mod tests {
         let step = |voters: &[u64], up: &'static [u64]| {
             next_step(&now, (&set(voters), 3), &set(&[1, 2, 3, 4, 5]), |id| up.contains(&id))
         };
-        assert_eq!(step(&[2, 3, 4, 5], &[2, 3, 4]), Step::Wait(set(&[5])));
-        assert!(matches!(step(&[2, 3, 4, 5], &[5]), Step::Take(_)), "the others vote already");
+        assert_eq!(step(&[2, 3, 4, 5], &[2, 3, 4]), ChangeStep::Wait(set(&[5])));
+        assert!(matches!(step(&[2, 3, 4, 5], &[5]), ChangeStep::Take(_)), "the others vote already");
         let (now, voters) = (report(&[2, 3, 4, 5], &[1]), set(&[2, 3, 4, 5]));
         let leave = |up: &'static [u64]| next_step(&now, (&voters, 3), &voters, |id| up.contains(&id));
-        assert_eq!(leave(&[2, 3]), Step::Wait(set(&[4, 5])));
-        assert!(matches!(leave(&[2, 3, 5]), Step::Take(_)), "a quorum has everything");
+        assert_eq!(leave(&[2, 3]), ChangeStep::Wait(set(&[4, 5])));
+        assert!(matches!(leave(&[2, 3, 5]), ChangeStep::Take(_)), "a quorum has everything");
     }
 }

@@ -30,7 +30,7 @@ pub struct VerifiedEvidence {
 }
 
 #[derive(Serialize)]
-struct File<'a> {
+struct EvidenceFile<'a> {
     format: &'static str,
     protocol: &'static str,
     cluster_id: String,
@@ -38,17 +38,17 @@ struct File<'a> {
     charge: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     provided: Option<&'a str>,
-    messages: Vec<Message<'a>>,
+    messages: Vec<JsonStatement<'a>>,
     #[serde(skip_serializing_if = "String::is_empty")]
     later_members: String,
     proof: String,
 }
 
-struct Message<'a>(&'a Statement);
+struct JsonStatement<'a>(&'a Statement);
 
 /// The fields that a verifier reads. It computes all others, and compares them.
 #[derive(Deserialize)]
-struct Header {
+struct EvidenceHeader {
     format: String,
     protocol: String,
     cluster_id: String,
@@ -66,7 +66,7 @@ impl VerifiedEvidence {
 
     /// Parses and verifies a file.
     pub fn read(config: &ClusterConfig, text: &[u8]) -> Result<Self, String> {
-        let header: Header =
+        let header: EvidenceHeader =
             serde_json::from_slice(text).map_err(|error| format!("it is not an evidence file: {error}"))?;
         if header.format != FORMAT {
             return Err(format!("it does not have the format {FORMAT:?}"));
@@ -93,14 +93,14 @@ impl VerifiedEvidence {
     /// The content of the evidence file.
     pub fn to_file(&self, config: &ClusterConfig) -> String {
         let Judgement { accused, charge, provided, statements, .. } = &self.judgement;
-        let file = File {
+        let file = EvidenceFile {
             format: FORMAT,
             protocol: config.protocol,
             cluster_id: cluster_id(config),
             accused: accused.0,
             charge,
             provided: *provided,
-            messages: statements.iter().map(Message).collect(),
+            messages: statements.iter().map(JsonStatement).collect(),
             later_members: hex::encode(&self.members),
             proof: hex::encode(&self.piece),
         };
@@ -130,7 +130,7 @@ fn cluster_id(config: &ClusterConfig) -> String {
     format!("{:016x}", config.cluster_id)
 }
 
-impl Serialize for Message<'_> {
+impl Serialize for JsonStatement<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Statement { title, fields } = self.0;
         let mut map = serializer.serialize_map(Some(fields.len() + 1))?;

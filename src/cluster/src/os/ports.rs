@@ -36,13 +36,13 @@ pub(crate) fn next_free<'a>(members: impl Iterator<Item = &'a MemberConfig>) -> 
 fn check_member(member: &MemberConfig) -> Result<()> {
     let (address, who) = (&member.address, format!("node {}", member.id));
     bind(&who, address).map(drop).map_err(|failure| match failure {
-        Failure::InUse(error) => error.hint("stop that process, or choose other ports with --port BASE"),
-        Failure::Closing(error) => error.hint("try again later, or choose other ports with --port BASE"),
-        Failure::Elsewhere(error) => error.hint(format!(
+        BindError::InUse(error) => error.hint("stop that process, or choose other ports with --port BASE"),
+        BindError::Closing(error) => error.hint("try again later, or choose other ports with --port BASE"),
+        BindError::Elsewhere(error) => error.hint(format!(
             "run this on the host with that address: consensusctl node --id {} --config FILE",
             member.id
         )),
-        Failure::Other(error) => error,
+        BindError::Other(error) => error,
     })
 }
 
@@ -50,14 +50,14 @@ fn check_member(member: &MemberConfig) -> Result<()> {
 /// `option`.
 pub fn listen(who: &str, address: &str, option: &str) -> Result<TcpListener> {
     bind(who, address).map_err(|failure| match failure {
-        Failure::InUse(error) => {
+        BindError::InUse(error) => {
             error.hint(format!("stop that process, or choose another port with {option}"))
         }
-        Failure::Closing(error) => {
+        BindError::Closing(error) => {
             error.hint(format!("try again later, or choose another port with {option}"))
         }
-        Failure::Elsewhere(error) => error.hint(format!("choose another address with {option}")),
-        Failure::Other(error) => error,
+        BindError::Elsewhere(error) => error.hint(format!("choose another address with {option}")),
+        BindError::Other(error) => error,
     })
 }
 
@@ -67,7 +67,7 @@ pub fn is_loopback(address: &str) -> bool {
 }
 
 /// Why listening on an address failed.
-enum Failure {
+enum BindError {
     /// A process is already listening on it.
     InUse(Error),
     /// No process uses it, but a closed connection still occupies the port (`TIME_WAIT`).
@@ -77,27 +77,27 @@ enum Failure {
     Other(Error),
 }
 
-fn bind(who: &str, address: &str) -> std::result::Result<TcpListener, Failure> {
+fn bind(who: &str, address: &str) -> std::result::Result<TcpListener, BindError> {
     let resolved: Vec<SocketAddr> = address
         .to_socket_addrs()
-        .map_err(|error| Failure::Other(Error::io(format!("{who}: cannot resolve {address}"), &error)))?
+        .map_err(|error| BindError::Other(Error::io(format!("{who}: cannot resolve {address}"), &error)))?
         .collect();
     TcpListener::bind(&resolved[..]).map_err(|error| match error.kind() {
         std::io::ErrorKind::AddrInUse => {
             let port = resolved.first().map_or(0, SocketAddr::port);
             let holder = holder(port);
             if holder.is_none() && is_closing(port) {
-                return Failure::Closing(Error::failed(format!(
+                return BindError::Closing(Error::failed(format!(
                     "{who}: {address} is still occupied by a closed connection, for at most a minute"
                 )));
             }
             let holder = holder.unwrap_or_else(|| "an unknown process".to_owned());
-            Failure::InUse(Error::failed(format!("{who}: {address} is in use by {holder}")))
+            BindError::InUse(Error::failed(format!("{who}: {address} is in use by {holder}")))
         }
         std::io::ErrorKind::AddrNotAvailable => {
-            Failure::Elsewhere(Error::failed(format!("{who}: {address} is not an address of this machine")))
+            BindError::Elsewhere(Error::failed(format!("{who}: {address} is not an address of this machine")))
         }
-        _ => Failure::Other(Error::io(format!("{who}: cannot listen on {address}"), &error)),
+        _ => BindError::Other(Error::io(format!("{who}: cannot listen on {address}"), &error)),
     })
 }
 

@@ -4,8 +4,8 @@
 //!
 //! | file | contents | needed by |
 //! |---|---|---|
-//! | `authority.key` | the private key of the cluster's authority | whoever issues certificates |
-//! | `authority.crt` | the authority's certificate, which is public | clients that use TLS |
+//! | `ca.key` | the private key of the cluster's authority | whoever issues certificates |
+//! | `ca.crt` | the authority's certificate, which is public | clients that use TLS |
 //! | `operator.pem` | the operator's private key and certificate, and the authority's | whoever injects faults |
 //! | `client-NAME.pem` | the same for a client | this client |
 //! | `node-N.pem` | the private key and certificate of a node, and the authority's certificate | this node |
@@ -32,8 +32,8 @@ use crate::{Error, Result};
 /// The directory for keys and certificates, next to the configuration.
 pub const KEYS: &str = "keys";
 /// The private key of the cluster's authority, in this directory.
-pub const AUTHORITY_KEY: &str = "authority.key";
-const AUTHORITY: &str = "authority.crt";
+pub const CA_KEY: &str = "authority.key";
+const CA_CERTIFICATE: &str = "authority.crt";
 /// The private key of the authority that will replace the present one.
 const NEXT_KEY: &str = "next-authority.key";
 /// The certificate of the authority that was replaced, while some nodes may still need it.
@@ -60,8 +60,8 @@ pub fn certificate_file(dir: &Path, id: u64) -> PathBuf {
 }
 
 /// The file with the authority's certificate.
-pub(crate) fn authority_file(dir: &Path) -> PathBuf {
-    dir.join(KEYS).join(AUTHORITY)
+pub(crate) fn ca_file(dir: &Path) -> PathBuf {
+    dir.join(KEYS).join(CA_CERTIFICATE)
 }
 
 /// The file with the operator's certificate.
@@ -73,12 +73,12 @@ pub(crate) fn operator_file(dir: &Path) -> PathBuf {
 /// authority is generated if there is none.
 pub fn certify(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<()> {
     create_private(&dir.join(KEYS))?;
-    if !dir.join(KEYS).join(AUTHORITY_KEY).exists() {
-        generate_authority(&dir.join(KEYS).join(AUTHORITY_KEY))?;
+    if !dir.join(KEYS).join(CA_KEY).exists() {
+        generate_ca(&dir.join(KEYS).join(CA_KEY))?;
     }
-    let authority = authority_of(dir, terms)?;
-    replace(&authority_file(dir), authority.trusted())?;
-    let issued = authority.issue_to_operator().map_err(|error| cannot_issue(&error))?;
+    let ca = load_ca(dir, terms)?;
+    replace(&ca_file(dir), ca.trusted())?;
+    let issued = ca.issue_to_operator().map_err(|error| cannot_issue(&error))?;
     replace(&operator_file(dir), &issued)?;
     config.members.iter().try_for_each(|member| certify_node(dir, member, terms))
 }
@@ -88,7 +88,7 @@ pub(crate) fn certify_node(dir: &Path, member: &MemberConfig, terms: &Certificat
     let last = issued(&certificate_file(dir, member.id)).filter(|_| terms.keeps_hosts);
     let further = last.iter().flat_map(|last| &last.hosts).chain(&terms.hosts);
     let hosts = std::iter::once(member.host()).chain(further.map(String::as_str));
-    let certificate = authority_of(dir, terms)?.issue_to_node(NodeId(member.id), hosts);
+    let certificate = load_ca(dir, terms)?.issue_to_node(NodeId(member.id), hosts);
     replace(&certificate_file(dir, member.id), &certificate.map_err(|error| cannot_issue(&error))?)
 }
 
@@ -112,8 +112,8 @@ pub fn is_rotating(dir: &Path) -> bool {
 /// Takes the next step of replacing the authority, and issues new certificates; see [`certify`].
 pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<Rotation> {
     let (key, next, previous) =
-        (dir.join(KEYS).join(AUTHORITY_KEY), dir.join(KEYS).join(NEXT_KEY), dir.join(KEYS).join(PREVIOUS));
-    let current = authority_of(dir, terms)?;
+        (dir.join(KEYS).join(CA_KEY), dir.join(KEYS).join(NEXT_KEY), dir.join(KEYS).join(PREVIOUS));
+    let current = load_ca(dir, terms)?;
     // If this was interrupted between two files, both exist, and the old authority is still in use.
     let step = if next.exists() {
         replace(&previous, current.certificate())?;
@@ -123,7 +123,7 @@ pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> R
         remove_if_there(&previous)?;
         Rotation::Completed
     } else {
-        generate_authority(&next)?;
+        generate_ca(&next)?;
         Rotation::Introduced
     };
     certify(config, dir, terms)?;
@@ -132,37 +132,37 @@ pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> R
 
 /// Issues a certificate to a client of the cluster, and returns the file. Only a client that also serves others needs hosts.
 pub fn certify_client(dir: &Path, name: &str, terms: &CertificateTerms) -> Result<PathBuf> {
-    let issued = authority_of(dir, terms)?.issue_to_client(name, terms.hosts.clone());
+    let issued = load_ca(dir, terms)?.issue_to_client(name, terms.hosts.clone());
     let file = dir.join(KEYS).join(format!("{CLIENT_PREFIX}{name}.pem"));
     replace(&file, &issued.map_err(|error| cannot_issue(&error))?)?;
     Ok(file)
 }
 
-fn generate_authority(key_file: &Path) -> Result<()> {
-    let authority = CertificateAuthority::generate().map_err(|error| cannot_issue(&error))?;
-    replace(key_file, &authority.to_pem())
+fn generate_ca(key_file: &Path) -> Result<()> {
+    let ca = CertificateAuthority::generate().map_err(|error| cannot_issue(&error))?;
+    replace(key_file, &ca.to_pem())
 }
 
 /// The authority of the cluster in `dir`. While it is being replaced, it also trusts the other one.
-fn authority_of(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority> {
+fn load_ca(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority> {
     let keys = dir.join(KEYS);
-    let (key_file, next, previous) = (keys.join(AUTHORITY_KEY), keys.join(NEXT_KEY), keys.join(PREVIOUS));
+    let (key_file, next, previous) = (keys.join(CA_KEY), keys.join(NEXT_KEY), keys.join(PREVIOUS));
     if !key_file.exists() {
         return Err(Error::usage(format!("there is no key of an authority {}", key_file.display())).hint(
             "run this where `cluster new` or `cluster up` has written the configuration and its keys",
         ));
     }
-    let authority = open_authority(&key_file)?.valid_for(terms.validity.unwrap_or(VALIDITY));
+    let ca = open_ca(&key_file)?.valid_for(terms.validity.unwrap_or(VALIDITY));
     if next.exists() {
-        return Ok(authority.trusting(open_authority(&next)?.certificate()));
+        return Ok(ca.trusting(open_ca(&next)?.certificate()));
     }
     if previous.exists() {
-        return Ok(authority.trusting(&read_private(&previous)?));
+        return Ok(ca.trusting(&read_private(&previous)?));
     }
-    Ok(authority)
+    Ok(ca)
 }
 
-fn open_authority(key_file: &Path) -> Result<CertificateAuthority> {
+fn open_ca(key_file: &Path) -> Result<CertificateAuthority> {
     CertificateAuthority::from_pem(&read_private(key_file)?).map_err(|error| {
         let hint = "without it, all nodes need new certificates: move it away and repeat the command";
         Error::failed(format!("{} is not the key of an authority: {error}", key_file.display())).hint(hint)
@@ -197,7 +197,7 @@ pub(crate) fn is_certificate(name: &str) -> bool {
     let name = final_name(name);
     let owner = name.strip_suffix(".pem").unwrap_or_default();
     let id = owner.strip_prefix("node-").map(str::parse::<u64>);
-    [AUTHORITY, AUTHORITY_KEY, NEXT_KEY, PREVIOUS].contains(&name)
+    [CA_CERTIFICATE, CA_KEY, NEXT_KEY, PREVIOUS].contains(&name)
         || owner == "operator"
         || owner.starts_with(CLIENT_PREFIX)
         || matches!(id, Some(Ok(_)))

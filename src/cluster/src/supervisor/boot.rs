@@ -20,7 +20,7 @@ use crate::pki::certificates::{CertificateTerms, certify};
 use crate::pki::keys;
 use crate::pki::renewal::keep_valid;
 use crate::{
-    Adversaries, Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, Result, ServePage, Supervisor,
+    Adversaries, Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, Result, ServeWebUi, Supervisor,
     SupervisorSetup, check_free, is_loopback, outside_fault_model, reap, wipe,
 };
 
@@ -47,11 +47,11 @@ pub struct Boot {
 }
 
 /// Brings a cluster up, calls `served`, and supervises it until a shutdown is requested or `interrupted` completes.
-/// `serve_page` is called when someone asks for the page.
+/// `serve_web_ui` is called when someone asks for the page.
 /// When it returns, no node is running, and the lock and the socket are gone.
 pub async fn run(
     boot: Boot,
-    serve_page: ServePage,
+    serve_web_ui: ServeWebUi,
     interrupted: impl Future<Output = ()>,
     progress: Progress<'_>,
     served: impl FnOnce(Info),
@@ -65,11 +65,11 @@ pub async fn run(
     // The supervisor listens nearly as long as it holds the lock. So if the socket is missing, it was deleted.
     let socket = Socket::bind(&boot.dir.socket()?)?;
     let listener = boot.options.metrics_port.map(metrics::bind).transpose()?;
-    let supervisor = Supervisor::new(prepare(&boot, serve_page, progress).await?);
+    let supervisor = Supervisor::new(prepare(&boot, serve_web_ui, progress).await?);
     let metrics = listener.map(|listener| tokio::spawn(metrics::serve(listener, supervisor.clone())));
     let (down, is_down) = watch::channel(false);
 
-    let life = async {
+    let lifecycle = async {
         supervisor.bring_up().await?;
         replace(&boot.dir.served(), "")?;
         supervisor.set_running();
@@ -78,7 +78,7 @@ pub async fn run(
         match keep_valid(&boot.dir).await {}
     };
     let ended: Result<()> = tokio::select! {
-        failed = life => failed,
+        failed = lifecycle => failed,
         () = supervisor.stopping() => Ok(()),
         () = interrupted => Ok(()),
         () = socket.serve(&supervisor, &is_down) => Ok(()),
@@ -140,7 +140,7 @@ impl Boot {
 }
 
 /// Cleans up after a killed predecessor, decides what to run, and makes sure that it can run.
-async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> Result<SupervisorSetup> {
+async fn prepare(boot: &Boot, serve_web_ui: ServeWebUi, progress: Progress<'_>) -> Result<SupervisorSetup> {
     let dir = &boot.dir;
     let reaped = reap(dir).await?;
     if !reaped.is_empty() {
@@ -189,7 +189,7 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
         in_process: boot.in_process,
         program: boot.program.clone(),
         log: boot.log.clone(),
-        serve_page,
+        serve_web_ui,
     })
 }
 

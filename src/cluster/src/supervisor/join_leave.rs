@@ -32,7 +32,7 @@ impl Supervisor {
         nodes: BTreeMap<u64, Option<String>>,
         progress: Progress<'_>,
     ) -> Result<()> {
-        self.require_changing_members()?;
+        self.require_reconfigurable()?;
         let mut config = self.config()?;
         config.keep_bootstrap_members();
         let mut new: Vec<MemberConfig> = Vec::new();
@@ -73,7 +73,7 @@ impl Supervisor {
 
     /// Stops nodes that are no longer members, and deletes their data.
     pub(crate) async fn remove_nodes(&self, ids: &BTreeSet<u64>) -> Result<()> {
-        self.require_changing_members()?;
+        self.require_reconfigurable()?;
         let members = self.members_now().await?;
         let ids: BTreeSet<u64> = ids.iter().copied().filter(|id| self.ids().contains(id)).collect();
         if let Some(member) = ids.iter().find(|id| members.get(**id).is_some()) {
@@ -97,7 +97,7 @@ impl Supervisor {
     /// Restarts a node with an empty data directory. The others bring it up to date before they count it again. What was
     /// in the directory is kept next to it. A node that only lacks a new key keeps its data.
     pub(crate) async fn recover_node(self: &Arc<Self>, id: u64, progress: Progress<'_>) -> Result<()> {
-        self.require_changing_members()?;
+        self.require_reconfigurable()?;
         let one = BTreeSet::from([id]);
         let status = self.require_quorum_without(id).await?;
         self.end(&one, KillSignal::Term, "stopped by `member recover`").await?;
@@ -144,7 +144,7 @@ impl Supervisor {
         replace(&self.setup.dir.config(), &text)
     }
 
-    fn require_changing_members(&self) -> Result<()> {
+    fn require_reconfigurable(&self) -> Result<()> {
         let entry = self.setup.config.entry();
         if entry.reconfigurable {
             return Ok(());

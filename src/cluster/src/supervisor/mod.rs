@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use consensusctl_core::DataId;
 use consensusctl_node::{NodeFailure, new_data_id, unix_micros};
-use node_handle::{Member, MemberState};
+use node_handle::{NodeHandle, RunState};
 use programs::Programs;
 use tokio::sync::{OnceCell, watch};
 
@@ -51,17 +51,17 @@ pub(crate) struct SupervisorSetup {
     /// The nodes' log filter, if it overrides the configuration's.
     log: Option<String>,
     /// Serves the page.
-    serve_page: ServePage,
+    serve_web_ui: ServeWebUi,
 }
 
 /// Serves the [page](consensusctl_lab::ui) on behalf of this cluster on this port, or on any if it is 0. Returns its address.
-pub type ServePage = fn(ClusterDir, u16) -> Pin<Box<dyn Future<Output = Result<String>> + Send>>;
+pub type ServeWebUi = fn(ClusterDir, u16) -> Pin<Box<dyn Future<Output = Result<String>> + Send>>;
 
 /// Runs the nodes of a cluster and injects faults into them.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
     setup: SupervisorSetup,
-    state: Mutex<State>,
+    state: Mutex<SupervisorState>,
     /// Held by every operation that changes the cluster, so that changes do not overlap. Reading its state does not
     /// need it.
     changing: tokio::sync::Mutex<()>,
@@ -70,11 +70,11 @@ pub(crate) struct Supervisor {
 }
 
 #[derive(Debug)]
-struct State {
+struct SupervisorState {
     /// The nodes and their addresses, as in the configuration file.
     members: Vec<MemberConfig>,
     programs: Programs,
-    slots: BTreeMap<u64, Slot>,
+    slots: BTreeMap<u64, NodeSlot>,
     partition: Partition,
     links: Vec<LinkFault>,
     adversaries: Adversaries,
@@ -82,8 +82,8 @@ struct State {
 
 /// The place of a member, whether or not it is running.
 #[derive(Debug, Default)]
-struct Slot {
-    member: Option<Member>,
+struct NodeSlot {
+    member: Option<NodeHandle>,
     /// Why it was stopped on purpose; `None` if it should run.
     ended_by: Option<String>,
     /// Why it is not running.
@@ -100,16 +100,16 @@ struct Slot {
 impl Supervisor {
     /// A supervisor whose nodes are all down.
     pub(crate) fn new(setup: SupervisorSetup) -> Arc<Self> {
-        let slots = setup.config.members.iter().map(|member| (member.id, Slot::default())).collect();
+        let slots = setup.config.members.iter().map(|member| (member.id, NodeSlot::default())).collect();
         let adversaries = setup.adversaries.clone();
         let (members, programs) = (setup.config.members.clone(), Programs::new(setup.program.clone()));
         let (partition, links) = (Partition::default(), Vec::new());
-        let state = Mutex::new(State { members, programs, slots, partition, links, adversaries });
+        let state = Mutex::new(SupervisorState { members, programs, slots, partition, links, adversaries });
         let (phase, _) = watch::channel(Phase::Starting);
         Arc::new(Self { setup, state, changing: tokio::sync::Mutex::new(()), phase, page: OnceCell::new() })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SupervisorState> {
         // The state is plain data, so a panic while it is locked leaves nothing half written.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -128,8 +128,8 @@ impl Supervisor {
     }
 
     /// Serves the page, unless it is served already. Port 0 stands for any.
-    pub(crate) async fn serve_page(&self, port: u16) -> Result<()> {
-        let serve = || (self.setup.serve_page)(self.setup.dir.clone(), port);
+    pub(crate) async fn serve_web_ui(&self, port: u16) -> Result<()> {
+        let serve = || (self.setup.serve_web_ui)(self.setup.dir.clone(), port);
         let address = self.page.get_or_try_init(serve).await?;
         if port == 0 || address.contains(&format!(":{port}/")) {
             return Ok(());
@@ -179,7 +179,7 @@ impl Supervisor {
         let mut state = self.state();
         state.slots.retain(|id, _| config.member(*id).is_some());
         for member in &config.members {
-            state.slots.entry(member.id).or_insert_with(|| Slot { joins: true, ..Slot::default() });
+            state.slots.entry(member.id).or_insert_with(|| NodeSlot { joins: true, ..NodeSlot::default() });
         }
         state.members.clone_from(&config.members);
     }
@@ -287,7 +287,7 @@ impl Supervisor {
         Ok(())
     }
 
-    fn spawn_member(&self, config: &ClusterConfig, program: &Path, start: NodeStart) -> Result<Member> {
+    fn spawn_member(&self, config: &ClusterConfig, program: &Path, start: NodeStart) -> Result<NodeHandle> {
         let SupervisorSetup { dir, in_process, log, .. } = &self.setup;
         if *in_process {
             return Ok(node_handle::spawn_task(config.entry(), node_config(config, start)?));
@@ -300,8 +300,8 @@ impl Supervisor {
     }
 
     /// Waits until a member has exited, then clears its place and records why.
-    async fn notice_end(self: Arc<Self>, id: u64, watch: watch::Receiver<MemberState>) {
-        let MemberState::Ended(why) = node_handle::wait(watch, |_| false).await else { return };
+    async fn notice_end(self: Arc<Self>, id: u64, watch: watch::Receiver<RunState>) {
+        let RunState::Ended(why) = node_handle::wait(watch, |_| false).await else { return };
         let mut state = self.state();
         if let Some(slot) = state.slots.get_mut(&id) {
             slot.member = None;
@@ -322,7 +322,7 @@ impl Supervisor {
     }
 
     /// Records the child processes on disk, so that they can be cleaned up if this supervisor is killed.
-    fn record_children(&self, state: &State) -> Result<()> {
+    fn record_children(&self, state: &SupervisorState) -> Result<()> {
         if self.setup.in_process {
             return Ok(());
         }
@@ -333,7 +333,7 @@ impl Supervisor {
     }
 
     /// Watches the state of a node; `None` if the node is down.
-    pub(crate) fn watch(&self, id: u64) -> Option<watch::Receiver<MemberState>> {
+    pub(crate) fn watch(&self, id: u64) -> Option<watch::Receiver<RunState>> {
         Some(self.state().slots.get(&id)?.member.as_ref()?.watch())
     }
 
@@ -343,7 +343,7 @@ impl Supervisor {
         id: u64,
         order: node_handle::Order,
         by: Option<&str>,
-    ) -> Option<watch::Receiver<MemberState>> {
+    ) -> Option<watch::Receiver<RunState>> {
         let mut state = self.state();
         let slot = state.slots.get_mut(&id)?;
         if let Some(by) = by {
@@ -359,7 +359,7 @@ impl Supervisor {
     }
 
     /// Replaces the set of nodes that lie, and saves it for the next `up`.
-    pub(crate) fn set_liars(&self, adversaries: Adversaries) -> Result<()> {
+    pub(crate) fn set_adversaries(&self, adversaries: Adversaries) -> Result<()> {
         adversaries.save(&self.setup.dir)?;
         self.state().adversaries = adversaries;
         Ok(())
@@ -371,7 +371,7 @@ fn removed(dir: &ClusterDir, id: u64) -> String {
     format!("removed from the cluster; delete its data with: {}", dir.command(format!("member remove {id}")))
 }
 
-impl Slot {
+impl NodeSlot {
     /// The state and pid of the node, as seen from outside.
     fn appearance(&self) -> (NodeState, Option<u32>) {
         let Some(member) = &self.member else {
@@ -380,10 +380,10 @@ impl Slot {
             return (if failed { NodeState::Failed } else { NodeState::Stopped }, None);
         };
         let state = match member.state() {
-            MemberState::Starting | MemberState::Running => NodeState::Running,
-            MemberState::Paused => NodeState::Paused,
-            MemberState::Ended(_) if self.ended_by.is_some() => NodeState::Stopped,
-            MemberState::Ended(_) => NodeState::Failed,
+            RunState::Starting | RunState::Running => NodeState::Running,
+            RunState::Paused => NodeState::Paused,
+            RunState::Ended(_) if self.ended_by.is_some() => NodeState::Stopped,
+            RunState::Ended(_) => NodeState::Failed,
         };
         (state, Some(member.process.pid))
     }

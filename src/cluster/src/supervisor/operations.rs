@@ -8,7 +8,7 @@ use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 use consensusctl_net::transport::Rule;
 
-use super::node_handle::{self, MemberState, Order};
+use super::node_handle::{self, Order, RunState};
 use crate::faults::attack::only_crashes;
 use crate::faults::links::{self, rules_of};
 use crate::faults::node_list;
@@ -37,7 +37,7 @@ impl Supervisor {
             match request {
                 Request::Kill { ids, signal } => self.end(&ids, signal, "stopped by `kill`").await,
                 Request::Pause { ids } => {
-                    self.order_and_wait(&ids, Order::Pause, &MemberState::Paused, "paused").await
+                    self.order_and_wait(&ids, Order::Pause, &RunState::Paused, "paused").await
                 }
                 Request::Resume { ids } => self.resume(&ids).await,
                 Request::Restart { ids, rolling: false } => self.restart(&ids, progress).await,
@@ -49,7 +49,7 @@ impl Supervisor {
                 Request::Link(fault) => self.link(fault).await,
                 Request::HealLinks => self.links_healed().await,
                 Request::Disk { ids, fault } => self.disk(&ids, fault).await,
-                Request::SetAttack { ids, lie } => self.lie(&ids, lie).await,
+                Request::SetAttack { ids, attack } => self.set_attack(&ids, attack).await,
                 Request::AddNodes { nodes } => self.add_nodes(nodes.into_iter().collect(), progress).await,
                 Request::RemoveNodes { ids } => self.remove_nodes(&ids).await,
                 Request::Recover { id } => self.recover_node(id, progress).await,
@@ -86,7 +86,7 @@ impl Supervisor {
     }
 
     async fn resume(&self, ids: &BTreeSet<u64>) -> Result<()> {
-        self.order_and_wait(ids, Order::Resume, &MemberState::Running, "resumed").await?;
+        self.order_and_wait(ids, Order::Resume, &RunState::Running, "resumed").await?;
         self.hand_out_faults(ids).await
     }
 
@@ -94,7 +94,7 @@ impl Supervisor {
         &self,
         ids: &BTreeSet<u64>,
         order: Order,
-        wanted: &MemberState,
+        wanted: &RunState,
         done: &str,
     ) -> Result<()> {
         self.require_running(ids, done)?;
@@ -232,7 +232,7 @@ impl Supervisor {
     }
 
     /// Makes running nodes lie, or makes any nodes honest. If a node refuses, the change is undone for all of them.
-    async fn lie(&self, ids: &BTreeSet<u64>, lie: Option<AttackSpec>) -> Result<()> {
+    async fn set_attack(&self, ids: &BTreeSet<u64>, attack: Option<AttackSpec>) -> Result<()> {
         let (entry, cluster_id) = (self.setup.config.entry(), self.setup.config.cluster_id);
         if entry.attacks.is_empty() {
             return Err(only_crashes(entry));
@@ -240,16 +240,16 @@ impl Supervisor {
         let before = self.state().adversaries.clone();
         let mut after = before.clone();
         for id in ids {
-            let attack = lie.as_ref().map(|lie| lie.for_node(entry, cluster_id, *id));
+            let attack = attack.as_ref().map(|attack| attack.for_node(entry, cluster_id, *id));
             after.set(*id, attack.transpose()?);
         }
-        if lie.is_some() {
+        if attack.is_some() {
             self.require_running(ids, "made to lie")?;
             self.require_not_paused(ids, "made to lie")?;
         }
-        self.set_liars(after)?;
+        self.set_adversaries(after)?;
         let Err(error) = self.hand_out_faults(ids).await else { return Ok(()) };
-        self.set_liars(before)?;
+        self.set_adversaries(before)?;
         // Undo it on the nodes that accepted it. One that cannot be reached gets the old setting when it starts again.
         let _ = self.hand_out_faults(ids).await;
         Err(Error { hint: Some("nothing was changed".to_owned()), ..error })

@@ -88,7 +88,8 @@ pub enum Request {
         /// Their ids.
         ids: BTreeSet<u64>,
         /// How to lie; `None` makes them honest.
-        lie: Option<AttackSpec>,
+        #[serde(rename = "lie")]
+        attack: Option<AttackSpec>,
     },
     /// Start new nodes, which wait until the cluster adds them.
     AddNodes {
@@ -202,7 +203,7 @@ impl Info {
                 (|ids| Request::Disk { ids, fault: DiskFault::Ok }) as fn(_) -> _,
             ),
             (with(&|node| node.state == NodeState::Paused), |ids| Request::Resume { ids }),
-            (with(&|node| node.malicious.is_some()), |ids| Request::SetAttack { ids, lie: None }),
+            (with(&|node| node.malicious.is_some()), |ids| Request::SetAttack { ids, attack: None }),
             (with(&down), |ids| Request::Restart { ids, rolling: false }),
         ];
         let mut requests = Vec::new();

@@ -119,7 +119,7 @@ async fn carry_out(
 ) -> Result<()> {
     match request {
         Request::Info => Ok(()),
-        Request::Page { port } => supervisor.serve_page(port).await,
+        Request::Page { port } => supervisor.serve_web_ui(port).await,
         Request::Down => {
             supervisor.stop();
             // An error means that the supervisor has finished, and with it the whole cluster.

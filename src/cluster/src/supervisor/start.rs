@@ -13,7 +13,7 @@ use consensusctl_client::{Consistency, Options};
 use consensusctl_core::text::counted;
 use consensusctl_kv::RangeRequest;
 
-use super::node_handle::{self, MemberState};
+use super::node_handle::{self, RunState};
 use super::operations::POLL;
 use crate::{ClusterStatus, Connector, Error, ErrorKind, NodeState, Result, Supervisor};
 
@@ -71,9 +71,9 @@ impl Supervisor {
             let node = self.info().nodes.into_iter().find(|node| node.id == id);
             return Err(node.and_then(|node| node.why).unwrap_or_default());
         };
-        let serving = node_handle::wait(watch, |state| *state != MemberState::Starting);
+        let serving = node_handle::wait(watch, |state| *state != RunState::Starting);
         match tokio::time::timeout_at(limit, serving).await {
-            Ok(MemberState::Ended(why)) => Err(why),
+            Ok(RunState::Ended(why)) => Err(why),
             Ok(_) => Ok(()),
             Err(_) => Err(format!("it did not start within {START:?}")),
         }

@@ -95,12 +95,12 @@ impl Caller {
     }
 
     /// Watches all keys of the load from now on.
-    pub(super) async fn watch(&self) -> Result<Watcher, Error> {
+    pub(super) async fn watch(&self) -> Result<BenchWatch, Error> {
         match self {
-            Self::Node(node) => Ok(Watcher::Node(Box::new(node.watch(&names()).await?))),
+            Self::Node(node) => Ok(BenchWatch::Node(Box::new(node.watch(&names()).await?))),
             Self::Library(client) => {
                 let next = client.revision().await? + 1;
-                Ok(Watcher::Library(client.watch(&names(), next)))
+                Ok(BenchWatch::Library(client.watch(&names(), next)))
             }
         }
     }
@@ -128,14 +128,14 @@ async fn put_batch(client: &Client, load: &Load, number: u64, value: Bytes) -> R
 
 /// A watch of all keys of the load.
 #[derive(Debug)]
-pub(super) enum Watcher {
+pub(super) enum BenchWatch {
     /// At one node.
     Node(Box<NodeWatch>),
     /// By a client of the library.
     Library(Watch),
 }
 
-impl Watcher {
+impl BenchWatch {
     /// The next changes. There may be none.
     pub(super) async fn next(&mut self) -> Result<Vec<Change>, Error> {
         match self {

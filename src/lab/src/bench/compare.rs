@@ -152,12 +152,13 @@ pub async fn compare(
                         etcd = Etcd::start(program, nodes as u16) => etcd?,
                         () = wait_for_interrupt(&mut interrupt) => return Ok(()),
                     };
-                    let run = Run { system: system.name(), nodes: nodes as usize, round, fault: Fault::None };
+                    let run =
+                        RunInfo { system: system.name(), nodes: nodes as usize, round, fault: Fault::None };
                     measure_loads(plan, &etcd.target(), &run, None, &interrupted, &mut on_update).await?;
                 }
                 System::Echo => {
                     let echo = Echo::start().await?;
-                    let run = Run { system: system.name(), nodes: 1, round, fault: Fault::None };
+                    let run = RunInfo { system: system.name(), nodes: 1, round, fault: Fault::None };
                     measure_loads(plan, &echo.target(), &run, None, &interrupted, &mut on_update).await?;
                 }
             }
@@ -167,7 +168,7 @@ pub async fn compare(
 }
 
 /// What is measured at the moment.
-struct Run {
+struct RunInfo {
     system: String,
     nodes: usize,
     round: u32,
@@ -178,12 +179,12 @@ struct Run {
 async fn measure_loads(
     plan: &Plan,
     target: &BenchTarget,
-    run: &Run,
+    run: &RunInfo,
     mut cluster: Option<&mut Cluster>,
     interrupted: &watch::Receiver<bool>,
     on_update: &mut impl FnMut(Update<'_>),
 ) -> Result<(), Error> {
-    let Run { system, nodes, round, fault } = run;
+    let RunInfo { system, nodes, round, fault } = run;
     for &concurrency in &plan.concurrency {
         if *interrupted.borrow() {
             break;
@@ -255,7 +256,7 @@ async fn measure_cluster(
             connector: connector.clone(),
             processes: running.filter_map(|node| node.pid).collect(),
         };
-        let run = Run { system: protocol.name.to_owned(), nodes: nodes.len(), round, fault };
+        let run = RunInfo { system: protocol.name.to_owned(), nodes: nodes.len(), round, fault };
         measure_loads(plan, &target, &run, Some(&mut cluster), interrupted, on_update).await?;
         if *interrupted.borrow() {
             break;

@@ -13,7 +13,7 @@ const LONGEST_US: u64 = 60_000_000;
 
 /// What all callers saw during the measurement window.
 #[derive(Debug)]
-pub(super) struct Tally {
+pub(super) struct LatencyRecorder {
     latencies: Histogram<u64>,
     pub(super) errors: Errors,
 }
@@ -57,7 +57,7 @@ impl Errors {
     }
 }
 
-impl Tally {
+impl LatencyRecorder {
     pub(super) fn new() -> Self {
         let latencies = Histogram::new_with_bounds(1, LONGEST_US, 3);
         Self { latencies: latencies.expect("bounds and precision are valid"), errors: Errors::default() }
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn errors_do_not_count_as_throughput() {
-        let mut tally = Tally::new();
+        let mut tally = LatencyRecorder::new();
         for ms in [2, 4, 100] {
             tally.record_latency(Duration::from_millis(ms));
         }
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn figures_are_zero_if_no_command_was_answered() {
-        let figures = Tally::new().figures(Duration::ZERO, None);
+        let figures = LatencyRecorder::new().figures(Duration::ZERO, None);
         assert_eq!((figures.commands, figures.latency_ms), (0, Latency::default()));
         assert_eq!(figures.per_second.to_bits(), 0.0_f64.to_bits());
     }

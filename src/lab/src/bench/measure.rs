@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::caller::Watcher;
-use super::figures::Tally;
+use super::caller::BenchWatch;
+use super::figures::LatencyRecorder;
 use super::meter::{self, processor_time};
 use super::{BenchTarget, Caller, Figures, Load, MIN_WATCHED_BYTES, Meter, SystemCalls};
 
@@ -26,7 +26,7 @@ const FILLERS: usize = 64;
 const FILL_ATTEMPTS: usize = 20;
 
 /// What all callers of a load share.
-struct Shared {
+struct LoadState {
     load: Load,
     begun: Instant,
     /// A counter that determines the next key.
@@ -34,20 +34,20 @@ struct Shared {
     /// Whether the measurement window is open.
     counting: AtomicBool,
     /// Shared, because a histogram for each of thousands of callers would take a gigabyte.
-    tally: Mutex<Tally>,
+    tally: Mutex<LatencyRecorder>,
     /// The changes that have arrived at watches.
-    arrivals: Mutex<Tally>,
+    arrivals: Mutex<LatencyRecorder>,
 }
 
-impl Shared {
+impl LoadState {
     fn new(load: &Load) -> Self {
         Self {
             load: load.clone(),
             begun: Instant::now(),
             next: AtomicU64::new(0),
             counting: AtomicBool::new(false),
-            tally: Mutex::new(Tally::new()),
-            arrivals: Mutex::new(Tally::new()),
+            tally: Mutex::new(LatencyRecorder::new()),
+            arrivals: Mutex::new(LatencyRecorder::new()),
         }
     }
 
@@ -107,7 +107,7 @@ pub async fn measure(
 ) -> Result<Figures, Error> {
     let callers = target.connect(load).await?;
     let meter = Meter::new(&target.endpoints, target.connector.access())?;
-    let shared = Arc::new(Shared::new(load));
+    let shared = Arc::new(LoadState::new(load));
     if load.operation.reads() {
         fill(&callers, &shared).await?;
     }
@@ -149,12 +149,12 @@ pub async fn measure(
     Ok(Figures { cpu_us, system_calls, changes, ..tally.figures(took, costs) })
 }
 
-fn lock(tally: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
+fn lock(tally: &Mutex<LatencyRecorder>) -> MutexGuard<'_, LatencyRecorder> {
     tally.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Starts the load's watches. They end when the result is dropped.
-async fn start_watching(callers: &[Caller], shared: &Arc<Shared>) -> Result<JoinSet<()>, Error> {
+async fn start_watching(callers: &[Caller], shared: &Arc<LoadState>) -> Result<JoinSet<()>, Error> {
     let mut watching = JoinSet::new();
     for caller in callers.iter().cycle().take(shared.load.watchers) {
         watching.spawn(keep_watching(caller.watch().await?, Arc::clone(shared)));
@@ -163,7 +163,7 @@ async fn start_watching(callers: &[Caller], shared: &Arc<Shared>) -> Result<Join
 }
 
 /// Records changes until the watch ends, which counts as an error.
-async fn keep_watching(mut watcher: Watcher, shared: Arc<Shared>) {
+async fn keep_watching(mut watcher: BenchWatch, shared: Arc<LoadState>) {
     loop {
         match watcher.next().await {
             Ok(changes) => shared.record_arrivals(&changes),
@@ -210,7 +210,7 @@ impl Schedule {
 /// Makes calls until the measurement is over. The call in progress is then abandoned.
 async fn keep_calling(
     caller: Caller,
-    shared: Arc<Shared>,
+    shared: Arc<LoadState>,
     mut schedule: Option<Schedule>,
     mut is_over: watch::Receiver<bool>,
 ) {
@@ -234,7 +234,7 @@ async fn keep_calling(
 }
 
 /// Writes all keys once, so that they can be read.
-async fn fill(callers: &[Caller], shared: &Arc<Shared>) -> Result<(), Error> {
+async fn fill(callers: &[Caller], shared: &Arc<LoadState>) -> Result<(), Error> {
     let mut filling = JoinSet::new();
     for caller in callers.iter().cycle().take(FILLERS.min(shared.load.concurrency)) {
         let (caller, shared) = (caller.clone(), Arc::clone(shared));

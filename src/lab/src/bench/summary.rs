@@ -65,15 +65,15 @@ pub struct Ratio {
 }
 
 /// The measurements that are summarized together: a protocol, a fault and a number of callers.
-type Group = (String, Fault, usize);
+type SummaryKey = (String, Fault, usize);
 
-fn group(one: &Measurement) -> Group {
+fn group(one: &Measurement) -> SummaryKey {
     (one.protocol.clone(), one.fault, one.concurrency)
 }
 
 /// The groups, ordered by fault, then by number of callers, then by the order in which the protocols were measured.
-fn groups(measurements: &[Measurement]) -> Vec<Group> {
-    let mut groups: Vec<Group> = Vec::new();
+fn groups(measurements: &[Measurement]) -> Vec<SummaryKey> {
+    let mut groups: Vec<SummaryKey> = Vec::new();
     for one in measurements.iter().filter(|one| one.round == 1) {
         if !groups.contains(&group(one)) {
             groups.push(group(one));
@@ -85,11 +85,11 @@ fn groups(measurements: &[Measurement]) -> Vec<Group> {
 
 /// Summarizes the rounds.
 pub fn summarize(measurements: &[Measurement]) -> Vec<Summary> {
-    let of = |group: Group| summary(group, measurements);
+    let of = |group: SummaryKey| summary(group, measurements);
     groups(measurements).into_iter().filter_map(of).collect()
 }
 
-fn summary(wanted: Group, measurements: &[Measurement]) -> Option<Summary> {
+fn summary(wanted: SummaryKey, measurements: &[Measurement]) -> Option<Summary> {
     let rounds: Vec<&Measurement> = measurements.iter().filter(|one| group(one) == wanted).collect();
     let mut errors = Errors::default();
     for one in &rounds {
@@ -154,7 +154,7 @@ pub fn ratios(measurements: &[Measurement]) -> Vec<Ratio> {
     compared.collect()
 }
 
-fn ratio(wanted: Group, to: &str, measurements: &[Measurement]) -> Option<Ratio> {
+fn ratio(wanted: SummaryKey, to: &str, measurements: &[Measurement]) -> Option<Ratio> {
     let base = (to.to_owned(), wanted.1, wanted.2);
     let pairs: Vec<(&Measurement, &Measurement)> = measurements
         .iter()

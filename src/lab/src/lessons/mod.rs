@@ -1,7 +1,7 @@
 //! Lessons: guided runs on a real cluster.
 //!
 //! A [`Lesson`] is a TOML file with words, commands of this program, and questions. The built-in ones are in `lessons/`;
-//! `docs/lessons.md` describes the format for those who want to write their own. A [`Class`] carries out a lesson on a cluster
+//! `docs/lessons.md` describes the format for those who want to write their own. A [`LessonRun`] carries out a lesson on a cluster
 //! that exists only for it. The terminal (`learn`) and the page use the same class.
 //!
 //! # Invariants
@@ -14,4 +14,4 @@ mod lesson;
 mod run;
 
 pub use lesson::{Answer, Lesson, Question, Step, built_in};
-pub use run::{Class, Ran};
+pub use run::{LessonRun, Ran};

@@ -1,4 +1,4 @@
-//! [`Class`]: carries out a lesson.
+//! [`LessonRun`]: carries out a lesson.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -16,7 +16,7 @@ const MAX: usize = 20;
 
 /// A lesson in progress, with its cluster.
 #[derive(Clone, Debug)]
-pub struct Class {
+pub struct LessonRun {
     program: PathBuf,
     dir: ClusterDir,
 }
@@ -32,7 +32,7 @@ pub struct Ran {
     pub succeeded: bool,
 }
 
-impl Class {
+impl LessonRun {
     /// A class whose cluster does not exist yet. It gets a name that no cluster has: `lesson`, or else `lesson-2` and so on.
     /// Lessons are carried out with this program.
     pub fn new(program: PathBuf, state: &StateDir) -> Result<Self> {

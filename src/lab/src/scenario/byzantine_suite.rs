@@ -19,19 +19,19 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let mut seen = BTreeSet::from(WITH_OCCASION.map(|scenario| scenario.name));
     let attacks = protocols().flat_map(|entry| entry.attacks);
     let mut scenarios: Vec<Scenario> =
-        attacks.clone().filter(|attack_kind| seen.insert(attack_kind.name)).map(for_behaviour).collect();
+        attacks.clone().filter(|attack_kind| seen.insert(attack_kind.name)).map(for_attack).collect();
     // This scenario needs a behaviour that can be aimed at the writes of one client.
     if attacks.clone().any(byzantine::can_target_keys) {
         scenarios.push(NEGLECTED_CLIENT);
     }
     scenarios.extend(WITH_OCCASION);
-    scenarios.extend([COMES_AND_GOES, FAULTY_CLIENTS, TWO_LIARS]);
+    scenarios.extend([COMES_AND_GOES, FAULTY_CLIENTS, TWO_ADVERSARIES]);
     scenarios
 }
 
 /// The scenario for one behaviour, first of the first primary and then of a backup. It leaks its texts, which is fine
 /// because it is created only once.
-fn for_behaviour(attack_kind: &AttackKind) -> Scenario {
+fn for_attack(attack_kind: &AttackKind) -> Scenario {
     let result = match attack_kind.proof {
         Proof::Due => "tolerated and convicted",
         Proof::Possible => "tolerated",
@@ -43,7 +43,7 @@ fn for_behaviour(attack_kind: &AttackKind) -> Scenario {
         name: attack_kind.name,
         shows: shows.leak(),
         cluster: ClusterSpec { adversaries: Some(vec![(1, attack_kind.name)].leak()), ..BFT },
-        script: |cluster| Box::pin(byzantine::one_behaviour(cluster)),
+        script: |cluster| Box::pin(byzantine::one_attack(cluster)),
     }
 }
 
@@ -102,10 +102,10 @@ const FAULTY_CLIENTS: Scenario = Scenario {
     script: |cluster| Box::pin(byzantine::faulty_clients(cluster)),
 };
 
-const TWO_LIARS: Scenario = Scenario {
+const TWO_ADVERSARIES: Scenario = Scenario {
     suite: SUITE,
     name: "two-liars",
     shows: "the status warns that two liars of four are outside the fault model, where nothing is guaranteed",
     cluster: ClusterSpec { adversaries: Some(&[(1, "equivocate"), (2, "accomplice")]), ..BFT },
-    script: |cluster| Box::pin(byzantine::two_liars(cluster)),
+    script: |cluster| Box::pin(byzantine::two_adversaries(cluster)),
 };

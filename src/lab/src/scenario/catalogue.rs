@@ -13,8 +13,7 @@ pub static SCENARIOS: LazyLock<Vec<Scenario>> = LazyLock::new(|| {
 });
 
 /// A log that is so short that a new node also needs a snapshot.
-const NEW_NODES_NEED_SNAPSHOTS: &[(&str, i64)] =
-    &[("snapshot_log_bytes", 32 * 1024), ("keep_log_bytes", 1024)];
+const SHORT_LOG: &[(&str, i64)] = &[("snapshot_log_bytes", 32 * 1024), ("keep_log_bytes", 1024)];
 
 /// A checkpoint after every few writes of the load.
 const FREQUENT_CHECKPOINTS: &[(&str, i64)] =
@@ -76,7 +75,7 @@ const FIXED: &[Scenario] = &[
         name: "snapshot-catch-up",
         shows: "a node that was down for longer than the log is kept catches up from a snapshot",
         // A snapshot after about 150 writes of the load.
-        cluster: ClusterSpec { settings: NEW_NODES_NEED_SNAPSHOTS, ..ANY_PROTOCOL },
+        cluster: ClusterSpec { settings: SHORT_LOG, ..ANY_PROTOCOL },
         script: |cluster| Box::pin(replication::snapshot_catch_up(cluster)),
     },
     Scenario {
@@ -90,28 +89,28 @@ const FIXED: &[Scenario] = &[
         suite: "members",
         name: "grow-and-shrink",
         shows: "a cluster grows from three nodes to seven and shrinks again, and clients are served throughout",
-        cluster: ClusterSpec { settings: NEW_NODES_NEED_SNAPSHOTS, ..ANY_PROTOCOL },
+        cluster: ClusterSpec { settings: SHORT_LOG, ..ANY_PROTOCOL },
         script: |cluster| Box::pin(members::grow_and_shrink(cluster)),
     },
     Scenario {
         suite: "members",
         name: "replace",
         shows: "nodes are replaced by new ones while leaders are killed, and no acknowledged write is lost",
-        cluster: ClusterSpec { settings: NEW_NODES_NEED_SNAPSHOTS, ..ANY_PROTOCOL },
+        cluster: ClusterSpec { settings: SHORT_LOG, ..ANY_PROTOCOL },
         script: |cluster| Box::pin(members::replace(cluster)),
     },
     Scenario {
         suite: "members",
         name: "lost-data",
         shows: "each node in turn loses its data and comes back, and no acknowledged write is lost",
-        cluster: ClusterSpec { settings: NEW_NODES_NEED_SNAPSHOTS, ..ANY_PROTOCOL },
+        cluster: ClusterSpec { settings: SHORT_LOG, ..ANY_PROTOCOL },
         script: |cluster| Box::pin(members::lost_data(cluster)),
     },
     Scenario {
         suite: "members",
         name: "old-copy",
         shows: "a node whose data was replaced by an older copy notices it, and no acknowledged write is lost",
-        cluster: ClusterSpec { faults: 2, settings: NEW_NODES_NEED_SNAPSHOTS, ..ANY_PROTOCOL },
+        cluster: ClusterSpec { faults: 2, settings: SHORT_LOG, ..ANY_PROTOCOL },
         script: |cluster| Box::pin(members::old_copy(cluster)),
     },
     Scenario {
@@ -133,7 +132,7 @@ const FIXED: &[Scenario] = &[
         name: "liar",
         shows: "a lying replica neither ends nor prolongs a lease, and gives nobody a lock that another client has",
         cluster: ClusterSpec { adversaries: Some(&[(1, "equivocate")]), ..BFT },
-        script: |cluster| Box::pin(lease::liar(cluster)),
+        script: |cluster| Box::pin(lease::adversary(cluster)),
     },
     Scenario {
         suite: "lock",
@@ -224,21 +223,21 @@ const FIXED: &[Scenario] = &[
         name: "equivocating-primary",
         shows: "a first primary that sends each backup a different batch is replaced, and no two replicas diverge",
         cluster: ClusterSpec { adversaries: Some(&[(1, "equivocate")]), ..BFT },
-        script: |cluster| Box::pin(byzantine::lying_primary(cluster)),
+        script: |cluster| Box::pin(byzantine::byzantine_primary(cluster)),
     },
     Scenario {
         suite: "pbft",
         name: "silent-primary",
         shows: "a first primary that sends nothing is replaced",
         cluster: ClusterSpec { adversaries: Some(&[(1, "silent")]), ..BFT },
-        script: |cluster| Box::pin(byzantine::lying_primary(cluster)),
+        script: |cluster| Box::pin(byzantine::byzantine_primary(cluster)),
     },
     Scenario {
         suite: "pbft",
         name: "lying-primary",
         shows: "a first primary that proposes batches under wrong digests is replaced",
         cluster: ClusterSpec { adversaries: Some(&[(1, "wrong-digest")]), ..BFT },
-        script: |cluster| Box::pin(byzantine::lying_primary(cluster)),
+        script: |cluster| Box::pin(byzantine::byzantine_primary(cluster)),
     },
     Scenario {
         suite: "pbft",

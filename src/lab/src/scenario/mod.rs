@@ -116,11 +116,11 @@ impl Scenario {
     /// Whether the protocol has everything that the script needs.
     pub fn applies_to(&self, protocol: &Entry) -> bool {
         let known = (protocol.default_options)();
-        let can_lie = |name: &str| protocol.attack_kind(Some(name)).is_some();
-        let has_behaviours = self.cluster.adversaries.is_none_or(|adversaries| {
-            !protocol.attacks.is_empty() && adversaries.iter().all(|(_, attack_kind)| can_lie(attack_kind))
+        let has_attack = |name: &str| protocol.attack_kind(Some(name)).is_some();
+        let has_attacks = self.cluster.adversaries.is_none_or(|adversaries| {
+            !protocol.attacks.is_empty() && adversaries.iter().all(|(_, attack_kind)| has_attack(attack_kind))
         });
-        has_behaviours && self.cluster.settings.iter().all(|(name, _)| known.contains_key(*name))
+        has_attacks && self.cluster.settings.iter().all(|(name, _)| known.contains_key(*name))
     }
 
     /// The nodes that lie from the start.

@@ -1,4 +1,4 @@
-//! What the page can do: everything that breaks or heals a cluster, single reads and writes, and a few [commands](PageCommand).
+//! What the page can do: everything that breaks or heals a cluster, single reads and writes, and a few [commands](UiCommand).
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::Instant;
 
-use super::commands::PageCommand;
+use super::commands::UiCommand;
 
 /// How long a read or write may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Requests that the supervisor does not know.
 #[derive(Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
-enum Own {
+enum DirectAction {
     /// Write a key through a node.
     Put { node: u64, key: String, value: String },
     /// Read a key through a node.
@@ -51,7 +51,7 @@ pub(super) async fn act(cluster: &Cluster, body: &[u8]) -> Result<Done> {
     if let Ok(own) = serde_json::from_str(body.get()) {
         return act_alone(cluster, own).await;
     }
-    if let Ok(command) = serde_json::from_str::<PageCommand>(body.get()) {
+    if let Ok(command) = serde_json::from_str::<UiCommand>(body.get()) {
         let (line, said) = command.run(cluster.dir()).await?;
         return Ok(Done { commands: vec![line], text: Some(said) });
     }
@@ -89,10 +89,10 @@ async fn request_all(cluster: &Cluster, requests: Vec<Request>) -> Result<Done> 
     Ok(done)
 }
 
-async fn act_alone(cluster: &Cluster, request: Own) -> Result<Done> {
+async fn act_alone(cluster: &Cluster, request: DirectAction) -> Result<Done> {
     match request {
-        Own::Heal => heal(cluster).await,
-        Own::Lead { id } => {
+        DirectAction::Heal => heal(cluster).await,
+        DirectAction::Lead { id } => {
             // Only the leader can hand over.
             let status = Cluster::open(cluster.dir().clone()).await?.status(false).await?;
             let leader = status.nodes.iter().find(|node| Some(node.id) == status.leader);
@@ -101,14 +101,14 @@ async fn act_alone(cluster: &Cluster, request: Own) -> Result<Done> {
             let leader = client.transfer_leadership(Some(NodeId(id))).await.map_err(failed)?;
             Ok(Done { commands: Vec::new(), text: Some(format!("node {leader} leads")) })
         }
-        Own::Put { node, key, value } => {
+        DirectAction::Put { node, key, value } => {
             let command = ("kv put", vec![key.clone(), value.clone()]);
             let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
             let (client, began) = (client(cluster, node).await?, Instant::now());
             let revision = explained(cluster, client.put(put).await).await?.revision;
             Ok(done(cluster, command, began, &format!("written at revision {revision}")))
         }
-        Own::Get { node, key } => {
+        DirectAction::Get { node, key } => {
             let command = ("kv get", vec![key.clone()]);
             let range = RangeRequest { key: key.into(), ..RangeRequest::default() };
             let (client, began) = (client(cluster, node).await?, Instant::now());
@@ -119,7 +119,7 @@ async fn act_alone(cluster: &Cluster, request: Own) -> Result<Done> {
             };
             Ok(done(cluster, command, began, &text))
         }
-        Own::Delete { node, key } => {
+        DirectAction::Delete { node, key } => {
             let command = ("kv del", vec![key.clone()]);
             let delete = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
             let (client, began) = (client(cluster, node).await?, Instant::now());
@@ -182,30 +182,30 @@ async fn heal(cluster: &Cluster) -> Result<Done> {
 
 /// A conviction, with the messages that contradict each other.
 #[derive(Serialize)]
-pub(super) struct Conviction {
+pub(super) struct EvidenceRow {
     accused: u64,
     charge: String,
     held_by: Vec<u64>,
-    messages: Vec<Message>,
+    messages: Vec<StatementRow>,
 }
 
 #[derive(Serialize)]
-struct Message {
+struct StatementRow {
     title: &'static str,
     fields: Vec<(&'static str, String)>,
 }
 
 /// The evidence that the nodes hold, verified.
-pub(super) async fn evidence(cluster: Cluster) -> Result<Vec<Conviction>> {
+pub(super) async fn evidence(cluster: Cluster) -> Result<Vec<EvidenceRow>> {
     let config = ClusterConfig::load(&cluster.dir().config())?;
     let held = collect_evidence(&config, &AnyCluster::Supervised(cluster), |_| {}).await?;
     let conviction = |HeldEvidence { evidence, nodes }: HeldEvidence| {
         let judgement = evidence.judgement;
-        let message = |statement: consensusctl_core::Statement| Message {
+        let message = |statement: consensusctl_core::Statement| StatementRow {
             title: statement.title,
             fields: statement.fields.into_iter().map(|(name, value)| (name, value.to_string())).collect(),
         };
-        Conviction {
+        EvidenceRow {
             accused: judgement.accused.0,
             charge: judgement.charge,
             held_by: nodes,

@@ -14,7 +14,7 @@ const CHANGE_TIMEOUT: &str = "5m";
 /// A command that the page can run. It supplies only numbers, and so cannot choose options or files.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
-pub(super) enum PageCommand {
+pub(super) enum UiCommand {
     AddMember { learner: bool },
     PromoteMember { id: u64 },
     RemoveMember { id: u64 },
@@ -23,7 +23,7 @@ pub(super) enum PageCommand {
     SaveBackup,
 }
 
-impl PageCommand {
+impl UiCommand {
     /// Runs the command. Returns its command line, and what it said.
     pub(super) async fn run(self, dir: &ClusterDir) -> Result<(String, String)> {
         let (program, words) = (this_program()?, self.words(dir));

@@ -9,7 +9,7 @@ use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use super::caller::Caller;
+use super::peer::PeerUser;
 
 /// The browser loads nothing from elsewhere, runs no code that is not in the page's own files, and shows the page in no other.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
@@ -18,7 +18,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 /// Refuses requests that a page of another origin can cause, and adds headers to all responses. The token is checked by the
 /// routes.
 pub(super) async fn guard(port: u16, request: Request, next: Next) -> Response {
-    let caller = request.extensions().get::<ConnectInfo<Caller>>();
+    let caller = request.extensions().get::<ConnectInfo<PeerUser>>();
     let mut response = match problem(port, request.method(), request.headers()) {
         _ if !caller.is_some_and(|ConnectInfo(caller)| caller.is_this_user) => refuse(
             "the page serves only connections that the system attributes to the cluster's user, or to root",
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_page_itself_can_send_requests() {
+    fn only_the_web_ui_itself_can_send_requests() {
         let accepts = |method: Method, list: &[_]| problem(7000, &method, &headers(list)).is_none();
         let (here, json) = ((HOST, "127.0.0.1:7000"), (CONTENT_TYPE, "application/json"));
         assert!(accepts(Method::GET, std::slice::from_ref(&here)));

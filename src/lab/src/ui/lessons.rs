@@ -8,31 +8,31 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::respond::respond;
-use crate::lessons::{Class, Lesson, Ran, Step, built_in};
+use crate::lessons::{Lesson, LessonRun, Ran, Step, built_in};
 
 /// What the page may know of a lesson before it is carried out: everything but the answers.
 #[derive(Serialize)]
-struct Shown {
+struct LessonRow {
     name: &'static str,
     title: String,
     summary: String,
     protocol: String,
-    steps: Vec<ShownStep>,
+    steps: Vec<StepRow>,
 }
 
 #[derive(Serialize)]
-struct ShownStep {
+struct StepRow {
     say: String,
     run: Vec<String>,
     ask: Option<String>,
     choices: Vec<String>,
 }
 
-impl From<(&'static str, Lesson)> for Shown {
+impl From<(&'static str, Lesson)> for LessonRow {
     fn from((name, lesson): (&'static str, Lesson)) -> Self {
         let step = |Step { say, run, question, .. }| {
             let (ask, choices) = question.map(|question| (question.ask, question.choices)).unzip();
-            ShownStep { say, run, ask, choices: choices.unwrap_or_default() }
+            StepRow { say, run, ask, choices: choices.unwrap_or_default() }
         };
         let Lesson { title, summary, protocol, steps, .. } = lesson;
         Self { name, title, summary, protocol, steps: steps.into_iter().map(step).collect() }
@@ -41,13 +41,13 @@ impl From<(&'static str, Lesson)> for Shown {
 
 /// An answer of the reader.
 #[derive(Deserialize)]
-struct Given {
+struct GivenAnswer {
     answer: String,
 }
 
 /// Lists the lessons. The page of a lesson's own cluster has none, because it ends with the lesson.
 pub(super) fn list(is_lesson: bool) -> Response {
-    let lessons = built_in().filter(|_| !is_lesson).map(Shown::from);
+    let lessons = built_in().filter(|_| !is_lesson).map(LessonRow::from);
     respond(Ok(lessons.collect::<Vec<_>>()))
 }
 
@@ -55,12 +55,12 @@ pub(super) fn list(is_lesson: bool) -> Response {
 pub(super) async fn begin(State(state): State<StateDir>, Path(name): Path<String>) -> Response {
     let begun = async {
         let lesson = find(&name)?;
-        let class = Class::new(this_program()?, &state)?;
-        if let Err(error) = class.begin(&lesson).await {
-            class.end().await?;
+        let lesson_run = LessonRun::new(this_program()?, &state)?;
+        if let Err(error) = lesson_run.begin(&lesson).await {
+            lesson_run.end().await?;
             return Err(error);
         }
-        Ok(json!({"cluster": class.cluster().name()}))
+        Ok(json!({"cluster": lesson_run.cluster().name()}))
     };
     respond(begun.await)
 }
@@ -72,8 +72,8 @@ pub(super) async fn run(
 ) -> Response {
     let ran = async {
         let (lesson, mut all) = (find(&name)?, Vec::<Ran>::new());
-        let class = class(&state, &cluster)?;
-        let ran = class.run(step_of(&lesson, step)?, |ran| all.push(ran.clone())).await;
+        let lesson_run = lesson_run(&state, &cluster)?;
+        let ran = lesson_run.run(step_of(&lesson, step)?, |ran| all.push(ran.clone())).await;
         Ok(json!({"commands": all, "problem": ran.err().map(|error| error.message)}))
     };
     respond(ran.await)
@@ -89,8 +89,9 @@ pub(super) async fn answer(
         let lesson = find(&name)?;
         let question = step_of(&lesson, step)?.question.as_ref();
         let question = question.ok_or_else(|| Error::usage("this step asks nothing"))?;
-        let given: Given = serde_json::from_slice(&body).map_err(|error| Error::usage(error.to_string()))?;
-        let right = class(&state, &cluster)?.answer(question).await?;
+        let given: GivenAnswer =
+            serde_json::from_slice(&body).map_err(|error| Error::usage(error.to_string()))?;
+        let right = lesson_run(&state, &cluster)?.answer(question).await?;
         let is_right = given.answer.trim().eq_ignore_ascii_case(&right);
         Ok(json!({"right": is_right, "answer": right, "because": question.because}))
     };
@@ -99,12 +100,12 @@ pub(super) async fn answer(
 
 /// Removes the cluster of a lesson.
 pub(super) async fn end(State(state): State<StateDir>, Path(cluster): Path<String>) -> Response {
-    let ended = async { class(&state, &cluster)?.end().await };
+    let ended = async { lesson_run(&state, &cluster)?.end().await };
     respond(ended.await)
 }
 
-fn class(state: &StateDir, cluster: &str) -> Result<Class> {
-    Class::find(this_program()?, state.cluster(cluster)?)
+fn lesson_run(state: &StateDir, cluster: &str) -> Result<LessonRun> {
+    LessonRun::find(this_program()?, state.cluster(cluster)?)
 }
 
 fn find(name: &str) -> Result<Lesson> {

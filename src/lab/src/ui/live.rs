@@ -28,13 +28,13 @@ const BUSY_INTERVALS: u32 = 3;
 const MESSAGE_EVENTS: usize = 250;
 
 /// A message to the page.
-pub(super) struct Update {
+pub(super) struct LiveEvent {
     pub(super) name: &'static str,
     /// As JSON.
     pub(super) data: String,
 }
 
-impl Update {
+impl LiveEvent {
     fn new(name: &'static str, data: &impl Serialize) -> Self {
         Self { name, data: serde_json::to_string(data).unwrap_or_default() }
     }
@@ -80,7 +80,7 @@ impl Live {
     }
 
     /// Waits for the next interval, and returns what is new.
-    pub(super) async fn next(&mut self) -> Vec<Update> {
+    pub(super) async fn next(&mut self) -> Vec<LiveEvent> {
         self.interval.tick().await;
         let mut updates = Vec::new();
         if self.ticks.is_multiple_of(STATUS_EVERY) {
@@ -88,11 +88,11 @@ impl Live {
                 Ok((info, status)) => {
                     let leads = self.cluster.as_ref().map(|cluster| cluster.events.clocks().leads());
                     let update = json!({"status": status, "info": info, "clock_leads_us": leads, "epochs": epochs(&status)});
-                    Update::new("status", &update)
+                    LiveEvent::new("status", &update)
                 }
                 Err(Error { message, hint, .. }) => {
                     self.cluster = None;
-                    Update::new("down", &json!({"error": message, "hint": hint}))
+                    LiveEvent::new("down", &json!({"error": message, "hint": hint}))
                 }
             });
         }
@@ -102,7 +102,7 @@ impl Live {
             self.busy = if skipped > 0 { self.busy.saturating_add(1) } else { 0 };
             let shown = if self.busy < BUSY_INTERVALS { events.iter().collect() } else { sample(&events) };
             for part in shown.chunks(MESSAGE_EVENTS) {
-                updates.push(Update::new("events", &json!({"events": part, "incomplete": skipped > 0})));
+                updates.push(LiveEvent::new("events", &json!({"events": part, "incomplete": skipped > 0})));
             }
         }
         updates

@@ -18,16 +18,16 @@
 //! 2. Pages of other origins can neither read nor change anything, even if they reach the port under another name (DNS
 //!    rebinding): see `guard.rs`.
 //! 3. What nodes and clients write, such as keys, values and reasons, is shown as text and never as markup.
-//! 4. A connection is served only if the system says that it belongs to this user or to root: see `caller.rs`.
+//! 4. A connection is served only if the system says that it belongs to this user or to root: see `peer.rs`.
 //! 5. No request names a program or a file. The page runs only this program, with commands that are built in.
 
 mod actions;
 mod assets;
-mod caller;
 mod commands;
 mod guard;
 mod lessons;
 mod live;
+mod peer;
 pub mod picture;
 mod respond;
 mod sample;

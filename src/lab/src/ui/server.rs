@@ -19,8 +19,8 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use super::caller::Caller;
-use super::live::{Live, Update};
+use super::live::{Live, LiveEvent};
+use super::peer::PeerUser;
 use super::respond::respond;
 use super::{actions, assets, guard, lessons};
 
@@ -52,7 +52,7 @@ pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
         .fallback(guard::without_token)
         .layer(from_fn(move |request, next| guard::guard(port, request, next)));
     tokio::spawn(async move {
-        let routes = routes.into_make_service_with_connect_info::<Caller>();
+        let routes = routes.into_make_service_with_connect_info::<PeerUser>();
         if let Err(error) = axum::serve(listener, routes).await {
             tracing::warn!(%error, "the page is no longer served");
         }
@@ -62,7 +62,7 @@ pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
 
 /// A cluster in the page's list.
 #[derive(Serialize)]
-struct ClusterRow {
+struct ClusterListing {
     name: String,
     protocol: String,
     running: bool,
@@ -93,7 +93,7 @@ impl From<&'static Entry> for ProtocolRow {
 }
 
 async fn clusters(State(state): State<StateDir>) -> Response {
-    let row = |dir: ClusterDir| ClusterRow {
+    let row = |dir: ClusterDir| ClusterListing {
         name: dir.name().to_owned(),
         protocol: ClusterConfig::load(&dir.config())
             .map_or_else(|_| String::new(), |config| config.protocol.to_owned()),
@@ -116,7 +116,7 @@ fn updates(dir: ClusterDir) -> impl Stream<Item = std::result::Result<sse::Event
         let updates = live.next().await;
         Some((stream::iter(updates), live))
     });
-    batches.flatten().map(|Update { name, data }| Ok(sse::Event::default().event(name).data(data)))
+    batches.flatten().map(|LiveEvent { name, data }| Ok(sse::Event::default().event(name).data(data)))
 }
 
 async fn act(State(state): State<StateDir>, Path(name): Path<String>, body: Bytes) -> Response {

@@ -161,7 +161,7 @@ fn request_for(screen: &Screen, key: char) -> Option<Result<Option<Request>, Err
                 Partition::isolate(&members, &ids).map(|partition| Some(Request::Partition(partition))),
             );
         }
-        'l' => Request::SetAttack { ids, lie: node.is_honest().then(|| AttackSpec::always(None)) },
+        'l' => Request::SetAttack { ids, attack: node.is_honest().then(|| AttackSpec::always(None)) },
         _ => return None,
     };
     Some(Ok(Some(request)))

@@ -73,7 +73,7 @@ impl StatusCollector {
     pub async fn collect(&mut self, info: &Roster, with_digest: bool) -> ClusterStatus {
         let running = |node: &&NodeInfo| node.state.may_answer();
         let answers = self.ask(info.nodes.iter().filter(running), with_digest).await;
-        let mut answers: Answers =
+        let mut answers: StatusReplies =
             answers.into_iter().map(|(id, answer)| (id, info.recognize(id, answer))).collect();
         let goal = committed(info, &answers);
         let mut late = lagging(info, &answers, goal);
@@ -90,7 +90,7 @@ impl StatusCollector {
         assess(entry_of(&info.protocol), info, &answers, goal)
     }
 
-    async fn ask(&mut self, nodes: impl Iterator<Item = &NodeInfo>, with_digest: bool) -> Answers {
+    async fn ask(&mut self, nodes: impl Iterator<Item = &NodeInfo>, with_digest: bool) -> StatusReplies {
         let mut asked = Vec::new();
         for node in nodes {
             if let Some(client) = self.client(&node.address) {
@@ -99,7 +99,7 @@ impl StatusCollector {
                 asked.push((node.id, tokio::spawn(asking)));
             }
         }
-        let mut answers = Answers::new();
+        let mut answers = StatusReplies::new();
         for (id, answer) in asked {
             answers.insert(id, answer.await.unwrap_or_else(|error| Err(error.to_string())));
         }
@@ -116,10 +116,10 @@ impl StatusCollector {
 }
 
 /// A node's report, or why there is none.
-type Answer = Result<NodeStatus, String>;
+type StatusReply = Result<NodeStatus, String>;
 
 /// The answers of the nodes that were asked.
-type Answers = BTreeMap<u64, Answer>;
+type StatusReplies = BTreeMap<u64, StatusReply>;
 
 /// The highest value that at least one honest node has reached, if `adversaries` of those who report may lie. With too few reports,
 /// the lowest one.
@@ -130,14 +130,14 @@ pub(crate) fn vouched<T: Ord>(adversaries: usize, reported: impl Iterator<Item =
 }
 
 /// How many nodes may lie in addition to those that were told to.
-fn unknown_liars(info: &Roster) -> usize {
+fn unknown_adversaries(info: &Roster) -> usize {
     let known = info.nodes.iter().filter(|node| node.malicious.is_some()).count();
     entry_of(&info.protocol).adversaries(info.nodes.len()).saturating_sub(known)
 }
 
 /// The committed index reported by the leader, or 0 without a leader. Under BFT, the highest one that an honest node
 /// has reached.
-fn committed(info: &Roster, answers: &Answers) -> u64 {
+fn committed(info: &Roster, answers: &StatusReplies) -> u64 {
     let lies = |id: u64| info.nodes.iter().any(|node| node.id == id && node.malicious.is_some());
     let reports = || answers.values().filter_map(|answer| answer.as_ref().ok());
     let leaders = reports().filter(|report| report.replica.leader == Some(report.id));
@@ -146,13 +146,17 @@ fn committed(info: &Roster, answers: &Answers) -> u64 {
         Some(leader) if !entry_of(&info.protocol).signs => leader.replica.committed,
         Some(_) => {
             let honest = reports().filter(|report| !lies(report.id));
-            vouched(unknown_liars(info), honest.map(|report| report.replica.committed)).unwrap_or(0)
+            vouched(unknown_adversaries(info), honest.map(|report| report.replica.committed)).unwrap_or(0)
         }
     }
 }
 
 /// The newest members that an honest node knows. Of several with that index, those that most nodes report.
-fn newest_members<'a>(entry: &Entry, info: &Roster, answers: &'a Answers) -> Option<&'a ConfigurationReport> {
+fn newest_members<'a>(
+    entry: &Entry,
+    info: &Roster,
+    answers: &'a StatusReplies,
+) -> Option<&'a ConfigurationReport> {
     let all = || answers.values().filter_map(|answer| Some(&answer.as_ref().ok()?.configuration));
     let index = vouched(entry.adversaries(info.nodes.len()), all().map(|members| members.index))?;
     let votes = |members: &&ConfigurationReport| {
@@ -162,18 +166,18 @@ fn newest_members<'a>(entry: &Entry, info: &Roster, answers: &'a Answers) -> Opt
 }
 
 /// The honest nodes that have not executed up to `goal`.
-fn lagging(info: &Roster, answers: &Answers, goal: u64) -> Vec<u64> {
+fn lagging(info: &Roster, answers: &StatusReplies, goal: u64) -> Vec<u64> {
     let honest = info.nodes.iter().filter(|node| node.malicious.is_none());
     let lags = |id: &u64| matches!(answers.get(id), Some(Ok(report)) if report.replica.applied < goal);
     honest.map(|node| node.id).filter(lags).collect()
 }
 
 /// Combines what is known into a status. A node that has not applied everything up to `goal` is behind.
-fn assess(entry: &Entry, info: &Roster, answers: &Answers, goal: u64) -> ClusterStatus {
+fn assess(entry: &Entry, info: &Roster, answers: &StatusReplies, goal: u64) -> ClusterStatus {
     let node = |node: &NodeInfo| of_node(node.clone(), answers.get(&node.id).cloned(), &info.partition);
     let mut nodes: Vec<ObservedNode> = info.nodes.iter().map(node).collect();
     let applied = nodes.iter().filter(|node| node.is_honest()).filter_map(ObservedNode::applied);
-    let highest = vouched(unknown_liars(info), applied);
+    let highest = vouched(unknown_adversaries(info), applied);
     let newest = newest_members(entry, info, answers);
     if let Some(members) = newest.filter(|configuration| !configuration.members.is_empty()) {
         for node in &mut nodes {
@@ -235,7 +239,7 @@ fn name_convicted(status: &mut ClusterStatus) {
     }
 }
 
-fn of_node(node: NodeInfo, answer: Option<Answer>, partition: &Partition) -> ObservedNode {
+fn of_node(node: NodeInfo, answer: Option<StatusReply>, partition: &Partition) -> ObservedNode {
     let mut why: Vec<String> = node.why.into_iter().collect();
     let mut status = ObservedNode {
         id: node.id,

@@ -90,8 +90,8 @@ pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
     } else if status.leader.is_none() {
         causes.push(format!("no {word} has a quorum"));
     }
-    if let Some(liar) = status.convicted.iter().find(|liar| status.leader == Some(liar.id)) {
-        causes.push(format!("{word} {} is convicted", liar.id));
+    if let Some(adversary) = status.convicted.iter().find(|adversary| status.leader == Some(adversary.id)) {
+        causes.push(format!("{word} {} is convicted", adversary.id));
     }
     let cut_off: Vec<u64> =
         status.nodes.iter().filter(|node| !node.cut_off_from.is_empty()).map(|node| node.id).collect();

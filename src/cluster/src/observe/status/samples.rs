@@ -4,12 +4,12 @@ use consensusctl_core::{Role, Status};
 use consensusctl_engine::telemetry::NodeStatus;
 use consensusctl_server::registry::Entry;
 
-use super::{Answer, ClusterStatus, assess, committed};
+use super::{ClusterStatus, StatusReply, assess, committed};
 use crate::supervisor::rpc::{NodeInfo, NodeState};
 use crate::{Partition, Roster};
 
 /// What is known about a node: its info, and its answer if it was asked.
-pub type Known = (NodeInfo, Option<Answer>);
+pub type Known = (NodeInfo, Option<StatusReply>);
 
 /// The info and report of a running node. It leads if `leader` is its id.
 pub fn node(id: u64, leader: Option<u64>) -> Known {

@@ -185,10 +185,10 @@ fn unknown_conditions_are_refused_with_the_known_ones() {
 }
 
 /// Four nodes of a protocol that tolerates one liar. The liars report that they have done little.
-fn with_liars(leader: u64, adversaries: &[u64], change: impl Fn(&mut [Known])) -> ClusterStatus {
+fn with_adversaries(leader: u64, adversaries: &[u64], change: impl Fn(&mut [Known])) -> ClusterStatus {
     let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(leader))).collect();
-    for liar in adversaries {
-        let lying = &mut nodes[*liar as usize - 1];
+    for adversary in adversaries {
+        let lying = &mut nodes[*adversary as usize - 1];
         lying.0.malicious = Some("silent".to_owned());
         let report = report(lying);
         (report.replica.applied, report.replica.committed, report.replica.last, report.digest) =
@@ -199,47 +199,48 @@ fn with_liars(leader: u64, adversaries: &[u64], change: impl Fn(&mut [Known])) -
 }
 
 #[test]
-fn a_liar_counts_neither_for_nor_against_the_cluster() {
-    for (leader, liar) in [(1, 4), (1, 1)] {
-        let status = with_liars(leader, &[liar], |_| {});
+fn an_adversary_counts_neither_for_nor_against_the_cluster() {
+    for (leader, adversary) in [(1, 4), (1, 1)] {
+        let status = with_adversaries(leader, &[adversary], |_| {});
         assert_eq!((status.leader, status.healthy, status.tolerates), (Some(leader), true, 1), "{status:#?}");
         for condition in ["leader", "healthy", "converged", "applied>=10"] {
-            assert!(holds(condition, &status), "{condition} with liar {liar}");
+            assert!(holds(condition, &status), "{condition} with liar {adversary}");
         }
-        assert_eq!(status.node(liar).unwrap().malicious.as_deref(), Some("silent"));
+        assert_eq!(status.node(adversary).unwrap().malicious.as_deref(), Some("silent"));
         assert_eq!(status.nodes.iter().filter(|node| node.malicious.is_some()).count(), 1);
         assert!(status.warnings.is_empty());
     }
 }
 
 #[test]
-fn a_liar_does_not_make_up_for_an_honest_node() {
+fn an_adversary_does_not_make_up_for_an_honest_node() {
     let down = |nodes: &mut [Known]| nodes[1] = in_state(2, NodeState::Failed, Some("killed"));
-    let status = with_liars(1, &[4], down);
+    let status = with_adversaries(1, &[4], down);
     assert_eq!(status.leader, None, "three of four are a quorum, and only two of them are honest");
     assert_eq!(status.why[0], "no quorum: 2 of 3 honest nodes reachable, 3 needed");
     // In a cluster without a liar, three of four suffice.
-    assert_eq!(with_liars(1, &[], down).leader, Some(1));
+    assert_eq!(with_adversaries(1, &[], down).leader, Some(1));
 }
 
 #[test]
-fn the_claim_of_a_liar_to_lead_is_ignored_without_a_quorum() {
+fn the_claim_of_an_adversary_to_lead_is_ignored_without_a_quorum() {
     let claims = |nodes: &mut [Known]| {
         let report = report(&mut nodes[3]);
         (report.replica.leader, report.replica.epoch, report.replica.role) = (Some(4), 9, Role::Leader);
     };
-    assert_eq!(with_liars(1, &[4], claims).leader, Some(1));
-    assert_eq!(with_liars(1, &[], claims).leader, Some(1), "even if nobody knows that it lies");
+    assert_eq!(with_adversaries(1, &[4], claims).leader, Some(1));
+    assert_eq!(with_adversaries(1, &[], claims).leader, Some(1), "even if nobody knows that it lies");
 }
 
 #[test]
-fn an_unknown_liar_cannot_make_the_others_look_bad() {
-    for liar in [1, 4] {
-        let status = with_liars(1, &[], |nodes| {
-            let report = report(&mut nodes[liar - 1]);
+fn an_unknown_adversary_cannot_make_the_others_look_bad() {
+    for adversary in [1, 4] {
+        let status = with_adversaries(1, &[], |nodes| {
+            let report = report(&mut nodes[adversary - 1]);
             (report.replica.applied, report.replica.committed) = (u64::MAX, u64::MAX);
-            let alone =
-                consensusctl_core::Configuration::without_addresses([consensusctl_core::NodeId(liar as u64)]);
+            let alone = consensusctl_core::Configuration::without_addresses([consensusctl_core::NodeId(
+                adversary as u64,
+            )]);
             report.configuration = ConfigurationReport { index: 99, ..(&alone).into() };
             report.replica.peers.push(PeerStatus {
                 id: 2,
@@ -256,17 +257,17 @@ fn an_unknown_liar_cannot_make_the_others_look_bad() {
 #[test]
 fn honest_nodes_are_compared_with_each_other_when_the_leader_lies() {
     let differs = |nodes: &mut [Known]| report(&mut nodes[2]).digest = Some("ef".to_owned());
-    let status = with_liars(1, &[1], differs);
+    let status = with_adversaries(1, &[1], differs);
     assert!(!status.healthy && !holds("converged", &status));
     assert!(status.why.iter().any(|why| why.contains("its state differs from node 4's")), "{:?}", status.why);
     let trails = |nodes: &mut [Known]| report(&mut nodes[2]).replica.applied = 7;
-    let status = with_liars(1, &[1], trails);
+    let status = with_adversaries(1, &[1], trails);
     assert_eq!(status.why, ["node 3: 3 indices behind"]);
 }
 
 #[test]
-fn too_many_liars_cause_a_warning_and_the_other_nodes_are_still_judged() {
-    let status = with_liars(1, &[3, 4], |_| {});
+fn too_many_adversaries_cause_a_warning_and_the_other_nodes_are_still_judged() {
+    let status = with_adversaries(1, &[3, 4], |_| {});
     assert_eq!(status.warnings, ["2 of 4 replicas lie: outside the fault model, which tolerates 1"]);
     assert_eq!((status.leader, status.healthy), (Some(1), true));
 }
@@ -278,7 +279,7 @@ fn the_status_includes_what_a_node_reports_about_itself() {
         report.attack = Some(Attack::new("equivocate", 7));
         report.replica.details.insert("low_water_mark".into(), 128);
     };
-    let status = with_liars(1, &[], says);
+    let status = with_adversaries(1, &[], says);
     let json = serde_json::to_value(&status).unwrap();
     assert_eq!(json["nodes"][1]["malicious"], "equivocate");
     assert_eq!(json["nodes"][1]["misbehaviour"]["seed"], 7);
@@ -303,8 +304,8 @@ fn in_json_all_nodes_have_the_same_fields_and_each_of_them_once() {
 }
 
 #[test]
-fn accusations_of_honest_nodes_are_combined_and_those_of_liars_ignored() {
-    let status = with_liars(1, &[4], |nodes| {
+fn accusations_of_honest_nodes_are_combined_and_those_of_adversaries_ignored() {
+    let status = with_adversaries(1, &[4], |nodes| {
         for (_, answer) in nodes.iter_mut() {
             let Some(Ok(report)) = answer else { continue };
             let (accused, what) = if report.id == 4 { (2, "a lie") } else { (4, "two PREPAREs") };
@@ -351,7 +352,7 @@ fn deliberate_silence_is_not_suspicious() {
 #[test]
 fn a_convicted_node_is_never_healthy_and_neither_is_a_cluster_that_it_leads() {
     for (leader, healthy) in [(1, false), (2, true)] {
-        let status = with_liars(leader, &[1], |nodes| {
+        let status = with_adversaries(leader, &[1], |nodes| {
             let newest = "two PREPAREs".to_owned();
             report(&mut nodes[2]).replica.convicted.push(Conviction { id: 1, pieces: 1, newest });
         });

@@ -25,7 +25,7 @@ pub(crate) enum Order {
 
 /// The state of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum MemberState {
+pub(crate) enum RunState {
     /// It was started but does not serve yet.
     Starting,
     /// It serves.
@@ -38,21 +38,21 @@ pub(crate) enum MemberState {
 
 /// A node that was started. Dropping it kills the node.
 #[derive(Debug)]
-pub(crate) struct Member {
+pub(crate) struct NodeHandle {
     /// Its process. For a task this is the supervisor's own.
     pub process: ProcessId,
     orders: mpsc::UnboundedSender<Order>,
-    state: watch::Receiver<MemberState>,
+    state: watch::Receiver<RunState>,
 }
 
-impl Member {
+impl NodeHandle {
     /// Its current state.
-    pub(crate) fn state(&self) -> MemberState {
+    pub(crate) fn state(&self) -> RunState {
         self.state.borrow().clone()
     }
 
     /// A channel that watches its state without borrowing the member.
-    pub(crate) fn watch(&self) -> watch::Receiver<MemberState> {
+    pub(crate) fn watch(&self) -> watch::Receiver<RunState> {
         self.state.clone()
     }
 
@@ -65,9 +65,9 @@ impl Member {
 
 /// Waits until a member has exited or is in a state that `wanted` accepts, and returns that state.
 pub(crate) async fn wait(
-    mut state: watch::Receiver<MemberState>,
-    wanted: impl Fn(&MemberState) -> bool,
-) -> MemberState {
-    let reached = state.wait_for(|state| wanted(state) || matches!(state, MemberState::Ended(_))).await;
-    reached.map_or_else(|_| MemberState::Ended("its watcher has ended".to_owned()), |state| state.clone())
+    mut state: watch::Receiver<RunState>,
+    wanted: impl Fn(&RunState) -> bool,
+) -> RunState {
+    let reached = state.wait_for(|state| wanted(state) || matches!(state, RunState::Ended(_))).await;
+    reached.map_or_else(|_| RunState::Ended("its watcher has ended".to_owned()), |state| state.clone())
 }

@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::{mpsc, watch};
 
-use super::{Member, MemberState, Order};
+use super::{NodeHandle, Order, RunState};
 use crate::os::files::open_log;
 use crate::os::process::wait_until;
 use crate::{Error, KillSignal, ProcessId, Result};
@@ -29,7 +29,7 @@ const LOG_TAIL_BYTES: u64 = 64 << 10;
 
 /// Starts a node: `program` with `args`, with its standard error appended to `log`. The node counts as running once it
 /// has printed a line to standard output. Its standard input stays open as long as this supervisor runs.
-pub(crate) fn spawn(program: &Path, args: &[String], log: &Path) -> Result<Member> {
+pub(crate) fn spawn(program: &Path, args: &[String], log: &Path) -> Result<NodeHandle> {
     if fs::metadata(log).is_ok_and(|meta| meta.len() > MAX_LOG_BYTES) {
         fs::rename(log, log.with_extension("log.1"))
             .map_err(|error| Error::io(format!("cannot rotate {}", log.display()), &error))?;
@@ -52,22 +52,22 @@ pub(crate) fn spawn(program: &Path, args: &[String], log: &Path) -> Result<Membe
     let process = ProcessId::of(pid).unwrap_or(ProcessId { pid, started: String::new() });
 
     let (orders, inbox) = mpsc::unbounded_channel();
-    let (report, state) = watch::channel(MemberState::Starting);
-    let watcher = Watcher { process: process.clone(), log: log.to_owned(), log_start, report };
+    let (report, state) = watch::channel(RunState::Starting);
+    let watcher = ProcessMonitor { process: process.clone(), log: log.to_owned(), log_start, report };
     let stdout = child.stdout.take();
     tokio::spawn(watcher.watch_over(child, stdout, inbox));
-    Ok(Member { process, orders, state })
+    Ok(NodeHandle { process, orders, state })
 }
 
-struct Watcher {
+struct ProcessMonitor {
     process: ProcessId,
     log: PathBuf,
     /// Where the log of this run of the node begins.
     log_start: u64,
-    report: watch::Sender<MemberState>,
+    report: watch::Sender<RunState>,
 }
 
-impl Watcher {
+impl ProcessMonitor {
     /// Carries out orders until the process exits, and reaps it.
     async fn watch_over(
         self,
@@ -94,7 +94,7 @@ impl Watcher {
                 served = &mut ready, if starting => {
                     starting = false;
                     if served {
-                        self.report.send_replace(MemberState::Running);
+                        self.report.send_replace(RunState::Running);
                     }
                 }
                 () = &mut grace => {
@@ -122,20 +122,20 @@ impl Watcher {
             Ok(status) => self.why_ended(status),
             Err(error) => format!("cannot wait for its process: {error}"),
         };
-        self.report.send_replace(MemberState::Ended(why));
+        self.report.send_replace(RunState::Ended(why));
     }
 
     async fn pause(&self) {
         let _ = self.process.signal(Signal::SIGSTOP);
         if wait_until(SIGNAL_EFFECT, || self.process.is_paused() || !self.process.is_alive()).await {
-            self.report.send_replace(MemberState::Paused);
+            self.report.send_replace(RunState::Paused);
         }
     }
 
     async fn resume(&self) {
         let _ = self.process.signal(Signal::SIGCONT);
         if wait_until(SIGNAL_EFFECT, || !self.process.is_paused()).await {
-            self.report.send_replace(MemberState::Running);
+            self.report.send_replace(RunState::Running);
         }
     }
 
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
     use crate::supervisor::node_handle::wait;
 
-    fn shell(script: &str, log: &Path) -> Member {
+    fn shell(script: &str, log: &Path) -> NodeHandle {
         spawn(Path::new("/bin/sh"), &["-c".to_owned(), script.to_owned()], log).unwrap()
     }
 
@@ -181,13 +181,13 @@ mod tests {
     async fn a_member_runs_once_it_says_so_and_can_be_paused_and_killed() {
         let temp = tempfile::tempdir().unwrap();
         let member = shell("echo ready; exec sleep 60", &temp.path().join("log"));
-        assert_eq!(wait(member.watch(), |state| *state == MemberState::Running).await, MemberState::Running);
+        assert_eq!(wait(member.watch(), |state| *state == RunState::Running).await, RunState::Running);
         member.order(Order::Pause);
-        assert_eq!(wait(member.watch(), |state| *state == MemberState::Paused).await, MemberState::Paused);
+        assert_eq!(wait(member.watch(), |state| *state == RunState::Paused).await, RunState::Paused);
         assert!(member.process.is_paused());
         member.order(Order::End(KillSignal::Kill));
         let ended = wait(member.watch(), |_| false).await;
-        assert_eq!(ended, MemberState::Ended("killed by SIGKILL".to_owned()));
+        assert_eq!(ended, RunState::Ended("killed by SIGKILL".to_owned()));
         assert!(!member.process.is_alive());
     }
 
@@ -196,22 +196,22 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let member =
             shell("trap 'exit 0' TERM; echo ready; while :; do sleep 0.01; done", &temp.path().join("log"));
-        wait(member.watch(), |state| *state == MemberState::Running).await;
+        wait(member.watch(), |state| *state == RunState::Running).await;
         member.order(Order::Pause);
-        wait(member.watch(), |state| *state == MemberState::Paused).await;
+        wait(member.watch(), |state| *state == RunState::Paused).await;
         member.order(Order::End(KillSignal::Term));
-        assert_eq!(wait(member.watch(), |_| false).await, MemberState::Ended("exited by itself".to_owned()));
+        assert_eq!(wait(member.watch(), |_| false).await, RunState::Ended("exited by itself".to_owned()));
     }
 
     #[tokio::test]
-    async fn a_failed_member_reports_the_last_error_of_its_own_run() {
+    async fn a_failed_member_reports_the_last_error_of_its_own_incarnation() {
         let temp = tempfile::tempdir().unwrap();
         let log = temp.path().join("log");
         fs::write(&log, "error: of an earlier run\n").unwrap();
         let member = shell("echo 'error: disk full' >&2; echo 'hint: free some' >&2; exit 1", &log);
-        assert_eq!(wait(member.watch(), |_| false).await, MemberState::Ended("disk full".to_owned()));
+        assert_eq!(wait(member.watch(), |_| false).await, RunState::Ended("disk full".to_owned()));
         let member = shell("exit 3", &log);
-        let MemberState::Ended(why) = wait(member.watch(), |_| false).await else {
+        let RunState::Ended(why) = wait(member.watch(), |_| false).await else {
             panic!("expected it to exit")
         };
         assert!(why.starts_with("exited with code 3"), "{why}");

@@ -3,30 +3,30 @@
 use consensusctl_server::registry::Entry;
 use tokio::sync::{mpsc, watch};
 
-use super::{Member, MemberState, Order};
+use super::{NodeHandle, Order, RunState};
 use crate::{KillSignal, NodeServer, ProcessId, ServerConfig};
 
 /// Starts a node as a task.
-pub(crate) fn spawn(entry: &'static Entry, config: ServerConfig) -> Member {
+pub(crate) fn spawn(entry: &'static Entry, config: ServerConfig) -> NodeHandle {
     let (orders, inbox) = mpsc::unbounded_channel();
-    let (report, state) = watch::channel(MemberState::Starting);
+    let (report, state) = watch::channel(RunState::Starting);
     tokio::spawn(async move {
         let why = match NodeServer::start(entry, config, None).await {
             Ok(server) => watch_over(server, inbox, &report).await,
             Err(error) => error.message,
         };
-        report.send_replace(MemberState::Ended(why));
+        report.send_replace(RunState::Ended(why));
     });
-    Member { process: ProcessId::current(), orders, state }
+    NodeHandle { process: ProcessId::current(), orders, state }
 }
 
 /// Carries out orders until the node exits, and returns the reason.
 async fn watch_over(
     mut server: NodeServer,
     mut inbox: mpsc::UnboundedReceiver<Order>,
-    report: &watch::Sender<MemberState>,
+    report: &watch::Sender<RunState>,
 ) -> String {
-    report.send_replace(MemberState::Running);
+    report.send_replace(RunState::Running);
     loop {
         tokio::select! {
             failure = server.failed() => match server.recover(failure).await {
@@ -36,11 +36,11 @@ async fn watch_over(
             order = inbox.recv() => match order {
                 Some(Order::Pause) => {
                     server.pause();
-                    report.send_replace(MemberState::Paused);
+                    report.send_replace(RunState::Paused);
                 }
                 Some(Order::Resume) => {
                     server.resume();
-                    report.send_replace(MemberState::Running);
+                    report.send_replace(RunState::Running);
                 }
                 Some(Order::End(KillSignal::Term)) => {
                     server.resume();

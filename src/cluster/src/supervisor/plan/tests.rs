@@ -61,8 +61,8 @@ async fn only_processes_of_the_killed_supervisor_are_killed() {
     let mut orphan = std::process::Command::new("sleep").arg("60").spawn().unwrap();
     let orphan_id = ProcessId::of(orphan.id()).unwrap();
     // The pid of this test, but with another start time.
-    let stranger = ProcessId { started: "before".to_owned(), ..ProcessId::current() };
-    let children = serde_json::to_string(&[orphan_id.clone(), stranger]).unwrap();
+    let unrelated = ProcessId { started: "before".to_owned(), ..ProcessId::current() };
+    let children = serde_json::to_string(&[orphan_id.clone(), unrelated]).unwrap();
     fs::write(dir.children(), children).unwrap();
     assert_eq!(reap(&dir).await.unwrap(), [orphan_id]);
     assert!(!dir.children().exists());

@@ -6,11 +6,11 @@ use consensusctl_kv::KeyValue;
 use super::clients::{COUNTER, LEDGER_PREFIX, TALLY, everything, number_in};
 use super::journal::{Increments, Observations};
 use super::leases::GUARDED;
-use super::{Caller, Watcher};
+use super::{RecordingClient, Watcher};
 use crate::scenario::{Failure, StepResult};
 
 /// Reads the whole store once, and compares it with what the clients and watches observed.
-pub(crate) async fn audit(caller: &Caller, watchers: &mut [Watcher]) -> StepResult {
+pub(crate) async fn audit(caller: &RecordingClient, watchers: &mut [Watcher]) -> StepResult {
     let found = caller
         .get(everything(), Consistency::Linearizable)
         .await

@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::watch;
 
-use super::Caller;
+use super::RecordingClient;
 
 /// How many keys the writers share. Few keys mean many conflicts.
 const SHARED_KEYS: u32 = 8;
@@ -85,15 +85,15 @@ fn all_shared() -> RangeRequest {
 }
 
 /// Puts, deletes, swaps and reads keys that it shares with other writers.
-pub(super) struct Writer {
-    caller: Caller,
+pub(super) struct SharedKeyWriter {
+    caller: RecordingClient,
     written: u64,
     /// The run's seed, which is part of each value, so that different runs write different values.
     run: u64,
 }
 
-impl Writer {
-    pub(super) fn new(caller: Caller, run: u64) -> Self {
+impl SharedKeyWriter {
+    pub(super) fn new(caller: RecordingClient, run: u64) -> Self {
         Self { caller, written: 0, run }
     }
 
@@ -115,7 +115,7 @@ impl Writer {
     }
 }
 
-impl LoadClient for Writer {
+impl LoadClient for SharedKeyWriter {
     async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
         let key = Bytes::from(format!("{SHARED_PREFIX}{}", rng.random_range(0..SHARED_KEYS)));
         match rng.random_range(0..10) {
@@ -136,7 +136,7 @@ impl LoadClient for Writer {
 
 /// Adds rows to the ledger. Each transaction also writes the tally, so the tally's version is the number of rows.
 pub(super) struct LedgerWriter {
-    pub(super) caller: Caller,
+    pub(super) caller: RecordingClient,
     pub(super) rows: u64,
 }
 
@@ -154,11 +154,11 @@ impl LoadClient for LedgerWriter {
 }
 
 /// Increments the counter, unless another client was faster.
-pub(super) struct Counter {
-    pub(super) caller: Caller,
+pub(super) struct CounterClient {
+    pub(super) caller: RecordingClient,
 }
 
-impl LoadClient for Counter {
+impl LoadClient for CounterClient {
     async fn step(&mut self, _: &mut ChaCha8Rng) -> Result<(), Error> {
         let key = Bytes::from(COUNTER);
         let found = self.caller.get(one(key.clone()), Consistency::Linearizable).await?;
@@ -182,7 +182,7 @@ impl LoadClient for Counter {
 
 /// Reads the writers' keys with linearizable reads.
 pub(super) struct LinearizableReader {
-    pub(super) caller: Caller,
+    pub(super) caller: RecordingClient,
 }
 
 impl LoadClient for LinearizableReader {
@@ -194,7 +194,7 @@ impl LoadClient for LinearizableReader {
 /// Reads the writers' keys from single nodes, with serializable reads.
 pub(super) struct SerializableReader {
     /// One for each node. They share an id, since only one call is made at a time.
-    pub(super) callers: Vec<Caller>,
+    pub(super) callers: Vec<RecordingClient>,
 }
 
 impl LoadClient for SerializableReader {

@@ -9,7 +9,7 @@ use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{Instant, sleep};
 
-use super::Caller;
+use super::RecordingClient;
 use super::clients::{LoadClient, number_in, one, put};
 use crate::scenario::STEP_TIMEOUT;
 
@@ -28,7 +28,7 @@ pub(super) const GUARDED: &str = "guarded";
 /// Takes a lock again and again. While it has the lock, it reads a number and writes the next one. If two clients had the
 /// lock at the same time, one of their increments would be lost.
 pub(super) struct LockUser {
-    pub(super) caller: Caller,
+    pub(super) caller: RecordingClient,
 }
 
 impl LockUser {
@@ -71,7 +71,7 @@ impl LoadClient for LockUser {
 }
 
 /// Keeps a lease alive until it has ended.
-async fn until_lost(caller: &Caller, lease: i64) {
+async fn until_lost(caller: &RecordingClient, lease: i64) {
     loop {
         sleep(KEEP_ALIVE_INTERVAL).await;
         if let Ok(false) = caller.keep_alive(lease).await {
@@ -83,7 +83,7 @@ async fn until_lost(caller: &Caller, lease: i64) {
 /// Keeps a lease alive for a while, and then waits until it ends. A key that is attached to it must exist until the time
 /// to live has passed since the last keep-alive was sent, and must be deleted some time after that.
 pub(super) struct LeaseHolder {
-    pub(super) caller: Caller,
+    pub(super) caller: RecordingClient,
 }
 
 impl LoadClient for LeaseHolder {

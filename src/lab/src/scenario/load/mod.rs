@@ -18,24 +18,25 @@
 //! checker: a simpler check is easier to trust.
 
 pub(crate) mod audit;
-mod caller;
 mod clients;
 mod journal;
 mod leases;
+mod recording_client;
 mod watcher;
 
 use std::sync::Arc;
 
 pub(crate) use audit::audit;
-pub(crate) use caller::{Address, Caller, RetryPolicy};
 use clients::{
-    Counter, LedgerWriter, LinearizableReader, LoadClient, SerializableReader, Writer, run_client,
+    CounterClient, LedgerWriter, LinearizableReader, LoadClient, SerializableReader, SharedKeyWriter,
+    run_client,
 };
 pub(crate) use clients::{everything, one};
 use consensusctl_client::Error;
 use consensusctl_cluster::Connector;
 pub(crate) use journal::Journal;
 use leases::{LeaseHolder, LockUser};
+pub(crate) use recording_client::{NodeAddress, RecordingClient, RetryPolicy};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 pub(crate) use watcher::Watcher;
@@ -49,19 +50,19 @@ pub(crate) const FIRST_EXTRA_CALLER: u64 = 100;
 
 /// The running clients. Dropping this aborts them immediately.
 #[derive(Debug)]
-pub(crate) struct Load {
+pub(crate) struct Workload {
     clients: JoinSet<()>,
     stop: watch::Sender<bool>,
     pub(crate) watchers: Vec<Watcher>,
 }
 
-impl Load {
+impl Workload {
     /// Starts all clients. Those that trust a single node use only `honest` ones. `seed` determines the clients'
     /// requests, not their timing.
     pub(crate) async fn start(
         journal: &Arc<Journal>,
         connector: &Connector,
-        honest: &[Address],
+        honest: &[NodeAddress],
         seed: u64,
     ) -> Result<Self, Error> {
         let mut load =
@@ -69,13 +70,13 @@ impl Load {
         let mut next = 0;
         let mut caller = async || {
             next += 1;
-            Caller::for_cluster(next, connector, journal).await
+            RecordingClient::for_cluster(next, connector, journal).await
         };
         for _ in 0..WRITERS {
-            load.spawn(caller().await?, seed, |caller| Writer::new(caller, seed));
+            load.spawn(caller().await?, seed, |caller| SharedKeyWriter::new(caller, seed));
         }
         for _ in 0..COUNTERS {
-            load.spawn(caller().await?, seed, |caller| Counter { caller });
+            load.spawn(caller().await?, seed, |caller| CounterClient { caller });
         }
         load.spawn(caller().await?, seed, |caller| LedgerWriter { caller, rows: 0 });
         load.spawn(caller().await?, seed, |caller| LinearizableReader { caller });
@@ -83,25 +84,30 @@ impl Load {
         let id = next + 1;
         let mut callers = Vec::new();
         for node in honest {
-            callers.push(Caller::for_node(id, node, journal).await?);
+            callers.push(RecordingClient::for_node(id, node, journal).await?);
         }
         load.clients.spawn(run_client(SerializableReader { callers }, id, load.stop.subscribe(), seed));
         Ok(load)
     }
 
     /// Adds a client that takes a lock again and again.
-    pub(crate) fn add_lock_user(&mut self, caller: Caller) {
+    pub(crate) fn add_lock_user(&mut self, caller: RecordingClient) {
         let seed = caller.id();
         self.spawn(caller, seed, |caller| LockUser { caller });
     }
 
     /// Adds a client that checks how long leases last.
-    pub(crate) fn add_lease_holder(&mut self, caller: Caller) {
+    pub(crate) fn add_lease_holder(&mut self, caller: RecordingClient) {
         let seed = caller.id();
         self.spawn(caller, seed, |caller| LeaseHolder { caller });
     }
 
-    fn spawn<C: LoadClient + 'static>(&mut self, caller: Caller, seed: u64, new: impl FnOnce(Caller) -> C) {
+    fn spawn<C: LoadClient + 'static>(
+        &mut self,
+        caller: RecordingClient,
+        seed: u64,
+        new: impl FnOnce(RecordingClient) -> C,
+    ) {
         let id = caller.id();
         self.clients.spawn(run_client(new(caller), id, self.stop.subscribe(), seed));
     }

@@ -17,7 +17,7 @@ use crate::scenario::{Failure, STEP_TIMEOUT, StepResult};
 /// A watch of all keys since the first revision. Dropping it ends the watch.
 #[derive(Debug)]
 pub(crate) struct Watcher {
-    copy: watch::Receiver<Copy>,
+    copy: watch::Receiver<StoreCopy>,
     _task: JoinSet<()>,
     /// Keeps the watch informed of the members.
     _client: Client,
@@ -25,7 +25,7 @@ pub(crate) struct Watcher {
 
 /// The store, according to a watch.
 #[derive(Debug)]
-struct Copy {
+struct StoreCopy {
     revision: i64,
     keys: BTreeMap<Bytes, KeyValue>,
     /// Why the watch has ended, or what was wrong.
@@ -36,7 +36,7 @@ impl Watcher {
     /// Starts to watch.
     pub(crate) fn start(client: &Client) -> Self {
         let mut changes = client.watch(&KeyRange::ALL, 1);
-        let (sender, copy) = watch::channel(Copy::new());
+        let (sender, copy) = watch::channel(StoreCopy::new());
         let mut task = JoinSet::new();
         task.spawn(async move {
             while sender.borrow().error.is_none() {
@@ -49,7 +49,7 @@ impl Watcher {
 
     /// Waits for everything up to the revision of `store`, which contains all keys, and compares.
     pub(crate) async fn compare(&mut self, store: &RangeResponse) -> StepResult {
-        let there = |copy: &Copy| copy.error.is_some() || copy.revision >= store.revision;
+        let there = |copy: &StoreCopy| copy.error.is_some() || copy.revision >= store.revision;
         // The watch is over if this fails, and the copy says why.
         let _ = timeout(STEP_TIMEOUT, self.copy.wait_for(there)).await;
         let found = self.copy.borrow().compare(store);
@@ -57,7 +57,7 @@ impl Watcher {
     }
 }
 
-impl Copy {
+impl StoreCopy {
     /// A new store is at revision 1.
     fn new() -> Self {
         Self { revision: 1, keys: BTreeMap::new(), error: None }
@@ -121,7 +121,7 @@ mod tests {
 
     /// What is wrong with a watch that returns these changes of a store that contains one key, at revision 3.
     fn error(changes: &[Change]) -> Option<String> {
-        let mut copy = Copy::new();
+        let mut copy = StoreCopy::new();
         let through = changes.last().map_or(1, Change::revision);
         copy.error = copy.apply(Changes { through, changes: changes.to_vec() }).err();
         let store = RangeResponse { revision: 3, kvs: vec![kv(3)], more: false, count: 1 };

@@ -15,15 +15,15 @@ pub(crate) async fn normal_operation(cluster: &mut TestCluster) -> StepResult {
 }
 
 pub(crate) async fn byzantine_tolerance(cluster: &mut TestCluster) -> StepResult {
-    cluster.wait_until_liars_are_shown().await?;
+    cluster.wait_until_adversaries_are_shown().await?;
     cluster.wait_for_writes(300).await?;
     cluster.read_from_each(&cluster.honest()).await
 }
 
-pub(crate) async fn lying_primary(cluster: &mut TestCluster) -> StepResult {
-    cluster.wait_until_liars_are_shown().await?;
-    for liar in cluster.adversaries() {
-        cluster.wait_for_other_leader(liar).await?;
+pub(crate) async fn byzantine_primary(cluster: &mut TestCluster) -> StepResult {
+    cluster.wait_until_adversaries_are_shown().await?;
+    for adversary in cluster.adversaries() {
+        cluster.wait_for_other_leader(adversary).await?;
     }
     cluster.wait_for_writes(200).await?;
     cluster.wait_until_caught_up(&cluster.honest()).await
@@ -95,7 +95,7 @@ pub(crate) async fn gateway(cluster: &mut TestCluster) -> StepResult {
     let gateway = cluster.start_gateway().await?;
     let adversaries = cluster.adversaries();
     for name in cluster.protocol().attacks.iter().map(|attack_kind| attack_kind.name) {
-        cluster.make_lie(&adversaries, AttackSpec::always(Some(name.to_owned()))).await?;
+        cluster.set_attack(&adversaries, AttackSpec::always(Some(name.to_owned()))).await?;
         let version = cluster.write_through(&gateway, CALLERS, (name, TIMES)).await?;
         let once = format!("each of the {} writes under {name} is executed once", CALLERS * TIMES);
         cluster.expect(
@@ -116,9 +116,9 @@ pub(crate) async fn two_clients_one_key(cluster: &mut TestCluster) -> StepResult
 
 /// The first primary lies from the start. Evidence against it appears while it lies and clients keep sending requests:
 /// when it is the primary, or after the view change, when it is a backup.
-pub(crate) async fn one_behaviour(cluster: &mut TestCluster) -> StepResult {
-    let Some((_, how)) = cluster.initial_liars.first().copied() else { return Ok(()) };
-    cluster.wait_until_liars_are_shown().await?;
+pub(crate) async fn one_attack(cluster: &mut TestCluster) -> StepResult {
+    let Some((_, how)) = cluster.initial_adversaries.first().copied() else { return Ok(()) };
+    cluster.wait_until_adversaries_are_shown().await?;
     cluster.wait_for_writes(60).await?;
     cluster.wait_until_caught_up(&cluster.honest()).await?;
     cluster.wait_until_convicted(&cluster.adversaries(), how).await?;
@@ -133,8 +133,8 @@ pub(crate) async fn one_behaviour(cluster: &mut TestCluster) -> StepResult {
 
     let primary = cluster.wait_for_leader().await?;
     let backup = cluster.others(&[primary, 1])[0];
-    cluster.make_lie(&[backup], AttackSpec::always(Some(how.to_owned()))).await?;
-    cluster.wait_until_liars_are_shown().await?;
+    cluster.set_attack(&[backup], AttackSpec::always(Some(how.to_owned()))).await?;
+    cluster.wait_until_adversaries_are_shown().await?;
     cluster.wait_for_writes(60).await?;
     cluster.wait_until_caught_up(&cluster.honest()).await?;
     cluster.wait_until_convicted(&[backup], how).await?;
@@ -152,9 +152,9 @@ pub(crate) async fn neglected_client(cluster: &mut TestCluster) -> StepResult {
     let names = ["neglected", "served"];
     let neglect = cluster.protocol().attacks.iter().find(|attack_kind| can_target_keys(attack_kind));
     let neglect = neglect.map(|attack_kind| attack_kind.name.to_owned());
-    let lie = AttackSpec { aim: Some(format!("key={}", names[0])), ..AttackSpec::always(neglect) };
+    let attack = AttackSpec { aim: Some(format!("key={}", names[0])), ..AttackSpec::always(neglect) };
     let primary = cluster.wait_for_leader().await?;
-    cluster.make_lie(&[primary], lie).await?;
+    cluster.set_attack(&[primary], attack).await?;
     write_as_new_clients(cluster, &names, WRITES).await?;
     cluster.make_all_honest().await?;
     cluster.wait_for_writes(20).await
@@ -164,11 +164,11 @@ pub(crate) async fn comes_and_goes(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(40).await?;
     let primary = cluster.wait_for_leader().await?;
     let backup = cluster.others(&[primary])[0];
-    for liar in [primary, backup, primary] {
-        cluster.make_lie(&[liar], AttackSpec::always(None)).await?;
+    for adversary in [primary, backup, primary] {
+        cluster.set_attack(&[adversary], AttackSpec::always(None)).await?;
         cluster.wait_for_writes(40).await?;
         cluster.make_all_honest().await?;
-        cluster.wait_until_caught_up(&[liar]).await?;
+        cluster.wait_until_caught_up(&[adversary]).await?;
     }
     Ok(())
 }
@@ -179,7 +179,7 @@ pub(crate) async fn false_members(cluster: &mut TestCluster, attack_kind: &str) 
     cluster.wait_for_writes(20).await?;
     cluster.scale(1).await?;
     cluster.scale(size).await?;
-    cluster.make_lie(&[1], AttackSpec::always(Some(attack_kind.to_owned()))).await?;
+    cluster.set_attack(&[1], AttackSpec::always(Some(attack_kind.to_owned()))).await?;
     write_as_new_clients(cluster, &["first", "second", "third", "fourth"], 5).await?;
     let renewed = cluster.client_in_new_incarnation().await?;
     // The operator signs the keys of all members again, and the new replica has to find them.
@@ -205,9 +205,11 @@ async fn write_as_new_clients(cluster: &mut TestCluster, names: &[&'static str],
 
 pub(crate) async fn false_status(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(20).await?;
-    let liar = cluster.wait_for_leader().await?;
-    cluster.make_lie(&[liar], AttackSpec::always(Some(AttackKind::FALSE_STATUS.name.to_owned()))).await?;
-    cluster.replace(liar).await?;
+    let adversary = cluster.wait_for_leader().await?;
+    cluster
+        .set_attack(&[adversary], AttackSpec::always(Some(AttackKind::FALSE_STATUS.name.to_owned())))
+        .await?;
+    cluster.replace(adversary).await?;
     cluster.make_all_honest().await?;
     cluster.wait_for_writes(20).await?;
     cluster.wait_until_healthy().await
@@ -249,8 +251,8 @@ pub(crate) async fn faulty_clients(cluster: &mut TestCluster) -> StepResult {
 /// How long clients try where nothing is guaranteed.
 const BEST_EFFORT: Duration = Duration::from_secs(3);
 
-pub(crate) async fn two_liars(cluster: &mut TestCluster) -> StepResult {
-    cluster.wait_until_liars_are_shown().await?;
+pub(crate) async fn two_adversaries(cluster: &mut TestCluster) -> StepResult {
+    cluster.wait_until_adversaries_are_shown().await?;
     cluster
         .wait_until("the status warns about the number of liars", |status| !status.warnings.is_empty())
         .await?;

@@ -84,13 +84,13 @@ impl TestCluster {
     }
 
     /// Makes nodes lie.
-    pub(crate) async fn make_lie(&mut self, ids: &[u64], lie: AttackSpec) -> StepResult {
-        let attack_kind = lie.attack_kind.as_deref().unwrap_or("the default");
+    pub(crate) async fn set_attack(&mut self, ids: &[u64], attack: AttackSpec) -> StepResult {
+        let attack_kind = attack.attack_kind.as_deref().unwrap_or("the default");
         let what = self.record_action(&format!("make nodes {ids:?} lie: {attack_kind}"));
-        if may_convict(self.protocol, lie.attack_kind.as_deref()) {
+        if may_convict(self.protocol, attack.attack_kind.as_deref()) {
             self.may_be_convicted.extend(ids);
         }
-        let result = retry(async || self.cluster.lie(set(ids), Some(lie.clone())).await).await;
+        let result = retry(async || self.cluster.set_attack(set(ids), Some(attack.clone())).await).await;
         self.adversaries.retain(|id| !ids.contains(id));
         self.adversaries.extend(ids);
         done(&what, result)
@@ -100,7 +100,7 @@ impl TestCluster {
     pub(crate) async fn make_all_honest(&mut self) -> StepResult {
         let what = self.record_action("make all nodes honest");
         let ids = self.nodes();
-        let result = retry(async || self.cluster.lie(set(&ids), None).await).await;
+        let result = retry(async || self.cluster.set_attack(set(&ids), None).await).await;
         self.adversaries.clear();
         done(&what, result)
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use consensusctl_check::{Call, Consistency};
-use consensusctl_client::{Client, Consistency as Wanted, Error, Options, VARIANT_A, VARIANT_B};
+use consensusctl_client::{Client, Consistency as ClientConsistency, Error, Options, VARIANT_A, VARIANT_B};
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Connector, Error as ClusterError, gateway_connector};
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::{TestCluster, everything};
-use crate::scenario::load::{Caller, one};
+use crate::scenario::load::{RecordingClient, one};
 use crate::scenario::{Failure, STEP_TIMEOUT, StepResult};
 
 /// A client id that is in no scenario's configuration.
@@ -50,9 +50,9 @@ impl TestCluster {
             self.write_pair(&client, id, (key, time)).await.map_err(|error| failed(error.to_string()))?;
         }
         self.next_caller += 1;
-        let honest = Caller::for_cluster(self.next_caller, &self.connector, &self.journal).await;
+        let honest = RecordingClient::for_cluster(self.next_caller, &self.connector, &self.journal).await;
         let honest = honest.map_err(|error| failed(error.to_string()))?;
-        let read = honest.get(one(key), Wanted::Linearizable).await;
+        let read = honest.get(one(key), ClientConsistency::Linearizable).await;
         let found = read.map_err(|error| failed(error.to_string()))?;
         Ok(found.kvs.first().map_or(0, |kv| kv.version))
     }
@@ -128,9 +128,10 @@ impl TestCluster {
         }
         self.next_caller += 1;
         let failed = |error: Error| Failure::new("all keys can be read", error.to_string());
-        let caller =
-            Caller::for_cluster(self.next_caller, &self.connector, &self.journal).await.map_err(failed)?;
-        let found = caller.get(everything(), Wanted::Linearizable).await.map_err(failed)?;
+        let caller = RecordingClient::for_cluster(self.next_caller, &self.connector, &self.journal)
+            .await
+            .map_err(failed)?;
+        let found = caller.get(everything(), ClientConsistency::Linearizable).await.map_err(failed)?;
         let forged = found.kvs.iter().filter(|kv| kv.key == FORGED).count();
         self.expect(forged == 0, "only requests signed by known clients are executed", "a forged key exists")
     }

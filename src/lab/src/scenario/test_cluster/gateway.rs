@@ -9,22 +9,22 @@ use tokio::task::JoinSet;
 
 use super::TestCluster;
 use crate::scenario::Failure;
-use crate::scenario::load::Caller;
+use crate::scenario::load::RecordingClient;
 
 /// A gateway to the cluster that runs in this process until this value is dropped.
-pub(crate) struct Gateway {
+pub(crate) struct TestGateway {
     address: String,
     _serving: JoinSet<()>,
 }
 
 impl TestCluster {
     /// Starts a gateway that has a key of its own.
-    pub(crate) async fn start_gateway(&self) -> Result<Gateway, Failure> {
+    pub(crate) async fn start_gateway(&self) -> Result<TestGateway, Failure> {
         self.progress("starting a gateway");
         self.serve_gateway().await.map_err(|error| Failure::new("a gateway can start", error.to_string()))
     }
 
-    async fn serve_gateway(&self) -> cluster::Result<Gateway> {
+    async fn serve_gateway(&self) -> cluster::Result<TestGateway> {
         let dir = self.cluster.dir();
         let (connector, claim) = gateway_connector(
             &ClusterConfig::load(&dir.config())?,
@@ -43,14 +43,14 @@ impl TestCluster {
                 tracing::error!(%error, "the gateway stopped");
             }
         });
-        Ok(Gateway { address, _serving: serving })
+        Ok(TestGateway { address, _serving: serving })
     }
 
     /// Runs several callers of a gateway at the same time, each of which writes the same key `times` times. Returns how
     /// often the key was written in the end.
     pub(crate) async fn write_through(
         &mut self,
-        gateway: &Gateway,
+        gateway: &TestGateway,
         callers: u64,
         (key, times): (&'static str, u64),
     ) -> Result<i64, Failure> {
@@ -59,7 +59,8 @@ impl TestCluster {
         let mut writing = JoinSet::new();
         for _ in 0..callers {
             self.next_caller += 1;
-            let caller = Caller::for_gateway(self.next_caller, &gateway.address, &self.journal).await;
+            let caller =
+                RecordingClient::for_gateway(self.next_caller, &gateway.address, &self.journal).await;
             let caller = caller.map_err(|error| failed(error.to_string()))?;
             writing.spawn(super::write_times(caller, key, times));
         }

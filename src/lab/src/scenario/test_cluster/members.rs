@@ -8,14 +8,14 @@ use consensusctl_engine::telemetry::ConfigurationReport;
 use tokio::time::{sleep, timeout};
 
 use super::faults::done;
-use super::{Address, Failure, POLL, StepResult, TestCluster};
+use super::{Failure, NodeAddress, POLL, StepResult, TestCluster};
 use crate::scenario::STEP_TIMEOUT;
 
 impl TestCluster {
     /// Adds or removes nodes until this many vote.
     pub async fn scale(&mut self, nodes: usize) -> StepResult {
         let what = self.record_action(&format!("scale the cluster to {nodes} nodes"));
-        let changed = change(self.cluster.dir().clone(), |wanted, now| wanted.scale(nodes, now));
+        let changed = change(self.cluster.dir().clone(), |desired, now| desired.scale(nodes, now));
         done(&what, changed.await)?;
         self.refresh_nodes().await
     }
@@ -82,7 +82,8 @@ impl TestCluster {
     async fn refresh_nodes(&mut self) -> StepResult {
         let info = self.cluster.info().await;
         let info = info.map_err(|error| Failure::new("the supervisor answers", error.to_string()))?;
-        let address = |node: consensusctl_cluster::NodeInfo| Address { id: node.id, address: node.address };
+        let address =
+            |node: consensusctl_cluster::NodeInfo| NodeAddress { id: node.id, address: node.address };
         self.nodes = info.nodes.into_iter().map(address).collect();
         // Later clients connect to the present members.
         let connector = Connector::to_local(self.cluster.dir());
@@ -106,9 +107,9 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 async fn replace(dir: ClusterDir, old: u64) -> Result<()> {
-    change(dir, |wanted, now| {
-        wanted.remove(old)?;
-        wanted.add(None, None, true, now).map(drop)
+    change(dir, |desired, now| {
+        desired.remove(old)?;
+        desired.add(None, None, true, now).map(drop)
     })
     .await
 }
@@ -124,7 +125,7 @@ async fn change(
         sleep(POLL).await;
         now = cluster.members().await?;
     }
-    let mut wanted = DesiredMembers::from(&now);
-    edit(&mut wanted, &now)?;
-    cluster.change_members(&now, &wanted, None, &mut |_| {}).await
+    let mut desired = DesiredMembers::from(&now);
+    edit(&mut desired, &now)?;
+    cluster.change_members(&now, &desired, None, &mut |_| {}).await
 }

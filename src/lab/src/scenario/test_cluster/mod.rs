@@ -19,7 +19,9 @@ use consensusctl_kv::PutRequest;
 use consensusctl_server::registry::Entry;
 use tokio::time::{sleep, timeout};
 
-use super::load::{Address, Caller, FIRST_EXTRA_CALLER, Journal, Load, RetryPolicy, audit, everything, one};
+use super::load::{
+    FIRST_EXTRA_CALLER, Journal, NodeAddress, RecordingClient, RetryPolicy, Workload, audit, everything, one,
+};
 use super::{Failure, STEP_TIMEOUT, Scenario, StepResult};
 
 /// How often the status is polled while a script waits: often enough to see most leaders, but no load of its own.
@@ -30,13 +32,13 @@ const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 /// A cluster under load, with the steps that scripts are made of: inject a fault, wait for a condition, check a result.
 pub struct TestCluster {
     cluster: Cluster,
-    nodes: Vec<Address>,
+    nodes: Vec<NodeAddress>,
     /// How clients connect.
     connector: Connector,
     protocol: &'static Entry,
     faults: u64,
     /// The nodes that lie from the start, with their behaviours.
-    pub(super) initial_liars: &'static [(u64, &'static str)],
+    pub(super) initial_adversaries: &'static [(u64, &'static str)],
     /// The nodes that lie now.
     adversaries: Vec<u64>,
     /// The nodes that have ever lied in a way that can leave proof.
@@ -44,7 +46,7 @@ pub struct TestCluster {
     /// Whether no more nodes lie than the protocol tolerates. Otherwise nothing is guaranteed.
     within_fault_model: bool,
     journal: Arc<Journal>,
-    load: Load,
+    load: Workload,
     /// The leader seen in each epoch.
     leaders: BTreeMap<u64, u64>,
     next_caller: u64,
@@ -63,24 +65,26 @@ impl TestCluster {
     ) -> Result<Self, Failure> {
         let failed = |why: String| Failure::new("the clients can start", why);
         let info = cluster.info().await.map_err(|error| failed(error.to_string()))?;
-        let address = |node: consensusctl_cluster::NodeInfo| Address { id: node.id, address: node.address };
-        let nodes: Vec<Address> = info.nodes.into_iter().map(address).collect();
+        let address =
+            |node: consensusctl_cluster::NodeInfo| NodeAddress { id: node.id, address: node.address };
+        let nodes: Vec<NodeAddress> = info.nodes.into_iter().map(address).collect();
         let connector = Connector::to_local(cluster.dir()).map_err(|error| failed(error.to_string()))?;
         let adversaries = scenario.adversaries();
-        let honest: Vec<Address> =
+        let honest: Vec<NodeAddress> =
             nodes.iter().filter(|node| !adversaries.contains(&node.id)).cloned().collect();
-        let load = Load::start(&journal, &connector, &honest, seed)
+        let load = Workload::start(&journal, &connector, &honest, seed)
             .await
             .map_err(|error| failed(error.to_string()))?;
-        let initial_liars = scenario.cluster.adversaries.unwrap_or_default();
-        let may_be_convicted = initial_liars.iter().filter(|(_, how)| may_convict(protocol, Some(*how)));
+        let initial_adversaries = scenario.cluster.adversaries.unwrap_or_default();
+        let may_be_convicted =
+            initial_adversaries.iter().filter(|(_, how)| may_convict(protocol, Some(*how)));
         Ok(Self {
             cluster,
             nodes,
             connector,
             protocol,
             faults: scenario.faults(protocol),
-            initial_liars,
+            initial_adversaries,
             may_be_convicted: may_be_convicted.map(|(id, _)| *id).collect(),
             adversaries,
             within_fault_model: scenario.outside_the_fault_model(protocol).is_none(),
@@ -258,7 +262,7 @@ impl TestCluster {
     }
 
     /// Waits until the status marks exactly the lying nodes as malicious.
-    pub(crate) async fn wait_until_liars_are_shown(&mut self) -> StepResult {
+    pub(crate) async fn wait_until_adversaries_are_shown(&mut self) -> StepResult {
         let adversaries = self.adversaries();
         let shown = move |status: &ClusterStatus| {
             status.nodes.iter().all(|node| node.malicious.is_some() == adversaries.contains(&node.id))
@@ -302,9 +306,9 @@ impl TestCluster {
     }
 
     /// A client that had to begin a new incarnation, because so many others have used its key that the replicas dropped the first.
-    pub(crate) async fn client_in_new_incarnation(&mut self) -> Result<Caller, Failure> {
+    pub(crate) async fn client_in_new_incarnation(&mut self) -> Result<RecordingClient, Failure> {
         self.record_action("so many clients come and go that an idle one must begin a new incarnation");
-        let read = async |caller: &Caller| {
+        let read = async |caller: &RecordingClient| {
             let found = caller.get(one("incarnation"), Consistency::Linearizable).await;
             found.map(drop).map_err(|error| Failure::new("a new client reads", error.to_string()))
         };
@@ -367,9 +371,9 @@ impl TestCluster {
         })
     }
 
-    async fn new_caller(&mut self) -> Result<Caller, Failure> {
+    async fn new_caller(&mut self) -> Result<RecordingClient, Failure> {
         self.next_caller += 1;
-        let caller = Caller::for_cluster(self.next_caller, &self.connector, &self.journal).await;
+        let caller = RecordingClient::for_cluster(self.next_caller, &self.connector, &self.journal).await;
         caller.map_err(|error| Failure::new("clients can connect", error.to_string()))
     }
 
@@ -438,7 +442,7 @@ impl TestCluster {
         (self.on_progress)(what);
     }
 
-    fn address(&self, id: u64) -> Result<&Address, Failure> {
+    fn address(&self, id: u64) -> Result<&NodeAddress, Failure> {
         let missing = || Failure::new(format!("there is a node {id}"), "there is none");
         self.nodes.iter().find(|node| node.id == id).ok_or_else(missing)
     }
@@ -448,9 +452,10 @@ impl TestCluster {
         self.cluster.access().control_client(&self.address(id).map_err(missing)?.address)?.status(true).await
     }
 
-    async fn caller_for(&mut self, id: u64, retry: RetryPolicy) -> Result<Caller, Failure> {
+    async fn caller_for(&mut self, id: u64, retry: RetryPolicy) -> Result<RecordingClient, Failure> {
         self.next_caller += 1;
-        let caller = Caller::for_node_with(self.next_caller, self.address(id)?, &self.journal, retry).await;
+        let caller =
+            RecordingClient::for_node_with(self.next_caller, self.address(id)?, &self.journal, retry).await;
         caller.map_err(|error| Failure::new(format!("clients can connect to node {id}"), error.to_string()))
     }
 }
@@ -473,7 +478,7 @@ impl TestCluster {
         audit(&caller, &mut self.load.watchers).await
     }
 
-    async fn wait_for_leases_to_end(&self, caller: &Caller) -> StepResult {
+    async fn wait_for_leases_to_end(&self, caller: &RecordingClient) -> StepResult {
         let ended = async {
             while !matches!(caller.leases().await, Ok(0)) {
                 sleep(POLL).await;
@@ -495,7 +500,11 @@ impl TestCluster {
 }
 
 /// Writes a key `times` times, and then reads how many times it was written.
-pub(super) async fn write_times(caller: Caller, key: &'static str, times: u64) -> Result<i64, ClientError> {
+pub(super) async fn write_times(
+    caller: RecordingClient,
+    key: &'static str,
+    times: u64,
+) -> Result<i64, ClientError> {
     for time in 0..times {
         let value = format!("{key} {time}").into();
         caller.put(PutRequest { key: key.into(), value, ..PutRequest::default() }).await?;

@@ -150,10 +150,10 @@ function correctTimeline({ leader, nodes }) {
   if (leader) timeline.suppose(`n${leader}`);
   const removed = [...timeline.roles.keys()].filter((place) => !nodes.some(({ id }) => place === `n${id}`));
   for (const place of removed) timeline.confirmRole(place, "down", state.newest);
-  for (const { id, role, malicious, state: life } of nodes) {
-    const known = life === "stopped" || life === "failed" ? "down" : role;
+  for (const { id, role, malicious, state: lifecycle } of nodes) {
+    const known = lifecycle === "stopped" || lifecycle === "failed" ? "down" : role;
     if (known) timeline.confirmRole(`n${id}`, known, state.newest);
-    if (!malicious) timeline.liars.delete(`n${id}`);
+    if (!malicious) timeline.adversaries.delete(`n${id}`);
   }
 }
 

@@ -152,7 +152,7 @@ export class Diagram {
       const role = this.timeline.roleAt(place, this.view.to) ?? this.roleOf(place);
       pen.fillStyle = role === "leader" ? colour("leader") : colour("text");
       pen.font = `${role === "leader" ? "bold " : ""}13px system-ui, sans-serif`;
-      const lies = this.timeline.liars.has(place);
+      const lies = this.timeline.adversaries.has(place);
       if (lies) pen.fillStyle = colour("bad");
       pen.fillText(shortPlace(place) + (lies ? ", lies" : ""), 6, y.get(place));
       pen.font = "12px system-ui, sans-serif";

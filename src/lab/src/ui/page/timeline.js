@@ -32,7 +32,7 @@ export class Timeline {
     // Since when the status of a place has contradicted its events.
     this.doubted = new Map();
     this.places = [];
-    this.liars = new Set();
+    this.adversaries = new Set();
     this.acknowledged = new Map();
   }
 
@@ -49,7 +49,7 @@ export class Timeline {
       this.connect(event);
       this.insert(event);
       if (!this.places.includes(event.place)) this.addPlace(event.place);
-      if (event.lies) this.liars.add(event.place);
+      if (event.lies) this.adversaries.add(event.place);
       if (event.role) this.addRole(event.place, event.at_us, event.role);
     }
     if (this.events.length > this.limit) {

@@ -1,4 +1,4 @@
-//! [`Caller`]: a client whose calls are recorded.
+//! [`RecordingClient`]: a client whose calls are recorded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::{Journal, Watcher};
 
 /// A node and its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Address {
+pub(crate) struct NodeAddress {
     /// The node's id.
     pub(crate) id: u64,
     /// Its `host:port`.
@@ -51,7 +51,7 @@ pub(crate) enum RetryPolicy {
 
 /// A client that makes one call at a time and records each in the journal.
 #[derive(Clone, Debug)]
-pub(crate) struct Caller {
+pub(crate) struct RecordingClient {
     id: u64,
     /// The node that it uses, if it uses only one.
     node: Option<u64>,
@@ -59,7 +59,7 @@ pub(crate) struct Caller {
     journal: Arc<Journal>,
 }
 
-impl Caller {
+impl RecordingClient {
     /// Creates a client of the whole cluster, which works like the protocol's own clients.
     pub(crate) async fn for_cluster(
         id: u64,
@@ -71,14 +71,14 @@ impl Caller {
     }
 
     /// Creates a client of one node.
-    pub(crate) async fn for_node(id: u64, node: &Address, journal: &Arc<Journal>) -> Result<Self, Error> {
+    pub(crate) async fn for_node(id: u64, node: &NodeAddress, journal: &Arc<Journal>) -> Result<Self, Error> {
         Self::for_node_with(id, node, journal, RetryPolicy::UpTo(BRIEF.timeout)).await
     }
 
     /// Creates a client of one node with this retry policy.
     pub(crate) async fn for_node_with(
         id: u64,
-        node: &Address,
+        node: &NodeAddress,
         journal: &Arc<Journal>,
         retry: RetryPolicy,
     ) -> Result<Self, Error> {

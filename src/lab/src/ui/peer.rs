@@ -1,4 +1,4 @@
-//! [`Caller`]: which local user has connected.
+//! [`PeerUser`]: which local user has connected.
 //!
 //! All users of this machine can reach the page's port, and may see its address, token included, in the arguments of the
 //! browser. So the caller must also be a process of this user, or of root. The check fails closed: a connection whose owner
@@ -19,18 +19,18 @@ const ATTEMPTS: usize = 3;
 
 /// The other end of a connection to the page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Caller {
+pub(super) struct PeerUser {
     /// Whether it is known to belong to this user or to root.
     pub(super) is_this_user: bool,
 }
 
-impl Connected<IncomingStream<'_, TcpListener>> for Caller {
+impl Connected<IncomingStream<'_, TcpListener>> for PeerUser {
     fn connect_info(stream: IncomingStream<'_, TcpListener>) -> Self {
         Self::of(stream.io(), Uid::current())
     }
 }
 
-impl Caller {
+impl PeerUser {
     /// The other end of an accepted connection, as seen by the user `me`.
     fn of(stream: &TcpStream, me: Uid) -> Self {
         let look_up = |_| {
@@ -100,12 +100,12 @@ mod tests {
         // The machine may have no IPv6.
         let mapped = connection("::ffff:127.0.0.1").await;
         for (client, accepted) in [connection("127.0.0.1").await.unwrap()].into_iter().chain(mapped) {
-            assert!(Caller::of(&accepted, Uid::current()).is_this_user);
+            assert!(PeerUser::of(&accepted, Uid::current()).is_this_user);
             drop(client);
             // The end of the stream: no child process that another test is starting still holds the socket.
             accepted.readable().await.unwrap();
             for me in [Uid::current(), Uid::from_raw(0)] {
-                assert!(!Caller::of(&accepted, me).is_this_user, "as {me}");
+                assert!(!PeerUser::of(&accepted, me).is_this_user, "as {me}");
             }
         }
     }
