@@ -164,7 +164,7 @@ fn the_signatures_of_a_backup_prove_it_to_whoever_knows_the_founding_members() {
     lab.run(&["cluster", "scale", "7"]).ok();
     let grown = lab.node_dir(1).with_file_name("cluster.toml").display().to_string();
     lab.run(&["backup", "verify", &first, "--config", &grown])
-        .fails(1, "error: the backup is signed by 2 nodes, but 2 of the present members may lie\nhint: …");
+        .fails(1, "error: the backup is signed by 2 nodes, but 2 of the current members may lie\nhint: …");
     lab.run(&["cluster", "down"]).ok();
     let verify = |file: &str| lab.run(&["backup", "verify", file, "--config", &bootstrap]);
     for file in [&first, &second] {

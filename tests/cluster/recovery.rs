@@ -147,7 +147,7 @@ fn a_pbft_primary_with_a_repaired_log_keeps_its_data_but_not_its_key() {
     let status = lab.run(&["status", "--output", "json"]).json();
     assert_eq!(status["nodes"][0]["needs_key"], true, "{status}");
     lab.run(&["member", "recover", "2"])
-        .fails(1, "error: node 2 cannot be recovered: the others are no quorum …\nhint: …");
+        .fails(1, "error: node 2 cannot be recovered: the remaining nodes cannot form a quorum…\nhint: …");
     let notes = lab.run(&["member", "recover", "1"]).ok().stderr;
     assert!(notes.contains("started node 1 with its data and a new key"), "{notes}");
     lab.wait_until("healthy");

@@ -47,7 +47,7 @@ fn only_the_page_itself_is_served() {
     assert_eq!(down.0, 409, "{}", down.1);
     let upgrade = r#"{"do":"upgrade","ids":[1],"program":"/bin/false","rolling":false}"#;
     let (code, error) = http(address, &format!("POST /{path}api/clusters/lab/do"), &[json], upgrade);
-    assert!(code == 409 && error.contains("the page cannot do this"), "{error}");
+    assert!(code == 409 && error.contains("the web UI cannot do this"), "{error}");
     let remove = r#"{"do":"remove-member","id":9}"#;
     let (code, error) = http(address, &format!("POST /{path}api/clusters/lab/do"), &[json], remove);
     assert!(code == 409 && error.contains("node 9 is not a member"), "{error}");

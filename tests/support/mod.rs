@@ -68,7 +68,7 @@ pub(crate) fn unknown_behaviour(name: &str, entry: &Entry) -> String {
     let names: Vec<&str> = entry.attacks.iter().map(|known| known.name).collect();
     let known = entry.attacks.iter().map(|known| format!("  {}: {}…", known.name, known.summary));
     format!(
-        "error: there is no behaviour `{name}`; available: {}\nhint: behaviours of {}:\n{}",
+        "error: there is no behaviour `{name}`; available: {}\nhint: attacks of {}:\n{}",
         names.join(", "),
         entry.name,
         known.collect::<Vec<_>>().join("\n")

@@ -27,7 +27,7 @@ pub enum ErrorKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
-    /// Its kind.
+    /// Determines the exit code.
     pub kind: ErrorKind,
     /// What went wrong, and where.
     pub message: String,

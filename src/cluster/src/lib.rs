@@ -1,14 +1,31 @@
-//! The supervisor: runs the nodes of a cluster, as processes or as tasks, and injects faults into them.
+//! Configures clusters, runs their nodes under a supervisor, as processes or as tasks, and injects faults into them.
+//!
+//! ```
+//! use std::path::Path;
+//!
+//! use consensusctl_cluster::Partition;
+//! use consensusctl_cluster::config::Draft;
+//!
+//! consensusctl_protocols::register();
+//! let config = Draft::parse("nodes = 3\nbase_port = 7001", Path::new("cluster.toml"), None)?.into_new();
+//! assert_eq!((config.protocol, config.members[2].address.as_str()), ("raft", "127.0.0.1:7003"));
+//!
+//! // `Cluster::partition` injects such a fault into a running cluster.
+//! let ids = config.members.iter().map(|member| member.id).collect();
+//! let partition = Partition::isolate(&ids, &[1].into())?;
+//! assert_eq!(partition.to_string(), "1 | 2, 3");
+//! # Ok::<(), consensusctl_cluster::Error>(())
+//! ```
 //!
 //! # The idea
 //!
-//! `cluster up` starts a [supervisor](Supervisor) process, which runs until the cluster is taken down. It holds the
+//! `cluster up` starts a [supervisor](run) process, which runs until the cluster is taken down. It holds the
 //! cluster's lock, starts the nodes and listens on a Unix socket. Everything else (the command line, scenarios) is a
 //! client. [`Cluster`] gets pids, intended node states and active faults from the supervisor, gets roles, indices and
 //! digests from the nodes themselves, and combines them into a [`status`].
 //!
-//! The supervisor treats a node the same whether it is a child process or a task in its own runtime ([`member`]): it
-//! can start, pause, resume and stop the node, and learns why a node exited.
+//! The supervisor treats a node the same whether it is a child process or a task in its own runtime
+//! (`supervisor/node_handle`): it can start, pause, resume and stop the node, and learns why a node exited.
 //!
 //! # Files in a cluster's directory
 //!
@@ -22,7 +39,7 @@
 //! | `served` | exists once the cluster has served; after that, an empty node directory means lost data |
 //! | `node-N/` | a node's data |
 //! | `keys/` | the nodes' [certificates](certify); private keys of nodes and clients, if the protocol [signs](keys) |
-//! | `malicious.json` | which nodes [lie](malicious), if any |
+//! | `malicious.json` | the [adversaries](Adversaries), if any |
 //!
 //! # Invariants
 //!

@@ -27,13 +27,13 @@ use crate::{DiskFault, Error, ErrorKind, LinkFault, Result};
 /// The part of a node's configuration that is specific to the node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeStart {
-    /// The id of the node.
+    /// The id of a member in the configuration.
     pub id: u64,
     /// Its data directory.
     pub data_dir: PathBuf,
     /// The id of the data directory if it is empty and may be initialised: zero in a new cluster.
     pub create: Option<u64>,
-    /// The file outside the data directory in which it writes down how far it is.
+    /// Its rollback marker, a file outside the data directory.
     #[serde(rename = "anchor")]
     pub marker: Option<PathBuf>,
     /// Whether faults can be injected.
@@ -48,7 +48,7 @@ pub struct NodeStart {
     pub certificate: PathBuf,
     /// The file with its private key, if the protocol signs.
     pub key_file: Option<PathBuf>,
-    /// How it lies to the other nodes. Ignored outside a laboratory.
+    /// Its attack. Ignored outside laboratory mode.
     pub malicious: Option<Attack>,
 }
 
@@ -59,7 +59,7 @@ pub struct SupervisedNode {
     pub config: PathBuf,
     /// The log filter, if it overrides the configuration's.
     pub log: Option<String>,
-    /// The node.
+    /// The settings that are specific to this node.
     pub start: NodeStart,
 }
 
@@ -193,7 +193,8 @@ impl NodeServer {
         }
     }
 
-    /// Ends a node that has stopped by itself. If it has only found out that its data or its incarnation is old, it starts again.
+    /// Ends a node that has stopped by itself. If it has only found out that its data or its incarnation is old, it
+    /// starts again.
     pub async fn recover(self, failure: NodeFailure) -> Result<Self> {
         let (entry, config, address) = *self.started.clone();
         let config = ServerConfig { node: self.handle().with_present_faults(config.node), ..config };
@@ -215,7 +216,7 @@ impl NodeServer {
         }
     }
 
-    /// The node.
+    /// The settings that are specific to this node.
     pub fn handle(&self) -> Handle {
         self.node.handle.clone()
     }

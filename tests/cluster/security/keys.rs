@@ -55,7 +55,7 @@ fn a_protocol_without_signatures_refuses_keys_and_liars() {
     lab.start_with(&["--malicious", "3"]).fails(2, ONLY_CRASHES);
     lab.start_with(&["--malicious", "x=silent"]).fails(
         2,
-        "error: invalid value 'x=silent' for '--malicious <ID[=BEHAVIOUR]>': use ID or ID=BEHAVIOUR, for example 4 or \
+        "error: invalid value 'x=silent' for '--malicious <ID[=BEHAVIOUR]>': use ID or ID=ATTACK, for example 4 or \
          4=equivocate, or `none`",
     );
     let config = lab.config();

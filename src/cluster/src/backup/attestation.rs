@@ -1,4 +1,4 @@
-//! Collects and checks the signatures under backups.
+//! Collects and verifies the attestations of backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::{Connector, Error, Result};
 /// How long to wait before a replica is asked again. It may not have reached the state yet.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Asks all replicas to sign a state that they have frozen, until enough have. `None` if they have not within `limit`, or if the
+/// Asks all replicas to sign a pinned snapshot, until enough have. `None` if they have not within `limit`, or if the
 /// protocol does not sign.
 pub async fn collect_attestation(
     connector: &Connector,
@@ -78,9 +78,10 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
     if signers.len() > adversaries {
         return Ok(ids(signers));
     }
-    // Some of the file's members may be learners. The checkpoint has the f of the voters, and only these count from here on.
+    // Some of the file's members may be learners. The checkpoint has the f of the voters, and only these count from
+    // here on.
     let adversaries = config.checkpoint.map_or(adversaries, |checkpoint| checkpoint.min_faults);
-    // Otherwise, a single liar could pretend that the backup is from a time when it was the only member.
+    // Otherwise, a single Byzantine replica could pretend that the backup is from a time when it was the only member.
     let checkpoint = TrustedCheckpoint { min_faults: adversaries, ..config.trusted() };
     let trusted = TrustedCluster { keys: trusted.keys.trusting(checkpoint), ..trusted };
     let older =
@@ -97,14 +98,14 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
     if signers.len() <= adversaries {
         let nodes = counted(signers.len() as u64, "node", "nodes");
         let message =
-            format!("the backup is signed by {nodes}, but {adversaries} of the present members may lie");
+            format!("the backup is signed by {nodes}, but {adversaries} of the current members may lie");
         return Err(Error::failed(message).hint(older));
     }
     Ok(ids(signers))
 }
 
-/// Makes a valid seal from the answers of single replicas, of which some may be lies. Only the newest members count that any of
-/// them can prove, and that the trusted checkpoint admits.
+/// Combines the answers of single replicas, some of which may be Byzantine, into a valid attestation. Only the newest
+/// configuration counts that one of them can prove and that the trusted checkpoint admits.
 fn combine(
     entry: &Entry,
     trusted: &TrustedCluster,
@@ -125,7 +126,7 @@ fn combine(
     (attestation.signatures.len() > proven.checkpoint.min_faults).then_some(attestation)
 }
 
-/// The keys of the voters. Only the founding configuration lacks them.
+/// The keys of the voters. Only the bootstrap configuration lacks them.
 fn voters(trusted: &TrustedCluster, proven: &ProvenMembers) -> BTreeMap<NodeId, PublicKey> {
     let voters = proven.configuration.members().filter(|(_, member)| member.votes());
     voters.filter_map(|(id, member)| Some((id, member.key.or(trusted.keys.public(id).copied())?))).collect()

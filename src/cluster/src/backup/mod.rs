@@ -1,4 +1,4 @@
-//! Data for new clusters: from backups, and from nodes that do not run.
+//! The initial data of a new cluster: restored from a backup, or salvaged from stopped nodes.
 
 pub(crate) mod attestation;
 
@@ -31,7 +31,7 @@ pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Res
 /// A member of a new cluster whose data directory is to be restored.
 #[derive(Clone, Debug)]
 pub struct RestoreTarget {
-    /// The member's id.
+    /// Its id in the new cluster's configuration.
     pub id: u64,
     /// Its data directory, which must be empty or missing.
     pub data_dir: PathBuf,
@@ -39,8 +39,8 @@ pub struct RestoreTarget {
     pub key_file: Option<PathBuf>,
 }
 
-/// Writes the data of a backup to the data directories of members of a new cluster. All members in `config` vote from the
-/// start, so the cluster never tolerates fewer faults than the operator asked for. Each needs the same backup.
+/// Writes the data of a backup to the data directories of members of a new cluster. All members in `config` vote from
+/// the start, so the cluster never tolerates fewer faults than the operator asked for. Each needs the same backup.
 pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -> Result<()> {
     for RestoreTarget { data_dir, .. } in targets {
         let is_empty = !data_dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
@@ -74,7 +74,7 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
     Ok(())
 }
 
-/// Reads the data of these members of a cluster that does not run, and returns the best state.
+/// Reads the data of these members of a stopped cluster, and returns the best state.
 pub fn salvage(
     config: &ClusterConfig,
     dir: &ClusterDir,

@@ -10,12 +10,12 @@ use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, value};
 use super::keys::key_owner;
 use super::{ClusterConfig, ConfigError, Draft, MemberConfig};
 
-/// The id of a member or client, and the texts in its section.
+/// The id of a member or client, and the string values in its section.
 type Section = (u64, Vec<(&'static str, Option<String>)>);
 
 impl ClusterConfig {
-    /// Gives the file at `path` the members and keys of this configuration, unless it would then be invalid. The file keeps
-    /// its checkpoint, which may have advanced since this configuration was read.
+    /// Writes the members and keys of this configuration to the file at `path`, unless that would make it invalid. The
+    /// file keeps its checkpoint, which may have advanced since this configuration was read.
     pub fn update_file(&self, path: &Path) -> Result<(), ConfigError> {
         rewrite(path, |text| {
             let mut document: DocumentMut = text.parse().map_err(|error| unchanged(path, error))?;
@@ -65,8 +65,8 @@ pub fn write_checkpoint(path: &Path, checkpoint: Option<&TrustedCheckpoint>) -> 
     })
 }
 
-/// Replaces the text of a configuration file, unless the new one is invalid. The file keeps its permissions, and a symbolic
-/// link to it stays one.
+/// Replaces the text of a configuration file, unless the new one is invalid. The file keeps its permissions, and a
+/// symbolic link to it stays one.
 pub fn rewrite(
     path: &Path,
     edit: impl FnOnce(&str) -> Result<String, ConfigError>,
@@ -84,7 +84,7 @@ fn unchanged(path: &Path, why: impl std::fmt::Display) -> ConfigError {
     ConfigError::new(path, format!("cannot be changed: {why}"))
 }
 
-/// Leaves exactly these sections under a name.
+/// Replaces the array of tables `name` with these sections.
 fn set_sections(document: &mut Table, name: &str, wanted: impl Iterator<Item = Section>) {
     let old = document.get(name).and_then(Item::as_array_of_tables);
     let section = |(id, texts): Section| {
@@ -100,7 +100,7 @@ fn set_sections(document: &mut Table, name: &str, wanted: impl Iterator<Item = S
     document[name] = Item::ArrayOfTables(sections);
 }
 
-/// Sets or removes a text. One that stays the same keeps its comment.
+/// Sets or removes a string value. An unchanged value keeps its comment.
 fn set(table: &mut Table, key: &str, text: Option<String>) {
     match text {
         None => drop(table.remove(key)),

@@ -9,11 +9,11 @@ use toml::Spanned;
 /// An error in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// The file.
+    /// The path as given by the user.
     pub file: PathBuf,
     /// The line number, starting at 1.
     pub line: Option<usize>,
-    /// What is wrong.
+    /// The problem, without the file and line.
     pub message: String,
     /// How to fix it, if known.
     pub hint: Option<String>,

@@ -189,7 +189,7 @@ pub(super) fn parse(
     check_members(entry, &config.members).map_err(|message| ParseError { at: None, message, hint: None })?;
     config.clients = keys.clients(&file.client)?;
     config.operator_key = keys.key("the operator", file.operator_key.as_ref(), None)?.0;
-    // Most founders are still members, with the same keys.
+    // Most bootstrap members are still members, with the same keys.
     config.bootstrap_members = listed(&file.bootstrap_member, &mut KeyReader::new(entry))?;
     config.first_keys = KeyReader::new(entry).first_keys(&file.first_keys)?;
     config.checkpoint = file.checkpoint.as_ref().map(FileCheckpoint::parse).transpose()?;
@@ -229,8 +229,8 @@ fn at_least(name: &str, setting: Option<Spanned<u64>>, minimum: u64) -> Result<O
     }
 }
 
-/// Which clients the nodes accept. Without TLS, others can read what clients send to nodes on other hosts, so that must be
-/// wanted.
+/// Which clients the nodes accept. Without TLS, others can read what clients send to nodes on other hosts, so that
+/// needs an explicit opt-in.
 fn client_policy(section: &FileClientTls, members: &[MemberConfig]) -> Result<ClientPolicy, ParseError> {
     let exposed = members.iter().find(|member| !member.is_local());
     let Some(mode) = &section.mode else {
@@ -291,8 +291,8 @@ fn take_sections(
     Ok(sections)
 }
 
-/// The position of an invalid setting in its section. If it has its default there, the position of the setting that does
-/// not go with it, or else of the section.
+/// The position of an invalid setting in its section. If it has its default there, the position of the setting that
+/// does not go with it, or else of the section.
 fn position_of(invalid: &InvalidOption, section: &Spanned<DeValue<'_>>) -> Range<usize> {
     let names = [Some(invalid.name.as_str()), invalid.other];
     let table = section.get_ref().as_table();

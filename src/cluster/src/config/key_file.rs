@@ -32,9 +32,9 @@ const GROUP_CAN_READ: u32 = 0o040;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("key file {}: {why}", path.display())]
 pub struct KeyFileError {
-    /// The file.
+    /// The path that was to be read or written.
     pub path: PathBuf,
-    /// What is wrong.
+    /// The problem, without the path.
     pub why: String,
     /// How to fix it, if known.
     pub hint: Option<String>,

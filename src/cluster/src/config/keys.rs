@@ -15,7 +15,7 @@ use super::{ClientConfig, ClusterConfig, FIRST_CLIENT, MemberConfig};
 /// The hint for missing keys.
 pub const MAKE_KEYS: &str = "generate keys with: consensusctl keys generate --config FILE --out DIR";
 
-/// What stands for the id of the operator.
+/// The name that replaces the operator's id in files and on the command line.
 const OPERATOR: &str = "operator";
 
 /// A client in the file.

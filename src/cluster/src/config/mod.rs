@@ -110,15 +110,15 @@ pub struct ClusterConfig {
     pub protocol: &'static str,
     /// Its members, sorted by id.
     pub members: Vec<MemberConfig>,
-    /// The members that the cluster started with, if these are others. Then no node starts with `--create`. If the protocol
-    /// signs, they prove who the present ones are.
+    /// The bootstrap members, if they differ from `members`. Then no node starts with `--create`. Under BFT, their keys
+    /// are the root of trust for all later configurations.
     pub bootstrap_members: Vec<MemberConfig>,
-    /// The key of the operator, who signs changes of the members. `None` if the protocol does not sign, or as long as no keys
-    /// are generated.
+    /// The key of the operator, who signs membership changes. `None` if the protocol does not sign, or as long as no
+    /// keys are generated.
     pub operator_key: Option<PublicKey>,
     /// The clients whose signed requests are accepted, sorted by id. Empty if the protocol does not sign.
     pub clients: Vec<ClientConfig>,
-    /// The keys of the clients and of the operator that the cluster started with, if these are others.
+    /// The keys of the clients and of the operator that the cluster started with, if they have changed since.
     pub first_keys: BTreeMap<u64, PublicKey>,
     /// The newest configuration that the operator has verified; `None` until the members or keys first change. See
     /// [`trusted`](Self::trusted).
@@ -129,7 +129,7 @@ pub struct ClusterConfig {
     pub request_timeout: Duration,
     /// The size of a log segment on disk, in bytes.
     pub segment_bytes: u64,
-    /// The memory that the store may need, in bytes. `None` for a part of the machine's memory.
+    /// The memory that the store may need, in bytes. `None` for an eighth of the machine's memory.
     pub quota_bytes: Option<u64>,
     /// How much of the history is kept.
     pub history: HistoryLimits,
@@ -174,7 +174,7 @@ impl ClusterConfig {
         registry::find(self.protocol).expect("a configuration names a registered protocol")
     }
 
-    /// The members that the cluster started with.
+    /// The bootstrap configuration.
     pub fn bootstrap(&self) -> Configuration {
         let bootstrap_members =
             if self.bootstrap_members.is_empty() { &self.members } else { &self.bootstrap_members };
@@ -183,13 +183,13 @@ impl ClusterConfig {
         )
     }
 
-    /// The trusted checkpoint: the one in the file, or else the founding members.
+    /// The trusted checkpoint: the one in the file, or else the bootstrap members.
     pub fn trusted(&self) -> TrustedCheckpoint {
         let min_faults = self.entry().max_faults(self.bootstrap().ids().count() as u64) as usize;
         self.checkpoint.unwrap_or(TrustedCheckpoint { min_faults, ..TrustedCheckpoint::default() })
     }
 
-    /// Remembers the members that the cluster started with. Call this before changing them.
+    /// Records the bootstrap members. Call this before a membership change.
     pub fn keep_bootstrap_members(&mut self) {
         if self.bootstrap_members.is_empty() {
             self.bootstrap_members =
@@ -197,7 +197,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Makes the present members and keys those that the cluster starts with.
+    /// Makes the current members and keys the bootstrap configuration.
     pub fn start_over(&mut self) {
         self.bootstrap_members.clear();
         self.first_keys.clear();

@@ -1,7 +1,7 @@
-//! Which nodes lie, and how: `--malicious 4=equivocate`, `byzantine set 4 equivocate`.
+//! Which nodes are adversaries, and their attacks: `--malicious 4=equivocate`, `byzantine set 4 equivocate`.
 //!
 //! This is stored in the cluster's directory, but not in its configuration. The configuration describes the cluster and
-//! is the same on every host, while lying nodes are a local experiment.
+//! is the same on every host, while adversaries are a local experiment.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -17,16 +17,15 @@ use crate::config::ClusterConfig;
 use crate::os::files::{remove_if_there, replace};
 use crate::{AttackSpec, ClusterDir, Error, Result};
 
-/// A value of `--malicious`: a node that should lie, as in `4` or `4=equivocate`, or `none`.
+/// A value of `--malicious`: an adversary, as in `4` or `4=equivocate`, or `none`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum AdversaryChoice {
-    /// No node lies.
+    /// All nodes are honest.
     None,
-    /// This node lies.
+    /// The node `id` runs an attack: `attack_kind`, or the protocol's default if that is `None`.
     Node {
-        /// Its id.
         id: u64,
-        /// Its behaviour, or `None` for the protocol's default.
         #[serde(rename = "behaviour")]
         attack_kind: Option<String>,
     },
@@ -52,7 +51,7 @@ impl FromStr for AdversaryChoice {
         let id = id
             .trim()
             .parse()
-            .map_err(|_| "use ID or ID=BEHAVIOUR, for example 4 or 4=equivocate, or `none`".to_owned())?;
+            .map_err(|_| "use ID or ID=ATTACK, for example 4 or 4=equivocate, or `none`".to_owned())?;
         Ok(Self::Node { id, attack_kind: attack_kind.map(|name| name.trim().to_owned()) })
     }
 }
@@ -67,13 +66,13 @@ impl fmt::Display for AdversaryChoice {
     }
 }
 
-/// The nodes that lie, and how each of them does.
+/// The Byzantine nodes, each with its attack.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Adversaries(BTreeMap<u64, Attack>);
 
 impl Adversaries {
-    /// The nodes chosen by the user. Fails if a node does not exist, or if the protocol does not support a behaviour.
+    /// The nodes chosen by the user. Fails if a node does not exist, or if the protocol does not support an attack.
     pub fn choose(wanted: &[AdversaryChoice], entry: &Entry, config: &ClusterConfig) -> Result<Self> {
         let nodes: Vec<_> = wanted.iter().filter_map(AdversaryChoice::node).collect();
         if nodes.is_empty() {
@@ -90,7 +89,7 @@ impl Adversaries {
                 return Err(no_such_node(id, config.members.iter().map(|member| member.id)));
             }
             if adversaries.insert(id, attack.clone()).is_some_and(|other| other != attack) {
-                return Err(Error::usage(format!("node {id} can only have one behaviour at a time")));
+                return Err(Error::usage(format!("node {id} can only run one attack at a time")));
             }
         }
         Ok(Self(adversaries))
@@ -115,12 +114,12 @@ impl Adversaries {
         replace(&dir.malicious(), &serde_json::to_string(self).unwrap_or_default())
     }
 
-    /// How a node lies, if it does.
+    /// The attack of a node, or `None` if it is honest.
     pub fn attack(&self, id: u64) -> Option<&Attack> {
         self.0.get(&id)
     }
 
-    /// Makes a node lie, or honest if `attack` is `None`.
+    /// Sets the attack of a node, or makes it honest if `attack` is `None`.
     pub(crate) fn set(&mut self, id: u64, attack: Option<Attack>) {
         match attack {
             Some(attack) => self.0.insert(id, attack),
@@ -128,18 +127,18 @@ impl Adversaries {
         };
     }
 
-    /// The name of each node's behaviour.
+    /// The name of each node's attack.
     pub fn attacks(&self) -> BTreeMap<u64, String> {
         self.0.iter().map(|(id, how)| (*id, how.attack_kind.clone())).collect()
     }
 
-    /// The number of nodes that lie.
+    /// The number of adversaries.
     pub fn count(&self) -> usize {
         self.0.len()
     }
 }
 
-/// A warning if there are more liars than the protocol tolerates with this number of nodes.
+/// A warning if there are more adversaries than the protocol tolerates with this number of nodes.
 pub fn outside_fault_model(entry: &Entry, nodes: usize, adversaries: usize) -> Option<String> {
     let tolerated = entry.max_faults(nodes as u64);
     let verb = if adversaries == 1 { "lies" } else { "lie" };
@@ -178,9 +177,9 @@ mod tests {
         assert!(choose("9").unwrap_err().hint.unwrap().contains("1, 2, 3, 4"));
         let attack_kind = choose("4=rude").unwrap_err();
         assert!(attack_kind.hint.unwrap().contains("silent: "));
-        assert!(choose("4=silent,4").unwrap_err().message.contains("one behaviour at a time"));
+        assert!(choose("4=silent,4").unwrap_err().message.contains("one attack at a time"));
         assert!(choose("none,4").unwrap_err().message.contains("cannot be combined"));
-        assert!("x=silent".parse::<AdversaryChoice>().unwrap_err().contains("ID=BEHAVIOUR"));
+        assert!("x=silent".parse::<AdversaryChoice>().unwrap_err().contains("ID=ATTACK"));
         let raft = consensusctl_protocols::raft();
         let error =
             Adversaries::choose(&["4".parse().unwrap()], raft, &ClusterConfig::defaults(raft)).unwrap_err();

@@ -1,4 +1,4 @@
-//! [`AttackSpec`]: how nodes should lie, as requested by the user.
+//! [`AttackSpec`]: an attack as requested by the user.
 
 use consensusctl_core::Attack;
 use consensusctl_server::registry::{Entry, byzantine_protocols};
@@ -7,24 +7,24 @@ use sha2::{Digest, Sha256};
 
 use crate::{Error, Result};
 
-/// How nodes should lie to the others.
+/// An attack whose defaults are not filled in yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttackSpec {
-    /// The name of the behaviour, or `None` for the protocol's default.
+    /// The name of the attack, or `None` for the protocol's default.
     #[serde(rename = "behaviour")]
     pub attack_kind: Option<String>,
-    /// The target of the lies, for behaviours that have one.
+    /// The target, for attacks that have one.
     pub aim: Option<String>,
-    /// The probability of a lie, in thousandths.
+    /// The probability of attacking at each opportunity, in thousandths.
     pub per_mille: u16,
-    /// The first epoch in which to lie.
+    /// The first epoch of the attack.
     pub from_epoch: u64,
     /// The seed of its random choices. `None` gives each node its own seed.
     pub seed: Option<u64>,
 }
 
 impl AttackSpec {
-    /// Lies at every opportunity, from the first epoch on, without a particular target.
+    /// Attacks at every opportunity, from the first epoch on, without a particular target.
     pub const fn always(attack_kind: Option<String>) -> Self {
         Self { attack_kind, aim: None, per_mille: Attack::ALWAYS, from_epoch: 0, seed: None }
     }
@@ -49,7 +49,7 @@ fn seed_of(cluster_id: u64, id: u64) -> u64 {
     u64::from_le_bytes(seed)
 }
 
-/// Checks that nodes of the protocol support this behaviour and its settings.
+/// Checks that nodes of the protocol support this attack and its settings.
 pub(crate) fn check(attack: &Attack, entry: &Entry) -> Result<()> {
     if entry.attacks.is_empty() {
         return Err(only_crashes(entry));
@@ -57,16 +57,16 @@ pub(crate) fn check(attack: &Attack, entry: &Entry) -> Result<()> {
     (entry.check_attack)(attack).map_err(|why| Error::usage(why).hint(known(entry)))
 }
 
-/// Lists the behaviours of a protocol, for hints.
+/// Lists the attacks of a protocol, for hints.
 fn known(entry: &Entry) -> String {
     let line = |known: &consensusctl_core::AttackKind| {
         let aim = known.aim.map(|aim| format!(" (target: {aim})")).unwrap_or_default();
         format!("\n  {}: {}{aim}", known.name, known.summary)
     };
-    format!("behaviours of {}:{}", entry.name, entry.attacks.iter().map(line).collect::<String>())
+    format!("attacks of {}:{}", entry.name, entry.attacks.iter().map(line).collect::<String>())
 }
 
-/// The error for a protocol whose nodes do not lie.
+/// The error for a protocol that tolerates only crashes.
 pub(crate) fn only_crashes(entry: &Entry) -> Error {
     let error = format!("{} tolerates crashes only: its nodes cannot be made to lie", entry.name);
     match byzantine_protocols().as_slice() {

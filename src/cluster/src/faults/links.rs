@@ -1,7 +1,7 @@
 //! [`LinkFault`]: a fault of the links from some nodes to others, in one direction.
 //!
-//! The sending node applies the fault to its messages ([`LinkFaults`](consensusctl_net::transport::LinkFaults)). So a fault
-//! affects open connections, and can be limited to one direction and to certain types of messages. A
+//! The sending node applies the fault to its messages ([`LinkFaults`](consensusctl_net::transport::LinkFaults)). So a
+//! fault affects open connections, and can be limited to one direction and to certain types of messages. A
 //! [`Partition`](crate::Partition) is separate, and both ends enforce it.
 
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use crate::{Error, Result};
 /// A fault of the links from some nodes to others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkFault {
-    /// The senders.
+    /// The ids of the sending nodes, which apply the fault.
     pub from: BTreeSet<u64>,
     /// The receivers. A node has no link to itself.
     pub to: BTreeSet<u64>,
@@ -34,7 +34,7 @@ pub struct LinkFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LinkEffect {
-    /// This many of a thousand messages are lost.
+    /// Messages are lost with this probability, in thousandths.
     Lose(u16),
     /// Messages arrive late. With jitter, messages of the same type can overtake each other.
     Delay {
@@ -43,13 +43,13 @@ pub enum LinkEffect {
         /// The longest additional delay, in milliseconds.
         jitter_ms: u64,
     },
-    /// This many of a thousand messages arrive twice.
+    /// Messages arrive twice with this probability, in thousandths.
     Duplicate(u16),
     /// Some messages are held back, so that later ones overtake them.
     Reorder {
-        /// How many of a thousand messages.
+        /// The probability, in thousandths.
         per_mille: u16,
-        /// For how many milliseconds.
+        /// The delay, in milliseconds.
         by_ms: u64,
     },
     /// The most bytes per second on each stream.

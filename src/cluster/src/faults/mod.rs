@@ -1,4 +1,5 @@
-//! Partitions and disk faults, as users write them and as nodes get them.
+//! Injected faults, as users write them and as nodes get them: partitions and disk faults here, link faults in `links`,
+//! and attacks in `attack` and `assignment`.
 
 pub(crate) mod assignment;
 pub(crate) mod attack;

@@ -1,4 +1,4 @@
-//! [`Access`]: how commands on this machine prove to a cluster's nodes who they are.
+//! [`Access`]: how commands on this machine authenticate to a cluster's nodes.
 
 use std::path::Path;
 
@@ -44,13 +44,13 @@ impl Access {
         Ok(Self { store, control })
     }
 
-    /// The access with these files: the certificate of the cluster's authority, and a client's private key with its
+    /// The access with these files: the certificate of the cluster's CA, and a client's private key with its
     /// certificate.
     pub fn with_files(ca: Option<&Path>, own: Option<&Path>) -> Result<Self> {
         let tls = match (ca, own) {
             (None, None) => None,
             (Some(ca), own) => Some(Self::checking(ca, own)?),
-            // A file that the cluster's authority has issued contains the authority's certificate.
+            // A file that the cluster's CA has issued contains the CA's certificate.
             (None, Some(own)) => {
                 Some(ClientTls::issued(&read_private(own)?).map_err(|error| unusable(own, &error))?)
             }

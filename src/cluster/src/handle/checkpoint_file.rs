@@ -1,10 +1,11 @@
 //! [`CheckpointFiles`]: the trusted checkpoint of a client, on disk.
 //!
-//! The operator's checkpoint is in the configuration file. A client that verifies a later configuration writes it next to its
-//! private key, and starts from there the next time. The least f always comes from the operator.
+//! The operator's checkpoint is in the configuration file. A client that verifies a later configuration writes it next
+//! to its private key, and starts from there the next time. The minimum f always comes from the operator.
 //!
-//! A saved checkpoint is only as good as the one from which the client verified it. So it ends when the operator gives a later one:
-//! otherwise, whoever was trusted once could plant a configuration with a high index, and be believed for ever.
+//! A saved checkpoint is only as good as the one from which the client verified it. So it is discarded when the
+//! operator provides a later one. Otherwise, a formerly trusted node could plant a configuration with a high index, and
+//! be believed for ever.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

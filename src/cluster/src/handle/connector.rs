@@ -24,25 +24,23 @@ pub struct Connector {
     addresses: Vec<String>,
     /// Its id and members, if its configuration is known.
     pub(crate) known: Option<Membership>,
-    /// For protocols whose clients compare replies.
+    /// Under BFT: how to create a quorum client.
     quorum: Option<(Connect, QuorumConfig)>,
-    /// For the same protocols: what it takes to check signatures.
+    /// Under BFT: what is needed to verify signatures.
     pub(crate) trusted: Option<(&'static Entry, TrustedCluster)>,
-    /// For the same protocols: where the client's trusted checkpoint is.
+    /// Under BFT: where the client's trusted checkpoint is.
     checkpoints: Option<CheckpointFiles>,
     /// The cluster's directory, if it runs on this machine.
     local: Option<ClusterDir>,
     access: Access,
-    /// Who logs in.
+    /// The user to log in as.
     user: Option<User>,
 }
 
 /// The id and members of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Membership {
-    /// Its id.
     pub(crate) cluster_id: u64,
-    /// Its members, sorted by id.
     pub(crate) members: Vec<Member>,
 }
 
@@ -93,7 +91,7 @@ impl Connector {
         })
     }
 
-    /// Names the configuration file. Clients take each newer checkpoint from there.
+    /// Names the configuration file. Clients reload it to get newer checkpoints.
     #[must_use]
     pub fn following(mut self, config: &Path) -> Self {
         if let Some(files) = &mut self.checkpoints {
@@ -108,7 +106,7 @@ impl Connector {
         Self { user, ..self }
     }
 
-    /// Uses another kind of client. Has no effect if clients do not compare replies.
+    /// Uses another kind of client. Has no effect unless the protocol uses a quorum client.
     #[must_use]
     pub fn with(mut self, kind: Connect) -> Self {
         if let Some((connect, _)) = &mut self.quorum {

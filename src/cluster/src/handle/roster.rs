@@ -11,7 +11,7 @@ use crate::{Info, LinkFault, NodeInfo, Partition};
 pub struct Roster {
     /// The cluster's name.
     pub name: String,
-    /// Its protocol.
+    /// The name of its protocol in the registry.
     pub protocol: String,
     /// Its id. A node that reports another id is not part of the cluster. `None` if a supervisor vouches for the nodes.
     pub cluster_id: Option<u64>,

@@ -190,7 +190,7 @@ impl Cluster {
         self.call(Request::Recover { id }, progress).await
     }
 
-    /// Makes running nodes lie to the others, or makes nodes honest if `attack` is `None`. This also applies after
+    /// Sets the attack of running nodes, or makes nodes honest if `attack` is `None`. This also applies after
     /// restarts.
     pub async fn set_attack(&self, ids: BTreeSet<u64>, attack: Option<AttackSpec>) -> Result<Info> {
         self.call(Request::SetAttack { ids, attack }, |_| {}).await
@@ -242,8 +242,8 @@ impl ClusterDir {
         Access::of(&ClusterConfig::load(&self.config())?, self.path())
     }
 
-    /// Takes down the cluster in this directory: its supervisor, or what a killed supervisor left behind. Returns whether
-    /// there was anything to take down.
+    /// Takes down the cluster in this directory: its supervisor, or what a killed supervisor left behind. Returns
+    /// whether there was anything to take down.
     pub async fn down(&self) -> Result<bool> {
         let Some(holder) = Lock::holder(&self.lock())? else {
             return sweep(self).await;

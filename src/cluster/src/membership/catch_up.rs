@@ -1,4 +1,4 @@
-//! [`CatchUpEstimator`]: how far new members are, and how long they will need.
+//! [`CatchUpEstimator`]: the progress of new members, and the time remaining.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use crate::ObservedNode;
 /// Follows nodes that catch up: first with a snapshot, and then with entries.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUpEstimator {
-    /// By node and snapshot: how many pieces or entries were missing at the first look, and when that was.
+    /// By node and snapshot: how many pieces or entries were missing at the first poll, and when that was.
     first: BTreeMap<(u64, Option<u64>), (u64, Instant)>,
 }
 
 impl CatchUpEstimator {
-    /// What a node still lacks, and how long that will take if it goes on as before.
+    /// The lag of a node, and the time remaining at its rate so far.
     pub(crate) fn of(&mut self, node: &ObservedNode) -> Option<String> {
         let behind = node.behind.filter(|behind| *behind > 0)?;
         Some(self.describe(node.id, behind, node.replica()?.receiving, Instant::now()))

@@ -1,4 +1,4 @@
-//! [`DesiredMembers`]: the members as an operator wants them.
+//! [`DesiredMembers`]: the target of a membership change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::faults::node_list;
 use crate::os::files::{remove_if_there, replace};
 use crate::{ClusterStatus, Error, Result};
 
-/// The members as they should be.
+/// The members that a cluster should have after a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredMembers {
     /// The address of each, if it is new or changes, and whether it should vote.
@@ -22,7 +22,7 @@ pub struct DesiredMembers {
 }
 
 impl DesiredMembers {
-    /// The members as they are, or will be once the present change is complete.
+    /// The current members, or those after the membership change in progress.
     pub fn from(now: &ConfigurationReport) -> Self {
         let stays = now.members.iter().filter(|member| member.standing != MemberRole::Leaving.name());
         let votes = |member: &MemberReport| member.standing != MemberRole::Learner.name();
@@ -71,19 +71,19 @@ impl DesiredMembers {
         self.voters().into_iter().skip(nodes).try_for_each(|id| self.remove(id).map(drop))
     }
 
-    /// The ids of those who should vote.
+    /// The ids of the desired voters.
     pub fn voters(&self) -> BTreeSet<u64> {
         self.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect()
     }
 
-    /// The id of a former member that is wanted again, if there is one.
+    /// The id of a former member that would be reused, if there is one.
     fn reused_id(&self, now: &ConfigurationReport) -> Option<u64> {
         self.members.keys().copied().find(|id| now.removed.contains(id))
     }
 
-    /// Refuses the ids of former members, and voters of which too many are down or convicted. `force` allows a change after which
-    /// no further node may fail, although one may now. New members are not counted as down, because they vote only once they
-    /// respond.
+    /// Rejects the ids of former members, and a voter set with too many nodes that are down or convicted. `force`
+    /// allows a change after which no further node may fail, although one may now. New members are not counted as down,
+    /// because they vote only once they respond.
     pub fn check(&self, status: &ClusterStatus, now: &ConfigurationReport, force: bool) -> Result<()> {
         if let Some(id) = self.reused_id(now) {
             return Err(Error::usage(format!("node {id} was removed, and its id cannot be used again"))
@@ -91,7 +91,8 @@ impl DesiredMembers {
         }
         let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), self.voters());
         let is_down = |id: &u64| status.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
-        // The evidence is not checked here, so a liar must not be its only witness. Honest replicas pass it on at once.
+        // The evidence is not checked here, so an adversary must not be its only witness. Honest replicas pass it on at
+        // once.
         let adversaries = status.entry().adversaries(before.len());
         let is_convicted =
             |id: &u64| status.convicted.iter().any(|one| one.id == *id && one.held_by.len() > adversaries);
@@ -125,7 +126,7 @@ impl DesiredMembers {
         now.members.iter().any(moves)
     }
 
-    /// What has to change.
+    /// The request that leads from the members `now` to the desired ones.
     pub(crate) fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MembershipRequest {
         let before = Self::from(now).members;
         let differs = |(id, desired): &(&u64, &(Option<String>, bool))| before.get(id) != Some(desired);
@@ -142,8 +143,8 @@ impl DesiredMembers {
     }
 }
 
-/// What a command has begun to change. It is kept in a file next to the configuration until the change is complete. Otherwise,
-/// repeating an interrupted `member add` would add yet another node.
+/// A membership change that a command has begun. It is kept in a file next to the configuration until the change is
+/// complete. Otherwise, repeating an interrupted `member add` would add yet another node.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PendingChange {
     command: String,
@@ -156,7 +157,7 @@ impl PendingChange {
         config.with_extension("change")
     }
 
-    /// Notes that a command begins to change the members from `now` to the wanted ones.
+    /// Records that a command begins a membership change from `now` to `desired`.
     pub fn begin(
         config: &Path,
         command: &str,
@@ -170,7 +171,7 @@ impl PendingChange {
         replace(&Self::file(config), &serde_json::to_string(&pending).unwrap_or_default())
     }
 
-    /// The members that this command wanted, if it was the last one and was interrupted.
+    /// The desired members of this command, if it was the last one and was interrupted.
     pub fn resume(config: &Path, command: &str, now: &ConfigurationReport) -> Option<DesiredMembers> {
         let pending: Self = serde_json::from_slice(&std::fs::read(Self::file(config)).ok()?).ok()?;
         let (DesiredMembers { members, removed }, mut all) =
@@ -181,7 +182,7 @@ impl PendingChange {
         (pending.command == command && desired.reused_id(now).is_none()).then_some(desired)
     }
 
-    /// Notes that the change is complete.
+    /// Records that the change is complete.
     pub fn end(config: &Path) -> Result<()> {
         remove_if_there(&Self::file(config))
     }

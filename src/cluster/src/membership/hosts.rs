@@ -1,7 +1,7 @@
-//! The files of a cluster on several hosts, which follow its members.
+//! The files of a cluster on several hosts, kept up to date during membership changes.
 //!
-//! Next to the configuration, there is a folder `hosts/node-N` for each member, with all that its host needs and no secret of
-//! another host. It consists of symbolic links, so that it is never out of date.
+//! Next to the configuration, there is a folder `hosts/node-N` for each member, with all that its host needs and no
+//! secret of another host. It consists of symbolic links, so that it is never out of date.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,7 +1,7 @@
-//! Changes of the members, from the first node that is started to the last one that is stopped.
+//! Membership changes, from starting the new nodes to stopping the removed ones.
 //!
-//! The cluster completes a change by itself. Whoever requested it only waits. So it does no harm if the program is
-//! interrupted, and the same change can be requested again.
+//! The cluster completes a change by itself. The command that requested it only waits (but see `signed_change` for
+//! BFT). So it does no harm if the program is interrupted, and the same change can be requested again.
 
 mod catch_up;
 pub(crate) mod desired;
@@ -29,10 +29,10 @@ use crate::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, Obs
 const LEADER: Duration = Duration::from_secs(5);
 /// How long to try to begin a change.
 const BEGIN: Duration = Duration::from_secs(20);
-/// How often to look how far a change is.
+/// The progress polling interval.
 const POLL: Duration = Duration::from_millis(50);
 
-/// How far a change is.
+/// The progress of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeProgress {
     /// A step is complete.
@@ -47,14 +47,15 @@ pub enum ChangeProgress {
 type OnProgress<'a> = &'a mut (dyn FnMut(ChangeProgress) + Send);
 
 impl AnyCluster {
-    /// Waits a few seconds for a leader. Under BFT, they replace a leader only if it ignores a request, so this sends one.
+    /// Waits a few seconds for a leader. Under BFT, replicas replace a leader only if it ignores a request, so this
+    /// sends one.
     pub async fn await_leader(&mut self) -> Result<ClusterStatus> {
         let status = self.status(false).await?;
         if status.leader.is_some() {
             return Ok(status);
         }
         if status.entry().signs {
-            // Whatever becomes of the request, the status below says more.
+            // The result is ignored: the status below is more informative.
             let _ = tokio::time::timeout(LEADER, self.linearizable_read()).await;
         }
         self.wait(&[Condition::Leader], LEADER).await
@@ -74,16 +75,16 @@ impl AnyCluster {
         status.configuration.ok_or_else(|| Error::failed("the leader has not reported the members"))
     }
 
-    /// The nodes in the configuration file that are not members: new ones, or ones that have left, if a command was interrupted before
-    /// the change was complete.
+    /// The nodes in the configuration file that are not members: new ones, or ones that have left, if a command was
+    /// interrupted before the change was complete.
     pub async fn leftovers(&self, now: &ConfigurationReport) -> Result<BTreeSet<u64>> {
         let nodes = self.roster().await?.nodes;
         Ok(nodes.iter().map(|node| node.id).filter(|id| now.get(*id).is_none()).collect())
     }
 
-    /// Changes the members from `now` to the wanted ones, and waits until this is complete. On this machine, it also starts
-    /// the new nodes, and stops those that have left. With `if_index`, the change is refused unless the configuration has
-    /// this index.
+    /// Reconfigures the cluster from `now` to `desired`, and waits until this is complete. On this machine, it also
+    /// starts the new nodes, and stops those that have left. With `if_index`, the change is refused unless the
+    /// configuration has this index.
     pub async fn change_members(
         &mut self,
         now: &ConfigurationReport,
@@ -167,8 +168,8 @@ impl AnyCluster {
         Ok(())
     }
 
-    /// Begins a change, and returns the index of the configuration with which it begins. If it remains unclear whether it
-    /// has begun, for example because the leader has died, looks at the members again.
+    /// Begins a change, and returns the index of the configuration with which it begins. If it remains unclear whether
+    /// it has begun, for example because the leader has died, reads the configuration again.
     async fn begin(&mut self, mut change: MembershipRequest, desired: &DesiredMembers) -> Result<u64> {
         let limit = Instant::now() + BEGIN;
         loop {
@@ -251,8 +252,8 @@ async fn start_new(
 }
 
 impl AnyCluster {
-    /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again, or once it can
-    /// be started if it is on another host.
+    /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again, or once it
+    /// can be started if it is on another host.
     pub async fn recover_member(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
         // Without a leader, the checks below explain why the node cannot be recovered.
         let _ = self.await_leader().await;
@@ -282,7 +283,7 @@ impl AnyCluster {
         DesiredMembers::from(&self.members().await?).remove(id)?;
         let (status, file) = (self.status(false).await?, self.required_file()?);
         if !status.has_quorum_without(id) {
-            let why = format!("node {id} cannot be recovered: the others are no quorum without it");
+            let why = format!("node {id} cannot be recovered: the remaining nodes cannot form a quorum");
             return Err(Error::failed(why).hint("start the other nodes first"));
         }
         if status.entry().signs {
@@ -293,7 +294,7 @@ impl AnyCluster {
         let data = if status.node(id).is_some_and(ObservedNode::needs_key) {
             "which can keep its data"
         } else {
-            "and move its data away"
+            "and move its data aside"
         };
         progress(ChangeProgress::Instruction(format!(
             "stop node {id}, {data}; then {}",

@@ -1,8 +1,8 @@
-//! The members of a cluster whose nodes may lie, as the operator's commands find them.
+//! How the operator's commands determine the current configuration under BFT.
 //!
-//! What the operator signs must not depend on the word of one node, and one node must not be able to hold it up. So the members
-//! are the newest ones that any node can prove from the trusted checkpoint, once a quorum of them has got that far. The leader
-//! has no say.
+//! What the operator signs must not depend on the word of one node, and one node must not be able to hold it up. So the
+//! members are the newest ones that any node can prove from the trusted checkpoint, once a quorum of them has reached
+//! that configuration. The leader has no say.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,16 +19,16 @@ use crate::{Access, ClusterStatus, ObservedNode};
 /// How long a node may take to send its proofs.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// The present members, and the checkpoint that names them.
+/// The current members, and the checkpoint that names them.
 #[derive(Clone, Debug)]
 pub(crate) struct Proven {
     pub(crate) members: ConfigurationReport,
     pub(crate) checkpoint: TrustedCheckpoint,
-    /// Those who do not report them, including learners.
+    /// The members that do not report this configuration yet, including learners.
     pub(crate) behind: BTreeSet<u64>,
 }
 
-/// The present members of the cluster in `config`, or why they are not known.
+/// The current members of the cluster in `config`, or why they are not known.
 pub(crate) async fn proven_members(
     config: &ClusterConfig,
     access: &Access,
@@ -45,7 +45,7 @@ pub(crate) async fn proven_members(
     let asked = status.nodes.iter().filter(|node| claimed(node) > Some(0));
     let mut answers: FuturesUnordered<_> = asked.map(|node| ask(node.address.clone())).collect();
     let mut refusal = None;
-    // Nobody waits for a node whose claim to be further is the only one.
+    // Do not wait for a node that is alone in claiming a newer configuration.
     while !newest.as_ref().is_some_and(|it| Some(it.members.index) >= desired && it.has_quorum(status))
         && let Some(answer) = answers.next().await
     {

@@ -1,19 +1,21 @@
-//! Changes of the members where nodes may lie: each step is a command that the operator signs.
+//! Membership changes under BFT: each step is a command that the operator signs.
 //!
-//! There, the cluster does not complete a change by itself, because no node may decide who the members are. So whoever
-//! changes them takes the steps, and each depends only on the present members. If the program is interrupted, the same
-//! command continues where it stopped.
+//! Under BFT, the cluster does not complete a change by itself, because no node may decide who the members are. So the
+//! operator's command drives the steps, and each depends only on the current members. If the program is interrupted,
+//! the same command continues where it stopped.
 //!
-//! 1. New members learn at first: they get the data, but do not vote.
-//! 2. Once they have it, all those who should vote take over at once. The others remain for a while, because the new ones
+//! 1. New members start as learners: they get the data, but do not vote.
+//! 2. Once they have it, the desired voters take over at once. The others remain for a while, because the new ones
 //!    may still need something from them.
-//! 3. Once a quorum of those who vote has everything, the others leave.
+//! 3. Once a quorum of the voters has caught up, the others leave.
 //!
-//! After each step, the configuration file gets the new trusted checkpoint. Before a step that lowers f, it gets the lower
-//! limit, so that the command and the file's other users can follow the cluster wherever the command is interrupted.
+//! After each step, the configuration file gets the new trusted checkpoint. Before a step that lowers f, it gets the
+//! lower limit, so that the command and the file's other users can follow the cluster wherever the command is
+//! interrupted.
 //!
-//! A change that raises f is complete, and the file gets the higher limit, only once *every* member has the new configuration. Until
-//! then, a member believes the weaker one before it, so that f liars could deceive it, and it would then pass on their lies.
+//! A change that raises f is complete, and the file gets the higher limit, only once *every* member has the new
+//! configuration. Until then, a member believes the weaker one before it, so that f Byzantine replicas could deceive
+//! it, and it would then pass on their false claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,19 +38,19 @@ use crate::observe::status::vouched;
 use crate::pki::keys;
 use crate::{AnyCluster, ClusterStatus, Connector, Error, ObservedNode, Result};
 
-/// How long to wait until a step has taken effect. After that, it is taken again, because the members may have changed in the
-/// meantime.
+/// How long to wait until a step has taken effect. After that, it is taken again, because the members may have changed
+/// in the meantime.
 const EFFECT: Duration = Duration::from_secs(5);
 /// How many times a step is taken before it is clear that the replicas ignore it.
 const ATTEMPTS: usize = 6;
-/// A node that is behind by no more than this lacks nothing under load.
+/// A node that lags by at most this many slots counts as caught up under load.
 const BEHIND: u64 = 128;
 
 /// What a change needs next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ChangeStep {
     Done,
-    /// Wait until these members have all data.
+    /// Wait until these members have caught up.
     Wait(BTreeSet<u64>),
     /// Which nodes should be members, and whether they vote.
     Take(BTreeMap<u64, bool>),
@@ -73,8 +75,8 @@ impl AnyCluster {
         }
     }
 
-    /// Makes proven members the trusted checkpoint in the configuration file, unless it has later ones. Also returns the members
-    /// that must get them before the file may demand their f.
+    /// Makes proven members the trusted checkpoint in the configuration file, unless it has later ones. Also returns
+    /// the members that must get them before the file may demand their f.
     fn record(&self, proven: Proven) -> Result<(ConfigurationReport, BTreeSet<u64>)> {
         let Proven { members, mut checkpoint, mut behind } = proven;
         let trusted = self.config()?.0.trusted();
@@ -89,7 +91,7 @@ impl AnyCluster {
         Ok((members, behind))
     }
 
-    /// Changes the members to the wanted ones, and waits until this is complete. All new nodes run already.
+    /// Reconfigures the cluster to `desired`, and waits until this is complete. All new nodes must be running.
     pub(crate) async fn change_signed(
         &mut self,
         desired: &DesiredMembers,
@@ -167,7 +169,7 @@ impl AnyCluster {
         }
     }
 
-    /// Waits until a member has all data.
+    /// Waits until a member has caught up.
     pub(crate) async fn await_caught_up(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
         let (now, mut catch_up) =
             (self.await_proven(Index::ZERO).await?.members, CatchUpEstimator::default());
@@ -202,7 +204,7 @@ impl AnyCluster {
         let (change, connector) = (change.sign(config.cluster_id, &secret), self.operator()?.0);
         let mut refusal = String::new();
         for _ in 0..ATTEMPTS {
-            // There may be no answer, because the change can make the operator's own key void.
+            // There may be no answer, because the change can revoke the operator's own key.
             let request = async {
                 let sent = async {
                     connector.connect(Options::default()).await?.change_members(change.clone()).await
@@ -221,8 +223,8 @@ impl AnyCluster {
             .hint("check that a quorum of them runs, and that the keys in the configuration are the newest ones; then give the same command again"))
     }
 
-    /// The operator as a client, and the private key with which the operator signs changes. No other client's key delivers
-    /// them: its thief could prevent the very change that replaces it.
+    /// The operator as a client, and the private key with which the operator signs changes. No other client's key
+    /// delivers them: its thief could prevent the very change that replaces it.
     fn operator(&self) -> Result<(Connector, SecretKey)> {
         let ((config, dir), id) = (self.config()?, NodeId::OPERATOR.0);
         if config.operator_key.is_none() {
@@ -235,7 +237,8 @@ impl AnyCluster {
     }
 }
 
-/// The change to these members. Present ones keep their keys, and their addresses unless `desired` has others, whatever an old copy of the file says.
+/// The change to these members. Current members keep their keys, and their addresses unless `desired` has others,
+/// whatever an old copy of the file says.
 fn change_to(
     config: &ClusterConfig,
     now: &ConfigurationReport,
@@ -272,8 +275,9 @@ fn votes(member: &MemberReport) -> bool {
     member.standing == MemberRole::Voter.name()
 }
 
-/// Whether a node has all data, as far as it matters for its vote: its own progress is compared with what f + 1 voters report.
-/// Its reasons for not being healthy do not count, because they include the cluster's alarms and its links to a liar.
+/// Whether a node has caught up, as far as it matters for its vote: its own progress is compared with what f + 1 voters
+/// report. Its reasons for not being healthy do not count, because they include the cluster's alarms and its links to
+/// an adversary.
 fn is_caught_up(status: &ClusterStatus, now: &ConfigurationReport, id: u64) -> bool {
     let applied = now.voters().filter_map(|id| status.node(id).and_then(ObservedNode::applied));
     let goal = vouched(status.entry().adversaries(now.voters().count()), applied).unwrap_or_default();
@@ -285,14 +289,14 @@ fn is_caught_up(status: &ClusterStatus, now: &ConfigurationReport, id: u64) -> b
     })
 }
 
-/// What a node still lacks, in words.
+/// Describes the lag of a node.
 fn lag_of(status: &ClusterStatus, catch_up: &mut CatchUpEstimator, id: u64) -> String {
     let lag = status.node(id).and_then(|node| catch_up.of(node).or_else(|| node.why.first().cloned()));
     format!("node {id}: {}", lag.as_deref().unwrap_or("gets the data"))
 }
 
-/// What leads from the present members to those that should vote, and to `all` members. `quorum` is how many of the former
-/// are a quorum.
+/// The next step from the current configuration towards `all` members, of which `voters` vote. `quorum` is the quorum
+/// size of `voters`.
 fn next_step(
     now: &ConfigurationReport,
     (voters, quorum): (&BTreeSet<u64>, usize),
@@ -309,7 +313,7 @@ fn next_step(
     if settled && current.keys().copied().eq(all.iter().copied()) {
         return ChangeStep::Done;
     }
-    // Those who vote already may be down: the others have to do without them in any case.
+    // Current voters may be down: the others have to do without them in any case.
     let needed = if settled { voters.clone() } else { voters - &vote_now };
     let mut lacking: BTreeSet<u64> = needed.into_iter().filter(|id| !is_caught_up(*id)).collect();
     if settled && voters.len() - lacking.len() >= quorum {
@@ -322,7 +326,7 @@ fn next_step(
     }
 }
 
-/// Who votes now, in words.
+/// Describes the voters and learners.
 fn describe(members: &BTreeMap<u64, bool>) -> String {
     let with = |votes: bool| members.iter().filter(|(_, it)| **it == votes).map(|(id, _)| *id).collect();
     let (voters, learners): (BTreeSet<u64>, BTreeSet<u64>) = (with(true), with(false));

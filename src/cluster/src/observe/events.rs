@@ -33,13 +33,13 @@ struct Source {
     state: NodeState,
 }
 
-/// How many events of a node are wanted at once. Under load there may be more: then these are the latest, from about the same
-/// moment at all nodes, so that most messages still have both ends.
+/// The most events to fetch from a node at once. Under load there may be more: then these are the latest, from about
+/// the same moment at all nodes, so that most messages still have both ends.
 #[derive(Clone, Copy, Debug)]
 pub struct EventLimits {
-    /// The first time, when nodes also remember what happened before.
+    /// The limit for the first request, which also covers earlier events.
     pub first: u32,
-    /// Later.
+    /// The limit for each later request.
     pub later: u32,
 }
 
@@ -80,7 +80,8 @@ impl EventCollector {
         (all, left_out)
     }
 
-    /// Has a source for each member. Returns what the nodes cannot tell: that they are down, paused or continue.
+    /// Keeps one source per member. Returns the events that nodes cannot report themselves: that they are down, paused
+    /// or resumed.
     fn follow(&mut self, roster: &Roster) -> Vec<Event> {
         let mut changes = Vec::new();
         self.sources.retain(|id, source| {
@@ -106,7 +107,7 @@ impl EventCollector {
     }
 }
 
-/// The new state of a node that was in another one `before`, as an event, unless the node itself tells.
+/// The new state of a node that was in another one `before`, as an event, unless the node reports it itself.
 fn change_of(before: NodeState, node: &NodeInfo) -> Option<Event> {
     let place = Event::place_of(NodeId(node.id));
     let (text, role) = match node.state {

@@ -12,14 +12,14 @@ use crate::{AnyCluster, Result, VerifiedEvidence};
 /// A piece of evidence, and the nodes that hold it.
 #[derive(Clone, Debug)]
 pub struct HeldEvidence {
-    /// The piece.
+    /// The evidence, verified against the configuration.
     pub evidence: VerifiedEvidence,
-    /// The ids of the nodes.
+    /// The ids of the nodes that returned it.
     pub nodes: Vec<u64>,
 }
 
-/// Collects the evidence of all nodes that may be running, and verifies it with the keys in the configuration. Warns about
-/// pieces that prove nothing, and skips them.
+/// Collects the evidence of all nodes that may be running, and verifies it with the keys in the configuration. Warns
+/// about pieces that prove nothing, and skips them.
 pub async fn collect_evidence(
     config: &ClusterConfig,
     cluster: &AnyCluster,

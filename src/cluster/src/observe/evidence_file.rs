@@ -1,7 +1,8 @@
 //! A piece of evidence as a file: readable JSON, of which a verifier trusts only the signed bytes.
 //!
-//! The file is canonical: everything in it follows from the verifier's own configuration, and the bytes under `proof` and
-//! `later_members`. A verifier builds the file again from these and compares the two byte by byte, so it detects every change.
+//! The file is canonical: everything in it follows from the verifier's own configuration, and the bytes under `proof`
+//! and `later_members`. A verifier builds the file again from these and compares the two byte by byte, so it detects
+//! every change.
 
 use bytes::Bytes;
 use consensusctl_core::{FieldValue, Judgement, Keys, NodeId, Statement, TrustedCluster};

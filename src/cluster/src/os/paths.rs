@@ -30,7 +30,7 @@ impl StateDir {
         Ok(Self(path))
     }
 
-    /// The path.
+    /// The absolute path. It need not exist.
     pub fn path(&self) -> &Path {
         &self.0
     }
@@ -109,7 +109,7 @@ impl ClusterDir {
         &self.name
     }
 
-    /// The directory.
+    /// The absolute path. It need not exist.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -160,7 +160,7 @@ impl ClusterDir {
         self.path.join(format!("node-{id}"))
     }
 
-    /// The file in which a node writes down how far it is; see [`RollbackMarker`](consensusctl_wal::RollbackMarker).
+    /// The file in which a node records its durable position; see [`RollbackMarker`](consensusctl_wal::RollbackMarker).
     pub(crate) fn node_marker(&self, id: u64) -> PathBuf {
         self.path.join(format!("node-{id}.anchor"))
     }
@@ -175,7 +175,7 @@ impl ClusterDir {
         self.path.join(KEYS)
     }
 
-    /// The file that says which nodes lie. Missing if none does.
+    /// The file that lists the adversaries. Missing if there are none.
     pub fn malicious(&self) -> PathBuf {
         self.path.join("malicious.json")
     }

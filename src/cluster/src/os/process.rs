@@ -33,7 +33,7 @@ pub(crate) fn keep_inherited_files() {
 /// The unique identity of a process: pids are reused, but pairs of pid and start time are not.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// Its pid.
+    /// The pid, which another process may have by now.
     pub pid: u32,
     /// When it was started, in a format of the operating system. Useful only to compare for equality.
     pub started: String,

@@ -1,16 +1,16 @@
-//! The certificates of a cluster's nodes, with which they recognize each other.
+//! The certificates with which a cluster's nodes authenticate each other.
 //!
 //! They are in the directory `keys` next to the configuration:
 //!
 //! | file | contents | needed by |
 //! |---|---|---|
-//! | `ca.key` | the private key of the cluster's authority | whoever issues certificates |
-//! | `ca.crt` | the authority's certificate, which is public | clients that use TLS |
-//! | `operator.pem` | the operator's private key and certificate, and the authority's | whoever injects faults |
+//! | `ca.key` | the private key of the cluster's CA | whoever issues certificates |
+//! | `ca.crt` | the CA's certificate, which is public | clients that use TLS |
+//! | `operator.pem` | the operator's private key and certificate, and the CA's | whoever injects faults |
 //! | `client-NAME.pem` | the same for a client | this client |
-//! | `node-N.pem` | the private key and certificate of a node, and the authority's certificate | this node |
+//! | `node-N.pem` | the private key and certificate of a node, and the CA's certificate | this node |
 //!
-//! While the authority is being [replaced](rotate), there is also a file for the other one.
+//! While the CA is being [replaced](rotate), there is also a file for the other one.
 //!
 //! `up` issues all certificates anew, so they always fit the configuration. For clusters that span several hosts,
 //! `cluster new` and `keys certify` do this.
@@ -31,12 +31,12 @@ use crate::{Error, Result};
 
 /// The directory for keys and certificates, next to the configuration.
 pub const KEYS: &str = "keys";
-/// The private key of the cluster's authority, in this directory.
+/// The private key of the cluster's CA, in this directory.
 pub const CA_KEY: &str = "authority.key";
 const CA_CERTIFICATE: &str = "authority.crt";
-/// The private key of the authority that will replace the present one.
+/// The private key of the CA that will replace the current one.
 const NEXT_KEY: &str = "next-authority.key";
-/// The certificate of the authority that was replaced, while some nodes may still need it.
+/// The certificate of the CA that was replaced, while some nodes may still need it.
 const PREVIOUS: &str = "previous-authority.crt";
 /// The beginning of the names of clients' certificates.
 const CLIENT_PREFIX: &str = "client-";
@@ -59,7 +59,7 @@ pub fn certificate_file(dir: &Path, id: u64) -> PathBuf {
     dir.join(KEYS).join(format!("node-{id}.pem"))
 }
 
-/// The file with the authority's certificate.
+/// The file with the CA's certificate.
 pub(crate) fn ca_file(dir: &Path) -> PathBuf {
     dir.join(KEYS).join(CA_CERTIFICATE)
 }
@@ -70,7 +70,7 @@ pub(crate) fn operator_file(dir: &Path) -> PathBuf {
 }
 
 /// Issues new certificates for all members and the operator, and writes them next to the configuration in `dir`. The
-/// authority is generated if there is none.
+/// CA is generated if there is none.
 pub fn certify(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<()> {
     create_private(&dir.join(KEYS))?;
     if !dir.join(KEYS).join(CA_KEY).exists() {
@@ -92,29 +92,29 @@ pub(crate) fn certify_node(dir: &Path, member: &MemberConfig, terms: &Certificat
     replace(&certificate_file(dir, member.id), &certificate.map_err(|error| cannot_issue(&error))?)
 }
 
-/// A step of replacing the authority of a running cluster. After each, all nodes get their new certificates. Those
-/// that have them and the others recognize each other all the time.
+/// A step of replacing the CA of a running cluster. After each, all nodes get their new certificates. Nodes with old
+/// and new certificates can authenticate each other throughout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rotation {
-    /// Nodes begin to trust the new authority.
+    /// Nodes begin to trust the new CA.
     Introduced,
-    /// Nodes get certificates from the new authority.
+    /// Nodes get certificates from the new CA.
     Switched,
-    /// Nodes no longer trust the old authority.
+    /// Nodes no longer trust the old CA.
     Completed,
 }
 
-/// Whether the authority of the cluster in `dir` is being replaced.
+/// Whether the CA of the cluster in `dir` is being replaced.
 pub fn is_rotating(dir: &Path) -> bool {
     [NEXT_KEY, PREVIOUS].iter().any(|name| dir.join(KEYS).join(name).exists())
 }
 
-/// Takes the next step of replacing the authority, and issues new certificates; see [`certify`].
+/// Takes the next step of replacing the CA, and issues new certificates; see [`certify`].
 pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<Rotation> {
     let (key, next, previous) =
         (dir.join(KEYS).join(CA_KEY), dir.join(KEYS).join(NEXT_KEY), dir.join(KEYS).join(PREVIOUS));
     let current = load_ca(dir, terms)?;
-    // If this was interrupted between two files, both exist, and the old authority is still in use.
+    // If this was interrupted between two files, both exist, and the old CA is still in use.
     let step = if next.exists() {
         replace(&previous, current.certificate())?;
         std::fs::rename(&next, &key).map_err(|error| Error::at("cannot rename", &next, &error))?;
@@ -130,7 +130,8 @@ pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> R
     Ok(step)
 }
 
-/// Issues a certificate to a client of the cluster, and returns the file. Only a client that also serves others needs hosts.
+/// Issues a certificate to a client of the cluster, and returns the file. Only a client that also serves others needs
+/// hosts.
 pub fn certify_client(dir: &Path, name: &str, terms: &CertificateTerms) -> Result<PathBuf> {
     let issued = load_ca(dir, terms)?.issue_to_client(name, terms.hosts.clone());
     let file = dir.join(KEYS).join(format!("{CLIENT_PREFIX}{name}.pem"));
@@ -143,12 +144,12 @@ fn generate_ca(key_file: &Path) -> Result<()> {
     replace(key_file, &ca.to_pem())
 }
 
-/// The authority of the cluster in `dir`. While it is being replaced, it also trusts the other one.
+/// The CA of the cluster in `dir`. While it is being replaced, it also trusts the other one.
 fn load_ca(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority> {
     let keys = dir.join(KEYS);
     let (key_file, next, previous) = (keys.join(CA_KEY), keys.join(NEXT_KEY), keys.join(PREVIOUS));
     if !key_file.exists() {
-        return Err(Error::usage(format!("there is no key of an authority {}", key_file.display())).hint(
+        return Err(Error::usage(format!("there is no CA key {}", key_file.display())).hint(
             "run this where `cluster new` or `cluster up` has written the configuration and its keys",
         ));
     }
@@ -164,8 +165,8 @@ fn load_ca(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority>
 
 fn open_ca(key_file: &Path) -> Result<CertificateAuthority> {
     CertificateAuthority::from_pem(&read_private(key_file)?).map_err(|error| {
-        let hint = "without it, all nodes need new certificates: move it away and repeat the command";
-        Error::failed(format!("{} is not the key of an authority: {error}", key_file.display())).hint(hint)
+        let hint = "without it, all nodes need new certificates: move it aside and repeat the command";
+        Error::failed(format!("{} is not a CA key: {error}", key_file.display())).hint(hint)
     })
 }
 

@@ -1,8 +1,8 @@
 //! New signing keys on a running cluster: for a client, for the operator, or for a member that has lost its data.
 //!
-//! Keys are part of the replicated configuration, so an old one becomes void at the same point on all replicas. The new private
-//! key is written first, under another name, and replaces the old one last. So no key that the cluster knows is ever lost, and
-//! an interrupted command can be given again.
+//! Keys are part of the replicated configuration, so an old one is revoked at the same point on all replicas. The new
+//! private key is written first, under another name, and replaces the old one last. So no key that the cluster knows is
+//! ever lost, and an interrupted command can be given again.
 
 use std::path::PathBuf;
 
@@ -43,7 +43,7 @@ impl AnyCluster {
         self.issue_key(id).await
     }
 
-    /// Gives anybody a new key, also a member, and returns its file.
+    /// Issues a new key to a member, a client or the operator, and returns its file.
     pub(crate) async fn issue_key(&mut self, id: u64) -> Result<PathBuf> {
         let (mut config, dir) = self.signing_config()?;
         let file = keys::file_of(&config, &dir, id);
@@ -60,7 +60,7 @@ impl AnyCluster {
         keys::secret_of(&config, id, &file).map(|_| file)
     }
 
-    /// Makes the key of a client void.
+    /// Revokes the key of a client.
     pub async fn revoke_key(&mut self, id: u64) -> Result<()> {
         let (mut config, dir) = self.signing_config()?;
         if config.clients.iter().all(|client| client.id != id) {

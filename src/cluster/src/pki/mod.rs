@@ -1,4 +1,4 @@
-//! Certificates and signing keys.
+//! A cluster's PKI: its CA and TLS certificates, and the signing keys that BFT protocols need.
 
 pub(crate) mod certificates;
 mod key_change;

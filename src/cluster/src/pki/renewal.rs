@@ -1,7 +1,7 @@
 //! New certificates for running nodes.
 //!
-//! A node uses whatever is in its file. So a certificate can be replaced by anything that can write files: the supervisor, `scp`,
-//! or Kubernetes. The operator can also send it to the node, which then writes the file itself.
+//! A node uses whatever is in its file. So a certificate can be replaced by anything that can write files: the
+//! supervisor, `scp`, or Kubernetes. The operator can also send it to the node, which then writes the file itself.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -21,7 +21,7 @@ use crate::{Access, ClusterDir, Result};
 
 /// How often a node reads its file.
 const RELOAD: Duration = Duration::from_secs(1);
-/// How often a supervisor looks whether certificates are due.
+/// How often a supervisor checks whether certificates are due.
 const CHECK: Duration = Duration::from_secs(10);
 /// How long a node may take to store a certificate.
 const STORE: Duration = Duration::from_secs(10);
@@ -68,8 +68,8 @@ fn renew_if_due(dir: &ClusterDir) -> Result<()> {
     Ok(())
 }
 
-/// Sends each node the certificate that was issued for it next to the configuration in `dir`. Returns the nodes that did not
-/// take theirs, with the reasons.
+/// Sends each node the certificate that was issued for it next to the configuration in `dir`. Returns the nodes that
+/// did not take theirs, with the reasons.
 pub async fn hand_out_certificates(config: &ClusterConfig, dir: &Path) -> Result<BTreeMap<u64, String>> {
     let access = Access::of(config, dir)?;
     let hand = async |member: &MemberConfig| {

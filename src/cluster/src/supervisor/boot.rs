@@ -27,7 +27,8 @@ use crate::{
 /// How long the supervisor waits before it exits, so that clients can read its last reply.
 const FINAL_REPLY: Duration = Duration::from_millis(50);
 
-/// The parameters with which a supervisor starts. [`up`](super::up()) passes them to the `supervisor` subcommand as JSON.
+/// The parameters with which a supervisor starts. [`up`](super::up()) passes them to the `supervisor` subcommand as
+/// JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Boot {
     /// The cluster's directory. It may not exist yet.
@@ -47,7 +48,7 @@ pub struct Boot {
 }
 
 /// Brings a cluster up, calls `served`, and supervises it until a shutdown is requested or `interrupted` completes.
-/// `serve_web_ui` is called when someone asks for the page.
+/// `serve_web_ui` is called when someone asks for the web UI.
 /// When it returns, no node is running, and the lock and the socket are gone.
 pub async fn run(
     boot: Boot,

@@ -1,4 +1,5 @@
-//! Starting the nodes that join a cluster, and stopping those that have left. The nodes themselves decide who is a member.
+//! Starting the nodes that join a cluster, and stopping those that have left. The nodes themselves decide who is a
+//! member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,8 +26,8 @@ use crate::{ClusterStatus, Error, KillSignal, ObservedNode, Result, Supervisor};
 const ELECTION: Duration = Duration::from_secs(5);
 
 impl Supervisor {
-    /// Starts new nodes with empty data directories, which wait until the cluster adds them. A node without an address gets
-    /// the next free port. Nodes that exist already are started if they are down.
+    /// Starts new nodes with empty data directories, which wait until the cluster adds them. A node without an address
+    /// gets the next free port. Nodes that exist already are started if they are down.
     pub(crate) async fn add_nodes(
         self: &Arc<Self>,
         nodes: BTreeMap<u64, Option<String>>,
@@ -94,8 +95,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Restarts a node with an empty data directory. The others bring it up to date before they count it again. What was
-    /// in the directory is kept next to it. A node that only lacks a new key keeps its data.
+    /// Restarts a node with an empty data directory. The others bring it up to date before they count it again. What
+    /// was in the directory is kept next to it. A node that only lacks a new key keeps its data.
     pub(crate) async fn recover_node(self: &Arc<Self>, id: u64, progress: Progress<'_>) -> Result<()> {
         self.require_reconfigurable()?;
         let one = BTreeSet::from([id]);
@@ -168,7 +169,8 @@ impl Supervisor {
         })
     }
 
-    /// The others must be able to decide that the node no longer counts. If it was the leader, they first elect another one.
+    /// The others must be able to decide that the node no longer counts. If it was the leader, they first elect another
+    /// one.
     async fn require_quorum_without(&self, id: u64) -> Result<ClusterStatus> {
         let mut collector = self.collector();
         let limit = Instant::now() + ELECTION;
@@ -183,7 +185,7 @@ impl Supervisor {
             tokio::time::sleep(POLL).await;
         }
         Err(Error::failed(format!(
-            "node {id} cannot be recovered: the others are no quorum without it, so its data may be the only copy of some \
+            "node {id} cannot be recovered: the remaining nodes cannot form a quorum, so its data may be the only copy of some \
              writes"
         ))
         .hint(format!("start the other nodes first: {}", self.setup.dir.command("cluster restart"))))

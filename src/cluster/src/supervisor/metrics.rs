@@ -1,7 +1,8 @@
-//! The supervisor's metrics: what no node can report, such as the health of the whole cluster and nodes that are down.
+//! The supervisor's metrics: what no single node can report, such as the health of the whole cluster and nodes that are
+//! down.
 //!
-//! They have a port of their own, on loopback. The page's port would not do: its token changes with every run and allows
-//! breaking the cluster, and it refuses other users of the machine, such as the one that runs Prometheus.
+//! They have a port of their own, on loopback. The web UI's port would not do: its token changes with every run and
+//! allows breaking the cluster, and it refuses other users of the machine, such as the one that runs Prometheus.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ pub(crate) fn bind(port: u16) -> Result<TcpListener> {
 
 /// Serves the metrics until the future is dropped.
 pub(crate) async fn serve(listener: TcpListener, supervisor: Arc<Supervisor>) {
-    // Scrapes take turns, so that many callers cannot keep the nodes busy.
+    // Scrapes are serialized, so that many callers cannot keep the nodes busy.
     let turn = Arc::new(Mutex::new(()));
     let scrape = move |headers: HeaderMap| async move {
         let _turn = turn.lock().await;

@@ -1,4 +1,7 @@
-//! The supervisor's state: its nodes, their intended states and their actual states.
+//! The supervisor: its nodes, their intended states and their actual states.
+//!
+//! This file has the state. The files beside it add the operations to `Supervisor`, so they and this file import each
+//! other.
 
 pub(crate) mod boot;
 mod join_leave;
@@ -40,7 +43,7 @@ use crate::{
 pub(crate) struct SupervisorSetup {
     /// The configuration of the cluster.
     config: ClusterConfig,
-    /// The nodes that lie when the cluster comes up.
+    /// The adversaries when the cluster comes up.
     adversaries: Adversaries,
     /// The cluster's directory.
     dir: ClusterDir,
@@ -50,11 +53,12 @@ pub(crate) struct SupervisorSetup {
     program: PathBuf,
     /// The nodes' log filter, if it overrides the configuration's.
     log: Option<String>,
-    /// Serves the page.
+    /// Serves the web UI.
     serve_web_ui: ServeWebUi,
 }
 
-/// Serves the [page](consensusctl_lab::ui) on behalf of this cluster on this port, or on any if it is 0. Returns its address.
+/// Serves the web UI (`consensusctl_lab::ui`) on behalf of this cluster on this port, or on any if it is 0. Returns its
+/// address.
 pub type ServeWebUi = fn(ClusterDir, u16) -> Pin<Box<dyn Future<Output = Result<String>> + Send>>;
 
 /// Runs the nodes of a cluster and injects faults into them.
@@ -80,7 +84,7 @@ struct SupervisorState {
     adversaries: Adversaries,
 }
 
-/// The place of a member, whether or not it is running.
+/// The state of a member, whether or not it is running.
 #[derive(Debug, Default)]
 struct NodeSlot {
     member: Option<NodeHandle>,
@@ -127,7 +131,7 @@ impl Supervisor {
         })
     }
 
-    /// Serves the page, unless it is served already. Port 0 stands for any.
+    /// Serves the web UI, unless it is served already. Port 0 stands for any.
     pub(crate) async fn serve_web_ui(&self, port: u16) -> Result<()> {
         let serve = || (self.setup.serve_web_ui)(self.setup.dir.clone(), port);
         let address = self.page.get_or_try_init(serve).await?;
@@ -135,7 +139,7 @@ impl Supervisor {
             return Ok(());
         }
         let other = address.split('/').nth(2).unwrap_or_default();
-        Err(Error::usage(format!("the page is already served at {other}")).hint(format!(
+        Err(Error::usage(format!("the web UI is already served at {other}")).hint(format!(
             "use this port, or show its whole address: {}",
             self.setup.dir.command("ui --no-open")
         )))
@@ -173,7 +177,7 @@ impl Supervisor {
         Ok(ClusterConfig::load(&self.setup.dir.config())?)
     }
 
-    /// Has exactly the nodes of this configuration from now on. New ones may join with an empty data directory. Those that
+    /// Adopts the members of this configuration. New ones may join with an empty data directory. Those that
     /// have left are down.
     pub(crate) fn set_members(&self, config: &ClusterConfig) {
         let mut state = self.state();
@@ -299,7 +303,7 @@ impl Supervisor {
         node_handle::spawn_process(program, &["supervised-node".to_owned(), node], &log_file)
     }
 
-    /// Waits until a member has exited, then clears its place and records why.
+    /// Waits until a member has exited, then clears its handle and records why.
     async fn notice_end(self: Arc<Self>, id: u64, watch: watch::Receiver<RunState>) {
         let RunState::Ended(why) = node_handle::wait(watch, |_| false).await else { return };
         let mut state = self.state();
@@ -358,7 +362,7 @@ impl Supervisor {
         Some(member.watch())
     }
 
-    /// Replaces the set of nodes that lie, and saves it for the next `up`.
+    /// Replaces the adversaries, and saves it for the next `up`.
     pub(crate) fn set_adversaries(&self, adversaries: Adversaries) -> Result<()> {
         adversaries.save(&self.setup.dir)?;
         self.state().adversaries = adversaries;

@@ -231,7 +231,8 @@ impl Supervisor {
         self.hand_out_faults(ids).await
     }
 
-    /// Makes running nodes lie, or makes any nodes honest. If a node refuses, the change is undone for all of them.
+    /// Sets the attack of running nodes, or makes any nodes honest. If a node refuses, the change is undone for all of
+    /// them.
     async fn set_attack(&self, ids: &BTreeSet<u64>, attack: Option<AttackSpec>) -> Result<()> {
         let (entry, cluster_id) = (self.setup.config.entry(), self.setup.config.cluster_id);
         if entry.attacks.is_empty() {

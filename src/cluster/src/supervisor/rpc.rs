@@ -28,47 +28,23 @@ pub struct Call {
 /// A request to a supervisor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Request {
     /// Return information about the cluster. Answered immediately.
     Info,
-    /// Serve the [page](consensusctl_lab::ui), unless the supervisor does so already. [`Info::page`] then says where.
-    Page {
-        /// The port; 0 for any.
-        port: u16,
-    },
+    /// Serve the web UI on `port` (0 for any), unless the supervisor does so already. [`Info::page`] then says where.
+    Page { port: u16 },
     /// Stop these nodes and leave them down.
-    Kill {
-        /// Their ids.
-        ids: BTreeSet<u64>,
-        /// How to stop them.
-        signal: KillSignal,
-    },
+    Kill { ids: BTreeSet<u64>, signal: KillSignal },
     /// Freeze these nodes.
-    Pause {
-        /// Their ids.
-        ids: BTreeSet<u64>,
-    },
+    Pause { ids: BTreeSet<u64> },
     /// Resume these paused nodes.
-    Resume {
-        /// Their ids.
-        ids: BTreeSet<u64>,
-    },
-    /// Stop these nodes if they are running, then start them.
-    Restart {
-        /// Their ids.
-        ids: BTreeSet<u64>,
-        /// Restart one node at a time, each only once the previous one is healthy again.
-        rolling: bool,
-    },
-    /// Restart these nodes with another program.
-    Upgrade {
-        /// Their ids.
-        ids: BTreeSet<u64>,
-        /// The absolute path of the program.
-        program: PathBuf,
-        /// Restart one node at a time.
-        rolling: bool,
-    },
+    Resume { ids: BTreeSet<u64> },
+    /// Stop these nodes if they are running, then start them. If `rolling`, restart one node at a time, each only once
+    /// the previous one is healthy again.
+    Restart { ids: BTreeSet<u64>, rolling: bool },
+    /// Restart these nodes with another program, given by its absolute path; one at a time if `rolling`.
+    Upgrade { ids: BTreeSet<u64>, program: PathBuf, rolling: bool },
     /// Replace the partition.
     Partition(Partition),
     /// Add a link fault.
@@ -76,36 +52,21 @@ pub enum Request {
     /// Remove all link faults.
     HealLinks,
     /// Replace the disk fault of these nodes.
-    Disk {
-        /// Their ids.
-        ids: BTreeSet<u64>,
-        /// The new fault.
-        fault: DiskFault,
-    },
-    /// Make these nodes lie to the others, or make them honest.
+    Disk { ids: BTreeSet<u64>, fault: DiskFault },
+    /// Set the attack of these nodes; `None` makes them honest.
     #[serde(rename = "lie")]
     SetAttack {
-        /// Their ids.
         ids: BTreeSet<u64>,
-        /// How to lie; `None` makes them honest.
         #[serde(rename = "lie")]
         attack: Option<AttackSpec>,
     },
-    /// Start new nodes, which wait until the cluster adds them.
-    AddNodes {
-        /// Their ids and addresses. Without an address, a node gets the next free port.
-        nodes: Vec<(u64, Option<String>)>,
-    },
+    /// Start new nodes, given by id and address, which wait until the cluster adds them. A node without an address gets
+    /// the next free port.
+    AddNodes { nodes: Vec<(u64, Option<String>)> },
     /// Stop nodes that are no longer members, and delete their data.
-    RemoveNodes {
-        /// Their ids.
-        ids: BTreeSet<u64>,
-    },
+    RemoveNodes { ids: BTreeSet<u64> },
     /// Restart a node that has lost its data, with an empty data directory.
-    Recover {
-        /// Its id.
-        id: u64,
-    },
+    Recover { id: u64 },
     /// Stop the cluster and the supervisor. The data is kept.
     Down,
 }
@@ -123,22 +84,14 @@ pub enum KillSignal {
 /// A reply of a supervisor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "reply", rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Reply {
     /// A step of the operation was completed.
-    Progress {
-        /// A description of the step.
-        text: String,
-    },
-    /// The whole request has taken effect.
-    Done {
-        /// The current state of the cluster.
-        info: Info,
-    },
+    Progress { text: String },
+    /// The whole request has taken effect. `info` is the resulting state of the cluster.
+    Done { info: Info },
     /// The request failed, or took effect only in part.
-    Failed {
-        /// The reason.
-        error: Error,
-    },
+    Failed { error: Error },
 }
 
 /// The phase of a supervisor.
@@ -169,7 +122,7 @@ impl Phase {
 pub struct Info {
     /// The cluster's name.
     pub name: String,
-    /// Its protocol.
+    /// The name of its protocol in the registry.
     pub protocol: String,
     /// The supervisor's pid.
     pub pid: u32,
@@ -179,7 +132,7 @@ pub struct Info {
     pub in_process: bool,
     /// The cluster's directory.
     pub directory: PathBuf,
-    /// The address of the page, if it is served. Whoever knows it can use the page.
+    /// The address of the web UI, if it is served. It contains the access token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub page: Option<String>,
     /// The current partition.
@@ -191,7 +144,7 @@ pub struct Info {
 }
 
 impl Info {
-    /// The requests that end all faults and lies, and let all nodes run.
+    /// The requests that end all faults and attacks, and let all nodes run.
     pub fn healing(&self) -> Vec<Request> {
         let with = |is: &dyn Fn(&NodeInfo) -> bool| -> BTreeSet<u64> {
             self.nodes.iter().filter(|node| is(node)).map(|node| node.id).collect()
@@ -269,13 +222,13 @@ impl NodeState {
 /// What the supervisor knows about a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
-    /// Its id.
+    /// The member id, starting at 1.
     pub id: u64,
     /// Where it listens.
     pub address: String,
     /// The pid of its process, if it has one.
     pub pid: Option<u32>,
-    /// Its state.
+    /// Its state as seen by the supervisor.
     pub state: NodeState,
     /// When it got into this state, in microseconds since the Unix epoch, if it is known.
     pub(crate) since_us: Option<u64>,
@@ -285,9 +238,9 @@ pub struct NodeInfo {
     pub log: Option<PathBuf>,
     /// The injected disk fault.
     pub disk: DiskFault,
-    /// The name of its behaviour, if it was made to lie.
+    /// The name of its attack, if it is an injected adversary.
     pub malicious: Option<String>,
-    /// All settings of that behaviour.
+    /// All settings of that attack.
     #[serde(rename = "misbehaviour")]
     pub attack: Option<Attack>,
 }

@@ -131,7 +131,7 @@ impl Supervisor {
                         .filter(|seen| (seen.0, seen.1) == (id, epoch))
                         .map_or(leader.last(), |seen| seen.2);
                     seen = Some((id, epoch, held));
-                    // Entries that a lying leader claims to hold may never be committed.
+                    // Entries that a Byzantine leader claims to hold may never be committed.
                     let committed = !leader.is_honest() || leader.committed() >= held;
                     let mut honest = status.nodes.iter().filter(|node| {
                         ids.contains(&node.id) && !failed.contains_key(&node.id) && node.is_honest()

@@ -59,7 +59,8 @@ pub struct Plan {
     pub systems: Vec<System>,
     /// The number of nodes of each cluster. `None` for the smallest cluster that tolerates one fault.
     pub nodes: Option<u64>,
-    /// The faults, which are measured one after the other. Other systems than protocols are measured only without a fault.
+    /// The faults, which are measured one after the other. Other systems than protocols are measured only without a
+    /// fault.
     pub faults: Vec<Fault>,
     /// How many times everything is repeated.
     pub rounds: u32,
@@ -88,7 +89,7 @@ pub struct Measurement {
     pub concurrency: usize,
     /// The round, starting at 1.
     pub round: u32,
-    /// The results.
+    /// Throughput, latency and costs in this round.
     #[serde(flatten)]
     pub figures: Figures,
 }

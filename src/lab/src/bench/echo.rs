@@ -55,8 +55,8 @@ impl Echo {
     }
 }
 
-/// Reads any message, and responds with an empty one. To clients of etcd, that is a response whose fields all have their
-/// default values.
+/// Reads any message, and responds with an empty one. To clients of etcd, that is a response whose fields all have
+/// their default values.
 #[derive(Clone)]
 struct EchoService;
 

@@ -17,8 +17,8 @@ const START_TIMEOUT: Duration = Duration::from_mins(1);
 /// The pause between attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// A cluster of etcd with a process for each node, all on this machine. The processes end, and their data is deleted, when
-/// this is dropped.
+/// A cluster of etcd with a process for each node, all on this machine. The processes end, and their data is deleted,
+/// when this is dropped.
 pub(super) struct Etcd {
     servers: Vec<Child>,
     endpoints: Vec<String>,

@@ -111,8 +111,8 @@ pub struct Figures {
     /// What a command cost all nodes together. `None` if that is unknown: the nodes do not report counters, one of them
     /// stopped or started meanwhile, or no command was answered.
     pub per_command: Option<Costs>,
-    /// The processor time that a command took in all nodes together, in microseconds. `None` if the nodes are not processes
-    /// on this machine. If they all run in one process, its other work is included.
+    /// The processor time that a command took in all nodes together, in microseconds. `None` if the nodes are not
+    /// processes on this machine. If they all run in one process, its other work is included.
     pub cpu_us: Option<f64>,
     /// The system calls that a command took in all nodes together, if they were counted.
     pub system_calls: Option<f64>,
@@ -120,7 +120,7 @@ pub struct Figures {
     pub changes: Option<Arrivals>,
 }
 
-/// How quickly changes reach those who watch them.
+/// How quickly changes reach their watchers.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Arrivals {
     /// The number of changes per second, counted once for each watch.
@@ -160,11 +160,11 @@ impl Latency {
 /// How much a figure varies between rounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Spread {
-    /// The smallest.
+    /// The lowest value of any round.
     pub min: f64,
     /// The median. For an even number of rounds, this is the mean of the two middle values.
     pub median: f64,
-    /// The largest.
+    /// The highest value of any round.
     pub max: f64,
 }
 

@@ -26,7 +26,7 @@ pub enum Operation {
     Get,
     /// Read and write in turn.
     Mixed,
-    /// Look whether a key exists, and write it, in one transaction.
+    /// Check whether a key exists, and write it, in one transaction.
     Txn,
 }
 
@@ -68,8 +68,8 @@ pub struct Load {
     pub serializable: bool,
     /// The number of callers. Each makes one call at a time.
     pub concurrency: usize,
-    /// How many calls all callers together make per second. Without a rate, each caller makes its next call when the last
-    /// one is answered.
+    /// How many calls all callers together make per second. Without a rate, each caller makes its next call when the
+    /// last one is answered.
     pub rate: Option<f64>,
     /// The number of connections that the callers share. There are never more connections than callers.
     pub connections: usize,

@@ -194,8 +194,8 @@ impl Schedule {
         Some(Self { next, interval: Duration::from_secs_f64(load.concurrency as f64 / rate) })
     }
 
-    /// Waits until the next call is due. Returns the time from which its latency counts: when it was due, or later if the
-    /// caller was ready then, because the system wakes it up to a millisecond late.
+    /// Waits until the next call is due. Returns the time from which its latency counts: when it was due, or later if
+    /// the caller was ready then, because the system wakes it up to a millisecond late.
     async fn wait(&mut self) -> Instant {
         let due = self.next;
         self.next += self.interval;

@@ -3,19 +3,19 @@
 //! # The idea
 //!
 //! A [`Load`] is a closed loop by default: each of N callers makes one call at a time, and the next one when it is
-//! answered. So a slow cluster gets fewer calls, and if it stalls for a moment, the long latency is counted only once for
-//! each caller. With a [rate](Load::rate), the callers follow a plan instead. If a call has to wait because the one before
-//! it took long, its latency includes this time. [`measure()`] runs a load on a
-//! [`BenchTarget`] and returns the [`Figures`]. The `Meter` reads the nodes' own counters before and after. The
-//! difference, divided by the number of commands, is what one command costs all nodes together.
+//! answered. So a slow cluster gets fewer calls, and if it stalls for a moment, the long latency is counted only once
+//! for each caller. With a [rate](Load::rate), the callers follow a plan instead. If a call has to wait because the one
+//! before it took long, its latency includes this time. [`measure()`] runs a load on a [`BenchTarget`] and returns the
+//! [`Figures`]. The `Meter` reads the nodes' own counters before and after. The difference, divided by the number of
+//! commands, is what one command costs all nodes together.
 //!
 //! [`compare()`] measures protocols against each other, and against etcd: each on its own [temporary
 //! cluster](consensusctl_cluster::TemporaryCluster), one after the other, in several rounds, so that other work on the
 //! machine affects all of them alike. It compares two protocols by their ratio within each round, and by how much that
 //! varies between rounds ([`Ratio`]).
 //!
-//! While callers write, clients can watch the keys ([`Load::watchers`]). Each value then begins with the time at which it
-//! was sent, which shows how long a change takes to arrive.
+//! While callers write, clients can watch the keys ([`Load::watchers`]). Each value then begins with the time at which
+//! it was sent, which shows how long a change takes to arrive.
 //!
 //! # Invariants
 //!
@@ -54,7 +54,7 @@ pub use system_calls::SystemCalls;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fault {
-    /// None.
+    /// All nodes are running.
     None,
     /// One, which is not the leader and was killed before.
     One,

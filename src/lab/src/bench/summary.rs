@@ -7,7 +7,7 @@ use super::{Arrivals, Costs, Errors, Fault, Latency, Measurement, Spread};
 /// The results of all rounds of one protocol, under one fault and with one number of callers.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Summary {
-    /// The protocol.
+    /// The protocol, or the name of another system.
     pub protocol: String,
     /// How many nodes the cluster has.
     pub nodes: usize,

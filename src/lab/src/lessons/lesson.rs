@@ -74,7 +74,7 @@ const ENDPOINTS: &str = "--endpoints";
 
 macro_rules! built_in {
     ($($name:literal),+ $(,)?) => {
-        /// The built-in lessons, in the order in which they lean on each other: names and files.
+        /// The built-in lessons, in the order in which they build on each other: names and files.
         const BUILT_IN: &[(&str, &str)] = &[$(($name, include_str!(concat!("../../lessons/", $name, ".toml")))),+];
     };
 }
@@ -98,7 +98,7 @@ built_in!(
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lesson {
-    /// Its title.
+    /// The heading in lists and at the start of the lesson.
     pub title: String,
     /// What it shows, in a sentence.
     pub summary: String,
@@ -106,7 +106,7 @@ pub struct Lesson {
     pub protocol: String,
     /// The number of nodes.
     pub nodes: usize,
-    /// Its steps.
+    /// The steps in order; at least one.
     #[serde(rename = "step")]
     pub steps: Vec<Step>,
 }
@@ -134,7 +134,7 @@ pub struct Step {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Question {
-    /// The question.
+    /// The text that is shown to the reader.
     pub ask: String,
     /// The answers to choose from, if there are any.
     #[serde(default)]
@@ -198,7 +198,7 @@ impl Step {
 }
 
 fn check_command(command: &str, nodes: usize) -> Result<(), String> {
-    /// What stands for the address of any node here, as a single word.
+    /// The placeholder for the address of any node here, as a single word.
     const NODE: &str = "{node}";
     let is = |known: &&str| command == *known || command.starts_with(&format!("{known} "));
     if !COMMANDS.iter().any(is) {
@@ -220,7 +220,7 @@ fn check_command(command: &str, nodes: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// What stands for the address of a node in a command.
+/// The placeholder for the address of a node in a command.
 pub(super) fn place_of(id: usize) -> String {
     format!("{{node {id}}}")
 }

@@ -33,8 +33,8 @@ pub struct Ran {
 }
 
 impl LessonRun {
-    /// A class whose cluster does not exist yet. It gets a name that no cluster has: `lesson`, or else `lesson-2` and so on.
-    /// Lessons are carried out with this program.
+    /// A lesson run whose cluster does not exist yet. It gets a name that no cluster has: `lesson`, or else `lesson-2`
+    /// and so on. Lessons are carried out with this program.
     pub fn new(program: PathBuf, state: &StateDir) -> Result<Self> {
         fs::create_dir_all(state.path())
             .map_err(|error| Error::io(format!("cannot create {}", state.path().display()), &error))?;
@@ -54,7 +54,7 @@ impl LessonRun {
             .hint(format!("`{}` shows their clusters", state.command("cluster list"))))
     }
 
-    /// The class with this cluster. Fails if the cluster belongs to no lesson.
+    /// The lesson run that owns this cluster. Fails if the cluster belongs to no lesson.
     pub fn find(program: PathBuf, dir: ClusterDir) -> Result<Self> {
         if dir.lesson().exists() {
             Ok(Self { program, dir })
@@ -92,8 +92,8 @@ impl LessonRun {
         if ran.succeeded { Ok(()) } else { Err(Error::failed(why.strip_prefix("error: ").unwrap_or(why))) }
     }
 
-    /// Runs the commands of a step. Stops at one that fails, unless it may. The error says which one did not do what the lesson
-    /// expects.
+    /// Runs the commands of a step. Stops at one that fails, unless it may. The error says which one did not do what
+    /// the lesson expects.
     pub async fn run(&self, step: &Step, mut on_command: impl FnMut(&Ran)) -> Result<()> {
         for (number, command) in step.run.iter().enumerate() {
             let ran = self.run_words(&self.words(command).await?, &[]).await?;
@@ -169,7 +169,7 @@ impl LessonRun {
 }
 
 impl Lesson {
-    /// How long it is, in words.
+    /// Its length for display, such as `5 steps`.
     pub fn length(&self) -> String {
         counted(self.steps.len() as u64, "step", "steps")
     }

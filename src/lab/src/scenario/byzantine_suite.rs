@@ -1,4 +1,4 @@
-//! The suite `byzantine`. It is generated from the protocols' table of behaviours: one scenario for each behaviour,
+//! The suite `byzantine`. It is generated from the protocols' table of attacks: one scenario for each attack,
 //! which also checks that there is evidence if the table says that proof is due, and none if it says that there cannot
 //! be any.
 
@@ -15,12 +15,12 @@ const SUITE: &str = "byzantine";
 
 /// The scenarios of the suite.
 pub(super) fn scenarios() -> Vec<Scenario> {
-    // These behaviours need an occasion, so they have scenarios of their own.
+    // These attacks need preparation, so they have scenarios of their own.
     let mut seen = BTreeSet::from(WITH_OCCASION.map(|scenario| scenario.name));
     let attacks = protocols().flat_map(|entry| entry.attacks);
     let mut scenarios: Vec<Scenario> =
         attacks.clone().filter(|attack_kind| seen.insert(attack_kind.name)).map(for_attack).collect();
-    // This scenario needs a behaviour that can be aimed at the writes of one client.
+    // This scenario needs an attack that can be aimed at the writes of one client.
     if attacks.clone().any(byzantine::can_target_keys) {
         scenarios.push(NEGLECTED_CLIENT);
     }
@@ -29,7 +29,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     scenarios
 }
 
-/// The scenario for one behaviour, first of the first primary and then of a backup. It leaks its texts, which is fine
+/// The scenario for one attack, first of the first primary and then of a backup. It leaks its texts, which is fine
 /// because it is created only once.
 fn for_attack(attack_kind: &AttackKind) -> Scenario {
     let result = match attack_kind.proof {

@@ -19,7 +19,7 @@ const SHORT_LOG: &[(&str, i64)] = &[("snapshot_log_bytes", 32 * 1024), ("keep_lo
 const FREQUENT_CHECKPOINTS: &[(&str, i64)] =
     &[("checkpoint_interval", 8), ("window", 16), ("snapshot_bytes", 16 * 1024), ("max_batch_requests", 4)];
 
-/// The scenarios that do not depend on the protocols' behaviours.
+/// The scenarios that do not depend on the protocols' attacks.
 const FIXED: &[Scenario] = &[
     Scenario {
         suite: "election",

@@ -29,9 +29,7 @@ pub(crate) struct Diagnostics {
 /// The end of a log.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Tail {
-    /// The file.
     pub file: PathBuf,
-    /// Its last lines.
     pub lines: Vec<String>,
 }
 

@@ -6,12 +6,12 @@
 //! acknowledged writes, restart it. Each scenario gets its own cluster with a supervisor, processes (or tasks), disks
 //! and sockets, on free ports and in a temporary directory. It never touches the user's clusters. While the script
 //! runs, several clients (see `load`) write, delete, compare-and-swap and read, and a history records all their calls
-//! and the answers. At the end the cluster must converge, every acknowledged write must be there, and [`consensusctl_check`]
-//! judges the history.
+//! and the answers. At the end the cluster must converge, every acknowledged write must be there, and
+//! [`consensusctl_check`] judges the history.
 //!
 //! Scripts are about leaders, epochs and faults, and do not depend on a protocol. What differs between protocols (how
-//! many nodes tolerate how many faults, which settings there are) comes from [`consensusctl_server::registry`]. A scenario that needs
-//! a setting which a protocol lacks does not apply to that protocol.
+//! many nodes tolerate how many faults, which settings there are) comes from [`consensusctl_server::registry`]. A
+//! scenario that needs a setting which a protocol lacks does not apply to that protocol.
 //!
 //! # Invariants
 //!
@@ -20,13 +20,13 @@
 //! 2. Nothing that a correct cluster may do fails a scenario, such as an additional election or a refused write during
 //!    a fault.
 //! 3. No observed status ever shows two leaders in one epoch.
-//! 4. No observed status ever shows evidence against a node that was not made to lie, or whose behaviour leaves no
+//! 4. No observed status ever shows evidence against an honest node, or one whose attack leaves no
 //!    proof.
 //! 5. A finished scenario leaves no process or socket behind, and keeps its directory only if it did not pass or if
 //!    that was requested.
 //! 6. A violated history is reported as a violation, whatever else went wrong. The exception is a scenario in which
-//!    more nodes lie than the protocol tolerates. Nothing is guaranteed there, so the verdict is only shown, with a
-//!    label.
+//!    there are more adversaries than the protocol tolerates. Nothing is guaranteed there, so the verdict is only
+//!    shown, with a label.
 
 mod byzantine_suite;
 mod catalogue;
@@ -72,7 +72,7 @@ pub struct Scenario {
     pub shows: &'static str,
     /// The cluster that the script needs.
     pub cluster: ClusterSpec,
-    /// The script.
+    /// Drives the cluster while the clients run.
     pub script: for<'a> fn(&'a mut TestCluster) -> ScriptFuture<'a>,
 }
 
@@ -85,8 +85,8 @@ pub struct ClusterSpec {
     pub spare_nodes: u64,
     /// Protocol settings that the script needs. The scenario applies only to protocols that have them.
     pub settings: &'static [(&'static str, i64)],
-    /// `None` for a scenario that fits every protocol. `Some` restricts it to protocols that tolerate lies, and lists
-    /// the nodes that lie from the start, with their behaviours.
+    /// `None` for a scenario that fits every protocol. `Some` restricts it to BFT protocols, and lists the initial
+    /// adversaries, with their attacks.
     pub adversaries: Option<&'static [(u64, &'static str)]>,
 }
 
@@ -123,13 +123,13 @@ impl Scenario {
         has_attacks && self.cluster.settings.iter().all(|(name, _)| known.contains_key(*name))
     }
 
-    /// The nodes that lie from the start.
+    /// The initial adversaries.
     pub fn adversaries(&self) -> Vec<u64> {
         self.cluster.adversaries.unwrap_or_default().iter().map(|(id, _)| *id).collect()
     }
 
-    /// The warning to show if more nodes lie than the protocol tolerates. Nothing is guaranteed then, so whatever the
-    /// clients see is not the cluster's fault.
+    /// The warning to show if there are more adversaries than the protocol tolerates. Nothing is guaranteed then, so
+    /// whatever the clients see is not the cluster's fault.
     pub fn outside_the_fault_model(&self, protocol: &Entry) -> Option<String> {
         outside_fault_model(protocol, self.nodes(protocol) as usize, self.adversaries().len())
     }

@@ -70,8 +70,8 @@ pub struct Report {
     pub seed: u64,
     /// How long it took, including the cluster's start and shutdown.
     pub took: Duration,
-    /// A warning if more nodes lied than the protocol tolerates. In that case a violated history does not count as a
-    /// failure.
+    /// A warning if there were more adversaries than the protocol tolerates. In that case a violated history does not
+    /// count as a failure.
     pub outside_the_fault_model: Option<String>,
     /// Where the script failed, if it did.
     pub failure: Option<Failure>,

@@ -1,4 +1,5 @@
-//! What the page can do: everything that breaks or heals a cluster, single reads and writes, and a few [commands](UiCommand).
+//! What the web UI can do: everything that breaks or heals a cluster, single reads and writes, and a few
+//! [commands](UiCommand).
 
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ enum DirectAction {
     Delete { node: u64, key: String },
     /// Hand leadership to a node.
     Lead { id: u64 },
-    /// End all faults and lies, and let all nodes run.
+    /// End all faults and attacks, and let all nodes run.
     Heal,
 }
 
@@ -59,7 +60,7 @@ pub(super) async fn act(cluster: &Cluster, body: &[u8]) -> Result<Done> {
     request_all(cluster, vec![request]).await
 }
 
-/// The requests that the page may pass to the supervisor: faults, and their repair. Anything else is refused.
+/// The requests that the web UI may pass to the supervisor: faults, and their repair. Anything else is refused.
 const fn is_allowed(request: &Request) -> bool {
     matches!(
         request,
@@ -82,7 +83,7 @@ async fn request_all(cluster: &Cluster, requests: Vec<Request>) -> Result<Done> 
             .dir()
             .command_for(&request)
             .filter(|_| is_allowed(&request))
-            .ok_or_else(|| Error::usage("the page cannot do this: use the command line"))?;
+            .ok_or_else(|| Error::usage("the web UI cannot do this: use the command line"))?;
         cluster.call(request, |_| {}).await?;
         done.commands.push(command);
     }

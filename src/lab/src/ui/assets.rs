@@ -1,4 +1,4 @@
-//! The files of the page.
+//! The files of the web UI.
 
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -28,7 +28,7 @@ files!(
     "timeline.js",
 );
 
-/// Serves the page itself.
+/// Serves the HTML document.
 pub(super) async fn index() -> Response {
     file(Path("index.html".to_owned())).await
 }
@@ -36,7 +36,7 @@ pub(super) async fn index() -> Response {
 /// Serves one of its files.
 pub(super) async fn file(Path(name): Path<String>) -> Response {
     let Some((_, text)) = FILES.iter().find(|(known, _)| *known == name) else {
-        return (StatusCode::NOT_FOUND, "the page has no such file\n").into_response();
+        return (StatusCode::NOT_FOUND, "the web UI has no such file\n").into_response();
     };
     let kind = match name.rsplit_once('.').map(|(_, extension)| extension) {
         Some("html") => "text/html; charset=utf-8",

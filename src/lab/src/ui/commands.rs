@@ -1,4 +1,5 @@
-//! Changes of the members, and backups. The page runs this program for them, so they have the command line's checks and errors.
+//! Membership changes and backups. The web UI runs this program for them, so they have the command line's checks and
+//! errors.
 
 use std::process::Stdio;
 use std::time::SystemTime;
@@ -8,10 +9,10 @@ use consensusctl_core::text::shell_word;
 use serde::Deserialize;
 use tokio::process::Command;
 
-/// How long the page waits for a change of the members. Without a quorum, it would never end.
+/// How long the web UI waits for a membership change. Without a quorum, it would never end.
 const CHANGE_TIMEOUT: &str = "5m";
 
-/// A command that the page can run. It supplies only numbers, and so cannot choose options or files.
+/// A command that the web UI can run. It supplies only numbers, and so cannot choose options or files.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub(super) enum UiCommand {
@@ -34,7 +35,7 @@ impl UiCommand {
             command.args(["--timeout", CHANGE_TIMEOUT]);
         }
         command.env_remove("RUST_LOG").stdin(Stdio::null());
-        // If the page is closed, the command goes on: half a change is worse than a whole one.
+        // If the tab is closed, the command goes on: half a change is worse than a whole one.
         let output = command.output().await;
         let output =
             output.map_err(|error| Error::io(format!("cannot run {}", program.display()), &error))?;
@@ -45,7 +46,7 @@ impl UiCommand {
                 None => format!("the command failed: {}", output.status),
             }));
         }
-        // The result of a change is the list of members, which the page shows anyway.
+        // The result of a change is the list of members, which the web UI shows anyway.
         let said = String::from_utf8_lossy(if is_backup { &output.stdout } else { &output.stderr });
         let quoted: Vec<_> = words.iter().map(|word| shell_word(word)).collect();
         Ok((dir.command(quoted.join(" ")), said.trim().to_owned()))

@@ -1,4 +1,4 @@
-//! Who may use the page.
+//! Who may use the web UI.
 
 use axum::extract::{ConnectInfo, Request};
 use axum::http::header::{
@@ -11,17 +11,18 @@ use axum::response::{IntoResponse, Response};
 
 use super::peer::PeerUser;
 
-/// The browser loads nothing from elsewhere, runs no code that is not in the page's own files, and shows the page in no other.
+/// The browser loads nothing from elsewhere, runs no code that is not in the web UI's own files, and does not let
+/// other pages embed it.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Refuses requests that a page of another origin can cause, and adds headers to all responses. The token is checked by the
-/// routes.
+/// Refuses requests that a page of another origin can cause, and adds headers to all responses. The token is checked by
+/// the routes.
 pub(super) async fn guard(port: u16, request: Request, next: Next) -> Response {
     let caller = request.extensions().get::<ConnectInfo<PeerUser>>();
     let mut response = match problem(port, request.method(), request.headers()) {
         _ if !caller.is_some_and(|ConnectInfo(caller)| caller.is_this_user) => refuse(
-            "the page serves only connections that the system attributes to the cluster's user, or to root",
+            "the web UI serves only connections that the system attributes to the cluster's user, or to root",
         ),
         Some(why) => refuse(why),
         None => next.run(request).await,
@@ -54,7 +55,7 @@ fn problem(port: u16, method: &Method, headers: &HeaderMap) -> Option<&'static s
         |authority: &str| ["127.0.0.1", "localhost"].iter().any(|host| authority == format!("{host}:{port}"));
     // A name that leads to this machine only now may belong to a page from elsewhere.
     if !text(HOST).is_some_and(is_here) {
-        return Some("the page is served only at 127.0.0.1 and localhost");
+        return Some("the web UI is served only at 127.0.0.1 and localhost");
     }
     if let Some(origin) = text(ORIGIN)
         && !origin.strip_prefix("http://").is_some_and(is_here)

@@ -1,4 +1,4 @@
-//! Lessons on the page.
+//! Lessons on the web UI.
 
 use axum::body::Bytes;
 use axum::extract::{Path, State};
@@ -10,7 +10,7 @@ use serde_json::json;
 use super::respond::respond;
 use crate::lessons::{Lesson, LessonRun, Ran, Step, built_in};
 
-/// What the page may know of a lesson before it is carried out: everything but the answers.
+/// What the web UI may know of a lesson before it is carried out: everything but the answers.
 #[derive(Serialize)]
 struct LessonRow {
     name: &'static str,
@@ -45,7 +45,7 @@ struct GivenAnswer {
     answer: String,
 }
 
-/// Lists the lessons. The page of a lesson's own cluster has none, because it ends with the lesson.
+/// Lists the lessons. The web UI of a lesson's own cluster has none, because it ends with the lesson.
 pub(super) fn list(is_lesson: bool) -> Response {
     let lessons = built_in().filter(|_| !is_lesson).map(LessonRow::from);
     respond(Ok(lessons.collect::<Vec<_>>()))

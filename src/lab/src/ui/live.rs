@@ -1,4 +1,4 @@
-//! [`Live`]: what one open page is told.
+//! [`Live`]: the updates for one browser tab.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,22 +12,23 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::sample::sample;
 
-/// How often the page gets new events.
+/// How often the web UI gets new events.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// The page gets a status after this many intervals.
+/// The web UI gets a status after this many intervals.
 const STATUS_EVERY: u64 = 2;
 
-/// How many events of a node the page gets at once: as many as a browser can draw.
+/// How many events of a node the web UI gets at once: as many as a browser can draw.
 const EVENTS: EventLimits = EventLimits { first: 1500, later: 100 };
 
-/// If nodes had more events than that in this many intervals in a row, the page gets only a [`sample`]. Short bursts stay as they are.
+/// If nodes had more events than that in this many intervals in a row, the web UI gets only a [`sample`]. Short bursts
+/// stay as they are.
 const BUSY_INTERVALS: u32 = 3;
 
 /// The most events in one message. A browser needs several times the size of a message to read it.
 const MESSAGE_EVENTS: usize = 250;
 
-/// A message to the page.
+/// A message to the web UI.
 pub(super) struct LiveEvent {
     pub(super) name: &'static str,
     /// As JSON.
@@ -40,7 +41,7 @@ impl LiveEvent {
     }
 }
 
-/// Follows a cluster for one open page.
+/// Follows a cluster for one browser tab.
 pub(super) struct Live {
     dir: ClusterDir,
     /// The cluster, if it is running.

@@ -1,15 +1,16 @@
-//! The page: a cluster in the browser, live.
+//! The web UI: a live view of a cluster in the browser.
 //!
-//! The supervisor of a cluster serves the page on a port of its own, on loopback only. The page shows all clusters in the same
-//! state directory: the nodes and their links, every message as an arrow in a space-time diagram, logs, charts, reasons and
-//! evidence. It can break and heal a cluster as the command line can, and says which command does the same.
+//! The supervisor of a cluster serves the web UI on a port of its own, on loopback only. The web UI shows all clusters
+//! in the same state directory: the nodes and their links, every message as an arrow in a space-time diagram, logs,
+//! charts, reasons and evidence. It can break and heal a cluster as the command line can, and says which command does
+//! the same.
 //!
 //! ```text
 //!  browser ──► server ──► Live ──► supervisor (status), nodes (events) ──► Clocks ──► browser
 //!                 └─────► actions ──► supervisor, nodes
 //! ```
 //!
-//! The page itself is plain HTML, CSS and ES modules in `page/`, which are part of the binary. It needs no other host.
+//! The front end is plain HTML, CSS and ES modules in `page/`, which are part of the binary. It needs no other host.
 //! `page/diagram.js` also draws the [pictures](picture) of finished runs.
 //!
 //! # Invariants
@@ -19,7 +20,7 @@
 //!    rebinding): see `guard.rs`.
 //! 3. What nodes and clients write, such as keys, values and reasons, is shown as text and never as markup.
 //! 4. A connection is served only if the system says that it belongs to this user or to root: see `peer.rs`.
-//! 5. No request names a program or a file. The page runs only this program, with commands that are built in.
+//! 5. No request names a program or a file. The web UI runs only this program, with commands that are built in.
 
 mod actions;
 mod assets;

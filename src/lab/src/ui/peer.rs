@@ -1,8 +1,8 @@
-//! [`PeerUser`]: which local user has connected.
+//! [`PeerUser`]: the local user who opened a connection.
 //!
-//! All users of this machine can reach the page's port, and may see its address, token included, in the arguments of the
-//! browser. So the caller must also be a process of this user, or of root. The check fails closed: a connection whose owner
-//! the system does not name is refused.
+//! All users of this machine can reach the web UI's port, and may see its address, token included, in the arguments of
+//! the browser. So the caller must also be a process of this user, or of root. The check fails closed: a connection
+//! whose owner the system does not name is refused.
 
 use std::net::{SocketAddr, SocketAddrV4};
 use std::process::{Command, Stdio};
@@ -14,10 +14,10 @@ use nix::unistd::Uid;
 use procfs_core::net::TcpNetEntry;
 use tokio::net::{TcpListener, TcpStream};
 
-/// How often to look for a connection. A listing can skip a socket while others come and go.
+/// How many times to look for a connection. A listing can skip a socket while others come and go.
 const ATTEMPTS: usize = 3;
 
-/// The other end of a connection to the page.
+/// The other end of a connection to the web UI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PeerUser {
     /// Whether it is known to belong to this user or to root.

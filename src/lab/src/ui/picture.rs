@@ -17,11 +17,11 @@ const MODULES: [&str; 4] = [
 /// What a picture says besides the diagram.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caption {
-    /// The title.
+    /// The heading, and the title of the HTML document.
     pub title: String,
     /// Paragraphs below it, such as the violated invariant.
     pub notes: Vec<String>,
-    /// When what matters happened, in the events' own time.
+    /// The time to focus on, in the events' own time.
     pub moment: Option<u64>,
 }
 

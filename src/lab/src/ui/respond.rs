@@ -1,4 +1,4 @@
-//! Responses of the page's API.
+//! Responses of the web UI's API.
 
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;

@@ -1,10 +1,11 @@
-//! What the page gets of a cluster that is too busy to be shown in full.
+//! What the web UI gets of a cluster that is too busy to be shown in full.
 
 use std::collections::BTreeSet;
 
 use consensusctl_engine::telemetry::{Event, EventKind, MessageId};
 
-/// How many delivered messages, and how many other common events, remain of a batch: about as many as the diagram draws.
+/// How many delivered messages, and how many other common events, remain of a batch: about as many as the diagram
+/// draws.
 const KEPT: usize = 50;
 
 /// Keeps the latest messages that have both ends, the latest other events, and all changes of roles and faults.

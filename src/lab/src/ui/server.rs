@@ -1,4 +1,4 @@
-//! The page's port.
+//! The web UI's port.
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -24,11 +24,11 @@ use super::peer::PeerUser;
 use super::respond::respond;
 use super::{actions, assets, guard, lessons};
 
-/// Serves the page until the runtime ends, on behalf of this cluster but for all in its state directory. Port 0 picks a free
-/// one. Returns the address to open, which contains the token.
+/// Serves the web UI until the runtime ends, on behalf of this cluster but for all in its state directory. Port 0 picks
+/// a free one. Returns the address to open, which contains the token.
 pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
     let failed = |error: std::io::Error| {
-        Error::io(format!("cannot serve the page on port {port}"), &error)
+        Error::io(format!("cannot serve the web UI on port {port}"), &error)
             .hint("choose another port with --port N")
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
@@ -54,13 +54,13 @@ pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
     tokio::spawn(async move {
         let routes = routes.into_make_service_with_connect_info::<PeerUser>();
         if let Err(error) = axum::serve(listener, routes).await {
-            tracing::warn!(%error, "the page is no longer served");
+            tracing::warn!(%error, "the web UI is no longer served");
         }
     });
     Ok(format!("http://127.0.0.1:{port}/{token}/"))
 }
 
-/// A cluster in the page's list.
+/// A cluster in the web UI's list.
 #[derive(Serialize)]
 struct ClusterListing {
     name: String,
@@ -68,7 +68,7 @@ struct ClusterListing {
     running: bool,
 }
 
-/// What the page needs to know about a protocol.
+/// What the web UI needs to know about a protocol.
 #[derive(Serialize)]
 struct ProtocolRow {
     name: &'static str,

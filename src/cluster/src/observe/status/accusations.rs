@@ -9,7 +9,7 @@ use super::types::{ConvictedNode, ObservedNode, SuspectedNode};
 use crate::NodeState;
 use crate::faults::node_list;
 
-/// The nodes against which honest nodes hold evidence. Accusations by liars are ignored.
+/// The nodes against which honest nodes hold evidence. Accusations by adversaries are ignored.
 pub(super) fn convicted(nodes: &[ObservedNode]) -> Vec<ConvictedNode> {
     let mut all: BTreeMap<u64, ConvictedNode> = BTreeMap::new();
     for (holder, report) in reports_of_honest(nodes, |replica| &replica.convicted) {
@@ -21,7 +21,7 @@ pub(super) fn convicted(nodes: &[ObservedNode]) -> Vec<ConvictedNode> {
             held_by: Vec::new(),
         });
         entry.pieces = entry.pieces.max(*pieces);
-        // A liar must not count as several witnesses.
+        // An adversary must not count as several witnesses.
         if entry.held_by.last() != Some(&holder) {
             entry.held_by.push(holder);
         }

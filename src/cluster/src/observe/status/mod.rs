@@ -6,13 +6,13 @@
 //! execute, and all nodes are at its index with its digest. Nodes that were stopped on purpose are ignored. Paused,
 //! cut-off and failed nodes should be running, so they keep the cluster from being healthy or converged.
 //!
-//! Nodes that were made to lie count neither for nor against the cluster. Quorums are determined among the other nodes,
-//! and if the leader lies, the most advanced honest node replaces it in comparisons. So a cluster is healthy if its
-//! honest nodes are, which is all that the protocol promises. It is not healthy while its leader is a node that
+//! Injected adversaries count neither for nor against the cluster. Quorums are determined among the other nodes,
+//! and if the leader is an adversary, the most advanced honest node replaces it in comparisons. So a cluster is healthy
+//! if its honest nodes are, which is all that the protocol promises. It is not healthy while its leader is a node that
 //! provably lied.
 //!
-//! Outside a laboratory, nobody says who lies. So under BFT, a claim that would make *other* nodes look bad, such as
-//! a higher index, a later view or other members, counts only as far as f + 1 nodes make it: see `vouched`.
+//! Outside laboratory mode, the adversaries are unknown. So under BFT, a claim that would make *other* nodes look bad,
+//! such as a higher index, a later view or other members, counts only as far as f + 1 nodes make it: see `vouched`.
 //!
 //! The [headline](ClusterStatus::headline) summarizes this in one line, with the same words for the same situation: the
 //! leader, whether the cluster is healthy, the main causes if it is not, and nodes that are stopped or convicted.
@@ -121,15 +121,15 @@ type StatusReply = Result<NodeStatus, String>;
 /// The answers of the nodes that were asked.
 type StatusReplies = BTreeMap<u64, StatusReply>;
 
-/// The highest value that at least one honest node has reached, if `adversaries` of those who report may lie. With too few reports,
-/// the lowest one.
+/// The highest value that at least one honest node has reached, if `adversaries` of the reporting nodes may be
+/// Byzantine. With too few reports, the lowest one.
 pub(crate) fn vouched<T: Ord>(adversaries: usize, reported: impl Iterator<Item = T>) -> Option<T> {
     let mut values: Vec<T> = reported.collect();
     values.sort_unstable_by(|a, b| b.cmp(a));
     values.into_iter().take(adversaries + 1).next_back()
 }
 
-/// How many nodes may lie in addition to those that were told to.
+/// How many nodes may be Byzantine in addition to the injected adversaries.
 fn unknown_adversaries(info: &Roster) -> usize {
     let known = info.nodes.iter().filter(|node| node.malicious.is_some()).count();
     entry_of(&info.protocol).adversaries(info.nodes.len()).saturating_sub(known)

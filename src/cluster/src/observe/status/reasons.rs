@@ -16,8 +16,8 @@ fn needed(entry: &Entry, nodes: &[ObservedNode]) -> usize {
 }
 
 /// The node that claims to lead in the highest epoch, if a quorum of all nodes follows it. Under BFT, a claim
-/// counts only if a quorum follows it. A node that is cut off from the leader does not follow it, even if it says so: in PBFT,
-/// nodes know the leader of an epoch in advance, without hearing from it.
+/// counts only if a quorum follows it. A node that is cut off from the leader does not follow it, even if it says so:
+/// in PBFT, nodes know the leader of an epoch in advance, without hearing from it.
 pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<u64> {
     let needed = needed(entry, nodes);
     let is_followed = |leader: &ObservedNode| {
@@ -36,7 +36,8 @@ pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<u64> {
     credible.max_by_key(|node| node.epoch()).filter(|leader| is_followed(leader)).map(|leader| leader.id)
 }
 
-/// Adds the leader's reports about its peers to their status, except about nodes that do not run, whose reason is known.
+/// Adds the leader's reports about its peers to their status, except about nodes that do not run, whose reason is
+/// known.
 pub(super) fn add_leader_reports(status: &mut ClusterStatus, leader: &NodeStatus) {
     for peer in &leader.replica.peers {
         let node = status.nodes.iter_mut().find(|node| node.id == peer.id);
@@ -48,7 +49,7 @@ pub(super) fn add_leader_reports(status: &mut ClusterStatus, leader: &NodeStatus
     }
 }
 
-/// Compares the nodes with the leader, or with the [reference](ClusterStatus::reference) if the leader lies.
+/// Compares the nodes with the leader, or with the [reference](ClusterStatus::reference) if the leader is an adversary.
 pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
     let Some(leader) = status.leader else { return };
     let Some(reference) = status.reference().cloned() else { return };

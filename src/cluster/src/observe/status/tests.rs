@@ -184,7 +184,7 @@ fn unknown_conditions_are_refused_with_the_known_ones() {
     assert!("happy".parse::<Condition>().unwrap_err().contains("applied>=N"));
 }
 
-/// Four nodes of a protocol that tolerates one liar. The liars report that they have done little.
+/// Four nodes of a protocol that tolerates one adversary. The adversaries report that they have done little.
 fn with_adversaries(leader: u64, adversaries: &[u64], change: impl Fn(&mut [Known])) -> ClusterStatus {
     let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(leader))).collect();
     for adversary in adversaries {
@@ -218,7 +218,7 @@ fn an_adversary_does_not_make_up_for_an_honest_node() {
     let status = with_adversaries(1, &[4], down);
     assert_eq!(status.leader, None, "three of four are a quorum, and only two of them are honest");
     assert_eq!(status.why[0], "no quorum: 2 of 3 honest nodes reachable, 3 needed");
-    // In a cluster without a liar, three of four suffice.
+    // In a cluster without an adversary, three of four suffice.
     assert_eq!(with_adversaries(1, &[], down).leader, Some(1));
 }
 

@@ -15,9 +15,9 @@ use crate::{NodeState, Partition};
 /// The status of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ClusterStatus {
-    /// Its name.
+    /// The name that `--cluster` selects.
     pub name: String,
-    /// Its protocol.
+    /// The name of its protocol in the registry.
     pub protocol: String,
     /// How many faulty nodes its protocol tolerates, given the number of nodes.
     pub tolerates: u64,
@@ -37,7 +37,8 @@ pub struct ClusterStatus {
     pub convicted: Vec<ConvictedNode>,
     /// Nodes that honest nodes suspect without proof. Sorted by id.
     pub suspicions: Vec<SuspectedNode>,
-    /// Its members, as the leader knows them; under BFT, as f + 1 nodes do. They may be others than `nodes` while they are being changed.
+    /// Its members, as the leader knows them; under BFT, as f + 1 nodes do. They may differ from `nodes` during a
+    /// membership change.
     pub configuration: Option<ConfigurationReport>,
     /// Its nodes, sorted by id.
     pub nodes: Vec<ObservedNode>,
@@ -46,12 +47,12 @@ pub struct ClusterStatus {
 /// A node as seen from outside: its own report, and what the supervisor and the other nodes add to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ObservedNode {
-    /// Its id.
+    /// The member id, starting at 1.
     pub id: u64,
     /// Where it listens.
     pub address: String,
-    /// What it is as a member: `voter`, or another name of a [`MemberRole`]; `none` if it is not a member. `None` if no node
-    /// has said who the members are.
+    /// Its member role: `voter`, or another name of a [`MemberRole`]; `none` if it is not a member. `None` if no node
+    /// has reported a configuration.
     pub standing: Option<String>,
     /// The pid of its process, if it has one.
     pub pid: Option<u32>,
@@ -66,9 +67,9 @@ pub struct ObservedNode {
     pub behind: Option<u64>,
     /// The peers from which a partition cuts it off.
     pub(crate) cut_off_from: Vec<u64>,
-    /// The name of its behaviour, if it was made to lie.
+    /// The name of its attack, if it is an injected adversary.
     pub malicious: Option<String>,
-    /// All settings of that behaviour.
+    /// All settings of that attack.
     #[serde(rename = "misbehaviour")]
     pub attack: Option<Attack>,
     /// The reasons why it is not healthy.
@@ -90,7 +91,8 @@ const SUPERSEDED: [&str; 9] = [
     "configuration",
 ];
 
-/// Writes the fields of a report. Without one, they are null or empty, so that scripts find the same fields in every node.
+/// Writes the fields of a report. Without one, they are null or empty, so that scripts find the same fields in every
+/// node.
 #[expect(clippy::ref_option, reason = "the signature that serde expects")]
 fn serialize_report<S: Serializer>(report: &Option<NodeStatus>, serializer: S) -> Result<S::Ok, S::Error> {
     let json =
@@ -106,7 +108,7 @@ fn serialize_report<S: Serializer>(report: &Option<NodeStatus>, serializer: S) -
 /// A node that provably lied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ConvictedNode {
-    /// Its id.
+    /// The member id, starting at 1.
     pub id: u64,
     /// A description of what one of the newest pieces of evidence proves.
     pub newest: String,
@@ -119,7 +121,7 @@ pub struct ConvictedNode {
 /// A node that is suspected of a fault, without proof.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SuspectedNode {
-    /// Its id.
+    /// The member id, starting at 1.
     pub id: u64,
     /// The suspected fault, for example `silent`.
     pub what: String,
@@ -177,7 +179,8 @@ impl ClusterStatus {
         node.why.len() == usize::from(convicted)
     }
 
-    /// The node with which the others are compared: the leader or, if it lies, the most advanced honest node.
+    /// The node with which the others are compared: the leader or, if it is an adversary, the most advanced honest
+    /// node.
     pub fn reference(&self) -> Option<&ObservedNode> {
         let leader = self.node(self.leader?)?;
         if leader.is_honest() {
@@ -188,7 +191,7 @@ impl ClusterStatus {
     }
 }
 
-/// The standing of a node that does not belong to the cluster.
+/// The member role of a node that does not belong to the cluster.
 pub(super) const NOT_A_MEMBER: &str = "none";
 
 impl ObservedNode {
@@ -197,12 +200,12 @@ impl ObservedNode {
         Some(&self.report.as_ref()?.replica)
     }
 
-    /// Its role.
+    /// The role that it claims.
     pub fn role(&self) -> Option<Role> {
         Some(self.replica()?.role)
     }
 
-    /// Its epoch.
+    /// Its term (Raft) or view (PBFT).
     pub fn epoch(&self) -> Option<u64> {
         Some(self.replica()?.epoch)
     }
@@ -253,7 +256,7 @@ impl ObservedNode {
         self.standing.as_deref() != Some(NOT_A_MEMBER)
     }
 
-    /// Whether it was not made to lie.
+    /// Whether it is not an injected adversary.
     pub fn is_honest(&self) -> bool {
         self.malicious.is_none()
     }

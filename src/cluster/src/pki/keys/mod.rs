@@ -61,8 +61,8 @@ pub(crate) fn file_of(config: &ClusterConfig, dir: &Path, id: u64) -> PathBuf {
     named.unwrap_or_else(|| dir.join(KEYS).join(file_name(id)))
 }
 
-/// The keys that `id` uses: its private key from `file`, the public keys of all founding members and clients, and the trusted
-/// checkpoint.
+/// The keys that `id` uses: its private key from `file`, the public keys of all bootstrap members and clients, and the
+/// trusted checkpoint.
 pub fn ring(config: &ClusterConfig, id: u64, file: &Path) -> Result<Keys> {
     let secret = secret_of(config, id, file)?;
     let public = config.bootstrap_keys().into_iter().map(|(id, key)| (NodeId(id), key)).collect();
@@ -171,8 +171,8 @@ pub(crate) fn complete(config: &mut ClusterConfig, dir: &ClusterDir) -> Result<(
     Ok(())
 }
 
-/// Generates a key pair, stores the private key in `file` and returns the public one. Uses the existing private key if an
-/// interrupted command has left one.
+/// Generates a key pair, stores the private key in `file` and returns the public one. Uses the existing private key if
+/// an interrupted command has left one.
 pub(crate) fn create_key(file: &Path, id: u64) -> Result<PublicKey> {
     if file.exists() {
         return Ok(key_file::read(file)?.public());

@@ -15,11 +15,9 @@ use crate::{KillSignal, ProcessId};
 /// An order to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// Freeze.
     Pause,
     /// Continue after a pause.
     Resume,
-    /// Exit.
     End(KillSignal),
 }
 
@@ -46,7 +44,6 @@ pub(crate) struct NodeHandle {
 }
 
 impl NodeHandle {
-    /// Its current state.
     pub(crate) fn state(&self) -> RunState {
         self.state.borrow().clone()
     }

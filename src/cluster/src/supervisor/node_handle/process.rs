@@ -62,7 +62,7 @@ pub(crate) fn spawn(program: &Path, args: &[String], log: &Path) -> Result<NodeH
 struct ProcessMonitor {
     process: ProcessId,
     log: PathBuf,
-    /// Where the log of this run of the node begins.
+    /// Where the log of this incarnation of the node begins.
     log_start: u64,
     report: watch::Sender<RunState>,
 }

@@ -21,7 +21,7 @@ const REAP: Duration = Duration::from_secs(10);
 /// The options for launching a cluster. Missing ones are taken from the existing data, or else from the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LaunchOptions {
-    /// The protocol.
+    /// The name of a protocol in the registry.
     pub protocol: Option<String>,
     /// The number of nodes.
     pub nodes: Option<usize>,
@@ -29,7 +29,7 @@ pub struct LaunchOptions {
     pub port: Option<u16>,
     /// A configuration file.
     pub config: Option<PathBuf>,
-    /// The nodes that lie. Empty if the option was not given.
+    /// The adversaries. Empty if the option was not given.
     pub malicious: Vec<AdversaryChoice>,
     /// The port on which the supervisor serves its metrics.
     pub metrics_port: Option<u16>,
@@ -175,7 +175,7 @@ impl LaunchOptions {
         dir.command(format!("cluster up --fresh{}", words.collect::<String>()))
     }
 
-    /// The nodes that lie: those in the options, or else those saved in `dir`.
+    /// The adversaries: those in the options, or else those saved in `dir`.
     pub fn adversaries(&self, dir: &ClusterDir, config: &ClusterConfig, fresh: bool) -> Result<Adversaries> {
         if self.malicious.is_empty() {
             return if fresh { Ok(Adversaries::default()) } else { Adversaries::load(dir) };
@@ -195,7 +195,8 @@ fn take_local_client(config: &mut ClusterConfig, existing: &ClusterConfig) {
     }
 }
 
-/// Copies the changes of members and keys from the existing configuration. The nodes' data can be checked only with them.
+/// Copies the history of membership and key changes from the existing configuration. The nodes' data can be checked
+/// only with them.
 fn take_history(config: &mut ClusterConfig, existing: &ClusterConfig) {
     config.bootstrap_members.clone_from(&existing.bootstrap_members);
     config.first_keys.clone_from(&existing.first_keys);

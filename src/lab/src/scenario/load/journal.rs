@@ -84,7 +84,7 @@ impl Journal {
         answer
     }
 
-    /// Records a call whose answer the client does not learn.
+    /// Records a call whose outcome the client never learns.
     pub(crate) fn attempt(&self, call: Call) {
         // A call that never returns is recorded as unknown.
         let _ = self.recorder.invoke(self.now(), call);

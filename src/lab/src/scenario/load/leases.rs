@@ -17,7 +17,7 @@ use crate::scenario::STEP_TIMEOUT;
 const TTL: Duration = Duration::from_secs(3);
 /// The pause between two keep-alives.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
-/// How often a client looks whether a key is gone.
+/// How often a client checks whether a key is gone.
 const POLL: Duration = Duration::from_millis(100);
 
 /// The lock's name.
@@ -25,8 +25,8 @@ const LOCK: &str = "lock";
 /// A number that only the holder of the lock writes.
 pub(super) const GUARDED: &str = "guarded";
 
-/// Takes a lock again and again. While it has the lock, it reads a number and writes the next one. If two clients had the
-/// lock at the same time, one of their increments would be lost.
+/// Takes a lock again and again. While it has the lock, it reads a number and writes the next one. If two clients had
+/// the lock at the same time, one of their increments would be lost.
 pub(super) struct LockUser {
     pub(super) caller: RecordingClient,
 }
@@ -80,8 +80,8 @@ async fn until_lost(caller: &RecordingClient, lease: i64) {
     }
 }
 
-/// Keeps a lease alive for a while, and then waits until it ends. A key that is attached to it must exist until the time
-/// to live has passed since the last keep-alive was sent, and must be deleted some time after that.
+/// Keeps a lease alive for a while, and then waits until it ends. A key that is attached to it must exist until the
+/// time to live has passed since the last keep-alive was sent, and must be deleted some time after that.
 pub(super) struct LeaseHolder {
     pub(super) caller: RecordingClient,
 }

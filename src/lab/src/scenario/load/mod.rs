@@ -9,11 +9,11 @@
 //! | serializable reader | reads the same keys from a random node | a state that never existed |
 //! | watcher | builds a copy of the store from the changes of a watch | a change that a watch omits or repeats |
 //!
-//! Some scripts add clients that use leases, and clients that take a lock in turns. They would detect a lease that ends early
-//! or never, and a lock with two holders.
+//! Some scripts add clients that use leases, and clients that take a lock in turns. They would detect a lease that ends
+//! early or never, and a lock with two holders.
 //!
-//! All of them use [`consensusctl_client::Client`], as the protocol's own clients do: with sessions, or with requests that
-//! replicas vote on. In both cases a write is repeated until it is answered, and is still executed only once. The
+//! All of them use [`consensusctl_client::Client`], as the protocol's own clients do: with sessions, or with requests
+//! that replicas vote on. In both cases a write is repeated until it is answered, and is still executed only once. The
 //! history records all calls and answers. At the end, [`audit()`] checks the ledger and the counter again without the
 //! checker: a simpler check is easier to trust.
 

@@ -20,7 +20,6 @@ use super::{Journal, Watcher};
 /// A node and its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeAddress {
-    /// The node's id.
     pub(crate) id: u64,
     /// Its `host:port`.
     pub(crate) address: String,

@@ -1,7 +1,7 @@
 //! [`Watcher`]: builds a copy of the store from nothing but the changes that a watch returns.
 //!
-//! A change that is omitted, repeated, reordered or made up does not fit the copy: revisions have no gaps, and each change
-//! comes with the key as it was before.
+//! A change that is omitted, repeated, reordered or made up does not fit the copy: revisions have no gaps, and each
+//! change comes with the key as it was before.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The suites `pbft` and `byzantine`: replicas that may lie.
+//! The suites `pbft` and `byzantine`: scenarios under BFT.
 
 use std::time::Duration;
 
@@ -87,7 +87,7 @@ pub(crate) async fn all_killed_and_restarted(cluster: &mut TestCluster) -> StepR
     cluster.wait_for_writes(40).await
 }
 
-/// The liar is the first primary. It tries all behaviours in turn while the views change. The checker also judges the
+/// The adversary is the first primary. It tries all attacks in turn while the views change. The checker also judges the
 /// answers that the gateway gave its callers.
 pub(crate) async fn gateway(cluster: &mut TestCluster) -> StepResult {
     const CALLERS: u64 = 4;
@@ -114,7 +114,7 @@ pub(crate) async fn two_clients_one_key(cluster: &mut TestCluster) -> StepResult
     cluster.wait_for_writes(60).await
 }
 
-/// The first primary lies from the start. Evidence against it appears while it lies and clients keep sending requests:
+/// The first primary attacks from the start. Evidence against it appears while clients keep sending requests:
 /// when it is the primary, or after the view change, when it is a backup.
 pub(crate) async fn one_attack(cluster: &mut TestCluster) -> StepResult {
     let Some((_, how)) = cluster.initial_adversaries.first().copied() else { return Ok(()) };
@@ -125,8 +125,8 @@ pub(crate) async fn one_attack(cluster: &mut TestCluster) -> StepResult {
     cluster.make_all_honest().await?;
     let nodes = cluster.nodes();
     cluster.wait_until_caught_up(&nodes).await?;
-    // The other replicas still count the first liar's votes, and together with the next liar's that would be one fault
-    // too many. A restart forgets the votes and keeps the evidence.
+    // The other replicas still count the first adversary's votes, and together with the next adversary's that would be
+    // one fault too many. A restart forgets the votes and keeps the evidence.
     cluster.restart(&nodes).await?;
     cluster.wait_for_writes(20).await?;
     cluster.wait_until_convicted(&[1], how).await?;
@@ -142,7 +142,7 @@ pub(crate) async fn one_attack(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(20).await
 }
 
-/// Whether the behaviour can be aimed at certain keys.
+/// Whether the attack can be aimed at certain keys.
 pub(crate) fn can_target_keys(attack_kind: &AttackKind) -> bool {
     attack_kind.aim.is_some_and(|aim| aim.contains("key="))
 }
@@ -173,7 +173,7 @@ pub(crate) async fn comes_and_goes(cluster: &mut TestCluster) -> StepResult {
     Ok(())
 }
 
-/// Node 1 is the only voter for a while, and lies about the members once there are four again.
+/// Node 1 is the only voter for a while, and misreports the members once there are four again.
 pub(crate) async fn false_members(cluster: &mut TestCluster, attack_kind: &str) -> StepResult {
     let size = cluster.nodes().len();
     cluster.wait_for_writes(20).await?;
@@ -188,7 +188,7 @@ pub(crate) async fn false_members(cluster: &mut TestCluster, attack_kind: &str) 
     let written = write_times(renewed, "renewed", 5).await;
     let once = "each of 5 writes of a client in a new incarnation is executed once";
     cluster.expect(matches!(written, Ok(5)), once, format!("its key's version: {written:?}"))?;
-    // The first clients have followed the cluster down to the one voter that now lies.
+    // The first clients have followed the cluster down to the one voter that is now Byzantine.
     cluster.wait_for_writes(20).await?;
     cluster.wait_until_caught_up(&cluster.honest()).await?;
     cluster.make_all_honest().await
@@ -254,7 +254,7 @@ const BEST_EFFORT: Duration = Duration::from_secs(3);
 pub(crate) async fn two_adversaries(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_until_adversaries_are_shown().await?;
     cluster
-        .wait_until("the status warns about the number of liars", |status| !status.warnings.is_empty())
+        .wait_until("the status warns about the number of adversaries", |status| !status.warnings.is_empty())
         .await?;
     cluster.try_writes(60, BEST_EFFORT).await;
     Ok(())

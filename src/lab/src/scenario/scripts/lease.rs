@@ -40,7 +40,7 @@ async fn lose_leaders(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_until_caught_up(&[leader]).await
 }
 
-/// The liar is the first primary, and tries all behaviours in turn.
+/// The adversary is the first primary, and tries all attacks in turn.
 pub(crate) async fn adversary(cluster: &mut TestCluster) -> StepResult {
     cluster.add_lock_users(2).await?;
     cluster.add_lease_holders(3).await?;

@@ -1,4 +1,4 @@
-//! The suite `members`: changing the members of a cluster that serves clients.
+//! The suite `members`: membership changes while the cluster serves clients.
 
 use crate::scenario::{StepResult, TestCluster};
 
@@ -43,8 +43,8 @@ pub(crate) async fn lost_data(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_until_healthy().await
 }
 
-/// Writes are acknowledged by three of five nodes. Then one of these gets an older copy of its data back, while the other two
-/// are down. Together with the two that know nothing of these writes, it must not decide anything.
+/// Writes are acknowledged by three of five nodes. Then one of these gets an older copy of its data back, while the
+/// other two are down. Together with the two that know nothing of these writes, it must not decide anything.
 pub(crate) async fn old_copy(cluster: &mut TestCluster) -> StepResult {
     let (knowing, others) = (cluster.nodes()[..3].to_vec(), cluster.nodes()[3..].to_vec());
     let copied = knowing[2];

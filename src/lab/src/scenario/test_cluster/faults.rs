@@ -83,7 +83,7 @@ impl TestCluster {
         done(&what, retry(async || self.cluster.link(fault.clone()).await).await)
     }
 
-    /// Makes nodes lie.
+    /// Makes nodes run an attack.
     pub(crate) async fn set_attack(&mut self, ids: &[u64], attack: AttackSpec) -> StepResult {
         let attack_kind = attack.attack_kind.as_deref().unwrap_or("the default");
         let what = self.record_action(&format!("make nodes {ids:?} lie: {attack_kind}"));

@@ -1,4 +1,4 @@
-//! Changes of the members that scripts make.
+//! The membership changes that scripts make.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -85,7 +85,7 @@ impl TestCluster {
         let address =
             |node: consensusctl_cluster::NodeInfo| NodeAddress { id: node.id, address: node.address };
         self.nodes = info.nodes.into_iter().map(address).collect();
-        // Later clients connect to the present members.
+        // Later clients connect to the current members.
         let connector = Connector::to_local(self.cluster.dir());
         self.connector = connector.map_err(|error| Failure::new("clients can connect", error.to_string()))?;
         Ok(())
@@ -114,7 +114,7 @@ async fn replace(dir: ClusterDir, old: u64) -> Result<()> {
     .await
 }
 
-/// Changes the members, and waits until this is complete.
+/// Makes a membership change, and waits until it is complete.
 async fn change(
     dir: ClusterDir,
     edit: impl FnOnce(&mut DesiredMembers, &ConfigurationReport) -> Result<()> + Send,

@@ -37,13 +37,13 @@ pub struct TestCluster {
     connector: Connector,
     protocol: &'static Entry,
     faults: u64,
-    /// The nodes that lie from the start, with their behaviours.
+    /// The initial adversaries, with their attacks.
     pub(super) initial_adversaries: &'static [(u64, &'static str)],
-    /// The nodes that lie now.
+    /// The current adversaries.
     adversaries: Vec<u64>,
-    /// The nodes that have ever lied in a way that can leave proof.
+    /// The nodes that have ever run an attack that can leave proof.
     may_be_convicted: BTreeSet<u64>,
-    /// Whether no more nodes lie than the protocol tolerates. Otherwise nothing is guaranteed.
+    /// Whether the protocol tolerates this many adversaries. Otherwise nothing is guaranteed.
     within_fault_model: bool,
     journal: Arc<Journal>,
     load: Workload,
@@ -111,7 +111,7 @@ impl TestCluster {
         self.protocol
     }
 
-    /// The ids of the nodes that lie now.
+    /// The ids of the current adversaries.
     pub fn adversaries(&self) -> Vec<u64> {
         self.adversaries.clone()
     }
@@ -261,7 +261,7 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Waits until the status marks exactly the lying nodes as malicious.
+    /// Waits until the status marks exactly the adversaries as malicious.
     pub(crate) async fn wait_until_adversaries_are_shown(&mut self) -> StepResult {
         let adversaries = self.adversaries();
         let shown = move |status: &ClusterStatus| {
@@ -270,8 +270,8 @@ impl TestCluster {
         self.wait_until("the status marks exactly the lying nodes", shown).await.map(drop)
     }
 
-    /// Waits until an honest node holds evidence against each of these nodes, whose behaviour was `how`. Does nothing
-    /// if that behaviour need not leave proof.
+    /// Waits until an honest node holds evidence against each of these nodes, whose attack was `how`. Does nothing
+    /// if that attack need not leave proof.
     pub(crate) async fn wait_until_convicted(&mut self, adversaries: &[u64], how: &str) -> StepResult {
         if self.protocol.attack_kind(Some(how)).is_none_or(|how| how.proof != Proof::Due) {
             return Ok(());
@@ -305,7 +305,8 @@ impl TestCluster {
         Ok(versions)
     }
 
-    /// A client that had to begin a new incarnation, because so many others have used its key that the replicas dropped the first.
+    /// A client that had to begin a new incarnation, because so many others have used its key that the replicas dropped
+    /// the first.
     pub(crate) async fn client_in_new_incarnation(&mut self) -> Result<RecordingClient, Failure> {
         self.record_action("so many clients come and go that an idle one must begin a new incarnation");
         let read = async |caller: &RecordingClient| {
@@ -513,7 +514,7 @@ pub(super) async fn write_times(
     Ok(found.kvs.first().map_or(0, |kv| kv.version))
 }
 
-/// Whether a node that lies in this way can rightly be convicted.
+/// Whether a node with this attack can rightly be convicted.
 fn may_convict(protocol: &Entry, how: Option<&str>) -> bool {
     protocol.attack_kind(how).is_some_and(|attack_kind| attack_kind.proof != Proof::Never)
 }

@@ -6,12 +6,12 @@ use consensusctl_kv::{AlarmOp, AuthOp, AuthResult, ROOT, RangeRequest};
 use super::TestCluster;
 use crate::scenario::{Failure, STEP_TIMEOUT, StepResult};
 
-/// How many slots the liar gets for its attempts.
+/// How many slots the adversary gets for its attempts.
 const SLOTS: u64 = 10;
 
 impl TestCluster {
-    /// Stops the clients and enables auth. Expects that it stays enabled while a liar has commands ordered, and that no
-    /// token expires, no alarm is raised, and no history is compacted. Disables auth again.
+    /// Stops the clients and enables auth. Expects that it stays enabled while an adversary has commands ordered, and
+    /// that no token expires, no alarm is raised, and no history is compacted. Disables auth again.
     pub(crate) async fn expect_root_unchallenged(&mut self) -> StepResult {
         let failed = |error: Error| Failure::new("root can use the cluster", error.to_string());
         self.progress("waiting for the last answers");
@@ -32,7 +32,7 @@ impl TestCluster {
         let root = self.connector.clone().as_user(Some(user)).connect(options).await.map_err(failed)?;
         let honest = self.honest()[0];
         let until = self.last_index_of(honest).await? + SLOTS;
-        self.wait_until("the liar's commands are ordered", |status| {
+        self.wait_until("the adversary's commands are ordered", |status| {
             status.nodes.iter().all(|node| node.applied() >= Some(until))
         })
         .await?;

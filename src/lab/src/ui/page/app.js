@@ -1,4 +1,4 @@
-// The live page: connects the parts, and decides which time they show.
+// The web UI: connects the parts, and decides which time they show.
 
 import { Charts } from "./charts.js";
 import { Diagram } from "./diagram.js";
@@ -11,24 +11,24 @@ import { Ring } from "./ring.js";
 import { Slots } from "./slots.js";
 import { GROUP_NAMES, Timeline } from "./timeline.js";
 
-// Live, the page shows what happened this long ago, because the nodes report a little later.
+// Live, the web UI shows what happened this long ago, because the nodes report a little later.
 const LAG_US = 600000;
 const SLOW = 0.01;
 const CLUSTERS_MS = 2000;
 const EVENTS = 10000;
-// The shortest time between two frames, and the share of the time that the page may spend on them. The browser takes about twice as
-// much for the rest of the work, and a page that is open for hours must not keep a processor busy.
+// The shortest time between two frames, and the share of the time that the web UI may spend on them. The browser takes
+// about twice as much for the rest of the work, and a page that is open for hours must not keep a processor busy.
 const FRAME_MS = 33;
 const BUSY_SHARE = 0.08;
-// Live, each arrow or mark delays the next frame by this long. Nobody follows single ones among hundreds.
+// Live, each arrow or mark delays the next frame by this long. Single ones cannot be followed among hundreds.
 const ITEM_MS = 0.2;
 const REPLAY_US = 1e7;
 // In slow motion, longer times in which nothing happens are skipped.
 const SKIPPED_US = 3000;
 
 const timeline = new Timeline(EVENTS);
-// `span` is how much time was shown before something else was shown closely. `gap` is the last time at which events were left out,
-// and `newest` that of the last event that was reported.
+// `span` is how much time was shown before something else was shown closely. `gap` is the last time at which events
+// were left out, and `newest` that of the last event that was reported.
 const state = { name: null, protocols: [], latest: null, node: null, mode: "live", now: 0, heard: 0, drawn: 0, source: null, evidence: 0, span: null, cost: 0,
   gap: 0, newest: 0 };
 
@@ -68,7 +68,7 @@ async function act(request, answer = byId("answer")) {
   answer.textContent = "…";
   const response = await fetch(`api/clusters/${encodeURIComponent(state.name)}/do`, {
     method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(request),
-  }).catch(() => ({ ok: false, json: async () => ({ error: "the page has lost its connection" }) }));
+  }).catch(() => ({ ok: false, json: async () => ({ error: "the web UI has lost its connection" }) }));
   const done = await response.json();
   answer.className = response.ok ? "" : "bad";
   answer.textContent = response.ok ? done.text ?? "done" : [done.error, done.hint].filter(Boolean).join(" – ");
@@ -122,7 +122,7 @@ function follower() {
     timeline.clear();
     charts.clear();
   });
-  source.addEventListener("error", () => isDown("the page has lost its connection: run `consensusctl ui` again if the cluster was down"));
+  source.addEventListener("error", () => isDown("the web UI has lost its connection: run `consensusctl ui` again if the cluster was down"));
   listen("status", (latest) => {
     state.latest = latest;
     // The first status arrives before the first events.
@@ -215,7 +215,8 @@ function showSpan() {
   choice.value = span;
 }
 
-// Draws at most 30 times a second, and less often if there is much to draw. Browsers ask only while the page is visible.
+// Draws at most 30 times a second, and less often if there is much to draw. Browsers ask only while the page is
+// visible.
 function frame(at) {
   const passed = at - state.drawn;
   state.drawn = at;
@@ -232,10 +233,10 @@ function frame(at) {
   setTimeout(() => requestAnimationFrame(frame), Math.max(FRAME_MS, crowded, state.cost / BUSY_SHARE) - 8);
 }
 
-// What the diagram lacks.
+// Says what the diagram omits.
 function leftOut() {
   const crowded = diagram.leftOut ? "Not all messages are drawn: zoom in. " : "";
-  return crowded + (state.gap && state.gap >= diagram.view.from ? "Events are missing: there were more than the page can take." : "");
+  return crowded + (state.gap && state.gap >= diagram.view.from ? "Events are missing: there were more than the web UI can take." : "");
 }
 
 // Moves the view with the time.
@@ -365,4 +366,4 @@ document.addEventListener("keydown", (event) => {
 });
 diagram.show(0, 2e6);
 show(byId("event"), eventDetails(null, follow));
-start().catch((error) => headline(`the page could not be loaded: ${error.message}`, false));
+start().catch((error) => headline(`the web UI could not be loaded: ${error.message}`, false));

@@ -1,6 +1,7 @@
 // The space-time diagram: a lane for each place, time from left to right, an arrow for each message.
 //
-// What runs for each event of each frame creates no objects: browsers give a page that allocates fast a much larger heap.
+// What runs for each event of each frame creates no objects: browsers give a page that allocates fast a much larger
+// heap.
 
 import { colour, offer } from "./dom.js";
 import { RANKS } from "./timeline.js";
@@ -201,13 +202,14 @@ export class Diagram {
     for (let n = first; n < end; n += 1) {
       const event = events[n];
       if (!this.isMark(event) || !y.has(event.place)) continue;
-      // What changes who leads, and faults, are never left out.
+      // Leadership changes and faults are never left out.
       const matters = event.role || event.kind === "life" || event.kind === "fault" || event.kind === "heal";
       if (event.rank < markRanks || matters) this.drawMark(pen, y.get(event.place), event);
     }
   }
 
-  // Whether an event stands for an arrow in the view. Of two ends, the sender's does, unless it is filtered or before `first`.
+  // Whether an event stands for an arrow in the view. Of two ends, the sender's does, unless it is filtered or before
+  // `first`.
   isArrow(event, first) {
     if (!event.arrow || !this.passes(event)) return false;
     const { sent, received } = event.arrow;

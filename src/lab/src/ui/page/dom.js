@@ -38,8 +38,8 @@ export function watchVisibility(element) {
 
 const shown = new WeakMap();
 
-// Whether what an element shows differs from the last time. Browsers are slow to free elements, so parts of the page are rebuilt
-// only then.
+// Whether what an element shows differs from the last time. Browsers are slow to free elements, so parts of the page
+// are rebuilt only then.
 export function hasChanged(element, data) {
   const [before, now] = [shown.get(element), JSON.stringify(data)];
   if (before !== now) shown.set(element, now);
@@ -50,8 +50,8 @@ export function byId(id) {
   return document.getElementById(id);
 }
 
-// Replaces the content of an element, unless it would be the same: clicks, selections and screen readers notice changes. The
-// focus stays where it was.
+// Replaces the content of an element, unless it would be the same: clicks, selections and screen readers notice
+// changes. The focus stays where it was.
 export function fill(element, ...children) {
   const next = el("div", {}, ...children);
   if (element.innerHTML === next.innerHTML) return;

@@ -2,7 +2,7 @@
 
 import { byId, el, fill, hasChanged } from "./dom.js";
 
-// What is asked before changes that take a node's data.
+// The confirmation prompts for changes that delete a node's data.
 const QUESTIONS = {
   remove: (id) => `Remove node ${id}, and delete its data?`,
   replace: (id) => `Replace node ${id} by a new node, and delete its data?`,

@@ -1,4 +1,4 @@
-// Everything in words: the chosen node or event, reasons, evidence.
+// The text panels: the selected node or event, reasons, evidence.
 
 import { counted, el, fill, hasChanged, write } from "./dom.js";
 import { describe } from "./diagram.js";
@@ -98,7 +98,7 @@ export function showReasons(element, status) {
   show(element, items.length ? [el("h3", {}, "What is wrong, and why"), el("ul", {}, ...items.map((text) => el("li", {}, text)))] : []);
 }
 
-// The chosen event, and the commands whose way it belongs to.
+// The chosen event, and the commands whose path it belongs to.
 export function eventDetails(event, follow) {
   if (!event) return [el("p", { class: "help" }, "Choose an arrow or a mark to see what it says. From a command, you can follow its way.")];
   const commands = (event.commands ?? []).slice(0, 6).map((command) =>

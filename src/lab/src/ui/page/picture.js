@@ -1,4 +1,4 @@
-// The picture of a finished run: the same diagram as on the live page, from events that are part of the file.
+// The picture of a finished run: the same diagram as on the web UI, from events that are part of the file.
 
 import { el } from "./dom.js";
 import { Diagram, describe } from "./diagram.js";

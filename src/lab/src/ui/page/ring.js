@@ -1,4 +1,5 @@
-// The nodes on a circle, with the messages that fly between them. A line that is drawn between nodes splits the network.
+// The nodes on a circle, with the messages that fly between them. A line that is drawn between nodes splits the
+// network.
 
 import { colour, el, hasChanged, write } from "./dom.js";
 import { clockLead, diskOf } from "./panels.js";

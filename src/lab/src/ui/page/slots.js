@@ -1,4 +1,4 @@
-// The newest slots of the log at each node, and how far each of them is there.
+// The newest slots of the log at each node, and the phase that each has reached.
 
 import { el, write } from "./dom.js";
 
@@ -47,8 +47,8 @@ export class Slots {
       + (hasWindow ? " A replica accepts only slots between its watermarks." : ""));
   }
 
-  // Shows rows of cells, each a text and a class. Under load they change all the time, and browsers are slow to free elements, so
-  // these are reused.
+  // Shows rows of cells, each a text and a class. Under load they change all the time, and browsers are slow to free
+  // elements, so these are reused.
   paint(rows) {
     const shape = rows.map((cells) => cells.length).join();
     if (shape !== this.shape) {

@@ -1,7 +1,8 @@
 // The events of a run in order of time, and the messages between its places. An event is what `telemetry::Event` in the
 // sources describes; `arrow` and `rank` are added here.
 
-// Ranks are spread evenly below this number. If there is too much to draw, the lowest are drawn: the same ones in every frame.
+// Ranks are spread evenly below this number. If there is too much to draw, the lowest are drawn: the same ones in every
+// frame.
 export const RANKS = 1 << 16;
 // RANKS divided by the golden ratio, so that no rhythm of the protocol favours a link.
 const RANK_STEP = 40503;
@@ -16,7 +17,8 @@ export class Timeline {
     this.clear();
   }
 
-  // Sets the protocol's kinds of messages, before its events are added. Each is what `MessageKind` in the sources describes.
+  // Sets the protocol's kinds of messages, before its events are added. Each is what `MessageKind` in the sources
+  // describes.
   setKinds(kinds) {
     this.kinds = new Map(kinds.map((kind) => [kind.name, kind]));
   }
@@ -134,8 +136,8 @@ export class Timeline {
     this.roles.set(place, [...(this.roles.get(place) ?? []), { at, role }].slice(-200));
   }
 
-  // Compares the role in a status with the events. They may be a moment apart, but if they differ twice in a row about who leads, the
-  // event of the change was left out.
+  // Compares the role in a status with the events. They may be a moment apart, but if they differ twice in a row about
+  // who leads, the event of the change was left out.
   confirmRole(place, role, at) {
     const since = this.doubted.get(place);
     this.doubted.delete(place);
@@ -150,8 +152,8 @@ export class Timeline {
     return roles.findLast((change) => change.at <= at)?.role ?? null;
   }
 
-  // Everything that happened because of a command, from its caller through every message to the answer. Returns the events
-  // and the index of the command, if it is known.
+  // Everything that happened because of a command, from its caller through every message to the answer. Returns the
+  // events and the index of the command, if it is known.
   follow(command) {
     // A node that was restarted counts its reads from the start, so an earlier one can have the same name.
     const accepted = this.events.findLastIndex((event) => event.kind === "request" && event.commands?.includes(command));
@@ -170,8 +172,8 @@ export class Timeline {
       for (const end of [event.arrow?.sent, event.arrow?.received]) if (end) found.add(end);
     };
     for (const event of this.events.slice(this.events.indexOf(first))) {
-      // On its way to the leader, the command has no index yet. A read has none at all: its node asks the leader for one, or if
-      // it leads, asks the others whether it still does.
+      // On its way to the leader, the command has no index yet. A read has none at all: its node asks the leader for
+      // one, or if it leads, asks the others whether it still does.
       const carries = event.place === first.place && this.kindOf(event)[isRead ? "serves_reads" : "forwards_commands"];
       if (carries && event.at_us <= last.at_us && (isRead || event.kind === "send")) once(`${event.kind} ${event.message}>${event.peer}`, event);
       if (slot == null || !event.slots) continue;
@@ -201,8 +203,8 @@ export class Timeline {
   }
 }
 
-// Reported events have only the fields that they need. Browsers read objects that all have the same fields much faster, and without
-// allocating.
+// Reported events have only the fields that they need. Browsers read objects that all have the same fields much faster,
+// and without allocating.
 function uniform({ at_us, place, lies, kind, message, id, peer, lost, slots, commands, role, text }, rank) {
   return { at_us, place, lies, kind, message, id, peer, lost, slots, commands, role, text, rank, arrow: null };
 }
