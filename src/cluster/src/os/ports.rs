@@ -34,31 +34,21 @@ pub(crate) fn next_free<'a>(members: impl Iterator<Item = &'a MemberConfig>) -> 
 }
 
 fn check_member(member: &MemberConfig) -> Result<()> {
-    let (address, who) = (&member.address, format!("node {}", member.id));
-    bind(&who, address).map(drop).map_err(|failure| match failure {
-        BindError::InUse(error) => error.hint("stop that process, or choose other ports with --port BASE"),
-        BindError::Closing(error) => error.hint("try again later, or choose other ports with --port BASE"),
-        BindError::Elsewhere(error) => error.hint(format!(
-            "run this on the host with that address: consensusctl node --id {} --config FILE",
-            member.id
-        )),
-        BindError::Other(error) => error,
-    })
+    let elsewhere =
+        format!("run this on the host with that address: consensusctl node --id {} --config FILE", member.id);
+    bind(&format!("node {}", member.id), &member.address, "other ports with --port BASE", &elsewhere)
+        .map(drop)
 }
 
 /// Listens on `address` for `who`. If that fails, the error names the process that uses it, and the hint suggests
 /// `option`.
 pub fn listen(who: &str, address: &str, option: &str) -> Result<TcpListener> {
-    bind(who, address).map_err(|failure| match failure {
-        BindError::InUse(error) => {
-            error.hint(format!("stop that process, or choose another port with {option}"))
-        }
-        BindError::Closing(error) => {
-            error.hint(format!("try again later, or choose another port with {option}"))
-        }
-        BindError::Elsewhere(error) => error.hint(format!("choose another address with {option}")),
-        BindError::Other(error) => error,
-    })
+    bind(
+        who,
+        address,
+        &format!("another port with {option}"),
+        &format!("choose another address with {option}"),
+    )
 }
 
 /// Whether an address can be reached only from this machine.
@@ -66,38 +56,27 @@ pub fn is_loopback(address: &str) -> bool {
     address.to_socket_addrs().is_ok_and(|mut all| all.all(|address| address.ip().is_loopback()))
 }
 
-/// Why listening on an address failed.
-enum BindError {
-    /// A process is already listening on it.
-    InUse(Error),
-    /// No process uses it, but a closed connection still occupies the port (`TIME_WAIT`).
-    Closing(Error),
-    /// It is not an address of this machine.
-    Elsewhere(Error),
-    Other(Error),
-}
-
-fn bind(who: &str, address: &str) -> std::result::Result<TcpListener, BindError> {
+/// Listens on `address`. If the port is taken, the hint says what to `choose` instead. `elsewhere` is the hint for an
+/// address of another machine.
+fn bind(who: &str, address: &str, choose: &str, elsewhere: &str) -> Result<TcpListener> {
     let resolved: Vec<SocketAddr> = address
         .to_socket_addrs()
-        .map_err(|error| BindError::Other(Error::io(format!("{who}: cannot resolve {address}"), &error)))?
+        .map_err(|error| Error::io(format!("{who}: cannot resolve {address}"), &error))?
         .collect();
+    let failed = |what: &str| Error::failed(format!("{who}: {address} is {what}"));
     TcpListener::bind(&resolved[..]).map_err(|error| match error.kind() {
         std::io::ErrorKind::AddrInUse => {
             let port = resolved.first().map_or(0, SocketAddr::port);
             let holder = holder(port);
             if holder.is_none() && is_closing(port) {
-                return BindError::Closing(Error::failed(format!(
-                    "{who}: {address} is still occupied by a closed connection, for at most a minute"
-                )));
+                return failed("still occupied by a closed connection, for at most a minute")
+                    .hint(format!("try again later, or choose {choose}"));
             }
             let holder = holder.unwrap_or_else(|| "an unknown process".to_owned());
-            BindError::InUse(Error::failed(format!("{who}: {address} is in use by {holder}")))
+            failed(&format!("in use by {holder}")).hint(format!("stop that process, or choose {choose}"))
         }
-        std::io::ErrorKind::AddrNotAvailable => {
-            BindError::Elsewhere(Error::failed(format!("{who}: {address} is not an address of this machine")))
-        }
-        _ => BindError::Other(Error::io(format!("{who}: cannot listen on {address}"), &error)),
+        std::io::ErrorKind::AddrNotAvailable => failed("not an address of this machine").hint(elsewhere),
+        _ => Error::io(format!("{who}: cannot listen on {address}"), &error),
     })
 }
 
@@ -135,7 +114,7 @@ pub fn tcp_sockets(port: u16) -> impl Iterator<Item = TcpNetEntry> {
         .filter(move |socket| socket.local_address.port() == port)
 }
 
-/// Whether a port is known to be occupied only by closed connections.
+/// Whether a port is known to be occupied only by closed connections (`TIME_WAIT`).
 fn is_closing(port: u16) -> bool {
     let mut sockets = tcp_sockets(port).peekable();
     sockets.peek().is_some() && sockets.all(|socket| socket.state == TcpState::TimeWait)

@@ -78,10 +78,6 @@ pub async fn hand_out_certificates(config: &ClusterConfig, dir: &Path) -> Result
         client.with_timeout(STORE).set_certificate(&pem).await.map_err(ClientError::of_one_node)
     };
     let results = join_all(config.members.iter().map(hand)).await;
-    Ok(config
-        .members
-        .iter()
-        .zip(results)
-        .filter_map(|(member, result)| Some((member.id, result.err()?)))
-        .collect())
+    let results = config.members.iter().zip(results);
+    Ok(results.filter_map(|(member, result)| Some((member.id, result.err()?))).collect())
 }

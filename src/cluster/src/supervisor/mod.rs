@@ -41,11 +41,9 @@ use crate::{
 /// What a supervisor runs, and how.
 #[derive(Clone, Debug)]
 pub(crate) struct SupervisorSetup {
-    /// The configuration of the cluster.
     config: ClusterConfig,
     /// The adversaries when the cluster comes up.
     adversaries: Adversaries,
-    /// The cluster's directory.
     dir: ClusterDir,
     /// Whether nodes run as tasks in the supervisor instead of as processes.
     in_process: bool,
@@ -53,7 +51,6 @@ pub(crate) struct SupervisorSetup {
     program: PathBuf,
     /// The nodes' log filter, if it overrides the configuration's.
     log: Option<String>,
-    /// Serves the web UI.
     serve_web_ui: ServeWebUi,
 }
 
@@ -145,7 +142,6 @@ impl Supervisor {
         )))
     }
 
-    /// The phase it is in.
     pub(crate) fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
@@ -383,7 +379,7 @@ impl NodeSlot {
             let failed = self.ended_by.is_none() && self.why.is_some();
             return (if failed { NodeState::Failed } else { NodeState::Stopped }, None);
         };
-        let state = match member.state() {
+        let state = match *member.watch().borrow() {
             RunState::Starting | RunState::Running => NodeState::Running,
             RunState::Paused => NodeState::Paused,
             RunState::Ended(_) if self.ended_by.is_some() => NodeState::Stopped,

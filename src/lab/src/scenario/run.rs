@@ -10,7 +10,7 @@ use consensusctl_check::{Header, History, Limits, Verdict, check};
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::{ClusterConfig, MIN_SEGMENT_BYTES};
 use consensusctl_cluster::{
-    AdversaryChoice, ClusterDir, Error, EventCollector, EventLimits, TemporaryCluster,
+    AdversaryChoice, Boot, ClusterDir, Error, EventCollector, EventLimits, TemporaryCluster,
 };
 use consensusctl_server::registry::Entry;
 use tokio::sync::watch;
@@ -68,9 +68,9 @@ pub async fn run(
     on_progress: impl Fn(&str) + Send + 'static,
 ) -> Result<Report, RunError> {
     let started = Instant::now();
-    let environment = Environment::new(scenario, protocol)?;
+    let temporary = prepare(scenario, protocol)?;
     on_progress("starting a cluster");
-    let cluster = environment.start(setup, interrupted.clone()).await;
+    let cluster = temporary.up(&boot(&temporary, scenario, setup), interrupted.clone()).await;
     let result = match cluster {
         Ok(cluster) => {
             let journal = Arc::new(Journal::new(header(scenario, protocol, setup.seed)));
@@ -83,12 +83,12 @@ pub async fn run(
         }
         Err(_) if *interrupted.borrow() => None,
         Err(error) => {
-            environment.temporary.down().await?;
-            let kept = environment.temporary.keep();
+            temporary.down().await?;
+            let kept = temporary.keep();
             return Err(error.hint(format!("the cluster's files are in {}", kept.display())).into());
         }
     };
-    environment.temporary.down().await?;
+    temporary.down().await?;
     let Some(((result, diagnostics), journal)) = result else { return Err(RunError::Interrupted) };
     let acknowledged = journal.acknowledged();
     let history = Arc::into_inner(journal).map(Journal::finish);
@@ -111,7 +111,7 @@ pub async fn run(
         directory: None,
         history: None,
     };
-    environment.clean_up(&history, setup, &mut report)?;
+    clean_up(temporary, &history, setup, &mut report)?;
     Ok(report)
 }
 
@@ -186,60 +186,48 @@ async fn judge(history: History) -> (History, Verdict) {
     })
 }
 
-/// The temporary directory and the ports of a scenario's cluster.
-struct Environment {
-    temporary: TemporaryCluster,
-    adversaries: Vec<AdversaryChoice>,
+/// Prepares the directory, ports and configuration of a scenario's cluster.
+fn prepare(scenario: &Scenario, protocol: &'static Entry) -> Result<TemporaryCluster, Error> {
+    let mut config = ClusterConfig::defaults(protocol);
+    scenario.name.clone_into(&mut config.name);
+    config.segment_bytes = MIN_SEGMENT_BYTES; // So that even short logs have several segments.
+    let settings =
+        scenario.cluster.settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).into()));
+    config.options.extend(settings);
+    TemporaryCluster::new("consensusctl-test-", config, scenario.nodes(protocol))
 }
 
-impl Environment {
-    fn new(scenario: &Scenario, protocol: &'static Entry) -> Result<Self, Error> {
-        let mut config = ClusterConfig::defaults(protocol);
-        scenario.name.clone_into(&mut config.name);
-        config.segment_bytes = MIN_SEGMENT_BYTES; // So that even short logs have several segments.
-        let settings =
-            scenario.cluster.settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).into()));
-        config.options.extend(settings);
-        let temporary = TemporaryCluster::new("consensusctl-test-", config, scenario.nodes(protocol))?;
-        let adversaries = scenario.cluster.adversaries.unwrap_or_default().iter();
-        let adversaries = adversaries
-            .map(|(id, attack_kind)| AdversaryChoice::Node {
-                id: *id,
-                attack_kind: Some((*attack_kind).to_owned()),
-            })
-            .collect();
-        Ok(Self { temporary, adversaries })
+/// The parameters of the supervisor, including the scenario's initial adversaries.
+fn boot(temporary: &TemporaryCluster, scenario: &Scenario, setup: &TestSetup) -> Boot {
+    let mut boot = temporary.boot(&setup.program, setup.in_process);
+    for &(id, name) in scenario.cluster.adversaries.unwrap_or_default() {
+        boot.options.malicious.push(AdversaryChoice::Node { id, attack_kind: Some(name.to_owned()) });
     }
+    Boot { log: setup.log.clone(), ..boot }
+}
 
-    async fn start(
-        &self,
-        setup: &TestSetup,
-        interrupted: watch::Receiver<bool>,
-    ) -> Result<cluster::Cluster, Error> {
-        let mut boot = self.temporary.boot(&setup.program, setup.in_process);
-        boot.options.malicious.clone_from(&self.adversaries);
-        boot.log.clone_from(&setup.log);
-        self.temporary.up(&boot, interrupted).await
-    }
-
-    /// Writes the history if it was requested or the directory is kept, and keeps the directory if it was requested or
-    /// the scenario did not pass.
-    fn clean_up(self, history: &History, setup: &TestSetup, report: &mut Report) -> Result<(), Error> {
-        let keep = setup.keep || report.outcome() != super::TestResult::Passed;
-        report.history = match &setup.histories {
-            Some(dir) => {
-                Some(dir.join(format!("{}-{}.jsonl", report.protocol, report.scenario.replace('/', "-"))))
-            }
-            None => keep.then(|| self.temporary.path().join("history.jsonl")),
-        };
-        if let Some(path) = &report.history {
-            write_history(history, path)?;
+/// Writes the history if it was requested or the directory is kept, and keeps the directory if it was requested or
+/// the scenario did not pass.
+fn clean_up(
+    temporary: TemporaryCluster,
+    history: &History,
+    setup: &TestSetup,
+    report: &mut Report,
+) -> Result<(), Error> {
+    let keep = setup.keep || report.outcome() != super::TestResult::Passed;
+    report.history = match &setup.histories {
+        Some(dir) => {
+            Some(dir.join(format!("{}-{}.jsonl", report.protocol, report.scenario.replace('/', "-"))))
         }
-        if keep {
-            report.directory = Some(self.temporary.keep());
-        }
-        Ok(())
+        None => keep.then(|| temporary.path().join("history.jsonl")),
+    };
+    if let Some(path) = &report.history {
+        write_history(history, path)?;
     }
+    if keep {
+        report.directory = Some(temporary.keep());
+    }
+    Ok(())
 }
 
 fn write_history(history: &History, path: &Path) -> Result<(), Error> {

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use axum::response::sse;
 use consensusctl_cluster::{
-    Cluster, ClusterDir, ClusterStatus, Error, EventCollector, EventLimits, Info, Result, Roster,
+    Cluster, ClusterDir, ClusterStatus, EventCollector, EventLimits, Info, Result, Roster,
 };
-use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::sample::sample;
@@ -28,17 +28,9 @@ const BUSY_INTERVALS: u32 = 3;
 /// The most events in one message. A browser needs several times the size of a message to read it.
 const MESSAGE_EVENTS: usize = 250;
 
-/// A message to the web UI.
-pub(super) struct LiveEvent {
-    pub(super) name: &'static str,
-    /// As JSON.
-    pub(super) data: String,
-}
-
-impl LiveEvent {
-    fn new(name: &'static str, data: &impl Serialize) -> Self {
-        Self { name, data: serde_json::to_string(data).unwrap_or_default() }
-    }
+/// A server-sent event with JSON data.
+fn message(name: &str, data: &Value) -> sse::Event {
+    sse::Event::default().event(name).data(data.to_string())
 }
 
 /// Follows a cluster for one browser tab.
@@ -81,7 +73,7 @@ impl Live {
     }
 
     /// Waits for the next interval, and returns what is new.
-    pub(super) async fn next(&mut self) -> Vec<LiveEvent> {
+    pub(super) async fn next(&mut self) -> Vec<sse::Event> {
         self.interval.tick().await;
         let mut updates = Vec::new();
         if self.ticks.is_multiple_of(STATUS_EVERY) {
@@ -89,11 +81,11 @@ impl Live {
                 Ok((info, status)) => {
                     let leads = self.cluster.as_ref().map(|cluster| cluster.events.clocks().leads());
                     let update = json!({"status": status, "info": info, "clock_leads_us": leads, "epochs": epochs(&status)});
-                    LiveEvent::new("status", &update)
+                    message("status", &update)
                 }
-                Err(Error { message, hint, .. }) => {
+                Err(error) => {
                     self.cluster = None;
-                    LiveEvent::new("down", &json!({"error": message, "hint": hint}))
+                    message("down", &json!({"error": error.message, "hint": error.hint}))
                 }
             });
         }
@@ -103,7 +95,7 @@ impl Live {
             self.busy = if skipped > 0 { self.busy.saturating_add(1) } else { 0 };
             let shown = if self.busy < BUSY_INTERVALS { events.iter().collect() } else { sample(&events) };
             for part in shown.chunks(MESSAGE_EVENTS) {
-                updates.push(LiveEvent::new("events", &json!({"events": part, "incomplete": skipped > 0})));
+                updates.push(message("events", &json!({"events": part, "incomplete": skipped > 0})));
             }
         }
         updates

@@ -19,7 +19,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use super::live::{Live, LiveEvent};
+use super::live::Live;
 use super::peer::PeerUser;
 use super::respond::respond;
 use super::{actions, assets, guard, lessons};
@@ -116,7 +116,7 @@ fn updates(dir: ClusterDir) -> impl Stream<Item = std::result::Result<sse::Event
         let updates = live.next().await;
         Some((stream::iter(updates), live))
     });
-    batches.flatten().map(|LiveEvent { name, data }| Ok(sse::Event::default().event(name).data(data)))
+    batches.flatten().map(Ok)
 }
 
 async fn act(State(state): State<StateDir>, Path(name): Path<String>, body: Bytes) -> Response {

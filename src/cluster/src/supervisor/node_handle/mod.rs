@@ -44,10 +44,6 @@ pub(crate) struct NodeHandle {
 }
 
 impl NodeHandle {
-    pub(crate) fn state(&self) -> RunState {
-        self.state.borrow().clone()
-    }
-
     /// A channel that watches its state without borrowing the member.
     pub(crate) fn watch(&self) -> watch::Receiver<RunState> {
         self.state.clone()

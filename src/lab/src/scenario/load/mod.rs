@@ -33,10 +33,10 @@ use clients::{
 };
 pub(crate) use clients::{everything, one};
 use consensusctl_client::Error;
-use consensusctl_cluster::Connector;
+use consensusctl_cluster::{Connector, NodeInfo};
 pub(crate) use journal::Journal;
 use leases::{LeaseHolder, LockUser};
-pub(crate) use recording_client::{NodeAddress, RecordingClient, RetryPolicy};
+pub(crate) use recording_client::{BRIEF, PATIENT, RecordingClient};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 pub(crate) use watcher::Watcher;
@@ -62,7 +62,7 @@ impl Workload {
     pub(crate) async fn start(
         journal: &Arc<Journal>,
         connector: &Connector,
-        honest: &[NodeAddress],
+        honest: &[NodeInfo],
         seed: u64,
     ) -> Result<Self, Error> {
         let mut load =
@@ -84,7 +84,7 @@ impl Workload {
         let id = next + 1;
         let mut callers = Vec::new();
         for node in honest {
-            callers.push(RecordingClient::for_node(id, node, journal).await?);
+            callers.push(RecordingClient::for_node(id, node, journal, BRIEF).await?);
         }
         load.clients.spawn(run_client(SerializableReader { callers }, id, load.stop.subscribe(), seed));
         Ok(load)

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use consensusctl_check as check;
 use consensusctl_check::Call;
 use consensusctl_client::{Client, Consistency, Error, Options};
-use consensusctl_cluster::Connector;
+use consensusctl_cluster::{Connector, NodeInfo};
 use consensusctl_core::text::lease_name;
 use consensusctl_kv::{
     DeleteRangeRequest, DeleteRangeResponse, LeaseOp, LeaseResult, Op, PutRequest, PutResponse, RangeRequest,
@@ -17,36 +17,21 @@ use consensusctl_server::HeldLock;
 
 use super::{Journal, Watcher};
 
-/// A node and its address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NodeAddress {
-    pub(crate) id: u64,
-    /// Its `host:port`.
-    pub(crate) address: String,
-}
-
 /// Long enough to outlast a fault and the election after it, so that few outcomes stay unknown.
-const PATIENT: Options = Options {
+/// Calls are made in a session, so that writes can be repeated safely.
+pub(crate) const PATIENT: Options = Options {
     timeout: Duration::from_secs(20),
     attempt_timeout: Duration::from_millis(500),
     ..Options::DEFAULT
 };
 /// A client of a single node has no other node to turn to, and should not wait long for a dead one.
-const BRIEF: Options = Options {
+/// Without a session, a write is repeated only if it was certainly not executed.
+pub(crate) const BRIEF: Options = Options {
     timeout: Duration::from_millis(500),
     attempt_timeout: Duration::from_millis(500),
     sessions: false,
     ..Options::DEFAULT
 };
-
-/// How long a caller retries a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RetryPolicy {
-    /// For 20 seconds, in a session, so that writes can be repeated safely.
-    Patient,
-    /// For at most this long, without a session. A write is repeated only if it was certainly not executed.
-    UpTo(Duration),
-}
 
 /// A client that makes one call at a time and records each in the journal.
 #[derive(Clone, Debug)]
@@ -70,21 +55,12 @@ impl RecordingClient {
     }
 
     /// Creates a client of one node.
-    pub(crate) async fn for_node(id: u64, node: &NodeAddress, journal: &Arc<Journal>) -> Result<Self, Error> {
-        Self::for_node_with(id, node, journal, RetryPolicy::UpTo(BRIEF.timeout)).await
-    }
-
-    /// Creates a client of one node with this retry policy.
-    pub(crate) async fn for_node_with(
+    pub(crate) async fn for_node(
         id: u64,
-        node: &NodeAddress,
+        node: &NodeInfo,
         journal: &Arc<Journal>,
-        retry: RetryPolicy,
+        options: Options,
     ) -> Result<Self, Error> {
-        let options = match retry {
-            RetryPolicy::Patient => PATIENT,
-            RetryPolicy::UpTo(timeout) => Options { timeout, ..BRIEF },
-        };
         let client = Client::connect(&[&node.address], options).await?;
         Ok(Self { id, node: Some(node.id), client, journal: Arc::clone(journal) })
     }

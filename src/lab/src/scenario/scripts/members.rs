@@ -15,18 +15,17 @@ pub(crate) async fn grow_and_shrink(cluster: &mut TestCluster) -> StepResult {
 pub(crate) async fn replace(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(200).await?;
     // The clients know only the addresses of the first members, so one of these stays.
-    for old in cluster.nodes().split_off(1) {
-        let leader = cluster.wait_for_leader().await?;
-        cluster.replace_while_killing(old, leader).await?;
-        cluster.wait_for_writes(100).await?;
-    }
-    cluster.wait_until_healthy().await
+    replace_each(cluster, cluster.nodes().split_off(1)).await
 }
 
 /// None of the first members is left at the end. Clients follow the changes.
 pub(crate) async fn replace_all(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(100).await?;
-    for old in cluster.nodes() {
+    replace_each(cluster, cluster.nodes()).await
+}
+
+async fn replace_each(cluster: &mut TestCluster, ids: Vec<u64>) -> StepResult {
+    for old in ids {
         let leader = cluster.wait_for_leader().await?;
         cluster.replace_while_killing(old, leader).await?;
         cluster.wait_for_writes(100).await?;

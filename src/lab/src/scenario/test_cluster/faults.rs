@@ -6,9 +6,8 @@ use consensusctl_client::Consistency;
 use consensusctl_cluster::{AttackSpec, DiskFault, KillSignal, LinkEffect, LinkFault, Partition};
 use tokio::time::{Instant, sleep};
 
-use super::{Failure, NO_QUORUM_TIMEOUT, POLL, StepResult, TestCluster, everything, may_convict};
+use super::{Failure, NO_QUORUM, POLL, StepResult, TestCluster, everything, may_convict};
 use crate::scenario::STEP_TIMEOUT;
-use crate::scenario::load::RetryPolicy;
 
 /// How many reads are pending when a paused node resumes.
 const PENDING_READS: usize = 4;
@@ -49,7 +48,7 @@ impl TestCluster {
     pub(crate) async fn resume_with_pending_reads(&mut self, id: u64) -> StepResult {
         let mut pending = Vec::new();
         for _ in 0..PENDING_READS {
-            let caller = self.caller_for(id, RetryPolicy::UpTo(NO_QUORUM_TIMEOUT)).await?;
+            let caller = self.caller_for(id, NO_QUORUM).await?;
             let read = async move { caller.get(everything(), Consistency::Linearizable).await };
             pending.push(tokio::spawn(read));
         }

@@ -8,7 +8,7 @@ use consensusctl_engine::telemetry::ConfigurationReport;
 use tokio::time::{sleep, timeout};
 
 use super::faults::done;
-use super::{Failure, NodeAddress, POLL, StepResult, TestCluster};
+use super::{Failure, POLL, StepResult, TestCluster};
 use crate::scenario::STEP_TIMEOUT;
 
 impl TestCluster {
@@ -82,9 +82,7 @@ impl TestCluster {
     async fn refresh_nodes(&mut self) -> StepResult {
         let info = self.cluster.info().await;
         let info = info.map_err(|error| Failure::new("the supervisor answers", error.to_string()))?;
-        let address =
-            |node: consensusctl_cluster::NodeInfo| NodeAddress { id: node.id, address: node.address };
-        self.nodes = info.nodes.into_iter().map(address).collect();
+        self.nodes = info.nodes;
         // Later clients connect to the current members.
         let connector = Connector::to_local(self.cluster.dir());
         self.connector = connector.map_err(|error| Failure::new("clients can connect", error.to_string()))?;

@@ -11,8 +11,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_client::{Consistency, Error as ClientError};
-use consensusctl_cluster::{Cluster, ClusterStatus, Condition, Connector, NodeState, ObservedNode};
+use consensusctl_client::{Consistency, Error as ClientError, Options};
+use consensusctl_cluster::{Cluster, ClusterStatus, Condition, Connector, NodeInfo, NodeState, ObservedNode};
 use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_core::{Proof, Role};
 use consensusctl_kv::PutRequest;
@@ -20,19 +20,19 @@ use consensusctl_server::registry::Entry;
 use tokio::time::{sleep, timeout};
 
 use super::load::{
-    FIRST_EXTRA_CALLER, Journal, NodeAddress, RecordingClient, RetryPolicy, Workload, audit, everything, one,
+    BRIEF, FIRST_EXTRA_CALLER, Journal, PATIENT, RecordingClient, Workload, audit, everything, one,
 };
 use super::{Failure, STEP_TIMEOUT, Scenario, StepResult};
 
 /// How often the status is polled while a script waits: often enough to see most leaders, but no load of its own.
 const POLL: Duration = Duration::from_millis(50);
-/// How long a write is tried where there is no quorum: long enough for several elections.
-const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+/// For calls to a node without a quorum: the timeout is long enough for several elections.
+const NO_QUORUM: Options = Options { timeout: Duration::from_secs(3), ..BRIEF };
 
 /// A cluster under load, with the steps that scripts are made of: inject a fault, wait for a condition, check a result.
 pub struct TestCluster {
     cluster: Cluster,
-    nodes: Vec<NodeAddress>,
+    nodes: Vec<NodeInfo>,
     /// How clients connect.
     connector: Connector,
     protocol: &'static Entry,
@@ -65,12 +65,10 @@ impl TestCluster {
     ) -> Result<Self, Failure> {
         let failed = |why: String| Failure::new("the clients can start", why);
         let info = cluster.info().await.map_err(|error| failed(error.to_string()))?;
-        let address =
-            |node: consensusctl_cluster::NodeInfo| NodeAddress { id: node.id, address: node.address };
-        let nodes: Vec<NodeAddress> = info.nodes.into_iter().map(address).collect();
+        let nodes = info.nodes;
         let connector = Connector::to_local(cluster.dir()).map_err(|error| failed(error.to_string()))?;
         let adversaries = scenario.adversaries();
-        let honest: Vec<NodeAddress> =
+        let honest: Vec<NodeInfo> =
             nodes.iter().filter(|node| !adversaries.contains(&node.id)).cloned().collect();
         let load = Workload::start(&journal, &connector, &honest, seed)
             .await
@@ -228,7 +226,7 @@ impl TestCluster {
         self.progress(&format!("checking that nodes {ids:?} acknowledge no writes"));
         let mut tried = Vec::new();
         for id in ids {
-            let caller = self.caller_for(*id, RetryPolicy::UpTo(NO_QUORUM_TIMEOUT)).await?;
+            let caller = self.caller_for(*id, NO_QUORUM).await?;
             tried.push(tokio::spawn(async move {
                 let put = PutRequest { key: "no-quorum".into(), value: "x".into(), ..PutRequest::default() };
                 caller.put(put).await
@@ -245,7 +243,7 @@ impl TestCluster {
 
     /// Asks one node for a linearizable and a serializable read. The checker judges both.
     pub async fn read_from(&mut self, id: u64) -> StepResult {
-        let caller = self.caller_for(id, RetryPolicy::Patient).await?;
+        let caller = self.caller_for(id, PATIENT).await?;
         let failed = |error: ClientError| Failure::new(format!("node {id} serves reads"), error.to_string());
         caller.get(everything(), Consistency::Linearizable).await.map_err(failed)?;
         caller.get(everything(), Consistency::Serializable).await.map_err(failed)?;
@@ -443,7 +441,7 @@ impl TestCluster {
         (self.on_progress)(what);
     }
 
-    fn address(&self, id: u64) -> Result<&NodeAddress, Failure> {
+    fn address(&self, id: u64) -> Result<&NodeInfo, Failure> {
         let missing = || Failure::new(format!("there is a node {id}"), "there is none");
         self.nodes.iter().find(|node| node.id == id).ok_or_else(missing)
     }
@@ -453,10 +451,10 @@ impl TestCluster {
         self.cluster.access().control_client(&self.address(id).map_err(missing)?.address)?.status(true).await
     }
 
-    async fn caller_for(&mut self, id: u64, retry: RetryPolicy) -> Result<RecordingClient, Failure> {
+    async fn caller_for(&mut self, id: u64, options: Options) -> Result<RecordingClient, Failure> {
         self.next_caller += 1;
         let caller =
-            RecordingClient::for_node_with(self.next_caller, self.address(id)?, &self.journal, retry).await;
+            RecordingClient::for_node(self.next_caller, self.address(id)?, &self.journal, options).await;
         caller.map_err(|error| Failure::new(format!("clients can connect to node {id}"), error.to_string()))
     }
 }
